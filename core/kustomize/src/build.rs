@@ -26,8 +26,8 @@ use crate::transformers::{self, TRANSFORMERS, Transformer};
 use crate::vars::Vars;
 use crate::yaml::to_yaml;
 
-/// Each component quotes the error of the next, which doubles its backslashes. A longer message
-/// is passed on as it is.
+/// The longest error that a component quotes, in bytes. Each level of quoting doubles the
+/// backslashes, so a longer message is passed on unquoted.
 const MAX_QUOTED_ERROR: usize = 1 << 16;
 
 /// Builds the kustomization in a directory or at a git URL.
@@ -49,7 +49,7 @@ pub fn build(host: &dyn Host, target: &str, options: &Options) -> Result<Output>
     finish(cx, &root.fields, resources)
 }
 
-/// A kustomization's result for the one that lists it.
+/// What a kustomization has accumulated, which it passes to its parent.
 #[derive(Default)]
 struct Accumulator {
     resources: Resources,
@@ -65,12 +65,11 @@ impl Accumulator {
     }
 }
 
-/// A kustomization in its directory.
 struct Target {
     loader: Loader,
     fields: Kustomization,
     file_name: &'static str,
-    /// Present if the root has `buildMetadata`.
+    /// Set if the root kustomization has `buildMetadata`.
     origin: Option<Origin>,
     /// The nearest `namespace` from here to the root, which is the default of Helm charts.
     namespace: String,
@@ -281,7 +280,8 @@ impl Target {
         transformers.collect()
     }
 
-    /// An entry is YAML, a file or a kustomization. Those that are YAML come first.
+    /// Loads plugin configurations. An entry is inline YAML, a file or a kustomization; inline
+    /// entries come first.
     fn plugin_configs(
         &self,
         cx: &mut Context,
@@ -329,7 +329,7 @@ impl Target {
         configured.map_err(|error| error.prefixed(format!("plugin {id} fails configuration")))
     }
 
-    /// `None` for an unknown kind.
+    /// Configures a built-in plugin; `None` for an unknown kind.
     fn configure(&self, cx: &Context, kind: &str, config: &Value) -> Option<Result<Plugin>> {
         if let Some((_, configure)) = GENERATORS.iter().find(|entry| entry.0 == kind) {
             return Some(configure(cx, &self.loader, config).map(Plugin::Generator));

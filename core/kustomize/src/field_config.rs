@@ -47,7 +47,7 @@ impl NameReference {
 }
 
 impl TransformerConfig {
-    /// The defaults with the files of `configurations`.
+    /// Loads the default field specs, merged with the files listed in `configurations`.
     pub fn load(cx: &Context, loader: &Loader, paths: &[String]) -> Result<Self> {
         let mut custom = Self::default();
         for path in paths {
@@ -60,7 +60,7 @@ impl TransformerConfig {
         Ok(config)
     }
 
-    /// The fields that the files of `crds` mark with extensions.
+    /// Loads the field specs that the files listed in `crds` declare with OpenAPI extensions.
     pub fn load_crds(cx: &Context, loader: &Loader, paths: &[String]) -> Result<Self> {
         let mut config = Self::default();
         for path in paths {
@@ -138,7 +138,7 @@ impl TransformerConfig {
         config
     }
 
-    /// A spec for `nameReference` belongs to the last kind there.
+    /// Adds a field spec to a section. In `nameReference`, it belongs to the last kind added.
     fn push(&mut self, section: &str, spec: FieldSpec) {
         let named =
             self.sections().into_iter().find(|(name, _)| name.eq_ignore_ascii_case(section));
@@ -156,7 +156,7 @@ fn parse_gvk(word: &str) -> Gvk {
     Gvk::new(group, version, kind)
 }
 
-/// The extensions of a CRD's property, and the sections that they add it to.
+/// The OpenAPI extensions of a CRD property, each with the section that the property is added to.
 const EXTENSIONS: [(&str, &str); 3] = [
     ("x-kubernetes-annotation", "commonAnnotations"),
     ("x-kubernetes-label-selector", "commonLabels"),

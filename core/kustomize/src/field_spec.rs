@@ -1,4 +1,4 @@
-//! A field of some kinds that a transformer changes, and the walk to its occurrences.
+//! Field specs: the fields that a transformer changes in each kind, and how they are visited.
 
 use alloc::format;
 use alloc::string::String;
@@ -25,7 +25,7 @@ records! {
 }
 
 impl FieldSpec {
-    /// A field of every kind, which is created if it is missing.
+    /// A field spec that matches every kind and creates the field if it is missing.
     pub fn created(path: &str) -> Self {
         Self { path: path.into(), create: true, ..Self::default() }
     }

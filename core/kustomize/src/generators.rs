@@ -21,7 +21,6 @@ use crate::record::{Field, Mode, decode, records};
 use crate::resource::{BEHAVIOR, NEEDS_HASH, Resource};
 use crate::yaml::{Node, Source, Tag};
 
-/// The length of a line of base64.
 const BASE64_WIDTH: usize = 70;
 
 pub(crate) type Generator = Box<dyn FnOnce(&Context, &Loader) -> Result<Vec<Resource>>>;
@@ -180,7 +179,7 @@ fn load_pairs(cx: &Context, loader: &Loader, args: &GeneratorArgs) -> Result<Vec
     Ok(pairs)
 }
 
-/// Values are taken as they are, with their quotes.
+/// Parses an env file. Values are literal: quotes are not removed.
 fn parse_env_file(content: &[u8]) -> Result<Vec<Pair>> {
     let content = content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(content);
     let mut pairs = Vec::new();

@@ -13,7 +13,7 @@ use crate::resource::{NEEDS_HASH, Resource};
 use crate::resources::Resources;
 use crate::yaml::Kind;
 
-/// Hexadecimal digits without those that could form words.
+/// The hash's alphabet: hexadecimal digits, with those that could form words replaced.
 const DIGITS: &[u8; 16] = b"gh2k456789mbcdtf";
 
 pub(crate) fn append_hashes(openapi: &OpenApi, resources: &mut Resources) -> Result<()> {
@@ -30,7 +30,7 @@ fn hash(resource: &Resource) -> Result<String> {
         Some(node) if node.kind() != Kind::Scalar => node.to_json(),
         node => Ok(Value::from(node.map_or("", |node| node.text()))),
     };
-    // Upstream's lookup of the name never finds it.
+    // The name is hashed as empty, because upstream's lookup never finds it.
     let mut content = json!({ "kind": resource.kind(), "name": "", "data": field("data")? });
     let optional = match resource.kind() {
         "ConfigMap" => "binaryData",

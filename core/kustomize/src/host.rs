@@ -86,10 +86,10 @@ pub struct Options {
 /// The restriction on a kustomization's files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LoadRestrictor {
-    /// Those in or below its directory.
+    /// Only files in or below the kustomization's directory may be read.
     #[default]
     RootOnly,
-    /// All. A kustomization in a cloned repository stays restricted.
+    /// No restriction, except for a kustomization in a cloned repository.
     None,
 }
 

@@ -54,7 +54,7 @@ impl Gvk {
         Self::new(group, version, kind)
     }
 
-    /// An empty part of the pattern matches anything.
+    /// Whether it matches a pattern, whose empty parts are wildcards.
     pub fn matches(&self, pattern: &Gvk) -> bool {
         self.matches_parts(&pattern.group, &pattern.version, &pattern.kind)
     }
@@ -108,7 +108,7 @@ impl Id {
         self.name == other.name && self.gvk == other.gvk && self.is_same_namespace(other)
     }
 
-    /// An empty part of the pattern matches anything.
+    /// Whether it matches a pattern, whose empty parts are wildcards.
     pub fn matches(&self, pattern: &Id) -> bool {
         (pattern.name.is_empty() || self.name == pattern.name)
             && (pattern.namespace.is_empty() || self.is_same_namespace(pattern))

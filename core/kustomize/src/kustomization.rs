@@ -167,7 +167,7 @@ impl Kustomization {
         }
     }
 
-    /// Moves the content of old fields to their successors.
+    /// Moves the content of deprecated fields to their replacements.
     fn upgrade(&mut self) {
         if self.kind.is_empty() {
             self.kind = "Kustomization".into();
@@ -204,7 +204,7 @@ impl Kustomization {
     }
 }
 
-/// An empty list or map counts as content.
+/// Whether a kustomization sets no field but its type. An empty list or map counts as set.
 fn is_empty(kustomization: &Value) -> bool {
     kustomization.as_object().into_iter().flatten().all(|(key, value)| {
         let is_type = key.eq_ignore_ascii_case("kind") || key.eq_ignore_ascii_case("apiVersion");

@@ -40,7 +40,7 @@ enum Directive {
 struct Walk<'a> {
     openapi: &'a OpenApi,
     schema: Option<Type<'a>>,
-    /// The target is a copy of the patch, which is walked to remove its nulls and directives.
+    /// Whether the target is a copy of the patch, walked only to remove nulls and directives.
     is_new: bool,
 }
 
@@ -155,7 +155,7 @@ impl Walk<'_> {
     }
 }
 
-/// Removes `$patch` from a map, or the item that has nothing else from a list.
+/// Removes and returns the `$patch` directive: a key of a map, or a list item with only that key.
 fn take_directive(patch: &mut Node) -> Result<Directive> {
     let name = match patch {
         Node::List(items, _) => {
@@ -181,8 +181,8 @@ fn merge_scalars(target: &[Node], patch: &[Node]) -> Result<Vec<Node>> {
     Ok(items.into_iter().filter(|item| seen.insert(item.text())).cloned().collect())
 }
 
-/// The keys that some item has, and their distinct values in order. Values that differ only in
-/// missing keys, such as a port with and without its protocol, complete each other.
+/// The merge keys that occur in the items, and their distinct value tuples in order. Tuples that
+/// differ only in missing keys, such as a port with and without its protocol, are combined.
 fn identities<'a, 'k>(
     items: impl Iterator<Item = &'a Node>,
     keys: &'k [String],
@@ -219,7 +219,8 @@ fn complete(a: &[String], b: &[String]) -> Option<Vec<String>> {
     is_related.then(|| pairs().map(|(a, b)| a.max(b).clone()).collect())
 }
 
-/// The first item with the identity. Keys without a value are ignored unless all lack one.
+/// The index of the first item with these merge key values. Keys without a value are ignored,
+/// unless no key has one.
 fn position(items: &[Node], identity: &[(&str, String)]) -> Option<usize> {
     let has_value = identity.iter().any(|(_, value)| !value.is_empty());
     items.iter().position(|item| {
@@ -228,8 +229,8 @@ fn position(items: &[Node], identity: &[(&str, String)]) -> Option<usize> {
     })
 }
 
-/// Replaces or removes the items with the identity, or appends the new one. A key without a value
-/// matches any item that has the key.
+/// Replaces or removes the items with these merge key values, or appends `new`. A key without a
+/// value matches any item that has the key.
 fn set_item(items: &mut Vec<Node>, identity: &[(&str, String)], new: Option<Node>) -> Result<()> {
     items.retain(|item| !item.is_empty());
     if identity.first().is_some_and(|(_, value)| value.is_empty()) {
@@ -250,8 +251,8 @@ fn set_item(items: &mut Vec<Node>, identity: &[(&str, String)], new: Option<Node
     Ok(())
 }
 
-/// Puts an item of the target into the merged list: in its place for a single key, and at the end
-/// for several. So `$patch: replace` on an item has no effect.
+/// Puts an item of the target back into the merged list: in place if the list has one merge key, at
+/// the end if it has several. As a result, `$patch: replace` on an item has no effect.
 fn restore_item(merged: &mut Vec<Node>, item: Node, keys: &[&str]) -> Result<()> {
     item.expect_kind(Kind::Map)?;
     let values =

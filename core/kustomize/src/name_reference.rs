@@ -1,4 +1,4 @@
-//! Updates the fields that refer to an object by a name that it no longer has.
+//! Updates name references to objects that were renamed.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -96,7 +96,7 @@ struct Referrer<'a> {
     objects: &'a [Object],
     by_old_name: &'a BTreeMap<&'a str, Vec<&'a Object>>,
     subject_namespaces: Vec<String>,
-    /// The positions of the candidates between which the last reference could not decide.
+    /// The indexes of the candidates that made the last reference ambiguous.
     ambiguous: Vec<usize>,
 }
 
@@ -145,7 +145,8 @@ impl<'a> Referrer<'a> {
         };
         let mut candidates = self.candidates(name, kinds);
         if let Some(namespace) = node.get("namespace").map(Node::text) {
-            // The field holds an original namespace if any object started in it.
+            // The reference's namespace is compared with the original ones, if any object started
+            // in it.
             let is_in =
                 |id: &Id| id.effective_namespace() == namespace && namespace != NO_NAMESPACE;
             let is_original = self.objects.iter().any(|o| self.can_see(o) && is_in(o.original()));
@@ -180,7 +181,7 @@ impl<'a> Referrer<'a> {
         candidates
     }
 
-    /// Among several candidates, prefers those from the same overlays as the referrer.
+    /// Selects the object that a reference names, preferring those from the referrer's overlays.
     fn select(
         &mut self,
         mut candidates: Vec<&'a Object>,

@@ -24,7 +24,8 @@ pub(crate) struct OpenApi {
     custom: Option<Document>,
     /// The first kustomization with an `openapi` field selects the schema for the whole build.
     is_selected: bool,
-    /// A custom schema replaces the built-in one, unless that was needed before the selection.
+    /// Whether the built-in schema was used before the selection. If so, a custom schema does not
+    /// replace it.
     was_built_in_needed: Cell<bool>,
 }
 
@@ -61,7 +62,7 @@ impl<'a> Type<'a> {
         self.document.resolve(self.schema.items.as_deref()?)
     }
 
-    /// `None` for a list that a patch replaces, and empty for a set of scalars.
+    /// A list's merge keys: `None` if a patch replaces the list, and empty for a set of scalars.
     pub fn merge_keys(self) -> Option<&'a [String]> {
         self.schema.merge_keys.as_deref()
     }
@@ -127,7 +128,7 @@ impl Document {
         self.resolve(self.definitions.get(self.definition_of_kind.get(kind)?)?)
     }
 
-    /// A cycle of references resolves to nothing.
+    /// Follows `$ref`s; `None` if they form a cycle.
     fn resolve<'a>(&'a self, mut schema: &'a Schema) -> Option<Type<'a>> {
         for _ in 0..MAX_DEPTH {
             match &schema.reference {

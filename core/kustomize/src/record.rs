@@ -36,7 +36,7 @@ pub(crate) fn decode_yaml<T: Field>(text: &str, mode: Mode) -> Result<T> {
 
 pub(crate) trait Field: Default + PartialEq {
     fn go_type() -> String;
-    /// The value is not null.
+    /// Decodes a value, which is never null.
     fn decode(value: &Value, decoder: &mut Decoder) -> Result<Self>;
     fn encode(&self) -> Value;
 }
@@ -87,7 +87,7 @@ impl Decoder {
     }
 }
 
-/// A field of an encoded record, unless it has its zero value.
+/// Encodes a field of a record, omitting it if it has its zero value.
 pub(crate) fn encode_field<T: Field>(
     key: &'static str,
     field: &T,

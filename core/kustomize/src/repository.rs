@@ -61,13 +61,13 @@ fn timeout(text: &str) -> Option<Duration> {
     (!timeout.is_zero()).then_some(timeout)
 }
 
-/// Ignores case.
+/// Like `str::strip_prefix`, but case-insensitive.
 pub(crate) fn strip_prefix<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
     let (start, rest) = text.split_at_checked(prefix.len())?;
     start.eq_ignore_ascii_case(prefix).then_some(rest)
 }
 
-/// The host includes the scheme, the user and the separator after it.
+/// Splits off the host, including the scheme, the user and the trailing separator.
 fn split_host(address: &str) -> Option<(String, &str)> {
     let with_scheme = SCHEMES.into_iter().find_map(|s| Some((s, strip_prefix(address, s)?)));
     let (scheme, rest) = with_scheme.unwrap_or(("", address));
@@ -94,7 +94,8 @@ fn split_host(address: &str) -> Option<(String, &str)> {
     Some((host, rest))
 }
 
-/// The repository ends after `_git/NAME`, at `//`, after `.git`, or else after two segments.
+/// Splits the repository from the path: after `_git/NAME`, at `//`, after `.git`, or else after two
+/// segments.
 fn split_repository<'a>(text: &'a str, host: &str) -> Option<(&'a str, &'a str)> {
     let segment_end = |start: usize| text[start..].find('/').map_or(text.len(), |at| start + at);
     if let Some(at) = text.find("_git/") {

@@ -151,7 +151,7 @@ impl Resource {
         Id { is_cluster_scoped, ..self.unscoped_id() }
     }
 
-    /// The oldest first.
+    /// The object's previous identities, oldest first.
     pub fn previous_ids(&self) -> Vec<Id> {
         let names = self.history(PREVIOUS_NAMES).zip(self.history(PREVIOUS_NAMESPACES));
         let ids = names.zip(self.history(PREVIOUS_KINDS)).map(|((name, namespace), kind)| {
@@ -265,7 +265,7 @@ impl Resource {
         Link { id: self.link_count, changed: false }
     }
 
-    /// To be called after every change that can reach a label or annotation.
+    /// Propagates changes between linked labels and annotations. Call it after any change to them.
     pub fn sync_links(&mut self) {
         if self.link_count > 0 {
             self.node.sync_links();

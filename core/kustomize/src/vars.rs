@@ -62,7 +62,7 @@ impl Var {
 pub(crate) struct Vars(BTreeMap<String, Var>);
 
 impl Vars {
-    /// Binds each var to its object now, because later overlays may rename that.
+    /// Binds each var to its source object now, because later overlays may rename the object.
     pub fn declare(&mut self, openapi: &OpenApi, vars: &[Var], all: &mut Resources) -> Result<()> {
         for mut var in vars.iter().cloned() {
             var.apply_api_version();
@@ -96,7 +96,7 @@ impl Vars {
         Ok(())
     }
 
-    /// Without any var, `$$` is not unescaped either.
+    /// Expands `$(NAME)` in the given fields. If no var is declared, `$$` is not unescaped either.
     pub fn expand(&self, cx: &Context, specs: &[FieldSpec], all: &mut Resources) -> Result<()> {
         if self.0.is_empty() {
             return Ok(());
@@ -123,7 +123,7 @@ impl Vars {
     }
 }
 
-/// `None` for a list or map, whose references stay as they are.
+/// A var's value; `None` for a list or map, in which case references to the var stay unexpanded.
 fn value_of(var: &Var, all: &mut Resources) -> Result<Option<Scalar>> {
     let Some(resource) = all.items.iter_mut().find(|r| r.var_names.contains(&var.name)) else {
         fail!("var '{var}' cannot be mapped to a field in the set of known resources");
@@ -146,7 +146,7 @@ fn value_of(var: &Var, all: &mut Resources) -> Result<Option<Scalar>> {
     Ok(Some(Scalar::new(text, tag)))
 }
 
-/// `ports[0]` is `ports` and `0`.
+/// Splits `ports[0]` into `ports` and `0`.
 fn split_index(step: &str) -> Vec<String> {
     match step.strip_suffix(']').and_then(|step| step.rsplit_once('[')) {
         Some((field, index)) if index.parse::<usize>().is_ok() => {
@@ -180,7 +180,8 @@ impl Expander<'_> {
         }
     }
 
-    /// A text that is a single reference takes the type of the var's value.
+    /// Expands the vars in a scalar. If it is exactly one reference, it takes the type of the
+    /// value.
     fn scalar(&mut self, scalar: &mut Scalar) -> Result<()> {
         if !scalar.is_string() {
             return Ok(());

@@ -9,7 +9,7 @@ pub const CONFIG_MAP: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: 
 
 #[derive(Default)]
 pub struct Memory {
-    /// By absolute path or URL.
+    /// File contents, by absolute path or URL.
     pub files: BTreeMap<String, Vec<u8>>,
     pub links: BTreeMap<String, String>,
     pub options: Options,

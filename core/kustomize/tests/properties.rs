@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::host::{CONFIG_MAP, Memory};
 
-/// Few characters, so that they often form numbers, indicators and wrapped lines.
+/// A small alphabet, so that texts often form numbers, YAML indicators and wrapped lines.
 const TEXT: &str = "[ \n\ta-cé0-2.:#'\"\\\\?&*|>{\\[,-]{0,12}|[ab ']{70,120}";
 
 fn value() -> impl Strategy<Value = Value> {

@@ -20,7 +20,7 @@ fn sections<'a>(text: &'a str, markers: &[&str]) -> Vec<(&'a str, String)> {
     sections
 }
 
-/// The recorded and the actual result.
+/// Runs a case, and returns the recorded and the actual result.
 fn play(case: &str) -> (String, String) {
     let mut host = Memory::default();
     let (mut expected, mut target) = (String::new(), "");

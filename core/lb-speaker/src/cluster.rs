@@ -34,7 +34,7 @@ const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers"
 struct Node {
     /// Whether its Ready condition is true.
     is_ready: bool,
-    /// Whether it may receive load balancer traffic.
+    /// Whether the node may receive load balancer traffic.
     is_entry: bool,
     labels: BTreeMap<String, String>,
     addresses: Vec<IpAddr>,
@@ -46,9 +46,9 @@ struct Node {
 /// How an address is announced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Announced {
-    /// By the first of these nodes that is alive and ready.
+    /// By ARP or NDP, from the first of these nodes that is alive and ready.
     Layer2(Vec<String>),
-    /// By this node, with these path attributes.
+    /// By BGP from this node, with these path attributes.
     Bgp(BgpPath),
 }
 
@@ -96,7 +96,7 @@ impl Cluster {
         }
     }
 
-    /// The resources to watch: pools and BGP peers, and those that they need.
+    /// The resources to watch: IPPools, BGPPeers, and the resources that they depend on.
     pub fn resources(&self) -> impl Iterator<Item = Resource> {
         let services = self.has_pools().then_some([Services::SERVICES, Services::SLICES]);
         let nodes = self.is_needed().then_some(NodeTable::NODES);
@@ -263,8 +263,8 @@ impl Cluster {
         Some(Announced::Layer2(names.collect()))
     }
 
-    /// The nodes that were assigned an address when they were last ready. They may have missed
-    /// later changes, so their current state is ignored.
+    /// The NotReady nodes that were candidates for an address when they were last ready. They may
+    /// have missed later changes, so their current state is ignored.
     fn given_up(&self, address: IpAddr) -> impl Iterator<Item = &str> {
         let before = match self.announced.get(&address) {
             Some(Announced::Layer2(candidates)) => &**candidates,

@@ -18,7 +18,7 @@ const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 /// The hop limit of neighbour discovery, which proves that a packet was not routed.
-const NEAR: u8 = 255;
+const NDP_HOP_LIMIT: u8 = 255;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xFF02, 0, 0, 0, 0, 0, 0, 1);
 /// The option types for the source and the target link-layer address.
 const SOURCE_MAC: u8 = 1;
@@ -34,7 +34,7 @@ pub(crate) enum Message {
     Question(Question),
     /// A machine announces the address as its own.
     Claim {
-        /// The address.
+        /// The claimed address.
         address: IpAddr,
         /// The machine's MAC.
         mac: Mac,
@@ -51,7 +51,6 @@ pub(crate) struct Question {
     asker_mac: Mac,
 }
 
-/// Takes the first `N` bytes.
 fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     let (first, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
@@ -98,7 +97,7 @@ impl Message {
         let destination = Ipv6Addr::from(take::<16>(&mut packet)?);
         let message = packet.get(..length)?;
         if version >> 4 != 6
-            || (next, hops) != (ICMPV6, NEAR)
+            || (next, hops) != (ICMPV6, NDP_HOP_LIMIT)
             || checksum(source, destination, message) != 0
         {
             return None;
@@ -125,7 +124,7 @@ impl Message {
     }
 }
 
-/// The Ethernet address in an option, if there is one; `None` when the options are broken.
+/// The MAC in an NDP link-layer address option, if present; `None` if the options are malformed.
 fn mac_option(mut options: &[u8], wanted: u8) -> Option<Option<Mac>> {
     let mut found = None;
     while let [kind, eights, ..] = *options {
@@ -208,7 +207,7 @@ fn advertisement(target: Ipv6Addr, own: Mac, (mac, to): (Mac, Ipv6Addr), flags: 
         &IPV6,
         &[0x60, 0, 0, 0],
         &length,
-        &[ICMPV6, NEAR],
+        &[ICMPV6, NDP_HOP_LIMIT],
         &target.octets(),
         &to.octets(),
     ];

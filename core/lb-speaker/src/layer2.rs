@@ -15,7 +15,6 @@ use crate::heartbeat::{Peer, Peers};
 const REPEATS: u8 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The pending announcements of an address.
 #[derive(Clone, Copy, Debug)]
 struct PendingAnnouncements {
     left: u8,
@@ -25,7 +24,7 @@ struct PendingAnnouncements {
 /// This node's role for the addresses announced by ARP and NDP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Duties {
-    /// The addresses that it currently answers for.
+    /// The addresses that this node currently answers for.
     pub addresses: BTreeSet<IpAddr>,
     /// The standbys for this node, to which it sends heartbeats.
     pub successors: BTreeSet<Peer>,
@@ -88,7 +87,7 @@ pub struct Layer2 {
 }
 
 impl Layer2 {
-    /// Answers for these from now on, and for no others; new ones are announced at once.
+    /// Sets the addresses to answer for. New ones are announced at once.
     pub fn set(&mut self, addresses: &BTreeSet<IpAddr>, now: Time) {
         self.addresses.retain(|address, _| addresses.contains(address));
         for address in addresses {
@@ -98,7 +97,7 @@ impl Layer2 {
         }
     }
 
-    /// The addresses.
+    /// The addresses that this node answers for.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.addresses.keys().copied()
     }

@@ -1,4 +1,4 @@
-//! A session with a router that is written by hand here; `shell/lb-speaker` meets a real one.
+//! A BGP session against a scripted router. `shell/lb-speaker` tests against a real one.
 
 use knarr_lb_speaker_core::Time;
 use knarr_lb_speaker_core::bgp::{Ended, Problem, Routes, Session, Speaker};
@@ -18,14 +18,14 @@ pub fn speaker() -> Speaker {
     }
 }
 
-/// A message from its length on.
+/// Builds a BGP message from the hex bytes that follow the marker.
 pub fn message(hex: &str) -> Vec<u8> {
     let digits: String = hex.split_whitespace().collect();
     let pair = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16).unwrap();
     [vec![0xFF; 16], (0..digits.len()).step_by(2).map(pair).collect()].concat()
 }
 
-/// The messages in some output, each from its length on.
+/// The messages in a session's output, as hex without their markers.
 pub fn told(session: &mut Session) -> Vec<String> {
     let output = session.take_output();
     let mut rest = &output[..];
@@ -112,7 +112,7 @@ fn keepalives_are_sent_and_the_hold_timer_expires() {
     assert_eq!(ended, Ended::ByUs(Problem(4, 0)));
 }
 
-/// The router's OPEN, with the capability to keep routes.
+/// The router's OPEN, with the graceful restart capability.
 pub fn open_that_keeps_routes() -> Vec<u8> {
     message(
         "0035 01 04 fc00 005a c0000209 18 02 16 0104 0001 0001 0104 0002 0001 4104 0000fc00 \

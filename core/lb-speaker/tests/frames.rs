@@ -1,4 +1,4 @@
-//! Frames as other machines send them, and what no machine sends.
+//! Tests with real ARP and NDP frames, and with malformed ones.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -7,7 +7,7 @@ use knarr_lb_speaker_core::{Layer2, Mac, Reaction, Time};
 use proptest::prelude::*;
 
 const OWN: Mac = [2, 0, 0, 0, 0, 1];
-/// Asked by `arping` and by Linux's kernel.
+/// Requests as sent by `arping` and by the Linux kernel.
 const WHO_HAS_V4: &str = "ffffffffffff 020000000009 0806 0001080006040001 020000000009 c0000209 \
                           000000000000 c000020a";
 const WHO_HAS_V6: &str = "3333ff000010 020000000009 86dd 6000000000203aff \

@@ -198,7 +198,7 @@ fn announcer_sends_heartbeats_to_a_not_ready_successor() {
     assert_eq!(told, ["192.0.2.1".parse::<IpAddr>().unwrap()]);
 }
 
-/// A node dies just after a heartbeat, and the next one checks at any phase of its interval.
+/// The owner dies just after a heartbeat, and the standby may check at any point of its interval.
 #[test]
 fn next_node_announces_the_address_within_a_second() {
     let mut world = Fixture::default();

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 pub const FIELD_MANAGER: &str = "knarr-manifests";
 /// The label of the ConfigMaps that hold a [`Status`], and the annotation of applied objects.
 pub const LABEL: &str = "knarr.io/manifest";
-/// Their namespace.
+/// The namespace of the status ConfigMaps.
 pub const NAMESPACE: &str = "kube-system";
 /// Deleting one of these destroys data.
 const NEVER_PRUNED: [&str; 4] =
@@ -48,7 +48,7 @@ pub struct Reference {
 }
 
 impl Reference {
-    /// Of a manifest or a live object.
+    /// The reference to a manifest or a live object.
     pub fn of(object: &Value) -> Self {
         let field = |pointer| text(object, pointer).to_owned();
         Self {
@@ -190,7 +190,7 @@ impl Status {
         (text(map, "/metadata/name") == Self::name(&status.file)).then_some(status)
     }
 
-    /// The ConfigMap.
+    /// The ConfigMap that stores this status.
     pub fn to_config_map(&self) -> Value {
         let Self { file, server, state, message, objects } = self;
         json!({"apiVersion": "v1", "kind": "ConfigMap",

@@ -30,7 +30,7 @@ pub(crate) const POD_START: &[f64] = &[
 ];
 pub(crate) const STORAGE: &[f64] =
     &[0.1, 0.25, 0.5, 1., 2.5, 5., 10., 15., 25., 50., 120., 300., 600.];
-/// A subset of upstream's 80.
+/// A subset of upstream's 80 buckets.
 pub(crate) const NETWORK_PROGRAMMING: &[f64] =
     &[0.25, 0.5, 1., 2., 3., 4., 5., 10., 15., 20., 30., 45., 60., 120., 300.];
 pub(crate) const MILLISECONDS: &[f64] = &exponential::<15>(0.001, 2.);

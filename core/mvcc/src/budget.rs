@@ -8,7 +8,7 @@ use crate::command::Command;
 use crate::keyspace::{Keyspace, weight, weight_of};
 use crate::model::{Op, Txn};
 
-/// Updates of existing keys may exceed the budget by the budget divided by this.
+/// Updates of existing keys may exceed the quota by `1 / RESERVE` of it.
 const RESERVE: usize = 16;
 
 /// An upper bound of the bytes that a command adds to the latest versions.
@@ -57,7 +57,7 @@ fn fresh(key: &[u8], len: usize) -> Option<Growth> {
     Some(Growth { bytes: weight_of(key.len(), len), fresh: true })
 }
 
-/// A command's growth, given that of each put by `grows`; `None` if it adds nothing.
+/// A command's growth; `None` if it adds nothing. `grows` computes the growth from one put.
 fn growth(command: &Command, grows: &impl Fn(&[u8], usize) -> Option<Growth>) -> Option<Growth> {
     match command {
         Command::Txn(txn) => growth_of(txn, grows),

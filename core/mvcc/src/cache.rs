@@ -35,7 +35,7 @@ pub struct HistoryLimits {
 }
 
 impl Keyspace {
-    /// The cache's size limit in bytes, and the revision up to which changes are too old for it.
+    /// The cache's size limit in bytes, and the newest revision that is too old to be cached.
     pub(crate) fn cache_limits(&self, limits: HistoryLimits) -> (usize, Revision) {
         let HistoryLimits { budget, cache, quota } = limits;
         let share = (self.live_bytes() / 100).saturating_mul(cache.percent).saturating_sub(budget);

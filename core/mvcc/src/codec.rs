@@ -410,7 +410,6 @@ fn put_txn(out: &mut Vec<u8>, txn: &Txn) {
     put_list(out, &txn.failure, put_op);
 }
 
-/// The unread input.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {

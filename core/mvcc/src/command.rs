@@ -35,7 +35,7 @@ pub enum Command {
     },
     /// Changes the settings.
     Settings(Change),
-    /// A command that applies only if the settings still have the version that authorized it.
+    /// A command that applies only if the settings are still at the version that authorized it.
     Under {
         /// The expected settings version.
         settings: u64,

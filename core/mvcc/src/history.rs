@@ -13,10 +13,10 @@ use crate::model::{Event, KeyRange, Revision};
 use crate::past::Omitted;
 use crate::version::{Version, weight};
 
-/// How many events one call examines before it returns, matching or not: it bounds how long a
-/// reader of a quiet range holds the keyspace.
+/// The most events that one call scans, matching or not. This bounds how long a watcher of a quiet
+/// range locks the keyspace.
 const SCAN_LIMIT: usize = 65_536;
-/// How many changes a piece for the archive spans, selected or not.
+/// The most changes that one [`Piece`] spans, selected or not.
 const PIECE_CHANGES: usize = 4096;
 
 /// All changes above the floor revision. Leftover changes at the floor itself are never read.
@@ -30,9 +30,9 @@ pub(crate) struct History {
     hold: Revision,
     /// Revisions pinned by readers. The floor must not rise above the lowest.
     readers: Vec<Revision>,
-    /// The weight of the changes that are not cached.
+    /// The memory cost of the uncached changes, in bytes.
     bytes: usize,
-    /// The oldest changes: over the budget, and kept only by the history cache.
+    /// The number of cached changes: the oldest ones, which exceed the history budget.
     cached: usize,
     cached_bytes: usize,
 }
@@ -165,12 +165,12 @@ impl Keyspace {
         self.history.floor
     }
 
-    /// Bytes the held history weighs, without the history cache.
+    /// The memory cost of the history in bytes, excluding the history cache.
     pub fn history_bytes(&self) -> usize {
         self.history.bytes
     }
 
-    /// Bytes the history cache weighs.
+    /// The memory cost of the history cache, in bytes.
     pub fn cached_bytes(&self) -> usize {
         self.history.cached_bytes
     }
@@ -383,7 +383,7 @@ impl Change {
         Event { revision: self.revision, key, new, old: self.old.as_ref().map(Version::kv) }
     }
 
-    /// Whether it updates an existing key under a prefix.
+    /// Whether the change updates an existing key under a prefix.
     fn updates(&self, prefix: &[u8]) -> bool {
         self.old.is_some() && self.new.is_live() && self.new.key().starts_with(prefix)
     }

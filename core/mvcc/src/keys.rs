@@ -33,7 +33,6 @@ impl Key {
 
 /// An item of a sorted block.
 trait Ordered {
-    /// The sort key.
     fn bytes(&self) -> &[u8];
 }
 
@@ -59,7 +58,7 @@ const STEP: usize = 8;
 struct Block<T> {
     /// A lower bound of its keys.
     low: Box<[u8]>,
-    /// The length of the prefix of `low` that all its keys share.
+    /// The length of the common prefix of the block's keys, which is a prefix of `low`.
     common: usize,
     /// For each item, the eight bytes after the common prefix, padded with zeros.
     next: Vec<u64>,
@@ -69,7 +68,7 @@ struct Block<T> {
 /// All keys, in order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Keys {
-    /// No inner block is empty.
+    /// The outer blocks. No inner block is empty.
     blocks: Vec<Block<Block<Key>>>,
     len: usize,
 }
@@ -282,7 +281,6 @@ impl<T: Ordered> Block<T> {
     }
 }
 
-/// The length of the common prefix of two keys.
 fn common(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }

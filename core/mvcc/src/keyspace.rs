@@ -136,7 +136,7 @@ impl Keyspace {
         self.compacted.max(self.history.floor())
     }
 
-    /// Number of keys that exist now or in the held past.
+    /// The number of keys that exist now or in the retained history.
     pub fn held_keys(&self) -> usize {
         self.keys.len()
     }
@@ -259,12 +259,12 @@ impl Keyspace {
         self.keys_of(range).filter_map(move |key| self.history.at(key, at))
     }
 
-    /// The newest versions of a range, writes of the running command included.
+    /// The latest versions in a range, including the writes of the command being applied.
     pub(crate) fn live(&self, range: &KeyRange) -> impl Iterator<Item = &Version> + use<'_> {
         self.keys_of(range).filter_map(Key::live)
     }
 
-    /// The newest version of a key, writes of the running command included.
+    /// The latest version of a key, including the writes of the command being applied.
     pub(crate) fn live_key(&self, key: &[u8]) -> Option<&Version> {
         self.keys.get(key).and_then(Key::live)
     }

@@ -10,12 +10,12 @@ use crate::version::Version;
 pub struct Revision(pub u64);
 
 impl Revision {
-    /// The one after it.
+    /// The next revision.
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }
 
-    /// The one before it; 0 has none.
+    /// The previous revision, saturating at 0.
     pub fn previous(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
@@ -90,7 +90,7 @@ pub enum CompareOp {
     Less,
 }
 
-/// A guard of a transaction: holds when every key of the range satisfies it.
+/// A condition of a transaction. It holds if every key in the range satisfies it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
     /// The key range.
@@ -147,7 +147,7 @@ pub enum OrderBy {
 /// The projection of a range request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Part {
-    /// All.
+    /// Keys, values and metadata.
     #[default]
     Whole,
     /// All but the values.
@@ -192,11 +192,11 @@ pub enum Op {
 /// If all of `compare` hold then `success`, else `failure`; all writes share one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Txn {
-    /// Guards, all must hold.
+    /// The conditions, all of which must hold.
     pub compare: Vec<Compare>,
-    /// Done when they hold.
+    /// The operations to run if the conditions hold.
     pub success: Vec<Op>,
-    /// Done when they do not.
+    /// The operations to run otherwise.
     pub failure: Vec<Op>,
 }
 
@@ -205,7 +205,7 @@ pub struct Txn {
 pub struct RangeResult {
     /// The key-values, up to the limit.
     pub kvs: Vec<KeyValue>,
-    /// How many keys the range holds, limit and bounds aside.
+    /// The number of keys in the range, ignoring the limit and the revision bounds.
     pub count: usize,
     /// Whether the limit left some out.
     pub more: bool,
@@ -214,7 +214,7 @@ pub struct RangeResult {
 /// The result of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResponse {
-    /// The version that was replaced, if any; of a put and of an amendment.
+    /// The result of a put or an amend: the replaced version, if any.
     Put(Option<Version>),
     /// The versions that were deleted, in key order.
     Delete(Vec<Version>),
@@ -229,7 +229,7 @@ pub enum OpResponse {
 pub struct TxnResponse {
     /// The store's revision after it.
     pub revision: Revision,
-    /// Whether the guards held.
+    /// Whether the conditions held.
     pub succeeded: bool,
     /// One answer per operation of the branch taken.
     pub responses: Vec<OpResponse>,

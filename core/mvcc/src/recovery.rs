@@ -10,13 +10,13 @@ use crate::model::Revision;
 
 /// 2026-01-01 in milliseconds. A clock before it was never set.
 const EARLIEST_MS: u64 = 1_767_225_600_000;
-/// The least advance if the clock is unusable: the value in etcd's documentation.
+/// The minimum revision bump if the clock is unusable: the value in etcd's documentation.
 pub const BUMP: u64 = 1_000_000_000;
-/// Bounds what an unusable clock adds to that: 11 days in microseconds.
+/// The most that an unusable clock adds to [`BUMP`]: 11 days in microseconds.
 const MAX_SPREAD: u64 = 1_000_000_000_000;
 
 impl Revision {
-    /// The revision at which a state at this one continues if it is recovered at `wall_ms`.
+    /// The revision at which a store at this revision continues if it is recovered at `wall_ms`.
     #[must_use]
     pub fn after_recovery(self, wall_ms: u64) -> Self {
         let micros = wall_ms.saturating_mul(1000);

@@ -46,7 +46,7 @@ fn directories(key: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// The keys that changed in [`Segment::LEN`] consecutive revisions.
 #[derive(Clone, Debug)]
 pub struct Segment {
-    /// It begins after this revision.
+    /// The last revision before the segment.
     after: Revision,
     /// Sorted by [`Segment::finish`].
     entries: Vec<u64>,
@@ -58,7 +58,7 @@ impl Segment {
     /// The number of revisions in a segment.
     pub const LEN: u64 = 1 << OFFSET_BITS;
 
-    /// The bounds of the segment that follows a cursor: above the first, up to the second.
+    /// The revision bounds of the segment that follows a cursor, as (exclusive, inclusive).
     pub fn bounds(cursor: Revision) -> (Revision, Revision) {
         let after = cursor.0 - cursor.0 % Self::LEN;
         (Revision(after), Revision(after.saturating_add(Self::LEN)))

@@ -66,7 +66,7 @@ pub enum Item {
         /// The new version; `None` when deleted.
         new: Option<KeyValue>,
     },
-    /// When revisions were made.
+    /// A timestamp mark.
     Mark(Mark),
     /// A change with its previous version. History archives consist of these and of marks; a
     /// snapshot already contains the previous version.
@@ -88,7 +88,7 @@ pub struct Walk {
 enum Stage {
     /// The small items that must be captured at one instant.
     Head(Vec<Item>),
-    /// The keys after this one.
+    /// The keys at the floor revision, resuming after this key.
     Base(Option<Bytes>),
     /// The changes after this revision.
     Changes(Revision),

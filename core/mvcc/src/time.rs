@@ -54,7 +54,7 @@ impl Marks {
         self.0.get(later).map(|mark| mark.revision)
     }
 
-    /// Drops the marks that date only revisions before `floor`.
+    /// Drops the marks that are only needed for revisions before `floor`.
     pub(crate) fn forget(&mut self, floor: Revision) {
         while self.0.get(1).is_some_and(|second| second.revision < floor) {
             self.0.pop_front();
@@ -63,7 +63,7 @@ impl Marks {
 }
 
 impl Keyspace {
-    /// When the revisions of the held history were made.
+    /// The timestamp marks of the retained history.
     pub fn marks(&self) -> &Marks {
         &self.marks
     }

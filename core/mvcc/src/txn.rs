@@ -32,8 +32,8 @@ impl Keyspace {
         Ok(response)
     }
 
-    /// Evaluates the guards along the transaction's path, and refuses it if an operation would
-    /// fail.
+    /// Evaluates the compares and records the branches taken. Refuses the transaction if an
+    /// operation on that path would fail.
     fn decide(&self, txn: &Txn, path: &mut Path) -> Result<(), Refusal> {
         let holds = txn.compare.iter().all(|compare| self.holds(compare));
         path.push(holds);

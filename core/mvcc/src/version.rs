@@ -75,12 +75,11 @@ impl Version {
         Revision(self.number(0))
     }
 
-    /// The key's create revision.
     pub(crate) fn created(&self) -> Revision {
         Revision(self.number(1))
     }
 
-    /// 1 at creation, plus one with each put.
+    /// etcd's `version`: 1 at creation, plus one with each put.
     pub(crate) fn count(&self) -> u64 {
         self.number(2)
     }

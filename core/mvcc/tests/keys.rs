@@ -1,4 +1,4 @@
-//! Many keys: where they are kept must not show.
+//! Tests with many keys: the block layout of the index must not be observable.
 
 use std::collections::BTreeMap;
 

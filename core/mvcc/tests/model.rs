@@ -1,4 +1,5 @@
-//! The keyspace against the naive model, and the codec against itself and against garbage.
+//! Property tests: the keyspace against the reference model, and the codec on round trips and
+//! garbage.
 
 use bytes::Bytes;
 use knarr_mvcc_core::*;
@@ -66,7 +67,8 @@ fn query() -> impl Strategy<Value = Query> {
     )
 }
 
-/// Leases in transactions are tested by script; unknown ones would refuse nearly all of these.
+/// Transactions without leases, because an unknown lease would get nearly all of them refused.
+/// Golden scripts test leases.
 fn txn() -> impl Strategy<Value = Txn> {
     let leaf = prop_oneof![
         3 => (key(), "[xy]{0,2}").prop_map(|(key, value)| {

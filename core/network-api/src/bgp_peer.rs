@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use knarr_api_core::{LabelSelector, Resource};
 
-/// The resource.
+/// The BGPPeer resource.
 pub const BGP_PEERS: Resource = Resource::new("network.knarr.io/v1", "bgppeers");
 
 /// The Secret in `kube-system` with the passwords of routers. Nodes may read it, and no other.
@@ -20,15 +20,15 @@ pub const PASSWORDS: &str = "bgp-passwords";
 pub struct BgpPeer {
     /// The router's address.
     pub address: IpAddr,
-    /// The TCP port there.
+    /// The router's TCP port.
     pub port: u16,
-    /// Its AS number.
+    /// The router's AS number.
     pub peer_asn: u32,
-    /// That of the nodes.
+    /// The nodes' AS number.
     pub my_asn: u32,
     /// The BGP hold time, in seconds.
     pub hold_seconds: u16,
-    /// Whether it keeps a node's routes while knarr restarts there.
+    /// Enables graceful restart: the router keeps a node's routes while knarr restarts on the node.
     pub graceful_restart: bool,
     /// Whether nodes advertise their Pod CIDRs to it, and route traffic for remote Pods through it.
     pub advertise_pod_cidrs: bool,
@@ -85,7 +85,7 @@ fn port() -> u16 {
     179
 }
 
-/// Gives a keep-alive every three seconds, as is usual inside data centres.
+/// The default hold time. It gives a keep-alive every three seconds, as is usual in data centres.
 fn hold_seconds() -> u16 {
     9
 }

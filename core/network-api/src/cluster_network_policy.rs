@@ -15,7 +15,7 @@ use crate::network_policy::{Numbers, PodPeers, Port, id};
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{LabelSelector, Resource};
 
-/// The resource.
+/// The ClusterNetworkPolicy resource.
 pub const CLUSTER_NETWORK_POLICIES: Resource =
     Resource::new("policy.networking.k8s.io/v1alpha2", "clusternetworkpolicies");
 /// The namespace of the slices with the addresses of peers.
@@ -23,7 +23,7 @@ pub const SLICES_IN: &str = "kube-system";
 /// The prefix of peer ids, which distinguishes them from those of NetworkPolicies.
 pub const ID_PREFIX: &str = "cluster-";
 
-/// When a policy counts.
+/// When a policy is evaluated, relative to NetworkPolicies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub enum Tier {
     /// Before NetworkPolicies.
@@ -36,9 +36,9 @@ pub enum Tier {
 /// A rule's verdict on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub enum Action {
-    /// It is let in, or out.
+    /// Allows the connection.
     Accept,
-    /// It is not.
+    /// Denies the connection.
     Deny,
     /// The next tier decides.
     Pass,
@@ -48,7 +48,7 @@ pub enum Action {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Object")]
 pub struct ClusterNetworkPolicy {
-    /// When it counts.
+    /// The tier in which the policy is evaluated.
     pub tier: Tier,
     /// Within a tier, lower values are evaluated first.
     pub priority: u16,
@@ -65,18 +65,18 @@ pub struct ClusterNetworkPolicy {
 /// An action and the connections that it matches.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rule {
-    /// That.
+    /// The verdict on matching connections.
     pub action: Action,
-    /// Those with them.
+    /// The peers to match.
     pub peers: Vec<Peer>,
-    /// At these ports; empty for all protocols and ports.
+    /// The ports to match; empty for all protocols and ports.
     pub ports: Vec<Port>,
 }
 
-/// The other side.
+/// The remote end of a connection.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Peer {
-    /// Pods with a network of their own.
+    /// Pods that do not use the host network.
     Pods(PodPeers),
     /// Nodes.
     Nodes(NodePeers),
@@ -84,7 +84,7 @@ pub enum Peer {
     Network(Cidr),
 }
 
-/// Nodes on the other side.
+/// The nodes that a peer selects.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodePeers {
     /// Selects the nodes.
@@ -189,7 +189,7 @@ impl From<Object> for ClusterNetworkPolicy {
 }
 
 impl RawRule {
-    /// `None` where something in it is not known.
+    /// Converts the rule; `None` if it has an unsupported part.
     fn read(&self) -> Option<Rule> {
         let mut all = Vec::new();
         for raw in &self.peers {
@@ -197,7 +197,7 @@ impl RawRule {
         }
         let ports: Option<Vec<Vec<Port>>> = self.protocols.iter().map(ports).collect();
         let ports: Vec<Port> = ports?.into_iter().flatten().collect();
-        // Only Pods have ports with names.
+        // Named ports exist only on Pods.
         let is_named = |port: &Port| matches!(port.numbers, Numbers::Named(_));
         let is_pods = |peer: &Peer| matches!(peer, Peer::Pods(_));
         let fits = all.iter().all(is_pods) || !ports.iter().any(is_named);
@@ -211,7 +211,7 @@ fn chosen(choice: &Choice) -> Option<(&str, &Value)> {
     set.next().map(|(field, value)| (field.as_str(), value))
 }
 
-/// The peers that one entry stands for.
+/// Parses one peer entry.
 fn peers(raw: &Choice) -> Option<Vec<Peer>> {
     let everything = json!({});
     let pods = |namespaces: &Value, pods: &Value| {
@@ -240,7 +240,7 @@ fn peers(raw: &Choice) -> Option<Vec<Peer>> {
     Some([one?].into())
 }
 
-/// The ports that one entry stands for: a name may be that of a port of any protocol.
+/// Parses one port entry. A named port expands to every protocol.
 fn ports(raw: &Choice) -> Option<Vec<Port>> {
     let (protocol, value) = match chosen(raw)? {
         ("destinationNamedPort", name) => {

@@ -15,7 +15,7 @@ use serde_json::Value;
 use knarr_api_core::ip::{self, Cidr, Class, Family};
 use knarr_api_core::{LabelSelector, Resource};
 
-/// The resource.
+/// The IPPool resource.
 pub const IP_POOLS: Resource = Resource::new("network.knarr.io/v1", "ippools");
 /// The ranges that cannot be assigned; [`Class::unusable`] gives the reason.
 const UNUSABLE: [&str; 8] = [
@@ -29,7 +29,7 @@ const UNUSABLE: [&str; 8] = [
     "ff00::/8",
 ];
 
-/// Addresses from the first to the last, of one family.
+/// An inclusive range of addresses of one family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AddressRange {
     first: IpAddr,
@@ -158,7 +158,7 @@ pub struct IpPool {
     pub avoid_buggy_ips: bool,
     /// Selects the Services that may use it.
     pub services: LabelSelector,
-    /// In which namespaces.
+    /// Selects the namespaces of those Services.
     pub namespaces: LabelSelector,
     /// Selects the nodes that announce its addresses.
     pub nodes: LabelSelector,
@@ -174,7 +174,7 @@ impl IpPool {
     /// The condition type that reports whether a pool is usable.
     pub const READY: &str = "Ready";
 
-    /// Whether an address is one of its own.
+    /// Whether an address is in the pool.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.ranges.iter().any(|range| range.contains(address))
     }

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{LabelSelector, Resource};
 
-/// The resource.
+/// The NetworkPolicy resource.
 pub const NETWORK_POLICIES: Resource = Resource::new("networking.k8s.io/v1", "networkpolicies");
 /// The label of slices with the addresses of a peer, by its [`PodPeers::id`].
 pub const PEERS: &str = "networkpolicy.knarr.io/peers";
@@ -43,7 +43,7 @@ pub struct Rule {
     pub ports: Vec<Port>,
 }
 
-/// The other side.
+/// The remote end of a connection.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Peer {
     /// Pods.
@@ -52,7 +52,7 @@ pub enum Peer {
     Block(Cidr, Vec<Cidr>),
 }
 
-/// Pods on the other side.
+/// The Pods that a peer selects.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PodPeers {
     /// The namespace selector; `None` for the policy's own namespace.
@@ -76,7 +76,7 @@ pub struct Port {
     pub numbers: Numbers,
 }
 
-/// Numbers of ports.
+/// A port range or a named port.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Numbers {
     /// An inclusive port range.

@@ -17,7 +17,7 @@ use knarr_api_core::ObjectKey;
 
 /// The namespace of the Service that lists the configured ports.
 pub const NAMESPACE: &str = "kube-system";
-/// Its name.
+/// The name of that Service.
 pub const NAME: &str = "reserved-ports";
 /// The reason of Events about an object that requests a reserved port.
 pub const REASON: &str = "ReservedPort";
@@ -80,7 +80,7 @@ impl ReservedPorts {
         self.add("UDP", port, "heartbeats");
     }
 
-    /// Every reserved port, after its protocol.
+    /// Every reserved port, as (protocol, port).
     pub fn iter(&self) -> impl Iterator<Item = (&str, u16)> {
         self.0.iter().flat_map(|(port, all)| all.keys().map(|protocol| (&**protocol, *port)))
     }

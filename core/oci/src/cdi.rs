@@ -21,7 +21,7 @@ use crate::spec::{
 /// Annotations of a container with this prefix list devices, separated by commas. Only device
 /// plugins set them: the annotations of a Pod do not reach its containers.
 pub const ANNOTATION_PREFIX: &str = "cdi.k8s.io/";
-/// Most devices of one container.
+/// The maximum number of CDI devices per container.
 const MAX_DEVICES: usize = 1024;
 
 /// A container's distinct CDI devices: from the CRI field, then from annotations.
@@ -178,7 +178,7 @@ impl ContainerEdits {
         Ok(())
     }
 
-    /// Makes the changes.
+    /// Applies the edits to a container's spec.
     pub fn apply(&self, spec: &mut ContainerSpec) {
         for variable in &self.env {
             let name = variable.split('=').next().unwrap_or_default();

@@ -10,7 +10,7 @@ use crate::spec::{DeviceKind, DeviceRule};
 /// The kernel's CFS period, in microseconds.
 pub(crate) const DEFAULT_CPU_PERIOD: i64 = 100_000;
 
-/// A text to write.
+/// A value to write to a cgroup file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
     /// Version 1 controller; empty for version 2.
@@ -31,7 +31,7 @@ fn positive(value: i64) -> Option<i64> {
     (value > 0).then_some(value)
 }
 
-/// A limit where -1 means none and 0 means unset.
+/// Interprets a CRI limit, in which -1 means unlimited and 0 means unset.
 fn limit(value: i64) -> Option<i64> {
     (value != 0).then_some(value)
 }
@@ -65,7 +65,7 @@ pub fn huge_pages(resources: &LinuxContainerResources, is_v1: bool) -> Vec<Setti
     let (controller, file) = if is_v1 { ("hugetlb", "limit_in_bytes") } else { ("", "max") };
     let bound = |own: &HugepageLimit| {
         let name = format!("hugetlb.{}.{file}", own.page_size);
-        // A kernel without the controller bounds nothing, as upstream's runtimes have it.
+        // Without the hugetlb controller a limit of 0 is skipped, as in upstream's runtimes.
         Setting { optional: own.limit == 0, ..setting(controller, &name, own.limit) }
     };
     resources.hugepage_limits.iter().map(bound).collect()

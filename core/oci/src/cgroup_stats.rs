@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 /// A cgroup's cumulative counters and current usage, in bytes and nanoseconds.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CgroupStats {
-    /// Time on processors.
+    /// The total CPU time.
     pub cpu: u64,
     /// The CPU time in user mode.
     pub cpu_user: u64,
@@ -24,11 +24,11 @@ pub struct CgroupStats {
     pub memory_working_set: u64,
     /// Anonymous memory (RSS).
     pub memory_rss: u64,
-    /// Pages of files.
+    /// The page cache.
     pub memory_cache: u64,
     /// The file-backed memory that processes have mapped.
     pub memory_mapped_file: u64,
-    /// Pages on a swap device.
+    /// Swap usage.
     pub swap: u64,
     /// The number of page faults.
     pub page_faults: u64,
@@ -49,7 +49,7 @@ pub struct CgroupStats {
 /// CFS throttling counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Throttling {
-    /// Periods that passed.
+    /// The number of elapsed CFS periods.
     pub periods: u64,
     /// The number of throttled periods.
     pub throttled: u64,
@@ -75,33 +75,33 @@ pub struct Io {
 /// Pressure stall information (PSI).
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Pressure {
-    /// For processors.
+    /// CPU pressure.
     pub cpu: Stall,
-    /// For memory.
+    /// Memory pressure.
     pub memory: Stall,
-    /// For disks.
+    /// IO pressure.
     pub io: Stall,
 }
 
 /// The `some` and `full` stall times of one resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Stall {
-    /// At least one task.
+    /// The time in which at least one task was stalled.
     pub some: StallTime,
-    /// All tasks.
+    /// The time in which all tasks were stalled.
     pub full: StallTime,
 }
 
 /// Averages in percent over 10, 60 and 300 seconds, and the total in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct StallTime {
-    /// Percents.
+    /// `avg10`, `avg60` and `avg300`, in percent.
     pub averages: [f64; 3],
-    /// Microseconds.
+    /// The total stall time, in microseconds.
     pub total: u64,
 }
 
-/// The number after a word at the beginning of a line.
+/// The number on the line that starts with `word`, in a flat keyed cgroup file.
 fn number(text: Option<&String>, word: &str) -> u64 {
     let lines = text.map_or("", String::as_str).lines();
     let value = { lines }.find_map(|line| line.strip_prefix(word)?.strip_prefix(' '));
@@ -209,13 +209,13 @@ pub fn v1(read: impl Fn(&str, &str) -> Option<String>) -> CgroupStats {
         memory_limit: memory("memory.limit_in_bytes").filter(|limit| *limit < NO_LIMIT),
         tasks: whole(read("pids", "pids.current").as_ref()).unwrap_or(0),
         oom_kills: number(read("memory", "memory.oom_control").as_ref(), "oom_kill"),
-        // No group is made for that controller (`blkio`).
+        // No `blkio` cgroup is created, so there are no IO counters.
         io: Vec::new(),
         pressure: None,
     }
 }
 
-/// The links of a network namespace.
+/// The counters of one network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InterfaceStats {
     /// The link's name.

@@ -10,11 +10,11 @@ use serde::Deserialize;
 /// A registry's authentication challenge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Challenge {
-    /// Name and password.
+    /// User name and password.
     Basic,
-    /// A token of the service at `realm`.
+    /// A bearer token from the token service at `realm`.
     Bearer {
-        /// Its URL.
+        /// The token service's URL.
         realm: String,
         /// The service that the token is for.
         service: String,

@@ -16,7 +16,7 @@ use serde::Deserialize;
 
 use crate::go_json;
 
-/// The one registry that a name without a host means, as docker's files spell it.
+/// The registry of image names without a host, as Docker's configuration files spell it.
 const DEFAULT_REGISTRY: &str = "index.docker.io";
 
 /// A name and a password.
@@ -24,7 +24,7 @@ const DEFAULT_REGISTRY: &str = "index.docker.io";
 pub struct AuthConfig {
     /// The user name.
     pub username: String,
-    /// The secret.
+    /// The password.
     pub password: String,
 }
 
@@ -140,7 +140,7 @@ impl Entry {
     }
 }
 
-/// A location without scheme, without docker's `/v1/` and `/v2/`.
+/// Normalizes a registry location: strips the scheme and Docker's `/v1/` or `/v2/`.
 fn key(location: &str) -> String {
     let rest = location.strip_prefix("https://").or_else(|| location.strip_prefix("http://"));
     let rest = rest.unwrap_or(location);
@@ -152,7 +152,7 @@ fn key(location: &str) -> String {
     format!("{host}{}", if path == "/" { "" } else { path })
 }
 
-/// Whether a key without a scheme is for `registry/repository`.
+/// Whether a keyring key, without its scheme, matches `registry/repository`.
 #[must_use]
 pub fn matches(key: &str, image: &str) -> bool {
     let split = |text: &str| {
@@ -168,7 +168,7 @@ pub fn matches(key: &str, image: &str) -> bool {
         && globs.zip(labels).all(|(glob, label)| fits(glob.as_bytes(), label.as_bytes()))
 }
 
-/// Whether a label fits a pattern of letters, `*` and `?`.
+/// Whether a DNS label matches a glob with `*` and `?`.
 fn fits(glob: &[u8], label: &[u8]) -> bool {
     match (glob.split_first(), label.split_first()) {
         (None, None) => true,

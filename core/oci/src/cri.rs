@@ -40,7 +40,7 @@ pub struct PodSandboxMetadata {
 pub struct PodSandboxConfig {
     /// Identifies the sandbox's Pod.
     pub metadata: PodSandboxMetadata,
-    /// Host name inside; empty keeps the host's (as for host network).
+    /// The sandbox's host name; empty keeps the node's, as on the host network.
     pub hostname: String,
     /// The directory of the container logs; `ContainerConfig::log_path` is relative to it.
     pub log_directory: String,
@@ -69,7 +69,7 @@ pub struct NetworkAttachment {
     pub name: String,
     /// Its namespace.
     pub namespace: String,
-    /// The name of the link inside.
+    /// The interface name in the Pod.
     pub interface: String,
     /// The requested IP addresses.
     pub ips: Vec<String>,
@@ -105,7 +105,7 @@ pub struct PortMapping {
     pub host_ip: String,
 }
 
-/// The Linux half of a sandbox.
+/// The Linux-specific settings of a sandbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LinuxPodSandboxConfig {
@@ -198,7 +198,7 @@ pub struct ContainerConfig {
     pub envs: Vec<KeyValue>,
     /// Mounts besides the default ones, in order.
     pub mounts: Vec<Mount>,
-    /// Device nodes of the host to show.
+    /// The host devices to expose.
     pub devices: Vec<Device>,
     /// Devices by their qualified names (`CDI_devices`).
     #[serde(default)]
@@ -211,7 +211,7 @@ pub struct ContainerConfig {
     pub log_path: String,
     /// Keep standard input open for `attach`.
     pub stdin: bool,
-    /// Close it when the first `attach` ends.
+    /// Close standard input when the first `attach` ends.
     #[serde(default)]
     pub stdin_once: bool,
     /// Give the process a terminal.
@@ -226,9 +226,9 @@ pub struct ContainerConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ImageSpec {
-    /// A reference, or the id of an image that is here.
+    /// An image reference, or the id of a local image.
     pub image: String,
-    /// The reference that the user wrote; empty when `image` is it.
+    /// The reference that the user wrote; empty if it equals `image`.
     pub user_specified_image: String,
     /// The digest that the image resolved to.
     pub image_ref: String,
@@ -249,10 +249,10 @@ pub struct KeyValue {
     pub value: String,
 }
 
-/// A device node of the host shown in a container.
+/// A host device exposed in a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
-    /// Path inside.
+    /// The path in the container.
     pub container_path: String,
     /// Path on the host.
     pub host_path: String,
@@ -272,29 +272,29 @@ pub enum MountPropagation {
     Bidirectional,
 }
 
-/// A host path, or an image, shown in a container.
+/// A host path or an image, mounted in a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mount {
-    /// Absolute path inside.
+    /// The absolute path in the container.
     pub container_path: String,
     /// The absolute host path, created as a directory if missing. Empty for an image.
     pub host_path: String,
-    /// The image that is shown in place of a host path, by its id; read-only.
+    /// The image to mount read-only instead of a host path, by its id.
     pub image: Option<ImageSpec>,
     /// The relative path to mount, resolved beneath the source; empty mounts all of it.
     pub sub_path: String,
-    /// Refuse writing through this mount (not through mounts below it).
+    /// Makes this mount read-only, but not its submounts.
     pub readonly: bool,
-    /// Refuse writing through all mounts below it too.
+    /// Makes the submounts read-only too.
     pub recursive_read_only: bool,
-    /// Give all files there the container's SELinux context.
+    /// Relabels the mounted files with the container's SELinux context.
     pub selinux_relabel: bool,
     /// Propagation.
     pub propagation: MountPropagation,
 }
 
-/// The Linux half of a container.
+/// The Linux-specific settings of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LinuxContainerConfig {
@@ -314,30 +314,30 @@ pub struct LinuxContainerResources {
     pub cpu_quota: i64,
     /// Relative weight, 1024 is one CPU.
     pub cpu_shares: i64,
-    /// Memory bound in bytes.
+    /// The memory limit, in bytes.
     pub memory_limit_in_bytes: i64,
-    /// Memory and swap bound in bytes.
+    /// The limit of memory plus swap, in bytes.
     pub memory_swap_limit_in_bytes: i64,
     /// OOM score adjustment, -1000..=1000.
     pub oom_score_adj: i64,
     /// CPUs allowed, e.g. `0-1,3`.
     pub cpuset_cpus: String,
-    /// Memory nodes allowed.
+    /// The allowed NUMA nodes.
     pub cpuset_mems: String,
-    /// Most processes and threads.
+    /// The maximum number of processes and threads.
     pub pids_limit: i64,
-    /// Bounds of huge pages.
+    /// Huge page limits.
     pub hugepage_limits: Vec<HugepageLimit>,
     /// cgroup v2 files and their contents, written as they are.
     pub unified: BTreeMap<String, String>,
 }
 
-/// How many huge pages of a size may be used.
+/// The limit on huge pages of one size.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HugepageLimit {
-    /// The size as control groups name it: `2MB`.
+    /// The page size as cgroups spell it: `2MB`.
     pub page_size: String,
-    /// Bound in bytes.
+    /// The limit, in bytes.
     pub limit: u64,
 }
 
@@ -360,11 +360,11 @@ pub struct PodSandbox {
     pub metadata: PodSandboxMetadata,
     /// State.
     pub state: PodSandboxState,
-    /// When it was made.
+    /// The creation time.
     pub created_at: i64,
-    /// As given.
+    /// The labels from its configuration.
     pub labels: BTreeMap<String, String>,
-    /// As given.
+    /// The annotations from its configuration.
     pub annotations: BTreeMap<String, String>,
 }
 
@@ -373,14 +373,14 @@ pub struct PodSandbox {
 pub struct PodSandboxFilter {
     /// Matches this id; empty matches all.
     pub id: String,
-    /// Those in this state.
+    /// Matches this state.
     pub state: Option<PodSandboxState>,
     /// Matches objects with all these labels.
     pub label_selector: BTreeMap<String, String>,
 }
 
 impl PodSandboxFilter {
-    /// Whether a sandbox is wanted.
+    /// Whether a sandbox matches the filter.
     #[must_use]
     pub fn admits(&self, sandbox: &PodSandbox) -> bool {
         is_or_any(&self.id, &sandbox.id)
@@ -406,15 +406,15 @@ pub struct PodSandboxStatus {
     pub metadata: PodSandboxMetadata,
     /// State.
     pub state: PodSandboxState,
-    /// When it was made.
+    /// The creation time.
     pub created_at: i64,
-    /// Its addresses; none in the node's network.
+    /// The sandbox's IP addresses; none on the host network.
     pub network: PodSandboxNetworkStatus,
     /// Limits of the Pod as a whole, as given.
     pub resources: Option<LinuxContainerResources>,
-    /// As given.
+    /// The labels from its configuration.
     pub labels: BTreeMap<String, String>,
-    /// As given.
+    /// The annotations from its configuration.
     pub annotations: BTreeMap<String, String>,
 }
 
@@ -433,7 +433,7 @@ pub struct PodSandboxNetworkStatus {
 /// State of a container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContainerState {
-    /// Made, not started.
+    /// Created, but not started.
     #[default]
     Created,
     /// Its first process runs.
@@ -457,15 +457,15 @@ pub struct Container {
     pub state: ContainerState,
     /// The image as requested.
     pub image: ImageSpec,
-    /// The image that it was made of, by digest.
+    /// The container's image, by digest.
     pub image_ref: String,
-    /// Id of the image that it was made of.
+    /// The id of the container's image.
     pub image_id: String,
-    /// When it was made.
+    /// The creation time.
     pub created_at: i64,
-    /// As given.
+    /// The labels from its configuration.
     pub labels: BTreeMap<String, String>,
-    /// As given.
+    /// The annotations from its configuration.
     pub annotations: BTreeMap<String, String>,
 }
 
@@ -474,7 +474,7 @@ pub struct Container {
 pub struct ContainerFilter {
     /// Matches this id; empty matches all.
     pub id: String,
-    /// Those in this state.
+    /// Matches this state.
     pub state: Option<ContainerState>,
     /// Matches this sandbox's containers; empty matches all.
     pub pod_sandbox_id: String,
@@ -483,13 +483,13 @@ pub struct ContainerFilter {
 }
 
 impl ContainerFilter {
-    /// Whether a container is wanted.
+    /// Whether a container matches the filter.
     #[must_use]
     pub fn admits(&self, container: &Container) -> bool {
         self.matches(&container.id, &container.pod_sandbox_id, container.state, &container.labels)
     }
 
-    /// Whether a container with these properties is wanted.
+    /// Whether a container with these properties matches the filter.
     #[must_use]
     pub fn matches(
         &self,
@@ -514,7 +514,7 @@ pub struct ContainerStatus {
     pub metadata: ContainerMetadata,
     /// State.
     pub state: ContainerState,
-    /// When it was made.
+    /// The creation time.
     pub created_at: i64,
     /// When its process started.
     pub started_at: i64,
@@ -524,23 +524,23 @@ pub struct ContainerStatus {
     pub exit_code: i32,
     /// The image as requested.
     pub image: ImageSpec,
-    /// The image that it was made of, by digest.
+    /// The container's image, by digest.
     pub image_ref: String,
-    /// Id of that image.
+    /// The id of the container's image.
     pub image_id: String,
     /// `Completed`, `Error`, `OOMKilled`, `StartError`, …
     pub reason: String,
     /// A human-readable explanation.
     pub message: String,
-    /// As given.
+    /// The labels from its configuration.
     pub labels: BTreeMap<String, String>,
-    /// As given.
+    /// The annotations from its configuration.
     pub annotations: BTreeMap<String, String>,
     /// Its mounts besides the default ones.
     pub mounts: Vec<Mount>,
     /// Absolute path of the log file; empty for none.
     pub log_path: String,
-    /// The limits that hold for it.
+    /// The resource limits in effect.
     pub resources: LinuxContainerResources,
     /// The identity with which its first process started.
     pub user: ContainerUser,
@@ -588,7 +588,7 @@ pub struct VersionResponse {
 /// The input of `update_runtime_config`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RuntimeConfig {
-    /// Its network.
+    /// The network configuration.
     pub network_config: NetworkConfig,
 }
 
@@ -602,7 +602,7 @@ pub struct NetworkConfig {
 /// The type of a container event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ContainerEventType {
-    /// It was made.
+    /// It was created.
     Created,
     /// Its first process runs.
     Started,
@@ -620,7 +620,7 @@ pub struct ContainerEventResponse {
     pub container_id: String,
     /// The type of a container event.
     pub container_event_type: ContainerEventType,
-    /// When.
+    /// The time of the event.
     pub created_at: i64,
     /// Its sandbox.
     pub pod_sandbox_status: Option<PodSandboxStatus>,
@@ -667,14 +667,14 @@ pub struct PortForwardRequest {
     pub port: Vec<i32>,
 }
 
-/// How much of a file system is used, and which it is.
+/// The usage of a file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FilesystemUsage {
     /// Its mount point, or a directory on it.
     pub fs_id: FilesystemIdentifier,
     /// Bytes; `None` when they were not measured.
     pub used_bytes: Option<u64>,
-    /// Files and folders; `None` when they were not counted.
+    /// The inodes used; `None` if they were not counted.
     pub inodes_used: Option<u64>,
 }
 
@@ -719,9 +719,9 @@ pub struct PodSandboxAttributes {
 pub struct PodSandboxStats {
     /// The sandbox.
     pub attributes: PodSandboxAttributes,
-    /// Processors.
+    /// CPU usage.
     pub cpu: CpuUsage,
-    /// Memory.
+    /// Memory usage.
     pub memory: MemoryUsage,
     /// The number of processes, including threads.
     pub process_count: u64,
@@ -747,9 +747,9 @@ pub struct ContainerAttributes {
 pub struct ContainerStats {
     /// The container.
     pub attributes: ContainerAttributes,
-    /// Processors.
+    /// CPU usage.
     pub cpu: CpuUsage,
-    /// Memory.
+    /// Memory usage.
     pub memory: MemoryUsage,
     /// The usage of the container's writable layer.
     pub writable_layer: FilesystemUsage,

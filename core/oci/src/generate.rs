@@ -59,7 +59,7 @@ pub enum GenerateError {
     Number(i64),
     /// The seccomp profile is invalid.
     Seccomp(String),
-    /// A signal that is none.
+    /// An unknown signal.
     Signal(String),
     /// A path that must be absolute, or free of `..`.
     Path(String),
@@ -110,9 +110,9 @@ pub struct ContainerRequest<'a> {
     pub image_volumes: &'a BTreeMap<String, Rootfs>,
     /// The node's host name, for a sandbox that has none.
     pub node_hostname: &'a str,
-    /// Host path shown as /dev/shm.
+    /// The host path to mount at /dev/shm.
     pub shm: &'a str,
-    /// The text of the seccomp profile, if it is a file of the node.
+    /// The content of the seccomp profile, if it is a `Localhost` one.
     pub profile: &'a str,
     /// The ids of the sandbox's own user namespace.
     pub users: Option<IdRange>,
@@ -143,7 +143,7 @@ pub fn mount_resolv_conf(config: &mut ContainerConfig, host_path: &str) {
     }
 }
 
-/// Decides everything about a sandbox.
+/// Generates a sandbox's spec.
 ///
 /// # Errors
 /// If the cgroup or a sysctl path escapes its hierarchy, or a clock offset is not a number.
@@ -189,7 +189,7 @@ fn time_offsets(
     Ok(monotonic.or(boottime).map(|_| offsets))
 }
 
-/// Whether a path goes only down.
+/// Whether a path is relative and has no empty, `.` or `..` component.
 fn descends(path: &str) -> bool {
     path.split('/').all(|part| !matches!(part, "" | "." | ".."))
 }
@@ -214,12 +214,12 @@ fn check_group(path: &str) -> Result<(), GenerateError> {
     }
 }
 
-/// What every network namespace of a Pod starts with, as containerd has it: any user may listen on
-/// any port and ping.
+/// The default sysctls of a Pod's network namespace, as in containerd: any user may listen on any
+/// port and ping.
 const NETWORK_SYSCTLS: [(&str, &str); 2] =
     [("net/ipv4/ip_unprivileged_port_start", "0"), ("net/ipv4/ping_group_range", "0 2147483647")];
 
-/// Kernel parameters as paths below /proc/sys; in a name with dots a slash stands for a dot.
+/// A sandbox's sysctls as paths below /proc/sys. In a dotted name, a slash stands for a dot.
 fn sysctls(
     asked: &BTreeMap<String, String>,
     network: &NetworkNs,
@@ -243,7 +243,7 @@ fn sysctls(
     Ok(all)
 }
 
-/// Decides everything about a container.
+/// Generates a container's spec.
 ///
 /// # Errors
 /// The request contradicts itself or names something unknown.
@@ -296,7 +296,7 @@ fn process(request: &ContainerRequest<'_>) -> Result<Process, GenerateError> {
     })
 }
 
-/// `command` replaces entrypoint and cmd, `args` replaces cmd.
+/// The container's argv. `command` replaces the image's entrypoint and cmd; `args` replaces cmd.
 fn arguments(config: &ContainerConfig, image: &ImageConfig) -> Result<Vec<String>, GenerateError> {
     let run = &image.config;
     let (head, tail) = match (config.command.is_empty(), config.args.is_empty()) {
@@ -311,7 +311,7 @@ fn arguments(config: &ContainerConfig, image: &ImageConfig) -> Result<Vec<String
     Ok(args)
 }
 
-/// Defaults, then the image's, then the user's; a later value takes the place of an earlier one.
+/// The container's environment: the defaults, the image's, then the user's. Later values win.
 fn environment(request: &ContainerRequest<'_>) -> Vec<String> {
     let ContainerRequest { sandbox, config, image, node_hostname, .. } = request;
     let mut env: Vec<(String, String)> = Vec::new();
@@ -390,7 +390,7 @@ fn file_system(target: &str, fs_type: &str, data: &str, flags: &[MountFlag]) -> 
     MountSpec { target: target.to_string(), kind, flags: flags.to_vec() }
 }
 
-/// The mounts of every container, unless the user puts another thing at the same place.
+/// The default mounts of every container. A user's mount at the same path replaces one.
 fn default_mounts(privileged: bool, shm: &str) -> Vec<MountSpec> {
     use MountFlag::{NoDev, NoExec, NoSuid, ReadOnly};
     let mut system = vec![NoSuid, NoExec, NoDev];
@@ -431,7 +431,7 @@ fn bind(mount: &Mount) -> MountSpec {
     }
 }
 
-/// An image at a place in the container.
+/// The mount of an image volume.
 fn image_volume(
     mount: &Mount,
     id: &str,
@@ -465,8 +465,8 @@ fn check_mount(mount: &Mount) -> Result<(), GenerateError> {
     Ok(())
 }
 
-/// The default mounts that stay, the image's volumes, and over them the user's mounts, parents
-/// before children.
+/// All mounts in order: the remaining defaults, the image's volumes, then the user's mounts with
+/// parents before children.
 fn mounts(request: &ContainerRequest<'_>) -> Result<Vec<MountSpec>, GenerateError> {
     let ContainerRequest { config, image, shm, image_volumes, .. } = request;
     let asked: Vec<&Mount> = config.mounts.iter().collect();
@@ -525,7 +525,7 @@ fn devices(config: &ContainerConfig) -> Vec<DeviceNode> {
     standard.chain(asked).collect()
 }
 
-/// Nothing but making nodes and the standard devices; everything for a privileged container.
+/// The default device cgroup rules: `mknod` and the standard devices, or everything if privileged.
 fn device_rules(privileged: bool) -> Vec<DeviceRule> {
     let rule = |allow, kind, major, minor, access: &str| DeviceRule {
         allow,
@@ -542,7 +542,7 @@ fn device_rules(privileged: bool) -> Vec<DeviceRule> {
         rule(true, DeviceKind::Char, None, None, "m"),
         rule(true, DeviceKind::Block, None, None, "m"),
     ];
-    // Pseudo-terminals, their multiplexer, and /dev/net/tun, which runc allows without a node.
+    // Pseudo-terminals, /dev/ptmx, and /dev/net/tun, which runc allows without creating it.
     let others = [(Some(136), None), (Some(5), Some(2)), (Some(10), Some(200))];
     let nodes = DEVICES.iter().map(|&(_, major, minor)| (Some(major), Some(minor)));
     for (major, minor) in nodes.chain(others) {
@@ -608,7 +608,7 @@ pub fn updated(
     }
 }
 
-/// Whether the sandbox makes a process namespace that its containers share.
+/// Whether the sandbox creates a PID namespace that its containers share.
 #[must_use]
 pub fn shares_processes(spec: &SandboxSpec) -> bool {
     spec.pid == NamespaceMode::Pod

@@ -29,7 +29,7 @@ enum Node {
     String(String),
     Array(Vec<Node>),
     Object(Vec<(String, Node)>),
-    /// A boolean or another number: no field that is read has such a type.
+    /// A boolean or any other number. No decoded field has such a type.
     Other,
 }
 

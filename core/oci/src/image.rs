@@ -40,7 +40,7 @@ pub enum DocumentKind {
 /// Detects a document's kind from its own `mediaType`, or else from the type that it was sent as.
 ///
 /// # Errors
-/// It is something else; the type.
+/// If the document is of another kind. The error is its media type.
 pub fn document_kind(document: &[u8], sent_as: &str) -> Result<DocumentKind, String> {
     #[derive(Default, Deserialize)]
     #[serde(rename_all = "camelCase", default)]
@@ -109,7 +109,7 @@ pub struct Index {
 pub struct Manifest {
     /// Always 2.
     pub schema_version: u32,
-    /// Kind, for the registries that want it.
+    /// The media type, which some registries require.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub media_type: String,
     /// The configuration.
@@ -137,11 +137,11 @@ pub struct DockerArchiveImage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ImageConfig {
-    /// CPU.
+    /// The CPU architecture.
     pub architecture: String,
     /// Operating system.
     pub os: String,
-    /// How to run it.
+    /// The execution parameters.
     #[serde(deserialize_with = "nullable")]
     pub config: ExecutionConfig,
     /// The image's layers.
@@ -163,7 +163,7 @@ pub struct ExecutionConfig {
     /// Arguments that the user may replace.
     #[serde(deserialize_with = "nullable")]
     pub cmd: Vec<String>,
-    /// Folder to start in.
+    /// The working directory.
     pub working_dir: String,
     /// `SIGQUIT`, `3`, …
     pub stop_signal: String,
@@ -255,7 +255,7 @@ impl Platform {
         Platform { architecture: architecture.into(), os: "linux".into(), variant: String::new() }
     }
 
-    /// Architecture and variant in one spelling; the baseline of amd64 and arm64 has no variant.
+    /// The normalized architecture and variant. Baseline amd64 and arm64 have no variant.
     fn normalized(&self) -> (String, String) {
         let architecture = self.architecture.to_ascii_lowercase();
         let variant = self.variant.to_ascii_lowercase();
@@ -292,7 +292,7 @@ impl Platform {
     }
 }
 
-/// Most platforms that an error lists.
+/// The maximum number of platforms listed in an error.
 const MAX_OFFERED: usize = 16;
 
 impl Index {
@@ -360,7 +360,7 @@ impl ImageConfig {
     /// Checks that the configuration fits `layers` layers.
     ///
     /// # Errors
-    /// It does not.
+    /// If the layer count differs or a digest is malformed.
     pub fn check_layers(&self, layers: usize) -> Result<(), ImageError> {
         let diff_ids = &self.rootfs.diff_ids;
         if diff_ids.len() != layers {
@@ -376,7 +376,7 @@ impl ImageConfig {
     #[must_use]
     pub fn user(&self) -> (Option<i64>, String) {
         let user = self.config.user.split(':').next().unwrap_or_default();
-        // Of a number that is no user id, whoever runs it looks for a user of that name.
+        // A number that is not a valid uid is looked up as a user name.
         match user.parse::<u32>() {
             Ok(uid) => (Some(uid.into()), String::new()),
             Err(_) if user.is_empty() => (Some(0), String::new()),

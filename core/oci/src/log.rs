@@ -31,7 +31,8 @@ impl LogStream {
                     self.line(&window[..end], 'F', time, out);
                     bytes = &bytes[end + 1..];
                 }
-                // A full line followed by its newline is whole, so wait for the next byte.
+                // A line of the maximum length is not partial if a newline follows, so wait for the
+                // next byte.
                 None if bytes.len() <= room => {
                     self.pending.extend_from_slice(bytes);
                     bytes = &[];

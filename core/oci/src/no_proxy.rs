@@ -18,9 +18,9 @@ struct Rule {
 enum Hosts {
     All,
     Network(IpAddr, u32),
-    /// A name and the names below it.
+    /// A domain and its subdomains.
     Domain(String),
-    /// Only the names below it.
+    /// Only the subdomains.
     Subdomains(String),
 }
 

@@ -83,7 +83,7 @@ pub struct Condition {
     /// The value compared with for `MaskedEqual`.
     #[serde(default)]
     pub value_two: u64,
-    /// How.
+    /// The comparison operator.
     pub op: Operator,
 }
 
@@ -170,7 +170,7 @@ const JEQ: u16 = 0x15;
 const JGT: u16 = 0x25;
 const JGE: u16 = 0x35;
 const RETURN: u16 = 0x06;
-/// Stands for "the condition does not hold" until the length of the rule is known.
+/// A placeholder jump offset for a failed condition, patched once the rule's length is known.
 const FAIL: u8 = u8::MAX;
 /// Offsets in the kernel's `struct seccomp_data`.
 const OFFSET_NR: u32 = 0;
@@ -178,7 +178,7 @@ const OFFSET_ARCH: u32 = 4;
 const OFFSET_ARGS: u32 = 16;
 const EPERM: u16 = 1;
 const ENOSYS: u16 = 38;
-/// From here on the numbers of 64-bit x86 are those of x32, an ABI of its own.
+/// The lowest system call number of the x32 ABI on x86-64.
 const X32: u32 = 0x4000_0000;
 
 fn abis(arch: Arch) -> &'static [AbiRow] {
@@ -207,7 +207,7 @@ fn action_value(action: Action, errno: Option<u16>) -> u32 {
     }
 }
 
-/// What happens to one number: conditional rules in order, then the last word.
+/// The verdict for one system call: its conditional rules in order, then the fallback action.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 struct Verdict<'a> {
     guarded: Vec<(&'a [Condition], u32)>,
@@ -290,7 +290,8 @@ fn length(code: &[Instruction]) -> u32 {
     u32::try_from(code.len()).expect("a filter has at most some thousand instructions")
 }
 
-/// Code that finds the range of the number in the accumulator and returns its verdict.
+/// Emits a binary search for the system call number in the accumulator, which returns the verdict
+/// of its range.
 fn search(ranges: &[(u32, Verdict<'_>)], default: u32) -> Vec<Instruction> {
     if let [(_, verdict)] = ranges {
         return leaf(verdict, default);

@@ -41,7 +41,7 @@ pub fn runtime_default(bounding: u64) -> Profile {
     Profile { default_action: Action::Errno, syscalls, ..Profile::default() }
 }
 
-/// The rows of the data file: the capability needed, and the calls it opens.
+/// The rows of the data file: the required capability, and the system calls that it allows.
 fn groups() -> impl Iterator<Item = (Option<u8>, Vec<String>)> {
     let mut rows: Vec<(Option<u8>, Vec<String>)> = Vec::new();
     for line in include_str!("seccomp_default.txt").lines().filter(|line| !line.starts_with('#')) {

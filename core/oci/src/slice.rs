@@ -15,7 +15,7 @@ const INFINITY: u64 = u64::MAX;
 /// systemd stores a CPU quota in whole percent, which is this many microseconds per second.
 const QUOTA_STEP: u64 = 10_000;
 
-/// The cgroup files that systemd overwrites, with the property that it takes each from.
+/// The cgroup files that systemd overwrites, each with the unit property that sets it.
 const PROPERTIES: [(&str, &str); 6] = [
     ("cpu.shares", "CPUShares"),
     ("cpu.weight", "CPUWeight"),

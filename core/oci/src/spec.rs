@@ -44,7 +44,7 @@ pub struct ContainerSpec {
     pub masked_paths: Vec<String>,
     /// Paths made read-only.
     pub readonly_paths: Vec<String>,
-    /// Process namespace.
+    /// The PID namespace.
     #[serde(with = "stored")]
     pub pid: NamespaceMode,
     /// Container whose process namespace is joined when `pid` is `Target`.
@@ -97,11 +97,10 @@ pub struct IdRange {
 }
 
 impl IdRange {
-    /// What every Pod gets, as upstream's kubelet gives it.
+    /// The number of ids per Pod, as in upstream's kubelet.
     const LENGTH: u32 = 65_536;
 
-    /// How many Pods of one node can have ranges: a hundred nodes may share a machine, and with it
-    /// the ids.
+    /// The number of ranges per node. Up to a hundred nodes may share a machine and its id space.
     const PER_NODE: u32 = u32::MAX / Self::LENGTH / 100;
 
     /// A Pod's id range starting at `first`.
@@ -118,7 +117,7 @@ impl IdRange {
         let firsts = (1..=Self::PER_NODE).filter_map(|n| (first + n).checked_mul(Self::LENGTH));
         let ranges = firsts.map(Self::of_pod);
         let taken: BTreeSet<u32> = taken.iter().map(|range| range.first).collect();
-        // The last id of all means "no user" to the kernel.
+        // The kernel reserves the highest id (-1) for "no user".
         let whole = |range: &IdRange| range.first.checked_add(Self::LENGTH).is_some();
         { ranges }.find(|range| whole(range) && !taken.contains(&range.first))
     }
@@ -137,7 +136,7 @@ pub struct Process {
     pub user: UserSpec,
     /// Capability sets.
     pub capabilities: CapabilitySets,
-    /// No privileges by execve.
+    /// Sets `no_new_privs`: execve cannot grant privileges.
     pub no_new_privs: bool,
     /// System call filter.
     pub seccomp: Option<Profile>,
@@ -170,7 +169,7 @@ pub enum Stdio {
 pub struct UserSpec {
     /// `user[:group]`, names or numbers; empty is root.
     pub user: String,
-    /// Supplementary groups in any case.
+    /// Supplementary groups that are always added.
     pub additional_gids: Vec<u32>,
     /// Whether /etc/group adds more.
     #[serde(with = "stored")]
@@ -228,7 +227,7 @@ pub enum MountKind {
 /// One mount.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountSpec {
-    /// Absolute path inside.
+    /// The absolute path in the container.
     pub target: String,
     /// The source of the mount.
     pub kind: MountKind,
@@ -263,9 +262,9 @@ pub enum DeviceKind {
 /// A device node to make.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceNode {
-    /// Absolute path inside.
+    /// The absolute path in the container.
     pub path: String,
-    /// Host path whose numbers are taken; empty when the numbers are given.
+    /// The host device whose major and minor numbers are used; empty if they are given.
     pub host_path: String,
     /// Access to grant to a device of the host: any of `r`, `w`, `m`.
     pub access: String,
@@ -341,13 +340,13 @@ pub struct SandboxSpec {
     /// Limits of the Pod.
     #[serde(default, with = "stored")]
     pub resources: Option<crate::cri::LinuxContainerResources>,
-    /// Device access of the shim and of the first process that containers share.
+    /// The device cgroup rules of the shim and of the init process of a shared PID namespace.
     #[serde(default)]
     pub device_rules: Vec<DeviceRule>,
-    /// The ids of a user namespace of its own, if it has one.
+    /// The id mapping of its own user namespace, if it has one.
     #[serde(default)]
     pub users: Option<IdRange>,
-    /// Its clocks in a time namespace of its own, if it has one.
+    /// The clock offsets of its own time namespace, if it has one.
     #[serde(default)]
     pub time_offsets: Option<TimeOffsets>,
     /// The SELinux context of the mounts that its containers share.

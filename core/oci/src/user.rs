@@ -71,7 +71,7 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, S
     let mut all: BTreeSet<u32> = spec.additional_gids.iter().copied().chain([gid]).collect();
     if let (SupplementalGroupsPolicy::Merge, Some(account)) = (spec.groups, &account) {
         let member = |members: &str| members.split(',').any(|member| member == account.name);
-        // containerd takes the group of the user's own name for the primary one, and skips it.
+        // containerd assumes that the group named like the user is the primary one, and skips it.
         let others = groups(group).filter(|(name, ..)| *name != account.name);
         all.extend(others.filter(|(_, _, m)| member(m)).map(|(_, gid, _)| gid));
     }

@@ -1,4 +1,4 @@
-//! What CDI devices change of a container. The files are as their specification has them.
+//! Tests of CDI container edits, with spec files as in the CDI specification.
 
 use std::collections::BTreeMap;
 

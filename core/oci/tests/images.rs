@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::json;
 
-/// The one of `architecture[/variant]` entries that a machine takes.
+/// Which of the offered `architecture[/variant]` entries a machine selects.
 fn chosen(machine: &str, offered: &[&str]) -> Result<String, String> {
     let entry = |text: &&str| {
         let (architecture, variant) = text.split_once('/').unwrap_or((text, ""));

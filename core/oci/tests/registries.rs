@@ -1,4 +1,4 @@
-//! Pull secrets and challenges, read.
+//! Parsing of image pull secrets and authentication challenges.
 
 use knarr_oci_core::challenge::Challenge;
 use knarr_oci_core::credentials::{ConfigForm, Keyring};

@@ -1,4 +1,5 @@
-//! The compiled filter against the profile read literally, on every call and many arguments.
+//! Compares the compiled filter with a direct interpretation of the profile, for every system call
+//! and many arguments.
 
 use knarr_oci_core::capability;
 use knarr_oci_core::cri::{ContainerConfig, SecurityProfile};
@@ -90,7 +91,7 @@ fn operator() -> impl Strategy<Value = Operator> {
     ])
 }
 
-/// Few values, so that they collide, some with equal halves.
+/// Argument values from a small set, so that they often collide. Some have equal 32-bit halves.
 fn value() -> impl Strategy<Value = u64> {
     let half = prop::sample::select(vec![0u64, 1, 0xffff_ffff]);
     (half.clone(), half).prop_map(|(high, low)| high << 32 | low)

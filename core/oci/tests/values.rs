@@ -1,4 +1,4 @@
-//! References, users, logs, limits and specifications: what goes in and what comes out.
+//! Tests of image references, users, logs, cgroup limits and generated specs.
 
 use std::collections::BTreeMap;
 

@@ -101,7 +101,7 @@ pub fn apply_match_label_keys(pod: &mut Value) {
 fn add_label_keys(term: &mut Value, labels: &Value) {
     for (field, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
         let keys = term.get(field).and_then(Value::as_array).cloned().unwrap_or_default();
-        // Without a selector it selects nothing, whatever the keys are.
+        // A term without a selector selects nothing, whatever the keys are.
         let Some(selector) = term.get_mut("labelSelector").filter(|selector| selector.is_object())
         else {
             return;

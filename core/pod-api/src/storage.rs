@@ -14,7 +14,7 @@ use crate::placement::RequiredNodeAffinity;
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::{LabelSelector, ObjectKey};
 
-/// Binding was done by a controller, not by a person.
+/// The annotation that marks a binding as made by a controller rather than a user.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// The annotation that marks a claim as having been bound.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
@@ -39,12 +39,12 @@ pub const LOCAL_VOLUMES_RELEASED: &str = "local-path.knarr.io/released";
 pub const LOCAL_VOLUME_UNUSED: &str = "local-path.knarr.io/unused";
 const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
-/// The claim that is made for an ephemeral volume of a Pod.
+/// The name of the claim for a Pod's generic ephemeral volume.
 pub fn ephemeral_claim(pod: &str, volume: &str) -> String {
     format!("{pod}-{volume}")
 }
 
-/// The claim behind a Pod's volume, by its own name or made for the Pod.
+/// The name of the claim behind a Pod's `persistentVolumeClaim` or `ephemeral` volume.
 pub fn volume_claim(pod: &Value, volume: &Value) -> Option<String> {
     if volume["ephemeral"].is_object() {
         let (pod, volume) = (&pod["metadata"]["name"], &volume["name"]);
@@ -54,7 +54,7 @@ pub fn volume_claim(pod: &Value, volume: &Value) -> Option<String> {
     name.filter(|name| !name.is_empty()).map(str::to_owned)
 }
 
-/// `spec.claimRef` of a PersistentVolume; a person may leave out the uid.
+/// `spec.claimRef` of a PersistentVolume. A user may omit the uid.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct ClaimRef {
@@ -97,7 +97,7 @@ pub struct Terms {
 #[derive(Debug, Default, Deserialize)]
 #[serde(from = "Object")]
 pub struct PersistentVolume {
-    /// For which claim it is.
+    /// The claim that it is bound or pre-bound to.
     pub claim: Option<ClaimRef>,
     /// `storageClassName`
     pub class: Box<str>,
@@ -181,7 +181,7 @@ impl StorageClass {
     }
 }
 
-/// Why a volume will not do that is not kept for a claim.
+/// The message for a StorageClass mismatch, which does not apply to a pre-bound volume.
 const OTHER_CLASS: &str = "storageClassName does not match";
 
 impl PersistentVolumeClaim {
@@ -206,7 +206,7 @@ impl PersistentVolumeClaim {
         all.into_iter().filter_map(|(is_so, why)| is_so.then_some(why))
     }
 
-    /// Whether a free volume can become this claim's.
+    /// Whether an unbound volume matches this claim.
     pub fn takes(&self, volume: &PersistentVolume) -> bool {
         let selector = self.selector.as_ref();
         !volume.is_deleting

@@ -2,7 +2,7 @@
 
 use alloc::string::{String, ToString};
 
-/// The namespace that a parameter belongs to, so that a Pod may have a value of its own.
+/// The kernel namespace of a sysctl. A Pod can only set namespaced sysctls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Namespace {
     /// Interprocess communication.
@@ -17,7 +17,7 @@ impl core::fmt::Display for Namespace {
     }
 }
 
-/// Swaps dots and slashes: a name whose parts are parted by dots is a path below `/proc/sys` then.
+/// Swaps dots and slashes, which turns a dotted name into its path below `/proc/sys`.
 #[must_use]
 pub fn swapped(name: &str) -> String {
     let swap = |c| match c {
@@ -53,7 +53,7 @@ pub const SAFE: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
-/// Longest name of a parameter.
+/// The maximum length of a sysctl name.
 const MAX_NAME: usize = 253;
 
 /// Whether a string is a valid sysctl name: segments of lower-case letters, digits, `-` and `_`
@@ -70,7 +70,7 @@ pub fn is_name(name: &str) -> bool {
     name.len() <= MAX_NAME && name.split(['.', '/']).all(part)
 }
 
-/// The namespace of a parameter; `None` for one of the whole machine, or when it is not known.
+/// The namespace of a sysctl; `None` if it is node-wide or unknown.
 #[must_use]
 pub fn namespace(name: &str) -> Option<Namespace> {
     const IPC: &str = " kernel.sem kernel.shmall kernel.shmmax kernel.shmmni \

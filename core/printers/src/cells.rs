@@ -13,10 +13,10 @@ const HOUR: i64 = 60 * MINUTE;
 const DAY: i64 = 24 * HOUR;
 const YEAR: i64 = 365 * DAY;
 
-/// Seconds and suffix.
+/// A unit's length in seconds, and its suffix.
 type Unit = (i64, char);
 
-/// Below each duration: its unit, and the unit of the remainder if that is shown.
+/// How durations are shown: an upper bound, the unit, and the unit of the remainder if any.
 const SCALES: [(i64, Unit, Option<Unit>); 8] = [
     (2 * MINUTE, (1, 's'), None),
     (10 * MINUTE, (MINUTE, 'm'), Some((1, 's'))),

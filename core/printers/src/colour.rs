@@ -69,7 +69,7 @@ fn map_lines(text: &str, change: impl Fn(&str) -> String) -> String {
     text.split_inclusive('\n').map(line).collect()
 }
 
-/// Cells are separated by at least two spaces.
+/// Colours the status cells of a line. Cells are separated by at least two spaces.
 fn statuses(line: &str) -> String {
     let cell = |padded: &str| {
         let status = padded.trim();

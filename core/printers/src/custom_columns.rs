@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::{Error, TabWriter, terminal};
 
 pub(crate) struct CustomColumns {
-    /// Present until they are written.
+    /// The headers; `None` once they are written.
     headers: Option<Vec<String>>,
     paths: Vec<JsonPath>,
     writer: TabWriter,

@@ -40,7 +40,7 @@ pub(crate) struct GoTemplate {
     limit: usize,
 }
 
-/// Refuses text beyond a number of bytes.
+/// A writer that fails beyond a size limit.
 struct Bounded {
     text: String,
     limit: usize,
@@ -73,7 +73,8 @@ impl GoTemplate {
         Ok(Self { source: source.to_owned(), template, limit: MAX_OUTPUT_BYTES })
     }
 
-    /// A failure leaves the output so far, followed by the template and the object.
+    /// Executes the template. On failure, the partial output is followed by the template and the
+    /// object.
     pub(crate) fn print(&self, object: &Value, out: &mut Vec<u8>) -> Result<(), Error> {
         let mut output = Bounded { text: String::new(), limit: self.limit };
         let result = self.template.execute_fmt(&mut output, &data(object));
@@ -92,7 +93,7 @@ impl GoTemplate {
     }
 }
 
-/// The line and Go's text.
+/// The line number and Go's message for a syntax error.
 fn syntax_error(error: TemplateError) -> (usize, String) {
     match error {
         TemplateError::Parse { line, message, .. } | TemplateError::Lex { line, message, .. } => {

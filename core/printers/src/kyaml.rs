@@ -64,7 +64,7 @@ fn is_plain_key(key: &str) -> bool {
         && !matches!(resolve(key.trim_start_matches('_')), Resolved::Int(_) | Resolved::Float(_))
 }
 
-/// Elements share the lines of their brackets if all of them are collections.
+/// Appends a sequence. If all elements are collections, their brackets share lines.
 fn sequence(out: &mut String, elements: &[Value], level: usize) {
     out.push('[');
     if elements.iter().all(|element| element.is_array() || element.is_object()) {
@@ -88,7 +88,7 @@ fn break_line(out: &mut String, level: usize) {
     (0..level).for_each(|_| out.push_str("  "));
 }
 
-/// One line for each line of the text, joined by escaped line breaks.
+/// Appends a string with one output line per line of text, joined by escaped line breaks.
 fn multiline_string(out: &mut String, text: &str, level: usize) {
     out.push_str("\"\\");
     for line in text.split_inclusive('\n') {

@@ -91,7 +91,7 @@ impl Encoding {
         out
     }
 
-    /// JSON takes one line, and only YAML sorts `type` after `object`.
+    /// Encodes a watch event. JSON takes one line, and only YAML sorts `type` after `object`.
     fn event(self, event: &Value) -> String {
         let (event_type, object) = (&event["type"], &event["object"]);
         match self {

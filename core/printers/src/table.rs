@@ -33,7 +33,7 @@ pub struct TableOptions {
 struct Column {
     name: String,
     is_wide: bool,
-    /// Whether it holds the object's name.
+    /// Whether the column holds the object's name.
     is_name: bool,
 }
 
@@ -55,7 +55,7 @@ impl Column {
 #[derive(Debug)]
 pub struct TablePrinter {
     options: TableOptions,
-    /// The latest definitions. Only the first Table of a watch has them.
+    /// The latest column definitions. Only the first Table of a watch has them.
     columns: Vec<Column>,
     has_headers: bool,
     writer: TabWriter,

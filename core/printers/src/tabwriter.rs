@@ -81,7 +81,7 @@ impl TabWriter {
         out
     }
 
-    /// The columns in the order in which they start, and each cell's index among them.
+    /// The columns in order of their first cell, and the column index of each cell.
     fn measure(&self, text: &str) -> (Vec<Column>, Vec<usize>) {
         let mut columns: Vec<Column> = Vec::new();
         let mut open: Vec<usize> = Vec::new();

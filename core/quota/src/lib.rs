@@ -51,7 +51,7 @@ fn one() -> Quantity {
 }
 
 impl<'a> Evaluator<'a> {
-    /// The one of a resource.
+    /// The evaluator for a resource.
     pub fn of(resource: GroupResource<'a>) -> Self {
         let alias = ALIASES.into_iter().find(|alias| *alias == resource.resource);
         let kind = match (resource.group, resource.resource) {
@@ -130,7 +130,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// The resources that a quota limits and the object does not specify.
+    /// The Pod's containers that omit a resource which the quota requires them to specify.
     fn missing(&self, limited: &[&String], object: &Value) -> Option<String> {
         (self.kind == Kind::Pods).then(|| pods::missing(limited, object)).flatten()
     }
@@ -198,14 +198,14 @@ fn beyond(now: &ResourceList, before: &ResourceList) -> ResourceList {
     more.collect()
 }
 
-/// Scopes and the terms of the scope selector, as terms.
+/// A quota's `scopes` and `scopeSelector`, both as selector expressions.
 fn scopes(quota: &Value) -> Vec<Value> {
     let scopes = quota["spec"]["scopes"].as_array().into_iter().flatten();
     let scopes = scopes.map(|scope| json!({"scopeName": scope, "operator": "Exists"}));
     scopes.chain(items(quota, "/spec/scopeSelector/matchExpressions").cloned()).collect()
 }
 
-/// Whether a term of a scope selector holds for a name that the object refers to, if any.
+/// Whether a scope selector expression matches the class name that the object refers to, if any.
 fn selects(scope: &Value, name: Option<&str>) -> bool {
     let term = json!({"key": scope["scopeName"], "operator": scope["operator"],
         "values": scope["values"]});

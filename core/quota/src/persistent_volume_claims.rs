@@ -40,7 +40,7 @@ pub(crate) fn usage(claim: &Value) -> ResourceList {
     usage
 }
 
-/// Whether it refers to a VolumeAttributesClass, or to one that is meant.
+/// Whether a claim matches a `VolumeAttributesClass` scope.
 pub(crate) fn in_scope(scope: &Value, claim: &Value) -> bool {
     if scope["scopeName"] != "VolumeAttributesClass" {
         return false;

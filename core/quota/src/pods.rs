@@ -18,7 +18,7 @@ const REQUESTS: &str = "requests.";
 const LIMITS: &str = "limits.";
 const HUGE_PAGES: &str = "hugepages-";
 const COMPUTE: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
-/// With a quota on one of these, every container must specify it.
+/// If a quota limits one of these resources, every container must specify it.
 const REQUIRED: [&str; 6] =
     ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
 
@@ -32,7 +32,6 @@ pub(crate) fn counts(name: &str) -> bool {
         || request.is_some_and(|name| huge(name) || is_extended(name))
 }
 
-/// Whether it is an extended resource.
 fn is_extended(name: &str) -> bool {
     name.contains('/') && !name.contains("kubernetes.io/")
 }

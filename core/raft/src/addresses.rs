@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 
 use crate::term::MemberId;
 
-/// Addresses of members beside the recorded ones.
+/// Alternative addresses of members, in addition to the recorded ones.
 #[derive(Clone, Debug)]
 pub struct AddressBook<A> {
     announced: BTreeMap<MemberId, Vec<A>>,

@@ -19,7 +19,7 @@ pub(crate) struct Ballot {
     /// The time of the last message from a leader, and that leader.
     pub(crate) heard_at: Millis,
     pub(crate) heard_from: Option<MemberId>,
-    /// That leader's term, and its number of abandoned transfers.
+    /// The term of the last leader heard from, and its number of abandoned leadership transfers.
     heard_of: (Term, u64),
     election_timeout: Millis,
 }

@@ -97,7 +97,7 @@ impl Raft {
         id == self.config.id || answered && self.is_heard(id)
     }
 
-    /// The highest value that `count` of some members reach.
+    /// The highest value that at least `count` of the given members have reached.
     fn reached(
         &self,
         members: impl Iterator<Item = MemberId>,
@@ -110,7 +110,7 @@ impl Raft {
         count.checked_sub(1).and_then(|last| values.get(last).copied()).unwrap_or(0)
     }
 
-    /// The highest value that a majority reaches.
+    /// The highest value that a quorum has reached.
     fn agreed(&self, value: impl Fn(&Progress) -> u64) -> u64 {
         let agreed = |half| self.reached(voters(half), quorum(half), &value);
         self.membership().halves().map(agreed).min().unwrap_or(0)

@@ -8,8 +8,9 @@ use crate::raft::{Raft, State};
 use crate::term::MemberId;
 
 impl Raft {
-    /// Whether it may campaign: it is not fenced, and is a voter in some open membership. One that
-    /// an uncommitted change removes must still lead until that change is committed (§4.2.2).
+    /// Whether this member may campaign: it is not fenced, and is a voter in the last committed
+    /// membership or a later one. A member that an uncommitted change removes may have to lead
+    /// until the change is committed (§4.2.2).
     pub(crate) fn may_campaign(&self) -> bool {
         let epoch = self.membership().epochs.last().map_or(0, |start| start.term.epoch());
         let mut open = self.log.open_memberships(self.commit);
@@ -68,7 +69,6 @@ impl Raft {
         }
     }
 
-    /// Counts a vote.
     pub(crate) fn count(&mut self, from: MemberId, campaign: Campaign, granted: bool) {
         let asked = match self.state {
             State::PreCandidate => Campaign::PreVote,

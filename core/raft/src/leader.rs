@@ -33,14 +33,13 @@ pub(crate) struct Leadership {
 }
 
 impl Raft {
-    /// All members but this one.
     pub(crate) fn others(&self) -> Vec<MemberId> {
         self.membership().ids().filter(|id| *id != self.config.id).collect()
     }
 
-    /// Keeps a [`Progress`] for each member of the latest membership. A new one counts as
-    /// responsive for an election timeout, except the previous leader `before`, which was last
-    /// heard earlier.
+    /// Keeps a [`Progress`] for each member of the latest membership. A new entry counts as
+    /// responsive for an election timeout. `before` is the previous leader and its last contact,
+    /// from which its timeout runs.
     pub(crate) fn sync_progress(&mut self, before: (Option<MemberId>, Millis)) {
         let (now, last) = (self.now, self.log.last().index);
         let membership = self.log.membership().1;
@@ -233,10 +232,10 @@ impl Raft {
         }
     }
 
-    /// Transfers leadership to the in-sync voter with the highest priority, if that exceeds its
-    /// own. Any priority will do if the local disk lags, or this member is avoided or no longer a
-    /// voter. It keeps leading until then, because its log may be the only one that the remaining
-    /// voters would elect.
+    /// Transfers leadership to the in-sync voter with the highest priority, if that is higher than
+    /// the leader's. Priority is ignored if the local disk lags, or the leader is avoided or no
+    /// longer a voter. The leader stays in office until the transfer, because its log may be the
+    /// only one that the remaining voters would elect.
     fn hand_over(&mut self) {
         let (since, membership) = self.log.membership();
         let has_left = !membership.may_lead(self.config.id) && since <= self.commit;

@@ -75,7 +75,7 @@ impl Membership {
         !self.outgoing.is_empty()
     }
 
-    /// The memberships whose majorities are needed: one, or two in a joint change.
+    /// The member sets that each need a majority: one, or two during joint consensus.
     pub(crate) fn halves(&self) -> impl Iterator<Item = &Members> {
         [&self.members, &self.outgoing].into_iter().filter(|half| !half.is_empty())
     }
@@ -139,7 +139,7 @@ impl Membership {
         out
     }
 
-    /// Reads them back.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
     /// [`Damaged`].
@@ -172,12 +172,12 @@ impl Membership {
     }
 }
 
-/// Members that vote, witnesses among them.
+/// The voters, including witnesses.
 pub(crate) fn voters(half: &Members) -> impl Iterator<Item = MemberId> {
     half.iter().filter(|(_, member)| member.role != Role::Learner).map(|(id, _)| *id)
 }
 
-/// Voters that hold the commands.
+/// The voters that store the log, which excludes witnesses.
 pub(crate) fn data_voters(half: &Members) -> impl Iterator<Item = MemberId> {
     half.iter().filter(|(_, member)| member.role == Role::Voter).map(|(id, _)| *id)
 }

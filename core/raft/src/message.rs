@@ -17,7 +17,7 @@ pub enum Payload {
 }
 
 impl Payload {
-    /// Bytes of a command.
+    /// The size of the command, in bytes.
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Command(command) => command.len(),
@@ -112,7 +112,7 @@ pub enum Body {
     },
     /// AppendEntries.
     Append {
-        /// The entry before them.
+        /// The position that precedes `entries`.
         prev: Position,
         /// Empty in a probe, or to announce the commit index.
         entries: Vec<Entry>,
@@ -127,7 +127,7 @@ pub enum Body {
     },
     /// The log is durable, and equal to the leader's, up to this index.
     Matched {
-        /// That index.
+        /// The follower's match index.
         index: u64,
     },
     /// The follower lacks the entry that precedes the sent ones.

@@ -8,18 +8,18 @@ use crate::term::Millis;
 /// The replication mode of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ProgressState {
-    /// Its match index is unknown, so only one message is in flight at a time.
+    /// The member's match index is unknown, so only one message is in flight at a time.
     Probe {
         /// Whether that message is in flight.
         is_sent: bool,
     },
     /// Entries are pipelined.
     Replicate,
-    /// It is behind the start of the log, and receives a snapshot.
+    /// The member is behind the start of the log, and receives a snapshot.
     Snapshot {
         /// The snapshot being sent.
         snapshot: Snapshot,
-        /// The number of bytes that it has acknowledged.
+        /// The number of bytes that the member has acknowledged.
         offset: u64,
         /// When the next chunk was sent. It is resent after an election timeout.
         sent_at: Option<Millis>,
@@ -43,7 +43,7 @@ pub(crate) struct Window {
 /// A leader's view of one member.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
-    /// The highest index that it has persisted.
+    /// The highest index that the member has persisted.
     pub(crate) match_index: u64,
     /// The next index to send.
     pub(crate) next_index: u64,
@@ -51,14 +51,14 @@ pub(crate) struct Progress {
     /// The last index and the size of each message in flight.
     inflight: VecDeque<(u64, usize)>,
     inflight_bytes: usize,
-    /// The time of its last response.
+    /// The time of the member's last response.
     pub(crate) heard_at: Millis,
-    /// The latest heartbeat that it answered.
+    /// The latest heartbeat that the member answered.
     pub(crate) beat: Beat,
     /// A sample of the leader's last index and its time. A member that reaches the index was in
     /// sync at that time.
     mark: (u64, Millis),
-    /// The last time at which it was in sync, if any.
+    /// The last time at which the member was in sync, if any.
     pub(crate) synced_at: Option<Millis>,
 }
 
@@ -172,14 +172,12 @@ impl Progress {
         is_due
     }
 
-    /// Switches to probe mode.
     pub(crate) fn probe(&mut self) {
         self.state = ProgressState::Probe { is_sent: false };
         self.inflight.clear();
         self.inflight_bytes = 0;
     }
 
-    /// Switches to snapshot mode.
     pub(crate) fn send_snapshot(&mut self, snapshot: Snapshot) {
         self.probe();
         self.state = ProgressState::Snapshot { snapshot, offset: 0, sent_at: None };

@@ -17,19 +17,19 @@ use crate::term::{MemberId, Millis, Position};
 pub enum ProposeError {
     /// This member is not the leader. Holds the leader, if known.
     NotLeader(Option<MemberId>),
-    /// The leader is handing over: try again in a moment.
+    /// A leadership transfer is in progress: retry shortly.
     Transferring,
     /// Too much is uncommitted: try again later.
     Busy,
-    /// The last change of the membership is under way, or the leader is new: try again later.
+    /// A membership change is in progress, or the leader is new: retry later.
     Changing,
     /// This new voter must first join as a learner and catch up.
     NotCaughtUp(MemberId),
     /// The change would leave no responsive voter with data.
     NoVoter,
-    /// No majority of the new members answers now.
+    /// A majority of the new members is not responding.
     Unhealthy,
-    /// A witness cannot become another kind of member, or the reverse, under its id.
+    /// A member cannot change between witness and data member under the same id.
     OtherKind(MemberId),
 }
 

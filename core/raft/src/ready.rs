@@ -90,7 +90,8 @@ pub(crate) struct Outbox {
     /// The numbers of the last [`Ready`] with writes, and of the last durable one.
     number: u64,
     persisted: u64,
-    /// For each pending write: its [`Ready`], the last log position and the truncation count.
+    /// For each pending write: its [`Ready`] number, the last log position and the truncation
+    /// count.
     writes: VecDeque<(u64, Position, u64)>,
     saved: HardState,
 }

@@ -44,7 +44,7 @@ impl Versions {
     /// Checks that the member supports the group's version, if it has agreed on one.
     ///
     /// # Errors
-    /// Why not.
+    /// If the group's version is outside the supported range.
     pub fn fit(self, group: Option<u32>) -> Result<(), VersionError> {
         let Self { oldest, newest } = self;
         match group {

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 /// The APIService resource.
 pub const API_SERVICES: Resource = Resource::new("apiregistration.k8s.io/v1", "apiservices");
-/// These store nothing, so their outage need not hold up a namespace's deletion.
+/// Aggregated API groups that store nothing, so their outage need not block namespace deletion.
 const READ_ONLY_GROUPS: [&str; 3] =
     ["metrics.k8s.io", "custom.metrics.k8s.io", "external.metrics.k8s.io"];
 

@@ -36,7 +36,7 @@ pub enum Wake {
     Itself,
     /// Its controller, if that is an object of this resource and kind.
     Controller(Resource, &'static str),
-    /// The one key of a controller that works on everything at once.
+    /// The single key of a controller that reconciles all objects at once.
     Everything(Resource),
     /// The keys that this function returns. It sees the cache after the change.
     With(fn(&InformerCache, &Delta<'_>) -> Vec<Key>),
@@ -69,7 +69,7 @@ impl Wake {
 /// A resource that a controller watches, with its event handler and indexes.
 #[derive(Clone, Copy)]
 pub struct Watch {
-    /// The resource; [`crate::CUSTOM_KINDS`] for all that are defined.
+    /// The resource, or [`crate::CUSTOM_KINDS`] for all custom resources.
     pub resource: Resource,
     /// The keys that a change enqueues.
     pub wake: Wake,
@@ -83,7 +83,7 @@ impl Watch {
         Self { resource, wake, indexes: &[] }
     }
 
-    /// The same with indexes.
+    /// Adds indexes to the watch.
     #[must_use]
     pub const fn with_indexes(self, indexes: &'static [Index]) -> Self {
         Self { indexes, ..self }
@@ -129,7 +129,7 @@ pub struct KindRow {
     pub kind: String,
     /// The resource that serves the kind.
     pub resource: Resource,
-    /// Whether they live in namespaces.
+    /// Whether the kind is namespaced.
     pub namespaced: bool,
 }
 
@@ -171,9 +171,9 @@ impl Config {
 /// The inputs of a reconcile function other than the cache.
 #[derive(Clone, Copy, Debug)]
 pub struct Ctx<'a> {
-    /// The time.
+    /// The current time.
     pub now: jiff::Timestamp,
-    /// When this engine began: silence from before then is not silence.
+    /// When this engine started. Heartbeats missed before then do not count.
     pub since: jiff::Timestamp,
     /// Fresh randomness for this run.
     pub seed: u64,

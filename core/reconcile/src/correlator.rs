@@ -15,7 +15,8 @@ use crate::plan::Event;
 const EVENTS: Resource = Resource::new("v1", "events");
 /// The capacity of each cache.
 const MAX_ENTRIES: usize = 4096;
-/// This many similar events, each within the interval of the last, are aggregated.
+/// The number of similar events at which aggregation starts, if each follows the last within the
+/// interval.
 const AGGREGATE_FROM: usize = 10;
 const AGGREGATE_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 /// The rate limit per source and object: the burst, and the refill interval.
@@ -95,7 +96,6 @@ impl<V> Cache<V> {
     }
 }
 
-/// The recorded state of an Event.
 #[derive(Clone, Debug)]
 struct EventLog {
     count: u32,
@@ -103,7 +103,7 @@ struct EventLog {
     object: ObjectKey,
 }
 
-/// Similar events.
+/// The aggregation state of similar events.
 #[derive(Debug)]
 struct Aggregate {
     messages: Vec<String>,
@@ -198,7 +198,8 @@ impl EventCorrelator {
         log.clone()
     }
 
-    /// Whether an event is the tenth or a later one of those that differ in their message only.
+    /// Whether to aggregate an event: it is at least the tenth of a series that differs only in its
+    /// message.
     fn is_one_of_many(&mut self, similar: &str, message: &str, now: Timestamp) -> bool {
         let new = || Aggregate { messages: Vec::new(), last: now };
         let aggregate = self.aggregates.get(similar, new);
@@ -217,7 +218,7 @@ impl EventCorrelator {
     }
 }
 
-/// An Event's name, made unique by its time. Not every object name is valid in it.
+/// An Event's name: the object's name, where that is valid, made unique by the time.
 fn name_of(namespace: &str, about: &str, now: Timestamp) -> ObjectKey {
     let namespace = if namespace.is_empty() { "default" } else { namespace };
     let nanos = now.as_nanosecond();

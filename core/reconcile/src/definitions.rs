@@ -46,7 +46,8 @@ impl Definitions {
         (old, new)
     }
 
-    /// The kind at its storage version, or the first that is served; `None` until established.
+    /// A CRD's kind at its storage version, or else its first served one; `None` until the CRD is
+    /// established.
     fn kind(&mut self, definition: &Value) -> Option<KindRow> {
         let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
         let is =

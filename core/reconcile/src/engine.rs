@@ -16,16 +16,16 @@ use crate::plan::{Event, EventKind, Plan};
 use crate::queue::{Phase, Queue, QueueStats, State};
 use crate::view::{Change, Delta, Index, InformerCache};
 
-/// A key that failed runs again after 5 ms, then 10, 20, … as upstream's queues do.
+/// The first retry delay of a failed key. It doubles, as in upstream's work queues.
 const FIRST_RETRY: Duration = Duration::from_millis(5);
 const LAST_RETRY: Duration = Duration::from_secs(1000);
 /// The maximum backoff after a plan without progress, as in the CSI sidecars.
 const LONGEST_BACK_OFF: Duration = Duration::from_secs(300);
-/// The first pause after a write that changed nothing.
+/// The initial back-off after a no-op write.
 const FUTILE_WRITE: Duration = Duration::from_secs(1);
 /// How many rounds of queries a key may make in a row before it backs off.
 const FREE_ROUNDS: u32 = 4;
-/// A panic backs off like this many failures: ten seconds at first.
+/// A panic counts as this many failures, which gives an initial back-off of ten seconds.
 const PANIC_FAILURES: u32 = 12;
 
 /// Runs a controller's function and returns false if it panicked. Only the shell can catch a panic.
@@ -36,7 +36,7 @@ pub type Guard = fn(&mut dyn FnMut()) -> bool;
 pub struct WorkItem {
     /// Index of the controller.
     pub controller: usize,
-    /// The key it is about.
+    /// The reconciled key.
     pub key: Key,
     /// The plan to execute.
     pub plan: Plan,
@@ -62,7 +62,7 @@ pub struct Engine {
     queues: Vec<Queue>,
     /// The controllers to wake for each resource, by index.
     wakes: BTreeMap<Resource, Vec<(usize, Wake)>>,
-    /// Whether everything that a controller watches is synced.
+    /// For each controller, whether all resources that it watches have synced.
     synced: Vec<bool>,
     view: InformerCache,
     config: Config,
@@ -123,7 +123,7 @@ impl Engine {
         self.view.resources().collect()
     }
 
-    /// The view as it is.
+    /// The informer cache.
     pub fn view(&self) -> &InformerCache {
         &self.view
     }
@@ -187,7 +187,7 @@ impl Engine {
         let (old, new) = self.definitions.put(&definition.latest().key, definition.new);
         let [before, after] = [&old, &new].map(|kind| kind.as_ref().map(|kind| kind.resource));
         if before != after {
-            // Drop its cached objects.
+            // Drop the cached objects of the previous kind.
             if let Some(resource) = before {
                 self.view.unwatch(resource);
                 self.queues.iter_mut().for_each(|queue| queue.seen(resource, &self.view));
@@ -318,7 +318,7 @@ impl Engine {
             }
         }
         state.refused = refused;
-        // The same revisions again: the server drops or reverts what the plan writes.
+        // Unchanged revisions mean a no-op: the server drops or reverts what the plan writes.
         let is_futile = !written.is_empty() && state.written == written;
         state.written.clone_from(&written);
         state.gate = Gate::new(written);
@@ -353,8 +353,8 @@ impl Engine {
     }
 }
 
-/// Whether the key's own object has a new generation, which may no longer fail, and whose
-/// `observedGeneration` others may wait for.
+/// Whether the key's own object has a new generation. This ends a back-off: the new spec may
+/// succeed, and clients may wait for its `observedGeneration`.
 fn changes_spec(delta: &Delta<'_>, key: &Key) -> bool {
     let is_own = delta.resource == key.resource && delta.latest().key == key.object;
     is_own && delta.differs(|row| row.field(&["metadata", "generation"]))

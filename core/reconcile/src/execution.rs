@@ -54,7 +54,7 @@ pub fn judge(write: &Write, error: &ClientError) -> Verdict {
     if late { Verdict::Late } else { Verdict::Refused }
 }
 
-/// A job on its way.
+/// The execution state of a work item.
 #[derive(Debug)]
 pub struct Execution {
     job: WorkItem,
@@ -77,7 +77,7 @@ pub struct Finished {
 }
 
 impl Execution {
-    /// A job that has not begun.
+    /// Starts executing a work item.
     pub fn new(job: WorkItem) -> Self {
         Self { job, stage: 0, written: Vec::new(), succeeded: BTreeSet::new(), outcome: None }
     }
@@ -182,7 +182,8 @@ fn refusal_message(write: &Write, error: &ClientError) -> String {
     }
 }
 
-/// Whether a name is the prefix, cut to 58 characters or whole, and a suffix of five.
+/// Whether a name came from `generateName`: the prefix, whole or cut to 58 characters, and five
+/// more.
 fn is_generated(name: &str, prefix: &str) -> bool {
     let base = name.len().checked_sub(5).and_then(|end| name.get(..end));
     base.is_some_and(|base| base == prefix || Some(base) == prefix.get(..58))

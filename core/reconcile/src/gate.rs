@@ -37,7 +37,7 @@ impl Written {
                 view.get(*resource, object).is_none_or(|row| *row.meta.uid != **uid),
             ),
         };
-        // Do not wait for unwatched resources, but do for one that is being relisted.
+        // Unwatched resources are not awaited; one that is being relisted is.
         (view.watches(pending.resource) && !seen).then_some(pending)
     }
 }

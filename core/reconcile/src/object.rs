@@ -107,7 +107,7 @@ impl CachedObject {
         facts.downcast_ref().expect("objects of a resource have facts of one type")
     }
 
-    /// The object as a tree, to put it back changed; null when it does not parse.
+    /// The object as a JSON value, for an update; null if it does not parse.
     pub fn tree(&self) -> Value {
         json::parse(&self.bytes).unwrap_or_default()
     }
@@ -121,7 +121,7 @@ impl CachedObject {
 /// Deserializes an API timestamp in a [`Facts`] type. An invalid one becomes `None`.
 ///
 /// # Errors
-/// When there is something else than a text.
+/// If the value is not a string.
 pub fn timestamp<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Timestamp>, D::Error> {
     let text = Option::<Cow<'de, str>>::deserialize(from)?;
     Ok(text.and_then(|text| text.parse().ok()))
@@ -130,7 +130,7 @@ pub fn timestamp<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Timestamp>
 /// Deserializes `null` as the default, for a [`Facts`] type.
 ///
 /// # Errors
-/// When there is something else than a `T` or `null`.
+/// If the value is neither a `T` nor `null`.
 pub fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     from: D,
 ) -> Result<T, D::Error> {

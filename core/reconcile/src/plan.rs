@@ -15,9 +15,9 @@ use crate::object::CachedObject;
 
 const REVIEWS: Resource = Resource::new("authorization.k8s.io/v1", "subjectaccessreviews");
 const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
-/// The longest that a token may be asked for, in seconds.
+/// The maximum `expirationSeconds` of a TokenRequest.
 const LONGEST_LIFE: u64 = 1 << 32;
-/// How long a view may take to show what an answer of the API server said.
+/// The retry delay after a live read showed that the cache is stale.
 const VIEW_IS_BEHIND: Duration = Duration::from_secs(1);
 
 /// A query for something that the informer cache cannot answer.
@@ -37,14 +37,14 @@ pub enum Ask {
     Any {
         /// The target resource.
         resource: Resource,
-        /// In which namespace.
+        /// The namespace.
         namespace: String,
     },
     /// A live list of a namespace's objects.
     All {
         /// The target resource.
         resource: Resource,
-        /// In which namespace.
+        /// The namespace.
         namespace: String,
     },
     /// A GET of this path. An error is returned as its Status.
@@ -148,11 +148,11 @@ impl Ask {
 /// version it was made from, so fields unknown to this build survive.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Write {
-    /// Makes an object.
+    /// Creates an object.
     Create {
         /// The target resource.
         resource: Resource,
-        /// In which namespace; empty for cluster-wide kinds.
+        /// The namespace; empty for cluster-scoped kinds.
         namespace: String,
         /// The object to create.
         object: Value,
@@ -204,7 +204,7 @@ pub enum Write {
 }
 
 impl Write {
-    /// Makes an object in a namespace, or in none.
+    /// Creates an object. `namespace` is empty for cluster-scoped kinds.
     pub fn create(resource: Resource, namespace: &str, object: Value) -> Self {
         Self::Create { resource, namespace: namespace.to_owned(), object }
     }
@@ -226,7 +226,7 @@ impl Write {
         (tree["status"] != before).then(|| Self::put_exact(resource, row, "status", tree))
     }
 
-    /// Puts a changed tree of the object over the version the view shows.
+    /// Updates an object, on condition that it is still at the cached version.
     pub fn put_exact(
         resource: Resource,
         row: &CachedObject,
@@ -408,7 +408,7 @@ impl Plan {
         Self::default()
     }
 
-    /// Questions.
+    /// A plan that only makes queries.
     pub fn ask(asks: Vec<Ask>) -> Self {
         Self { asks, ..Self::default() }
     }
@@ -453,7 +453,7 @@ impl Plan {
         self
     }
 
-    /// With an event.
+    /// Adds an Event.
     #[must_use]
     pub fn with_event(mut self, event: Event) -> Self {
         self.events.push(event);

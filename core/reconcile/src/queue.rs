@@ -19,7 +19,6 @@ pub(crate) enum Phase {
     /// Not queued.
     #[default]
     Idle,
-    /// Queued.
     Ready,
     /// Waiting for the cache to show its writes.
     Gated,
@@ -40,11 +39,11 @@ pub(crate) struct State {
     pub(crate) soft_state: Option<Value>,
     /// Consecutive rounds of queries.
     pub(crate) rounds: u32,
-    /// Plans without progress since it was last idle.
+    /// The number of plans without progress since the key was last idle.
     pub(crate) setbacks: u32,
-    /// The writes of its last plan.
+    /// The writes of the key's last plan.
     pub(crate) written: Vec<Written>,
-    /// It was woken while its plan was being executed.
+    /// Whether the key was enqueued while its plan was being executed.
     is_awake: bool,
     timer: Option<Timestamp>,
 }
@@ -65,7 +64,6 @@ pub struct QueueStats {
 #[derive(Default)]
 pub(crate) struct Queue {
     ready: VecDeque<Key>,
-    /// Total number of keys added.
     added: u64,
     gated: BTreeMap<Pending, Vec<Key>>,
     timers: BTreeSet<(Timestamp, Key)>,
@@ -83,7 +81,7 @@ impl Queue {
         }
     }
 
-    /// Runs a key as soon as the view has seen its own writes.
+    /// Queues a key as soon as the cache shows the key's writes.
     pub(crate) fn run_when_seen(&mut self, key: Key, view: &InformerCache) {
         let state = self.state(&key);
         match state.gate.pending(view) {
@@ -159,7 +157,7 @@ impl Queue {
         }
     }
 
-    /// Retries a key without progress at `at`, or when it is woken.
+    /// Retries a key that made no progress: at `at`, or earlier if it is woken.
     pub(crate) fn retry(&mut self, key: &Key, at: Timestamp, view: &InformerCache) {
         self.set_timer(key, Some(at));
         let state = self.state(key);

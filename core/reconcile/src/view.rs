@@ -44,9 +44,9 @@ pub struct Index {
 pub struct Delta<'a> {
     /// The changed resource.
     pub resource: Resource,
-    /// Before; `None` when it was not there.
+    /// The old version; `None` for a creation.
     pub old: Option<&'a CachedObject>,
-    /// Now; `None` when it is gone.
+    /// The new version; `None` for a deletion.
     pub new: Option<&'a CachedObject>,
 }
 
@@ -110,7 +110,7 @@ struct Table {
     /// See [`InformerCache::last_written`].
     written: u64,
     synced: bool,
-    /// The number of relists requested, and that number when the current list began.
+    /// The number of relists requested: so far, and when the current list began.
     asked: u64,
     began: u64,
     stale: Keys,
@@ -237,7 +237,7 @@ impl InformerCache {
         rows.take_while(move |row| row.key.namespace == namespace)
     }
 
-    /// The objects that an index finds by a value, in order of namespace and name.
+    /// The objects with an index value, in order of namespace and name.
     ///
     /// # Panics
     /// When no controller declares this index for the resource.
@@ -254,7 +254,7 @@ impl InformerCache {
         rows.flatten().inspect(|_| self.visit())
     }
 
-    /// The objects that an index finds by a value, of all resources that have this index.
+    /// The objects with an index value, across all resources that have this index.
     pub fn everywhere(
         &self,
         index: &Index,
@@ -269,7 +269,7 @@ impl InformerCache {
         })
     }
 
-    /// How many objects an index finds by a value.
+    /// The number of objects with an index value.
     ///
     /// # Panics
     /// As [`InformerCache::by_index`].
@@ -279,7 +279,7 @@ impl InformerCache {
         table.and_then(|table| table.index(index).get(value)).map_or(0, BTreeSet::len)
     }
 
-    /// The objects that an index finds by the values of a range, in order of these.
+    /// The objects whose index value is in a range, ordered by that value.
     ///
     /// # Panics
     /// As [`InformerCache::by_index`].

@@ -214,7 +214,6 @@ fn indexes_are_updated_with_their_objects() {
     assert_eq!([between("o", "r"), between("o", "s"), between("t", "z")], [0, 1, 0]);
 }
 
-/// Handlers get both versions, and a replaced object counts as two changes.
 #[test]
 fn event_handlers_see_the_old_and_new_object() {
     fn told(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {

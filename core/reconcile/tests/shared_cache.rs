@@ -121,7 +121,7 @@ type State = BTreeMap<String, u64>;
 struct Consumer {
     id: SubscriberId,
     is_odd_only: bool,
-    /// It polls once in this many steps.
+    /// The subscriber polls once in this many steps.
     slowness: u64,
     state: State,
     listing: Option<State>,
@@ -142,7 +142,7 @@ impl Consumer {
     }
 }
 
-/// Lists `server`. Some lists break off first.
+/// Lists `server` into the cache. Some lists are interrupted first.
 fn list_all(cache: &mut SharedCache, server: &State, random: &mut impl FnMut(u64) -> u64) {
     for count in [random(8) as usize, server.len()] {
         cache.handle(Change::Restarted(0)).unwrap();

@@ -20,7 +20,7 @@ use crate::plugins::PLUGINS;
 use crate::plugins::node_resources_fit::{InsufficientResource, insufficient_resources};
 use crate::pod_info::{Pod, PodInfo, PodInfos, SchedulingState};
 
-/// Why a node does not take a Pod.
+/// Why a node rejects a Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdmissionFailure {
     /// Upstream's reason, such as `OutOfcpu`.
@@ -34,7 +34,7 @@ pub struct AdmissionFailure {
 pub struct NodeAdmission {
     infos: PodInfos,
     cache: Cache,
-    /// By uid.
+    /// The Pods' QoS classes, by uid.
     classes: BTreeMap<String, QosClass>,
 }
 
@@ -84,7 +84,7 @@ impl NodeAdmission {
     /// admitted is resized, or else left unchanged.
     ///
     /// # Errors
-    /// Why it does not.
+    /// If the Pod is rejected.
     pub fn admit(&mut self, bytes: &[u8]) -> Result<Vec<String>, AdmissionFailure> {
         let Some((pod, name)) = self.read(bytes) else { return Ok(Vec::new()) };
         let former = self.cache.take_pod(&pod.key);
@@ -115,7 +115,7 @@ impl NodeAdmission {
         Ok(victims.into_iter().map(|(_, uid)| uid).collect())
     }
 
-    /// A Pod has ended, or is about to be gone.
+    /// Stops accounting for a Pod that has terminated or is being removed.
     pub fn remove_pod(&mut self, key: &ObjectKey, uid: &str) {
         if self.cache.uid_of(key) == Some(uid) {
             self.cache.remove_pod(key);

@@ -26,7 +26,7 @@ use crate::framework::{
 use crate::plugins::{PLUGINS, dynamic_resources};
 use crate::pod_info::PodInfo;
 
-/// Upstream's bounds: in clusters smaller than this all nodes are scored, and never fewer.
+/// Upstream's minimum number of feasible nodes to find. In smaller clusters all nodes are scored.
 const MIN_FEASIBLE_NODES: usize = 100;
 const MIN_FEASIBLE_NODES_PERCENTAGE: usize = 5;
 /// The number of Pod signatures with cached results. A few templates make up most of a backlog.
@@ -114,11 +114,10 @@ fn num_feasible_nodes_to_find(nodes: usize, percentage: Option<u64>) -> usize {
     (nodes * percentage / 100).max(MIN_FEASIBLE_NODES).min(nodes)
 }
 
-/// Chooses nodes.
 pub(crate) struct SchedulingAlgorithm {
     shared: BTreeMap<u64, SharedResults>,
     cycles: u64,
-    /// Where the next search begins, so that all nodes get their turn.
+    /// The node at which the next search starts (round-robin).
     next_start: usize,
     random: Random,
 }
@@ -401,7 +400,7 @@ impl<'a> Search<'a> {
         verdict.map_err(|rejection| self.rejected.insert(at, rejection)).is_ok()
     }
 
-    /// The nodes that no extender refuses.
+    /// Filters the nodes through the extenders.
     fn pass_extenders(&mut self, nodes: Vec<NodeIndex>, is_nominated: bool) -> Vec<NodeIndex> {
         let Some(conversation) = self.state.conversation else { return nodes };
         let statuses = conversation.filter(self.state, &nodes, is_nominated);

@@ -29,7 +29,7 @@ pub(crate) struct CachedPod {
     pub(crate) revision: u64,
     pub(crate) generation: Option<i64>,
     pub(crate) info: Arc<PodInfo>,
-    /// Its start time; `MAX` if it has not started.
+    /// The Pod's start time; `MAX` if it has not started.
     pub(crate) started: Timestamp,
     pub(crate) termination: Termination,
     node: NodeIndex,
@@ -38,9 +38,9 @@ pub(crate) struct CachedPod {
 
 /// The effect of an update of an assigned Pod.
 pub(crate) enum PodChange {
-    /// It is new on the node, or its [`PodInfo`] has changed. Holds the previous one, if any.
+    /// The Pod is new on the node, or its [`PodInfo`] has changed. Holds the previous one, if any.
     Placed(Option<Arc<PodInfo>>),
-    /// It has started terminating.
+    /// The Pod has started terminating.
     Terminating,
     /// Nothing that plugins use has changed.
     Unchanged,
@@ -75,7 +75,7 @@ pub(crate) struct Cache {
     /// All nodes, interleaved by zone, so that any window of them is spread over zones.
     order: Vec<NodeIndex>,
     order_is_stale: bool,
-    /// How many nodes have an image.
+    /// For each image, the number of nodes that have it.
     images: BTreeMap<Arc<str>, usize>,
     pods: BTreeMap<Arc<ObjectKey>, CachedPod>,
     pub(crate) pod_index: PodIndex,
@@ -86,7 +86,7 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    /// Records a change that belongs to no node.
+    /// Records a change that is not specific to a node.
     pub(crate) fn note_change(&mut self) {
         self.generation += 1;
     }
@@ -106,7 +106,7 @@ impl Cache {
         self.slots.len()
     }
 
-    /// All nodes.
+    /// All nodes, interleaved by zone.
     pub(crate) fn order(&self) -> &[NodeIndex] {
         &self.order
     }
@@ -119,17 +119,17 @@ impl Cache {
         self.by_name.get(name).copied().filter(|at| self.slots[*at].present)
     }
 
-    /// When the node last changed. No two changes in this process have the same number.
+    /// The generation of the node's last change. Generations are unique within the process.
     pub(crate) fn generation_of(&self, at: NodeIndex) -> u64 {
         self.generations[at]
     }
 
-    /// When anything last changed.
+    /// The generation of the latest change.
     pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// When the set of nodes or of their images last changed.
+    /// A counter that advances when the set of nodes or of their images changes.
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch
     }
@@ -353,7 +353,7 @@ impl Cache {
         self.take_pod(key).map(|pod| pod.info)
     }
 
-    /// The same, returning the Pod, which [`Cache::insert`] can put back while its node exists.
+    /// Removes and returns a Pod, which [`Cache::insert`] can put back while its node exists.
     pub(crate) fn take_pod(&mut self, key: &ObjectKey) -> Option<CachedPod> {
         let pod = self.pods.remove(key)?;
         let slot = &mut self.slots[pod.node];
@@ -384,7 +384,6 @@ impl Cache {
         Some((node, info))
     }
 
-    /// The node that is nominated for a Pod, if there is one.
     pub(crate) fn nominated_node(&self, pod: &ObjectKey) -> Option<NodeIndex> {
         self.nominator.node_of(pod).filter(|at| self.slots[*at].present)
     }

@@ -16,7 +16,7 @@ use crate::profile::{DEFAULT_SCHEDULER, Profile};
 /// The scheduler's configuration. The default matches upstream's.
 #[derive(Clone, Debug, Default)]
 pub struct Configuration {
-    /// Empty means the default profile.
+    /// The scheduling profiles; empty means the default profile.
     pub(crate) profiles: Vec<Profile>,
     /// The scheduler extenders.
     pub extenders: Vec<Extender>,
@@ -43,7 +43,7 @@ struct File {
 }
 
 impl Configuration {
-    /// Reads one.
+    /// Parses a configuration file.
     ///
     /// # Errors
     /// If a setting is unknown or unsupported.

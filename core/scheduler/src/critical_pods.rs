@@ -18,7 +18,6 @@ pub(crate) fn is_critical(pod: &PodInfo) -> bool {
     pod.meta.priority >= SYSTEM_CRITICAL_PRIORITY
 }
 
-/// A Pod's QoS class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub(crate) enum QosClass {
     #[default]
@@ -39,7 +38,7 @@ impl Candidate<'_> {
         if id == PODS { 1 } else { self.pod.info.requests.get(id) }
     }
 
-    /// The distance from freeing all of `wanted`, with all resources weighted equally.
+    /// How far this Pod falls short of freeing `wanted`, with all resources weighted equally.
     fn distance(&self, wanted: &[Requirement]) -> f64 {
         let part = |(id, amount): &Requirement| {
             let left = (amount - self.request(*id)).max(0) as f64 / *amount as f64;

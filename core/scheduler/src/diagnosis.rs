@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use crate::framework::{Nomination, PluginSet, PostFilterResult};
 use crate::pre_bind::PreBindRequest;
 
-/// Upstream's error for a cluster without nodes: it is no fault of the Pod's.
+/// Upstream's error for a cluster without nodes. It is not specific to the Pod.
 pub(crate) const NO_NODES_AVAILABLE: &str = "no nodes available to schedule pods";
 
 /// A Pod that fits on no node.
@@ -20,7 +20,7 @@ pub(crate) struct FitError {
     /// The plugins that rejected the Pod. Their queueing hints decide about a retry.
     pub(crate) plugins: PluginSet,
     pub(crate) nomination: Nomination,
-    /// The claims to deallocate, because they keep the Pod from other nodes.
+    /// The requests that deallocate the claims which keep the Pod off other nodes.
     pub(crate) deallocation: Vec<PreBindRequest>,
 }
 

@@ -92,7 +92,7 @@ impl DraManager {
         self.pending.contains_key(claim)
     }
 
-    /// The claim that was made for the extended resources of a Pod.
+    /// The ResourceClaim that was created for a Pod's extended resources.
     pub(crate) fn extended_claim(&self, pod: &ObjectKey) -> Option<(&ObjectKey, &ResourceClaim)> {
         let all = self.claims.range(ObjectKey::new(&*pod.namespace, "")..);
         let mut all = all.take_while(|(key, _)| key.namespace == pod.namespace);

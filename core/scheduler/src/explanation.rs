@@ -25,7 +25,7 @@ const CORDONED: &str = "node.kubernetes.io/unschedulable";
 pub enum Objection {
     /// The node has too little of a resource left.
     Insufficient {
-        /// Its name.
+        /// The resource's name.
         resource: String,
         /// The missing amount.
         missing: String,
@@ -34,7 +34,7 @@ pub enum Objection {
     UntoleratedTaint(String),
     /// A rejection by any other plugin.
     Rejection {
-        /// Upstream's name.
+        /// The plugin's name.
         plugin: &'static str,
         /// Upstream's message.
         reason: String,

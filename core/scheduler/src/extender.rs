@@ -22,7 +22,6 @@ use crate::framework::{CycleState, MAX_NODE_SCORE, Status};
 use crate::listers::Kind;
 use crate::pod_info::PodInfo;
 
-/// The best score that an extender gives.
 const MAX_EXTENDER_PRIORITY: i64 = 10;
 
 /// An entry of `extenders` in a KubeSchedulerConfiguration.
@@ -40,7 +39,7 @@ pub struct Extender {
     enable_https: bool,
     /// The TLS settings for server verification and client authentication.
     pub tls_config: Option<ExtenderTls>,
-    /// How long it may take to answer.
+    /// The timeout of a call.
     #[serde(deserialize_with = "timeout")]
     pub http_timeout: Duration,
     node_cache_capable: bool,
@@ -137,7 +136,7 @@ enum Topic {
 /// Pods that would be evicted from a node.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct NodeVictims {
-    /// With their uids.
+    /// The victims, with their uids.
     pub(crate) pods: Vec<(ObjectKey, String)>,
     pub(crate) violations: i64,
 }
@@ -149,7 +148,7 @@ enum Subject {
     Node(String),
 }
 
-/// A question to an extender.
+/// A pending call to an extender.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExtenderCall {
     /// The index in [`crate::Configuration::extenders`].
@@ -189,7 +188,7 @@ impl ExtenderCall {
         [(Kind::Pod, self.pod.clone())].into_iter().chain(others).collect()
     }
 
-    /// The JSON to post; `object` gives an object as it is.
+    /// The request body. `object` looks up the current version of an object.
     pub fn body(&self, object: &dyn Fn(Kind, &ObjectKey) -> Value) -> Value {
         let pod = || object(Kind::Pod, &self.pod);
         match &self.subject {
@@ -257,8 +256,9 @@ impl ExtenderResponses {
         self.interruption.borrow().clone()
     }
 
-    /// Passes the response of each interested extender to `take`, which returns the subject for the
-    /// next one. Stops at an extender that is yet to be called, or has failed and is not ignorable.
+    /// Passes the response of each interested extender to `take`, which returns the input for the
+    /// next extender. Stops at one that has not been called yet, or that failed and is not
+    /// ignorable.
     fn ask(
         &self,
         state: &CycleState<'_>,
@@ -355,7 +355,7 @@ impl ExtenderResponses {
         totals
     }
 
-    /// The preemption candidates that the extenders leave.
+    /// The preemption candidates that remain after the extenders' `preempt` calls.
     pub(crate) fn preempt(
         &self,
         state: &CycleState<'_>,
@@ -427,7 +427,7 @@ pub(crate) fn binding(
 }
 
 impl Extender {
-    /// Whether Pods are placed and bound without it when it fails.
+    /// Whether scheduling and binding continue if the extender fails (`ignorable`).
     pub(crate) fn is_ignorable(&self) -> bool {
         self.ignorable
     }

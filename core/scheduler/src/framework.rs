@@ -120,9 +120,9 @@ pub(crate) enum ClusterEvent<'a> {
     AssignedPodTerminating(&'a PodInfo),
     /// A Pod has left its node, or is no longer assumed there.
     AssignedPodDelete(&'a PodInfo),
-    /// A claim of this name has changed, or, without one, any volume or class.
+    /// The named claim has changed; `None` means any PersistentVolume or StorageClass.
     VolumeUpdate(Option<&'a str>),
-    /// A ResourceSlice or a DeviceClass.
+    /// A ResourceSlice or a DeviceClass has changed.
     DeviceUpdate,
     /// A ResourceClaim has changed, and may have freed devices.
     ResourceClaimUpdate {
@@ -153,7 +153,7 @@ pub(crate) type PreFilter = fn(&CycleState<'_>) -> Result<Option<BTreeSet<String
 pub(crate) type Filter = fn(&CycleState<'_>, &NodeInfo) -> Result<(), Status>;
 /// Returns the nodes' scores in 0..=100; `None` means that they are all equal.
 pub(crate) type ClusterScore = fn(&CycleState<'_>, &[NodeIndex]) -> Option<Vec<i64>>;
-/// Gets each node's rejection code and a random number.
+/// The PostFilter extension point. It takes each node's rejection code and a random number.
 pub(crate) type PostFilter =
     fn(&CycleState<'_>, &[(NodeIndex, Code)], random: u64) -> PostFilterResult;
 
@@ -177,7 +177,7 @@ pub(crate) enum Nomination {
 #[derive(Debug)]
 pub(crate) struct PostFilterResult {
     pub(crate) nomination: Nomination,
-    /// Why they cannot help.
+    /// Why the PostFilter plugins cannot help.
     pub(crate) message: String,
 }
 
@@ -261,7 +261,7 @@ pub(crate) fn normalize(scores: &mut [i64]) {
     }
 }
 
-/// The same in reverse: the lowest score becomes the best.
+/// Like [`normalize`], but reversed: the lowest score becomes the best.
 pub(crate) fn normalize_reversed(scores: &mut [i64]) {
     normalize(scores);
     scores.iter_mut().for_each(|score| *score = MAX_NODE_SCORE - *score);

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use knarr_gostd_core::spelling::nearest;
 use serde_json::Value;
 
-/// Those from `leaderElection` on are flags of the process in knarr, or have no use.
+/// The top-level fields. In knarr, those from `leaderElection` on are process flags or unused.
 const TOP: &str = "apiVersion kind profiles extenders percentageOfNodesToScore \
     podInitialBackoffSeconds podMaxBackoffSeconds leaderElection clientConnection parallelism \
     delayCacheUntilActive enableProfiling enableContentionProfiling";

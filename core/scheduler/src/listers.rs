@@ -38,7 +38,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All kinds, in the order of their numbers.
+    /// All kinds, in discriminant order.
     pub const ALL: [Self; 17] = [
         Self::Pod,
         Self::Node,
@@ -88,7 +88,7 @@ impl Kind {
 pub(crate) struct PodDisruptionBudget {
     selector: LabelSelector,
     pub(crate) allowed: i64,
-    /// Pods whose eviction is counted already.
+    /// `status.disruptedPods`: Pods whose eviction is already counted.
     disrupted: BTreeSet<String>,
 }
 

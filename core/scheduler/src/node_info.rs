@@ -43,7 +43,7 @@ pub(crate) struct Taint {
 }
 
 impl Taint {
-    /// Whether it is a hard constraint, not only a preference.
+    /// Whether the taint is a hard constraint, not only a preference.
     pub(crate) fn forbids(&self) -> bool {
         matches!(&*self.effect, "NoSchedule" | "NoExecute")
     }
@@ -56,7 +56,7 @@ pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Node {
     pub(crate) name: Arc<str>,
-    /// Sorted by key.
+    /// The labels, sorted by key.
     labels: Vec<(Arc<str>, Arc<str>)>,
     /// The values of [`HOSTNAME`] and [`ZONE`]. The default spread constraints read them for every
     /// node that is scored, and a search in `labels` misses the CPU cache.
@@ -64,7 +64,7 @@ pub(crate) struct Node {
     pub(crate) taints: Vec<Taint>,
     pub(crate) unschedulable: bool,
     pub(crate) allocatable: Resources,
-    /// Names of images that it has, and their sizes.
+    /// The images on the node, with their sizes.
     pub(crate) images: BTreeMap<Arc<str>, i64>,
     /// The node's `status.declaredFeatures`.
     pub(crate) declared_features: Vec<Arc<str>>,
@@ -121,7 +121,7 @@ struct ContainerImage {
 }
 
 impl Node {
-    /// Reads a Node's JSON; `None` when it is no Node.
+    /// Parses a Node's JSON; `None` if it is invalid.
     pub(crate) fn read(
         bytes: &[u8],
         strings: &mut Interner,

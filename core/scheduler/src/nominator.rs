@@ -36,7 +36,6 @@ impl Nominator {
         self.nodes.get(pod).copied()
     }
 
-    /// The Pods nominated to a node.
     pub(crate) fn on_node(
         &self,
         node: NodeIndex,

@@ -13,7 +13,6 @@ use knarr_api_core::ObjectKey;
 use crate::cache::NodeIndex;
 use crate::pod_info::{PodInfo, Termination};
 
-/// A number of Pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PodCount {
     pub(crate) all: i64,

@@ -78,7 +78,8 @@ pub(crate) struct Container {
     // Not part of the signature: it only links the container to its status.
     #[serde(skip_serializing)]
     name: String,
-    /// The same, if devices may be for it.
+    /// The container's name, if it may need DRA devices. Unlike `name`, this is part of the
+    /// signature.
     #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
     device_name: Option<String>,
     image: String,
@@ -153,7 +154,7 @@ struct ClaimVolume {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct PodResourceClaim {
     name: String,
-    /// `None`: there is none yet, or none is needed.
+    /// The claim's name; `None` if it is not created yet or not needed.
     pub(crate) resource_claim_name: Option<String>,
     resource_claim_template_name: Option<String>,
     /// Whether the claim is yet to be created.
@@ -179,7 +180,6 @@ struct ImageVolume {
 #[derive(Deserialize)]
 struct SchedulingGate {}
 
-/// A host port.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct HostPort {
     /// The host IP; `0.0.0.0` means all.
@@ -206,7 +206,7 @@ pub(crate) struct PodMeta {
     pub(crate) profile: usize,
     pub(crate) namespace: String,
     pub(crate) labels: BTreeMap<String, String>,
-    /// Its controller, if that kind has a selector.
+    /// The Pod's controller, if it is of a kind that has a selector.
     pub(crate) controller: Option<(Kind, String)>,
     pub(crate) priority: i64,
     /// Whether it may preempt other Pods.
@@ -219,7 +219,7 @@ pub(crate) struct PodInfo {
     pub(crate) id: u64,
     pub(crate) meta: Arc<PodMeta>,
     pub(crate) requests: Resources,
-    /// The same with defaults for containers without requests (upstream's NonZeroRequested).
+    /// The requests, with defaults for containers that have none (upstream's NonZeroRequested).
     pub(crate) non_zero_requests: Resources,
     /// The requests that NodeResourcesFit scores with. As upstream, Pod-level requests do not
     /// count.
@@ -306,7 +306,7 @@ impl PodInfo {
         self.tolerations.iter().any(|toleration| toleration.tolerates(key, value, effect))
     }
 
-    /// Whether a taint would evict it from the node.
+    /// Whether a taint would evict the Pod.
     pub(crate) fn is_evicted_by(&self, taint: &Taint) -> bool {
         &*taint.effect == "NoExecute" && !self.tolerates(taint)
     }
@@ -386,8 +386,8 @@ impl PodSpec {
         }
     }
 
-    /// Containers run together; init containers run before them, one after the other, each beside
-    /// the sidecars that came before it.
+    /// The effective total of the containers: the greater of all long-running ones together, and of
+    /// each init container plus the sidecars started before it.
     fn total_of_containers(&self, of: impl Fn(&Container) -> Amounts) -> Amounts {
         let mut sum = Amounts::new();
         self.containers.iter().for_each(|container| add(&mut sum, &of(container)));
@@ -574,11 +574,11 @@ impl PodCondition {
 /// Whether and where a Pod runs.
 #[derive(Debug, PartialEq)]
 pub(crate) enum SchedulingState {
-    /// Waits for this scheduler.
+    /// Waiting for this scheduler.
     Unscheduled,
     /// Unassigned, but for another scheduler or terminating.
     Ignored,
-    /// Is on this node.
+    /// Bound to this node.
     Assigned(String),
     /// In a terminal phase, so it uses no resources.
     Terminated,
@@ -692,7 +692,7 @@ impl PodStatus {
 }
 
 impl Pod {
-    /// Reads a Pod's JSON; `None` when it is no Pod.
+    /// Parses a Pod's JSON; `None` if it is invalid.
     pub(crate) fn read(
         bytes: &[u8],
         revision: u64,

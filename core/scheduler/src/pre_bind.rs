@@ -53,9 +53,9 @@ pub(crate) struct PreBindWait {
     binding: BindingCycle,
     /// The deadlines for volumes and for devices.
     until: [Timestamp; 2],
-    /// For volumes and devices: whether a watch has shown the requests.
+    /// For volumes and for devices: whether a watch has confirmed the PreBind requests.
     is_asked: [bool; 2],
-    /// The claim that is made for the Pod's extended resources.
+    /// The ResourceClaim created for the Pod's extended resources.
     new_claim: Option<ObjectKey>,
 }
 

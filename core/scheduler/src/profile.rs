@@ -19,8 +19,8 @@ use crate::resources::{CPU, MEMORY, ResourceId, ResourceNames};
 
 /// The scheduler of Pods that name none.
 pub const DEFAULT_SCHEDULER: &str = "default-scheduler";
-/// Upstream's plugins that are accepted but have no row here: their function is built in, or not
-/// implemented.
+/// Upstream's plugins that are accepted but not in the plugin table, because their function is
+/// built in or not implemented.
 const WITHOUT_EFFECT: [&str; 4] = ["PrioritySort", "DefaultBinder", "NodeName", "SchedulingGates"];
 /// The allocation steps that correspond to [`FILTER_TIMEOUT`], upstream's default in seconds.
 const DEVICE_STEPS: u64 = 500_000;
@@ -45,9 +45,9 @@ enum Point {
 /// The scoring strategy of NodeResourcesFit.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ScoringStrategy {
-    /// The emptier the better.
+    /// Prefers emptier nodes.
     LeastAllocated,
-    /// The fuller the better.
+    /// Prefers fuller nodes.
     MostAllocated,
     /// The points of the score function: utilization in percent, and score.
     RequestedToCapacityRatio(Vec<(i64, i64)>),
@@ -86,14 +86,14 @@ pub struct Profile {
     pub(crate) candidates: [usize; 2],
     /// The timeout for binding volumes, in seconds.
     pub(crate) bind_timeout: i64,
-    /// The same for devices.
+    /// The timeout for binding devices, in seconds.
     pub(crate) device_timeout: i64,
     /// The budget of device allocation steps for one Pod, across all nodes.
     pub(crate) device_steps: u64,
 }
 
 impl Profile {
-    /// The default one for the Pods of a scheduler.
+    /// The default profile, for a `schedulerName`.
     pub fn new(name: &str) -> Self {
         Self {
             name: name.to_string(),
@@ -144,7 +144,8 @@ impl Profile {
         Ok(profile)
     }
 
-    /// As upstream, applies `disabled` first and then `enabled`.
+    /// Enables and disables plugins at an extension point: `disabled` first, then `enabled`, as
+    /// upstream.
     fn switch(&mut self, point: Point, set: &Value, at: &str) -> Result<(), String> {
         for (list, is_enabled) in [("disabled", false), ("enabled", true)] {
             for entry in set[list].as_array().into_iter().flatten() {

@@ -57,7 +57,7 @@ pub(crate) struct QueuedPodInfo {
     rejected_by: PluginSet,
     unschedulable_count: u32,
     consecutive_errors: u32,
-    /// When the last attempt was.
+    /// The time of the last attempt.
     tried: Timestamp,
     /// Number of scheduling attempts.
     pub(crate) attempts: u32,
@@ -106,7 +106,7 @@ pub(crate) struct SchedulingQueue {
     backoff: BTreeMap<(Timestamp, Order), Arc<ObjectKey>>,
     error_backoff: BTreeMap<(Timestamp, Order), Arc<ObjectKey>>,
     unschedulable: BTreeMap<Group, BTreeSet<Arc<ObjectKey>>>,
-    /// The same Pods, by the time at which they became unschedulable.
+    /// The unschedulable Pods, ordered by when they became so.
     unschedulable_since: BTreeMap<(Timestamp, Order), Arc<ObjectKey>>,
     gated: usize,
     entered: u64,
@@ -199,7 +199,7 @@ impl SchedulingQueue {
         Some(pod)
     }
 
-    /// Moves Pods whose time has come to `activeQ`.
+    /// Moves Pods whose back-off or unschedulable timeout has expired to `activeQ`.
     fn flush(&mut self, now: Timestamp) {
         let long_ago = now.saturating_sub(MAX_IN_UNSCHEDULABLE_PODS).unwrap_or(Timestamp::MIN);
         let due = |queue: &BTreeMap<(Timestamp, Order), Arc<ObjectKey>>, until| {

@@ -48,7 +48,7 @@ impl ResourceNames {
         &self.0[id]
     }
 
-    /// How much there is of a resource by its name.
+    /// The amount of the named resource in `of`.
     pub(crate) fn amount(&self, of: &Resources, name: &str) -> i64 {
         self.0.iter().position(|known| **known == *name).map_or(0, |id| of.get(id))
     }

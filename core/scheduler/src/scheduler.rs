@@ -106,10 +106,10 @@ pub struct Attempts {
 pub(crate) struct BindingCycle {
     pub(crate) pod: QueuedPodInfo,
     pub(crate) node: String,
-    /// A refusal that came after an unknown outcome, and may be due to a first binding that
+    /// A rejection received after an unknown outcome. It may only mean that the first binding
     /// succeeded.
     refusal: Option<String>,
-    /// Whether there was an unknown outcome.
+    /// Whether an earlier request for this binding had an unknown outcome.
     uncertain: bool,
 }
 
@@ -137,7 +137,7 @@ struct Interrupted {
     is_answered: bool,
 }
 
-/// The scheduler of some profiles.
+/// The scheduler, for one or more profiles.
 pub struct Scheduler {
     pub(crate) infos: PodInfos,
     pub(crate) cache: Cache,
@@ -178,7 +178,7 @@ pub(crate) fn seconds(at: Timestamp) -> String {
 }
 
 impl Scheduler {
-    /// A scheduler of the Pods of a configuration's profiles. Among equal nodes the seed decides.
+    /// A scheduler for a configuration's profiles. The seed breaks ties between nodes.
     pub fn new(configuration: Configuration, seed: u64) -> Self {
         let Configuration { profiles, extenders, backoff } = configuration;
         let (mut cache, mut queue) = (Cache::default(), SchedulingQueue::default());
@@ -202,7 +202,7 @@ impl Scheduler {
         }
     }
 
-    /// How many Pods wait, and where.
+    /// The number of pending Pods in each queue.
     pub fn pending(&self) -> PendingPods {
         self.queue.pending()
     }
@@ -374,7 +374,7 @@ impl Scheduler {
         }
     }
 
-    /// A binding was answered, or not.
+    /// Handles the outcome of a binding.
     pub fn handle_binding(&mut self, pod: &PodRef, outcome: BindingOutcome, now: Timestamp) {
         let Some(mut binding) = self.take_binding(pod) else { return };
         match outcome {
@@ -456,7 +456,7 @@ impl Scheduler {
         self.queue.add_after_error(pod, now);
     }
 
-    /// The next thing to do.
+    /// The next action for the caller.
     pub fn poll(&mut self, now: Timestamp) -> Option<Action> {
         loop {
             if let Some(action) = self.actions.pop_front() {

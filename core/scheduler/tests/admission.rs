@@ -83,7 +83,7 @@ fn resize_admission_excludes_the_current_requests_of_the_pod() {
     assert_eq!(ask("a", "1500m"), Ok(()));
     let full = "Node didn't have enough resource: cpu, requested: 2500, used: 0, capacity: 2000";
     assert_eq!(ask("a", "2500m"), Err(full.to_owned()));
-    // It keeps its previous allocation.
+    // The Pod keeps its previous allocation.
     let mut other = |cpu: &str| {
         let bytes = pod("b", json!({"cpu": cpu}), json!({"port": 0}));
         admission.admit(&bytes).is_ok()

@@ -1,9 +1,8 @@
-//! The scheduler under a seed that decides everything: late watches, lists from scratch, refused
-//! and unanswered bindings, Pods and nodes that come and go.
+//! A seeded simulation of the scheduler with late watches, relists, rejected and unanswered
+//! bindings, and Pod and node churn.
 //!
-//! What holds all the time: no node has more than it can, no port is taken twice. What holds in the
-//! end: no Pod waits that fits somewhere, or would without less important ones. The same seed twice
-//! gives the same.
+//! Invariants: no node is overcommitted and no host port is used twice. At the end, no pending Pod
+//! fits anywhere, even with preemption. The same seed gives the same result.
 
 use std::fmt::Write;
 
@@ -210,7 +209,7 @@ impl Simulation {
         self.calm = true;
         std::mem::take(&mut self.away).into_iter().for_each(|node| self.cluster.put(node));
         for kind in [Kind::Pod, Kind::Node] {
-            // Completes any list in progress.
+            // A relist completes any list in progress.
             self.cluster.relist(kind);
         }
         for _ in 0..60 {

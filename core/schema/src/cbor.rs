@@ -144,7 +144,7 @@ fn head(out: &mut Vec<u8>, major: u8, value: u64) {
 /// If it is not CBOR, has no JSON equivalent, or has a duplicate key.
 pub fn from_cbor(bytes: &[u8]) -> Result<Value, String> {
     let mut reader = Reader { rest: bytes, depth: 0 };
-    let value = reader.value(Later::None)?;
+    let value = reader.value(ExpectedEncoding::None)?;
     match reader.rest {
         [] => Ok(value),
         rest => Err(format!("cbor: {} bytes of extraneous data", rest.len())),
@@ -153,14 +153,14 @@ pub fn from_cbor(bytes: &[u8]) -> Result<Value, String> {
 
 /// The expected text encoding of byte strings (tags 21 to 23).
 #[derive(Clone, Copy)]
-enum Later {
+enum ExpectedEncoding {
     None,
     Base64Url,
     Base64,
     Base16,
 }
 
-impl Later {
+impl ExpectedEncoding {
     fn text(self, bytes: Vec<u8>) -> Result<String, String> {
         match self {
             Self::None => String::from_utf8(bytes).map_err(|_| "cbor: invalid UTF-8 string".into()),
@@ -176,7 +176,6 @@ struct Reader<'a> {
     depth: usize,
 }
 
-/// The head of a data item.
 struct Head {
     major: u8,
     info: u8,
@@ -215,7 +214,7 @@ impl<'a> Reader<'a> {
         ends
     }
 
-    fn value(&mut self, later: Later) -> Result<Value, String> {
+    fn value(&mut self, later: ExpectedEncoding) -> Result<Value, String> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return Err(format!("cbor: exceeded max nested level {MAX_DEPTH}"));
@@ -235,8 +234,13 @@ impl<'a> Reader<'a> {
         value.map_err(|why| format!("cbor: {why}"))
     }
 
-    fn text(&mut self, major: u8, length: Option<u64>, later: Later) -> Result<String, String> {
-        let later = if major == BYTES { later } else { Later::None };
+    fn text(
+        &mut self,
+        major: u8,
+        length: Option<u64>,
+        later: ExpectedEncoding,
+    ) -> Result<String, String> {
+        let later = if major == BYTES { later } else { ExpectedEncoding::None };
         let Some(length) = length else {
             let mut all = Vec::new();
             while !self.ends() {
@@ -252,7 +256,7 @@ impl<'a> Reader<'a> {
         later.text(self.take(length)?.to_vec())
     }
 
-    fn array(&mut self, length: Option<u64>, later: Later) -> Result<Value, String> {
+    fn array(&mut self, length: Option<u64>, later: ExpectedEncoding) -> Result<Value, String> {
         let mut items = Vec::new();
         // No preallocation, because the length is untrusted.
         while length.map_or_else(|| !self.ends(), |length| (items.len() as u64) < length) {
@@ -262,12 +266,12 @@ impl<'a> Reader<'a> {
         Ok(items.into())
     }
 
-    fn map(&mut self, length: Option<u64>, later: Later) -> Result<Value, String> {
+    fn map(&mut self, length: Option<u64>, later: ExpectedEncoding) -> Result<Value, String> {
         let mut fields = Map::new();
         while length.map_or_else(|| !self.ends(), |length| (fields.len() as u64) < length) {
             let key = match self.head()? {
                 Head { major: major @ (2 | 3), argument, .. } => {
-                    self.text(major, argument, Later::None)?
+                    self.text(major, argument, ExpectedEncoding::None)?
                 }
                 _ => return Err("cbor: a map key is not a string".to_owned()),
             };
@@ -280,12 +284,12 @@ impl<'a> Reader<'a> {
         Ok(fields.into())
     }
 
-    fn tagged(&mut self, tag: u64, later: Later) -> Result<Value, String> {
+    fn tagged(&mut self, tag: u64, later: ExpectedEncoding) -> Result<Value, String> {
         let later = match tag {
             2 | 3 => return Err("cbor: big numbers are not supported".to_owned()),
-            21 => Later::Base64Url,
-            22 => Later::Base64,
-            23 => Later::Base16,
+            21 => ExpectedEncoding::Base64Url,
+            22 => ExpectedEncoding::Base64,
+            23 => ExpectedEncoding::Base16,
             _ => later,
         };
         let value = self.value(later)?;

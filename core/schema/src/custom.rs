@@ -30,7 +30,7 @@ const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 /// One version of a custom kind. Its types are built on first use: many kinds have no objects.
 #[derive(Debug)]
 pub struct CustomType {
-    /// Unique in the process, so that schemas can share the table with the ids in it.
+    /// The root type's id. It is unique in the process, so that schemas can share the type table.
     root: TypeId,
     name: Arc<str>,
     gvk: (Text, Text),
@@ -67,7 +67,7 @@ impl CustomType {
     }
 }
 
-/// Equal if name and schema are.
+/// Custom types are equal if their names and schemas are.
 impl PartialEq for CustomType {
     fn eq(&self, other: &Self) -> bool {
         self.name == other.name && self.validator == other.validator

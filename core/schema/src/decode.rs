@@ -99,7 +99,7 @@ impl Schema {
         cx.finish(tree.and_then(|tree| parser.end().map(|()| tree)), json)
     }
 
-    /// The same for a tree that is parsed already (YAML, a patched object).
+    /// Like [`Self::decode`], for a value that is already parsed (YAML, a patched object).
     pub fn decode_value(&self, id: TypeId, value: &Value) -> Result<Decoded, DecodeError> {
         let mut cx = Cx::new(self);
         let tree = Seed { cx: &mut cx, shape: &Shape::Ref(id), go: None }.deserialize(value);
@@ -151,7 +151,7 @@ struct Cx<'s> {
     fields: Vec<&'s str>,
     /// Name of the innermost struct.
     owner: &'s str,
-    /// Whether that struct belongs to a custom resource.
+    /// Whether the innermost struct belongs to a custom resource.
     custom: bool,
 }
 
@@ -195,7 +195,7 @@ impl<'s> Cx<'s> {
         }
     }
 
-    /// A value of the wrong type: the first one is reported.
+    /// Records a value of the wrong type. Only the first is reported.
     fn mismatch(&mut self, value: &str, go_type: &str) {
         if self.error.is_none() {
             let text = self.mismatch_text(value, go_type);
@@ -448,14 +448,14 @@ fn string_map<'de, A: MapAccess<'de>>(
     Ok(Value::Object(entries))
 }
 
-/// Go writes 5.0 as 5.
+/// Converts a whole float to an integer, as Go writes 5.0 as 5.
 pub(crate) fn whole(number: serde_json::Number) -> Value {
     let as_float = number.as_f64().filter(|n| number.is_f64() && n.abs() < 1e15);
     let as_whole = as_float.map(|n| (n, n as i64)).filter(|(n, i)| *n == *i as f64);
     as_whole.map_or(Value::Number(number), |(_, whole)| whole.into())
 }
 
-/// Null as an element of a list or map is the zero value of the element.
+/// Replaces a null element of a list or map with the element's zero value.
 fn filled(item: Value, shape: &Shape) -> Value {
     match (item, shape) {
         (Value::Null, Shape::Bytes) => "".into(),
@@ -502,8 +502,8 @@ fn object<'de, A: MapAccess<'de>>(
     Ok(Value::Object(entries))
 }
 
-/// Disabled gates whose fields decoding keeps. The API server's strategies decide on them, by the
-/// live object or the field's place.
+/// Disabled feature gates whose fields are not dropped here. The API server's strategies drop them,
+/// depending on the live object or the field's path.
 const GATES_OF_STRATEGIES: [&str; 3] =
     ["ContainerStopSignals", "CrossNamespaceVolumeDataSource", "ImageVolumeWithDigest"];
 
@@ -520,7 +520,7 @@ pub(crate) fn is_gated_off(field: &Field) -> bool {
     field.gate().is_some_and(|gates| gates.split(',').any(|gate| gates_off().contains(&gate)))
 }
 
-/// Go decodes these with a decoder of their own, which is not strict.
+/// Decodes a `SchemaOr…` union without strict checks, as Go's custom decoders do.
 fn schema_or<T>(cx: &mut Cx<'_>, f: impl FnOnce(&mut Cx<'_>) -> T) -> T {
     let issues = cx.issues.len();
     let result = f(cx);

@@ -7,8 +7,8 @@ use serde_json::{Map, Value};
 use crate::rules::{RESOURCE_LIST, inner_type};
 use crate::table::{Field, Presence, Schema, Shape, TypeId};
 
-/// The most JSON that a CRD's defaults may add to an object. Defaults apply to every item of a
-/// list, and to other defaults.
+/// The most bytes of JSON that a CRD's defaults may add to an object. They can multiply, because
+/// defaults apply to every list item and inside other defaults.
 const MAX_DEFAULTED_BYTES: usize = 3 << 20;
 
 impl Schema {

@@ -1,8 +1,8 @@
 //! The canonical JSON encoding: `{"kind":…,"apiVersion":…,"metadata":{…},…`, without
 //! resourceVersion.
 //!
-//! Readers get head, `"resourceVersion":"N"` and tail copied in one go, so nothing on the way out
-//! ever parses. Keys below the top are sorted: equal trees have equal bytes.
+//! A read splices `"resourceVersion":"N"` into the stored bytes, so it never parses them. Nested
+//! keys are sorted, so equal trees have equal bytes.
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -12,7 +12,6 @@ use serde_json::Value;
 
 use crate::time::{Precision, moment};
 
-/// How a format is checked.
 #[derive(Clone, Copy)]
 pub(crate) enum Format {
     Pattern(&'static str),
@@ -109,7 +108,7 @@ fn is_hostname(text: &str) -> bool {
     text.len() <= 255 && text.split('.').all(is_label)
 }
 
-/// A UUID of this version.
+/// Whether a text is a UUID of this version.
 fn is_uuid(text: &str, version: char) -> bool {
     let plain: String = text.chars().filter(|c| *c != '-').collect();
     let at = |place: usize| plain.chars().nth(place).map(|c| c.to_ascii_lowercase());
@@ -136,7 +135,7 @@ fn is_isbn13(text: &str) -> bool {
     plain.len() == 13 && digits(&plain).count() == 13 && sum.is_multiple_of(10)
 }
 
-/// A number of a known issuer with a valid Luhn checksum.
+/// Whether a text is a card number of a known issuer, with a valid Luhn checksum.
 fn is_credit_card(text: &str) -> bool {
     let plain: String = text.chars().filter(char::is_ascii_digit).collect();
     let doubled = |n: u32| if n > 4 { 2 * n - 9 } else { 2 * n };

@@ -86,7 +86,7 @@ impl Schema {
 }
 
 impl Schema {
-    /// Adds the same to the document that [`openapi_v2`] is made of.
+    /// Adds a group version to the combined document from which [`openapi_v2`] is derived.
     pub fn add_openapi(&self, group: &str, version: &str, kinds: &[ApiKind], all: &mut Value) {
         let add = |all: &mut Value, more| match all {
             Value::Object(all) => all.extend(more),
@@ -157,7 +157,6 @@ fn add_description(schema: &mut Value, text: Option<&str>) {
     object.insert("description".to_string(), text.into());
 }
 
-/// A reference to a component.
 fn reference(name: &str) -> Value {
     json!({"$ref": format!("#/components/schemas/{name}")})
 }
@@ -167,7 +166,7 @@ fn gvk(group: &str, version: &str, kind: &str) -> Value {
     json!({"group": group, "version": version, "kind": kind})
 }
 
-/// The same for a type that is a kind.
+/// The `x-kubernetes-group-version-kind` of a type that is a kind.
 fn kinds_of(def: &TypeDef) -> Value {
     let gvk = def.gvk.iter().map(|(group, version)| gvk(group, version, def.short_name()));
     gvk.collect()

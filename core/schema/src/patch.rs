@@ -7,7 +7,7 @@ use core::fmt;
 
 use serde_json::{Map, Value};
 
-/// Most operations one JSON patch may have.
+/// The maximum number of operations in a JSON patch.
 pub const MAX_OPERATIONS: usize = 10_000;
 /// The maximum nesting depth after a JSON patch. Each copy or move could double the depth, and
 /// later tree walks are recursive.
@@ -76,7 +76,7 @@ pub fn json_patch(doc: &Value, patch: &Value) -> Result<Value, PatchError> {
 struct Budget {
     /// Bytes copied so far.
     copied: usize,
-    /// The document is at most this deep.
+    /// An upper bound of the document's depth.
     depth: usize,
 }
 
@@ -251,7 +251,7 @@ fn get<'a>(target: &'a mut Value, key: &str) -> Option<&'a mut Value> {
     }
 }
 
-/// A missing member reads as null.
+/// Reads a member or element. A missing member reads as null.
 fn read<'a>(target: &'a Value, key: &str) -> Result<&'a Value, String> {
     match target {
         Value::Array(items) => Ok(&items[index(key, items.len())?]),

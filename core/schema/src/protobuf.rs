@@ -1,9 +1,9 @@
 //! The Kubernetes protobuf encoding: the prefix `k8s\0`, then an envelope with the kind and the
 //! encoded object.
 //!
-//! client-go writes built-in kinds this way unless told otherwise. The numbers come from the data
-//! table and the presence rules are those of Go's generated code: what is no pointer is always
-//! written, so a zero read is as good as nothing read.
+//! client-go uses it for built-in kinds by default. Field numbers come from the type table. As in
+//! Go's generated code, non-pointer fields are always written, so a zero value is treated as
+//! absent.
 mod answer;
 mod openapi;
 mod read;
@@ -140,7 +140,8 @@ impl Schema {
 
 const LIST_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta";
 
-/// The error has no field path, because tracking one would cost an allocation per field.
+/// Wraps a parser's error. It has no field path, because tracking one would cost an allocation per
+/// field.
 fn refused(why: impl fmt::Display) -> ProtobufError {
     ProtobufError::Value(format!("{why}"))
 }

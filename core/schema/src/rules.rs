@@ -12,7 +12,7 @@ mod computed;
 
 const DEFAULTS: &str = include_str!("../data/defaults.txt");
 
-/// The rules of every type that has some.
+/// The defaulting rules, by type.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rules {
     by_type: BTreeMap<TypeId, Vec<Rule>>,
@@ -61,7 +61,7 @@ enum Zero {
 
 #[derive(Clone, Debug)]
 struct Path {
-    /// Starts at the element that the target has reached.
+    /// Whether the path is relative to the list element that the rule's target has reached.
     relative: bool,
     steps: Vec<Step>,
 }

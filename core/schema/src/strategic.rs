@@ -281,7 +281,7 @@ fn not_a_struct(shape: &Shape) -> String {
     format!("merging an object in json but data type is not struct, instead is: {kind}")
 }
 
-/// `$patch` at the top of an object.
+/// Applies the `$patch` directive of an object.
 fn object_directive(directive: &Value, mut patch: Object) -> Result<Object, PatchError> {
     match directive.as_str() {
         Some("replace") => {
@@ -298,7 +298,8 @@ fn unknown_directive(directive: &Value, patch: Object) -> PatchError {
     PatchError::Internal(format!("unknown patch type: {directive} in map: {patch}"))
 }
 
-/// `$patch` in elements of a list: deletes matching ones, or replaces the whole list.
+/// Applies `$patch` directives in a list's elements: deletes matching elements, or replaces the
+/// list.
 fn list_directives(
     mut old: Vec<Value>,
     new: Vec<Value>,
@@ -342,7 +343,7 @@ fn retain_keys(original: &mut Object, patch: &mut Object) -> Result<(), PatchErr
     Ok(())
 }
 
-/// `x` of `$directive/x`.
+/// Extracts the field name `x` from the key `$directive/x`.
 fn directive_target<'a>(key: &'a str, prefix: &str) -> Result<&'a str, PatchError> {
     let target = key.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('/'));
     target.ok_or_else(|| match prefix {

@@ -65,7 +65,7 @@ pub struct TypeDef {
     pub name: String,
     /// Fields sorted by JSON name, inlined structs flattened.
     pub fields: Vec<Field>,
-    /// Fields that the type does not have are kept; only of types declared at run time.
+    /// Whether unknown fields are preserved. Only for custom types.
     pub open: bool,
     /// Declared at run time: values of the wrong type are kept for [`Schema::validate`].
     pub custom: bool,
@@ -95,7 +95,7 @@ pub struct Field {
     pub extra: Option<Box<Extra>>,
 }
 
-/// The rarer facts of a field; `Field`'s methods read them.
+/// Rarely used attributes of a field, read through `Field`'s methods.
 #[derive(Clone, Debug, Default)]
 pub struct Extra {
     /// The Go type name, if the shape does not imply it (`v1.PullPolicy`).
@@ -183,7 +183,7 @@ pub enum Presence {
     Pointer,
     /// A pointer without `omitempty`: null when it was not set.
     Nullable,
-    /// Written exactly when it was given, null too; only of types declared at run time.
+    /// Written if and only if it was set, even to null. Only for custom types.
     Given,
 }
 

@@ -4,7 +4,6 @@ use alloc::string::{String, ToString};
 
 use serde_json::Value;
 
-/// The precision of a timestamp.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Precision {
     /// metav1.Time
@@ -56,7 +55,7 @@ fn format_time(seconds: i64, micros: u32, precision: Precision) -> Option<String
 }
 
 enum Fault {
-    /// (rest of the text, element of the layout)
+    /// The unparsed rest of the text, and the layout element that it does not match.
     Mismatch(String, &'static str),
     Range(&'static str),
     Extra(String),
@@ -181,7 +180,7 @@ fn days_since_epoch(year: i64, month: i64, day: i64) -> i64 {
     era * 146_097 + day_of_era - 719_468
 }
 
-/// The inverse: (year, month, day).
+/// The inverse of [`days_since_epoch`]: (year, month, day).
 fn civil(days: i64) -> (i64, i64, i64) {
     let days = days + 719_468;
     let era = days.div_euclid(146_097);

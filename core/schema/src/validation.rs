@@ -49,7 +49,6 @@ impl PartialEq for Validator {
     }
 }
 
-/// The result of validating one value.
 #[derive(Debug, Default)]
 struct Outcome {
     causes: Vec<Cause>,
@@ -105,15 +104,15 @@ impl Validator {
         self.all(self.schema(), Place { value: tree, old, path: "" }, "")
     }
 
-    /// The same for its status alone.
+    /// Validates only an object's status, with ratcheting.
     pub(crate) fn validate_status(&self, tree: &Value, old: Option<&Value>) -> Vec<Cause> {
         let Some(value) = tree.get("status") else { return Vec::new() };
         let old = old.and_then(|old| old.get("status"));
         self.all(&self.schema()["properties"]["status"], Place { value, old, path: "" }, "status")
     }
 
-    /// Evaluates the CEL rules unless there are blocking errors. Returns warnings for unchanged
-    /// values.
+    /// Evaluates the CEL rules unless there are blocking errors. Violations in unchanged values are
+    /// returned as warnings (validation ratcheting).
     pub(crate) fn apply_rules(
         &self,
         tree: &Value,
@@ -225,7 +224,7 @@ impl Validator {
             Cause::invalid(NO_FIELD, &"".into(), &why)
         };
         let best = |outcomes: Vec<Outcome>| {
-            // The first of the best matches.
+            // On a tie, the first alternative wins.
             outcomes.into_iter().rev().max_by_key(|outcome| outcome.matches)
         };
         let any = results("anyOf");

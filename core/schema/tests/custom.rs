@@ -1,4 +1,5 @@
-//! Laws of types declared at run time: any schema makes a type, its objects reach a fixpoint.
+//! Property tests of custom types: any schema compiles, and encoding its objects reaches a
+//! fixpoint.
 
 use knarr_schema_core::{Schema, TypeId, encode};
 use proptest::prelude::*;

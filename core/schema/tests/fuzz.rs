@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use crate::grow::SCHEMA;
 
 const LENGTH_DELIMITED: u8 = 2;
-/// The outermost message and 100 more, each in a list or map, and embedded JSON.
+/// The maximum depth of a decoded value: 101 messages, each in a list or map, plus embedded JSON.
 const MAX_DEPTH: usize = 2 * 101 + 128;
 
-/// Together they have every shape of field.
+/// Sample objects that together cover every field shape.
 fn objects() -> [Value; 6] {
     let schema = json!({"not": {"maximum": 1.5, "default": {"a": [1]}}, "items": [{}],
         "additionalProperties": true, "properties": {"a": {"items": {"allOf": [{}]}}},
@@ -36,7 +36,8 @@ fn objects() -> [Value; 6] {
     ]
 }
 
-/// The value's nodes take up to 700 bytes each: a map allocates room for 11 members.
+/// The memory limit for an input. A node takes up to 700 bytes, as a map allocates room for 11
+/// members.
 fn memory_limit(input: &[u8]) -> usize {
     4096 + 400 * input.len()
 }
@@ -95,7 +96,8 @@ fn depth(tree: &Value) -> usize {
     tree.as_array().into_iter().flatten().chain(members).map(depth).max().map_or(0, |it| it + 1)
 }
 
-/// Protobuf cannot tell null from a zero value in a list or map.
+/// Whether `part` is contained in `whole`. Protobuf cannot tell null from a zero value in a list or
+/// map.
 fn is_contained(part: &Value, whole: &Value) -> bool {
     match (part, whole) {
         (Value::Null, _) => true,

@@ -1,5 +1,5 @@
-//! Laws: the table is consistent with itself, decoding and encoding reach a fixpoint, patches
-//! never panic, the OpenAPI documents refer to nothing they lack.
+//! Property tests: the type table is consistent, decoding and encoding reach a fixpoint, patches
+//! never panic, and the OpenAPI documents have no dangling references.
 
 use knarr_schema_core::{
     ApiKind, ListKind, Presence, Scope, Shape, encode, json_patch, merge_patch,

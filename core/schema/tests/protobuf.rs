@@ -1,4 +1,4 @@
-//! Laws of the protobuf codec: what is written is read back, nothing makes it panic.
+//! Property tests of the protobuf codec: it round-trips and never panics.
 
 use knarr_schema_core::{Envelope, ProtobufError, Schema, Shape, TypeId};
 use proptest::prelude::*;
@@ -97,7 +97,7 @@ proptest! {
     }
 }
 
-/// Every message that a client sends beside the kinds themselves.
+/// Covers every message that a client sends, other than the kinds themselves.
 #[test]
 fn option_and_subresource_messages_convert_to_json() {
     for (api_version, name, body) in [
@@ -227,7 +227,8 @@ fn protobuf_nesting_is_limited() {
     assert_eq!(SCHEMA.decode_protobuf(props, &bytes).unwrap_err(), ProtobufError::Depth);
 }
 
-/// As upstream's serializer writes them: an envelope around a list, the numbers of `ListMeta`.
+/// The expected bytes follow upstream's serializer: one envelope around the list, with `ListMeta`'s
+/// field numbers.
 #[test]
 fn lists_are_encoded_item_by_item() {
     let config_map = kind("", "v1", "ConfigMap");

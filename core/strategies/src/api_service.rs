@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::part::Part;
 
-/// A local APIService is available at once.
+/// Marks a local APIService as available at once.
 pub(crate) fn prepare(tree: &mut Value, now: Timestamp) {
     if tree["spec"]["service"].is_null() {
         let condition = json!({"type": "Available", "status": "True",

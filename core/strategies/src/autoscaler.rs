@@ -62,7 +62,7 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
     }
 }
 
-/// A CrossVersionObjectReference, its version aside.
+/// Validates a CrossVersionObjectReference, except for its version.
 fn reference(part: &Part<'_>, out: &mut Vec<Cause>) {
     for field in ["kind", "name"] {
         part.get(field).must_follow(names::path_segment, out);
@@ -89,7 +89,7 @@ fn metric(part: &Part<'_>, out: &mut Vec<Cause>) {
         kind.required("must specify a metric source type", out);
     }
     if field.is_none() {
-        // Upstream finds it twice.
+        // Upstream reports this error twice.
         let kinds = SOURCES.map(|(name, _)| name);
         kind.not_supported(&kinds, out);
         kind.not_supported(&kinds, out);
@@ -183,7 +183,7 @@ fn check_target(target: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// HPAScalingRules.
+/// Validates HPAScalingRules.
 fn rules(part: &Part<'_>, out: &mut Vec<Cause>) {
     if !part.is_set() {
         return;

@@ -20,7 +20,7 @@ use crate::workload::pod_template;
 pub(crate) const ORPHANS_PODS: &str = "child pods are preserved by default when jobs are deleted; \
      set propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress \
      this warning";
-/// An indexed Job's status lists its indexes.
+/// The maximum parallelism of an Indexed Job, whose status lists its indexes.
 const MAX_PARALLELISM: i64 = 100_000;
 const MAX_FAILED_INDEXES: i64 = 100_000;
 /// Above this many completions, parallelism and failures have lower limits.
@@ -33,10 +33,11 @@ const MAX_EXIT_CODES: usize = 255;
 const MAX_INDEXES_TEXT: usize = 64 << 10;
 const NEEDS_INDEXES: &str = "requires indexed completion mode";
 const NO_MATCH: &str = "`selector` does not match template `labels`";
-/// A Job's name is its CronJob's plus 11 characters.
+/// The maximum length of a CronJob's name. Its Jobs' names are 11 characters longer.
 const MAX_CRON_JOB_NAME: usize = 52;
 
-/// A Job without labels of its own has its template's, including the generated ones.
+/// Prepares a new Job. Without labels of its own, it inherits its template's, including the
+/// generated ones.
 pub(crate) fn prepare_create(tree: &mut Value) {
     let template_labels = |tree: &Value| tree["spec"]["template"]["metadata"]["labels"].clone();
     let inherits = tree["metadata"]["labels"] == template_labels(tree);
@@ -494,12 +495,12 @@ fn zone(zone: &Part<'_>, out: &mut Vec<Cause>) {
             let why = "timeZone must be an explicit time zone as defined in \
                        https://www.iana.org/time-zones";
             zone.invalid(why, out);
-            // Go accepts this name.
+            // Go's time zone lookup accepts `Local`.
             if name != "Local" {
                 zone.invalid(&format!("unknown time zone {name}"), out);
             }
         }
-        // The lookup ignores case, and Go's does not.
+        // Our time zone lookup ignores case, but Go's does not.
         _ if time_zone(name).is_none_or(|zone| zone.iana_name().is_some_and(|own| own != name)) => {
             zone.invalid(&format!("unknown time zone {name}"), out);
         }

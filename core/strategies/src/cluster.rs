@@ -63,7 +63,7 @@ pub(crate) fn node_status(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// The rules for the status that also apply when a Node is created.
+/// Validates the parts of a Node's status that are also checked on create.
 fn reported(status: &Part<'_>, out: &mut Vec<Cause>) {
     for list in ["capacity", "allocatable"].map(|name| status.get(name)) {
         for (name, amount) in list.entries() {

@@ -86,7 +86,7 @@ pub(crate) fn restarts(part: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Forbids hooks and probes on an init container that is not a sidecar.
-pub(crate) fn nothing_running(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn forbid_hooks_and_probes(part: &Part<'_>, out: &mut Vec<Cause>) {
     let fields = ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"];
     let set = fields.map(|name| part.get(name)).into_iter().filter(Part::is_set);
     set.for_each(|field| field.forbidden(ONLY_ALWAYS, out));

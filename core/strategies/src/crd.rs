@@ -16,10 +16,11 @@ use serde_json::{Value, json};
 use crate::part::Part;
 use crate::{definition, definition_status};
 
-/// Holds a definition until all of its objects are gone.
+/// The finalizer that keeps a CRD until all its custom resources are deleted.
 const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
-/// Whether names are free is decided with the write itself: there is one catalog.
+/// Prepares a CRD. Name conflicts are resolved in the write itself, not by a controller, because
+/// there is only one catalog.
 pub(crate) fn prepare(ctx: &Context, attributes: &Attributes<'_>, crd: &mut Value) {
     if attributes.subresource == "status" {
         // Invalid names stay, for validation to refuse them.
@@ -55,7 +56,7 @@ fn is_unused(ctx: &Context, live: &Value) -> bool {
         && matches!(ctx.snapshot.count(&objects, ctx.snapshot.revision(), 1), Ok(0))
 }
 
-/// Marks a definition that is deleted: its objects go first.
+/// Marks a CRD as terminating, so that its custom resources are deleted first.
 pub(crate) fn mark_deleted(crd: &mut Value, now: Timestamp) {
     set(crd, &["metadata", "deletionTimestamp"], seconds(now).into());
     let mut finalizers = strings(crd, "/metadata/finalizers");

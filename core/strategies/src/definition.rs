@@ -19,7 +19,7 @@ const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string
 const COLUMN_FORMATS: [&str; 8] =
     ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
 const MAX_SELECTABLE_FIELDS: usize = 8;
-/// In bytes.
+/// The maximum length of a deprecation warning, in bytes.
 const MAX_WARNING: usize = 256;
 const APPROVAL: &str = "api-approved.kubernetes.io";
 
@@ -143,7 +143,7 @@ fn validate_per_version(versions: &Part<'_>, live: Option<&Value>, out: &mut Vec
     }
 }
 
-/// One field of each version. If all are equal, upstream reports it once, under `spec`.
+/// A per-version field of each version. If all are equal, upstream reports it once, under `spec`.
 fn per_version<'v>(versions: &Part<'v>, name: &str) -> Vec<(Part<'v>, Part<'v>)> {
     let mut all: Vec<_> =
         versions.items().map(|version| (version.clone(), version.get(name))).collect();

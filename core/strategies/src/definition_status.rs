@@ -65,7 +65,7 @@ pub(crate) fn update(crd: &mut Value, others: &BTreeMap<String, Arc<Definition>>
     approval(crd, now);
 }
 
-/// Only definitions of older clusters have schemas that are not structural.
+/// Updates the NonStructuralSchema condition. Only CRDs from older clusters have such schemas.
 fn schema(crd: &mut Value, now: Timestamp) {
     let mut causes = Vec::new();
     let spec = Part::root(crd).get("spec");
@@ -109,7 +109,8 @@ struct Taken {
 }
 
 impl Taken {
-    /// A definition whose accepted names were overwritten does not conflict with its old ones.
+    /// The names in use by the CRD's group. Its own stored names are skipped if its `acceptedNames`
+    /// were overwritten, so that it does not conflict with them.
     fn beside(own: &Value, definitions: &BTreeMap<String, Arc<Definition>>) -> Self {
         let mut taken = Self::default();
         let group = text(own, "/spec/group");
@@ -128,7 +129,7 @@ impl Taken {
     }
 }
 
-/// The accepted names, and the last conflict that prevents a wanted one.
+/// The accepted names, and the last conflict that blocks a requested name.
 fn accept(
     wanted: &Value,
     accepted: Value,

@@ -75,7 +75,7 @@ pub(crate) fn itself(part: &Part<'_>) -> Value {
     part.value.clone()
 }
 
-/// A DeviceClass.
+/// Validates a DeviceClass.
 pub(crate) fn class(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     selectors(&spec.get("selectors"), out);
@@ -86,7 +86,7 @@ pub(crate) fn class(tree: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// A ResourceClaim without its status.
+/// Validates a ResourceClaim, except for its status.
 pub(crate) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     match live {
@@ -95,7 +95,7 @@ pub(crate) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-/// A ResourceClaimTemplate.
+/// Validates a ResourceClaimTemplate.
 pub(crate) fn template(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     spec.get("metadata").template_metadata(out);
@@ -119,7 +119,7 @@ impl<'v> RequestNames<'v> {
         Self(requests.collect())
     }
 
-    /// A reference to a request or a subrequest.
+    /// Validates a reference to a request or a subrequest.
     pub(crate) fn check(&self, part: &Part<'_>, out: &mut Vec<Cause>) {
         let segments: Vec<&str> = part.text().split('/').collect();
         if segments.len() > 2 {
@@ -277,7 +277,7 @@ pub(crate) fn pool_name(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// The name of an attribute or a capacity, `DOMAIN/ID` or `ID`.
+/// Validates the name of an attribute or a capacity: `DOMAIN/ID` or `ID`.
 pub(crate) fn qualified_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     match name.split('/').collect::<Vec<_>>()[..] {
         [id] => identifier(at, id, out),
@@ -314,7 +314,6 @@ fn identifier(at: &Part<'_>, id: &str, out: &mut Vec<Cause>) {
     }
 }
 
-/// Validates a device taint.
 pub(crate) fn taint(taint: &Part<'_>, out: &mut Vec<Cause>) {
     taint.get("key").follows(names::qualified_name, out);
     taint.get("value").if_set_follows(names::label_value, out);

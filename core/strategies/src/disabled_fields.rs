@@ -18,10 +18,11 @@ const POD: [&str; 3] = [
     "spec.ephemeralContainers[].lifecycle.stopSignal",
 ];
 
-/// Stands for Pods and Pod templates, in place of a resource.
+/// A pseudo-resource that stands for Pods and Pod templates.
 const POD_TEMPLATE: &str = "";
 
-/// Fields whose gates can be enabled, by resource. Dropping a Pod's causes a warning.
+/// Fields whose feature gates can be enabled, by resource. Dropping one from a Pod causes a
+/// warning.
 const SWITCHABLE: [(&str, &str, Feature); 3] = [
     (
         POD_TEMPLATE,
@@ -96,8 +97,8 @@ fn pointers<'p>(tree: &Value, mut steps: impl Iterator<Item = &'p str> + Clone) 
     }
 }
 
-/// An emptied `lifecycle` is removed too, unless the live object has one there: earlier releases
-/// stored it, and removing it would change the Pod or start a rollout.
+/// Removes a field. A `lifecycle` left empty is removed too, unless the live object has one there:
+/// earlier releases stored it, and removing it would change the Pod or start a rollout.
 fn remove(tree: &mut Value, pointer: &str, live: Option<&Value>) {
     let Some((parent, name)) = pointer.rsplit_once('/') else { return };
     let Some(fields) = tree.pointer_mut(parent).and_then(Value::as_object_mut) else { return };

@@ -16,7 +16,7 @@ use serde_json::Value;
 /// Metadata that the garbage collector may change without an escalation check.
 const COLLECTORS: [&str; 4] = ["ownerReferences", "finalizers", "selfLink", "managedFields"];
 
-/// The most rule parts compared: a short role can expand to a billion.
+/// The maximum number of single permissions to compare. A short role can expand to a billion.
 const MAX_PARTS: usize = 20_000;
 
 /// Checks a role or binding for privilege escalation.

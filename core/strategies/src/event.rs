@@ -65,7 +65,7 @@ pub(crate) fn newer(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Only the series and the metadata may change.
+/// Validates an Event update, in which only the series and the metadata may change.
 fn unchanged(root: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let fields = RENAMED.into_iter().chain(DEPRECATED).chain(IMMUTABLE.map(|name| (name, name)));
     for (field, shown) in fields {

@@ -131,7 +131,7 @@ fn path(url: &Part<'_>, out: &mut Vec<Cause>) {
     url.invalid(why, out);
 }
 
-/// A union: the field that `kind` names, and no other.
+/// Validates a subject, which must set only the field that its `kind` names.
 fn subject(subject: &Part<'_>, out: &mut Vec<Cause>) {
     let kind = subject.get("kind");
     let Some((kind, field)) = SUBJECTS.iter().find(|(name, _)| *name == kind.text()) else {

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::part::Part;
 
-/// The name of an environment variable.
+/// Validates an environment variable's name.
 pub(crate) fn variable(name: &str) -> Verdict {
     let fits = |c: char| matches!(c, ' '..='~') && c != '=';
     match name.chars().all(fits) {
@@ -21,7 +21,7 @@ pub(crate) fn variable(name: &str) -> Verdict {
     }
 }
 
-/// A path inside a volume.
+/// Validates a relative path inside a volume.
 pub(crate) fn local_path(part: &Part<'_>, out: &mut Vec<Cause>) {
     if part.text().starts_with('/') {
         part.invalid("must be a relative path", out);
@@ -29,21 +29,20 @@ pub(crate) fn local_path(part: &Part<'_>, out: &mut Vec<Cause>) {
     no_backsteps(part, out);
 }
 
-/// A path that does not go up.
+/// Rejects a path that contains `..`.
 pub(crate) fn no_backsteps(part: &Part<'_>, out: &mut Vec<Cause>) {
     if part.text().split('/').any(|step| step == "..") {
         part.invalid("must not contain '..'", out);
     }
 }
 
-/// The bits of a file's mode.
 pub(crate) fn file_mode(part: &Part<'_>, out: &mut Vec<Cause>) {
     if part.int().is_some_and(|mode| !(0..=0o777).contains(&mode)) {
         part.invalid("must be a number between 0 and 0777 (octal), both inclusive", out);
     }
 }
 
-/// A port by number or name; true if it is right.
+/// Validates a port number or name.
 pub(crate) fn port(part: &Part<'_>, out: &mut Vec<Cause>) {
     match part.value {
         Value::String(_) => drop(port_name(part, out)),
@@ -51,7 +50,7 @@ pub(crate) fn port(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// The name of a port (RFC 6335); true if it is right.
+/// Validates a port name (RFC 6335). Returns whether it is valid.
 pub(crate) fn port_name(part: &Part<'_>, out: &mut Vec<Cause>) -> bool {
     let before = out.len();
     for why in names::port_name_problems(part.text()) {
@@ -60,7 +59,7 @@ pub(crate) fn port_name(part: &Part<'_>, out: &mut Vec<Cause>) -> bool {
     out.len() == before
 }
 
-/// A count or a share (`25%`), neither below zero.
+/// Validates a non-negative integer or percentage (`25%`).
 pub(crate) fn count_or_percent(part: &Part<'_>, out: &mut Vec<Cause>) {
     match part.value {
         Value::String(text) if percent(text).is_none() => part.invalid(
@@ -72,7 +71,7 @@ pub(crate) fn count_or_percent(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// `25` of `25%`.
+/// Parses a percentage: `25%` gives 25.
 pub(crate) fn percent(text: &str) -> Option<i64> {
     let digits = text.strip_suffix('%')?;
     let all = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
@@ -84,22 +83,22 @@ requests.ephemeral-storage limits.cpu limits.memory limits.ephemeral-storage pod
 services replicationcontrollers secrets configmaps persistentvolumeclaims storage \
 requests.storage services.nodeports services.loadbalancers ";
 
-/// An amount, if it is one.
+/// Parses a quantity; `None` if it is invalid.
 pub(crate) fn quantity(value: &Value) -> Option<Quantity> {
     value.as_str()?.parse().ok()
 }
 
-/// Huge pages, as they are or as a quota calls them.
+/// Whether it is a huge page resource name, plain or in its ResourceQuota form.
 fn is_huge_page(name: &str) -> bool {
     name.strip_prefix("requests.").unwrap_or(name).starts_with("hugepages-")
 }
 
-/// Whether ResourceQuotas limit it by this name, without a domain.
+/// Whether it is a standard ResourceQuota resource name.
 pub(crate) fn is_quota_resource_name(name: &str) -> bool {
     is_huge_page(name) || name != "storage" && STANDARD.contains(&format!(" {name} "))
 }
 
-/// The name of a resource of whatever kind.
+/// Validates any resource name.
 pub(crate) fn standard_resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     let is_known =
         name.contains('/') || is_huge_page(name) || STANDARD.contains(&format!(" {name} "));
@@ -111,7 +110,7 @@ pub(crate) fn standard_resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Ca
     at.invalid_as(&name.into(), &why, out);
 }
 
-/// The name of a resource that a container may ask for.
+/// Validates the name of a resource that a container may request.
 pub(crate) fn resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     standard_resource_name(at, name, out);
     let mut fault = |why: &str| at.invalid_as(&name.into(), why, out);
@@ -124,23 +123,23 @@ pub(crate) fn resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     }
 }
 
-/// Whether Kubernetes itself counts it.
+/// Whether it is a native resource, as opposed to an extended one.
 pub(crate) fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// Whether more of it may be promised than there is.
+/// Whether the resource allows overcommit: a request below its limit.
 pub(crate) fn is_overcommitted(name: &str) -> bool {
     is_native(name) && !name.starts_with("hugepages-")
 }
 
-/// Whether a node's device plugins count it; such are whole numbers and never overcommitted.
+/// Whether it is an extended resource. These are whole numbers and never overcommitted.
 pub fn is_extended(name: &str) -> bool {
     let quota = format!("requests.{name}");
     !is_native(name) && !name.starts_with("requests.") && names::qualified_name(&quota).is_ok()
 }
 
-/// `acme.io/foo`
+/// Validates a domain-prefixed path such as `acme.io/foo`.
 pub(crate) fn domain_prefixed_path(part: &Part<'_>, out: &mut Vec<Cause>) {
     if !part.must_be(out) {
         return;

@@ -113,7 +113,7 @@ fn backend(backend: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// A TypedLocalObjectReference.
+/// Validates a TypedLocalObjectReference.
 fn reference(part: &Part<'_>, out: &mut Vec<Cause>) {
     if part.get("apiGroup").is_set() {
         part.get("apiGroup").follows(names::dns1123_subdomain, out);

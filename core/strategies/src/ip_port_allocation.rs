@@ -33,7 +33,7 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Adds it to a transaction.
+    /// Adds the quota update to a transaction.
     fn join(self, txn: &mut Txn) {
         let range = KeyRange::single(self.key.clone());
         let target = CompareTarget::Mod(self.revision);
@@ -70,8 +70,8 @@ fn put(taken: &Taken) -> Op {
 }
 
 impl Claims {
-    /// The next transaction that has to succeed before the object's own, if there is one; `joined`
-    /// charges go with the object.
+    /// The next transaction that must succeed before the object's own, if any. `joined` is the
+    /// number of quota charges to leave for the object's transaction.
     pub fn next(&mut self, joined: usize) -> Option<Txn> {
         self.addresses().or_else(|| {
             let mut txn = Txn { compare: Vec::new(), success: Vec::new(), failure: Vec::new() };
@@ -92,7 +92,7 @@ impl Claims {
         (!taken.is_empty()).then_some(txn)
     }
 
-    /// Adds them to the object's own transaction.
+    /// Adds the remaining allocations, releases and charges to the object's transaction.
     pub fn join(&mut self, txn: &mut Txn) {
         let absent = self.take.iter().map(|taken| guard(&taken.key, CompareTarget::Version(0)));
         txn.compare.extend(absent);

@@ -135,7 +135,7 @@ pub(crate) enum Generation {
     Never,
     /// 1 at creation, raised by every change outside metadata and status.
     Counted,
-    /// The same, and raised by changes of this field of the metadata.
+    /// Like `Counted`, and also raised by changes of this metadata field.
     CountedWith(&'static str),
     /// 1 at creation, and never raised.
     CreateOnly,
@@ -146,7 +146,7 @@ pub(crate) enum Generation {
 /// Resources allocated to an object: cluster IPs and node ports.
 #[derive(Clone, Copy)]
 struct Pool {
-    /// Sets them in the object, and returns the allocations and releases.
+    /// Sets the allocated values in the object, and returns the allocations and releases.
     allocate: fn(&Context, &Kind, &mut Value, Option<&Value>) -> Result<Claims, Status>,
     /// The releases for a deleted object.
     release: fn(&Context, &Value) -> Result<Claims, Status>,
@@ -154,7 +154,6 @@ struct Pool {
     held: fn(&Value) -> Vec<(String, Bytes)>,
 }
 
-/// The default strategy.
 const fn row(group: &'static str, resource: &'static str) -> Strategy {
     Strategy {
         group,
@@ -454,7 +453,7 @@ static STRATEGIES: &[Strategy] = &[
         ..row("certificates.k8s.io", "certificatesigningrequests")
     },
     Strategy {
-        // The rule for its name depends on its signer.
+        // The full name rule depends on the bundle's signer.
         name: names::path_segment,
         validate: |attributes, tree, out| cluster_trust_bundle::validate(tree, attributes.old, out),
         ..row("certificates.k8s.io", "clustertrustbundles")
@@ -667,7 +666,7 @@ fn namespace_finalizers(tree: &Value, out: &mut Causes) {
     }
 }
 
-/// `stringData` is a convenience for writers: it becomes `data`.
+/// Merges a Secret's write-only `stringData` into `data`.
 fn secret(tree: &mut Value) {
     use base64::Engine;
     let Some(plain) = knarr_apiserver_context_core::object::remove(tree, &["stringData"]) else {
@@ -680,7 +679,7 @@ fn secret(tree: &mut Value) {
     }
 }
 
-/// Secrets are referred to by name only.
+/// Reduces a ServiceAccount's Secret references to their names.
 fn service_account(tree: &mut Value) {
     let secrets = tree.get_mut("secrets").and_then(Value::as_array_mut).into_iter().flatten();
     for reference in secrets.filter_map(Value::as_object_mut) {

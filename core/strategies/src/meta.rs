@@ -215,7 +215,8 @@ pub fn only_removes_finalizers(tree: &Value, live: &Value) -> bool {
     new.len() < old.len() && new.iter().all(|name| old.contains(name)) && rest(tree) == rest(live)
 }
 
-/// Only a delete request starts a deletion. Call it before [`preserve_immutable`].
+/// Rejects deletion fields set by an update: only a delete request starts a deletion. Call it
+/// before [`preserve_immutable`].
 pub fn validate_deletion(sent: &Value, live: &Value) -> Vec<Cause> {
     let fields = ["deletionTimestamp", "deletionGracePeriodSeconds"].into_iter();
     let added = fields.filter(|key| !sent["metadata"][key].is_null());
@@ -256,7 +257,6 @@ fn validate_owners(metadata: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// Validates a metadata update.
 pub(crate) fn validate_update(tree: &Value, live: &Value) -> Vec<Cause> {
     let mut causes = Vec::new();
     let names = |tree: &Value| strings(tree, "/metadata/finalizers");

@@ -25,7 +25,7 @@ characters, '_', '-' or '.', and must start and end with an alphanumeric charact
 '_?[a-z0-9]([-_a-z0-9]*[a-z0-9])?(\\._?[a-z0-9]([-_a-z0-9]*[a-z0-9])?)*')";
 const BITS: &str = "must not have bits set beyond the prefix length";
 
-/// An address that traffic can be sent to.
+/// Validates that an endpoint address is one that traffic can be sent to.
 pub(crate) fn endpoint_address(address: &Part<'_>, out: &mut Vec<Cause>) {
     match ip::parse(address.text()) {
         Err(why) => address.invalid(&why, out),
@@ -67,7 +67,7 @@ pub(crate) fn endpoints(tree: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// A list that holds no more than so many; true if so.
+/// Limits a list to `max` items. Returns whether it is within the limit.
 fn max_items(list: &Part<'_>, max: usize, out: &mut Vec<Cause>) -> bool {
     let count = list.items().count();
     if count > max {
@@ -146,7 +146,7 @@ fn hint_names(list: &Part<'_>, rule: fn(&str) -> names::Verdict, out: &mut Vec<C
     }
 }
 
-/// NetworkPolicies: peers, ports and ranges.
+/// Validates a NetworkPolicy's peers, ports and IP blocks.
 pub(crate) fn network_policy(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     spec.get("podSelector").label_selector(out);
@@ -222,7 +222,7 @@ fn ip_block(block: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// A CIDR whose address is that of its network.
+/// Validates a CIDR, which must have no host bits set.
 pub(crate) fn network(part: &Part<'_>, out: &mut Vec<Cause>) -> Option<Cidr> {
     let text = part.text();
     let range = text.parse::<Cidr>().map_err(|why| part.invalid(&format!("{why}"), out)).ok()?;
@@ -232,8 +232,8 @@ pub(crate) fn network(part: &Part<'_>, out: &mut Vec<Cause>) -> Option<Cidr> {
     Some(range)
 }
 
-/// A Pod's own wishes for the names of others: `hosts` entries and resolvers.
-pub(crate) fn pod_names(spec: &Part<'_>, out: &mut Vec<Cause>) {
+/// Validates a Pod's host aliases and DNS settings.
+pub(crate) fn host_aliases_and_dns(spec: &Part<'_>, out: &mut Vec<Cause>) {
     for alias in spec.get("hostAliases").items() {
         address(&alias.get("ip"), out);
         let names = alias.get("hostnames");
@@ -271,7 +271,8 @@ pub(crate) fn pod_names(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// The root, or a domain whose labels may have underscores, as those of SRV records do.
+/// Validates a DNS search path: `.`, or a domain whose labels may have underscores, as in SRV
+/// records.
 fn search_path(path: &str) -> names::Verdict {
     let name = path.strip_suffix('.').unwrap_or(path);
     let labels = name.split('.').map(|label| label.strip_prefix('_').unwrap_or(label));
@@ -282,7 +283,7 @@ fn search_path(path: &str) -> names::Verdict {
     }
 }
 
-/// A host name that cannot be read as an IP address, not even with leading zeros.
+/// Rejects a host name that can be read as an IP address, even with leading zeros.
 pub(crate) fn no_address(name: &Part<'_>, out: &mut Vec<Cause>) {
     let is_octet = |part: &str| !part.starts_with('+') && part.parse::<u8>().is_ok();
     let parts = name.text().split('.');
@@ -291,14 +292,14 @@ pub(crate) fn no_address(name: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// An address of any class: it is only to be written right.
+/// Validates the syntax of an IP address of any class.
 pub(crate) fn address(address: &Part<'_>, out: &mut Vec<Cause>) {
     if let Err(why) = ip::parse(address.text()) {
         address.invalid(&why, out);
     }
 }
 
-/// A node's ranges of Pod addresses: at most one of each family, none that Pods cannot have.
+/// Validates a node's Pod CIDRs: at most one per family, and each usable for Pods.
 pub(crate) fn pod_ranges(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     let list = spec.get("podCIDRs");
     let before =

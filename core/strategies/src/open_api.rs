@@ -167,7 +167,7 @@ fn keywords(schema: &Part<'_>, context: &Position, out: &mut Vec<Cause>) {
     }
 }
 
-/// `x-kubernetes-map-type` and `x-kubernetes-list-type`.
+/// Validates `x-kubernetes-map-type` and `x-kubernetes-list-type`.
 fn kinds_of_collections(schema: &Part<'_>, out: &mut Vec<Cause>) {
     for (name, wanted, allowed) in [
         ("x-kubernetes-map-type", "object", &["atomic", "granular"][..]),
@@ -205,7 +205,7 @@ fn kinds_of_collections(schema: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Elements of a set are atomic.
+/// Requires the items of a `set` list to be atomic.
 fn set(items: &Part<'_>, out: &mut Vec<Cause>) {
     let why = "must be atomic as item of a list with x-kubernetes-list-type=set";
     let [list, map] = ["x-kubernetes-list-type", "x-kubernetes-map-type"].map(|n| items.get(n));
@@ -216,7 +216,7 @@ fn set(items: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Elements of a list of the type `map` are objects with all keys.
+/// Requires the items of a `map` list to be objects with all the key fields.
 fn map(keys: &Part<'_>, items: &Part<'_>, out: &mut Vec<Cause>) {
     if keys.is_empty() {
         keys.required("must not be empty if x-kubernetes-list-type is map", out);

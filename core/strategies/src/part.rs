@@ -10,7 +10,7 @@ use serde_json::Value;
 
 static NOTHING: Value = Value::Null;
 
-/// A value and where it stands.
+/// A value with its field path.
 #[derive(Clone)]
 pub(crate) struct Part<'v> {
     pub(crate) value: &'v Value,
@@ -23,32 +23,30 @@ impl<'v> Part<'v> {
         Self { value, path: String::new() }
     }
 
-    /// A field; null where there is none.
+    /// A field; null if it is absent.
     pub(crate) fn get(&self, name: &str) -> Part<'v> {
         let dot = if self.path.is_empty() { "" } else { "." };
         let value = self.value.get(name).unwrap_or(&NOTHING);
         Part { value, path: [&self.path, dot, name].concat() }
     }
 
-    /// The same value, as standing at another place: where upstream says that it does.
+    /// The same value under another field path, to match where upstream reports the error.
     pub(crate) fn shown_at(&self, path: String) -> Part<'v> {
         Part { value: self.value, path }
     }
 
-    /// An entry of a map, its key in brackets.
+    /// A map entry, whose path has the key in brackets.
     pub(crate) fn key(&self, key: &str) -> Part<'v> {
         let value = self.value.get(key).unwrap_or(&NOTHING);
         Part { value, path: [&self.path, "[", key, "]"].concat() }
     }
 
-    /// The elements of a list.
     pub(crate) fn items(&self) -> impl Iterator<Item = Part<'v>> + use<'v> {
         let path = self.path.clone();
         let items = self.value.as_array().into_iter().flatten().enumerate();
         items.map(move |(at, value)| Part { value, path: format!("{path}[{at}]") })
     }
 
-    /// The entries of a map.
     pub(crate) fn entries(&self) -> impl Iterator<Item = (&'v str, Part<'v>)> {
         let this = self.clone();
         let keys = self.value.as_object().into_iter().flat_map(serde_json::Map::keys);
@@ -63,7 +61,7 @@ impl<'v> Part<'v> {
         self.value.as_i64()
     }
 
-    /// Whether a pointer would be set.
+    /// Whether the value is not null, like a non-nil Go pointer.
     pub(crate) fn is_set(&self) -> bool {
         !self.value.is_null()
     }
@@ -77,7 +75,7 @@ impl<'v> Part<'v> {
         }
     }
 
-    /// Whether it is empty, and no number but zero.
+    /// Whether the value is empty or the number zero.
     pub(crate) fn is_zero(&self) -> bool {
         self.is_empty() && self.int().unwrap_or_default() == 0
     }
@@ -90,7 +88,8 @@ impl<'v> Part<'v> {
         out.push(Cause::invalid(&*self.path, self.value, detail));
     }
 
-    /// Invalid, with something else than the value shown; once for each line of the detail.
+    /// Reports an Invalid error that displays `shown` instead of the value, once per line of
+    /// `detail`.
     pub(crate) fn invalid_as(&self, shown: &Value, detail: &str, out: &mut Vec<Cause>) {
         out.extend(detail.split('\n').map(|why| Cause::invalid(&*self.path, shown, why)));
     }
@@ -103,20 +102,20 @@ impl<'v> Part<'v> {
         out.push(Cause::duplicate(&*self.path, shown));
     }
 
-    /// The same, shown as Go prints its struct.
+    /// Reports a Duplicate error, with the value shown as a Go struct.
     pub(crate) fn duplicate_struct(&self, shown: &str, out: &mut Vec<Cause>) {
         let message = format!("Duplicate value: {shown}");
         out.push(Cause { message, ..Cause::duplicate(&*self.path, self.value) });
     }
 
-    /// Invalid, shown as Go prints its struct.
+    /// Reports an Invalid error, with the value shown as a Go struct.
     pub(crate) fn invalid_struct(&self, shown: &str, detail: &str, out: &mut Vec<Cause>) {
         let colon = if detail.is_empty() || shown.is_empty() { "" } else { ": " };
         let message = format!("Invalid value: {shown}{colon}{detail}");
         out.push(Cause { message, ..Cause::invalid(&*self.path, self.value, "") });
     }
 
-    /// Not supported, shown as Go prints its struct.
+    /// Reports a NotSupported error, with the value shown as a Go struct.
     pub(crate) fn unsupported_struct(&self, shown: &str, known: &[&str], out: &mut Vec<Cause>) {
         let known: Vec<String> = known.iter().map(|word| format!("{word:?}")).collect();
         let known = known.join(", ");
@@ -124,7 +123,7 @@ impl<'v> Part<'v> {
         out.push(Cause { message, ..Cause::not_supported(&*self.path, self.value, &[]) });
     }
 
-    /// An object as Go prints a struct with these fields, by their names there and here.
+    /// Formats an object as a Go struct. `fields` pairs each Go field name with its JSON name.
     pub(crate) fn go_struct(&self, fields: &[(&str, &str)]) -> String {
         let text = |part: Part<'_>| match part.value {
             Value::Object(fields) => {
@@ -164,7 +163,7 @@ impl<'v> Part<'v> {
         out.push(Cause::not_supported(&*self.path, &shown, allowed));
     }
 
-    /// Follows a rule for texts.
+    /// Validates the string with `rule`.
     pub(crate) fn follows(&self, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
         if let Err(why) = rule(self.text()) {
             let shown = if self.is_set() { self.value } else { &Value::from("") };
@@ -172,35 +171,35 @@ impl<'v> Part<'v> {
         }
     }
 
-    /// Follows a rule, if it is not empty.
+    /// Validates the string with `rule`, unless it is empty.
     pub(crate) fn if_set_follows(&self, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
         if !self.is_empty() {
             self.follows(rule, out);
         }
     }
 
-    /// Follows a rule if it is present, even as an empty string.
+    /// Validates the string with `rule` if it is present, even if empty.
     pub(crate) fn if_given_follows(&self, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
         if self.is_set() {
             self.follows(rule, out);
         }
     }
 
-    /// Is one of some words if it is present, even as an empty string.
+    /// Requires one of `allowed` if the field is present, even if empty.
     pub(crate) fn if_given_one_of(&self, allowed: &[&str], out: &mut Vec<Cause>) {
         if self.is_set() && !allowed.contains(&self.text()) {
             self.not_supported(allowed, out);
         }
     }
 
-    /// Is a text of at most `max` bytes.
+    /// Limits the string to `max` bytes.
     pub(crate) fn at_most(&self, max: usize, out: &mut Vec<Cause>) {
         if self.text().len() > max {
             self.too_long(max, out);
         }
     }
 
-    /// Is there, and follows a rule.
+    /// Requires the field and validates it with `rule`.
     pub(crate) fn must_follow(&self, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
         match self.is_empty() {
             true => self.required("", out),
@@ -208,7 +207,7 @@ impl<'v> Part<'v> {
         }
     }
 
-    /// Is there; true if so.
+    /// Requires the field. Returns whether it is set.
     pub(crate) fn must_be(&self, out: &mut Vec<Cause>) -> bool {
         if self.is_empty() {
             self.required("", out);
@@ -216,7 +215,7 @@ impl<'v> Part<'v> {
         !self.is_empty()
     }
 
-    /// Is one of some words; an empty one is required.
+    /// Requires one of `allowed`. An empty value is reported as Required.
     pub(crate) fn one_of(&self, allowed: &[&str], out: &mut Vec<Cause>) {
         match self.text() {
             "" => self.required("", out),
@@ -225,14 +224,14 @@ impl<'v> Part<'v> {
         }
     }
 
-    /// Is no negative number; null is zero.
+    /// Rejects a negative number. Null counts as zero.
     pub(crate) fn nonnegative(&self, out: &mut Vec<Cause>) {
         if self.int().is_some_and(|value| value < 0) {
             self.invalid("must be greater than or equal to 0", out);
         }
     }
 
-    /// Lies in a range, both ends included.
+    /// Requires a number in `low..=high`.
     pub(crate) fn within(&self, low: i64, high: i64, out: &mut Vec<Cause>) {
         let value = self.int().unwrap_or_default();
         if !(low..=high).contains(&value) {
@@ -241,14 +240,14 @@ impl<'v> Part<'v> {
         }
     }
 
-    /// Is as it was.
+    /// Rejects a change from the live value.
     pub(crate) fn immutable(&self, live: &Value, out: &mut Vec<Cause>) {
         if self.value != live {
             self.invalid("field is immutable", out);
         }
     }
 
-    /// Labels, as a map that selects or is selected by.
+    /// Validates a map of labels, or a selector in map form.
     pub(crate) fn labels(&self, out: &mut Vec<Cause>) {
         for (key, value) in self.entries() {
             if let Err(why) = names::qualified_name(key) {
@@ -260,7 +259,6 @@ impl<'v> Part<'v> {
         }
     }
 
-    /// A LabelSelector.
     pub(crate) fn label_selector(&self, out: &mut Vec<Cause>) {
         self.get("matchLabels").labels(out);
         for term in self.get("matchExpressions").items() {
@@ -273,7 +271,7 @@ impl<'v> Part<'v> {
         }
     }
 
-    /// A selector's requirement has values if and only if its set operator takes some.
+    /// Requires a selector expression to have values if and only if its operator takes them.
     pub(crate) fn selector_values(&self, out: &mut Vec<Cause>) {
         let values = self.get("values");
         match self.get("operator").text() {
@@ -288,7 +286,7 @@ impl<'v> Part<'v> {
         }
     }
 
-    /// The metadata of a claim template, which has only labels and annotations.
+    /// Validates the metadata of a claim template, which may have only labels and annotations.
     pub(crate) fn template_metadata(&self, out: &mut Vec<Cause>) {
         knarr_apiserver_context_core::metadata::validate_labels_and_annotations(
             self.value, &self.path, out,
@@ -301,12 +299,12 @@ impl<'v> Part<'v> {
         }
     }
 
-    /// Its own path, for a message.
+    /// The field path, for a message.
     pub(crate) fn path(&self) -> String {
         self.path.to_string()
     }
 
-    /// The texts of a list.
+    /// The strings in a list.
     pub(crate) fn texts(&self) -> Vec<String> {
         self.items().map(|item| item.text().to_owned()).collect()
     }

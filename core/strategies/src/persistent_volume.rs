@@ -97,7 +97,7 @@ fn attributes_class(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>)
     }
 }
 
-/// The `inlineVolumeSpec` of a VolumeAttachment.
+/// Validates the `inlineVolumeSpec` of a VolumeAttachment.
 pub(crate) fn inline_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     const CONTEXT: &str = "in the context of inline volumes";
     for field in ["claimRef", "capacity", "nodeAffinity", "storageClassName"] {
@@ -244,7 +244,7 @@ fn storage_resource(map: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     }
 }
 
-/// A PersistentVolumeClaimSpec, also that of a template.
+/// Validates a PersistentVolumeClaimSpec, in a claim or a template.
 pub(crate) fn claim_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let modes = spec.get("accessModes");
     if modes.is_empty() {

@@ -156,7 +156,8 @@ pub(crate) fn claims(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// A container uses a claim as a whole or single requests of it, and each once.
+/// Validates a container's claim references: a whole claim or single requests of it, without
+/// duplicates.
 fn claim_requests(list: &Part<'_>, out: &mut Vec<Cause>) {
     let (mut seen, mut claims) = (BTreeSet::new(), BTreeSet::new());
     for claim in list.items() {

@@ -155,7 +155,8 @@ pub(crate) fn annotations(all: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>)
     }
 }
 
-/// Some Pods refuse even a resize that changes nothing.
+/// Whether this is a resize of a Pod that cannot be resized, which is refused even if nothing
+/// changes.
 fn is_refused_resize(attributes: &Attributes<'_>, live: &Value) -> bool {
     attributes.subresource == "resize" && pod_resize::unresizable(live).is_some()
 }

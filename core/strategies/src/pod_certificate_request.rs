@@ -68,7 +68,7 @@ pub(crate) fn user_annotations(map: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// The content of a field of bytes.
+/// Decodes a base64 field.
 pub(crate) fn bytes(field: &Part<'_>) -> Vec<u8> {
     STANDARD.decode(field.text()).unwrap_or_default()
 }
@@ -122,7 +122,7 @@ fn stub_request(field: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>)
     }
 }
 
-/// The deprecated proof: a public key, and its signature of the Pod's UID.
+/// Validates the deprecated proof of possession: a public key, and its signature of the Pod's UID.
 fn signed_uid(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
     let (field, proof) = (spec.get("pkixPublicKey"), spec.get("proofOfPossession"));
     let (der, signature) = (bytes(&field), &bytes(&proof));
@@ -143,7 +143,7 @@ fn signed_uid(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
     }
 }
 
-/// The size of a key that is not allowed, and the rule.
+/// If a key's size is not allowed: that size, and the rule that it breaks.
 fn size_error(key: PublicKey<'_>, curves: &str) -> Option<(String, String)> {
     match key {
         PublicKey::Ecdsa(bits @ ..256, _) => Some((

@@ -21,7 +21,7 @@ const MAX_CLOCK_SKEW_SECONDS: i64 = 300;
 /// The least distance of `beginRefreshAt` from both ends of the validity.
 const REFRESH_MARGIN_SECONDS: i64 = 600;
 
-/// A status update changes no metadata.
+/// Resets the metadata in a status update.
 pub(crate) fn prepare(attributes: &Attributes<'_>, tree: &mut Value) {
     if let (Some(live), "status") = (attributes.old, attributes.subresource) {
         for key in ["labels", "annotations", "finalizers", "ownerReferences"] {
@@ -158,7 +158,7 @@ fn is_email(address: &str) -> bool {
     address.split_once('@').is_some_and(atoms)
 }
 
-/// The times of the status agree with the certificate, the request and the clock.
+/// Checks that the times in the status agree with the certificate, the request and the clock.
 fn validity(
     spec: &Part<'_>,
     status: &Part<'_>,

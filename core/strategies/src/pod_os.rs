@@ -65,7 +65,8 @@ fn windows_options(options: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// For `USER` or `DOMAIN\USER`; each text continues the field's name.
+/// The problems of a Windows user name, `USER` or `DOMAIN\USER`. Each message follows the field's
+/// name.
 fn user_name_problems(name: &str) -> Vec<&'static str> {
     let (domain, user) = name.split_once('\\').map_or((None, name), |(a, b)| (Some(a), b));
     let whole = [

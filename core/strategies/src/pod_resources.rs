@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::part::Part;
 use crate::{container, formats};
 
-/// As upstream lists them.
+/// The supported Pod-level resources, as upstream lists them.
 const SUPPORTED: [&str; 3] = ["cpu", "hugepages-", "memory"];
 
 pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
@@ -38,7 +38,7 @@ fn resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     }
 }
 
-/// Containers do not ask for more than their Pod.
+/// Requires the containers' resources to fit within the Pod-level ones.
 fn holds_containers(part: &Part<'_>, spec: &Value, out: &mut Vec<Cause>) {
     let mut sums = |requirement: Requirement, counts: fn(&str) -> bool| {
         let list = part.get(requirement.field());

@@ -11,7 +11,6 @@ use crate::security::{self, Users};
 use crate::volume::{self, Volumes};
 use crate::{container, placement, pod_os, pod_resources};
 
-/// Taint effects.
 pub(crate) const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 const MAX_HOSTNAME: usize = 64;
@@ -23,7 +22,7 @@ pub(crate) fn all_containers<'v>(spec: &Part<'v>) -> impl Iterator<Item = Part<'
 }
 
 pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
-    super::networking::pod_names(spec, out);
+    super::networking::host_aliases_and_dns(spec, out);
     let volumes = volume::all(&spec.get("volumes"), out);
     containers(spec, &volumes, out);
     pod_resources::validate(spec, out);
@@ -104,7 +103,7 @@ fn containers(spec: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
         container::host_ports(core::iter::once(part.clone()), out);
         match part.get("restartPolicy").text() {
             "Always" => container::lifecycle_and_probes(&part, out),
-            _ => container::nothing_running(&part, out),
+            _ => container::forbid_hooks_and_probes(&part, out),
         }
         container::restarts(&part, out);
     }
@@ -182,7 +181,8 @@ fn affinity(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// A required NodeSelector. Unlike a preference, it may compare only with valid label values.
+/// Validates a required NodeSelector. Unlike in a preference, its values must be valid label
+/// values.
 pub(crate) fn node_selector(selector: &Part<'_>, out: &mut Vec<Cause>) {
     let terms = selector.get("nodeSelectorTerms");
     if terms.is_empty() {

@@ -53,7 +53,7 @@ fn generation(owner: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// At most one address of each family.
+/// Validates a list of IPs: at most one per family.
 fn addresses(list: &Part<'_>, out: &mut Vec<Cause>) {
     let mut families = BTreeSet::new();
     for entry in list.items() {

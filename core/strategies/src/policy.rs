@@ -16,7 +16,7 @@ use crate::webhook::{match_conditions, rule};
 const NOTHING: &str = "validations or auditAnnotations must contain at least one item";
 const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
 const ACTIONS: [&str; 3] = ["Audit", "Deny", "Warn"];
-/// A deletion has no object that could be changed.
+/// The operations that a mutating policy can match. DELETE has no object to mutate.
 const MUTATING_OPERATIONS: [&str; 4] = ["*", "CONNECT", "CREATE", "UPDATE"];
 const PATCH_TYPES: [&str; 2] = ["ApplyConfiguration", "JSONPatch"];
 const MAX_ANNOTATIONS: usize = 20;
@@ -91,7 +91,7 @@ fn mutating_operations(rules: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// A union: the field that `patchType` names, and not the other.
+/// Validates a mutation, which must set only the field that its `patchType` names.
 fn mutation(mutation: &Part<'_>, environment: &Environment, out: &mut Vec<Cause>) {
     let tag = mutation.get("patchType");
     tag.one_of(&PATCH_TYPES, out);

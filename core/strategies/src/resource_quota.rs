@@ -67,7 +67,7 @@ fn limit(name: &str, amount: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Whether a scope says something about a resource that a quota limits.
+/// Whether a scope applies to a resource that the quota limits.
 fn applies(scope: &str, resource: &str) -> bool {
     match scope {
         "BestEffort" => resource == "pods",

@@ -17,7 +17,7 @@ use crate::formats::quantity;
 use crate::part::Part;
 
 const MAX_DEVICES: usize = 128;
-/// With taints or counters.
+/// The maximum number of devices in a slice that uses taints or counters.
 const MAX_ADVANCED_DEVICES: usize = 64;
 const MAX_COUNTER_SETS: usize = 8;
 const MAX_COUNTERS: usize = 32;
@@ -143,7 +143,7 @@ fn slice_nodes(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// A NodeSelector (v1).
+/// Validates a core/v1 NodeSelector.
 pub(crate) fn node_selector(selector: &Part<'_>, out: &mut Vec<Cause>) {
     let terms = selector.get("nodeSelectorTerms");
     if terms.is_empty() {
@@ -252,7 +252,7 @@ fn device_nodes(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
     }
 }
 
-/// Counters of a set.
+/// Validates the counters of a counter set.
 fn amounts(counters: &Part<'_>, out: &mut Vec<Cause>) {
     let count = counters.entries().count();
     match count {

@@ -11,7 +11,8 @@ use crate::part::Part;
 const CLIENT_METADATA: &str =
     "name generateName resourceVersion generation labels annotations ownerReferences finalizers";
 
-/// Unknown operators are allowed, since newer clients may send them.
+/// Validates an access review. Unknown selector operators are allowed, since newer clients may send
+/// them.
 pub fn validate(review: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(review);
     let attributes = root.get("spec").get("resourceAttributes");

@@ -13,9 +13,9 @@ type Causes = Vec<Cause>;
 
 const SYSCTL_RULE: &str = "must have at most 253 characters and match regex \
 ^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$";
-/// Longest path that the kernel takes, without its end.
+/// `PATH_MAX` without the terminating NUL.
 const MAX_PATH: usize = 4095;
-/// Fields of a container's, in Go's order.
+/// The fields of a container's SecurityContext, in Go's order.
 const CONTEXT: [(&str, &str); 12] = [
     ("Capabilities", "capabilities"),
     ("Privileged", "privileged"),
@@ -46,7 +46,7 @@ impl Users {
     }
 }
 
-/// `securityContext` of a container.
+/// Validates a container's `securityContext`.
 pub(crate) fn container(part: &Part<'_>, users: Users, out: &mut Causes) {
     ids(part, &["runAsUser", "runAsGroup"], out);
     let proc_mount = part.get("procMount");
@@ -71,7 +71,7 @@ pub(crate) fn container(part: &Part<'_>, users: Users, out: &mut Causes) {
     app_armor(&part.get("appArmorProfile"), out);
 }
 
-/// `securityContext` of a PodSpec.
+/// Validates a PodSpec's `securityContext`.
 pub(crate) fn pod(spec: &Part<'_>, out: &mut Causes) {
     let part = spec.get("securityContext");
     ids(&part, &["fsGroup", "runAsUser", "runAsGroup"], out);
@@ -118,13 +118,13 @@ fn ids(part: &Part<'_>, names: &[&str], out: &mut Causes) {
     set.for_each(|number| id(&number, out));
 }
 
-/// A user or group id.
+/// Validates a user or group id.
 fn id(part: &Part<'_>, out: &mut Causes) {
     part.within(0, i64::from(i32::MAX), out);
 }
 
-/// The kernel parameters of a Pod: their names can name nothing but parameters, and those that are
-/// the node's own, as the Pod has no such namespace, are not to be had.
+/// Validates a Pod's sysctls. Names must be well-formed, and may not belong to a namespace that the
+/// Pod shares with the node.
 fn sysctls(spec: &Part<'_>, list: &Part<'_>, out: &mut Causes) {
     let mut taken = BTreeSet::new();
     for sysctl in list.items() {

@@ -21,7 +21,7 @@ const MAX_REASON: usize = 1024;
 const MAX_MESSAGE: usize = 32 * 1024;
 const MAX_ATTACHMENT_METADATA: usize = 256 * 1024;
 
-/// Deployments, ReplicaSets and ReplicationControllers.
+/// Validates the status of Deployments, ReplicaSets and ReplicationControllers.
 pub(crate) fn replicas(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     replica_counts(status, "readyReplicas", out);
     collisions(status, live, out);
@@ -37,7 +37,7 @@ pub(crate) fn daemon_set(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) 
     collisions(status, live, out);
 }
 
-/// No number directly in the status is negative.
+/// Rejects negative numbers at the top level of a status.
 pub(crate) fn counts(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     status.entries().for_each(|(name, _)| status.get(name).nonnegative(out));
 }
@@ -118,7 +118,7 @@ pub(crate) fn ingress(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// FlowSchemas and PriorityLevelConfigurations.
+/// Validates the status of FlowSchemas and PriorityLevelConfigurations.
 pub(crate) fn flow_control(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     for kind in status.get("conditions").items().map(|condition| condition.get("type")) {
@@ -149,7 +149,8 @@ pub(crate) fn admission_policy(status: &Part<'_>, _: &Value, out: &mut Vec<Cause
     conditions(&status.get("conditions"), out);
 }
 
-/// The length of error messages is not limited: they come from CSI drivers as they are.
+/// Validates a VolumeAttachment's status. Error messages have no length limit, because they come
+/// unchanged from CSI drivers.
 pub(crate) fn attachment(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     let metadata = status.get("attachmentMetadata");
     let size: usize = metadata.entries().map(|(key, value)| key.len() + value.text().len()).sum();
@@ -161,7 +162,7 @@ pub(crate) fn attachment(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// A list of `metav1.Condition`.
+/// Validates a list of `metav1.Condition`.
 pub(crate) fn conditions(list: &Part<'_>, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     for condition in list.items() {

@@ -152,7 +152,8 @@ pub(crate) fn driver(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
 
 pub(crate) fn node(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
     let drivers = Part::root(tree).get("spec").get("drivers");
-    // knarr's kubelet replaces the entry of a driver that registers again in one write.
+    // Nodes are exempt: when a driver registers again, knarr's kubelet replaces its entry in one
+    // write.
     if let Some(live) = attributes.old.filter(|_| authz::node_of(attributes.user).is_none()) {
         drivers_stay(&drivers, &live["spec"]["drivers"], out);
     }
@@ -178,7 +179,7 @@ pub(crate) fn node(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Caus
     }
 }
 
-/// Of a driver that stays registered, only `allocatable` may change.
+/// Allows only `allocatable` to change in a driver that stays registered.
 fn drivers_stay(drivers: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     for old in Part::root(live).items() {
         let new = drivers.items().find(|new| new.value["name"] == old.value["name"]);

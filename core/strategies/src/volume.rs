@@ -19,7 +19,6 @@ iscsi glusterfs persistentVolumeClaim rbd cinder cephfs flocker downwardAPI fc f
 configMap azureFile vsphereVolume quobyte photonPersistentDisk portworxVolume scaleIO azureDisk \
 storageos projected csi ephemeral image";
 
-/// Volumes by their names.
 pub(crate) type Volumes<'v> = BTreeMap<&'v str, &'v Value>;
 
 /// Validates all volumes, and returns the valid ones.
@@ -121,7 +120,7 @@ const HUGE: [&str; 2] = ["limits.hugepages-", "requests.hugepages-"];
 const CPU_UNITS: &str = "1m and 1";
 const UNITS: &str = "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei";
 
-/// A file of the downward API; upstream names its source, not the item.
+/// Validates a downward API file. Upstream reports errors at the source's path, not the item's.
 fn downward(item: &Part<'_>, source: &Part<'_>, out: &mut Vec<Cause>) {
     let item = item.shown_at(source.path());
     let path = item.get("path");

@@ -124,7 +124,7 @@ fn azure_disk(source: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// The name of a CSI driver; it may have capital letters.
+/// Validates a CSI driver name; upper case is allowed.
 pub(crate) fn driver_name(part: &Part<'_>, out: &mut Vec<Cause>) {
     if part.must_be(out) {
         part.at_most(MAX_DRIVER_NAME, out);
@@ -230,7 +230,7 @@ fn iscsi(volume: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// An iSCSI name in one of the three formats of RFC 3720 and RFC 3980.
+/// Validates an iSCSI name, in one of the three formats of RFC 3720 and RFC 3980.
 fn iscsi_name(name: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
     let text = name.text();
     let has_digits = |count: usize| {

@@ -107,7 +107,7 @@ pub fn warn(attributes: &Attributes<'_>, object: &Value) {
     }
     match (resource, pod_template(attributes, object)) {
         ("pods", _) if is_new => pod(&root, &mut out),
-        // On any change of the spec.
+        // Template warnings are given on create and on any change of the spec.
         (_, Some((at, template)))
             if attributes.old.is_none_or(|old| old["spec"] != object["spec"]) =>
         {
@@ -206,7 +206,7 @@ fn pod(pod: &Part<'_>, out: &mut Vec<String>) {
     pod_affinity(&spec.get("affinity"), out);
 }
 
-/// A Pod's value has already been changed to 1.
+/// Warns of a negative grace period in a template. In a Pod it has already been changed to 1.
 fn grace(spec: &Part<'_>, out: &mut Vec<String>) {
     let grace = spec.get("terminationGracePeriodSeconds");
     if grace.int().is_some_and(|seconds| seconds < 0) {

@@ -59,7 +59,7 @@ fn validate_webhook(webhook: &Part<'_>, out: &mut Vec<Cause>) {
 
 const MAX_CONDITIONS: usize = 64;
 
-/// A list of MatchConditions.
+/// Validates a list of MatchConditions.
 pub(crate) fn match_conditions(
     conditions: &Part<'_>,
     environment: &Environment,
@@ -85,7 +85,7 @@ pub(crate) fn match_conditions(
     }
 }
 
-/// A domain of three segments or more.
+/// Requires a fully qualified name: a domain with at least three segments.
 fn qualified(name: &Part<'_>, out: &mut Vec<Cause>) {
     if !name.must_be(out) {
         return;
@@ -165,7 +165,6 @@ fn resources(list: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// A WebhookClientConfig.
 pub(crate) fn client_config(config: &Part<'_>, out: &mut Vec<Cause>) {
     let (url, service) = (config.get("url"), config.get("service"));
     match (url.is_set(), service.is_set()) {
@@ -224,7 +223,7 @@ fn check_service(service: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Versions of the reviews that a webhook understands.
+/// Validates the review versions that a webhook accepts.
 pub(crate) fn review_versions(versions: &Part<'_>, out: &mut Vec<Cause>) {
     let known = REVIEW_VERSIONS.join(", ");
     if versions.is_empty() {

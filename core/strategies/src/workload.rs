@@ -49,7 +49,7 @@ fn selector_stays(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-/// `maker` is the controller's kind.
+/// Validates a workload's selector and Pod template. `maker` is the workload's kind.
 fn selector_and_template(spec: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
     let (selector, template) = (spec.get("selector"), spec.get("template"));
     let (is_daemon, before) = (maker == "DaemonSet", out.len());
@@ -85,7 +85,7 @@ fn selector_and_template(spec: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
     }
 }
 
-/// Pods of such a controller must always restart, and have no deadline.
+/// Requires `restartPolicy: Always` and forbids `activeDeadlineSeconds` in a workload's Pods.
 fn long_running_pod(pod: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
     if pod.get("restartPolicy").text() != "Always" {
         pod.get("restartPolicy").not_supported(&["Always"], out);
@@ -127,7 +127,6 @@ pub(crate) fn controller_revision(tree: &Value, live: Option<&Value>, out: &mut 
     }
 }
 
-/// Validates a Pod template.
 pub(crate) fn pod_template(template: &Part<'_>, out: &mut Vec<Cause>) {
     validate_labels_and_annotations(template.get("metadata").value, &template.path(), out);
     let spec = template.get("spec");
@@ -204,14 +203,14 @@ pub(crate) fn daemon_set(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
     let strategy = spec.get("updateStrategy");
     match strategy.get("type").text() {
         "OnDelete" => {}
-        "RollingUpdate" => one_of_two(&strategy.get("rollingUpdate"), out),
+        "RollingUpdate" => surge_or_unavailable(&strategy.get("rollingUpdate"), out),
         _ => unknown_strategy(&strategy, &["RollingUpdate", "OnDelete"], out),
     }
     selector_stays(&spec, live, out);
 }
 
 /// Exactly one of `maxUnavailable` and `maxSurge` must be non-zero.
-fn one_of_two(rolling: &Part<'_>, out: &mut Vec<Cause>) {
+fn surge_or_unavailable(rolling: &Part<'_>, out: &mut Vec<Cause>) {
     let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
     for part in [&unavailable, &surge] {
         count_or_percent(part, out);
@@ -270,7 +269,7 @@ pub(crate) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
     if live.is_none() {
         spec.get("serviceName").if_set_follows(names::dns1123_label, out);
     }
-    let shown = with_its_own(tree);
+    let shown = with_per_pod_fields(tree);
     selector_and_template(&Part::root(&shown).get("spec"), "StatefulSet", out);
     if let Some(live) = live {
         stateful_set_stays(&spec, &live["spec"], out);
@@ -292,9 +291,9 @@ fn stateful_set_rolling_update(rolling: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// A StatefulSet whose template has what the controller sets per Pod: a volume for each claim
-/// template, and no name from the template.
-fn with_its_own(tree: &Value) -> Value {
+/// A copy of a StatefulSet whose template is as the controller makes it for each Pod: with a volume
+/// per claim template, and without `hostname` and `subdomain`.
+fn with_per_pod_fields(tree: &Value) -> Value {
     let mut tree = tree.clone();
     let mut seen = BTreeSet::new();
     let claims: Vec<Value> = Part::root(&tree)

@@ -205,7 +205,7 @@ fn claim_state(claim: &Value) -> String {
     states.join(",")
 }
 
-/// The functions whose names begin with their kind.
+/// Dispatches the cell functions whose names start with a kind.
 fn grouped(function: &str, object: &Value, now: Timestamp) -> Value {
     let made = match function.split_once('_') {
         Some(("job", rest)) => job(rest, object, now),
@@ -312,8 +312,7 @@ fn pod(pod: &Value, now: Timestamp) -> PodCells {
     PodCells { ready: format!("{}/{total}", tally.ready), status, restarts }
 }
 
-/// Tallies of all init containers and of the sidecars among them, and what the first unfinished one
-/// is doing.
+/// Tallies of all init containers and of the sidecars, and the status of the first unfinished one.
 fn init_containers(pod: &Value) -> (Tally, Tally, Option<String>) {
     let (mut all, mut sidecars) = (Tally::default(), Tally::default());
     let count = items(pod, "/spec/initContainers").count();
@@ -441,7 +440,7 @@ fn data(object: &Value) -> usize {
     count("data") + count("binaryData")
 }
 
-/// The first three, and how many more.
+/// Lists the first three items and counts the rest.
 fn more(items: Vec<String>) -> String {
     match items.len() {
         0 => "<unset>".to_owned(),
@@ -489,7 +488,7 @@ fn slice_endpoints(object: &Value) -> Vec<String> {
     addresses.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// The first three hosts of an Ingress. As upstream, the rest counts rules, not hosts.
+/// The first three hosts of an Ingress. As upstream, the remainder is counted in rules, not hosts.
 fn hosts(object: &Value) -> String {
     let mut rules = items(object, "/spec/rules").map(|rule| text(rule, "/host"));
     let hosts: Vec<_> = rules.by_ref().filter(|host| !host.is_empty()).take(3).collect();

@@ -170,7 +170,7 @@ pub fn table(
 ) -> Value {
     let is = |plural: &str| !kind.custom && kind.plural == plural;
     if is("flowschemas") {
-        // They arrive by name, which breaks ties.
+        // The objects arrive sorted by name, which breaks ties.
         objects.sort_by_key(|schema| number(schema, "/spec/matchingPrecedence"));
     }
     let (definitions, cells) = match kind.custom {
@@ -210,7 +210,7 @@ fn columns_and_cells(
         [only] if only["kind"] == "Scale" => SCALE.split(' ').map(Column::parse).collect(),
         _ => columns(kind),
     };
-    // Sources name the fields of the storage version.
+    // Column paths refer to the fields of the storage version.
     let is_stored = convert::is_stored_version(kind, &kind.api_version());
     let cells = |object: &Value| {
         let mut object = Cow::Borrowed(object);

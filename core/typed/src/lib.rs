@@ -39,7 +39,7 @@ pub trait Typed: Sized {
     /// [`NotTyped`] when it is something else.
     fn decode(bytes: &[u8]) -> Result<Self, NotTyped>;
 
-    /// As a tree.
+    /// Converts the object to a JSON value.
     fn to_tree(&self) -> Value;
 }
 

@@ -35,7 +35,7 @@ impl<'a> Der<'a> {
         (found == tag).then_some(content)
     }
 
-    /// As [`Self::take`], if nothing follows that another parser could read.
+    /// As [`Self::take`], but rejects trailing data, which another parser might read.
     pub(crate) fn take_last(&mut self, tag: u8) -> Option<&'a [u8]> {
         self.take(tag).filter(|_| self.0.is_empty())
     }

@@ -33,9 +33,9 @@ pub struct Request {
     pub dns_names: Vec<String>,
     /// The IP addresses.
     pub addresses: Vec<IpAddr>,
-    /// How many e-mail addresses.
+    /// The number of e-mail addresses.
     pub emails: usize,
-    /// How many names of other kinds (URI, …).
+    /// The number of names of other kinds (URI, …).
     pub other_names: usize,
 }
 
@@ -90,7 +90,8 @@ impl Request {
         Some(())
     }
 
-    /// Of several lists of extensions, other parsers read only the first.
+    /// Reads the requested extensions. A second extension list is rejected, because other parsers
+    /// read only the first.
     fn read_attributes(&mut self, attributes: &[u8]) -> Option<()> {
         let (mut attributes, mut seen) = (Der(attributes), BTreeSet::new());
         while !attributes.0.is_empty() {
@@ -133,8 +134,8 @@ impl Request {
     }
 }
 
-/// Whether each arc ends, and starts without a zero digit. Other parsers would read a different
-/// OID as a known one.
+/// Whether an OID is minimally encoded: every arc is terminated and has no leading zero. Otherwise
+/// another parser might read it as a known OID.
 fn is_minimal(oid: &[u8]) -> bool {
     oid.split_inclusive(|byte| *byte < 0x80).all(|arc| arc[0] != 0x80 && arc[arc.len() - 1] < 0x80)
 }
@@ -152,7 +153,7 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     four.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// UTF8String, PrintableString, IA5String.
+/// Decodes a UTF8String, PrintableString or IA5String.
 fn text(tag: u8, value: &[u8]) -> Option<String> {
     let text = core::str::from_utf8(value).ok()?;
     matches!(tag, 0x0C | 0x13 | 0x16).then(|| text.to_owned())

@@ -131,7 +131,7 @@ impl<'a> Certificate<'a> {
     /// Reads the DER form; `None` if it is malformed.
     pub fn from_der(der: &'a [u8]) -> Option<Self> {
         let mut fields = Der(Der(envelope(der)?.0).take(SEQUENCE)?);
-        // The version, serial number, signature algorithm and issuer.
+        // Skip the version, serial number, signature algorithm and issuer.
         fields.optional(0xA0);
         [INTEGER, SEQUENCE, SEQUENCE].into_iter().try_for_each(|tag| fields.take(tag).map(drop))?;
         let mut validity = Der(fields.take(SEQUENCE)?);
@@ -140,7 +140,7 @@ impl<'a> Certificate<'a> {
         let key = PublicKey::from_der(fields.element(SEQUENCE)?)?;
         let (dns_names, emails) = (Vec::new(), Vec::new());
         let mut certificate = Self { key, not_before, not_after, is_ca: false, dns_names, emails };
-        // The unique identifiers of issuer and subject.
+        // Skip the unique identifiers of issuer and subject.
         fields.optional(0x81);
         fields.optional(0x82);
         if !fields.0.is_empty() {
@@ -160,7 +160,7 @@ impl<'a> Certificate<'a> {
                 BASIC_CONSTRAINTS => {
                     let mut constraints = Der(value.take(SEQUENCE)?);
                     self.is_ca = constraints.flag()?;
-                    // The path length.
+                    // Skip the path length constraint.
                     constraints.optional(INTEGER);
                     constraints.0.is_empty().then_some(())?;
                 }

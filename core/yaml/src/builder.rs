@@ -14,17 +14,17 @@ use crate::node::Content;
 use crate::resolve::{Resolved, resolve, resolve_v2};
 use crate::{Document, Duplicate, Error, Node, Position, Style};
 
-/// The nesting of sequences and mappings, with aliases expanded.
+/// The maximum nesting of sequences and mappings, with aliases expanded.
 pub const MAX_DEPTH: usize = 255;
-/// The nodes that the aliases of a document may expand to.
+/// The maximum number of nodes that a document's aliases may expand to.
 pub const MAX_ALIAS_NODES: usize = 500_000;
-/// The text that the aliases of a document may expand to, in bytes.
+/// The maximum bytes of text that a document's aliases may expand to.
 pub const MAX_ALIAS_BYTES: usize = 16 << 20;
-/// Beyond the first [`FREE_ALIAS_NODES`], aliases may expand to this many nodes for each node that
-/// is written before them: a short text costs little.
+/// Beyond the first [`FREE_ALIAS_NODES`], aliases may expand to this many nodes per literal node
+/// before them, so that a short input cannot be expensive.
 const ALIAS_RATIO: usize = 100;
 const FREE_ALIAS_NODES: usize = 10_000;
-/// The repeated keys that are reported.
+/// The maximum number of duplicate keys reported.
 const MAX_DUPLICATES: usize = 100;
 
 /// The extent of a node with its aliases expanded.
@@ -149,7 +149,8 @@ impl Builder {
         }
     }
 
-    /// A key that overrides a merged one is not a duplicate.
+    /// Validates a mapping's keys and records duplicates. Overriding a merged key is not a
+    /// duplicate.
     fn check_keys(&mut self, children: &[Node]) -> Result<(), Error> {
         let mut names = BTreeSet::new();
         for [key, value] in children.as_chunks().0 {
@@ -170,7 +171,8 @@ impl Builder {
     }
 }
 
-/// go-yaml also refuses null, which release 0.1 accepted.
+/// Validates the value of a merge key (`<<`). Unlike go-yaml it allows null, which release 0.1
+/// accepted.
 fn check_merged(value: &Node) -> Result<(), Error> {
     let maps = value.items().unwrap_or(core::slice::from_ref(value));
     match maps.iter().find(|map| !matches!(map.content, Content::Map(_)) && !map.is_null()) {

@@ -22,7 +22,7 @@ use crate::node::Content;
 use crate::resolve::parse_bool_ignoring_case;
 use crate::{Document, Error, Node, Position};
 
-/// Each unknown key costs a pass over the document.
+/// The maximum number of unknown keys reported. Each costs a pass over the document.
 const MAX_UNKNOWN_KEYS: usize = 100;
 
 /// The unknown keys that earlier passes found.
@@ -73,7 +73,7 @@ pub struct Decoder<'a> {
 /// The error of a [`Decoder`].
 #[derive(Debug)]
 pub struct DecodeError {
-    /// Set by the innermost node that the error passes.
+    /// The position of the innermost node that the error propagates through.
     at: Option<Position>,
     message: String,
     is_unknown_key: bool,
@@ -128,7 +128,7 @@ impl de::Error for DecodeError {
     }
 }
 
-/// serde describes what it expects by the names of Rust's types.
+/// Rewords serde's description of the expected value, which uses Rust type names.
 fn describe(expected: &dyn Expected) -> String {
     let text = expected.to_string();
     match text.split_at_checked(1) {

@@ -10,12 +10,12 @@ use crate::builder::next_document;
 use crate::events::{UNSEPARATED_COMMENT, events};
 use crate::{Error, Node, Position, decode_text};
 
-/// go-yaml accepts `"a"#comment`, and our parser does not. Each such comment gets its space and
-/// costs another pass, so the passes are limited in number and in bytes.
+/// The maximum number of comments to repair. go-yaml accepts `"a"#comment` but our parser does not,
+/// so a space is inserted and the text is parsed again. The passes are also limited in bytes.
 const MAX_REPAIRS: usize = 64;
 const MAX_REPAIR_BYTES: usize = 1 << 20;
 
-/// A parsed document. That of an empty text is null.
+/// A parsed document. An empty text gives null.
 pub struct Document {
     /// The outermost node.
     pub root: Node,

@@ -15,7 +15,7 @@ use crate::{Error, Layout, Position, Style};
 
 pub(crate) const UNSEPARATED_COMMENT: &str = "a comment needs a space before its #";
 
-/// One step of a text. A node carries the number of its anchor, or 0 for none.
+/// A parser event. A node carries the number of its anchor, or 0 for none.
 #[derive(Debug)]
 pub enum Event {
     /// A scalar.

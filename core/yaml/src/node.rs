@@ -44,7 +44,7 @@ impl Node {
         self.at
     }
 
-    /// A scalar as it was typed, without quotes: `01` and `no` stay that.
+    /// A scalar's literal text, without quotes: `01` and `no` are not converted.
     pub fn text(&self) -> Option<&str> {
         match &self.content {
             Content::Plain(text) | Content::Str(text) => Some(text),
@@ -102,7 +102,8 @@ impl Node {
         members
     }
 
-    /// A merge key overrides the keys before it. In a sequence of mappings, the first wins.
+    /// Collects a mapping's members. A merge key overrides the keys before it; among several merged
+    /// mappings, the first wins.
     fn merge_into<'a>(&'a self, members: &mut Members<'a>) {
         match &self.content {
             Content::List(maps) => maps.iter().rev().for_each(|map| map.merge_into(members)),
@@ -149,7 +150,7 @@ fn plain_to_json(text: &str) -> Option<Value> {
     }
 }
 
-/// Keys have the precision of 32 bits.
+/// Formats a float key with 32-bit precision.
 #[allow(clippy::cast_possible_truncation)]
 fn float_key(number: f64) -> Cow<'static, str> {
     match format!("{:e}", number as f32).parse().unwrap_or(number) {

@@ -23,7 +23,7 @@ pub enum Resolved {
     Str,
 }
 
-/// As version 3 decodes.
+/// Resolves a plain scalar as go-yaml v3 does.
 pub fn resolve(text: &str) -> Resolved {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Resolved::Null,
@@ -42,7 +42,7 @@ pub fn resolve(text: &str) -> Resolved {
     }
 }
 
-/// As version 2 decodes: with the booleans of YAML 1.1, and timestamps as strings.
+/// Resolves a plain scalar as go-yaml v2 does: with YAML 1.1 booleans, and timestamps as strings.
 pub fn resolve_v2(text: &str) -> Resolved {
     match text {
         "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Resolved::Bool(true),
@@ -135,7 +135,8 @@ fn timestamp(text: &str) -> Option<Resolved> {
     )))
 }
 
-/// The first number has `width` digits. A number of two digits may omit its leading zero.
+/// Parses three numbers. The first has `width` digits; a two-digit number may omit its leading
+/// zero.
 fn three_numbers(text: &str, separator: char, width: usize) -> Option<[u32; 3]> {
     let mut parts = text.splitn(3, separator);
     let mut next = |width: usize| -> Option<u32> {

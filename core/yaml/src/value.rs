@@ -47,7 +47,8 @@ fn string(text: &str) -> Scalar<'_> {
     Scalar { text: Cow::Borrowed(text), style: string_style(text), tag: None }
 }
 
-/// go-yaml leaves `<<` plain, and then reads it back as a merge key.
+/// The scalar for a key. `<<` needs quotes: go-yaml leaves it plain, and then reads it back as a
+/// merge key.
 fn key_of(text: &str) -> Scalar<'_> {
     if text == "<<" { Scalar { style: Style::DoubleQuoted, ..string(text) } } else { string(text) }
 }
@@ -78,7 +79,7 @@ pub fn sorted_members(members: &Map<String, Value>) -> Vec<(&String, &Value)> {
     sorted(members, |left, right| is_key_less(left.0, right.0))
 }
 
-/// Not transitive.
+/// go-yaml's key order, which is not transitive.
 fn is_key_less(left: &str, right: &str) -> bool {
     let mut pairs = left.char_indices().zip(right.chars());
     let Some(((at, first), second)) = pairs.find(|((_, first), second)| first != second) else {

@@ -47,7 +47,7 @@ struct Writer {
     width: usize,
     column: usize,
     after_space: bool,
-    /// The line has only spaces and the indicators `-`, `?` and `:` so far.
+    /// Whether the current line has only spaces and the indicators `-`, `?` and `:` so far.
     in_indentation: bool,
 }
 
@@ -238,7 +238,7 @@ impl Writer {
     }
 }
 
-/// Whether a position is the first of some spaces, and is at neither end of the text.
+/// Whether a line may wrap here: at the first of a run of spaces, and at neither end of the text.
 fn can_wrap(text: &str, at: usize) -> bool {
     text[at..].starts_with(' ') && at > 0 && at + 1 < text.len() && !text[..at].ends_with(' ')
 }

@@ -70,7 +70,7 @@ fn anonymous_memory() -> Option<usize> {
 /// `mi_option_purge_delay` of mimalloc 3, in milliseconds.
 const PURGE_DELAY: mi_option_t = 15;
 const GIVE_BACK_MS: c_long = 100;
-/// Reusing a purged huge page means zeroing 2 MB.
+/// The purge delay with huge pages. It is longer, because reusing a purged one means zeroing 2 MB.
 const LARGE_GIVE_BACK_MS: c_long = 1000;
 /// `mi_option_allow_thp` of mimalloc 3.
 const ALLOW_THP: mi_option_t = 43;
@@ -97,8 +97,9 @@ impl ByRole {
     #[inline(never)]
     fn find_role(&self) -> u8 {
         let role = if first_argument_is(self.0) { SHIM } else { SERVER };
-        // Before mimalloc touches its first arena. Children inherit it; the shim resets it for
-        // containers. A kernel without this call has no huge pages either.
+        // Disable transparent huge pages before mimalloc touches its first arena. Children inherit
+        // this; the shim resets it for containers. A kernel without this call has no huge pages
+        // either.
         let _ = disable_transparent_huge_pages(true);
         ROLE.store(role, Ordering::Relaxed);
         role
@@ -114,7 +115,7 @@ fn first_argument_is(word: &str) -> bool {
     words.split(|byte| *byte == 0).nth(1) == Some(word.as_bytes())
 }
 
-/// `MI_MAX_ALIGN_SIZE`: what the C standard promises of every block.
+/// `MI_MAX_ALIGN_SIZE`: the alignment that the C standard guarantees for every block.
 const MAX_ALIGN: usize = 16;
 
 /// Whether mimalloc's default alignment suffices. An aligned allocation can take a larger block.
@@ -122,8 +123,8 @@ fn is_plain(size: usize, align: usize) -> bool {
     align <= MAX_ALIGN && align <= size
 }
 
-// SAFETY: both are allocators, and a process only ever uses one of them. What any of mimalloc's
-// functions gave out all of them take back.
+// SAFETY: both are valid allocators, and a process only ever uses one of them. A block from any
+// mimalloc function may be freed by any other.
 unsafe impl GlobalAlloc for ByRole {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let (size, align) = (layout.size(), layout.align());
@@ -150,7 +151,7 @@ unsafe impl GlobalAlloc for ByRole {
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        // SAFETY: the caller's promises are passed on, to the one that gave this memory out.
+        // SAFETY: the caller's guarantees are passed on to the allocator that owns this block.
         unsafe {
             if self.is_shim() { System.dealloc(memory, layout) } else { mi_free(memory.cast()) }
         }
@@ -158,7 +159,7 @@ unsafe impl GlobalAlloc for ByRole {
 
     unsafe fn realloc(&self, memory: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         let align = layout.align();
-        // SAFETY: the caller's promises are passed on, to the one that gave this memory out.
+        // SAFETY: the caller's guarantees are passed on to the allocator that owns this block.
         unsafe {
             match (self.is_shim(), is_plain(size, align)) {
                 (true, _) => System.realloc(memory, layout, size),
@@ -175,7 +176,8 @@ mod tests {
 
     use super::*;
 
-    /// The option's number can change between versions. Its default is one second.
+    /// The option's number can change between mimalloc versions. It is recognized by its default of
+    /// one second.
     #[test]
     fn purge_delay_constant_names_the_right_mimalloc_option() {
         // SAFETY: only read.
@@ -191,7 +193,7 @@ mod tests {
         let sizes = (1..300).chain([511, 1000, 1024, 1025, 4096, 5000, 70_000, 3 << 20]);
         for (size, align) in sizes.flat_map(|size| (0..8).map(move |bits| (size, 1 << bits))) {
             let layout = Layout::from_size_align(size, align).unwrap();
-            // SAFETY: nothing is read or written but what was asked for, and all of it given back.
+            // SAFETY: only the allocated bytes are accessed, and every block is freed.
             unsafe {
                 let zeroed = server.alloc_zeroed(layout);
                 assert!(slice::from_raw_parts(zeroed, size).iter().all(|&byte| byte == 0));
@@ -215,7 +217,7 @@ mod tests {
         let (server, layout) = (ByRole("pod-shim"), Layout::new::<[u64; 40]>());
         let resident = || anonymous_memory().unwrap();
         server.give_back_soon();
-        // SAFETY: what is taken is given back.
+        // SAFETY: every allocated block is freed.
         unsafe {
             let block = || server.alloc_zeroed(layout).cast::<[u64; 40]>();
             let blocks: Vec<_> = (0..100_000).map(|_| block()).collect();

@@ -21,7 +21,7 @@ use crate::server::Server;
 /// Upstream's key prefix for API server addresses.
 const KEYS: &str = "/registry/masterleases/";
 /// The TTL of an address in seconds, and its renewal interval.
-const LASTS: i64 = 15;
+const LEASE_TTL_SECONDS: i64 = 15;
 const RENEW: Duration = Duration::from_secs(10);
 
 /// This server's announcement, and the addresses last seen.
@@ -49,7 +49,7 @@ impl Server {
         if let Some(lease) = announced.lease {
             // If this fails, the lease expires.
             let _ = self.store().lease_revoke(lease).await;
-            self.lead_to(&self.announced()).await;
+            self.set_service_endpoints(&self.announced()).await;
         }
     }
 
@@ -70,7 +70,7 @@ impl Server {
             None => false,
         };
         if !kept {
-            let (lease, _) = self.store().lease_grant(LeaseId(0), LASTS).await?;
+            let (lease, _) = self.store().lease_grant(LeaseId(0), LEASE_TTL_SECONDS).await?;
             announced.lease = Some(lease);
             let value =
                 api_server_endpoints(self.pipeline(), &BTreeSet::from([own])).swap_remove(0);
@@ -81,13 +81,13 @@ impl Server {
         self.store().fresh().await?;
         let addresses = self.announced();
         if addresses != announced.told {
-            self.lead_to(&addresses).await;
+            self.set_service_endpoints(&addresses).await;
             announced.told = addresses;
         }
         Ok(())
     }
 
-    /// The addresses of all servers.
+    /// The addresses of all API servers with a live lease.
     fn announced(&self) -> BTreeSet<IpAddr> {
         self.store().read(|keyspace, _| {
             let keys = keyspace.iter(&KeyRange::prefix(KEYS), Revision(0)).into_iter().flatten();

@@ -25,16 +25,16 @@ const DEFINITIONS: GroupResource<'_> =
     GroupResource { group: "apiextensions.k8s.io", resource: "customresourcedefinitions" };
 /// How often local APIServices are checked without a change.
 const RESYNC: Duration = Duration::from_secs(60);
-/// The check interval for an available server, as upstream's.
-const ANSWERS: Duration = Duration::from_secs(30);
+/// The check interval for an available aggregated server, as upstream's.
+const AVAILABLE_INTERVAL: Duration = Duration::from_secs(30);
 /// The check interval for an unavailable server.
-const FAILS: Duration = Duration::from_secs(1);
+const UNAVAILABLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval for fetching a server's OpenAPI document, as upstream's.
-const DESCRIBES: Duration = Duration::from_secs(60);
-/// The timeout of a read.
+const OPENAPI_INTERVAL: Duration = Duration::from_secs(60);
+/// The timeout of a read from an aggregated server.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 /// The timeout of a POST: as long as clients wait for a response.
-const POSTED: Duration = Duration::from_secs(65);
+const POST_TIMEOUT: Duration = Duration::from_secs(65);
 
 impl Server {
     /// Keeps APIService conditions and the cached data of aggregated servers current until
@@ -53,14 +53,14 @@ impl Server {
                 for gone in before.iter().filter(|name| !names.contains(name)) {
                     remove(apiserver::aggregator_unavailable_apiservice, &[gone]);
                 }
-                if described.is_none_or(|last| last.elapsed() >= DESCRIBES) {
+                if described.is_none_or(|last| last.elapsed() >= OPENAPI_INTERVAL) {
                     described = Some(Instant::now());
                     join_all(names.iter().map(|name| self.describe(name))).await;
                 }
                 let answers = join_all(names.iter().map(|name| self.check(name))).await;
                 let again = match answers.iter().all(|answers| *answers) {
-                    true => ANSWERS,
-                    false => FAILS,
+                    true => AVAILABLE_INTERVAL,
+                    false => UNAVAILABLE_INTERVAL,
                 };
                 tokio::select! {
                     changed = changes.next() => match changed {
@@ -130,7 +130,7 @@ impl Server {
         target: &ProxyTarget,
         own: OwnRequest,
     ) -> Result<(u16, Bytes), Status> {
-        let within = if own.method == http::Method::POST { POSTED } else { PATIENCE };
+        let within = if own.method == http::Method::POST { POST_TIMEOUT } else { PATIENCE };
         let answer = timeout(within, nodes::ask(self, target, own)).await;
         let answer = answer.unwrap_or_else(|_| Err("context deadline exceeded".into()));
         answer.map_err(|why| Status::new(Reason::ServiceUnavailable, why.to_string()))

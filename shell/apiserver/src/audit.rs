@@ -27,7 +27,7 @@ const BATCH: usize = 400;
 const CALL: Duration = Duration::from_secs(30);
 const ATTEMPTS: u32 = 5;
 /// How long shutdown waits for queued events.
-const LAST_WORDS: Duration = Duration::from_secs(5);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The audit policy and backends.
 pub struct AuditConfig {
@@ -49,7 +49,6 @@ pub struct AuditWebhook {
     pub batch_max_wait: Duration,
 }
 
-/// The audit metrics of one server.
 pub(crate) struct AuditCounts {
     pub(crate) events: AtomicU64,
     /// Dropped events, by backend.
@@ -62,7 +61,6 @@ impl Default for AuditCounts {
     }
 }
 
-/// The audit log of one server.
 pub(crate) struct Audit {
     policy: Arc<Policy>,
     outlets: Vec<Outlet>,
@@ -83,7 +81,6 @@ struct Outlet {
 }
 
 impl Audit {
-    /// Opens the backends.
     pub(crate) fn new(config: AuditConfig, counts: Arc<AuditCounts>) -> Result<Self, PkiError> {
         let mut outlets = Vec::new();
         if let Some(log) = config.log {
@@ -137,7 +134,7 @@ impl Audit {
         for outlet in &self.outlets {
             outlet.end.notify_one();
             let all = outlet.room.acquire_many(ROOM as u32);
-            if tokio::time::timeout(LAST_WORDS, all).await.is_err() {
+            if tokio::time::timeout(FLUSH_TIMEOUT, all).await.is_err() {
                 warn!(plugin = outlet.plugin, "failed to flush the last audit events");
             }
         }

@@ -32,7 +32,6 @@ pub enum Format {
     Legacy,
 }
 
-/// An open audit log.
 pub(crate) struct AuditFile {
     log: AuditLog,
     /// `None` is the standard output.

@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_secs(10);
 /// The errors of verifying a token with the wrong key.
 const NOT_OF_THIS_KEY: [ErrorKind; 3] =
     [ErrorKind::InvalidSignature, ErrorKind::InvalidKeyFormat, ErrorKind::InvalidAlgorithm];
-/// The most signers of distributed claims cached per issuer.
+/// The maximum number of distributed claim signers cached per issuer.
 const MAX_OTHERS: usize = 8;
 /// The webhook's timeout.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -45,7 +45,6 @@ pub struct AuthenticationConfig {
     pub webhook: Option<(Kubeconfig, Duration)>,
 }
 
-/// The token authenticators.
 pub(crate) struct Authentication {
     issuers: Vec<Arc<Issuer>>,
     webhook: Option<(ConfiguredWebhook, Duration)>,
@@ -55,7 +54,7 @@ pub(crate) struct Authentication {
 struct Issuer {
     authenticator: Authenticator,
     signer: Arc<Signer>,
-    /// The signers of its distributed claims.
+    /// The signers of this issuer's distributed claims.
     others: Mutex<VecDeque<Arc<Signer>>>,
 }
 
@@ -72,7 +71,8 @@ struct Signer {
 }
 
 impl Authentication {
-    /// An issuer starts with the fetched keys of one in `old` that has the same key source.
+    /// Builds the authenticators. An issuer reuses the fetched keys of one in `old` with the same
+    /// key source.
     pub(crate) fn new(config: AuthenticationConfig, old: Option<&Self>) -> Result<Self, PkiError> {
         let AuthenticationConfig { issuers, algorithms, webhook } = config;
         let issuer = |authenticator: Authenticator| {
@@ -91,10 +91,10 @@ impl Authentication {
         })
     }
 
-    /// Whether every issuer's keys are known, or become so now.
+    /// Ensures that every issuer's keys have been fetched.
     ///
     /// # Errors
-    /// Why one does not tell them.
+    /// If an issuer's keys cannot be fetched.
     pub(crate) async fn ready(&self) -> Result<(), String> {
         let signers = self.issuers.iter().map(|issuer| &issuer.signer);
         for issuer in signers.filter(|signer| signer.keys.load().is_empty()) {
@@ -104,7 +104,6 @@ impl Authentication {
         Ok(())
     }
 
-    /// Authenticates a token.
     pub(crate) async fn user(&self, token: &str) -> Option<User> {
         if let Some(user) = self.users.get(token) {
             return user;
@@ -285,7 +284,7 @@ impl Signer {
             return Err(format!("token signing algorithm {:?} is not allowed", header.alg));
         }
         let claims = match self.verify(token, &header) {
-            // It may be signed with a key that is not fetched yet.
+            // The token may be signed with a key that is not fetched yet.
             None => {
                 self.refresh().await?;
                 self.verify(token, &header)

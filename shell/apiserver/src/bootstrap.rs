@@ -36,7 +36,7 @@ impl Server {
         let mut is_complete = self.publish_authentication().await;
         let own = self.pipeline().advertise.parse::<SocketAddr>().map(|at| at.ip());
         if !self.store().is_shared() {
-            is_complete &= self.lead_to(&own.into_iter().collect()).await;
+            is_complete &= self.set_service_endpoints(&own.into_iter().collect()).await;
         }
         if made > 0 {
             info!(objects = made, "bootstrap objects created");
@@ -45,13 +45,16 @@ impl Server {
         Ok(is_complete && refusals.is_empty())
     }
 
-    /// Writes the CAs that aggregated API servers trust; whether that succeeded.
+    /// Publishes the CAs that aggregated API servers trust. Returns whether that succeeded.
     pub(crate) async fn publish_authentication(self: &Arc<Self>) -> bool {
         self.put_bootstrap(&self.peer_tls.load_full().config_map).await.code < 300
     }
 
     /// Sets the endpoints of the Service `kubernetes`. Returns whether that succeeded.
-    pub(crate) async fn lead_to(self: &Arc<Self>, servers: &BTreeSet<IpAddr>) -> bool {
+    pub(crate) async fn set_service_endpoints(
+        self: &Arc<Self>,
+        servers: &BTreeSet<IpAddr>,
+    ) -> bool {
         let mut is_written = true;
         for object in bootstrap::api_server_endpoints(self.pipeline(), servers) {
             let response = self.put_bootstrap(&object).await;
@@ -94,7 +97,8 @@ impl Server {
                 _ => {
                     let text =
                         String::from_utf8_lossy(&response.bytes().unwrap_or_default()).into();
-                    // Admission precedes the conflict.
+                    // Admission runs before the conflict check, so it may refuse an object that
+                    // already exists.
                     let path = self.object_path(object);
                     match self.send(Method::Get, path, &serde_json::Value::Null).await.code {
                         200 => refusals.extend(self.update(object).await),

@@ -98,7 +98,8 @@ impl PeerTls {
         })
     }
 
-    /// The handshake accepts certificates of both CAs, so each is checked again here.
+    /// Identifies a client by its certificate. The handshake accepts both the client CA and the
+    /// front proxy CA, so the certificate is verified against each again.
     pub(crate) fn identify(
         &self,
         chain: Option<&[CertificateDer<'_>]>,
@@ -135,7 +136,8 @@ pub(crate) struct ClientIdentity {
 }
 
 impl ClientIdentity {
-    /// As upstream, a front proxy's headers count before its certificate.
+    /// The request's credential. As upstream, a front proxy's headers take precedence over its
+    /// certificate.
     pub(crate) fn credential(&self, headers: &HeaderMap) -> Option<Credential> {
         if self.is_front_proxy
             && let Some(user) = proxied_user(headers)

@@ -21,7 +21,6 @@ const SEQUENCE: &str = "application/cbor-seq";
 const APPLY_CBOR: &str = "application/apply-patch+cbor";
 const APPLY: &str = "application/apply-patch+yaml";
 
-/// The response encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
     Json,
@@ -142,7 +141,6 @@ pub(crate) fn is_cbor(content_type: &str) -> bool {
     [CBOR, APPLY_CBOR].contains(&media(content_type))
 }
 
-/// Turns CBOR into JSON.
 pub(crate) fn cbor_as_json(body: &[u8]) -> Result<Content, Status> {
     let tree = from_cbor(body).map_err(Status::bad_request)?;
     Ok(Bytes::from(serde_json::to_vec(&tree).expect("a tree has a JSON form")).into())

@@ -19,10 +19,8 @@ const PATIENCE: Duration = Duration::from_secs(15);
 /// A delay after changes, so that objects created together are processed together.
 const SETTLE: Duration = Duration::from_millis(100);
 
-/// A server's API priority and fairness state.
 pub(crate) struct FlowControl {
     state: Mutex<State>,
-    /// The queue timeout.
     patience: Duration,
     began: Instant,
     dispatched: Family,
@@ -31,7 +29,7 @@ pub(crate) struct FlowControl {
 
 struct State {
     seats: Seats,
-    /// The configuration that the seats currently follow.
+    /// The flow control configuration that the seat limits are currently based on.
     classes: Option<Arc<Classes>>,
     waiting: HashMap<Ticket, oneshot::Sender<()>>,
     /// Open watches, by key prefix.
@@ -126,7 +124,7 @@ impl FlowControl {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends a request, and returns how much longer it keeps its seats.
+    /// Ends a request. Returns how much longer it keeps its seats.
     fn leave(&self, ticket: Ticket) -> Option<f64> {
         let now = self.now();
         let mut state = self.state();

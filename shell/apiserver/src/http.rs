@@ -34,7 +34,7 @@ use crate::server::{Server, body_as_json, now};
 use crate::watch_stream::WatchStream;
 use crate::websocket_token;
 
-/// The largest request body, as upstream has it.
+/// The maximum size of a request body, as upstream's.
 const MAX_BODY: usize = 3 << 20;
 /// Larger responses are compressed if the client accepts gzip; upstream's threshold.
 const GZIP_THRESHOLD: usize = 128 << 10;
@@ -59,7 +59,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Events that are ready together are sent in one frame, up to about this size.
 pub(crate) const FRAME: usize = 32 << 10;
 
-/// A response body.
 pub(crate) type OutBody = BoxBody<Bytes, Infallible>;
 
 /// The client of a connection, with its TLS identity.
@@ -149,7 +148,7 @@ async fn handle(
     let response = match request {
         Ok(mut request) => {
             let content_type = request.content_type.clone();
-            // Other pages have one form each.
+            // Only API responses have several encodings.
             if path.starts_with("/api") {
                 encoding = Encoding::negotiate(&mut request, &server);
             }
@@ -264,7 +263,7 @@ fn source_ips(forwarded: &str, real: &str, peer: IpAddr) -> Vec<IpAddr> {
     from
 }
 
-/// The whole body as JSON.
+/// Reads the whole body and converts it to JSON.
 async fn read_body(
     server: &Server,
     content_type: &str,
@@ -301,7 +300,7 @@ fn impersonate(headers: &HeaderMap) -> Vec<(String, String)> {
     meant.map(|(name, value)| (name.as_str().to_owned(), text(value))).collect()
 }
 
-/// A valid certificate takes precedence over a token, as upstream.
+/// The request's credential. A valid certificate takes precedence over a token, as upstream.
 fn credential(
     server: &Server,
     peer: &Peer,

@@ -14,7 +14,7 @@ use tracing::warn;
 use crate::http::drained;
 use crate::server::{Server, now, random};
 
-/// Upstream's intervals.
+/// The intervals of the identity Lease, as upstream's.
 const RENEW: Duration = Duration::from_secs(10);
 const COLLECT: Duration = Duration::from_secs(3600);
 

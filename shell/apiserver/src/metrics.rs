@@ -10,7 +10,6 @@ use knarr_store::Store;
 use crate::server::Server;
 
 impl Server {
-    /// The `/metrics` page.
     pub(crate) fn metrics_page(&self) -> String {
         let mut page = Page::default();
         write_store_gauges(self.store(), &mut page);
@@ -23,7 +22,6 @@ impl Server {
     }
 }
 
-/// Measures one request.
 pub(crate) struct RequestTimer {
     began: Instant,
     /// Time in webhooks and flow control queues, which the SLI excludes.

@@ -60,7 +60,7 @@ struct Queue {
     events: Vec<Event>,
     bytes: usize,
     has_overflowed: bool,
-    /// Also identifies the watch.
+    /// Wakes the watch, and also identifies it.
     notify: Arc<Notify>,
 }
 
@@ -229,8 +229,8 @@ enum Backlog {
 }
 
 impl NodeWatch {
-    /// `None` if the watch does not select a node, or starts at a revision that the store must
-    /// judge: one in the future, or a compacted one.
+    /// Starts a watch. `None` if it does not select a node, or starts at a future or compacted
+    /// revision, which the store must handle.
     pub(crate) fn start(server: &Arc<Server>, spec: &WatchSpec, after: Revision) -> Option<Self> {
         let (node, store) = (spec.node()?.to_owned(), server.store());
         if after > store.durable() || after.next() < store.read(|keyspace, _| keyspace.compacted())
@@ -261,8 +261,8 @@ impl NodeWatch {
         Some(Self { dispatcher, node, range, notify, cursor: after, backlog })
     }
 
-    /// Takes one step through the backlog. After a failure it scans, which reports the error that
-    /// applies to this watch. Cancel safe.
+    /// Reads the next part of the backlog. After a failure it falls back to a scan, which reports
+    /// the error that applies to this watch. Cancel safe.
     async fn read_backlog(&mut self, server: &Server) -> Result<Vec<Event>, WatchError> {
         let Some((backlog, end)) = &mut self.backlog else { return Ok(Vec::new()) };
         let scan = |cursor| Backlog::Scan(server.store().watch(self.range.clone(), cursor));

@@ -49,7 +49,7 @@ pub(crate) struct Arrived {
     pub(crate) headers: HeaderMap,
     /// The unread body; `None` if the API has read it.
     pub(crate) body: Option<LingeringBody>,
-    /// The client's connection, should it be upgraded.
+    /// The client's connection, for a protocol upgrade.
     pub(crate) upgrade: Option<OnUpgrade>,
     /// The request's audit record.
     pub(crate) audit: Trail,
@@ -125,7 +125,6 @@ fn failed(status: &Status) -> Answer {
     out
 }
 
-/// A plain text response.
 fn plain(code: u16, text: String) -> Answer {
     let mut out = http::Response::new(whole(vec![text.into()]));
     *out.status_mut() = StatusCode::from_u16(code).expect("codes are valid");
@@ -215,7 +214,6 @@ async fn pass(
     }))
 }
 
-/// The link rewriter for the response, if it needs one.
 fn links(target: &ProxyTarget, headers: &HeaderMap) -> Option<Links> {
     let ProxyMode::Http { prefix } = &target.mode else { return None };
     let asked = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
@@ -348,8 +346,8 @@ async fn send(
 }
 
 /// Reads one TLS record at a time, as Go does. A kubelet sends each WebSocket frame in its own
-/// record, and the proxy must keep that: clients that poll the socket, such as Python's, miss a
-/// second frame in a record.
+/// record, and the proxy must preserve that: clients that poll the socket, such as Python's, miss a
+/// second frame in the same record.
 struct Records;
 
 impl<S: AsyncBufRead + Unpin> ReadFilter<S> for Records {

@@ -9,7 +9,8 @@ use knarr_store::{ExpiredRenewals, Past, PastError, Store};
 
 use crate::encryption::Encryption;
 
-/// Reads the first `limit` keys of a range as it was; at a compacted revision only if `compacted`.
+/// Reads the first `limit` keys of a range at a past revision. A compacted revision is allowed only
+/// if `compacted` is set.
 pub(crate) async fn read(
     (store, encryption): (&Store, Option<&Arc<Encryption>>),
     range: KeyRange,
@@ -54,7 +55,7 @@ fn state(
     Ok(PastRange { revision: state.revision, time, kvs: state.kvs })
 }
 
-/// Milliseconds since 1970; before that was nothing.
+/// Milliseconds since 1970; 0 for an earlier time.
 fn millis(time: Timestamp) -> u64 {
     u64::try_from(time.as_millisecond()).unwrap_or(0)
 }

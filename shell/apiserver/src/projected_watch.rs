@@ -42,7 +42,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct Projections {
     /// For each key, the projections of its newest versions, oldest first.
     cache: Mutex<BTreeMap<Bytes, Vec<(Revision, Bytes)>>>,
-    /// Stops with its last watch.
+    /// The shared dispatcher, which stops with its last watch.
     dispatcher: Mutex<Weak<Dispatcher>>,
     #[cfg(test)]
     computed: std::sync::atomic::AtomicUsize,
@@ -121,7 +121,7 @@ struct Log {
     newest: HashMap<Bytes, Revision>,
     start: Revision,
     position: Revision,
-    /// Whether it has dropped events, or a backfill has failed.
+    /// Whether the log has dropped events, or a backfill has failed.
     is_truncated: bool,
 }
 
@@ -236,7 +236,7 @@ pub(crate) struct ProjectedWatch {
     dispatcher: Arc<Dispatcher>,
     log: watch::Receiver<Log>,
     range: KeyRange,
-    /// A selector needs every version to tell when a Node stops matching.
+    /// False with a selector, which needs every version to detect when a Node stops matching.
     skips_superseded: bool,
     /// All changes up to this revision have been returned or skipped.
     cursor: Revision,
@@ -245,8 +245,8 @@ pub(crate) struct ProjectedWatch {
 }
 
 impl ProjectedWatch {
-    /// `None` if the watch has no projection, or starts at a compacted revision, which the store
-    /// then refuses.
+    /// Starts a watch. `None` if it has no projection, or starts at a compacted revision, which the
+    /// store then refuses.
     pub(crate) fn start(server: &Arc<Server>, spec: &WatchSpec, after: Revision) -> Option<Self> {
         let compacted = || server.store().read(|keyspace, _| keyspace.compacted());
         if !spec.is_projected || after.next() < compacted() {
@@ -280,7 +280,7 @@ impl ProjectedWatch {
         Ok(server.event_cache.projections.project_events(server, events))
     }
 
-    /// `None` if the cursor is behind the log.
+    /// The next events from the log; `None` if the cursor is behind the log's start.
     fn read_log(&mut self) -> Option<Vec<Event>> {
         let log = self.log.borrow_and_update();
         let wanted = log.after(self.cursor)?.filter(|event| {

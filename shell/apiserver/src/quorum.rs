@@ -10,11 +10,11 @@ use tokio::time::{sleep, timeout};
 
 use crate::server::Server;
 
-/// Longer than an election takes.
+/// How long quorum may be missing before watches end. It is longer than an election takes.
 const PATIENCE: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps [`Server::is_cut_off`] true to the facts, as long as there is a server.
+/// Keeps [`Server::is_cut_off`] up to date until the server is dropped.
 pub(crate) async fn probe(server: Weak<Server>) {
     while let Some(server) = server.upgrade() {
         let next = sleep(PROBE_INTERVAL);
@@ -31,8 +31,8 @@ impl Server {
         }
     }
 
-    /// [`knarr_store::Store::fresh`], given up early while this server is cut off: its clients need
-    /// the time to ask another.
+    /// Like [`knarr_store::Store::fresh`], but fails early while this server has no quorum, so that
+    /// its clients have time to try another.
     pub(crate) async fn fresh(&self) -> Result<(), StoreError> {
         let given_up = async {
             self.is_cut_off.subscribe().wait_for(|is_so| *is_so).await.ok();

@@ -42,7 +42,7 @@ mod tests {
 
     use crate::test_server::{self, NAMESPACES, pod};
 
-    /// More writers than a write has attempts.
+    /// There are more writers than a write has retries.
     #[tokio::test]
     async fn concurrent_creates_fill_a_quota_exactly_and_none_conflicts() {
         let server = test_server::start(&["default"]).await;

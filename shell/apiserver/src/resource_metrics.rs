@@ -21,7 +21,7 @@ use crate::server::{Server, now};
 /// The cache lifetime of a result, equal to metrics-server's resolution.
 const FRESH: Duration = Duration::from_secs(15);
 /// The maximum age of a reading used for a rate.
-const GOOD: Duration = Duration::from_secs(90);
+const MAX_READING_AGE: Duration = Duration::from_secs(90);
 /// The interval between the first two readings.
 const SHORTEST_WINDOW: Duration = Duration::from_secs(1);
 /// The scrape timeout.
@@ -66,7 +66,8 @@ impl Meter {
         {
             return metrics.clone();
         }
-        let before = match last.take().filter(|(reading, _)| reading.at.elapsed() < GOOD) {
+        let before = match last.take().filter(|(reading, _)| reading.at.elapsed() < MAX_READING_AGE)
+        {
             Some((reading, _)) => reading,
             None => {
                 let first = read(server, &nodes).await;

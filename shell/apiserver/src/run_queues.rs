@@ -14,9 +14,9 @@ use knarr_flowcontrol_core::Flow;
 use knarr_sync::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Slots per thread for the remote requests of a priority level; in-process requests have one.
-/// A Pod takes several times more requests from its node than from controllers, so with equal
-/// shares the controllers would create Pods faster than nodes can report them.
+/// Slots per thread for a priority level's remote requests; in-process requests get one. A Pod
+/// causes several times more requests from its node than from controllers, so with equal shares the
+/// controllers would create Pods faster than nodes can report them.
 const REMOTE_SLOTS: usize = 8;
 /// Slots per thread for `NODE_LEASES`. A queue completes at most its slots in one pass over all
 /// queues, and 5,000 nodes need 500 renewals a second even when a pass takes 100 ms.
@@ -27,7 +27,7 @@ const NODE_LEASES: &str = "node-high/leases";
 /// Slots per thread for watch writes, which are short.
 const WATCH_SLOTS: usize = 32;
 
-/// Permission to compute. Do not hold it while waiting for I/O.
+/// A permit to use the CPU. Do not hold it while waiting for I/O.
 pub(crate) type Slot = Option<OwnedSemaphorePermit>;
 
 pub(crate) struct RunQueues {

@@ -50,7 +50,7 @@ use crate::yaml;
 const MAX_REQUESTS_INFLIGHT: u32 = 400 + 200;
 
 /// The retry interval for webhooks and policies that could not be decrypted.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const POLICY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The poll interval of a request that waits for another write.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -124,7 +124,7 @@ pub struct Server {
     config: Arc<Config>,
     pub(crate) tokens: Tokens,
     pub(crate) ready: AtomicBool,
-    /// Whether the store has not reached a majority of its group for a while.
+    /// Whether the store has been without quorum for a while.
     pub(crate) is_cut_off: watch::Sender<bool>,
     pub(crate) sites: Option<Page>,
     pub(crate) documents: Documents,
@@ -229,7 +229,7 @@ impl Server {
     /// Retries loading webhooks and policies until they can be decrypted.
     async fn find_policies(server: Weak<Self>) {
         loop {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLICY_RETRY_INTERVAL).await;
             let Some(server) = server.upgrade() else { return };
             if !server.views().has_all_policies() {
                 let snapshot = server.snapshot();
@@ -270,7 +270,6 @@ impl Server {
         self.publish_authentication().await.then_some(()).ok_or_else(refused)
     }
 
-    /// The pipeline's configuration.
     pub(crate) fn pipeline(&self) -> &Config {
         &self.config
     }
@@ -328,12 +327,12 @@ impl Server {
         }
     }
 
-    /// The store behind it.
+    /// The backing store.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    /// Whether the bootstrap objects are there.
+    /// Whether the bootstrap objects exist.
     pub fn is_ready(&self) -> bool {
         self.ready.load(Ordering::Acquire)
     }
@@ -410,7 +409,7 @@ impl Server {
         // A corrupt member serves no objects, even for stale reads.
         let is_withheld = request.path.starts_with("/api") && self.store.is_corrupt();
         let is_remote = !matches!(request.credential, Credential::Component(_));
-        // The pipeline labels its own responses, but a failure of the store abandons it.
+        // The pipeline labels its own responses for metrics, but not if a store failure aborted it.
         let line = RequestLine::of(&request);
         let failed = |error: &StoreError| Response {
             labels: line.labels(&self.views().catalog),
@@ -494,7 +493,8 @@ impl Server {
                     await_without_slot(queue, &mut slot, tokio::task::yield_now()).await;
                     Answer::Paused
                 }
-                // Boxed, so that the future of every request does not have their size.
+                // Boxed, so that these rare, large futures do not enlarge the future of every
+                // request.
                 Step::Ask(ask) => {
                     let began = matches!(ask, Ask::Webhooks(_)).then(Instant::now);
                     let answer = Box::pin(self.answer(ask)).await;
@@ -505,7 +505,7 @@ impl Server {
         }
     }
 
-    /// Answers an ask that needs no state of its request.
+    /// Serves a pipeline [`Ask`] that needs no per-request state.
     async fn answer(self: &Arc<Self>, ask: Ask) -> Answer {
         match ask {
             Ask::SignToken { claims, audiences, seconds } => {
@@ -578,7 +578,6 @@ impl Server {
         }
     }
 
-    /// Decrypts events from the store.
     pub(crate) fn decrypt(&self, events: &mut [Event]) {
         if let Some(encryption) = &self.encryption {
             encryption.open_events(events);
@@ -645,7 +644,6 @@ pub(crate) fn random() -> u128 {
     })
 }
 
-/// The wall clock.
 pub(crate) fn now() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp::from_nanosecond(since.as_nanos() as i128).unwrap_or(Timestamp::MAX)
@@ -656,7 +654,6 @@ async fn guarded(answer: impl Future<Output = Response>) -> Option<Response> {
     std::panic::AssertUnwindSafe(answer).catch_unwind().await.ok()
 }
 
-/// Upstream's answer to a panic.
 fn panicked() -> Response {
     let text = "This request caused apiserver to panic. Look in the logs for details.";
     Status::new(Reason::InternalError, text).into()

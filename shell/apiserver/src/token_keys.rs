@@ -22,7 +22,7 @@ use x509_parser::public_key::PublicKey as Parsed;
 #[derive(Clone)]
 pub struct TokenKeys {
     signing: Arc<PrivateKey>,
-    /// The first is the signing key's.
+    /// The verification keys. The first belongs to the signing key.
     pub(crate) verifying: Vec<PublicKey>,
 }
 
@@ -38,8 +38,8 @@ impl TokenKeys {
         Ok(Self { signing: Arc::new(signing), verifying: vec![public] })
     }
 
-    /// For the cluster's own `sa.key`, whose key ID is the start of its x coordinate. Verifiers
-    /// outside the cluster look up existing tokens by that.
+    /// Like [`Self::new`] for the cluster's own `sa.key`, whose key ID is the start of its x
+    /// coordinate. External verifiers look up the key of existing tokens by that ID.
     pub(crate) fn of_cluster(pem: &str) -> Result<Self, PkiError> {
         let mut keys = Self::new(pem)?;
         let jwk = &mut keys.verifying[0].jwk;
@@ -104,7 +104,7 @@ enum PrivateKey {
 }
 
 impl PrivateKey {
-    /// PKCS #8, PKCS #1 or SEC 1.
+    /// Parses a private key in PKCS #8, PKCS #1 or SEC 1.
     fn parse(der: &[u8]) -> Option<Self> {
         let curves = [&ECDSA_P256_SHA256_FIXED_SIGNING, &ECDSA_P384_SHA384_FIXED_SIGNING];
         let ecdsa = |curve| EcdsaKeyPair::from_private_key_der(curve, der).ok().map(Self::Ecdsa);

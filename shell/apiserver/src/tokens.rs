@@ -19,16 +19,15 @@ use crate::ttl_cache::Remembered;
 /// still checked on each request.
 const CACHE_SECONDS: i64 = 60;
 const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";
-/// Uses of legacy tokens that wait to be recorded. One that is dropped is queued again later.
+/// The queue size for recording uses of legacy tokens. A dropped use is queued again later.
 const MAX_USES: usize = 256;
 
-/// Signs and checks tokens.
 pub(crate) struct Tokens {
     policy: TokenPolicy,
     keys: TokenKeys,
-    /// Tokens for this server whose signature was checked.
+    /// The cache of tokens for this server whose signature was verified.
     verified: Remembered<Claims>,
-    /// The paths of the Secrets of legacy tokens that were used.
+    /// Queues the Secret path of each legacy token that is used.
     used: mpsc::Sender<String>,
 }
 
@@ -81,7 +80,8 @@ impl Tokens {
         Some(claims)
     }
 
-    /// The claims of a valid token for some of `audiences` (empty: this server's), and for which.
+    /// The claims of a token that is valid for any of `audiences` (empty: this server's), and the
+    /// audiences that matched.
     pub(crate) fn review(
         &self,
         token: &str,

@@ -7,8 +7,8 @@ use std::time::Duration;
 use aws_lc_rs::digest::{self, SHA256_OUTPUT_LEN};
 use tokio::time::Instant;
 
-/// The most entries. A full cache drops the expired ones, or all if none has expired.
-const MOST: usize = 8192;
+/// The capacity. A full cache drops its expired entries, or all entries if none has expired.
+const CAPACITY: usize = 8192;
 
 /// Values by the digest of their key, which may be long and secret.
 pub(crate) struct Remembered<V>(Mutex<HashMap<[u8; SHA256_OUTPUT_LEN], (Instant, V)>>);
@@ -29,10 +29,10 @@ impl<V: Clone> Remembered<V> {
     pub(crate) fn put(&self, key: &str, answer: V, good_for: Duration) {
         let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        if answers.len() >= MOST {
+        if answers.len() >= CAPACITY {
             answers.retain(|_, (until, _)| *until > now);
         }
-        if answers.len() >= MOST {
+        if answers.len() >= CAPACITY {
             answers.clear();
         }
         answers.insert(digest(key), (now + good_for, answer));

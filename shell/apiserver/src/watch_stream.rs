@@ -20,7 +20,6 @@ use crate::watcher::{Next, Watcher, WatcherEnd};
 /// The length that precedes each protobuf event in a body.
 const LENGTH_PREFIX: usize = 4;
 
-/// The response to a watch.
 pub(crate) struct WatchStream {
     pub(crate) watcher: Watcher,
     pub(crate) drain: watch::Receiver<bool>,
@@ -93,7 +92,7 @@ impl WatchStream {
         socket.send(self.message(self.last_event(end)?)?).await.ok()
     }
 
-    /// Cancel safe.
+    /// Waits for the watch's next item. Cancel safe.
     async fn next(&mut self) -> Result<Next, WatcherEnd> {
         tokio::select! {
             next = self.watcher.next() => next,
@@ -108,7 +107,7 @@ impl WatchStream {
         Some(self.encoding.event(&self.schema, &[self.watcher.spec().expired(after, oldest)]))
     }
 
-    /// Returns the event's size.
+    /// Encodes an item into `out`, and returns its size.
     fn encode(&mut self, next: &Next, out: &mut Vec<Bytes>) -> usize {
         let before = out.len();
         self.watcher.encode(next, (self.encoding, &self.schema), out);

@@ -55,7 +55,6 @@ pub enum Next {
     Bookmark(Revision, bool),
 }
 
-/// Where a watcher's changes come from.
 enum Source {
     Store(Watch),
     Node(NodeWatch),
@@ -95,7 +94,7 @@ pub struct Watcher {
     queue: VecDeque<Next>,
     end: Instant,
     bookmark: Instant,
-    /// The run queues of its priority level, if it writes to a connection.
+    /// The run queues of the watch's priority level, if it writes to a connection.
     level: Option<Arc<Level>>,
     _open: Open,
     _counted: Option<CountedWatch>,
@@ -155,7 +154,8 @@ impl Watcher {
                 if let Some(oldest) = self.spec.hidden_until {
                     return Err(WatcherEnd::Expired { after, oldest });
                 }
-                // The request waited for etcd's revision, so this one is from before a restore.
+                // The request has waited for etcd's current revision, so a later one is from before
+                // a restore.
                 let store = self.server.store();
                 if store.is_shared() && store.group().is_none() && after > store.durable() {
                     return Err(WatcherEnd::Expired { after, oldest: store.durable() });
@@ -271,7 +271,7 @@ impl Watcher {
     /// Waits in the run queue and adds the events that arrive meanwhile, so that the busier the
     /// server is, the more events share one write. An error recurs on the next read.
     async fn batch_events(&mut self) {
-        // The events of one node have no fan-out, and must not wait behind one.
+        // Node watches have no fan-out, so they must not queue behind watches that do.
         let is_batched = |watch: &&mut Source| !matches!(watch, Source::Node(_));
         let batched = self.watch.as_mut().filter(is_batched).zip(self.level.as_ref());
         let Some((watch, level)) = batched else { return };

@@ -8,8 +8,8 @@ use knarr_wsstream::{is_wanted, offered_protocols};
 
 const PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
 
-/// Removes all tokens from the subprotocols, so that none is echoed or reaches a backend, and
-/// returns that of a WebSocket request. A malformed offer gives the empty token, which fails
+/// Removes all bearer tokens from the subprotocols, so that none is echoed or reaches a backend.
+/// Returns the token of a WebSocket request. A malformed header gives an empty token, which fails
 /// authentication.
 pub(crate) fn take(headers: &mut HeaderMap) -> Option<String> {
     headers.get(SEC_WEBSOCKET_PROTOCOL)?;

@@ -10,8 +10,8 @@ use age::{DecryptError, Decryptor, Encryptor, IdentityFile, scrypt, x25519};
 use crate::Error;
 
 const MAGIC: &[u8] = b"age-encryption.org/";
-/// log2 of scrypt's N, which takes 256 MiB. Fixed, because the library would choose both by this
-/// machine's speed, and a slower one would then refuse the backup.
+/// log2 of scrypt's N, which takes 256 MiB. It is fixed because the library would derive both the
+/// work factor and its limit from the machine's speed, so a slower machine would refuse the backup.
 const WORK_FACTOR: u8 = 18;
 const MAX_WORK_FACTOR: u8 = 22;
 
@@ -35,7 +35,7 @@ pub fn encryptor(
 ) -> Result<Option<Encryptor>, Error> {
     let mut recipients: Vec<Box<dyn age::Recipient>> = Vec::new();
     for key in public_keys {
-        // Not echoed: it may be the private key.
+        // The value is not echoed, because it may be a private key.
         let bad = |why| Error::Key(format!("--recipient takes an X25519 public key, age1…: {why}"));
         recipients.push(Box::new(key.parse::<x25519::Recipient>().map_err(bad)?));
     }

@@ -40,7 +40,7 @@ pub const KEPT: [&str; 4] = ["pki", "token", "server-token", "last-start.json"];
 /// The configuration file and its drop-in directory.
 pub const CONFIGURATION: [&str; 2] = ["/etc/knarr/config.yaml", "/etc/knarr/config.yaml.d"];
 
-/// The one field that every version has. Release 59c5c15 did not write it.
+/// The manifest's version, the one field that all formats share. Release 59c5c15 did not write it.
 #[derive(Deserialize)]
 struct Versioned {
     version: Option<u32>,
@@ -73,13 +73,13 @@ pub struct Manifest {
 pub struct Volume {
     /// The name of its directory, and of its PersistentVolume.
     pub name: String,
-    /// The child node of `up --nodes` that had it; `None` for the machine's own node.
+    /// The child node of `up --nodes` that the volume belongs to; `None` for the machine's own
+    /// node.
     pub further_node: Option<String>,
     /// Its original path, as in its PersistentVolume.
     pub path: PathBuf,
 }
 
-/// A reader that hashes what passes through it.
 struct HashingReader<'a, R>(R, &'a mut Sha256);
 
 impl<R: Read> Read for HashingReader<'_, R> {
@@ -99,7 +99,7 @@ pub struct Writer<'a> {
     tar: Builder<GzEncoder<&'a mut dyn Write>>,
     sums: BTreeMap<String, String>,
     volumes_sum: Sha256,
-    /// Seconds since 1970.
+    /// The entries' modification time, in seconds since 1970.
     at: u64,
 }
 
@@ -202,7 +202,7 @@ pub fn read(file: impl Read) -> io::Result<Content> {
     let sum = visit(file, |entry| {
         let path = entry.path()?.into_owned();
         if !is_allowed_path(&path) {
-            // Reported after the version, which explains it better.
+            // Reported only after the version check, whose error is more helpful.
             foreign.get_or_insert(path);
         } else if path.starts_with(VOLUMES) {
             let sum = volumes_sum.get_or_insert_with(Sha256::new);

@@ -17,13 +17,14 @@ use serde_json::Value;
 
 use crate::Error;
 
-/// Keys of objects begin with this; a key that does not begin with `/` is below it.
+/// The key prefix of objects. A key argument without a leading `/` is relative to it.
 const REGISTRY: &str = "/registry/";
 /// The key prefix of Leases, whose renewals have a retention of their own.
 pub const LEASES: &str = "/registry/leases/";
 /// How many bytes of changes are read at a time.
 const BATCH: usize = 1 << 20;
-/// A running control plane renews Leases far more often than this.
+/// A gap in the history this long causes a warning: a running control plane renews Leases far more
+/// often.
 const GAP_MS: u64 = 120_000;
 
 /// Opens the store of a data directory read-only, with its history. A server may be running.
@@ -81,7 +82,8 @@ fn resolve(past: &Past, text: &str) -> Result<Revision, Error> {
     Ok(resolve_moment(past, text)?.0)
 }
 
-/// Also returns the requested time, in milliseconds since 1970, if it is one.
+/// Like [`resolve`], but also returns the requested time in milliseconds since 1970, if it is a
+/// time.
 fn resolve_moment(past: &Past, text: &str) -> Result<(Revision, Option<u64>), Error> {
     let now_ms = SystemClock::default().wall();
     let now = i64::try_from(now_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
@@ -95,7 +97,7 @@ fn resolve_moment(past: &Past, text: &str) -> Result<(Revision, Option<u64>), Er
     }
 }
 
-/// `FROM..TO`, `FROM` (until now), or nothing (all there is).
+/// Resolves `FROM..TO`, `FROM` (until now), or an empty text (all history).
 fn resolve_range(past: &Past, text: &str) -> Result<(Revision, Revision), Error> {
     let (from, to) = text.split_once("..").unwrap_or((text, ""));
     let from = if from.is_empty() { past.oldest() } else { resolve(past, from)? };
@@ -204,8 +206,8 @@ fn is_of_leases(range: &KeyRange) -> bool {
     range.start.starts_with(LEASES.as_bytes())
 }
 
-/// Fails for a range of Leases whose versions are unknown. In a wider range, such a Lease has a
-/// `mod_revision` above `at`.
+/// The key-values at a revision. Fails for a range of Leases whose renewals were not kept. In a
+/// wider range, such a Lease has a `mod_revision` above `at`.
 fn state(
     past: &Past,
     ranges: &[KeyRange],

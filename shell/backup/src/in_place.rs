@@ -29,7 +29,7 @@ const MAX_TXN_BYTES: usize = 1 << 20;
 const ATTEMPTS: usize = 5;
 /// The prefix of values that the API server has encrypted.
 pub const ENCRYPTED: &[u8] = b"k8s:enc:";
-/// Prefixes a request that only previews. A server without previews sees a damaged state, and
+/// The prefix of a preview request. A server without preview support sees a damaged state and
 /// refuses.
 pub const PREVIEW: &[u8] = b"preview\n";
 /// Keys that describe the present and are never rolled back: leases, nodes and their Pod ranges,
@@ -178,7 +178,7 @@ struct Rollback<'a> {
 }
 
 impl Rollback<'_> {
-    /// Writes a plan. After a transient error it plans again: what was written stays.
+    /// Writes a plan. After a transient error it plans again; completed writes stay.
     async fn write_with_retries(&mut self, txns: Vec<Txn>) -> Result<(), StoreError> {
         let mut result = self.apply(txns).await;
         for _ in 1..ATTEMPTS {
@@ -259,7 +259,8 @@ fn decrypted_state(
     Ok(state.finish()?)
 }
 
-/// An object that cannot be decrypted would break every list of its resource.
+/// Refuses to restore an object that cannot be decrypted: it would break every list of its
+/// resource.
 fn refuse_undecrypted(txns: &[Txn]) -> Result<(), Error> {
     let mut keys = txns.iter().flat_map(|txn| &txn.success).filter_map(|op| match op {
         Op::Put { key, value, .. } if value.starts_with(ENCRYPTED) => Some(key),
@@ -274,8 +275,8 @@ fn refuse_undecrypted(txns: &[Txn]) -> Result<(), Error> {
     )))
 }
 
-/// Clients may have seen revisions of the target state that this store has not reached. Those must
-/// never be reused, and skipping them needs a recent group version.
+/// Refuses a target state with later revisions if the group is too old to skip them. Clients may
+/// have seen those revisions, so they must never be reused.
 fn refuse_too_new(server: &EtcdServer, store: &Store, then: Revision) -> Result<(), Error> {
     let is_reached = then <= store.durable();
     if is_reached || store.group().is_none() || server.agreed().unwrap_or(1) >= KNOWS_ADVANCE {

@@ -22,8 +22,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::Error;
 
-/// Bytes of a part. There may be 10,000 of them, and all but the last need 5 MiB; Cloudflare R2
-/// needs them to be equal.
+/// The part size of a multipart upload. S3 allows 10,000 parts, all but the last of at least 5 MiB;
+/// Cloudflare R2 requires them to be equal.
 const PART: usize = 16 << 20;
 /// Timeout for the response headers, and for each chunk of the body.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -32,7 +32,6 @@ const ATTEMPTS: u32 = 5;
 /// Maximum size of a response that is buffered.
 const MAX_RESPONSE: usize = 1 << 20;
 
-/// AWS credentials and region.
 struct Credentials {
     id: String,
     secret: String,
@@ -87,7 +86,7 @@ impl Object {
         }))
     }
 
-    /// Sends a HEAD request.
+    /// Whether the object exists.
     pub fn exists(&self) -> io::Result<bool> {
         let asked = self.runtime.block_on(self.send_with_retries(Method::HEAD, &[], Bytes::new()));
         match asked {
@@ -242,7 +241,7 @@ struct CanonicalRequest<'a> {
     query: &'a str,
     /// The body's sha256.
     body: &'a str,
-    /// Such as 20130524T000000Z.
+    /// The timestamp, such as 20130524T000000Z.
     time: &'a str,
 }
 
@@ -416,8 +415,8 @@ fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     rest.split_once("</").map(|(text, _)| text)
 }
 
-/// Fails unless the root element is closed. HTTP cannot tell that a response without a length or
-/// chunks was cut off.
+/// Fails unless the XML root element is closed. HTTP cannot detect truncation of a response that
+/// has neither a length nor chunks.
 fn check_complete(xml: &str) -> io::Result<()> {
     let root = xml.split('<').skip(1).find(|tag| !tag.starts_with(['?', '!']));
     let is_closed = root.is_some_and(|tag| {

@@ -19,7 +19,7 @@ const SUFFIX: &str = "%Y%m%dT%H%M%SZ.knarr";
 /// The backups `DESTINATION/NAME-TIME.knarr`.
 #[derive(Clone, Debug)]
 pub struct Series {
-    /// Everything before the time.
+    /// The part of a backup's location before its timestamp.
     stem: String,
     endpoint: Option<String>,
 }

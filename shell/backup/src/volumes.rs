@@ -20,9 +20,11 @@ use tar::{EntryType, Header};
 
 use crate::format::{self, Content, VOLUMES, Volume, Writer};
 
-/// Longer paths inside a volume could not be restored: the kernel takes 4096 bytes in all.
+/// The maximum path length inside a volume. A longer one could exceed the kernel's 4096 bytes on
+/// restore.
 const MAX_PATH: usize = 3072;
-/// Where a restore unpacks, in the `volumes` directory, before the backup is verified again.
+/// The staging directory inside `volumes`, into which a restore unpacks before the backup is
+/// verified again.
 const STAGING: &str = ".restore";
 
 /// Lists the volumes of the node below `root` and of its child nodes.
@@ -59,14 +61,13 @@ pub struct Warnings {
     pub skipped: Vec<(PathBuf, &'static str)>,
 }
 
-/// The traversal of one volume.
 struct Saver<'a, 'b> {
     writer: &'a mut Writer<'b>,
     volume: &'a Volume,
     top: File,
     /// Paths in the volume that are still to be saved.
     pending: Vec<PathBuf>,
-    /// Entries of files with several names, by inode number and change time.
+    /// The archive paths of hard-linked files, by inode number and change time.
     links: BTreeMap<(u64, i64, i64), PathBuf>,
     flaws: &'a mut Warnings,
 }
@@ -134,7 +135,7 @@ impl Saver<'_, '_> {
         }
     }
 
-    /// Returns an `O_PATH` descriptor, or `None` for what is left out.
+    /// Opens a path with `O_PATH`; `None` if it is skipped.
     fn open(&mut self, path: &Path) -> io::Result<Option<File>> {
         if path.as_os_str().len() > MAX_PATH {
             self.skip(path, "its path is too long");
@@ -200,7 +201,7 @@ fn unpack(file: impl Read, staging: &BTreeMap<&OsStr, PathBuf>) -> io::Result<St
         let path = entry.path()?.into_owned();
         let name = path.strip_prefix(VOLUMES).ok().and_then(|rest| rest.iter().next());
         let Some(dir) = name.and_then(|name| staging.get(name)) else { return Ok(()) };
-        // It refuses entries and hard links that lead out of the directory.
+        // `unpack_in` refuses entries and hard links that lead out of the directory.
         entry.unpack_in(dir).map(drop).map_err(|error| {
             let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));
             io::Error::other(format!("{error}{}", cause.unwrap_or_default()))

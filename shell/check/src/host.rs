@@ -17,8 +17,9 @@ pub fn has_run(paths: &NodePaths) -> bool {
     ["runtime", "node"].iter().any(|dir| paths.state.join(dir).exists())
 }
 
-/// A kubelet removes the directories of Pods that it does not know, with their `emptyDir` volumes.
-/// On an external runtime knarr replaces the kubelet that made them, and does the same.
+/// Checks for another kubelet's Pod directories. Like any kubelet, knarr would remove them with
+/// their `emptyDir` volumes. On an external runtime that is intended, because knarr replaces that
+/// kubelet.
 fn other_kubelet(paths: &NodePaths) -> Finding {
     let pods = paths.pods.join("pods");
     let result = match pods.read_dir().map_or(0, Iterator::count) {
@@ -108,7 +109,8 @@ pub fn bridge_netfilter() -> Finding {
     Finding::of("bridge", result, remedy).warning()
 }
 
-/// A private `/` usually means that all mounts are private: no systemd has made them shared.
+/// Checks mount propagation. A private `/` usually means that no systemd has made the mounts
+/// shared.
 pub fn mount_propagation() -> Finding {
     let result = match knarr_sandbox::is_on_shared_mount(std::path::Path::new("/")) {
         Ok(is_shared) => is_shared.then_some(()).ok_or("/ is not a shared mount".to_owned()),

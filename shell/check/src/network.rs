@@ -106,7 +106,7 @@ impl Check {
         self.wait_for(ACCOUNTS, "the default ServiceAccount", exists).await.map(drop)
     }
 
-    /// Whether knarr is an image's entrypoint. Scripts for the first release pass a busybox.
+    /// Whether knarr is the image's entrypoint. Scripts written for the first release pass busybox.
     async fn runs_knarr(&self, image: &str, findings: &Findings) -> Result<bool, CheckError> {
         let Some(node) = findings.ready_nodes().next() else { return Ok(true) };
         self.create(PODS, &objects::trial(&node.name, image)).await?;
@@ -116,7 +116,7 @@ impl Check {
         let has_ended = |pods: &_| Ok(phase(pods) == "Succeeded" || phase(pods) == "Failed");
         let runs = phase(&self.wait_for(PODS, "--image to run", has_ended).await?) == "Succeeded";
         let path = format!("/api/v1/namespaces/{}/pods/{}", self.namespace, objects::TRIAL);
-        // It has no grace period, so it is gone at once.
+        // The Pod has no grace period, so it is gone at once.
         self.client.send(Method::Delete, &path, "application/json", Default::default()).await?;
         if !runs {
             progress(&format!("the entrypoint of {image} is not knarr: using the default image"));
@@ -241,7 +241,7 @@ impl Check {
     }
 }
 
-/// Whether `wanted` Pods exist and satisfy `condition`. A failed Pod is an error, as it never will.
+/// Whether `wanted` Pods exist and satisfy `condition`. A failed Pod is an error, as it never can.
 fn all_pods_satisfy(
     pods: &BTreeMap<String, Value>,
     wanted: usize,

@@ -10,7 +10,7 @@ use knarr_check_core::objects::{Page, Target, WEB};
 use nix::ifaddrs::getifaddrs;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Connections are retried, as packet rules lag behind the API.
+/// The number of connection attempts. Packet rules lag behind the API, so the first may fail.
 const ATTEMPTS: usize = 6;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum size of a request or response, in bytes.

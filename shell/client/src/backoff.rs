@@ -12,7 +12,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Delays of at least `first`, and at most `max`, which is at least twice as long.
+    /// A back-off from `first` up to `max`, which must be at least twice `first`.
     #[must_use]
     pub const fn new(first: Duration, max: Duration) -> Self {
         Self { delay: first, max }

@@ -138,7 +138,8 @@ impl Connection {
     fn start_dial(&self, url: &str) -> Dial {
         let (send, outcome) = watch::channel(None);
         let dialling = dial(self.connector.clone(), url.to_owned(), self.timeouts);
-        // The kernel of a server that hangs still accepts connections, so this includes TLS.
+        // The timeout covers the TLS handshake, because a hung server's kernel still accepts
+        // connections.
         let limit = self.timeouts.connect + self.timeouts.ping;
         tokio::spawn(async move {
             let dialled = tokio::time::timeout(limit, dialling).await;
@@ -170,7 +171,7 @@ async fn dial(connector: Connector, url: String, timeouts: &Timeouts) -> Result<
         .keep_alive_timeout(timeouts.ping)
         .keep_alive_while_idle(true);
     let (sender, connection) = builder.handshake(stream).await?;
-    // Its error reaches the requests on it.
+    // A connection error is reported to the requests on it.
     tokio::spawn(connection);
     Ok(Sender::Http2(sender))
 }
@@ -222,7 +223,7 @@ mod tests {
         let url = format!("https://{}", listener.local_addr().unwrap());
         let (tls, _) = knarr_pki::pinned_config("").unwrap();
         let connection = Connection::new(&tls, &Default::default(), &TIMEOUTS).unwrap();
-        // A second dial in a round would not be accepted, and would wait for its timeout.
+        // Only one dial per round is accepted, so a second would run into its timeout.
         for _ in 0..2 {
             let send = || connection.send(&url, Request::default());
             let hang_up = async { drop(listener.accept().await.unwrap()) };

@@ -10,7 +10,7 @@ use crate::{Client, ClientError, StreamItem, WatchError, WatchStream};
 
 /// The parameters that request a streaming list.
 const STREAMING_LIST: [&str; 2] = ["sendInitialEvents=true", "resourceVersionMatch=NotOlderThan"];
-/// The statuses with which servers refuse them.
+/// The status codes with which servers refuse a streaming list.
 const UNSUPPORTED: [u16; 3] = [400, 422, 500];
 const PAGE_SIZE: usize = 500;
 

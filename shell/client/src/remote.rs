@@ -23,15 +23,15 @@ use crate::{AGENT, ClientError, JSON};
 /// How long a request waits for a credential plugin, which may ask the user to log in.
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// For the only server: upstream's `HTTP2_READ_IDLE_TIMEOUT_SECONDS` and
+/// The timeouts with a single server: upstream's `HTTP2_READ_IDLE_TIMEOUT_SECONDS` and
 /// `HTTP2_PING_TIMEOUT_SECONDS`.
 const SINGLE_SERVER: Timeouts = Timeouts {
     connect: Duration::from_secs(10),
     read_idle: Duration::from_secs(30),
     ping: Duration::from_secs(15),
 };
-/// For one of several servers: short enough to fail over well before node and controller leases
-/// expire.
+/// The timeouts with several servers: short enough to fail over well before node and controller
+/// leases expire.
 const MULTIPLE_SERVERS: Timeouts = Timeouts {
     connect: Duration::from_secs(2),
     read_idle: Duration::from_secs(2),
@@ -62,7 +62,7 @@ pub(crate) struct Remote {
 pub(crate) struct Connections {
     only: Connection,
     several: Connection,
-    /// The time limit of a response's head.
+    /// The timeout for the response headers.
     timeout: Duration,
 }
 
@@ -195,7 +195,6 @@ impl Remote {
         Ok(self.request(Method::Get, target, headers, Bytes::new()).await?.0)
     }
 
-    /// Opens a watch.
     pub(crate) async fn watch(&self, target: &str) -> Result<WatchStream, ClientError> {
         self.pacer.open(Box::pin(self.try_watch(target))).await
     }

@@ -6,12 +6,11 @@ use tokio::sync::watch;
 #[derive(Clone, Debug)]
 pub(crate) struct Servers(watch::Sender<Vec<String>>);
 
-/// The current server.
 #[derive(Debug)]
 pub(crate) struct Current {
     servers: Servers,
     pub(crate) url: String,
-    /// The number of servers when it was chosen.
+    /// The number of servers at the time this one was chosen.
     pub(crate) server_count: usize,
 }
 

@@ -18,7 +18,7 @@ pub struct Session<T> {
     impersonation: HeaderMap,
     /// The connections, and the plugin's certificate that they use.
     current: Mutex<(Arc<T>, Option<Signed>)>,
-    /// Present only with a plugin.
+    /// How to reconnect with a new certificate. Set only with a credential plugin.
     reconnect: Option<(Box<Kubeconfig>, Connect<T>)>,
 }
 
@@ -103,7 +103,7 @@ mod tests {
         stream.lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect()
     }
 
-    /// An HTTP proxy that is itself the server, and answers with the heads of both requests.
+    /// A combined HTTP proxy and server, which responds with the headers of both requests.
     fn serve(listener: &TcpListener, tls: &Arc<rustls::ServerConfig>) {
         for mut socket in listener.incoming().flatten() {
             let mut lines = head(BufReader::new(&socket));

@@ -201,7 +201,7 @@ fn scan(line: &Bytes) -> Option<StreamItem> {
     Some(StreamItem::Event { event, object: line.slice_ref(object), revision })
 }
 
-/// Whether the start of an object certainly ends among the fields of its own `metadata`.
+/// Whether this prefix of an object certainly ends inside its top-level `metadata`.
 fn ends_in_metadata(start: &[u8]) -> bool {
     let mut marks = memchr::memchr3_iter(b'{', b'}', b'\\', start);
     let (Some(0), Some(brace), None) = (marks.next(), marks.next(), marks.next()) else {

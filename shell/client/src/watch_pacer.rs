@@ -15,7 +15,7 @@ use crate::{Backoff, ClientError};
 const PACED_FOR: Duration = Duration::from_secs(60);
 /// The pause of all watches after a 429.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
-/// The longest that one attempt holds up the others. Flow control queues a request for 15 seconds.
+/// The longest that one attempt may block the others. Flow control queues a request for 15 seconds.
 const MAX_TURN: Duration = Duration::from_secs(20);
 
 pub(crate) struct WatchPacer {

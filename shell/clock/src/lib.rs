@@ -9,7 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 
 /// How often the wall clock and credential files are polled.
 pub const POLL: Duration = Duration::from_secs(5);
-/// A smaller step back is covered by backdating certificates.
+/// The smallest backward clock step that matters. Backdated certificates cover smaller ones.
 const CLOCK_STEP: SignedDuration = SignedDuration::from_secs(60);
 
 /// Sleeps until a wall-clock time, and for [`POLL`] at least. Returns early when the clock is set

@@ -34,12 +34,12 @@ const TCA_ACT_OPTIONS: u16 = 2;
 const TCA_MIRRED_PARMS: u16 = 2;
 const ROOT: u32 = 0xffff_ffff;
 const INGRESS: u32 = 0xffff_fff1;
-/// `ffff:`
+/// The handle of the ingress qdisc, `ffff:`.
 const INGRESS_HANDLE: u32 = 0xffff_0000;
 /// Priority 1, and `ETH_P_ALL` in network order.
 const ALL_PACKETS: u32 = 1 << 16 | (3_u16.to_be() as u32);
 
-/// `struct tcmsg`
+/// Encodes a `struct tcmsg`.
 fn header(dev: &Link, handle: u32, parent: u32, info: u32) -> [u8; 20] {
     let mut header = [0; 20];
     for (at, word) in [dev.index, handle, parent, info].into_iter().enumerate() {
@@ -48,7 +48,7 @@ fn header(dev: &Link, handle: u32, parent: u32, info: u32) -> [u8; 20] {
     header
 }
 
-/// `struct tc_tbf_qopt`
+/// Encodes a `struct tc_tbf_qopt`.
 fn bucket(limit: &Limit) -> [u8; 36] {
     let mut all = [0; 36];
     let rate = u32::try_from(limit.rate).unwrap_or(u32::MAX);
@@ -106,7 +106,7 @@ fn redirect(host: &mut Netns, from: &Link, to: &Link) -> Result<(), Failure> {
     made.map_err(during("add filter"))
 }
 
-/// The host's end of a container's link.
+/// The host end of a container's veth pair.
 fn outer(host: &mut Netns, call: &Call, result: &Success) -> Result<Link, Failure> {
     let inner = Netns::open(&call.netns)?.link(&call.interface)?;
     let outer = if inner.kind == "veth" { host.link_at(inner.peer)? } else { None };

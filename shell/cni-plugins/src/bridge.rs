@@ -109,7 +109,8 @@ fn vlan_link(config: &BridgeConfig) -> String {
     format!("{}.{}", config.bridge, config.vlan)
 }
 
-/// Creates that link if necessary. It is the gateway, because the bridge itself is in no VLAN.
+/// Creates the host's VLAN link if necessary. It is the gateway, because the bridge itself is in no
+/// VLAN.
 fn ensure_vlan_link(
     host: &mut Netns,
     config: &BridgeConfig,
@@ -148,7 +149,7 @@ fn ensure_bridge(host: &mut Netns, config: &BridgeConfig) -> Result<Link, Failur
     if found.kind != "bridge" {
         return Err(format!("{name:?} already exists but is not a bridge").into());
     }
-    // We own the routes of this link.
+    // Ignore router advertisements: the plugin manages this link's routes.
     host.set(&format!("ipv6/conf/{name}/accept_ra"), "0").ok();
     let promisc = if config.promisc_mode { link::PROMISC } else { 0 };
     host.change(&found, (link::UP | promisc, 0), |_| {})?;

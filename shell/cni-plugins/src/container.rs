@@ -25,9 +25,9 @@ const COMMENT: &str = "name: ";
 /// Whether to run duplicate address detection on a new link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Duplicates {
-    /// It is enabled.
+    /// Duplicate address detection is enabled.
     Sought,
-    /// It is disabled.
+    /// Duplicate address detection is disabled.
     None,
 }
 
@@ -67,18 +67,17 @@ pub(crate) fn make_veth(
         }
         let outer = host.link(&peer)?;
         host.up(&outer)?;
-        // We own the routes of this link.
+        // Ignore router advertisements: the plugin manages this link's routes.
         host.set(&format!("ipv6/conf/{peer}/accept_ra"), "0").ok();
         return Ok((outer, container.link(name)?));
     }
 }
 
-/// A MAC for the request that creates a link on the host: udev replaces one that the kernel chose.
+/// A random MAC for a new host link. Without one, udev would replace the MAC that the kernel chose.
 pub(crate) fn new_mac() -> Result<Vec<u8>, Failure> {
     knarr_net::random_mac().map(Vec::from).map_err(|error| error.to_string().into())
 }
 
-/// A random link name.
 pub(crate) fn random_name() -> Result<String, Failure> {
     let number = getrandom::u32().map_err(during("failed to generate random veth name"))?;
     Ok(format!("veth{number:08x}"))
@@ -188,7 +187,7 @@ pub(crate) fn collect_garbage(call: &Call) -> Result<(), Failure> {
     Ipam::of(call).map_or(Ok(()), |ipam| ipam.act(Command::Gc))
 }
 
-/// Whether an ADD would work.
+/// Implements STATUS: succeeds if an ADD would work.
 pub(crate) fn status(call: &Call) -> Result<(), Failure> {
     Ipam::of(call).map_or(Ok(()), |ipam| ipam.act(Command::Status))
 }

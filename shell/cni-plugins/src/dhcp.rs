@@ -105,8 +105,7 @@ struct Held {
     _stop: Sender<()>,
 }
 
-/// The daemon.
-struct Keeper {
+struct LeaseDaemon {
     dir: PathBuf,
     leases: Mutex<BTreeMap<String, Held>>,
 }
@@ -137,7 +136,7 @@ pub fn serve(path: &Path) -> io::Result<()> {
         _ => Err(error),
     })?;
     let listener = UnixListener::bind(path)?;
-    let keeper = Arc::new(Keeper { dir, leases: Mutex::default() });
+    let keeper = Arc::new(LeaseDaemon { dir, leases: Mutex::default() });
     keeper.resume()?;
     for stream in listener.incoming() {
         let (stream, keeper) = (stream?, keeper.clone());
@@ -150,7 +149,7 @@ pub fn serve(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-impl Keeper {
+impl LeaseDaemon {
     fn leases(&self) -> MutexGuard<'_, BTreeMap<String, Held>> {
         lock(&self.leases)
     }
@@ -160,7 +159,7 @@ impl Keeper {
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
             match fs::read(&path).and_then(|json| Ok(serde_json::from_slice::<Record>(&json)?)) {
-                Ok(record) => self.hold(record),
+                Ok(record) => self.track_lease(record),
                 Err(error) => warn!(path = %path.display(), %error, "failed to read a DHCP lease"),
             }
         }
@@ -202,7 +201,7 @@ impl Keeper {
         let lease = ask(call, |asking| asking)?.ok_or("the DHCP server withdrew its offer")?;
         info!(container = call.container, address = %lease.address, "acquired a DHCP lease");
         let answer = lease.success();
-        self.hold(Record { call: call.clone(), lease, since });
+        self.track_lease(Record { call: call.clone(), lease, since });
         Ok(answer)
     }
 
@@ -217,7 +216,7 @@ impl Keeper {
         };
         for Held { record: Record { call, lease, .. }, .. } in gone {
             fs::remove_file(self.file(&call)).ok();
-            // Without the link, the server cannot be told, and the lease expires by itself.
+            // Without the link no DHCPRELEASE can be sent, and the lease expires by itself.
             let told = open(&call).and_then(|(socket, asking)| {
                 socket.send(&asking.release(lease).say()).map_err(during("release"))
             });
@@ -231,7 +230,7 @@ impl Keeper {
     }
 
     /// Records a lease and starts renewing it.
-    fn hold(self: &Arc<Self>, record: Record) {
+    fn track_lease(self: &Arc<Self>, record: Record) {
         let (stop, stopped) = channel();
         let (keeper, id) = (self.clone(), client_id(&record.call));
         self.write(&record);
@@ -271,15 +270,15 @@ impl Keeper {
                 }
                 _ => {
                     leases.remove(id);
-                    return self.lose(&record.call);
+                    return self.handle_lost_lease(&record.call);
                 }
             }
         }
     }
 
-    /// The address may now be leased to another host, so take the link down. CHECK reports the
-    /// reason.
-    fn lose(&self, call: &Call) {
+    /// Handles a lost lease: takes the link down, since the address may now belong to another host.
+    /// CHECK reports the reason.
+    fn handle_lost_lease(&self, call: &Call) {
         fs::remove_file(self.file(call)).ok();
         let down = || -> Result<(), Failure> {
             let mut space = Netns::open(&call.netns)?;

@@ -26,8 +26,8 @@ fn add(call: &Call) -> Result<Success, Failure> {
 fn del(call: &Call) -> Result<(), Failure> {
     match firewall(call, &call.previous()?.unwrap_or_default()) {
         Ok([own, _]) => Iptables::open()?.remove(&own),
-        // ADD failed on this too and made no rules. Succeed, so that the earlier plugins are
-        // undone.
+        // ADD failed with the same error and made no rules. Succeed, so that DEL reaches the
+        // earlier plugins.
         Err(_) => Ok(()),
     }
 }

@@ -24,7 +24,7 @@ pub(crate) const PLUGIN: Plugin = Plugin {
 };
 
 const DATA_DIR: &str = "/var/lib/cni/networks";
-/// The file name prefix, followed by the index of a range set.
+/// The name prefix of the files with the last reserved address; a range set's index follows.
 const LAST: &str = "last_reserved_ip.";
 
 /// The locked directory of a network.
@@ -186,7 +186,7 @@ fn resolver(text: &str) -> Dns {
     dns
 }
 
-/// Reads only `dataDir`, so that DEL also works after ADD refused the ranges.
+/// Opens the store. It reads only `dataDir`, so that DEL also works after ADD refused the ranges.
 fn store(call: &Call) -> Result<Store, Failure> {
     let dir = call.config.get("ipam").and_then(|ipam| ipam.get("dataDir"));
     Store::open(call, dir.and_then(serde_json::Value::as_str).unwrap_or_default())

@@ -46,7 +46,6 @@ impl<'a> Ipam<'a> {
         }
     }
 
-    /// Runs ADD.
     pub(crate) fn add(&self) -> Result<Success, Failure> {
         let result = match self.own()? {
             Some(own) => (own.add)(&self.call_for(Command::Add))?,

@@ -30,7 +30,7 @@ const CHANGED: i32 = 85;
 /// The retry limit. Each retry means that another program's transaction succeeded.
 const ATTEMPTS: u32 = 1000;
 
-/// The first register, and that of verdicts.
+/// The nftables registers: the first data register, and the verdict register.
 const REGISTER: u32 = 1;
 const VERDICT: u32 = 0;
 
@@ -67,7 +67,6 @@ struct KernelRule {
     expressions: Vec<(String, Vec<u8>)>,
 }
 
-/// The tables of `iptables` and `ip6tables` of this process's namespace.
 pub(crate) struct Iptables {
     socket: Socket,
 }
@@ -152,8 +151,8 @@ impl Iptables {
         Ok(())
     }
 
-    /// The containers that have a chain, from the comments of its jump rules: the text between
-    /// `before` and `behind`.
+    /// The IDs of the containers that have a chain: the text between `before` and `behind` in the
+    /// comments of jump rules.
     pub(crate) fn commented(&mut self, before: &str, behind: &str) -> Result<Vec<String>, Failure> {
         let mut found = Vec::new();
         for family in Family::ALL {
@@ -254,7 +253,7 @@ fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
 }
 
 impl KernelRule {
-    /// The chain that it jumps to.
+    /// The rule's jump target.
     fn jump(&self) -> Option<String> {
         let (_, verdict) = self.expressions.iter().find(|(name, _)| name == "immediate")?;
         Some(read_text(attribute(attribute(attribute(verdict, 2)?, 2)?, 2)?))
@@ -292,7 +291,6 @@ fn covers_one(name: &str, known: &[u8], wanted: &[u8]) -> bool {
     })
 }
 
-/// A transaction under construction.
 struct Batch {
     family: Family,
     table: Table,
@@ -364,7 +362,6 @@ impl Batch {
     }
 }
 
-/// A rule's expressions under construction.
 #[derive(Default)]
 pub(crate) struct Expressions(Vec<(String, Vec<u8>)>);
 
@@ -398,7 +395,8 @@ impl Expressions {
         });
     }
 
-    /// `base` 0 is the link's header, 1 the network's, 2 the transport's.
+    /// Loads packet bytes. `base` is 0 for the link header, 1 for the network's and 2 for the
+    /// transport's.
     pub(crate) fn payload(&mut self, base: u32, offset: u32, length: usize) {
         self.put("payload", |out| {
             out.number(1, REGISTER);
@@ -426,7 +424,7 @@ impl Expressions {
         });
     }
 
-    /// A prefix of whole bytes is compared directly, and others through a mask.
+    /// Matches a CIDR. A prefix of whole bytes is compared directly, and others through a mask.
     fn address(&mut self, sense: Sense, offset: u32, net: IpNet) {
         let network = octets(net.network().network());
         let length = usize::from(net.prefix).div_ceil(8);

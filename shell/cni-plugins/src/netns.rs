@@ -9,13 +9,12 @@ use std::os::unix::fs::MetadataExt;
 use knarr_cni_plugins_core::Failure;
 use knarr_net::rtnetlink::Rtnetlink;
 
-/// A network namespace.
 pub(crate) struct Netns {
     file: File,
     pub(crate) netlink: Rtnetlink,
 }
 
-/// The namespace of this process, as a path.
+/// The path of the calling thread's network namespace.
 const OWN: &str = "/proc/thread-self/ns/net";
 
 /// `NSFS_MAGIC`, as `statfs` reports it.
@@ -41,12 +40,11 @@ pub(crate) fn during<E: std::fmt::Display>(what: impl Into<String>) -> impl FnOn
 }
 
 impl Netns {
-    /// The namespace of this process.
+    /// The host's network namespace.
     pub(crate) fn host() -> Result<Self, Failure> {
         Self::open(OWN)
     }
 
-    /// Opens the namespace at a path.
     pub(crate) fn open(path: &str) -> Result<Self, Failure> {
         Self::try_open(path).map_err(during(format!("failed to open netns {path:?}")))
     }
@@ -65,12 +63,12 @@ impl Netns {
         }
     }
 
-    /// The descriptor for moving links into it.
+    /// The namespace's file descriptor, for moving links into it.
     pub(crate) fn fd(&self) -> RawFd {
         self.file.as_raw_fd()
     }
 
-    /// Runs a job in it.
+    /// Runs a closure inside the namespace.
     pub(crate) fn run<R: Send>(&self, job: impl FnOnce() -> R + Send) -> Result<R, Failure> {
         knarr_net::inside(&self.file, job).map_err(during("enter a network namespace"))
     }

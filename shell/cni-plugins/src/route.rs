@@ -21,7 +21,7 @@ const SCOPE_HOST: u8 = 254;
 const SCOPE_NOWHERE: u8 = 255;
 const IFLA_BRIDGE_FLAGS: u16 = 0;
 const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
-/// The request is for the bridge, not for the link itself.
+/// Addresses a request to the link's bridge instead of the link itself.
 const BRIDGE_FLAGS_MASTER: u16 = 1;
 const BRIDGE_VLAN_INFO_PVID: u16 = 2;
 const BRIDGE_VLAN_INFO_UNTAGGED: u16 = 4;
@@ -29,7 +29,6 @@ const FRA_SRC: u16 = 2;
 const FRA_TABLE: u16 = 15;
 const FR_ACT_TO_TBL: u8 = 1;
 
-/// An address of a link.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Address {
     pub(crate) net: IpNet,
@@ -56,12 +55,10 @@ pub(crate) fn read_mac(text: &str) -> Result<Vec<u8>, Failure> {
 }
 
 impl Netns {
-    /// A link by its name.
     pub(crate) fn find(&mut self, name: &str) -> Result<Option<Link>, Failure> {
         self.netlink.link(name).map_err(during(format!("failed to lookup {name:?}")))
     }
 
-    /// A link by its index.
     pub(crate) fn link_at(&mut self, index: u32) -> Result<Option<Link>, Failure> {
         self.netlink.link_at(index).map_err(during(format!("failed to lookup link {index}")))
     }
@@ -86,7 +83,6 @@ impl Netns {
         set.map_err(during(format!("failed to set {:?}", of.name)))
     }
 
-    /// Brings a link up.
     pub(crate) fn up(&mut self, of: &Link) -> Result<(), Failure> {
         self.change(of, (link::UP, 0), |_| {})
     }
@@ -123,7 +119,7 @@ impl Netns {
         set.map_err(during(format!("failed to set the port of {:?}", of.name)))
     }
 
-    /// Removes a link; one that is gone is no error.
+    /// Removes a link, if it exists.
     pub(crate) fn delete(&mut self, name: &str) -> Result<(), Failure> {
         let Some(found) = self.find(name)? else { return Ok(()) };
         match self.netlink.delete_link(found.index) {
@@ -132,7 +128,6 @@ impl Netns {
         }
     }
 
-    /// The addresses of a link.
     pub(crate) fn addresses(&mut self, of: &Link) -> Result<Vec<Address>, Failure> {
         let all = self.netlink.addresses();
         let all =
@@ -148,13 +143,11 @@ impl Netns {
         self.netlink.change_address(command, of.index, (net.address, net.prefix), 0, None)
     }
 
-    /// Gives a link an address.
     pub(crate) fn add_address(&mut self, to: &Link, net: IpNet) -> Result<(), Failure> {
         let added = self.address((rtm::NEW_ADDRESS, CREATE), to, net);
         added.map_err(during(format!("failed to add IP addr {net} to {:?}", to.name)))
     }
 
-    /// Removes an address from a link.
     pub(crate) fn delete_address(&mut self, of: &Link, net: IpNet) -> Result<(), Failure> {
         let gone = self.address((rtm::DELETE_ADDRESS, 0), of, net);
         gone.map_err(during(format!("could not remove IP address from {:?}", of.name)))
@@ -197,7 +190,6 @@ impl Netns {
         self.netlink.change_route(command, &route)
     }
 
-    /// Adds a route.
     pub(crate) fn add_route(&mut self, dev: &Link, route: &Route) -> Result<(), Failure> {
         // Without `NLM_F_EXCL`, a second gateway is added beside the first.
         let added = self.route((rtm::NEW_ROUTE, F_CREATE), dev, route, (None, BOOT));
@@ -211,7 +203,7 @@ impl Netns {
         added.map_err(during(format!("Failed to readd route to {}", route.dst)))
     }
 
-    /// Removes a route; one that is gone is fine.
+    /// Removes a route, if it exists.
     pub(crate) fn delete_route(&mut self, dev: &Link, known: &KernelRoute) -> Result<(), Failure> {
         let KernelRoute { route, source, protocol, .. } = known;
         match self.route((rtm::DELETE_ROUTE, 0), dev, route, (*source, *protocol)) {
@@ -220,7 +212,7 @@ impl Netns {
         }
     }
 
-    /// Adds a route to one host that is on the link; one that is there is fine.
+    /// Adds an on-link route to one host, unless it exists.
     pub(crate) fn add_host_route(&mut self, dev: &Link, to: IpAddr) -> Result<(), Failure> {
         let route = Route { scope: Some(SCOPE_HOST), ..Route::to(IpNet::host(to)) };
         match self.route((rtm::NEW_ROUTE, CREATE), dev, &route, (None, BOOT)) {
@@ -278,7 +270,7 @@ impl Netns {
         added.map_err(during("Failed to add rule"))
     }
 
-    /// Removes such a rule.
+    /// Removes a policy rule that [`Self::add_rule`] added.
     pub(crate) fn delete_rule(&mut self, from: IpAddr, table: u32) -> Result<(), Failure> {
         let gone = self.rule((rtm::DELETE_RULE, 0), from, table);
         gone.map_err(during("Failed to delete rule"))

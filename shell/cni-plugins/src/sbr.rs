@@ -114,7 +114,7 @@ fn tidy_main(
 }
 
 fn del(call: &Call) -> Result<(), Failure> {
-    // ADD failed on this too, so there is nothing to undo.
+    // ADD failed with the same error, so there is nothing to undo.
     let Ok(config) = call.decode::<SourceRoutingConfig>() else { return Ok(()) };
     let Some(mut space) = Netns::open_existing(&call.netns)? else { return Ok(()) };
     let _lock = lock(call)?;

@@ -41,7 +41,6 @@ impl Names {
     }
 }
 
-/// A transaction under construction.
 struct Batch(Messages);
 
 impl Batch {
@@ -68,7 +67,6 @@ impl Batch {
         });
     }
 
-    /// Empties the chains.
     fn flush(&mut self, names: &Names) {
         for chain in [&names.chain, &names.mac_chain] {
             self.put(DELETE_RULE, 0, |out| out.text(2, chain));

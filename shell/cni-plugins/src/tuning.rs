@@ -96,7 +96,7 @@ fn change(space: &mut Netns, dev: &Link, wanted: &Wanted) -> Result<(), Failure>
 }
 
 fn del(call: &Call) -> Result<(), Failure> {
-    // ADD failed on this too, so there is nothing to undo.
+    // ADD failed with the same error, so there is nothing to undo.
     let Ok(tuning) = Tuning::read(call) else { return Ok(()) };
     let path = backup(call, &tuning);
     let Ok(text) = fs::read(&path) else { return Ok(()) };

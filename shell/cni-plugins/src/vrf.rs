@@ -29,7 +29,7 @@ fn read(call: &Call) -> Result<VrfConfig, Failure> {
     }
 }
 
-/// The routing table of a domain's link.
+/// The routing table of a VRF device.
 fn table(vrf: &Link) -> u32 {
     attribute(&vrf.data, IFLA_VRF_TABLE).map_or(0, read_u32)
 }
@@ -73,7 +73,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
         let why = format!("interface {} has already a master set", dev.name);
         return Err(why.into());
     }
-    // The kernel forgets both when a link changes its domain.
+    // Save the link's routes and addresses, which the kernel may drop when it joins a VRF.
     let mut routes = Vec::new();
     for family in Family::ALL {
         let all = space.routes(family)?.into_iter();
@@ -97,7 +97,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
 }
 
 fn del(call: &Call) -> Result<(), Failure> {
-    // ADD refused that, too.
+    // ADD failed with the same error, so there is nothing to undo.
     let Ok(config) = read(call) else { return Ok(()) };
     let Some(mut space) = Netns::open_existing(&call.netns)? else { return Ok(()) };
     let Some(vrf) = find(&mut space, &config.name)? else { return Ok(()) };

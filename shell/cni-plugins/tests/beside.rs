@@ -1,6 +1,6 @@
-//! The built-in plugins beside the reference ones (Debian's `containernetworking-plugins`): the
-//! same calls in network namespaces of their own, the same answers, and the same links, addresses,
-//! routes and rules; and each undoes what the other did. Needs root.
+//! Compares the built-in plugins with the reference ones (Debian's `containernetworking-plugins`).
+//! The same calls, in separate network namespaces, must give the same results, links, addresses,
+//! routes and rules, and each must undo what the other did. Needs root.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -329,7 +329,7 @@ fn assert_same(what: &str, own: &str, wanted: &str) {
     assert!(own == wanted, "{what}\nlacks:\n{}\nhas:\n{}", lacks(wanted, own), lacks(own, wanted));
 }
 
-/// The first network, in the version that has GC.
+/// The first network, at the CNI version that has GC.
 fn newest(host: &Host) -> Vec<Value> {
     let mut network = networks().remove(0);
     network["cniVersion"] = "1.1.0".into();

@@ -1,5 +1,5 @@
-//! Addresses of a real DHCP server (dnsmasq) for links of containers, beside the reference plugin
-//! and its daemon. Needs root.
+//! Tests the `dhcp` plugin against dnsmasq, and compares it with the reference plugin and its
+//! daemon. Needs root.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -16,7 +16,6 @@ const REFERENCE: &str = "/usr/lib/cni";
 /// The variable that makes this program the daemon, with its socket path.
 const DAEMON: &str = "KNARR_TEST_DHCP_SOCKET";
 
-/// A process that ends with its test.
 struct Process(Child);
 
 impl Drop for Process {
@@ -66,7 +65,7 @@ fn on_host<R: Send>(job: impl FnOnce(&mut Host) -> R + Send) -> R {
     done.expect("the job ends well")
 }
 
-/// Leases last two minutes, and are to be renewed after three seconds.
+/// Starts dnsmasq. Leases last two minutes, with renewal after three seconds.
 fn serve(dir: &Path) -> Process {
     let mut command = Command::new("dnsmasq");
     command.args(["--keep-in-foreground", "--log-facility=-", "--conf-file=/dev/null", "--port=0"]);

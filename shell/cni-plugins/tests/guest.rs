@@ -1,4 +1,5 @@
-//! Plugins for links that not every kernel has, beside the reference ones, on one that has them.
+//! Compares the plugins for link types that not every kernel has with the reference ones, in a
+//! guest whose kernel has them.
 
 use knarr_test_vm::Guest;
 

@@ -34,7 +34,7 @@ use selection::Selection;
 pub const PATIENCE: Duration = Duration::from_secs(120);
 /// The prefix of [`CniError::NotInitialized`]: containerd's wording, which users search for.
 pub const NOT_INITIALIZED: &str = "cni plugin not initialized";
-/// For STATUS and GC, which the node's heartbeat and its start wait for.
+/// The timeout for STATUS and GC, which block the node's heartbeat and startup.
 const BRIEF_PATIENCE: Duration = Duration::from_secs(10);
 /// The running binary.
 const OWN: &str = "/proc/self/exe";
@@ -156,7 +156,7 @@ impl Cni {
             _ if *wait_for_config => published.disable(),
             Ok(Some(list)) if !list.is_chained => published.disable(),
             Ok(_) => published.enable(),
-            // It may be half written. `check_status` reports it.
+            // The configuration may be half written. `check_status` reports the error.
             Err(_) => Ok(()),
         }
     }
@@ -293,7 +293,8 @@ impl Cni {
             }
         }
         for plugin in done.list.plugins.iter().rev() {
-            // A mesh removes its program when it is uninstalled, and its Pods must still end.
+            // Uninstalling a service mesh removes its plugin, but its Pods must still be able to
+            // terminate.
             if let (true, Err(why)) = (done.list.is_chained, find(&plugin.kind, &done.bin_dirs)) {
                 tracing::warn!(why, "skipping DEL of a chained CNI plugin");
                 continue;

@@ -38,7 +38,7 @@ fn content(path: &Path) -> Result<Option<Vec<u8>>, CniError> {
     }
 }
 
-/// A power cut can leave a file empty.
+/// Whether a file has no content, as after a power cut.
 fn is_blank(content: &[u8]) -> bool {
     content.trim_ascii().is_empty()
 }

@@ -20,7 +20,7 @@ pub(crate) struct Selection {
     chosen: Option<PathBuf>,
     /// The plugins that are chained to the built-in network, if that is used.
     chained: Vec<String>,
-    /// Each with the program that it belongs to.
+    /// The skipped files, each with the program that it belongs to.
     skipped: Vec<(PathBuf, &'static str)>,
     /// Files without content, as after a power cut.
     empty: Vec<PathBuf>,

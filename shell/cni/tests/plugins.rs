@@ -1,4 +1,4 @@
-//! Plugins are programs: these are shell scripts that write down what they were told.
+//! Tests of plugin execution, with shell scripts that log their calls.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -43,7 +43,7 @@ impl Place {
         fs::write(self.path().join("net.d").join(file), config.to_string()).unwrap();
     }
 
-    /// A plugin that logs its call and goes on with `script`.
+    /// Installs a plugin that logs its call and then runs `script`.
     fn plugin(&self, name: &str, script: &str) {
         let (dir, path) = (self.path().display(), self.path().join("bin").join(name));
         let text = format!(
@@ -54,7 +54,7 @@ impl Place {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    /// The calls since the last look: command, plugin, prevResult's marks.
+    /// The calls since the previous check: command, plugin, and the marks in `prevResult`.
     fn calls(&self) -> Vec<String> {
         let path = self.path().join("log");
         let log = fs::read_to_string(&path).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! The built-in network's file beside those of meshes, providers and container engines.
+//! Tests the built-in network's file alongside those of service meshes, providers and container
+//! engines.
 
 use std::fs;
 use std::path::PathBuf;

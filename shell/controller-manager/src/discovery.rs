@@ -18,14 +18,14 @@ use crate::MAX_ITEMS;
 
 /// Upstream's resync period of discovery.
 const PERIOD: Duration = Duration::from_secs(30);
-/// The longest that controllers wait for it at startup.
+/// The longest that controllers wait for the first discovery at startup.
 const FIRST_DISCOVERY: Duration = Duration::from_secs(6);
 
 /// Each `group/version` with its APIResourceList, preferred versions first.
 pub(crate) type Apis = Vec<(String, Value)>;
 
-/// Discovers once, and then keeps the result current in a task. The garbage collector must not
-/// start before: it would take dependents of unknown kinds for absent.
+/// Runs discovery once, and then keeps the result current in a task. The garbage collector must not
+/// start earlier, or it would treat dependents of undiscovered kinds as absent.
 pub(crate) async fn start(client: &Client, tasks: &mut JoinSet<()>) -> watch::Receiver<Apis> {
     let first = tokio::time::timeout(FIRST_DISCOVERY, discover(client, &Apis::new())).await;
     let (send, apis) = watch::channel(first.ok().and_then(Result::ok).unwrap_or_default());
@@ -60,7 +60,7 @@ async fn run(client: Client, apis: watch::Sender<Apis>) {
     tokio::join!(reflect(client.clone(), Scope::all(API_SERVICES), <_>::default(), send), follow);
 }
 
-/// An API that does not answer keeps the resources that are `known` of it.
+/// Discovers the aggregated APIs. One that does not answer keeps its resources from `known`.
 async fn discover(client: &Client, known: &Apis) -> Result<Apis, ClientError> {
     let list = client.list(API_SERVICES, "", "").await?;
     let mut services: Vec<&Value> = items(&list, "/items").collect();

@@ -27,7 +27,7 @@ pub(crate) struct PlanExecutor {
     pub(crate) callees: Callees,
 }
 
-/// After a panic the outcome is unknown, so the key runs again.
+/// Executes a job and catches panics. After one the outcome is unknown, so the key runs again.
 async fn guarded(
     answer: impl Future<Output = Result<Value, ClientError>>,
 ) -> Result<Value, ClientError> {

@@ -28,7 +28,7 @@ pub struct Lease {
     pub timing: LeaseTiming,
 }
 
-/// The timing of leader election. Each is shorter than the one before.
+/// The timing of leader election. Each duration must be shorter than the previous one.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseTiming {
     /// How long others wait for a renewal.
@@ -160,7 +160,7 @@ fn spec(lease: &Lease, acquired: &str, renewed: &str, changes: i64) -> Value {
         "acquireTime": acquired, "renewTime": renewed, "leaseTransitions": changes})
 }
 
-/// Losing a race for the lease is no error.
+/// Whether a Lease write succeeded. Losing a race is not an error.
 fn won(result: Result<Value, ClientError>) -> Result<bool, ClientError> {
     match result {
         Ok(_) => Ok(true),

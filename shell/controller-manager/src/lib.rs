@@ -36,11 +36,11 @@ pub use leader_election::{Lease, LeaseTiming, lead};
 pub use metrics::{Figures, Gauges};
 pub use scheduler::run_scheduler;
 
-/// Plans carried out at the same time.
+/// The maximum number of plans executed concurrently.
 const MAX_JOBS: usize = 64;
-/// Watch items waiting for the engine.
+/// The capacity of the queue of watch events.
 const MAX_ITEMS: usize = 1024;
-/// How long the engine takes in watch items before the tasks that share its thread run.
+/// How long the engine may process watch events before it yields to other tasks on its thread.
 const MAX_BATCH_TIME: Duration = Duration::from_millis(5);
 
 /// The inputs of a control loop.
@@ -55,7 +55,7 @@ pub struct ControllerManager {
     pub signer: Option<Arc<Signer>>,
     /// A client for a controller's user.
     pub client_of: Box<dyn Fn(&str) -> Client + Send>,
-    /// Receives its metrics while it runs.
+    /// Receives the loop's metrics while it runs.
     pub gauges: Arc<Gauges>,
 }
 
@@ -70,7 +70,8 @@ fn seed() -> u64 {
     u64::from_le_bytes(seed)
 }
 
-/// The panic hook logs the panic, and nothing that the function may change is used afterwards.
+/// Catches a controller's panic. The panic hook logs it, and no state that the function may have
+/// changed is used afterwards.
 const GUARD: Guard =
     |function| std::panic::catch_unwind(std::panic::AssertUnwindSafe(function)).is_ok();
 

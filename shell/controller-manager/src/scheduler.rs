@@ -71,7 +71,7 @@ pub async fn run_scheduler(
         let pump = Pump { client, recorder, extenders, requests: JoinSet::new() };
         let scheduler = Scheduler::new(configuration.clone(), seed());
         let (figures, stop) = (gauges.clone(), drain.clone());
-        // The end of `helpers` closes `items`, which ends the thread even if this is dropped.
+        // Dropping `helpers` closes `items`, which ends the thread even if this future is dropped.
         let thread = move || Handle::current().block_on(pump.run(scheduler, items, &figures, stop));
         let ended = tokio::task::spawn_blocking(thread).await;
         gauges.set(None);

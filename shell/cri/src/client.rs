@@ -31,7 +31,8 @@ use crate::{
 const WITHIN: Duration = Duration::from_secs(120);
 /// Stands in for no timeout: one year, which fits in a `grpc-timeout` header.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
-/// The response size limit: upstream's, and enough for a command's two full outputs.
+/// The response size limit: at least upstream's, and enough for a full stdout and stderr of
+/// `ExecSync`.
 const MAX_MESSAGE: usize = 33 << 20;
 /// The annotation with the Pod's cgroup, on every sandbox that this client creates.
 pub const CGROUP_PARENT: &str = "knarr.io/cgroup-parent";
@@ -104,7 +105,7 @@ macro_rules! call {
 }
 
 /// Requires a field of a response.
-fn there<T>(part: Option<T>) -> Result<T, CriError> {
+fn require_field<T>(part: Option<T>) -> Result<T, CriError> {
     part.ok_or_else(|| unknown("the container runtime's response is incomplete"))
 }
 
@@ -211,7 +212,6 @@ impl RemoteRuntime {
         users.map(Some).ok_or_else(|| unknown("no free user ID range for another Pod"))
     }
 
-    /// The control group of a sandbox's Pod.
     async fn cgroup_parent(&self, id: &str) -> Result<String, CriError> {
         let mut status = self.pod_sandbox_status(id).await?;
         match status.annotations.remove(CGROUP_PARENT) {
@@ -231,7 +231,7 @@ impl RuntimeService for RemoteRuntime {
     async fn status(&self) -> Result<StatusResponse, CriError> {
         let answer = call!(self.runtime, status, wire::StatusRequest::default())?;
         Ok(StatusResponse {
-            conditions: Field::decode(there(answer.status)?.conditions),
+            conditions: Field::decode(require_field(answer.status)?.conditions),
             runtime_handlers: Field::decode(answer.runtime_handlers),
             features: Field::decode(answer.features),
         })
@@ -256,7 +256,7 @@ impl RuntimeService for RemoteRuntime {
     ) -> Result<String, CriError> {
         let users = self.reserve_users(config, runtime_handler).await?;
         let mut config = config.clone();
-        users.iter().for_each(|own| users::note(own.range, &mut config.annotations));
+        users.iter().for_each(|own| users::annotate_range(own.range, &mut config.annotations));
         let group = config.linux.cgroup_parent.clone();
         config.annotations.insert(CGROUP_PARENT.to_owned(), group.clone());
         let own = config.clone();
@@ -306,7 +306,7 @@ impl RuntimeService for RemoteRuntime {
         let pod_sandbox_id = id.to_owned();
         let asked = wire::PodSandboxStatusRequest { pod_sandbox_id, verbose: false };
         let answer = call!(self.runtime, pod_sandbox_status, asked)?;
-        let status = PodSandboxStatus::decode(there(answer.status)?);
+        let status = PodSandboxStatus::decode(require_field(answer.status)?);
         Ok(PodSandboxStatus { resources: self.host.limits().get(id).cloned(), ..status })
     }
 
@@ -333,7 +333,7 @@ impl RuntimeService for RemoteRuntime {
         let mut sandbox = self.encode_sandbox(sandbox_config.clone());
         if has_own_users(&sandbox_config.linux.security_context.namespace_options) {
             let status = self.pod_sandbox_status(pod_sandbox_id).await?;
-            let range = there(users::range(&status.annotations))?;
+            let range = require_field(users::range(&status.annotations))?;
             users::map_sandbox(range, &mut sandbox);
             users::map_container(range, &mut config);
         }
@@ -371,7 +371,7 @@ impl RuntimeService for RemoteRuntime {
         let container_id = id.to_owned();
         let asked = wire::ContainerStatusRequest { container_id, verbose: false };
         let answer = call!(self.runtime, container_status, asked)?;
-        Ok(Field::decode(there(answer.status)?))
+        Ok(Field::decode(require_field(answer.status)?))
     }
 
     async fn update_pod_sandbox_resources(
@@ -398,7 +398,7 @@ impl RuntimeService for RemoteRuntime {
 
     async fn container_stats(&self, id: &str) -> Result<ContainerStats, CriError> {
         let asked = wire::ContainerStatsRequest { container_id: id.to_owned() };
-        Ok(Field::decode(there(call!(self.runtime, container_stats, asked)?.stats)?))
+        Ok(Field::decode(require_field(call!(self.runtime, container_stats, asked)?.stats)?))
     }
 
     async fn list_container_stats(

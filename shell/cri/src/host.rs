@@ -55,12 +55,12 @@ pub trait CgroupManager: Send + Sync {
     fn remove_if_empty(&self, group: &str);
 }
 
-/// The node's part of a Pod whose containers an external runtime runs.
+/// The host-side resources of Pods on an external runtime.
 pub(crate) struct Host {
     pub(crate) cgroups: Arc<dyn CgroupManager>,
     /// The cgroup of all Pods.
     pub(crate) cgroup_root: String,
-    /// Pods' folders, by uid.
+    /// The parent of the Pods' directories, which are named by uid.
     pub(crate) pods_dir: PathBuf,
     /// The Pod-level limits set since the agent started, by sandbox.
     pub(crate) limits: Mutex<BTreeMap<String, LinuxContainerResources>>,
@@ -117,17 +117,19 @@ impl Host {
         fs::create_dir_all(log.parent().unwrap_or(&log))?;
         let own = self.pods_dir.join(&sandbox.metadata.uid).join("volume-subpaths");
         let own = own.join(&config.metadata.name);
-        // Unmount those of the previous run.
+        // Unmount the subPaths of the container's previous attempt.
         unmount_below(&own)?;
         let of_volumes = config.mounts.iter_mut().filter(|mount| mount.image.is_none());
         let parts = of_volumes.filter(|mount| !mount.sub_path.is_empty());
-        parts.enumerate().try_for_each(|(at, mount)| show(mount, &own.join(at.to_string())))
+        parts
+            .enumerate()
+            .try_for_each(|(at, mount)| bind_sub_path(mount, &own.join(at.to_string())))
     }
 }
 
 /// Bind-mounts a subPath at a path that no container can change, and uses that as the mount's
 /// source. It is removed with the Pod's directory.
-fn show(mount: &mut Mount, at: &Path) -> io::Result<()> {
+fn bind_sub_path(mount: &mut Mount, at: &Path) -> io::Result<()> {
     let found: OwnedFd = beneath::open(Path::new(&mount.host_path), &mount.sub_path)?;
     let kind = FileType::from_raw_mode(rustix::fs::fstat(&found)?.st_mode);
     match kind {

@@ -220,7 +220,7 @@ wrapped! {
 required!(u64, wire::UInt64Value);
 required!(cri::LinuxContainerResources, wire::ContainerResources);
 
-/// Devices by their names.
+/// A CDI device converts to and from its name.
 impl Field<wire::CdiDevice> for String {
     fn encode(self) -> wire::CdiDevice {
         wire::CdiDevice { name: self }
@@ -231,7 +231,7 @@ impl Field<wire::CdiDevice> for String {
     }
 }
 
-/// Signals by their names: `SIGRTMIN+1` is `SIGRTMINPLUS1`.
+/// A signal converts to and from its name: `SIGRTMIN+1` is `SIGRTMINPLUS1`.
 impl Field<i32> for String {
     fn encode(self) -> i32 {
         let name = self.to_ascii_uppercase().replace('+', "PLUS").replace('-', "MINUS");
@@ -320,7 +320,6 @@ impl Field<wire::PodSandboxStats> for cri::PodSandboxStats {
     }
 }
 
-/// Pull credentials.
 pub(crate) fn credentials(own: &AuthConfig) -> wire::AuthConfig {
     let AuthConfig { username, password } = own.clone();
     wire::AuthConfig { username, password, ..Default::default() }

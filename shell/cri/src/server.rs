@@ -47,8 +47,8 @@ pub async fn serve(
     let listener = UnixListener::bind(socket)?;
     fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
     let served = Server::builder()
-        .add_service(RuntimeServiceServer::new(RuntimeFace(runtime)))
-        .add_service(ImageServiceServer::new(ImageFace(images)))
+        .add_service(RuntimeServiceServer::new(GrpcRuntime(runtime)))
+        .add_service(ImageServiceServer::new(GrpcImages(images)))
         .serve_with_incoming(knarr_grpc::incoming(listener));
     // Do not wait for open connections: some stream forever.
     tokio::select! {
@@ -88,7 +88,8 @@ fn check(asked: &[(&str, bool)]) -> Result<(), Status> {
     }
 }
 
-/// The runtime chooses a Pod's ID range, so that it overlaps neither the node's nor another Pod's.
+/// Refuses explicit ID mappings. The runtime chooses a Pod's ID range, so that it overlaps neither
+/// the node's nor another Pod's.
 fn check_user_namespace(options: Option<&wire::NamespaceOption>) -> Result<(), Status> {
     let Some(users) = options.and_then(|options| options.userns_options.as_ref()) else {
         return Ok(());
@@ -119,7 +120,7 @@ fn check_container(config: &wire::ContainerConfig) -> Result<(), Status> {
 }
 
 /// Expands an ID prefix, which must be unique.
-fn whole(begin: &str, ids: impl Iterator<Item = String>) -> Result<String, Status> {
+fn expand_id(begin: &str, ids: impl Iterator<Item = String>) -> Result<String, Status> {
     let mut found = ids.filter(|id| !begin.is_empty() && id.starts_with(begin));
     match (found.next(), found.next()) {
         (Some(id), None) => Ok(id),
@@ -128,7 +129,7 @@ fn whole(begin: &str, ids: impl Iterator<Item = String>) -> Result<String, Statu
     }
 }
 
-/// The answer to a call that stops or removes something: it succeeds if that does not exist.
+/// Runs a stop or remove call, and treats NotFound as success.
 async fn idempotent<W: Default>(call: impl Future<Output = Result<(), Status>>) -> Answer<W> {
     match call.await {
         Err(status) if status.code() != tonic::Code::NotFound => Err(status),
@@ -136,14 +137,13 @@ async fn idempotent<W: Default>(call: impl Future<Output = Result<(), Status>>) 
     }
 }
 
-/// The gRPC RuntimeService.
-struct RuntimeFace(Weak<dyn RuntimeService>);
+struct GrpcRuntime(Weak<dyn RuntimeService>);
 
 fn ended() -> Status {
     Status::unavailable("the kubelet has stopped")
 }
 
-impl RuntimeFace {
+impl GrpcRuntime {
     fn own(&self) -> Result<Arc<dyn RuntimeService>, Status> {
         self.0.upgrade().ok_or_else(ended)
     }
@@ -151,13 +151,13 @@ impl RuntimeFace {
     async fn sandbox(&self, begin: &str) -> Result<String, Status> {
         let all =
             self.own()?.list_pod_sandbox(&PodSandboxFilter::default()).await.map_err(refused)?;
-        whole(begin, all.into_iter().map(|own| own.id))
+        expand_id(begin, all.into_iter().map(|own| own.id))
     }
 
     async fn container(&self, begin: &str) -> Result<String, Status> {
         let all =
             self.own()?.list_containers(&ContainerFilter::default()).await.map_err(refused)?;
-        whole(begin, all.into_iter().map(|own| own.id))
+        expand_id(begin, all.into_iter().map(|own| own.id))
     }
 
     /// The `info` of a verbose status.
@@ -201,7 +201,7 @@ fn pod_measured(mut stats: wire::PodSandboxStats) -> wire::PodSandboxStats {
 }
 
 #[tonic::async_trait]
-impl runtime_service_server::RuntimeService for RuntimeFace {
+impl runtime_service_server::RuntimeService for GrpcRuntime {
     async fn version(&self, _: Request<wire::VersionRequest>) -> Answer<wire::VersionResponse> {
         answer(self.own()?.version().await, |own| wire::VersionResponse {
             version: "0.1.0".to_owned(),
@@ -505,16 +505,15 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
     }
 }
 
-/// The gRPC ImageService.
-struct ImageFace(Weak<dyn ImageService>);
+struct GrpcImages(Weak<dyn ImageService>);
 
-impl ImageFace {
+impl GrpcImages {
     fn own(&self) -> Result<Arc<dyn ImageService>, Status> {
         self.0.upgrade().ok_or_else(ended)
     }
 
-    /// Expands a prefix of an image ID, unless an image has that name. The kubelet does not pass
-    /// here, so a Pod cannot select an image by a prefix.
+    /// Expands an image ID prefix, unless an image has that name. The kubelet does not use this
+    /// server, so a Pod cannot select an image by prefix.
     async fn resolve(&self, image: ImageSpec) -> Result<ImageSpec, Status> {
         let prefix = image.image.strip_prefix("sha256:").unwrap_or(&image.image);
         let is_hex = !prefix.is_empty() && prefix.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -522,7 +521,7 @@ impl ImageFace {
             return Ok(image);
         }
         let all = self.own()?.list_images().await.map_err(refused)?;
-        match whole(&format!("sha256:{prefix}"), all.into_iter().map(|image| image.id)) {
+        match expand_id(&format!("sha256:{prefix}"), all.into_iter().map(|image| image.id)) {
             Err(status) if status.code() == tonic::Code::NotFound => Ok(image),
             id => Ok(id?.as_str().into()),
         }
@@ -557,7 +556,7 @@ fn credentials(asked: wire::AuthConfig) -> Result<Option<AuthConfig>, Status> {
 }
 
 #[tonic::async_trait]
-impl image_service_server::ImageService for ImageFace {
+impl image_service_server::ImageService for GrpcImages {
     async fn list_images(
         &self,
         request: Request<wire::ListImagesRequest>,

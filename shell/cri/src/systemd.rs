@@ -23,9 +23,10 @@ const OBJECT: &str = "/org/freedesktop/systemd1";
 const MANAGER: &str = "org.freedesktop.systemd1.Manager";
 const UNIT_EXISTS: &str = "org.freedesktop.systemd1.UnitExists";
 const NO_SUCH_UNIT: &str = "org.freedesktop.systemd1.NoSuchUnit";
-/// Upstream's limit for a job.
+/// Upstream's timeout for a systemd job.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Signals of other jobs that may arrive before a reply; more would block it.
+/// The queue size for signals of other jobs that arrive before a reply. A full queue would block
+/// the reply.
 const MAX_SIGNALS: Option<NonZero<usize>> = NonZero::new(4096);
 /// The runtimes' prefixes for the name of a container's scope.
 const SCOPE_PREFIXES: [&str; 3] = ["cri-containerd", "crio", "docker"];
@@ -68,7 +69,7 @@ impl CgroupManager for Slices {
         let properties = values.chain(ACCOUNTING.map(|name| (name, Variant::from(true)))).collect();
         let applied = async { Systemd::connect().await?.apply(unit(&path), properties).await };
         self.runtime.block_on(within_timeout(applied))?;
-        // systemd only logs a limit that the kernel refuses.
+        // Write the cgroup files too, because systemd only logs a limit that the kernel refuses.
         self.files.apply(&path, limits)
     }
 

@@ -14,7 +14,6 @@ use crate::wire;
 /// A sandbox annotation: the first host ID of its range.
 const FIRST: &str = "knarr.io/user-namespace";
 
-/// Allocates ID ranges.
 #[derive(Default)]
 pub(crate) struct UserNamespaces {
     /// Held while choosing a range.
@@ -65,7 +64,7 @@ pub(crate) fn range(annotations: &BTreeMap<String, String>) -> Option<IdRange> {
 }
 
 /// Records a range in the annotations.
-pub(crate) fn note(range: IdRange, annotations: &mut BTreeMap<String, String>) {
+pub(crate) fn annotate_range(range: IdRange, annotations: &mut BTreeMap<String, String>) {
     annotations.insert(FIRST.to_owned(), range.first.to_string());
 }
 
@@ -106,7 +105,7 @@ mod tests {
         assert_ne!(first.range, second.range);
         // The first range's sandbox now exists, with its annotation.
         let mut sandbox = PodSandbox::default();
-        note(first.range, &mut sandbox.annotations);
+        annotate_range(first.range, &mut sandbox.annotations);
         let (one, two) = (first.range, second.range);
         drop(first);
         let third = all.reserve(all.reserved(), &[sandbox]).expect("there is room");

@@ -30,9 +30,9 @@ const NEXT: &str = "next";
 pub struct ClaimRecord {
     /// The claim's namespace.
     pub namespace: String,
-    /// Its name.
+    /// The claim's name.
     pub name: String,
-    /// Its uid.
+    /// The claim's uid.
     pub uid: String,
     /// The drivers of its devices.
     pub drivers: Vec<String>,
@@ -40,7 +40,7 @@ pub struct ClaimRecord {
 
 /// The claims of a node.
 pub struct Claims {
-    /// The kubelet's folder.
+    /// The kubelet's directory.
     dir: PathBuf,
     drivers: Drivers<DraDriver>,
     locks: Mutex<BTreeMap<String, Arc<AsyncMutex<()>>>>,
@@ -52,7 +52,6 @@ impl Claims {
         Self { dir, drivers, locks: Mutex::default() }
     }
 
-    /// Locks a claim.
     async fn lock(&self, uid: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = lock(&self.locks);

@@ -42,7 +42,8 @@ pub enum DeviceUpdate {
 struct Plugin {
     client: DevicePluginClient<Channel>,
     options: DevicePluginOptions,
-    /// Distinguishes it from a later registration for the same resource.
+    /// A sequence number that distinguishes this registration from a later one for the same
+    /// resource.
     number: u64,
 }
 
@@ -68,7 +69,7 @@ pub async fn serve_registration(
     served.map_err(io::Error::other)
 }
 
-/// Plugins register again when their socket is gone.
+/// Removes the plugins' sockets, which makes them register again.
 fn remove_sockets(folder: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;

@@ -121,7 +121,7 @@ impl Driver {
         Ok(names.map(|own| own.as_str_name().to_owned()).collect())
     }
 
-    /// `None` if the socket has no Controller service.
+    /// The Controller service's capabilities; `None` if the socket does not serve it.
     async fn controller_capabilities(&self) -> Result<Option<Vec<String>>, Status> {
         let mut controller = ControllerClient::new(self.channel.clone());
         let request = with_timeout(ControllerGetCapabilitiesRequest {});
@@ -219,7 +219,7 @@ impl Driver {
         answer.map(drop).map_err(PluginError::from)
     }
 
-    /// `staging` is where the volume was staged, if it was.
+    /// Calls `NodePublishVolume`. `staging` is the staging path, if the volume was staged.
     pub(crate) async fn publish(
         &mut self,
         (request, readonly): (&MountRequest, bool),
@@ -294,7 +294,7 @@ impl<D: Clone> Drivers<D> {
         self.0.borrow().get(name).cloned()
     }
 
-    /// Their names.
+    /// The drivers' names.
     pub fn names(&self) -> BTreeSet<String> {
         self.0.borrow().keys().cloned().collect()
     }

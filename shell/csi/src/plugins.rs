@@ -29,7 +29,7 @@ use crate::error::PluginError;
 use crate::registration_wire::registration_client::RegistrationClient;
 use crate::registration_wire::{InfoRequest, PluginInfo, RegistrationStatus};
 
-/// Further sockets are ignored.
+/// The maximum number of plugin sockets. Further ones are ignored.
 const MAX_SOCKETS: usize = 256;
 /// The maximum directory depth of a socket.
 const MAX_DEPTH: usize = 3;
@@ -182,7 +182,6 @@ impl Registry {
     }
 }
 
-/// A plugin being registered.
 struct Registration {
     socket: PathBuf,
     name: Registered,

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::error::PluginError;
 
-/// A record is a few hundred bytes.
+/// The size limit of a record, which is normally a few hundred bytes.
 const MAX_RECORD: u64 = 1 << 16;
 
 pub(crate) fn io_failed(what: &Path) -> impl Fn(io::Error) -> PluginError {
@@ -46,7 +46,8 @@ pub(crate) async fn write(
     written.await.map_err(io_failed(file))
 }
 
-/// Also `None` for a record cut short by a power failure, whose mounts are gone too.
+/// Reads a record; `None` if it is missing, or was truncated by a power failure, which also removed
+/// its mounts.
 pub(crate) async fn read<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
     let file = match fs::File::open(file).await {
         Err(error) => return absent(error).map(|()| None),

@@ -33,7 +33,7 @@ type Locks = BTreeMap<(String, String), Arc<AsyncMutex<Staged>>>;
 
 /// The volumes of a node.
 pub struct Volumes {
-    /// The kubelet's folder.
+    /// The kubelet's directory.
     dir: PathBuf,
     drivers: Drivers,
     locks: Mutex<Locks>,
@@ -86,7 +86,7 @@ async fn link_device(target: &Path, link: &Path) -> Result<(), PluginError> {
     }
 }
 
-/// Writes a record and returns it. The paths of one that exists are kept.
+/// Writes a record and returns it. If one exists, its paths are kept.
 async fn renew_record(dir: &Path, mut record: VolumeRecord) -> Result<VolumeRecord, PluginError> {
     if let Some(existing) = read_record(dir).await.map_err(io_failed(dir))? {
         record.device_name = existing.device_name;
@@ -129,7 +129,6 @@ impl Volumes {
         }
     }
 
-    /// Locks a volume.
     async fn lock(&self, driver: &str, handle: &str) -> OwnedMutexGuard<Staged> {
         let lock = {
             let mut locks = lock(&self.locks);
@@ -263,7 +262,7 @@ impl Volumes {
         if let Some(name) = &record.device_name {
             let link = pod_dir.join(pod_device_link(name));
             fs::remove_file(&link).await.or_else(absent).map_err(io_failed(&link))?;
-            // It stays while it has another Pod's target path.
+            // This fails harmlessly while the directory has another Pod's target path.
             fs::remove_dir(self.dir.join(device_publish_dir(name))).await.ok();
         }
         if record.is_persistent() && !self.is_used_elsewhere(record, dir).await? {

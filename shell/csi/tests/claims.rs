@@ -1,4 +1,4 @@
-//! A DRA driver that only writes down what it is told, and a node that loses track of it.
+//! Tests of claim preparation with a fake DRA driver, including kubelet restarts.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! A driver that only writes down what it is told, and a node that loses track of it.
+//! Tests of registration and mounts with a fake CSI driver, including kubelet restarts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -243,7 +243,7 @@ async fn with_driver() -> Fixture {
 async fn driver_is_registered_while_its_socket_exists() {
     let mut fixture = with_driver().await;
     assert!(fixture.drivers.get("d").is_ok());
-    // It restarts at the same path before the watcher notices.
+    // The driver restarts at the same path before the watcher notices.
     fs::remove_file(fixture.socket()).unwrap();
     fixture.fake.serve(&fixture.socket());
     assert!(!fixture.told().await, "the old one goes first");
@@ -326,7 +326,7 @@ async fn unreadable_volume_record_is_not_treated_as_absent() {
     fixture.mount(&volumes, "a", "ReadWriteOnce").await.unwrap();
     fixture.mount(&volumes, "b", "ReadWriteOnce").await.unwrap();
     fixture.fake.calls();
-    // Reading through a link to itself fails, and not with "not found".
+    // Reading a symlink to itself fails with an error other than "not found".
     let spoil = |path: &Path| {
         let saved = path.with_extension("saved");
         fs::rename(path, &saved).unwrap();

@@ -75,8 +75,8 @@ impl Dashboard {
         Ok(Self { listener, access, cluster: cluster.with_max_items(MAX_ITEMS), flags })
     }
 
-    /// The URL of the overview with the one-time secret. That is in the fragment, which browsers
-    /// send neither to servers nor in a `Referer`.
+    /// The URL of the overview, with the one-time secret in its fragment, which browsers send
+    /// neither to servers nor in a `Referer`.
     pub fn link(&self, namespace: Option<&str>) -> String {
         let start = Location::parse("/", "").with("namespace", namespace.unwrap_or_default());
         format!("http://127.0.0.1:{}{start}#secret={}", self.access.port, self.access.secret)
@@ -157,7 +157,7 @@ fn refusal(status: StatusCode, why: impl Into<Bytes>) -> Response {
     response
 }
 
-/// A log as plain text. An error ends it.
+/// Streams a log as plain text, until it ends or fails.
 fn streamed(log: Incoming) -> Response {
     let frames = BodyStream::new(log).scan((), |(), frame| future::ready(frame.ok().map(Ok)));
     response(TEXT, StreamBody::new(frames).boxed_unsync())

@@ -1,4 +1,4 @@
-//! Reads what a page needs, at the moment in its URL.
+//! Fetches the data for a page, at the point in time in its URL.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use knarr_api_core::encoded;
 use knarr_dashboard_core::{BREAKAGE, Location, REVISIONS, Time};
 use knarr_diagnosis::{Cluster, Connection, Error};
 
-/// The revisions on one page.
+/// The number of revisions per page.
 const REVISION_COUNT: usize = 10;
-/// Without a leader, the test for a history waits for one.
+/// The timeout for probing the server's history, which blocks while the store has no leader.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The lines from before a log is followed.
+/// The number of earlier lines shown when a log is followed.
 const TAIL_LINES: usize = 500;
 
 /// Renders the frame of a page, or the part that the query names.
 pub(crate) async fn render(cluster: &Cluster, path: &str, query: &str, flags: &str) -> String {
-    // The script puts the part first, so that it is in no link.
+    // The script puts `part` first in the query, so that it can be stripped before links are built.
     match query.strip_prefix("part=").map(|it| it.split_once('&').unwrap_or((it, ""))) {
         Some((name, query)) => {
             let mut at = Location::parse(path, query);
@@ -38,7 +38,7 @@ async fn at_moment(cluster: &Cluster, at: &Location) -> Result<Cluster, Error> {
 async fn frame(cluster: &Cluster, mut at: Location) -> String {
     let time = match at_moment(cluster, &at).await.map(|it| it.moment().cloned()) {
         Ok(Some(moment)) => {
-            // A link to "ten minutes ago" would show something else each time.
+            // Pin a relative time: a link to "ten minutes ago" would show something else each time.
             if moment.at != at.get("at") {
                 at = at.with("at", &moment.at);
             }

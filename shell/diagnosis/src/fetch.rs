@@ -18,11 +18,11 @@ const JSON: &str = "application/json";
 const AS_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 /// How long to wait for the end of a container's log.
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
-/// A little more than the API server's own limit for a request.
+/// The body timeout: a little more than the API server's own request timeout.
 const BODY_TIMEOUT: Duration = Duration::from_secs(65);
-/// Above the list of all Pods in a cluster of 5,000 nodes.
+/// The response size limit, above a list of all Pods in a cluster of 5,000 nodes.
 const MAX_BODY: usize = 2 << 30;
-/// With `max_items`: above a list of 10,000 Nodes with 50 images each.
+/// The response size limit with `max_items`, above a list of 10,000 Nodes with 50 images each.
 const MAX_BOUNDED_BODY: usize = 256 << 20;
 const MAX_LOG: usize = 1 << 20;
 /// The size of the page that shows whether a list is too long.

@@ -1,4 +1,5 @@
-//! Reads the past: a point in time, the revisions of an object, and what broke a connection.
+//! History queries: resolves a point in time, lists an object's revisions, and bisects a broken
+//! connection.
 
 use knarr_api_core::json::text;
 use knarr_api_core::{Status, encoded};
@@ -21,7 +22,7 @@ pub struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Traces it in a snapshot.
+    /// Traces the connection in a snapshot.
     ///
     /// # Errors
     /// As [`trace`].
@@ -33,7 +34,7 @@ impl Connection<'_> {
 /// The latest revisions of an object.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// Newest first. A revision has no change if the version before it has expired.
+    /// The revisions, newest first. One has no diff if the previous version has expired.
     pub revisions: Vec<Revision>,
     /// The revision at which older changes can be read, if there are any.
     pub older: Option<u64>,
@@ -56,8 +57,8 @@ fn probe(namespace: &str) -> String {
 }
 
 impl Cluster {
-    /// The cluster at a revision, a time or a relative time. That is resolved to one revision if
-    /// the user may list the Pods of `namespace`.
+    /// The cluster at a revision, a timestamp or a relative time. A time is resolved to one
+    /// revision if the user may list the Pods of `namespace`.
     ///
     /// # Errors
     /// The server has no history, or refuses that point in time.
@@ -181,7 +182,7 @@ impl Cluster {
         Ok(Some(Breakage { revision, before, origin }))
     }
 
-    /// The outcome at a revision, with the responses that it rests on and the revision's time.
+    /// The trace's outcome at a revision, with the responses that it used and the revision's time.
     async fn trace_at(
         &self,
         revision: u64,

@@ -55,7 +55,7 @@ impl std::error::Error for Error {}
 /// A past point in time.
 #[derive(Clone, Debug)]
 pub struct Moment {
-    /// The revision, or the user's words if they could not be resolved.
+    /// The revision, or the user's input if it could not be resolved.
     pub at: String,
     /// When the revision was written, if the server says so.
     pub time: Option<Timestamp>,

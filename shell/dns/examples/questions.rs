@@ -23,7 +23,7 @@ use rustix::net::{MMsgHdr, SendAncillaryBuffer, SendFlags, sendmmsg};
 static ALLOCATOR: knarr_allocator::ByRole = knarr_allocator::ByRole("pod-shim");
 
 const SERVICES: usize = 1_000;
-/// Questions on their way at a time.
+/// The number of queries in flight.
 const WINDOW: usize = 64;
 /// The most queries per system call.
 const BATCH: usize = 16;
@@ -39,7 +39,7 @@ fn address(at: usize) -> String {
     format!("10.43.{}.{}", at / 250, at % 250 + 1)
 }
 
-/// A node's DNS that knows the Services.
+/// Starts knarr's DNS server with the benchmark's Services.
 fn ours(threads: &Threads) {
     let mut zone = Zone::new("cluster.local", Vec::new());
     for at in 0..SERVICES {

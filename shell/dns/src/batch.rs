@@ -15,7 +15,6 @@ const SIZE: usize = 32;
 /// The buffer size per datagram.
 const LONGEST: usize = 4_096;
 
-/// The buffers for one batch of datagrams.
 pub(crate) struct Batch {
     room: Vec<u8>,
     /// The length and the sender of each datagram.

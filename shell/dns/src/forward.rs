@@ -20,7 +20,7 @@ use crate::tls::TlsServers;
 
 /// The timeout per upstream server when there is no stale answer.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// The number of passes over the servers in that case.
+/// The number of passes over the servers when there is no stale answer.
 const ROUNDS: usize = 2;
 /// The maximum number of cached answers.
 const MAX_CACHED: usize = 10_000;
@@ -32,10 +32,10 @@ const MAX_STALE: u32 = 86_400;
 const STALE_LIFE: u32 = 30;
 /// The total timeout for all servers before a stale answer is served.
 const STALE_PATIENCE: Duration = Duration::from_millis(1_800);
-/// A name is popular after this many queries, each within this time of the previous one.
+/// A name is popular after this many queries, each within [`POPULAR_GAP`] of the previous one.
 const POPULAR: u32 = 5;
 const POPULAR_GAP: Duration = Duration::from_secs(60);
-/// A popular answer is prefetched when its TTL divided by this remains, but at least a second.
+/// A popular answer is prefetched when `1 / RENEWED_AT` of its TTL remains, but at least a second.
 const RENEWED_AT: u32 = 10;
 /// The maximum number of upstream queries in flight. Further ones wait.
 const MAX_ASKING: usize = 1_000;
@@ -60,7 +60,6 @@ struct Cached {
     is_renewed: bool,
 }
 
-/// The query frequency of a name.
 #[derive(Clone, Copy)]
 struct Frequency {
     times: u32,
@@ -78,16 +77,16 @@ impl Frequency {
 /// A cache hit.
 struct Known {
     message: Message,
-    /// In seconds.
+    /// The answer's age, in seconds.
     age: u32,
-    /// Whether it is due for a prefetch.
+    /// Whether the answer is due for a prefetch.
     is_due: bool,
 }
 
 #[derive(Default)]
 struct Cache {
     answers: HashMap<QuestionKey, Cached>,
-    /// Oldest first.
+    /// The cached keys, oldest first.
     order: VecDeque<QuestionKey>,
 }
 

@@ -41,7 +41,7 @@ pub use server::{Answerer, Counters, Ports, Threads};
 
 /// The capacity of the queue of watch events.
 const MAX_ITEMS: usize = 1024;
-/// The port that resolvers of the host compete for.
+/// The DNS port, which a resolver on the host may also want to bind.
 const STANDARD_PORT: u16 = 53;
 const PODS: Resource = Resource::new("v1", "pods");
 
@@ -154,7 +154,8 @@ pub async fn run(
     Ok(())
 }
 
-/// Answers at an address without binding its port, or else, if the kernel cannot do that, with it.
+/// Serves an address through port rewriting, without binding its port. Falls back to binding the
+/// port if the kernel lacks support.
 fn listen_beside_resolvers(
     threads: &Threads,
     answerer: &Arc<Answerer>,

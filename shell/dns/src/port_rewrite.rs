@@ -15,7 +15,7 @@ use knarr_net::nfnetlink::{F_APPEND, F_CREATE, Messages, Socket};
 
 use crate::server::Ports;
 
-// Numbers of linux/netfilter/nf_tables.h.
+// Constants from linux/netfilter/nf_tables.h.
 const SUBSYSTEM: u16 = 10;
 const NEW_TABLE: u16 = 0;
 const DELETE_TABLE: u16 = 2;
@@ -34,7 +34,7 @@ const REGISTER: u32 = 1;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// Only the confirmation of connection tracking comes later.
+/// The hook priority after all filters. Only conntrack's confirmation comes later.
 const AFTER_FILTERS: i32 = i32::MAX - 1;
 /// Before defragmentation (-400), raw tables and connection tracking.
 const BEFORE_FILTERS: i32 = -500;
@@ -53,8 +53,8 @@ pub(crate) struct PortRewrite {
 }
 
 impl PortRewrite {
-    /// Sends what arrives at `public` to `ports` of the same address. The kernel refuses with EPERM
-    /// if another process does that already.
+    /// Redirects packets for `public` to `ports` of the same address. Fails with EPERM if another
+    /// process already does so.
     pub(crate) fn install(public: SocketAddr, ports: Ports) -> Result<Self, NetfilterError> {
         let mut table = Table::new(public.ip());
         // A table of this name without an owner was restored from a saved ruleset.
@@ -70,8 +70,8 @@ impl PortRewrite {
             table.rule("queries", query, |out| set_port(out, Side::Destination, port));
             let reply = (protocol, Side::Source, port);
             table.rule("replies", reply, |out| set_port(out, Side::Source, public.port()));
-            // A published port 53, such as Docker's, takes all local addresses. The first NAT rule
-            // that matches ends the search, and this one changes nothing.
+            // A published port 53, such as Docker's, is DNATed on all local addresses. This no-op
+            // NAT rule matches first, which ends NAT rule evaluation.
             for chain in ["no-nat-prerouting", "no-nat-output"] {
                 table.rule(chain, query, |out| dnat(out, public.ip()));
             }
@@ -112,7 +112,7 @@ impl Table {
         });
     }
 
-    /// A rule for packets of a protocol that have the address and a port on one side.
+    /// Adds a rule that matches a protocol, and the address and a port as source or destination.
     fn rule(
         &mut self,
         chain: &str,

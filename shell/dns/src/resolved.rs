@@ -13,7 +13,8 @@ use tracing::info;
 const UPLINK: &str = "/run/systemd/resolve/resolv.conf";
 const STUB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
 
-/// `configured`, unless it names only the stub resolver and that is not in this network namespace.
+/// Returns `configured`, unless it names only the stub resolver and that is unreachable from this
+/// network namespace.
 pub fn reachable_resolv_conf(configured: &Path) -> PathBuf {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
     if !is_unreachable(&read(configured), || read(Path::new("/proc/thread-self/net/udp")))
@@ -25,7 +26,8 @@ pub fn reachable_resolv_conf(configured: &Path) -> PathBuf {
     UPLINK.into()
 }
 
-/// `sockets` reads the kernel's table of UDP sockets.
+/// Whether `resolv_conf` names only a stub resolver that is not listening here. `sockets` reads the
+/// kernel's table of UDP sockets.
 fn is_unreachable(resolv_conf: &str, sockets: impl FnOnce() -> String) -> bool {
     let servers = crate::resolvers::parse(resolv_conf, &[]).servers;
     if servers.is_empty() || servers.iter().any(|server| server.address.ip() != STUB) {

@@ -23,7 +23,7 @@ use crate::{Known, tcp};
 const MAX_ALIASES: usize = 8;
 /// The maximum number of pending forwarded queries. More are dropped, and the client retries.
 const MAX_WAITING: usize = 4_096;
-/// One thread answers more than 100,000 queries a second.
+/// The maximum number of serving threads. One answers more than 100,000 queries a second.
 const MAX_THREADS: usize = 4;
 const BACKLOG: i32 = 512;
 const SOCKET_BUFFER: usize = 1 << 20;
@@ -50,7 +50,7 @@ pub struct Answerer {
 /// The result of looking up a query in the zone.
 enum First {
     Reply(Vec<u8>),
-    /// It must be forwarded.
+    /// The query must be forwarded.
     Forward,
     /// The name is a CNAME for an external one.
     Alias(String),
@@ -254,7 +254,7 @@ pub struct Ports {
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        // A runtime cannot be dropped on a thread of another.
+        // A Tokio runtime cannot be dropped on another runtime's thread.
         let runtime = self.0.take();
         std::thread::spawn(|| drop(runtime)).join().ok();
     }

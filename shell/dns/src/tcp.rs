@@ -42,7 +42,6 @@ pub(crate) async fn exchange(query: &Query, server: SocketAddr) -> io::Result<Ve
     read(&mut stream).await
 }
 
-/// Serves TCP clients.
 pub(crate) async fn serve(answerer: Arc<Answerer>, listener: TcpListener) {
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {

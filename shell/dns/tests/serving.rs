@@ -1,4 +1,4 @@
-//! Questions over real sockets, with a server for the rest of the world that the test plays.
+//! DNS queries over real sockets, with a fake upstream server.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-/// The rest of the world: `www.example.com`, a long answer that needs TCP, and nothing else.
+/// A fake upstream server. It knows only `www.example.com` and one long answer that needs TCP.
 struct Upstream {
     address: SocketAddr,
     asked: Arc<AtomicUsize>,
@@ -44,7 +44,7 @@ impl Upstream {
         Self::answering(says).await
     }
 
-    /// One that answers in its own way.
+    /// An upstream server that answers with `says`.
     async fn answering(says: fn(&Query, usize) -> Vec<u8>) -> Self {
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = tcp.local_addr().unwrap();
@@ -58,7 +58,7 @@ impl Upstream {
                 let (length, client) = udp.recv_from(&mut buffer).await.unwrap();
                 count.fetch_add(1, Ordering::SeqCst);
                 let query = Query::parse(&buffer[..length]).unwrap();
-                // Long enough that questions asked together are on their way together.
+                // Long enough for concurrent queries to be in flight together.
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 udp.send_to(&says(&query, 512), client).await.unwrap();
             }
@@ -93,7 +93,7 @@ struct Served {
 }
 
 impl Served {
-    /// A node's DNS with one Service of each kind, whose stub domain is the world's.
+    /// A node's DNS with one Service of each kind, and a stub domain for the fake upstream.
     async fn new(servers: Vec<SocketAddr>) -> Self {
         Self::trusting(servers.into_iter().map(Server::from).collect(), Trust::System).await
     }
@@ -129,7 +129,7 @@ impl Served {
         let forwarder = Forwarder::new(Resolvers::new(&config), trust).unwrap();
         let answerer = Answerer::new(known.clone(), forwarder);
         let threads = Threads::start().unwrap();
-        // An address of this process alone.
+        // A loopback address that is unique to this process.
         let [.., high, low] = std::process::id().to_be_bytes();
         let address = SocketAddr::from(([127, 1, high, low], 5300));
         threads.serve(&Arc::new(answerer), address).unwrap();
@@ -172,7 +172,7 @@ async fn cluster_and_external_names_are_resolved() {
     drop(world.tasks);
 }
 
-/// They are there before the server, which waits for its zone, answers any.
+/// All queries are queued before the server, which waits for its zone, answers any.
 #[tokio::test]
 async fn batched_queries_are_each_answered_to_their_sender() {
     let dns = Served::new(vec![]).await;
@@ -209,7 +209,7 @@ async fn search_path_is_resolved_in_one_round_trip() {
     let dns = Served::new(vec![world.address]).await;
     assert_eq!(dns.addresses("web.a.a.svc.cluster.local").await, ["10.43.0.5"]);
     assert_eq!(dns.addresses("www.example.com.a.svc.cluster.local").await, ["192.0.2.0"]);
-    // A client of another namespace than the path's has to walk by itself.
+    // Autopath does not apply to a client in another namespace than the search path's.
     let other = dns.ask("www.example.com.b.svc.cluster.local").await;
     assert_eq!(code(&other), Code::NxDomain as u8);
 }
@@ -240,7 +240,7 @@ async fn large_answer_is_truncated_over_udp_and_complete_over_tcp() {
     let mut stream = TcpStream::connect(dns.address).await.unwrap();
     write(&mut stream, &Query::new(5, "long.example.com", kind::A).bytes()).await;
     assert_eq!(addresses_in(&read(&mut stream).await).len(), 200);
-    // The same connection takes more questions.
+    // The same connection accepts more queries.
     write(&mut stream, &Query::new(6, "web.a.svc.cluster.local", kind::A).bytes()).await;
     assert_eq!(addresses_in(&read(&mut stream).await).len(), 1);
 }
@@ -274,7 +274,7 @@ async fn servfail_falls_through_to_the_next_upstream_server() {
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.0"]);
 }
 
-/// Answers once, for a second.
+/// Answers only once, with a TTL of one second.
 fn says_once(query: &Query, limit: usize) -> Vec<u8> {
     static ASKED: AtomicUsize = AtomicUsize::new(0);
     let is_first = ASKED.fetch_add(1, Ordering::SeqCst) == 0;
@@ -290,7 +290,7 @@ async fn stale_answer_is_served_while_upstream_servers_fail() {
     let world = Upstream::answering(says_once).await;
     let dns = Served::new(vec![world.address]).await;
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.1"]);
-    // Until it has ended.
+    // Wait for the TTL to expire.
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.1"]);
     let asked = world.asked.load(Ordering::SeqCst);
@@ -300,7 +300,7 @@ async fn stale_answer_is_served_while_upstream_servers_fail() {
     assert_eq!(code(&dns.ask("broken.example.com").await), Code::ServFail as u8);
 }
 
-/// Another address each time, for a second.
+/// Answers with a new address each time, with a TTL of one second.
 fn says_anew(query: &Query, limit: usize) -> Vec<u8> {
     static ASKED: AtomicUsize = AtomicUsize::new(1);
     let last = u8::try_from(ASKED.fetch_add(1, Ordering::SeqCst)).unwrap();
@@ -316,12 +316,12 @@ async fn silent_upstream_server_does_not_cause_stale_answers() {
     let world = world.await;
     let dns = Served::new(vec![silent.local_addr().unwrap(), world.address]).await;
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.1"]);
-    // Until it has ended.
+    // Wait for the TTL to expire.
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.2"]);
 }
 
-/// A server that answers by TLS as `dns.example`; how many connections it has had.
+/// Starts a DNS over TLS server named `dns.example`. Returns its address and its connection count.
 async fn by_tls(authority: &Authority) -> (SocketAddr, Arc<AtomicUsize>, JoinSet<()>) {
     let identity = Identity { dns: vec!["dns.example".into()], ..Identity::default() };
     let signed = authority.issue(&identity, Usage::Server).unwrap();
@@ -335,7 +335,7 @@ async fn by_tls(authority: &Authority) -> (SocketAddr, Arc<AtomicUsize>, JoinSet
             let (stream, _) = listener.accept().await.unwrap();
             // A client that does not trust the certificate aborts the handshake.
             let Ok(mut stream) = acceptor.accept(stream).await else { continue };
-            // The first is closed behind one answer, the next has two.
+            // The first connection is closed after one answer, the next after two.
             for _ in 0..=count.fetch_add(1, Ordering::SeqCst) {
                 let query = Query::parse(&read(&mut stream).await).unwrap();
                 write(&mut stream, &says(&query, 65_535)).await;
@@ -345,7 +345,7 @@ async fn by_tls(authority: &Authority) -> (SocketAddr, Arc<AtomicUsize>, JoinSet
     (address, connections, tasks)
 }
 
-/// A node's DNS that asks this server by TLS, by a name that its certificate may not have.
+/// A node's DNS that forwards to this server over TLS, under a name that its certificate may lack.
 async fn asking_by_tls(authority: &Authority, address: SocketAddr, name: &str) -> Served {
     let server = format!("tls://{address}#{name}").parse().unwrap();
     Served::trusting(vec![server], Trust::Authority(authority.certificate())).await

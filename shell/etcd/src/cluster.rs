@@ -40,7 +40,7 @@ pub(crate) struct GroupNow {
 /// in which to publish its attributes.
 #[derive(Clone, Debug)]
 pub struct Joiner {
-    /// A previously unused ID, or its existing one.
+    /// An unused ID for a new member, or its existing one.
     pub id: u64,
     /// Whether it believes that it is already a member.
     pub has_joined: bool,
@@ -95,7 +95,7 @@ impl EtcdServer {
         }
     }
 
-    /// The members that have participated in the cluster. One of them that joins with empty state
+    /// The members that have participated in the cluster. If one of them joins with empty state, it
     /// has lost its disk.
     pub fn begun(&self) -> Vec<u64> {
         let has_begun = |member: &pb::Member| {
@@ -256,7 +256,7 @@ impl EtcdServer {
         former.into_iter().filter_map(|id| published_member(&self.store, id)).collect()
     }
 
-    /// Whether another site was promoted while this was a member, and it has not rejoined.
+    /// Whether another site was promoted while `id` was a member, and `id` has not rejoined.
     pub fn went_on_without(&self, id: u64) -> bool {
         self.promoted_after() > 0 && self.former().iter().any(|member| member.id == id)
     }
@@ -356,10 +356,11 @@ impl EtcdServer {
 
     /// Removes a member and its record.
     ///
-    /// The call may be cancelled at any point. A member that is still there needs its record: that
-    /// is how the others reach it, and recognise it after the loss of its disk. One that has left
-    /// must not be taken for a former member. So the record is marked first, and deleted last; a
-    /// member that has removed itself cannot write, and leaves that to the next one to start.
+    /// The call may be cancelled at any point. While a member is in the group, the others need its
+    /// record to reach it and to recognise it after a disk loss. Once it is removed, a leftover
+    /// record must not make it look like a former member. So the record is marked first and deleted
+    /// last. A member that removes itself can no longer write, so the next member to start deletes
+    /// its record.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -433,8 +434,8 @@ impl Cluster for EtcdServer {
         let id = u64::from_le_bytes(id);
         let member = pb::Member { id, peer_ur_ls, is_learner, ..pb::Member::default() };
         self.write_settings(facts(id, Some((&member, "")))).await.map_err(failed)?;
-        // It is promoted once it has caught up. As a voter before that, it would only weaken the
-        // quorum.
+        // The member joins as a learner, and is promoted once it has caught up. As a voter it would
+        // only weaken the quorum until then.
         let learner = Member { role: Role::Learner, priority: u8::from(!is_learner) };
         self.store.change_member(id, Some(learner)).await.map_err(failed)?;
         let (header, members) = (self.header_now(), self.members());

@@ -14,7 +14,7 @@ use tonic::Status;
 use crate::errors::failed;
 use crate::server::EtcdServer;
 
-/// The setting that has the target of a downgrade job.
+/// The key of the setting with a downgrade job's target version.
 const TARGET: Bytes = Bytes::from_static(b"downgrade");
 
 impl EtcdServer {
@@ -26,7 +26,7 @@ impl EtcdServer {
         })
     }
 
-    /// Validates, enables or cancels a downgrade job; the group's version.
+    /// Validates, enables or cancels a downgrade job. Returns the cluster version.
     pub(crate) async fn downgrade(&self, request: &pb::DowngradeRequest) -> Result<String, Status> {
         self.fresh().await?;
         loop {

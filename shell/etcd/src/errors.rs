@@ -54,7 +54,7 @@ pub(crate) fn unreadable(error: ReadError) -> Status {
 }
 
 /// The status for a failed historical read.
-pub(crate) fn untold(error: PastError) -> Status {
+pub(crate) fn past_read_failed(error: PastError) -> Status {
     match error {
         PastError::Gone { oldest, .. }
         | PastError::RenewalsExpired { oldest }

@@ -107,7 +107,7 @@ static METHODS: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::ne
     PATHS.iter().map(row).collect()
 });
 
-/// A page as a response.
+/// Converts a page to an HTTP response.
 pub(crate) fn page((code, content_type, text): Page) -> Response<Body> {
     let mut response = Response::new(Body::new(Full::from(text)));
     *response.status_mut() = http::StatusCode::from_u16(code).expect("a code of ours");
@@ -277,7 +277,7 @@ async fn single(
     }
 }
 
-/// Each message on a line of its own, as `{"result":…}`; an error ends them.
+/// Streams each message as a `{"result":…}` line. An error ends the stream.
 fn streamed(
     answers: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
     output: MessageDescriptor,

@@ -25,7 +25,7 @@ use tokio::task::unconstrained;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::keepalive::{Heard, Pulse};
+use crate::keepalive::{Pulse, PulseReader};
 use crate::metrics::{Calls, Meter};
 use crate::serve::{Broken, Services};
 use crate::server::PeerName;
@@ -54,12 +54,12 @@ pub(crate) async fn serve(
         .initial_connection_window_size(WINDOWS.1)
         .max_header_list_size(HEADERS)
         .max_concurrent_streams(services.server.config.max_streams)
-        .handshake(tokio::io::join(Heard(read, pulse.clone()), outbox.clone()))
+        .handshake(tokio::io::join(PulseReader(read, pulse.clone()), outbox.clone()))
         .await?;
     let pings = connection.ping_pong().expect("nobody else takes it");
     let mut calls = FuturesUnordered::new();
     let (mut drained, mut draining) = (pin!(drained), false);
-    let ear = Arc::<Ear>::default();
+    let ear = Arc::<TaskWaker>::default();
     let served = unconstrained(poll_fn(|cx| {
         ear.task.register(cx.waker());
         let waker = Waker::from(ear.clone());
@@ -113,7 +113,7 @@ pub(crate) async fn serve(
 /// The waker of a connection's task. While the task runs it only sets a flag, because most wake-ups
 /// come from the task itself.
 #[derive(Default)]
-struct Ear {
+struct TaskWaker {
     task: AtomicWaker,
     state: AtomicU8,
 }
@@ -122,7 +122,7 @@ const RESTING: u8 = 0;
 const AT_WORK: u8 = 1;
 const CALLED: u8 = 2;
 
-impl Ear {
+impl TaskWaker {
     /// Marks the task as running, and clears pending wake-ups.
     fn attend(&self) {
         self.state.store(AT_WORK, Ordering::SeqCst);
@@ -135,7 +135,7 @@ impl Ear {
     }
 }
 
-impl Wake for Ear {
+impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -226,7 +226,7 @@ async fn call(
             Err(status) => respond.send_response(status.into_http(), true).map(drop),
         };
     }
-    // Boxed, because its size would otherwise add to the future of every fast call.
+    // Boxed, so that this large future does not enlarge that of every call.
     Box::pin(call_slowly(services, request, respond)).await
 }
 
@@ -349,7 +349,7 @@ mod tests {
                 self.0.fetch_add(1, Ordering::SeqCst);
             }
         }
-        let (ear, woken) = (Arc::<Ear>::default(), Arc::<Woken>::default());
+        let (ear, woken) = (Arc::<TaskWaker>::default(), Arc::<Woken>::default());
         let times = || woken.0.load(Ordering::SeqCst);
         ear.task.register(&woken.clone().into());
         ear.attend();

@@ -9,7 +9,7 @@ use crate::server::EtcdServer;
 
 /// The etcd API version served; clients use it to select features.
 pub const ETCD_VERSION: &str = "3.6.6";
-/// The same, without the patch version.
+/// [`ETCD_VERSION`] with the patch version zeroed.
 pub(crate) const ETCD_CLUSTER_VERSION: &str = "3.6.0";
 
 /// An HTTP response: status code, content type and body.
@@ -20,7 +20,8 @@ type Check = (&'static str, fn(&EtcdServer) -> Option<String>);
 
 /// Whether the disk accepts writes.
 const WRITES: Check = ("disk_writes", EtcdServer::failed);
-/// Whether the disk has space. That recovers without a restart, so `/livez` omits it.
+/// Whether the disk has space. A full disk recovers without a restart, so `/livez` omits this
+/// check.
 const DISK_ROOM: Check = ("disk_room", EtcdServer::without_room);
 /// A serializable read needs no quorum, and always succeeds.
 const LOCAL_READ: Check = ("serializable_read", |_| None);
@@ -38,7 +39,6 @@ const READYZ: &[Check] = &[
 ];
 
 impl EtcdServer {
-    /// The page at a path, if there is one.
     pub(crate) fn page(&self, path: &str, query: &str) -> Option<Page> {
         let json = |text: String| (200, "application/json", text);
         let path = path.trim_matches('/');
@@ -73,8 +73,8 @@ impl EtcdServer {
         self.store.weights().disk_full.then(|| "no space left on the store's disk".to_owned())
     }
 
-    /// `/health`: alarms may be excluded; that the disk failed may not. `CORRUPT` counts only at
-    /// the member that has stopped serving: probes must not take the healthy ones down.
+    /// Serves `/health`. Alarms can be excluded, but a disk failure cannot. `CORRUPT` counts only
+    /// on the member that has stopped serving, so that probes do not take the healthy ones down.
     fn health(&self, query: &str) -> Page {
         let counts = |alarm: &AlarmType| *alarm != AlarmType::Corrupt || self.store.is_corrupt();
         let alarms = self.alarms().into_iter().map(|alarm| alarm.alarm()).filter(counts);

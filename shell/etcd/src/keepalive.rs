@@ -64,7 +64,7 @@ impl Keepalive {
                 Due::Ask if early => sleep_until(pulse.began + at).await,
                 Due::Ask => {
                     asked = Some(pulse.now());
-                    // This fails if a ping is still in flight, which serves as well.
+                    // This fails if a ping is still in flight, whose pong serves the same purpose.
                     let _ = pings.send_ping(Ping::opaque());
                 }
                 Due::End if early => {
@@ -82,7 +82,7 @@ impl Keepalive {
 #[derive(Debug)]
 pub(crate) struct Pulse {
     began: Instant,
-    /// In nanoseconds since `began`.
+    /// The time of the last received data, in nanoseconds since `began`.
     last: AtomicU64,
 }
 
@@ -108,9 +108,9 @@ impl Pulse {
 }
 
 /// A reader that records its activity in a [`Pulse`].
-pub(crate) struct Heard<R>(pub(crate) R, pub(crate) Arc<Pulse>);
+pub(crate) struct PulseReader<R>(pub(crate) R, pub(crate) Arc<Pulse>);
 
-impl<R: AsyncRead + Unpin> AsyncRead for Heard<R> {
+impl<R: AsyncRead + Unpin> AsyncRead for PulseReader<R> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -8,7 +8,7 @@ use pb::request_op::Request as Operation;
 use pb::response_op::Response as Outcome;
 use tonic::{Request, Response, Status};
 
-use crate::errors::{refused, unreadable, untold};
+use crate::errors::{past_read_failed, refused, unreadable};
 use crate::server::{Caller, EtcdServer};
 use crate::wire::{Asked, op_response, query, range_response, revision, txn_response};
 
@@ -59,7 +59,9 @@ impl Kv for EtcdServer {
             self.store.read(|keyspace, revision| (revision, keyspace.query(&query)));
         let found = match found {
             // The revision is no longer in memory, but may be on disk.
-            Err(ReadError::Compacted(_)) => self.store.query(query).await.map_err(untold)?,
+            Err(ReadError::Compacted(_)) => {
+                self.store.query(query).await.map_err(past_read_failed)?
+            }
             found => found.map_err(unreadable)?,
         };
         Ok(Response::new(range_response(self.header(revision), found)))

@@ -85,10 +85,10 @@ impl EtcdServer {
         }
     }
 
-    /// Waits until every older place below the prefix is gone; the revision at which that was so.
+    /// Waits until every older key in the queue is deleted, and returns the revision at that point.
     ///
     /// # Errors
-    /// When the own place is gone meanwhile: its lease has ended.
+    /// If the caller's own key is deleted meanwhile, because its lease has expired.
     pub(crate) async fn first_in_line(&self, place: &Place) -> Result<Revision, Status> {
         loop {
             let (now, own, older) = self.store.read(|keyspace, now| {

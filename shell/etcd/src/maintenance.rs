@@ -22,8 +22,8 @@ use crate::wire::{revision, signed};
 
 /// The number of snapshot chunks buffered for the reader.
 const PIECES_AHEAD: usize = 4;
-/// The number of pauses that disarming waits for an alarm to clear: deleted keys must be trimmed,
-/// and members report once a second.
+/// The number of polls that disarming waits for an alarm to clear. Deleted keys must first be
+/// trimmed, and members report only once a second.
 const DISARM_PAUSES: usize = 30;
 const PAUSE: Duration = Duration::from_millis(100);
 

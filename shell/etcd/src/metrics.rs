@@ -15,7 +15,7 @@ use crate::http_endpoints::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::server::EtcdServer;
 use crate::unary::PREFIX;
 
-/// Codes of gRPC: 0 to 16.
+/// The number of gRPC status codes: 0 to 16.
 const CODES: i32 = 17;
 
 /// The streaming methods and their types. All others are unary.
@@ -36,10 +36,9 @@ const ALONE: &[(&Metric, u64)] = &[
     (etcd::etcd_server_snapshot_apply_in_progress_total, 0),
 ];
 
-/// Counters of one server.
 #[derive(Debug)]
 pub(crate) struct Metrics {
-    /// By method path.
+    /// The counters of each method, by path.
     calls: BTreeMap<String, Arc<Calls>>,
     /// The numbers of successful and of failed health checks.
     pub(crate) healthy: [AtomicU64; 2],
@@ -111,16 +110,16 @@ impl Metrics {
             page.sample(etcd::grpc_server_started_total, &labels(path), read(&calls.started));
         }
         for (metric, of) in [
-            (etcd::grpc_server_msg_received_total, Calls::came as Way),
-            (etcd::grpc_server_msg_sent_total, Calls::went as Way),
+            (etcd::grpc_server_msg_received_total, Calls::came as CounterSelector),
+            (etcd::grpc_server_msg_sent_total, Calls::went as CounterSelector),
         ] {
             for (path, calls) in &self.calls {
                 page.sample(metric, &labels(path), read(&of(calls)[0]));
             }
         }
         for (metric, of) in [
-            (etcd::etcd_network_client_grpc_received_bytes_total, Calls::came as Way),
-            (etcd::etcd_network_client_grpc_sent_bytes_total, Calls::went as Way),
+            (etcd::etcd_network_client_grpc_received_bytes_total, Calls::came as CounterSelector),
+            (etcd::etcd_network_client_grpc_sent_bytes_total, Calls::went as CounterSelector),
         ] {
             let sum: u64 = self.calls.values().map(|calls| read(&of(calls)[1])).sum();
             page.sample(metric, &[], sum);
@@ -165,7 +164,7 @@ fn read(counter: &AtomicU64) -> u64 {
 }
 
 /// Selects the counters of one direction.
-type Way = fn(&Calls) -> &[AtomicU64; 2];
+type CounterSelector = fn(&Calls) -> &[AtomicU64; 2];
 
 fn add([messages, sum]: &[AtomicU64; 2], bytes: usize) {
     messages.fetch_add(1, Ordering::Relaxed);
@@ -181,12 +180,10 @@ impl Calls {
         &self.sent
     }
 
-    /// Counts a received message.
     pub(crate) fn received(&self, bytes: usize) {
         add(&self.received, bytes);
     }
 
-    /// Counts a sent message.
     pub(crate) fn sent(&self, bytes: usize) {
         add(&self.sent, bytes);
     }

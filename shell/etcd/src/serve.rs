@@ -225,7 +225,6 @@ fn largest(server: &EtcdServer) -> usize {
     server.config.max_request_bytes + OVERHEAD
 }
 
-/// All services of a server.
 pub(crate) struct Services {
     pub(crate) server: Arc<EtcdServer>,
     kv: KvServer<EtcdServer>,
@@ -270,7 +269,7 @@ impl Services {
             }
             Some(page) if !self.pages_only || path != "/version" => gateway::page(page),
             _ if self.pages_only || !self.server.config.gateway => gateway::not_found(),
-            // Boxed, because its size would otherwise add to every call's future.
+            // Boxed, so that this large future does not enlarge that of every call.
             _ => Box::pin(gateway::answer(self, request)).await,
         }
     }

@@ -162,7 +162,8 @@ impl EtcdServer {
         auth.permits(caller.name(auth)?, needs).map_err(denied)
     }
 
-    /// A member that a majority disagrees with serves none of its state.
+    /// Fails if this member's state differs from the majority's, in which case it serves none of
+    /// it.
     pub(crate) fn refuse_if_corrupt(&self) -> Result<(), Status> {
         if self.store.is_corrupt() { Err(failed(StoreError::Corrupt)) } else { Ok(()) }
     }
@@ -231,7 +232,6 @@ impl EtcdServer {
         })
     }
 
-    /// A response header at a revision.
     pub(crate) fn header(&self, revision: Revision) -> ResponseHeader {
         let identity = self.store.identity();
         ResponseHeader {
@@ -242,7 +242,6 @@ impl EtcdServer {
         }
     }
 
-    /// A response header at the current revision.
     pub(crate) fn header_now(&self) -> Option<ResponseHeader> {
         Some(self.header(self.store.durable()))
     }
@@ -258,18 +257,18 @@ impl Caller {
         Ok(Some(name))
     }
 
-    /// Whether it is this user.
+    /// Whether the caller is this user.
     pub(crate) fn is(&self, name: &str) -> bool {
         self.0.as_ref().is_some_and(|(user, _)| user == name)
     }
 
-    /// Whether it has a role.
+    /// Whether the caller has a role.
     pub(crate) fn has_role(&self, auth: &Auth, role: &str) -> bool {
         self.0.as_ref().is_some_and(|(user, _)| auth.has_role(user, role))
     }
 }
 
-/// Whether two ranges overlap.
+/// Whether two key ranges overlap.
 fn meet(a: &KeyRange, b: &KeyRange) -> bool {
     starts_before_end(&a.start, b) && starts_before_end(&b.start, a)
 }

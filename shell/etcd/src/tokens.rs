@@ -38,7 +38,6 @@ pub enum TokenKind {
 #[derive(Debug)]
 pub struct TokenError(String);
 
-/// Issues and verifies tokens.
 pub(crate) enum Tokens {
     Simple { ttl: Duration, sessions: Mutex<HashMap<[u8; 32], Session>> },
     Jwt(Box<Jwt>),
@@ -85,7 +84,6 @@ impl Tokens {
         })
     }
 
-    /// Issues a token for an authenticated user.
     pub(crate) fn issue(&self, user: &str, revision: u64) -> Result<String, AuthError> {
         match self {
             Self::Simple { ttl, sessions } => {
@@ -128,7 +126,6 @@ impl Tokens {
         }
     }
 
-    /// Revokes all simple tokens.
     pub(crate) fn revoke_all(&self) {
         if let Self::Simple { sessions, .. } = self {
             lock(sessions).clear();

@@ -58,8 +58,8 @@ impl Service for Watches {
     }
 }
 
-/// A stream of what `run` sends, which also polls `run`. A task of its own would cost a wake-up per
-/// event.
+/// The stream of what `run` sends. It also polls `run`, because a separate task would cost a
+/// wake-up per event.
 fn driven<T>(run: impl Future<Output = ()>, mut sent: mpsc::Receiver<T>) -> impl Stream<Item = T> {
     let mut run = Box::pin(run.fuse());
     stream::poll_fn(move |cx| {
@@ -69,7 +69,6 @@ fn driven<T>(run: impl Future<Output = ()>, mut sent: mpsc::Receiver<T>) -> impl
     })
 }
 
-/// One stream of a client.
 struct Session {
     server: Arc<EtcdServer>,
     caller: Caller,
@@ -79,7 +78,6 @@ struct Session {
     next_id: u64,
 }
 
-/// One watch of a stream.
 struct Watched {
     watch: Watch,
     /// The start revision; 0 means the next change.
@@ -88,7 +86,7 @@ struct Watched {
     fragment: bool,
     no_put: bool,
     no_delete: bool,
-    /// The time of its next progress notification, if it wants them.
+    /// The time of the watch's next progress notification, if it wants them.
     progress_at: Option<Instant>,
 }
 
@@ -293,7 +291,7 @@ impl Session {
 }
 
 impl Watched {
-    /// The revision that it has reached; `None` while it waits for a future one.
+    /// The revision that the watch has reached; `None` while it waits for a future one.
     fn progress(&self) -> Option<Revision> {
         Some(self.watch.progress()).filter(|reached| *reached >= self.from)
     }

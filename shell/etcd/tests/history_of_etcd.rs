@@ -105,7 +105,6 @@ impl Served {
     }
 }
 
-/// A watch stream.
 struct Watching {
     ask: mpsc::Sender<pb::WatchRequest>,
     answers: Streaming<pb::WatchResponse>,
@@ -319,7 +318,7 @@ async fn auth_survives_a_restart_and_applies_in_log_order_14571() {
     assert!(matches!(refused, StoreError::Refused(Refusal::SettingsChanged(_))));
 }
 
-/// Root, and Ann who may write `a`.
+/// Creates the users root and ann, who may write the key `a`.
 async fn make_users(served: &Served) {
     let mut auth = AuthClient::new(served.channel.clone());
     for name in ["root", "ann"] {

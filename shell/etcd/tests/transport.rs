@@ -1,5 +1,5 @@
-//! Connections as a server of HTTP/2 meets them: many calls at once, large answers to slow readers,
-//! clients that leave, and what is no HTTP/2 at all.
+//! HTTP/2 transport tests: many concurrent calls, large responses to slow readers, disconnects, and
+//! input that is not HTTP/2.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -57,7 +57,7 @@ impl Served {
         builder.initial_window_size(window);
         let (send, connection) = builder.handshake(stream).await.unwrap();
         tokio::spawn(async move {
-            // It ends with the test.
+            // The connection ends with the test.
             let _ = connection.await;
         });
         send
@@ -176,7 +176,7 @@ async fn full_socket_buffer_delays_responses_without_loss() {
         for _ in 0..30 {
             calls.spawn(call(send.clone(), "KV/Range", vec![framed(&range("k"))]));
         }
-        // Until the server has read and answered as much as it can.
+        // Wait until the server has read and answered as much as it can.
         let kv = served.connect(65_535).await;
         for _ in 0..10 {
             call(kv.clone(), "KV/Range", vec![framed(&range("none"))]).await;
@@ -326,7 +326,7 @@ async fn next_ping(stream: &mut TcpStream) -> Option<Vec<u8>> {
     }
 }
 
-/// They are refused with `REFUSED_STREAM`, so the client knows that they were not started.
+/// Excess calls get `REFUSED_STREAM`, so the client knows that they were not started.
 #[tokio::test]
 async fn calls_beyond_max_concurrent_streams_are_refused() {
     let served = Served::told(EtcdConfig { max_streams: 2, ..EtcdConfig::default() }).await;

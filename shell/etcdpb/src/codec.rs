@@ -8,7 +8,7 @@ use tonic_prost::ProstCodec;
 
 /// Most messages are smaller than this, in bytes.
 const BUFFER: usize = 512;
-/// A stream's messages leave when so many bytes are together.
+/// A stream's buffered messages are flushed at this many bytes.
 const YIELD: usize = 32 << 10;
 
 /// The codec of all methods here.

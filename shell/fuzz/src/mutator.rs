@@ -6,7 +6,7 @@ use std::ops::Range;
 use knarr_random_core::Random;
 
 const MAX_INPUT: usize = 32 << 10;
-/// The limits of length fields: fixed-width, varint, DER and CBOR.
+/// Boundary values for length fields: fixed-width, varint, DER and CBOR.
 const EXTREMES: [&[u8]; 14] = [
     b"\0",
     b"\x01",
@@ -38,7 +38,7 @@ pub struct Framing {
 }
 
 impl Framing {
-    /// `None` unless all the bytes are elements.
+    /// Splits bytes into elements; `None` if any are left over.
     fn split(self, mut bytes: &[u8]) -> Option<Vec<Element>> {
         let elements = Vec::from_iter(std::iter::from_fn(|| (self.take)(&mut bytes)));
         (bytes.is_empty() && !elements.is_empty()).then_some(elements)
@@ -73,7 +73,7 @@ impl<'a> Mutator<'a> {
         start..length.min(start + 1 + self.random.index(longest))
     }
 
-    /// Mostly small, because long inputs are slow.
+    /// A repeat count, mostly small because long inputs are slow.
     fn repetitions(&mut self) -> usize {
         if self.random.index(40) == 0 {
             MAX_INPUT

@@ -2,7 +2,7 @@
 //! nginx as a reverse proxy. Usage: `load ROUNDS`, or `cargo xtask bench gateway`. Needs nginx and
 //! openssl.
 //!
-//! What counts is the processors' time of the proxy alone: who asks and who answers share them.
+//! Only the proxy's CPU time is compared, because the client and the backend share the same CPUs.
 #![allow(clippy::print_stdout, reason = "it reports to whoever runs it")]
 
 use std::fs;
@@ -51,7 +51,7 @@ impl Drop for Server {
 }
 
 impl Server {
-    /// The CPU seconds of it and its children.
+    /// The CPU seconds of the process and its children.
     fn time(&self) -> f64 {
         let own = self.0.id().to_string();
         let children = fs::read_to_string(format!("/proc/{own}/task/{own}/children"));

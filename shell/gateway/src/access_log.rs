@@ -9,7 +9,6 @@ use knarr_gateway_core::RouteName;
 use knarr_metrics::{count, gateway, observe};
 use tracing::info;
 
-/// A request in flight.
 pub(crate) struct Observation {
     began: Instant,
     /// Present if requests are logged.

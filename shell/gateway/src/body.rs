@@ -29,7 +29,7 @@ pub(crate) struct TimedBody {
     /// The idle timeout, if there is no deadline.
     pub(crate) idle: Duration,
     silent_until: Option<Pin<Box<Sleep>>>,
-    /// Follows a request body.
+    /// Tracks the upload of a request body.
     pub(crate) upload: Option<Arc<Upload>>,
 }
 
@@ -79,11 +79,10 @@ impl TimedBody {
     }
 }
 
-/// A request's body.
 pub(crate) enum RequestBody {
     /// Streamed from the client.
     Stream(TimedBody),
-    /// The same, and copied to mirrors.
+    /// Streamed from the client, and copied to mirrors.
     Shared(TimedBody, Vec<mpsc::Sender<Bytes>>),
     /// A mirror's copy.
     Copy(mpsc::Receiver<Bytes>),

@@ -89,7 +89,7 @@ fn describe(head: &mut Parts, result: &str, leaf: Option<&CertificateDer<'_>>, a
     }
 }
 
-/// A name as RFC 2253 writes it, in ASCII.
+/// Formats a distinguished name by RFC 2253, in ASCII.
 fn distinguished_name(name: &X509Name<'_>) -> String {
     let parts = name.iter().map(|part| {
         let attributes = part.iter().map(|attribute| {

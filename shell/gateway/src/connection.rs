@@ -35,16 +35,15 @@ use crate::{Current, drained};
 const HANDSHAKE: Duration = Duration::from_secs(10);
 /// The timeout for a request's headers.
 const HEADERS: Duration = Duration::from_secs(60);
-/// The largest headers of a request.
+/// The maximum size of a request's headers.
 const MAX_HEADERS: usize = 64 << 10;
 /// The maximum number of concurrent HTTP/2 streams.
 const MAX_STREAMS: u32 = 250;
 
-/// An accepted connection.
 pub(crate) struct AcceptedConnection {
     pub(crate) port: LocalPort,
     pub(crate) client: SocketAddr,
-    /// Whether it starts with a PROXY protocol header.
+    /// Whether the connection starts with a PROXY protocol header.
     pub(crate) is_balanced: bool,
     pub(crate) current: Current,
     pub(crate) pool: Arc<Pool>,
@@ -134,7 +133,7 @@ impl AcceptedConnection {
         }
     }
 
-    /// Proxies the connection to an endpoint of the port, or of a server name at it.
+    /// Proxies the whole connection to an endpoint, chosen by the port and the SNI server name.
     async fn join<S: AsyncRead + AsyncWrite + Unpin>(self, name: &str, stream: S) {
         let Some(endpoints) = self.endpoints(name) else { return };
         for target in endpoints {

@@ -92,7 +92,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// One port takes at most as many permits as remain for the others.
+/// Takes a permit for a new flow. One port may hold at most as many as remain for the others.
 fn permit(budget: &Arc<Semaphore>, taken: usize) -> Option<OwnedSemaphorePermit> {
     (taken < budget.available_permits()).then(|| budget.clone().try_acquire_owned().ok())?
 }

@@ -62,7 +62,7 @@ impl Target {
     }
 }
 
-/// Needs CAP_NET_ADMIN, which a server on a machine without a node may lack.
+/// Sets the packet mark. This needs CAP_NET_ADMIN, which a server without a node may lack.
 fn mark(socket: &impl AsFd) {
     static WARNED: Once = Once::new();
     if let Err(error) = setsockopt(socket, Mark, &GATEWAY_MARK) {

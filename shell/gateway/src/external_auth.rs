@@ -80,7 +80,7 @@ impl Proxy {
         Ok(head)
     }
 
-    /// Where the authentication request goes.
+    /// The destination of the authentication subrequest.
     fn auth_target(
         &self,
         auth: &ExternalAuth,
@@ -112,8 +112,8 @@ impl Proxy {
     }
 }
 
-/// The client's headers without a body, and with the original request in the headers that
-/// authentication services read. The client cannot set those.
+/// Builds the authentication subrequest: the client's headers without a body, plus headers that
+/// describe the original request and that the client cannot set.
 fn subrequest(
     auth: &ExternalAuth,
     head: &Parts,

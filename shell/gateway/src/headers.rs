@@ -103,15 +103,15 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> 
     upgrade.filter(|protocol| upgrades && protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// One pass over the names costs less than a lookup for each name that is usually absent.
+/// Removes matching headers in one pass, which is cheaper than looking up each usually absent name.
 fn remove_where(headers: &mut HeaderMap, is_unwanted: impl Fn(&HeaderName) -> bool) {
     while let Some(name) = headers.keys().find(|name| is_unwanted(name)).cloned() {
         headers.remove(name);
     }
 }
 
-/// Whether CGI and WSGI servers take two names for the same: they turn `-` into `_`, and
-/// PHP also `.`.
+/// Whether CGI and WSGI servers would confuse two header names: they turn `-` into `_`, and PHP
+/// also `.`.
 fn is_alias(name: &HeaderName, other: &str) -> bool {
     let fold =
         |byte: u8| if matches!(byte, b'_' | b'.') { b'-' } else { byte.to_ascii_lowercase() };
@@ -132,7 +132,7 @@ pub(crate) fn replace(
     }
 }
 
-/// HTTP/2 may have cookies in several headers, HTTP/1.1 has them in one.
+/// Joins `Cookie` headers: HTTP/2 may split them, but HTTP/1.1 allows only one.
 fn join_cookies(headers: &mut HeaderMap) {
     let mut all = headers.get_all(COOKIE).iter();
     let (Some(first), Some(_)) = (all.next(), all.next()) else { return };

@@ -15,8 +15,8 @@ use tracing::warn;
 
 use crate::KeyPair;
 
-/// The delay before each write. It batches changes, and lets a claim that another gateway has
-/// recorded arrive here before it is considered released.
+/// The delay before each write. It batches changes, and gives a claim that another gateway has
+/// recorded time to arrive, so that it is not mistaken for a released one.
 const DELAY: Duration = Duration::from_secs(1);
 
 /// The watch of the record, and its next write.
@@ -41,7 +41,7 @@ impl Recorder {
         Self { client, items, _reflector: reflector, writes: JoinSet::new(), due: None }
     }
 
-    /// Waits for one event and handles it. Nothing is lost when the call is dropped.
+    /// Waits for one event and handles it. Cancel safe.
     pub(crate) async fn next(&mut self, model: &mut Model<KeyPair>) {
         let is_wanted = self.writes.is_empty() && model.has_unrecorded_claims();
         self.due = is_wanted.then(|| self.due.unwrap_or_else(|| Instant::now() + DELAY));

@@ -64,8 +64,8 @@ async fn write(
     client.patch(services, &key, "status", PatchType::Merge, &status).await.map(drop)
 }
 
-/// The load balancer class keeps other controllers from assigning addresses, and the proxy name
-/// keeps kube-proxy from making rules.
+/// Builds the Service. Its load balancer class keeps other controllers from assigning addresses,
+/// and its proxy name label keeps kube-proxy from making rules.
 fn service(ports: &HostPorts) -> Value {
     let port = |(port, protocol): &(u16, &str)| {
         let name = format!("{}-{port}", protocol.to_lowercase());

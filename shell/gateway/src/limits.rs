@@ -8,18 +8,18 @@ use std::time::{Duration, Instant};
 use knarr_gateway_core::{Rate, RateLimit, RouteName};
 use knarr_sync::lock;
 
-/// The buckets of one generation. When it is full, the previous generation is forgotten.
+/// The number of buckets per generation. When one is full, the previous generation is dropped.
 const MAX_BUCKETS: usize = 1 << 16;
 
 type Client = (Arc<RouteName>, IpAddr);
-/// When each bucket is empty.
+/// For each leaky bucket, the time at which it will be empty.
 type Buckets = HashMap<(Client, Rate), Duration>;
 
 #[derive(Default)]
 struct State {
     buckets: Buckets,
     previous: Buckets,
-    /// Requests in flight.
+    /// The number of requests in flight, per client.
     requests: HashMap<Client, u32>,
 }
 

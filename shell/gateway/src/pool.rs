@@ -44,7 +44,7 @@ pub(crate) struct Endpoint {
 /// A connection that a request can be sent on.
 pub(crate) enum Sender {
     Http1(http1::SendRequest<RequestBody>),
-    /// Many requests share one.
+    /// An HTTP/2 connection, shared by many requests.
     Http2(http2::SendRequest<RequestBody>),
 }
 

@@ -16,7 +16,7 @@ const MAX_OPENING: usize = 16 << 10;
 /// The read size, usually enough for the first packet.
 const READ_SIZE: usize = 2 << 10;
 
-/// A connection from its first byte on.
+/// A connection whose already read bytes are replayed.
 pub(crate) type Replayed = Join<Chain<Cursor<BytesMut>, OwnedReadHalf>, OwnedWriteHalf>;
 
 /// A connection, and what has been read of it.

@@ -50,7 +50,7 @@ pub(crate) struct Proxy {
     pub(crate) current: Current,
     pub(crate) port: LocalPort,
     pub(crate) client: IpAddr,
-    /// None without TLS.
+    /// The TLS handshake's parameters; `None` without TLS.
     pub(crate) handshake: Option<Handshake>,
     /// Notified when the connection must close after its current requests.
     pub(crate) outdated: Arc<Notify>,
@@ -71,7 +71,7 @@ pub(crate) struct Handshake {
 }
 
 impl Handshake {
-    /// Whether the client certificate validation has changed since.
+    /// Whether the client certificate validation has changed since the handshake.
     fn is_outdated(&self, router: &Router<KeyPair>, port: LocalPort) -> bool {
         router.clients(port, &self.name) != self.clients.as_ref()
     }
@@ -84,7 +84,7 @@ pub(crate) struct Verdict {
     pub(crate) turn: u32,
     /// The index of the chosen backend; `None` if the rule has none, or redirects.
     pub(crate) chosen: Option<usize>,
-    /// Its endpoints, unless it is an external name.
+    /// The backend's endpoints, unless it is an ExternalName.
     pub(crate) backend: Result<Arc<Backend>, Refusal>,
 }
 

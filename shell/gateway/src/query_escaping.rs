@@ -18,11 +18,11 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 /// The next byte starts a request.
 const AT_START: u8 = 0;
-/// Exactly one request head has been read since then.
+/// Exactly one request head has been read since [`AT_START`].
 const AFTER_HEAD: u8 = 1;
 const UNKNOWN: u8 = 2;
 
-/// The position of a connection among its requests.
+/// Tracks whether a connection is at the start of a request.
 #[derive(Clone, Default)]
 pub(crate) struct Position(Arc<AtomicU8>);
 
@@ -78,7 +78,8 @@ impl<S: AsyncRead> ReadFilter<S> for Escaping {
     }
 }
 
-/// Whether the first empty line is at the end. A line may end without a carriage return.
+/// Whether the bytes are exactly one request head: their first empty line is at the end. A line may
+/// end without a carriage return.
 fn is_one_head(bytes: &[u8]) -> bool {
     let mut rests = memchr::memchr_iter(b'\n', bytes).map(|at| &bytes[at + 1..]);
     let rest = rests.find(|rest| rest.starts_with(b"\n") || rest.starts_with(b"\r\n"));

@@ -171,7 +171,6 @@ async fn bind<T>(
     }
 }
 
-/// A listening port.
 struct ListeningPort {
     port: Port,
     tls: Option<Arc<Tls>>,

@@ -42,7 +42,6 @@ impl<T> PendingWrites<T> {
     }
 }
 
-/// The writer of statuses.
 pub(crate) struct Statuses {
     client: Client,
     recorder: Recorder,

@@ -1,4 +1,4 @@
-//! Follows a request body on its way to an endpoint, for the size limit and for timeouts that
+//! Tracks the upload of a request body to an endpoint, for the size limit and for timeouts that
 //! count only the endpoint's pauses.
 
 use std::pin::pin;
@@ -30,7 +30,7 @@ pub(crate) enum Phase {
 struct Progress {
     phase: Phase,
     since: Instant,
-    /// The bytes that may still come; `None` once there were too many.
+    /// The remaining size budget in bytes; `None` once it is exceeded.
     left: Option<u64>,
 }
 

@@ -10,14 +10,12 @@ use tokio::sync::watch;
 
 use crate::pool::Pool;
 
-/// A worker thread.
 struct Worker {
     runtime: Handle,
     pool: Arc<Pool>,
     thread: JoinHandle<()>,
 }
 
-/// The worker threads.
 pub(crate) struct Workers {
     all: Vec<Worker>,
     next: AtomicUsize,

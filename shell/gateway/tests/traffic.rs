@@ -1,5 +1,5 @@
-//! Requests through a gateway without a cluster: objects are told to the model, endpoints are
-//! sockets of the test.
+//! Requests through a gateway without a cluster: objects are fed directly to the model, and
+//! endpoints are local sockets.
 
 mod requests;
 mod tls;
@@ -427,7 +427,7 @@ fn frontend_tls_validation_requires_a_trusted_client_certificate() {
 
 type Client = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
-/// A connected client without a certificate, and the port, which does not require one yet.
+/// Connects a client without a certificate to a port that does not require one yet. Returns both.
 fn before_a_demand(gateway: &Gateway) -> (Client, u16) {
     let dir = tempfile::tempdir().unwrap();
     let friends = authority(dir.path(), "friend");

@@ -21,7 +21,7 @@ pub fn incoming(
     UnixListenerStream::new(listener).map(|accepted| accepted.map(AnyAuthority::new))
 }
 
-/// A client's connection, from its first byte on, whose requests get a placeholder as authority.
+/// A client connection whose requests have their `:authority` replaced by a placeholder.
 #[derive(Debug)]
 pub struct AnyAuthority<S> {
     stream: S,

@@ -1,4 +1,5 @@
-//! A long-lived client that encodes as grpc-go does, against the HTTP library of the servers.
+//! Tests a long-lived client that encodes headers as grpc-go does against the servers' HTTP/2
+//! library.
 
 use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};

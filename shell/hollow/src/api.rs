@@ -16,7 +16,6 @@ const JSON: &str = "application/json";
 pub(crate) const BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
 
-/// An encoded request.
 pub(crate) struct Request {
     method: Method,
     target: String,

@@ -51,14 +51,14 @@ pub(crate) async fn run(node: Arc<Node>) {
     }
 }
 
-/// When the status is written after the Node has been read.
+/// The condition for writing the status after the Node has been read.
 #[derive(PartialEq)]
 enum StatusSync {
     Always,
     IfNotReady,
 }
 
-/// Returns whether the Lease was renewed.
+/// Renews the Lease and records the result. Returns whether it succeeded.
 async fn renew_and_record(node: &Node) -> bool {
     let (started, stats) = (Instant::now(), &node.api.stats);
     let renewed = renew(node).await;
@@ -72,7 +72,7 @@ async fn renew_and_record(node: &Node) -> bool {
     renewed.is_ok()
 }
 
-/// Ticks in the node's own slot of the interval, so that the renewals of all nodes are even.
+/// Ticks in the node's own slot of the interval, so that all nodes' renewals are evenly spread.
 fn ticks(node: &Node) -> Interval {
     let slot = node.fleet.started + RENEW_INTERVAL * node.index / node.fleet.config.nodes;
     let passed = slot.elapsed().as_nanos().div_ceil(RENEW_INTERVAL.as_nanos());
@@ -94,7 +94,8 @@ fn spec(node: &Node) -> Value {
     json!({"holderIdentity": node.name, "leaseDurationSeconds": LEASE_SECONDS, "renewTime": time})
 }
 
-/// Sends the request of knarr's kubelet. It is not retried: the next renewal replaces it.
+/// Renews the Lease with the same request as knarr's kubelet. It is not retried: the next renewal
+/// replaces it.
 async fn renew(node: &Node) -> Result<(), ClientError> {
     let target = LEASES.object_path(&ObjectKey::new(NAMESPACE, &node.name), "");
     let request = Request::patch(target, PatchType::Merge, &json!({"spec": spec(node)}));

@@ -165,7 +165,8 @@ struct Fleet {
     started: Instant,
     /// The Pods that receive traffic. All nodes would compute the same, so they share it.
     endpoints: watch::Sender<PodEndpoints>,
-    /// Its keys include the node. One for each node would cost kilobytes per Pod.
+    /// One Event correlator for all nodes, whose keys include the node. One per node would cost
+    /// kilobytes per Pod.
     correlator: std::sync::Mutex<knarr_reconcile_core::EventCorrelator>,
 }
 

@@ -18,7 +18,7 @@ const CONDITIONS: [&str; 4] =
 /// Makes the request that a Pod needs, if any.
 pub(crate) async fn sync(node: &Node, pod: &PodSummary, ip: Option<IpAddr>) {
     match (pod.metadata.deletion_grace_period_seconds, ip) {
-        // Only finalizers keep it.
+        // The Pod is already deleted, and only finalizers keep it.
         (Some(0), _) => {}
         (Some(_), _) => pods::delete(node, &pod.key(), &pod.metadata.uid).await,
         (None, Some(ip)) if pod.is_active() && !pod.is_ready() => start(node, pod, ip).await,

@@ -26,7 +26,6 @@ pub(crate) const MEMORY_BYTES: i64 = 128 << 30;
 pub(crate) const RUNTIME: &str = "hollow";
 const POD_CIDR_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// A registered node.
 pub(crate) struct Node {
     pub(crate) fleet: Arc<Fleet>,
     pub(crate) index: u32,

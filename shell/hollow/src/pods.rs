@@ -92,28 +92,27 @@ impl PodSummary {
         self.status.phase == "Running" && self.status.conditions.iter().any(is_ready)
     }
 
-    /// When it was created. Without the annotation this is up to a second too early.
+    /// The Pod's creation time. Without the annotation this is up to a second too early.
     fn created(&self) -> Option<Timestamp> {
         let Metadata { annotations, creation_timestamp, .. } = &self.metadata;
         let sent = annotations.sent_at.as_deref().and_then(parse_sent_at);
         sent.or_else(|| creation_timestamp.as_ref()?.parse().ok())
     }
 
-    /// Whether it is neither being deleted nor in a terminal phase.
+    /// Whether the Pod is neither being deleted nor in a terminal phase.
     pub(crate) fn is_active(&self) -> bool {
         self.metadata.deletion_grace_period_seconds.is_none()
             && !matches!(&*self.status.phase, "Succeeded" | "Failed")
     }
 }
 
-/// Per-Pod state.
 #[derive(Default)]
 struct Entry {
     ip: Option<IpAddr>,
     running: Option<GaugeGuard>,
-    /// Whether it was last seen Pending.
+    /// Whether the Pod was last seen Pending.
     is_pending: bool,
-    /// Only in full mode.
+    /// The Pod's worker, in full mode only.
     worker: Option<worker::Handle>,
 }
 

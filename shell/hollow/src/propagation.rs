@@ -21,7 +21,7 @@ pub(crate) struct Delivery {
     pub(crate) last: Timestamp,
 }
 
-/// The changes that are on their way.
+/// The changes that have not yet reached every node.
 #[derive(Default)]
 pub(crate) struct Propagation {
     /// The revision of each node that has listed, by its index.
@@ -62,7 +62,7 @@ impl Propagation {
         std::mem::replace(&mut self.by_revision, incomplete).into_values()
     }
 
-    /// When the oldest change that is still on its way started.
+    /// The start time of the oldest change that has not yet reached every node.
     pub(crate) fn oldest(&self) -> Option<Timestamp> {
         self.by_revision.values().next().map(|delivery| delivery.sent.unwrap_or(delivery.first))
     }

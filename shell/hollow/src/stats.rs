@@ -38,9 +38,9 @@ pub struct Report {
     pub watch_relists: u64,
     /// Watches of one ConfigMap or Secret that were opened again. They always list.
     pub volume_watch_relists: u64,
-    /// The Services of the node that has the fewest.
+    /// The lowest number of Services that any node has received.
     pub services: i64,
-    /// The EndpointSlices of the node that has the fewest.
+    /// The lowest number of EndpointSlices that any node has received.
     pub endpoint_slices: i64,
     /// Successful requests other than watches and Lease renewals.
     pub requests: Latency,
@@ -146,7 +146,7 @@ impl Samples {
     }
 }
 
-/// Zero if the clocks disagree so much that `end` is earlier.
+/// The microseconds from `start` to `end`; zero if clock skew makes that negative.
 fn micros_between(start: Timestamp, end: Timestamp) -> u64 {
     end.duration_since(start).as_micros().try_into().unwrap_or_default()
 }

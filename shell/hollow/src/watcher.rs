@@ -25,7 +25,6 @@ pub(crate) enum Item {
     Event(EventType, Bytes, u64),
 }
 
-/// One watch of a node.
 pub(crate) struct Watcher {
     node: Arc<Node>,
     scope: Scope,
@@ -37,7 +36,7 @@ pub(crate) struct Watcher {
     /// The delay before the next attempt; none before the first.
     backoff: Option<Backoff>,
     was_opened: bool,
-    /// Counts it as open, interrupted or refused.
+    /// Counts this watch in the gauge of open, interrupted or refused watches.
     state: Option<GaugeGuard>,
     pending: Option<GaugeGuard>,
 }

@@ -25,8 +25,8 @@ async fn connect() -> zbus::Result<Connection> {
     zbus::connection::Builder::system().method_timeout(CALL_TIMEOUT).build().await
 }
 
-/// The unique name of a service that runs in this network namespace. Calls to that name never
-/// start the service, and a node in a namespace of its own leaves the machine's services alone.
+/// The unique bus name of a service, if it runs in this network namespace. Calls to that name never
+/// activate the service, and a node in its own namespace leaves the machine's services alone.
 async fn running(bus: &Connection, service: &str) -> Option<String> {
     let path = "/org/freedesktop/DBus";
     let owner = bus.call_method(Some(BUS), path, Some(BUS), "GetNameOwner", &service).await.ok()?;

@@ -11,7 +11,7 @@ pub(crate) const SERVICE: &str = "org.fedoraproject.FirewallD1";
 const PATH: &str = "/org/fedoraproject/FirewallD1";
 const ZONES: &str = "org.fedoraproject.FirewallD1.zone";
 const TRUSTED: &str = "trusted";
-/// After these the binding may be gone.
+/// The firewalld signals after which the zone binding may be gone.
 pub(crate) const SIGNALS: [(&str, &str); 2] = [(SERVICE, "Reloaded"), (ZONES, "InterfaceRemoved")];
 
 fn pattern(instance: &str) -> String {
@@ -24,7 +24,8 @@ async fn zone_of(bus: &Connection, owner: &str, links: &str) -> zbus::Result<Str
     answer.await?.body().deserialize()
 }
 
-/// Calls `method` on the zone `trusted` if the links are bound to the zone `from`; whether it did.
+/// Calls `method` on the `trusted` zone if the links are bound to the zone `from`. Returns whether
+/// it did.
 async fn rebind(
     (bus, owner): (&Connection, &str),
     links: &str,

@@ -18,7 +18,7 @@ pub(crate) struct Manager {
     reload: (&'static str, &'static str),
     /// The argument of that method, if it has one.
     reload_flags: Option<u32>,
-    /// The file and its text, with `INSTANCE` in the place of the instance.
+    /// The drop-in file and its text, with `INSTANCE` as a placeholder.
     file: &'static str,
     text: &'static str,
 }
@@ -28,7 +28,7 @@ pub(crate) const MANAGERS: [Manager; 2] = [
         name: "NetworkManager",
         service: "org.freedesktop.NetworkManager",
         reload: ("/org/freedesktop/NetworkManager", "org.freedesktop.NetworkManager"),
-        // Only the configuration files, not DNS.
+        // Reload only the configuration files, not DNS.
         reload_flags: Some(1),
         file: "/run/NetworkManager/conf.d/knarr-INSTANCE.conf",
         // A section of its own: `unmanaged-devices` would replace the administrator's list.
@@ -39,7 +39,7 @@ pub(crate) const MANAGERS: [Manager; 2] = [
         service: "org.freedesktop.network1",
         reload: ("/org/freedesktop/network1", "org.freedesktop.network1.Manager"),
         reload_flags: None,
-        // The first file by name that matches a link is the one that counts.
+        // networkd uses the first file by name that matches a link.
         file: "/run/systemd/network/00-knarr-INSTANCE.network",
         text: "[Match]\nName=knINSTANCE*\n\n[Link]\nUnmanaged=yes\n",
     },
@@ -50,7 +50,7 @@ impl Manager {
         self.file.replace("INSTANCE", instance).into()
     }
 
-    /// Writes the file and has it read, unless it is there.
+    /// Writes the drop-in file and reloads the manager, unless the file exists.
     pub(crate) async fn exclude(
         &self,
         bus: &Connection,
@@ -70,7 +70,7 @@ impl Manager {
             None => bus.call_method(Some(owner), object, interface, "Reload", &()).await,
         };
         if let Err(error) = reloaded {
-            // Without the file the next attempt reloads again.
+            // Remove the file, so that the next attempt reloads again.
             self.remove_file(instance)?;
             return Err(format!("failed to make {name} read {}: {error}", path.display()));
         }
@@ -90,7 +90,7 @@ impl Manager {
     }
 }
 
-/// systemd-networkd does not run as root, whatever our umask is.
+/// Writes a world-readable file whatever the umask, because systemd-networkd does not run as root.
 fn write_readable(path: &std::path::Path, text: &str) -> std::io::Result<()> {
     let mode = <fs::Permissions as std::os::unix::fs::PermissionsExt>::from_mode;
     if let Some(dir) = path.parent().filter(|dir| !dir.exists()) {

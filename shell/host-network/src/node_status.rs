@@ -15,7 +15,7 @@ use serde_json::json;
 use tokio::sync::broadcast;
 use tracing::{debug, warn};
 
-/// The condition's type. A Node has it only after it was first true.
+/// The condition's type. It is added to a Node only once it first becomes true.
 const CONDITION: &str = "NetworkPolicyUnavailable";
 /// The retry delay after a failed read or write of the Node.
 const RETRY: Duration = Duration::from_secs(1);
@@ -36,7 +36,8 @@ async fn record(
     loop {
         match notices.recv().await {
             Ok(Notice { reason, message }) => {
-                // As the kubelet names its Node, so that `kubectl describe node` finds the Event.
+                // Refer to the Node as the kubelet does, so that `kubectl describe node` finds the
+                // Event.
                 let regarding =
                     json!({"apiVersion": "v1", "kind": "Node", "name": node, "uid": node});
                 let event =

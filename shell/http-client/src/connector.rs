@@ -133,7 +133,7 @@ impl<S: AsyncRead> ReadFilter<S> for Protocol {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match self {
-            // No HTTP/2 response ends with its connection.
+            // HTTP/2 never delimits a response by closing the connection, so no filter is needed.
             Self::Http2 => stream.poll_read(cx, buf),
             Self::Http1 | Self::Http1Proxy => UncleanClose.poll_read(stream, cx, buf),
         }

@@ -24,7 +24,7 @@ const SOCKS_PORT: u16 = 1080;
 pub struct Proxy(Option<Arc<Source>>);
 
 enum Source {
-    /// With the TLS configuration for an HTTPS proxy, which trusts the system's CAs.
+    /// A fixed proxy, with a TLS configuration that trusts the system's CAs in case it uses HTTPS.
     Url(Intercept, Arc<ClientConfig>),
     Environment(Matcher, NoProxy),
 }

@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Body;
 
-/// The input that is compressed for one frame.
+/// The number of input bytes compressed per frame.
 const FRAME_INPUT: usize = 256 << 10;
 
 /// Whether an `Accept-Encoding` value lists gzip with a weight above zero.

@@ -55,7 +55,7 @@ where
     let service = service_fn(move |request: Request<Incoming>| {
         let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let (request, unread) = LingeringBody::wrap(request);
-        // Boxed, or the task of a watch would keep the handler's size until it ends.
+        // Boxed, so that a watch's task does not keep the handler's memory until it ends.
         let (open, response) = (requests.open(), Box::pin(handle(request)));
         let close = close.clone();
         async move {
@@ -115,7 +115,7 @@ fn without_body(response: Response<impl Body>) -> Response<Empty<Bytes>> {
 #[derive(Clone, Default)]
 struct Requests(Arc<watch::Sender<usize>>);
 
-/// Counts one request while it lives.
+/// Counts one request as open until it is dropped.
 struct RequestGuard(Requests);
 
 impl Requests {

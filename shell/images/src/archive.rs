@@ -14,10 +14,10 @@ use crate::blobs::{Blob, Blobs, decompressed};
 use crate::tarball::{self, Kind};
 use crate::{Error, Limits};
 
-/// Deepest nesting of indexes.
+/// The maximum nesting of image indexes.
 const MAX_NESTING: u32 = 4;
 
-/// An image found in an archive, its parts checked against each other.
+/// An image found in an archive, whose parts were checked for consistency.
 pub(crate) struct ArchivedImage {
     /// Names the archive gives it.
     pub(crate) names: Vec<String>,
@@ -80,7 +80,7 @@ fn plain_name(name: &OsStr) -> io::Result<String> {
     plain_join(Path::new(""), Path::new(name))
 }
 
-/// `path` relative to `dir`, without `.` and `..`; never above the archive's top.
+/// Joins `path` to `dir` and resolves `.` and `..`. It cannot escape the archive's root.
 fn plain_join(dir: &Path, path: &Path) -> io::Result<String> {
     let mut plain = dir.to_path_buf();
     for part in path.components() {

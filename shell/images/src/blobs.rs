@@ -64,7 +64,6 @@ impl<W: Write> Write for Hashing<W> {
     }
 }
 
-/// A file from an image archive.
 #[derive(Clone, Debug)]
 pub(crate) struct Blob {
     path: PathBuf,
@@ -86,7 +85,6 @@ impl Blobs {
         Blobs { dir: dir.to_path_buf(), by_name: BTreeMap::new(), links: BTreeMap::new() }
     }
 
-    /// Stores a file.
     pub(crate) fn add(&mut self, name: String, data: &mut dyn Read) -> io::Result<u64> {
         let path = self.dir.join(format!("blob{}", self.by_name.len()));
         let mut out = Hashing::new(File::create_new(&path)?);

@@ -15,7 +15,7 @@ use crate::{Error, io_error};
 
 /// The built-in image's name. No registry can have that domain (RFC 2606).
 pub const OWN_IMAGE: &str = concat!("knarr.invalid/knarr:", env!("CARGO_PKG_VERSION"));
-/// Not by path: an upgrade may have replaced the file.
+/// The running executable. Its own path is not used, because an upgrade may have replaced the file.
 const EXECUTABLE: &str = "/proc/self/exe";
 /// The entry of the auxiliary vector with the address of the dynamic loader; 0 without one.
 const AT_BASE: usize = 7;
@@ -101,7 +101,7 @@ impl Program {
         json!({"Entrypoint": entrypoint, "Env": [format!("LD_PRELOAD={}", libraries.join(":"))]})
     }
 
-    /// Its files as a tar archive.
+    /// The program's files as a tar archive.
     fn layer(&self) -> io::Result<impl Read + use<>> {
         let mut all: Box<dyn Read> = Box::new(entry("knarr", EXECUTABLE.as_ref(), self.length)?);
         for file in self.loader.iter().chain(&self.libraries) {

@@ -23,7 +23,7 @@ use crate::registry::{ATTEMPTS, RegistryError, Repository, pause};
 
 /// The most chunks buffered for the disk.
 const MAX_CHUNKS: usize = 32;
-/// Most URLs of a foreign layer that are tried.
+/// The maximum number of a foreign layer's URLs that are tried.
 const MAX_FOREIGN_URLS: usize = 4;
 
 /// A connection's idle timeout and minimum average rate, in bytes per second.
@@ -33,7 +33,7 @@ struct TransferLimits {
 }
 
 const REGISTRY: TransferLimits = TransferLimits { silence: Duration::from_secs(60), rate: 0 };
-/// Stricter for a peer, since the registry is the fallback.
+/// The limits for a peer. They are stricter, since the registry is the fallback.
 const PEER: TransferLimits = TransferLimits { silence: Duration::from_secs(3), rate: 5 << 20 };
 
 /// A partly downloaded blob.
@@ -160,11 +160,11 @@ pub(crate) async fn begin(
     Ok((partial.length > 0).then_some(peer))
 }
 
-/// Fetches a blob from the first repository that has it, else from the URLs of its descriptor; the
-/// file with its bytes, checked.
+/// Fetches a blob from the first repository that has it, or else from its descriptor's URLs.
+/// Returns the verified file.
 ///
 /// # Errors
-/// No repository gives it, or it has another digest or length; only what is right so far is kept.
+/// If no source has the blob, or its digest or length is wrong. Only valid partial data is kept.
 pub(crate) async fn download(
     repositories: &[Repository],
     blob: &Descriptor,

@@ -27,7 +27,7 @@ pub(crate) use self::registries::hosts_of_registries;
 use crate::registry::RegistryError;
 use crate::tls::read_limited;
 
-/// Longest file that is read.
+/// The maximum size of a configuration file.
 const MAX_FILE: u64 = 1 << 20;
 
 /// A registry or a mirror.
@@ -35,7 +35,7 @@ const MAX_FILE: u64 = 1 << 20;
 pub(crate) struct Host {
     /// `https://host[:port]/v2`, without a slash at the end.
     pub(crate) base: String,
-    /// Whether it is the registry itself, and not a mirror.
+    /// Whether this is the registry itself, and not a mirror.
     pub(crate) own: bool,
     /// Whether a mirror gets the credentials for the registry. containerd has no such setting: it
     /// sends them to every mirror.
@@ -44,7 +44,7 @@ pub(crate) struct Host {
     pub(crate) tls_first: bool,
     /// Whether a server on the loopback may have any certificate.
     pub(crate) trusts_loopback: bool,
-    /// Whether tags may be resolved there.
+    /// Whether tags may be resolved on this host.
     pub(crate) resolve: bool,
     /// PEM files of authorities trusted beside the system's.
     pub(crate) ca: Vec<PathBuf>,
@@ -56,7 +56,7 @@ pub(crate) struct Host {
     pub(crate) headers: Vec<(String, String)>,
     /// The host's own credentials, for pulls that have none for it.
     pub(crate) credentials: Option<AuthConfig>,
-    /// The name of the repository there, if it is another.
+    /// The repository's name on this host, if it differs.
     pub(crate) repository: Option<String>,
 }
 
@@ -127,7 +127,7 @@ fn default_host(host: Host, registry: &str, scheme: Scheme) -> Host {
     Host { base, own: true, tls_first, trusts_loopback, ..host }
 }
 
-/// Whether the port of a plain HTTP URL may speak TLS nevertheless.
+/// Whether the port of an `http://` URL might speak TLS anyway.
 fn may_be_tls(base: &str) -> bool {
     base.starts_with("http:") && authority(base).is_some_and(|own| !own.ends_with(":80"))
 }
@@ -211,7 +211,7 @@ fn certificate_files(folder: &Path) -> Option<Host> {
     })
 }
 
-/// A URL of a file in full: with a scheme, with `/v2` unless the file says that its path is whole.
+/// Expands a host URL: adds a scheme, and `/v2` unless `override_path` is set.
 fn base(url: &str, scheme: Scheme, whole_path: bool) -> String {
     let url = url.trim_end_matches('/');
     let url = match url.contains("://") {

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 
 use crate::unpack::{open_in, root_of, set_times};
 
-/// The file beside an unpacked layer that lists them, each ended by a zero byte.
+/// The file beside an unpacked layer that lists its implicit directories, NUL-terminated.
 const LIST: &str = "implied";
 
 /// Records the directories that have no entry in a layer, parents first.
@@ -28,7 +28,7 @@ pub(crate) fn record(layer: &Path, folders: &[PathBuf]) -> io::Result<()> {
     fs::write(layer.join(LIST), list)
 }
 
-/// Copies the metadata of those directories from the layers `below`, lowest first.
+/// Copies the metadata of a layer's implicit directories from the layers `below` (lowest first).
 pub(crate) fn inherit(layer: &Path, below: &[PathBuf]) -> io::Result<()> {
     let list = match fs::read(layer.join(LIST)) {
         Ok(list) => list,

@@ -82,7 +82,7 @@ impl Store {
             if let Some(image) = self.adopt(&arrival, dir)? {
                 return Ok(image);
             }
-            // An existing layer was removed meanwhile.
+            // An existing layer was removed meanwhile, so unpack it too.
             self.unpack_layers(found, dir, stop)?;
         }
         Err(Error::Archive("the image's layers were removed concurrently".to_owned()))

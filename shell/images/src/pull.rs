@@ -41,11 +41,12 @@ use crate::{Error, io_error};
 const PARALLEL_LAYERS: usize = 3;
 /// The maximum number of layers, as in Docker; overlayfs supports few more.
 const MAX_LAYERS: usize = 127;
-/// Deepest nesting of indexes.
+/// The maximum nesting of image indexes.
 const MAX_NESTING: u32 = 4;
 /// Partial downloads are deleted after this time.
 pub(crate) const MAX_LEFT_AGE: Duration = Duration::from_secs(24 * 3600);
-/// How often a pull restarts because another process removed a layer that it needs.
+/// The maximum number of times that a pull restarts because another process removed a layer that it
+/// needs.
 pub(crate) const MAX_ROUNDS: u32 = 3;
 
 /// The state of a layer during a pull.
@@ -118,7 +119,6 @@ struct Inner {
     unpackers: Arc<Semaphore>,
 }
 
-/// A pull in progress.
 struct Pull {
     inner: Arc<Inner>,
     /// The reference, with its digest.
@@ -335,8 +335,8 @@ fn digest_or_tag(reference: &Reference) -> &str {
     reference.digest.as_deref().or(reference.tag.as_deref()).unwrap_or("latest")
 }
 
-/// Resolves a reference to a digest with HEAD; `None` if the first host that has an answer rejects
-/// HEAD or names no digest.
+/// Resolves a reference to a digest with HEAD; `None` if the first host that responds rejects HEAD
+/// or returns no digest.
 async fn resolve(
     repositories: &[Repository],
     reference: &Reference,
@@ -349,7 +349,7 @@ async fn resolve(
                 return Ok(reference.digest.clone().or(digest));
             }
             // Some registries do not support HEAD. The GET that follows must then prove access,
-            // also for a digest whose image is in the store.
+            // even if the digest's image is already in the store.
             Err(error @ RegistryError::Status(400..500, _)) if !error.is_transient() => {
                 return Ok(None);
             }

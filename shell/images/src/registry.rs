@@ -36,9 +36,9 @@ pub(crate) const ATTEMPTS: u32 = 5;
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 /// The longest `Retry-After` that is honoured.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
-/// The characters of a registry's error message that are shown.
+/// The maximum number of characters shown of a registry's error message.
 const MAX_MESSAGE: usize = 300;
-/// Longest manifest, as the specification recommends.
+/// The maximum size of a manifest, as the specification recommends.
 const MAX_MANIFEST: usize = 4 << 20;
 const MAX_TOKEN: usize = 1 << 20;
 const MAX_COMPLAINT: usize = 64 << 10;
@@ -112,7 +112,7 @@ pub(crate) struct Repository {
     /// `?ns=` for mirrors, so that one may serve several registries.
     query: String,
     credentials: Option<AuthConfig>,
-    /// There are credentials, and this mirror does not get them.
+    /// Whether the pull has credentials that this mirror must not get.
     withholds_credentials: bool,
     /// `host.base` with the scheme that the server was found to use.
     base: OnceCell<String>,

@@ -23,7 +23,7 @@ use crate::{Error, Limits, implicit_dirs, io_error, unpack};
 
 /// The suffix of retained layer blobs.
 const BLOB: &str = ".blob";
-/// The names are stored twice, because they cannot be rebuilt. The first copy is preferred.
+/// The two copies of the name index, which cannot be rebuilt. The first is preferred.
 const NAME_FILES: [&str; 2] = ["names.json", "names.backup.json"];
 
 /// A local image store below one directory. Calls block; several processes may share it.
@@ -407,7 +407,6 @@ impl Store {
         Ok(dir.to_path_buf())
     }
 
-    /// Syncs the store's file system.
     fn sync(&self) -> Result<(), Error> {
         let sync = || -> io::Result<()> { Ok(rustix::fs::syncfs(File::open(&self.root)?)?) };
         sync().map_err(io_error("write to the image store"))
@@ -451,7 +450,7 @@ impl Store {
         if let Some(names) = self.intact_names()? {
             return Ok(names);
         }
-        // Only a repair may replace a file that cannot be parsed: it keeps that file.
+        // Only a repair may replace an unparsable file, because it keeps a copy.
         match self.name_file(NAME_FILES[0])? {
             repair::StateFile::Damaged => Err(damaged(&self.root.join(NAME_FILES[0]))),
             _ => Ok(Names::new()),

@@ -15,10 +15,9 @@ use crate::pax;
 
 const BLOCK: usize = 512;
 
-/// Longest extension header: paths, links and attributes of one entry.
+/// The maximum size of an extension header, which holds one entry's paths, links and attributes.
 const MAX_EXTENSION: u64 = 1 << 20;
 
-/// An entry's type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     File,
@@ -191,7 +190,7 @@ impl Extensions {
         })
     }
 
-    /// A PAX number; a fraction of a second is cut off.
+    /// Parses a numeric PAX record, truncating any fraction of a second.
     fn number(&self, key: &str) -> io::Result<Option<i64>> {
         let Some(value) = self.pax.get(key) else { return Ok(None) };
         let text = std::str::from_utf8(value).unwrap_or_default();

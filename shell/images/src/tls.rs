@@ -12,7 +12,7 @@ use rustls::ClientConfig;
 use crate::hosts::Host;
 use crate::registry::RegistryError;
 
-/// Longest PEM file.
+/// The maximum size of a PEM file.
 const MAX_PEM: u64 = 4 << 20;
 
 /// Whether servers' certificates are verified.
@@ -61,8 +61,8 @@ pub(crate) fn read_limited(file: &Path, limit: u64) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Whether a handshake failed within TLS, as over a certificate, rather than because the server
-/// speaks something else.
+/// Whether a handshake failed within TLS, for example on a certificate, and not because the server
+/// does not speak TLS.
 pub(crate) fn is_tls_failure(error: &(dyn Error + 'static)) -> bool {
     if let Some(error) = error.downcast_ref::<rustls::Error>() {
         return !matches!(error, rustls::Error::InvalidMessage(_));

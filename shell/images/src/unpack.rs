@@ -52,7 +52,7 @@ pub(crate) fn unpack(stream: impl Read, into: &Path, limits: Limits) -> io::Resu
     let Limits { bytes: left, names, .. } = limits;
     let mut layer = Layer { root: root_of(into)?, left, names, folders: BTreeMap::new() };
     tarball::read_entries(stream, limits.entries, |entry, data| layer.add(&entry, data))?;
-    // Last: filling a folder changes its time.
+    // Set directory mtimes last, because adding entries changes them.
     for (dir, mtime) in &layer.folders {
         let Some(mtime) = mtime else { continue };
         if let Ok(fd) = layer.open(dir, OFlags::PATH | OFlags::DIRECTORY) {
@@ -88,8 +88,8 @@ fn clean(name: &OsStr) -> io::Result<PathBuf> {
     Ok(clean)
 }
 
-/// Attempts of openat2, which fails during concurrent renames and mounts.
-const MAX_ASKED: usize = 1_000;
+/// The number of attempts of openat2, which fails during concurrent renames and mounts.
+const MAX_OPEN_ATTEMPTS: usize = 1_000;
 
 /// Opens a path with `root` as the root directory (`RESOLVE_IN_ROOT`).
 pub(crate) fn open_in(root: &OwnedFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
@@ -97,8 +97,8 @@ pub(crate) fn open_in(root: &OwnedFd, path: &Path, flags: OFlags) -> Result<Owne
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
     let flags = flags | OFlags::CLOEXEC;
     let ask = || rustix::fs::openat2(root, path, flags, Mode::empty(), limit);
-    // A rename or mount anywhere makes the kernel give up on a `..` (openat2(2)).
-    let mut asked = (0..MAX_ASKED).map(|_| ask());
+    // A rename or mount anywhere makes the kernel fail a lookup of `..` (openat2(2)).
+    let mut asked = (0..MAX_OPEN_ATTEMPTS).map(|_| ask());
     asked.find(|found| !matches!(found, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
 }
 
@@ -139,7 +139,7 @@ impl Layer {
         Ok(self.open(path, OFlags::PATH | OFlags::DIRECTORY)?)
     }
 
-    /// Remembers a folder with its time.
+    /// Records a directory and its mtime.
     fn record_folder(&mut self, folder: PathBuf, mtime: Option<i64>) -> io::Result<()> {
         let length = folder.as_os_str().len();
         match self.folders.insert(folder, mtime) {
@@ -250,7 +250,8 @@ impl Layer {
     }
 }
 
-/// Owner before mode (a change of owner clears set-user-id), attributes last (so does writing).
+/// Sets the owner before the mode, because chown clears set-user-id. Extended attributes come last,
+/// because chown and writes clear file capabilities.
 fn set_metadata(fd: &OwnedFd, entry: &Entry) -> io::Result<()> {
     let (uid, gid) = (Uid::from_raw(entry.uid), Gid::from_raw(entry.gid));
     rustix::fs::fchown(fd, Some(uid), Some(gid))?;
@@ -461,7 +462,7 @@ mod tests {
         });
     }
 
-    /// As containerd does, which resolves the parent of an entry in the layer and makes it.
+    /// Matches containerd, which resolves an entry's parent within the layer and creates it.
     #[test]
     fn missing_symlink_target_directories_are_created_in_the_layer() {
         require_root();

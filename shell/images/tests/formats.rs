@@ -1,4 +1,4 @@
-//! Images that Go's tools write and containerd runs.
+//! Tests the image formats that Go's tools write and containerd accepts.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Archives, honest and hostile: what the store keeps of them.
+//! Imports of valid and malicious archives.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,7 +21,7 @@ const DIR: tar::EntryType = tar::EntryType::Directory;
 const LINK: tar::EntryType = tar::EntryType::Symlink;
 const HARD: tar::EntryType = tar::EntryType::Link;
 
-/// A tar of rows; names go in as they are, however bad.
+/// Builds a tar from rows. Names are written unchanged, even invalid ones.
 fn tar_of(rows: &[Row<'_>]) -> Vec<u8> {
     let mut out = tar::Builder::new(Vec::new());
     for (kind, name, text) in rows {
@@ -83,7 +83,7 @@ fn docker(name: &str, layers: &[Vec<u8>]) -> Vec<u8> {
     files(&all)
 }
 
-/// An OCI layout in a tar; the layer blobs are given as stored, beside the layers.
+/// Builds an OCI layout tar. `stored` has each layer's blob as it is stored.
 fn oci(name: &str, layers: &[Vec<u8>], stored: &[Vec<u8>]) -> Vec<u8> {
     let config = config_of(layers);
     let blob = |bytes: &[u8]| format!("blobs/sha256/{}", sha(bytes));
@@ -129,7 +129,7 @@ impl World {
         PathBuf::from(&self.store.unpacked(name).unwrap().rootfs.lower[0])
     }
 
-    /// Every file of the store but the locks, relative.
+    /// The relative paths of all files in the store, except locks.
     fn contents(&self) -> Vec<String> {
         fn walk(dir: &Path, into: &mut Vec<String>) {
             for entry in fs::read_dir(dir).unwrap().flatten() {
@@ -179,7 +179,7 @@ fn docker_and_oci_archives_of_an_image_have_the_same_id() {
     assert!(!bottom.exists());
 }
 
-/// An archive that is read only while nobody has the store's lock.
+/// An archive reader that requires the store's lock to be free.
 struct Unlocked<'a>(&'a [u8], PathBuf);
 
 impl Read for Unlocked<'_> {
@@ -244,7 +244,7 @@ fn hostile_archives_are_refused_and_leave_nothing() {
     assert_eq!(fs::read_to_string(world.dir.path().join("outside")).unwrap(), "untouched");
 }
 
-/// Images of Nix, kaniko and bazel write their names so.
+/// Nix, kaniko and bazel write absolute entry names.
 #[test]
 fn absolute_entry_names_are_relative_to_the_image_root() {
     let world = world();
@@ -264,7 +264,7 @@ fn absolute_entry_names_are_relative_to_the_image_root() {
     assert_eq!(fs::read_to_string(outside).unwrap(), "untouched");
 }
 
-/// `tmp/x` without an entry for `tmp`: it is as the layer below has it.
+/// With `tmp/x` but no entry for `tmp`, that directory gets the lower layer's metadata.
 #[test]
 fn implied_directories_inherit_metadata_from_lower_layers() {
     let world = world();
@@ -345,7 +345,7 @@ fn symlinks_in_a_layer_cannot_redirect_writes_outside_it() {
     world.store.import(docker("a", &[layer]).as_slice(), None).unwrap();
     assert_eq!(fs::read_to_string(&outside).unwrap(), "untouched");
     assert_eq!(fs::read_to_string(world.top_layer("a").join("outside")).unwrap(), "evil");
-    // A folder of the same name as on the node is meant within the layer, and is made there.
+    // An absolute link target resolves within the layer, even if the node has that directory.
     let through = tar_of(&[(LINK, "abs", dir), (FILE, "abs/outside", "evil")]);
     world.store.import(docker("b", &[through]).as_slice(), None).unwrap();
     assert_eq!(fs::read_to_string(&outside).unwrap(), "untouched");

@@ -1,4 +1,4 @@
-//! Layers from other nodes, which send what they like.
+//! Pulls of layers from untrusted peers.
 
 use std::collections::BTreeMap;
 use std::fs;

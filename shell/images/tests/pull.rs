@@ -1,4 +1,4 @@
-//! Pulls from registries that break off, lie, ask for proofs and send elsewhere.
+//! Pulls from registries that disconnect, send wrong data, require authentication or redirect.
 
 use std::fs;
 use std::path::PathBuf;
@@ -376,7 +376,7 @@ async fn cancelled_pull_does_not_block_the_next_pull() {
     let gate = std::sync::Mutex::new(received);
     let fake = Fake::serve(move |request| {
         if request.path.contains(&part) && request.header("range").is_empty() {
-            // Silent until the pull is over.
+            // Stall until the pull is over.
             let _ = gate.lock().unwrap().recv();
         }
         image.reply(request)

@@ -95,7 +95,7 @@ async fn certs_directory_without_hosts_toml_is_read_like_docker() {
     let (world, fake) = (world(), tls_registry(SELF_SIGNED, Clients::MustShow(CA)));
     let registry = fake.address.to_string();
     world.configure(&registry, &[("ca.crt", CA), ("client.cert", V1), ("client.key", KEY)]);
-    // Neither verification nor TLS is given up.
+    // Neither certificate verification nor TLS may be skipped as a fallback.
     let error = world.pull_as_user(&fake.name("a:1")).await.unwrap_err();
     assert!(error.contains("https://") && error.contains("UnknownIssuer"), "{error}");
     world.configure(&registry, &[("other.crt", SELF_SIGNED)]);

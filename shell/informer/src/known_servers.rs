@@ -26,7 +26,7 @@ const MAX_SERVERS: usize = 16;
 #[derive(Debug)]
 pub struct KnownServers {
     configured: String,
-    /// Comma-separated URLs, the latest first.
+    /// The discovered servers' URLs, comma-separated, the latest first.
     learned: String,
     /// Persists `learned` across restarts.
     file: Option<PathBuf>,

@@ -23,7 +23,7 @@ use crate::now;
 const MAX_EVENTS: usize = 1 << 16;
 /// Dropped Events per log line.
 const WARN_EVERY: u64 = 1000;
-/// Events written at the same time.
+/// The maximum number of concurrent Event writes.
 const MAX_REQUESTS: usize = 16;
 /// Attempts to write an Event while the server is unreachable, and the delay between them.
 const MAX_TRIES: usize = 12;

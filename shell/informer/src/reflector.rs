@@ -12,7 +12,7 @@ use tracing::warn;
 
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LAST_RETRY: Duration = Duration::from_secs(10);
-/// A watch that the server closes sooner has failed.
+/// A watch that the server closes sooner than this counts as failed.
 const SHORTEST_WATCH: Duration = Duration::from_secs(1);
 
 pub(crate) type Sender = mpsc::Sender<(Resource, Change)>;
@@ -84,7 +84,7 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
     };
     let mut cursor = Cursor::default();
     let first = Backoff::new(FIRST_RETRY, LAST_RETRY);
-    // For watches that are refused, and for those that fail once open.
+    // Separate back-offs for watches that are refused and for those that fail once open.
     let (mut backoff, mut reopening) = (first.clone(), first.clone());
     while !send.is_closed() {
         let (query, begins) = cursor.begin(restart.asked());
@@ -117,8 +117,8 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
     }
 }
 
-/// Passes a watch on until it ends. Returns how long it must have lasted to be reopened without a
-/// pause, or `None` if the receiver is gone.
+/// Forwards a watch's events until it ends. Returns how long the watch must have lasted to be
+/// reopened without a back-off, or `None` if the receiver is gone.
 async fn forward_events(
     mut stream: WatchStream,
     resource: Resource,

@@ -13,7 +13,7 @@ use tracing::warn;
 
 use crate::reflector::{Scope, Sender, reflect};
 
-/// Changes between a reflector and its cache.
+/// The capacity of the channel between a reflector and its cache.
 const MAX_ITEMS: usize = 64;
 
 /// The shared informers of one identity; clones share them. An informer starts with its first

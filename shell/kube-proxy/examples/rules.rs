@@ -31,7 +31,7 @@ fn service(at: usize) -> Change {
     ))
 }
 
-/// Two endpoints; `third` is the last digit of the second one.
+/// An EndpointSlice with two endpoints; `third` is the last digit of the second one's address.
 fn slice(at: usize, third: usize) -> Change {
     let (high, low) = (at / 250, at % 250 + 1);
     put(format!(
@@ -93,7 +93,7 @@ fn script(changes: &[(knarr_api_core::Resource, Change)]) -> String {
         let body = format!("type {key}{data}; elements = {{ {elements} }}");
         writeln!(out, "{word} {set} {{ {body} }}").expect("a string takes it");
     }
-    // `nft` has no word for the random number as a key of type mark: the chains stay empty.
+    // `nft` has no syntax for a random number as a key of type mark, so the chains stay empty.
     for chain in &delta.chains {
         writeln!(out, "chain {} {{ }}", chain.name).expect("a string takes it");
     }

@@ -27,7 +27,7 @@ const MAX_REQUEST: usize = 8 << 10;
 
 /// The proxy's health and metrics.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct ProxyStatus {
     last: AtomicU64,
     healthy: AtomicBool,
     failures: AtomicU64,
@@ -35,7 +35,7 @@ pub(crate) struct Told {
     endpoint_changes: AtomicU64,
 }
 
-impl Told {
+impl ProxyStatus {
     /// Records a successful sync.
     pub(crate) fn synced(&self, took: Duration) {
         observe(kube_proxy::kubeproxy_sync_proxy_rules_duration_seconds, &[], took.as_secs_f64());
@@ -81,9 +81,9 @@ impl Told {
 #[derive(Clone)]
 pub(crate) enum Subject {
     /// The proxy itself, at the one path that is served.
-    Proxy(&'static str, Arc<Told>),
+    Proxy(&'static str, Arc<ProxyStatus>),
     /// A Service's local endpoints, at any path.
-    Service(watch::Receiver<LocalEndpoints>, Arc<Told>),
+    Service(watch::Receiver<LocalEndpoints>, Arc<ProxyStatus>),
 }
 
 /// The status, extra headers and body for a path, for a client of this family.
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn healthz_follows_syncs_and_metrics_have_upstream_names() {
-        let told = Arc::new(Told::default());
+        let told = Arc::new(ProxyStatus::default());
         let healthz = Subject::Proxy(HEALTHZ, told.clone());
         assert_eq!(page(&healthz, HEALTHZ, Family::V4).0, 503, "nothing is loaded yet");
         told.synced(Duration::from_millis(3));
@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn service_health_check_fails_when_the_proxy_is_unhealthy() {
         let local = LocalEndpoints { service: Key::new("a", "web"), counts: [2, 0] };
-        let told = Arc::new(Told::default());
+        let told = Arc::new(ProxyStatus::default());
         let subject = Subject::Service(watch::channel(local).1, told.clone());
         told.synced(Duration::ZERO);
         assert_eq!(page(&subject, "/", Family::V4).0, 200);

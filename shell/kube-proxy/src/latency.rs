@@ -5,19 +5,21 @@ use knarr_metrics::{kube_proxy, observe};
 use knarr_reconcile_core::Change;
 
 const ANNOTATION: &[u8] = br#""endpoints.kubernetes.io/last-change-trigger-time":""#;
-/// Changes beyond these are not measured while commits fail.
+/// The maximum number of pending trigger times. Further changes are not measured while commits
+/// fail.
 const MAX_PENDING: usize = 4096;
 
 /// The trigger times of changes that are not committed yet.
 #[derive(Default)]
 pub(crate) struct TriggerTimes {
     pending: Vec<Timestamp>,
-    /// Whether the watch has passed its list, whose slices changed at any time before.
+    /// Whether the initial list is complete. Its slices changed at unknown times, and are not
+    /// measured.
     is_synced: bool,
 }
 
 impl TriggerTimes {
-    /// Notes a change of the EndpointSlices.
+    /// Records the trigger time of an EndpointSlice change.
     pub(crate) fn note(&mut self, change: &Change) {
         match change {
             Change::Restarted(_) => self.is_synced = false,
@@ -29,7 +31,7 @@ impl TriggerTimes {
         }
     }
 
-    /// The kernel has the rules for all changes so far.
+    /// Records the latency of all pending changes, whose rules are now in the kernel.
     pub(crate) fn committed(&mut self) {
         for time in self.pending.drain(..) {
             let seconds = knarr_informer::now().duration_since(time).as_secs_f64().max(0.0);
@@ -38,7 +40,7 @@ impl TriggerTimes {
     }
 }
 
-/// Searches the JSON instead of parsing it a second time.
+/// A slice's last-change-trigger-time annotation, found by search to avoid parsing the JSON twice.
 fn trigger_time(slice: &[u8]) -> Option<Timestamp> {
     let value = &slice[memchr::memmem::find(slice, ANNOTATION)? + ANNOTATION.len()..];
     str::from_utf8(&value[..memchr::memchr(b'"', value)?]).ok()?.parse().ok()

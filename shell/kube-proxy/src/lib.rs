@@ -93,7 +93,7 @@ pub async fn run(
     run_with(config, listeners, informers, drain, None).await
 }
 
-/// The same in the place of upstream's kube-proxy, whose rules go once these are in force.
+/// Like [`run`], but also removes the rules of upstream's kube-proxy once its own are in place.
 ///
 /// # Errors
 /// As [`run`].

@@ -19,7 +19,7 @@ use tokio::task::AbortHandle;
 use tracing::{info, warn};
 
 use crate::ProxyConfig;
-use crate::health_server::{self, Told};
+use crate::health_server::{self, ProxyStatus};
 use crate::latency::TriggerTimes;
 
 /// The delay after a failed commit.
@@ -49,12 +49,12 @@ pub struct Proxy {
     nodes_changed: bool,
     /// Whether the kernel has the current rules.
     loaded: bool,
-    /// The reserved ports whose captured flows have been removed.
+    /// The reserved ports whose stale conntrack entries have been deleted.
     released: Option<ReservedPorts>,
     retry: Option<tokio::time::Instant>,
     health: BTreeMap<u16, HealthPort>,
     health_ports: BTreeMap<Key, u16>,
-    told: Arc<Told>,
+    told: Arc<ProxyStatus>,
     trigger_times: TriggerTimes,
     too_large: BTreeSet<Key>,
 }
@@ -98,16 +98,16 @@ impl Proxy {
         self.table.watch()
     }
 
-    /// Loads the whole table again. UDP flows that began without it were not translated and would
-    /// stay so, which is why every Service counts as changed.
+    /// Reloads the whole table. UDP flows that began while it was missing were not NATed and would
+    /// stay so, so every Service counts as changed.
     pub(crate) async fn reload(&mut self) {
         self.loaded = false;
         self.changed.extend(self.services.iter().map(|(key, _)| key.clone()));
         self.commit().await;
     }
 
-    /// Its health and metrics.
-    pub(crate) fn status(&self) -> Arc<Told> {
+    /// The proxy's health and metrics.
+    pub(crate) fn status(&self) -> Arc<ProxyStatus> {
         self.told.clone()
     }
 
@@ -186,8 +186,8 @@ impl Proxy {
         Ok(true)
     }
 
-    /// Deletes the UDP flows to removed endpoints, and those that began before a port was reserved
-    /// or under an earlier release.
+    /// Deletes stale UDP conntrack entries: those to removed endpoints, and those that capture a
+    /// reserved port.
     fn forget_flows(&mut self, changed: &BTreeSet<Key>) {
         let udp = |key: &&Key| {
             let ports = self.services.get(key).into_iter().flat_map(|service| &service.ports);

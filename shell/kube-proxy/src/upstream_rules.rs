@@ -8,13 +8,14 @@ use std::process::{Command, Stdio};
 
 use tracing::{info, warn};
 
-/// Built-in chains jump to these, so they are emptied.
+/// The entry chains. Built-in chains jump to them, so they are flushed instead of deleted.
 const ENTRY_CHAINS: [&str; 4] =
     ["KUBE-SERVICES", "KUBE-NODEPORTS", "KUBE-EXTERNAL-SERVICES", "KUBE-PROXY-FIREWALL"];
 /// The prefixes of the chains of one Service or endpoint.
 const SERVICE_CHAINS: [&str; 5] = ["KUBE-SVC-", "KUBE-SVL-", "KUBE-EXT-", "KUBE-FW-", "KUBE-SEP-"];
 
-/// Blocks. A failure is logged: the proxy works without this until an endpoint changes.
+/// Removes the rules; this blocks. A failure is only logged, because the proxy still works until an
+/// endpoint changes.
 pub(crate) fn remove() {
     let results = [
         ("iptables", remove_chains("iptables")),

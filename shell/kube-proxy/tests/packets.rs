@@ -1,6 +1,5 @@
-//! Real packets through a node's table: a node, two Pods and an outside machine, each in a network
-//! namespace of its own. Needs root (network namespaces). A namespace goes with its thread, and its
-//! links and tables with it.
+//! Sends real packets through a node's nftables table: a node, two Pods and an outside machine,
+//! each in its own network namespace. Needs root.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};

@@ -54,7 +54,7 @@ enum Source {
 }
 
 impl Authenticator {
-    /// Runs nothing yet. A server without TLS gets no credentials.
+    /// An authenticator that has run no plugin yet. A server without TLS gets no credentials.
     pub fn new(config: &Kubeconfig) -> Self {
         if config.transport.plaintext {
             return Self::default();
@@ -100,7 +100,7 @@ fn bearer(token: &str) -> String {
     format!("Bearer {}", token.trim())
 }
 
-/// Keeps the previous token if the file is empty or cannot be read.
+/// Reads the token file. Keeps the previous token if the file is empty or unreadable.
 fn read_token(file: &str, previous: &Credentials) -> Credentials {
     let authorization = match std::fs::read_to_string(file) {
         Ok(token) if !token.trim().is_empty() => Some(bearer(&token)),

@@ -149,7 +149,7 @@ impl Kubeconfig {
     }
 }
 
-/// Components read their kubeconfig again every few seconds.
+/// Logs a warning only once, because components reread their kubeconfig every few seconds.
 fn warn_once(warning: String) {
     static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     if lock(&LOGGED).insert(warning.clone()) {

@@ -91,7 +91,7 @@ fn target(file: &Path) -> io::Result<PathBuf> {
     })
 }
 
-/// A device such as `/dev/null` must not be replaced or locked.
+/// Whether a file is special, such as `/dev/null`, and so must not be replaced or locked.
 fn is_special(file: &Path) -> bool {
     fs::metadata(file).is_ok_and(|metadata| !metadata.is_file())
 }
@@ -102,7 +102,7 @@ fn write_next(file: &Path, next: &Path, bytes: &[u8], mode: Mode) -> io::Result<
     let new = written.metadata()?;
     if (new.uid(), new.gid()) != (old.uid(), old.gid()) {
         let changed = fchown(&written, Some(old.uid()), Some(old.gid()));
-        // An ordinary user cannot give away a new file, such as one in /tmp.
+        // An ordinary user cannot chown a new file, such as one in /tmp.
         if old.is_file() {
             changed?;
         }
@@ -136,7 +136,8 @@ pub fn modify<T>(
             locks.push(Lock::take(file).map_err(|error| failed(&Lock::path(file), error))?);
         }
     }
-    // `knarr up` locks the target of a symlink. One in a read-only directory needs no lock.
+    // Lock the symlink's target too, as `knarr up` does. A file in a read-only directory needs no
+    // lock.
     let files = sources.files().iter().map(Path::new);
     let targets = |links| {
         let files = files.clone().filter(|file| file.is_symlink() == links && !is_special(file));

@@ -7,7 +7,7 @@ use std::path::Path;
 use knarr_kubeconfig::{Authenticator, Kubeconfig};
 use knarr_kubeconfig_core::PluginPolicy;
 
-/// Returns the number of its runs as the token.
+/// A credential plugin whose token is the number of times it has run.
 const PLUGIN: &str = r#"#!/bin/sh
 echo "$KUBERNETES_EXEC_INFO" >> "$0.log"
 echo "{\"status\": {\"token\": \"$1$SUFFIX$(wc -l < "$0.log")\"}}"

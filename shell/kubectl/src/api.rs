@@ -24,14 +24,14 @@ use crate::{console, files, watch};
 
 pub(crate) const JSON: &str = "application/json";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Upstream's limit for `Retry-After`, and Go's for redirects.
+/// The maximum number of attempts: upstream's limit for `Retry-After`, and Go's for redirects.
 const MAX_ATTEMPTS: usize = 10;
 
 /// Nothing watches an idle connection between requests, so it is reused only for a short time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs on the threads that wait for it. It is never dropped, because threads that read standard
-/// input outlive the command.
+/// The async runtime, driven by the threads that block on it. It is never dropped, because threads
+/// that read standard input outlive the command.
 pub(crate) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_all().build().expect("the process can open an epoll instance")
@@ -47,7 +47,6 @@ pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
 
 type Response = http::Response<Incoming>;
 
-/// One request.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     method: Method,
@@ -159,7 +158,7 @@ impl Api {
         }))
     }
 
-    /// How many different warnings the server has sent.
+    /// The number of distinct warnings that the server has sent.
     pub(crate) fn warning_count(&self) -> usize {
         lock(&self.warnings).len()
     }
@@ -239,7 +238,7 @@ impl Api {
         let response = block_until(request.deadline, self.forward(built)).flatten();
         self.log(6, || {
             let status = response.as_ref().map(|it| it.status().to_string()).unwrap_or_default();
-            // From level 7 on, the request has a line of its own.
+            // From `-v=7` on, the request is logged on a line of its own.
             let request = match self.verbosity {
                 6 => format!(" verb=\"{method}\" url={url:?}"),
                 _ => String::new(),
@@ -321,7 +320,6 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Value> {
         .map_err(|why| format!("the server's response is not JSON: {why}"))?)
 }
 
-/// The body of a response.
 pub(crate) struct Body {
     incoming: Incoming,
     is_gzip: bool,

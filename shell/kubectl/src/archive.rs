@@ -27,13 +27,14 @@ pub(crate) fn pack(out: impl Write, local: &Path, name: &str) -> io::Result<()> 
     archive.into_inner()?.flush()
 }
 
-/// Only an empty directory has an entry, so that those in the container keep their mode and owner.
+/// Appends a file or tree. Only empty directories get an entry, so that existing ones in the
+/// container keep their mode and owner.
 fn append(archive: &mut Builder<impl Write>, local: &Path, name: &Path) -> io::Result<()> {
     let metadata = fs::symlink_metadata(local)?;
     if metadata.is_file() {
         let mut header = Header::new_gnu();
         header.set_metadata(&metadata);
-        // The header has the size, so what is written to the file meanwhile is left out.
+        // The size is already in the header, so data appended to the file meanwhile is left out.
         let mut content = File::open(local)?.take(metadata.len());
         archive.append_data(&mut header, name, &mut content)?;
         let shrank = || io::Error::other(format!("{local:?} shrank while it was being copied"));
@@ -50,7 +51,7 @@ fn append(archive: &mut Builder<impl Write>, local: &Path, name: &Path) -> io::R
     })
 }
 
-/// Fails once it has read the bytes of its budget.
+/// A reader that fails once its byte budget is used up.
 struct Limited<'a, R> {
     reader: R,
     budget: &'a Cell<u64>,
@@ -188,7 +189,7 @@ mod tests {
 
     #[test]
     fn file_shorter_than_its_reported_size_is_an_error() {
-        // Every file of sysfs claims a page.
+        // Every sysfs file reports a size of one page, but has less content.
         let error = pack(io::sink(), Path::new("/sys/devices/system/cpu/online"), "a").unwrap_err();
         assert!(error.to_string().contains("shrank"), "{error}");
     }

@@ -87,7 +87,7 @@ pub(crate) fn print(text: &str) {
     print_bytes(text.as_bytes());
 }
 
-/// The same for output that may be binary, which a pipe gets unchanged.
+/// Like [`print()`], for output that may be binary, which a pipe gets unchanged.
 pub(crate) fn print_bytes(bytes: &[u8]) {
     if *IS_TERMINAL {
         write(escape_all(&String::from_utf8_lossy(bytes)).as_bytes())

@@ -19,10 +19,9 @@ use crate::discovery::Discovery;
 /// The built-in types.
 pub(crate) static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::builtin);
 
-/// Separates a knarr server's URL from the moment of `--at`.
+/// Separates a knarr server's URL from the point in time of `--at`.
 pub(crate) const PAST: &str = "/at/";
 
-/// One run of a command.
 pub(crate) struct Context<'a> {
     pub(crate) flags: &'a Invocation<'a>,
     /// The client's version.
@@ -33,7 +32,7 @@ pub(crate) struct Context<'a> {
     api: OnceLock<Result<Arc<Api>>>,
 }
 
-/// The value of a cell whose failure is remembered too.
+/// Initializes a cell once, caching a failure too.
 pub(crate) fn once<T>(cell: &OnceLock<Result<T>>, load: impl FnOnce() -> Result<T>) -> Result<&T> {
     cell.get_or_init(load).as_ref().map_err(Error::clone)
 }

@@ -34,7 +34,7 @@ pub(crate) struct Discovery {
 }
 
 impl Context<'_> {
-    /// Looks something up in discovery, and prints the warnings of that.
+    /// Runs a discovery lookup, and prints its warnings.
     pub(crate) fn resolve<'s, T>(
         &'s self,
         mut find: impl FnMut(&'s Mapper, &mut Vec<String>) -> Result<T>,
@@ -78,7 +78,7 @@ impl Context<'_> {
     fn cache_file(&self) -> Result<PathBuf> {
         let mut server = self.api()?.server.as_str();
         if self.flags.has("at") {
-            // All moments have the present's resources.
+            // A past point in time shares the present's discovery cache.
             server = server.rsplit_once(PAST).map_or(server, |it| it.0);
         }
         let dir = self.flags.discovery_cache_dir(&System, server);

@@ -10,7 +10,7 @@ use knarr_kustomize_core::limits::MAX_FILE_BYTES;
 
 use crate::api::{Api, Body, Request};
 
-/// Go's limit.
+/// Go's redirect limit.
 const MAX_REDIRECTS: usize = 10;
 
 /// The status and the body after redirects. A user and password in a URL go only to its host.

@@ -113,7 +113,8 @@ impl Host for Machine<'_> {
         let resolved = Path::new(&absolute)
             .canonicalize()
             .map_err(|it| failed("lstat", &absolute)(it).text())?;
-        // A lossy name would be another file than the one that the load restrictor checks.
+        // A lossy conversion would name a different file than the one that the load restrictor
+        // checks.
         let name = resolved.to_str().ok_or(format!("the path {resolved:?} is not UTF-8"))?.into();
         Ok(if resolved.is_dir() { Entry::Directory(name) } else { Entry::File(name) })
     }

@@ -22,14 +22,13 @@ use crate::files;
 pub(crate) static NO_MAPPER: LazyLock<Mapper> = LazyLock::new(Mapper::default);
 static NO_RESOURCE: LazyLock<ApiResource> = LazyLock::new(ApiResource::default);
 
-/// One selected object.
 #[derive(Clone, Debug)]
 pub(crate) struct Info<'a> {
-    /// Its place on the server. With `--local`, the resource is empty.
+    /// The object's location on the server. With `--local`, the resource is empty.
     pub(crate) target: Target<'a>,
-    /// Its file; empty if it has none.
+    /// The file that the object came from, or empty.
     pub(crate) source: String,
-    /// Null if it has only been named.
+    /// The object; null if it was only named and not fetched.
     pub(crate) object: Value,
 }
 
@@ -41,29 +40,29 @@ impl<'a> Info<'a> {
     }
 }
 
-/// The objects that are read from the server. Those of a list always are.
+/// Which objects are fetched from the server. Those of a list always are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fetch {
-    /// Also those of files.
+    /// All objects, including those from files.
     All,
-    /// Those that arguments name.
+    /// The objects named in arguments.
     Named,
-    /// No others.
+    /// Only lists.
     Nothing,
-    /// None, and the objects of files are not looked up in discovery either.
+    /// Nothing is fetched, and objects from files are not looked up in discovery either.
     Offline,
 }
 
 pub(crate) type Visitor<'v, 'a> = &'v mut dyn FnMut(Info<'a>) -> Result<()>;
 
-/// The objects of a command, before they are read.
+/// The objects that a command selects, before they are read.
 pub(crate) struct Selection<'a> {
     cx: &'a Context<'a>,
     pub(crate) targets: Targets<'a>,
     inputs: Vec<Input>,
     /// Empty for all namespaces.
     pub(crate) namespace: String,
-    /// The same, split for `get -n A,B`.
+    /// `namespace` split at commas, for `get -n A,B`.
     pub(crate) namespaces: Vec<String>,
     label_selector: String,
     field_selector: String,
@@ -93,7 +92,7 @@ impl<'a> Context<'a> {
         })
     }
 
-    /// As [`Context::select`], for a command in which a name alone is one of `default_type`.
+    /// Like [`Context::select`], for a command in which a bare name refers to `default_type`.
     pub(crate) fn select_names(
         &'a self,
         default_type: &str,

@@ -13,7 +13,7 @@ use crate::api::{self, Api, Body, Request};
 use crate::selection::into_items;
 
 pub(crate) const TIMED_OUT: &str = "timed out waiting for the condition";
-/// Keeps a server that ends each watch at once from being flooded.
+/// The delay before a relist, so that a server which ends each watch at once is not flooded.
 const RELIST_DELAY: Duration = Duration::from_millis(250);
 
 /// The events of a collection.
@@ -43,10 +43,10 @@ pub(crate) fn only(target: &Target<'_>) -> Request {
     request.param("fieldSelector", &format!("metadata.name={name}"))
 }
 
-/// Is given an object, or `None` if the collection is empty or an object has been deleted.
+/// A callback that gets each object, or `None` if the collection is empty or an object was deleted.
 pub(crate) type Check<'c, T> = &'c mut dyn FnMut(Option<Value>) -> Result<ControlFlow<T>>;
 
-/// Shows `check` each state of a collection until it has a result; `None` at the deadline.
+/// Calls `check` on each state of a collection until it returns a result; `None` at the deadline.
 pub(crate) fn until<T>(
     api: &Api,
     list: Request,
@@ -68,7 +68,7 @@ pub(crate) fn has_passed(deadline: Option<Instant>) -> bool {
     deadline.is_some_and(|deadline| Instant::now() >= deadline)
 }
 
-/// One list and one watch. A watch that breaks or expires is no error.
+/// Lists and then watches once. A watch that breaks or expires is not an error.
 fn follow<T>(api: &Api, list: &Request, check: Check<'_, T>) -> Result<Option<T>> {
     let listed = api.json(list.clone())?;
     let version = text(&listed, "/metadata/resourceVersion").to_owned();

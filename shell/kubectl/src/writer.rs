@@ -19,7 +19,8 @@ pub(crate) enum Ownership {
     Force,
 }
 
-/// The caller handles `--dry-run=client`; if it does not, the server still stores nothing.
+/// Sends write requests. The caller handles `--dry-run=client`; if it does not, the server still
+/// stores nothing.
 #[derive(Clone, Copy)]
 pub(crate) struct Writer<'a> {
     pub(crate) cx: &'a Context<'a>,

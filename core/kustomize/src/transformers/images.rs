@@ -19,7 +19,8 @@ use crate::yaml::{Kind, Node, Tag};
 
 const TAG_AND_DIGEST: &str = "(:[a-zA-Z0-9_.{}-]*)?(@sha256:[a-zA-Z0-9_.{}-]*)?";
 
-/// A container that a field spec also reaches is updated twice, so it gets a `tagSuffix` twice.
+/// Configures the image transformer. A container that also matches a field spec is updated twice,
+/// so its `tagSuffix` is appended twice.
 pub(super) fn configure(_: &Context, _: &Loader, config: Config) -> Result<Transformer> {
     let Config { image, field_specs, .. } = config;
     let pattern = compile_regex(&format!("^{}{TAG_AND_DIGEST}$", image.name))?;

@@ -21,7 +21,7 @@ use crate::resources::Resources;
 use crate::selector::Selector;
 use crate::yaml::{Node, Source, config_to_json, to_yaml};
 
-/// An entry of `patches`, which is a strategic merge patch if it parses as objects.
+/// Configures an entry of `patches`. It is a strategic merge patch if it parses as objects.
 pub(super) fn configure(cx: &Context, loader: &Loader, config: Config) -> Result<Transformer> {
     let (text, source) = match (config.patch.trim(), config.path.as_str()) {
         ("", "") => fail!("must specify one of patch and path in\n{}", to_yaml(&config.encode())),
@@ -92,7 +92,8 @@ fn apply_strategic(
     }
 }
 
-/// An entry of `paths` is a patch itself if it parses as objects.
+/// Configures `patchesStrategicMerge`. An entry of `paths` that parses as objects is an inline
+/// patch.
 pub(super) fn configure_strategic(
     cx: &Context,
     loader: &Loader,
@@ -120,8 +121,8 @@ pub(super) fn configure_strategic(
     }))
 }
 
-/// On this route upstream rewrites the patch's labels and annotations, so that a null in them sets
-/// the text `null` and deletes nothing.
+/// Merges a patch into the objects that its `target` selects. Upstream rewrites the patch's labels
+/// and annotations here, so a null value sets the string `null` instead of deleting the key.
 fn merge_into_selected(
     openapi: &OpenApi,
     patch: &Resource,
@@ -139,7 +140,8 @@ fn merge_into_selected(
     resources.check_distinct(openapi)
 }
 
-/// The namespace never changes, and the name and the kind only if the patch's options allow it.
+/// Merges a patch into an object. The namespace never changes; the name and the kind change only if
+/// the patch's options allow it.
 fn merge_into(openapi: &OpenApi, patch: Resource, resource: &mut Resource) -> Result<()> {
     let old = resource.unscoped_id();
     let [renames, retypes] =
@@ -162,7 +164,8 @@ fn merge_into(openapi: &OpenApi, patch: Resource, resource: &mut Resource) -> Re
     Ok(())
 }
 
-/// An entry of `patchesJson6902`. References do not follow a name that it changes.
+/// Configures an entry of `patchesJson6902`. If it renames an object, name references are not
+/// updated.
 pub(super) fn configure_json(cx: &Context, loader: &Loader, config: Config) -> Result<Transformer> {
     let Config { target, path, json_op, .. } = config;
     let Some(target) = target.filter(|target| !target.name.is_empty()) else {
@@ -189,7 +192,7 @@ pub(super) fn configure_json(cx: &Context, loader: &Loader, config: Config) -> R
     }))
 }
 
-/// A text that starts with `[` must be JSON.
+/// Parses a JSON patch, which must be JSON if it starts with `[` and may be YAML otherwise.
 fn parse_operations(text: &str) -> Result<Value> {
     let operations: Value = match text.starts_with('[') {
         true => {
@@ -204,7 +207,7 @@ fn parse_operations(text: &str) -> Result<Value> {
     Ok(operations)
 }
 
-/// The object's history survives a patch that replaces its annotations.
+/// Applies a JSON patch. The build annotations survive even if it replaces all annotations.
 fn apply_operations(operations: &Value, resource: &mut Resource) -> Result<()> {
     let mut internal = resource.annotations();
     internal.retain(|key, _| key.starts_with("internal.config.kubernetes.io/"));

@@ -120,7 +120,8 @@ fn all_ids(resource: &Resource) -> Vec<Id> {
     ids
 }
 
-/// The identity and the label selectors of a `reject` entry each reject on their own.
+/// Whether `select` matches an object and no `reject` entry does. An entry rejects if either its
+/// identity or its label selectors match.
 fn is_target(resource: &Resource, select: &Matcher, rejects: &[(Id, Matcher)]) -> bool {
     let ids = all_ids(resource);
     let matches_id = |matcher: &Matcher| ids.iter().any(|id| matcher.matches_id(id));
@@ -207,7 +208,8 @@ fn write_target(
     }
 }
 
-/// A scalar keeps its type and takes only the text. An index outside the parts adds a part.
+/// Writes a replacement's value. A scalar target keeps its type. With a delimiter, an out-of-range
+/// `index` adds a part.
 fn write(node: &mut Node, options: &FieldOptions, value: &Node) -> Result<()> {
     let FieldOptions { delimiter, index, .. } = options;
     match node {
@@ -327,7 +329,8 @@ fn visit_matches(
     }
 }
 
-/// The pattern is searched in the field's YAML text, and is not anchored.
+/// The list items that match `[key=REGEX]`. The regex is unanchored and applies to the field's YAML
+/// text.
 fn matching_items<'a>(
     list: &'a mut Node,
     key: &str,

@@ -26,7 +26,7 @@ pub(crate) enum Source {
 }
 
 impl Node {
-    /// The keys of the outermost map keep their text. Those below it are resolved like values.
+    /// Converts to JSON. Top-level keys keep their text; nested keys are type-resolved like values.
     pub fn to_json(&self) -> Result<Value> {
         match self {
             Node::Map(entries, layout) => map_to_json(entries, *layout, |key| match key.tag {
@@ -135,8 +135,9 @@ fn resolved_to_json(resolved: Resolved, text: &str) -> Result<Value> {
     })
 }
 
-/// A folded scalar after go-yaml wrote and read it. The writer doubles the line break after an
-/// unindented line depending on the scalar's first line, where it should look at the next one.
+/// The text of a folded scalar after a round trip through go-yaml. Its writer has a bug: whether it
+/// doubles the line break after an unindented line depends on the scalar's first line, not on the
+/// next line.
 fn refold(text: &str) -> String {
     let is_doubled = !text.trim_start_matches('\n').starts_with(' ');
     let mut out = String::new();

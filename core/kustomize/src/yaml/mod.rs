@@ -105,7 +105,8 @@ impl Scalar {
         }
     }
 
-    /// Quotes or a tag keep the type where the text alone would have another.
+    /// The scalar for the YAML writer, with quotes or a tag if its plain text would have another
+    /// type.
     fn view(&self) -> knarr_yaml_core::Scalar<'_> {
         let is_mistyped = self.tag != Tag::Untagged && self.tag != Tag::of(&self.text);
         let needs_quotes = is_mistyped && self.is_string() && self.style == Style::Plain;
@@ -253,7 +254,8 @@ impl Node {
         self.get_mut(key)
     }
 
-    /// Replaces the content and keeps the style: a number written over quotes becomes a string.
+    /// Replaces the content but keeps the style, so a number written over a quoted scalar becomes a
+    /// string.
     fn overwrite(&mut self, new: Node) {
         match (self, new) {
             (Self::Scalar(old), Self::Scalar(new)) => {

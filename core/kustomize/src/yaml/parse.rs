@@ -124,7 +124,7 @@ impl Tree<'_> {
         self.add(node, 0)
     }
 
-    /// The anchor 0 means none.
+    /// Adds a finished node. `anchor` is 0 if it has none.
     fn add(&mut self, node: Node, anchor: usize) -> Result<()> {
         if anchor != 0 {
             node.check_depth()?;
@@ -147,7 +147,8 @@ impl Tree<'_> {
     }
 }
 
-/// A map's own keys win over merged ones, and an earlier merged map over a later one.
+/// Builds a map's entries and expands merge keys (`<<`). Explicit keys win over merged ones, and an
+/// earlier merged map over a later one.
 fn entries(children: Vec<Node>) -> Result<Vec<(Scalar, Node)>> {
     let (mut entries, mut merged) = (Vec::new(), None);
     let mut children = children.into_iter();

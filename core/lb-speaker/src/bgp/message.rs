@@ -51,20 +51,18 @@ impl Problem {
     pub const SHUTDOWN: Self = Self(6, 2);
 }
 
-/// The peer's OPEN message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Open {
     pub(super) asn: u32,
     pub(super) hold_seconds: u16,
     /// Whether it supports four-octet AS numbers.
     pub(super) four_octets: bool,
-    /// Whether it accepts IPv4 and IPv6 routes.
+    /// Whether the peer accepts IPv4 and IPv6 routes, in that order.
     pub(super) takes: [bool; 2],
     /// Whether it supports graceful restart.
     pub(super) keeps_routes: bool,
 }
 
-/// A message from the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Message {
     Open(Open),
@@ -147,7 +145,7 @@ impl Open {
     }
 }
 
-/// Reads a list of types, lengths and values.
+/// Iterates over a list of TLVs (type, length, value).
 fn each(
     mut list: &[u8],
     mut take: impl FnMut(u8, &[u8]) -> Result<(), Problem>,
@@ -176,7 +174,6 @@ pub(super) fn end_of_routes() -> Vec<u8> {
     [v4, v6].concat()
 }
 
-/// Our OPEN message.
 pub(super) fn open(speaker: &Speaker) -> Vec<u8> {
     let mut capabilities = [
         &[MULTIPROTOCOL, 4, 0, 1, 0, 1][..],

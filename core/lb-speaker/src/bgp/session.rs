@@ -49,7 +49,6 @@ impl fmt::Display for Ended {
     }
 }
 
-/// The session's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     /// Waiting for the peer's OPEN.
@@ -59,7 +58,7 @@ enum State {
     Established(Open),
 }
 
-/// A connection with a router.
+/// A BGP session with a router.
 #[derive(Clone, Debug)]
 pub struct Session {
     speaker: Speaker,
@@ -103,7 +102,7 @@ impl Session {
         core::mem::take(&mut self.output)
     }
 
-    /// Ends it from this side.
+    /// Ends the session from this side.
     pub fn close(&mut self, problem: Problem) -> Ended {
         self.output.extend(message::notification(problem));
         Ended::ByUs(problem)

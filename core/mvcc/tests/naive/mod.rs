@@ -136,7 +136,7 @@ impl Model {
         if version == now { Ok(()) } else { Err(Refusal::SettingsChanged(now)) }
     }
 
-    /// A lease's keys are those whose newest version names it.
+    /// Revokes a lease and deletes the keys whose latest version is attached to it.
     fn revoke(&mut self, id: LeaseId) -> Outcome {
         self.aside.leases.remove(&id).ok_or(Refusal::LeaseNotFound)?;
         let keys = self.now().1.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone());
@@ -197,7 +197,7 @@ impl Run<'_> {
         (succeeded, if succeeded { &txn.success } else { &txn.failure })
     }
 
-    /// The first operation that would fail refuses the whole transaction.
+    /// Refuses the whole transaction if one of its operations would fail.
     fn refuse(&self, txn: &Txn) -> Result<(), Refusal> {
         for op in self.branch(txn).1 {
             match op {

@@ -1,5 +1,5 @@
-//! The language of golden scripts, in words of etcd: operations are read, answers are shown.
-//! Shared with the contract suite of the store, which runs such scripts on real etcds.
+//! The golden script language, in etcd's terms: parses operations and formats responses. The
+//! store's contract suite shares it, and runs such scripts on real etcd servers.
 #![allow(dead_code, reason = "each of the tests uses its part")]
 
 use std::fmt::Write as _;
@@ -23,7 +23,7 @@ pub fn txn(words: &mut Words<'_>) -> Txn {
     }
 }
 
-/// A word as bytes; `""` is none.
+/// Parses a word as bytes; `""` is the empty string.
 pub fn bytes(word: &str) -> Bytes {
     if word == "\"\"" { Bytes::new() } else { Bytes::from(word.to_owned()) }
 }
@@ -107,7 +107,7 @@ fn refine(query: &mut Query, word: &str) {
     }
 }
 
-/// `[ one ; two ]`; a list that is not there is empty.
+/// Parses `[ one ; two ]`. An absent list is empty.
 fn list<T>(words: &mut Words<'_>, read: fn(&mut Words<'_>) -> T) -> Vec<T> {
     let mut list = Vec::new();
     if words.next_if_eq(&"[").is_none() {
@@ -142,7 +142,7 @@ fn compare(words: &mut Words<'_>) -> Compare {
     Compare { range, op, target }
 }
 
-/// A key-value.
+/// Formats a key-value.
 pub fn show(kv: &KeyValue) -> String {
     let (key, value) = (String::from_utf8_lossy(&kv.key), String::from_utf8_lossy(&kv.value));
     let lease = if kv.lease.0 == 0 { String::new() } else { format!(" lease {}", kv.lease.0) };
@@ -172,14 +172,14 @@ fn write_txn(out: &mut String, response: &TxnResponse, depth: usize) {
     }
 }
 
-/// The answer to a transaction.
+/// Formats a transaction's response.
 pub fn show_txn(response: &TxnResponse) -> String {
     let mut out = String::new();
     write_txn(&mut out, response, 0);
     out
 }
 
-/// The answer to a read.
+/// Formats a range response.
 pub fn show_found(found: &RangeResult) -> String {
     let more = if found.more { ", more" } else { "" };
     let mut out = format!("count {}{more}\n", found.count);
@@ -187,7 +187,7 @@ pub fn show_found(found: &RangeResult) -> String {
     out
 }
 
-/// An event of a watch.
+/// Formats a watch event.
 pub fn show_event(event: &Event) -> String {
     let new = event.new.as_ref().map_or("deleted".into(), show);
     let old = event.old.as_ref().map_or("nothing".into(), show);

@@ -38,7 +38,7 @@ pub struct SeLinuxOption {
 pub enum SecurityProfile {
     /// The runtime's default.
     RuntimeDefault,
-    /// None.
+    /// No profile.
     #[default]
     Unconfined,
     /// A profile on the node: a seccomp file by absolute path, or an AppArmor profile by name.
@@ -53,7 +53,7 @@ pub struct LinuxContainerSecurityContext {
     pub capabilities: Capability,
     /// All capabilities, all devices, nothing masked, no seccomp.
     pub privileged: bool,
-    /// Namespaces; `target_id` counts only here.
+    /// The namespace modes. `target_id` is honoured only for containers.
     pub namespace_options: NamespaceOption,
     /// User id; wins over `run_as_username` and the image's user.
     pub run_as_user: Option<i64>,
@@ -75,7 +75,7 @@ pub struct LinuxContainerSecurityContext {
     pub readonly_paths: Vec<String>,
     /// System call filter.
     pub seccomp: SecurityProfile,
-    /// AppArmor profile, `Localhost` by its name; none is the runtime's choice.
+    /// The AppArmor profile; `None` leaves the choice to the runtime.
     pub apparmor: Option<SecurityProfile>,
     /// SELinux context.
     pub selinux_options: Option<SeLinuxOption>,

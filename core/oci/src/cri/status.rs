@@ -24,7 +24,7 @@ pub struct RuntimeCondition {
 /// The runtime's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatusResponse {
-    /// Whether it can work.
+    /// The runtime's readiness conditions.
     pub conditions: Vec<RuntimeCondition>,
     /// The available runtime handlers. The first is the default and has no name.
     pub runtime_handlers: Vec<RuntimeHandler>,
@@ -46,7 +46,7 @@ pub struct RuntimeHandler {
 pub struct RuntimeHandlerFeatures {
     /// Whether recursive read-only mounts are supported.
     pub recursive_read_only_mounts: bool,
-    /// Pods with users of their own (`hostUsers: false`).
+    /// Whether Pods can have their own user namespace (`hostUsers: false`).
     pub user_namespaces: bool,
 }
 

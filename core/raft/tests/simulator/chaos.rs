@@ -1,4 +1,4 @@
-//! Everything that goes wrong in a run, and the peace at its end.
+//! Fault injection during a run, and the recovery checks at its end.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,6 @@ const RECOVERY: u64 = 12 * ELECTION;
 /// The time limit for all members to converge.
 const CONVERGENCE: u64 = 60 * ELECTION;
 
-/// The statistics of a run.
 #[derive(Debug)]
 pub struct Summary {
     pub writes: u64,
@@ -37,7 +36,7 @@ struct Faults {
     every: u64,
 }
 
-/// One run from its seed.
+/// Runs one simulation from a seed.
 pub fn run(seed: u64, trace: Option<Trace>) -> Summary {
     let mut random = Random(seed ^ 0x5eed);
     let drift = random.below(10);
@@ -226,7 +225,7 @@ fn change(world: &mut World, random: &mut Random) {
     }
 }
 
-/// Whether a leader is the only one and has detected the last lost member. Its view of member
+/// Whether a leader is the only one and has detected the latest member loss. Its view of member
 /// health may be an election timeout old.
 fn is_settled(world: &World, leader: &Raft) -> bool {
     if world.now < world.lost_at + 2 * ELECTION {

@@ -22,7 +22,7 @@ impl Machine {
         self.digest = digest(self.digest ^ mix(entry.position.term.0), &bytes(entry));
     }
 
-    /// A snapshot's bytes. Each word depends on both numbers, so that mixed pieces are found.
+    /// Encodes a snapshot. Each word depends on both fields, so that mixed-up chunks are detected.
     pub fn encode(&self) -> Vec<u8> {
         let filler = (0..6).map(|at| mix(self.index ^ self.digest.rotate_left(at)));
         [self.index, self.digest].into_iter().chain(filler).flat_map(u64::to_le_bytes).collect()
@@ -54,7 +54,7 @@ pub fn bytes(entry: &Entry) -> Vec<u8> {
 #[derive(Clone, Debug, Default)]
 pub struct Stored {
     pub hard_state: HardState,
-    /// The newest snapshot last; the one before it may still be being sent.
+    /// The snapshots, newest last. The previous one may still be in transfer.
     pub snapshots: Vec<(Snapshot, Machine)>,
     pub entries: Vec<Entry>,
     pub received: Option<(Received, Vec<u8>)>,
@@ -171,7 +171,7 @@ impl Disk {
         first.into_iter().for_each(|part| self.stored.take(part));
     }
 
-    /// The end of a snapshot that is being sent, from an offset.
+    /// The rest of a snapshot from an offset.
     pub fn read_snapshot(&self, position: Position, offset: u64) -> Option<Vec<u8>> {
         let of = |(snapshot, _): &&(Snapshot, Machine)| snapshot.position == position;
         let (_, machine) = self.stored.snapshots.iter().find(of)?;

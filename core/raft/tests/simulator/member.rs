@@ -1,4 +1,4 @@
-//! One member: a core, and what a shell does for it.
+//! A simulated member: a Raft core and a minimal shell around it.
 
 use std::collections::BTreeMap;
 

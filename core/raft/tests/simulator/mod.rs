@@ -83,7 +83,7 @@ fn raft_invariants_hold_for_seeds_1500_to_1999() {
     seeds(1500, 2000);
 }
 
-/// These seeds failed in longer runs.
+/// Regression seeds, which failed in longer runs.
 #[test]
 fn raft_invariants_hold_for_regression_seeds() {
     for seed in [14_258, 61_169] {
@@ -103,7 +103,7 @@ fn simulation_is_deterministic_per_seed() {
     }
 }
 
-/// Known faults of consensus, one file each in `tests/scenarios`.
+/// Known consensus failure modes, one file each in `tests/scenarios`.
 mod scenario {
     /// One test per script: `file`, or `file => test_name`.
     macro_rules! scenarios {
@@ -150,7 +150,7 @@ mod scenario {
     }
 }
 
-/// `cargo xtask sim` runs it.
+/// The entry point of `cargo xtask sim`.
 #[test]
 #[ignore = "replays what it is told"]
 fn replay() {

@@ -168,7 +168,7 @@ fn show(world: &World) -> String {
     out
 }
 
-/// Every file in `tests/scenarios` is a test.
+/// Runs the script of this name in `tests/scenarios`.
 pub fn check(name: &str) {
     golden::check_script(&test_path!("scenarios").join(name).with_extension("txt"), run);
 }

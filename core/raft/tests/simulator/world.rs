@@ -1,4 +1,4 @@
-//! Members, disks, clocks and the network between them, one event after the other.
+//! The discrete event simulation of members, disks, clocks and the network.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,13 +78,13 @@ pub struct World {
     pub is_scripted: bool,
 }
 
-/// Members of one role.
+/// Builds a membership from ids and roles.
 pub fn members(roles: &[(MemberId, Role)]) -> Members {
     roles.iter().map(|(id, role)| (*id, Role_ { role: *role, priority: 0 })).collect()
 }
 
 impl World {
-    /// A group whose first members are these; 1 to 7 hold data, 8 and 9 are witnesses.
+    /// A group with the initial members `first`. Ids 1 to 7 hold data; 8 and 9 are witnesses.
     pub fn new(seed: u64, first: &Members, reads: ReadMode, trace: Option<Trace>) -> Self {
         let mut random = Random(seed);
         let mut all = BTreeMap::new();
@@ -360,7 +360,6 @@ impl World {
         }
     }
 
-    /// Delivers the held messages.
     pub fn release(&mut self) {
         for message in std::mem::take(&mut self.held).into_iter().flat_map(|held| held.messages) {
             self.schedule(self.now, Event::Deliver(message));
@@ -381,7 +380,6 @@ impl World {
         true
     }
 
-    /// A client reads through a member.
     pub fn read(&mut self, id: MemberId) {
         self.contexts += 1;
         let (now, context) = (self.now, self.contexts);

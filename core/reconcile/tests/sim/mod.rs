@@ -61,8 +61,8 @@ const KINDS: [(&str, &str, &str, bool); 36] = [
     ("networking.k8s.io/v1", "NetworkPolicy", "networkpolicies", true),
     ("apiextensions.k8s.io/v1", "CustomResourceDefinition", "customresourcedefinitions", false),
 ];
-/// Kinds that controllers of every kind do not watch: Events, which only their own controller sees,
-/// and custom kinds, which need a CRD.
+/// Kinds that the generic controllers do not watch: Events, which have their own controller, and
+/// custom kinds, which need a CRD.
 const OTHERS: [(&str, &str, &str, bool); 15] = [
     ("apiregistration.k8s.io/v1", "APIService", "apiservices", false),
     (
@@ -105,7 +105,7 @@ pub fn resource_of(tree: &Value) -> Resource {
     Resource::new(api_version, plural)
 }
 
-/// The cluster.
+/// The simulated cluster.
 pub struct Sim {
     pub engine: Engine,
     pub objects: BTreeMap<(Resource, ObjectKey), (Value, u64)>,
@@ -231,7 +231,8 @@ impl Sim {
         objects.map(|(_, (tree, _))| tree.clone()).collect()
     }
 
-    /// Deletes as the API server does: finalizers and grace only mark the object.
+    /// Deletes as the API server does: with finalizers or a grace period, the object is only
+    /// marked.
     pub fn delete(&mut self, resource: Resource, key: &ObjectKey, options: &Value) -> u64 {
         let mut tree = self.get(resource, key).expect("it exists").clone();
         let finalizer = match options["propagationPolicy"].as_str() {
@@ -260,7 +261,7 @@ impl Sim {
         self.put(tree)
     }
 
-    /// Puts an object, or only the part of it that a subresource is.
+    /// Replaces an object, or only one subresource of it.
     fn replace(
         &mut self,
         resource: Resource,
@@ -330,7 +331,6 @@ impl Sim {
         }
     }
 
-    /// Carries out one write.
     fn write(&mut self, write: &Write) -> Result<Value, ClientError> {
         let resource = write.resource();
         let revision = match write {
@@ -436,12 +436,12 @@ impl Sim {
         }
     }
 
-    /// Lets time pass.
+    /// Advances the clock.
     pub fn wait(&mut self, seconds: i64) {
         self.now = self.now.checked_add(SignedDuration::from_secs(seconds)).unwrap();
     }
 
-    /// Plays the nodes: Pods on their way out are gone, others run.
+    /// Simulates the kubelets: removes terminating Pods and starts the others.
     pub fn nodes_work(&mut self, most: usize) {
         let mut left = most;
         for mut pod in self.all("pods") {
@@ -533,7 +533,7 @@ fn asked(ask: &Ask) -> String {
     }
 }
 
-/// Prints a plan compactly; of a whole object put back only the parts that a plan may change.
+/// Prints a plan compactly. For an update, it prints only the parts that a plan may change.
 pub fn print(plan: &Plan, out: &mut String) {
     for ask in &plan.asks {
         writeln!(out, "  ask: {}", asked(ask).trim_end()).unwrap();
@@ -599,7 +599,7 @@ fn shown_owners(resource: Resource) -> bool {
     resource.plural != "replicasets"
 }
 
-/// Plays every script of a folder and compares what came of it.
+/// Runs every script in a directory and compares its output with the recorded one.
 pub fn play_all(folder: &str, controllers: fn(&str) -> Vec<Controller>) {
     golden::check_scripts(Path::new(folder), |script| play(script, controllers));
 }
@@ -644,7 +644,7 @@ fn documents(yaml: &str) -> Vec<Value> {
     serde_saphyr::from_multiple(yaml).unwrap_or_else(|error| panic!("{error}\n{yaml}"))
 }
 
-/// One command of a script; after each the controllers run until nothing is ready.
+/// Runs one script command, then the controllers until no key is ready.
 fn command(sim: &mut Sim, line: &str, yaml: &str) {
     let words: Vec<&str> = line.split(' ').collect();
     let named = |sim: &Sim, kind: &str, name: &str| {
@@ -652,7 +652,7 @@ fn command(sim: &mut Sim, line: &str, yaml: &str) {
         let key = ObjectKey::new(namespace, name);
         let found = sim.objects.iter().find(|((resource, own), (tree, _))| {
             let same = match key.name.strip_suffix('*') {
-                // The first that still runs.
+                // A name prefix selects the first Pod that is still running.
                 Some(start) => own.name.starts_with(start) && tree["status"]["phase"] == "Running",
                 None => own.name == key.name,
             };

@@ -72,12 +72,12 @@ fn is_less_important(state: &CycleState<'_>, pod: &CachedPod) -> bool {
 
 type PodOnNode<'a> = (&'a Arc<ObjectKey>, &'a CachedPod);
 
-/// The most important first: by priority, then by age.
+/// The sort key that puts the most important Pod first: by priority, then by age.
 fn importance((_, pod): &PodOnNode<'_>) -> impl Ord + use<> {
     (Reverse(pod.info.meta.priority), pod.started)
 }
 
-/// Pods whose eviction makes room on a node, the most important first; never none.
+/// The Pods to evict from a node, the most important first. Never empty.
 struct Victims<'a> {
     node: NodeIndex,
     pods: Vec<PodOnNode<'a>>,
@@ -90,7 +90,7 @@ impl Victims<'_> {
     fn loss(&self) -> impl Ord + use<> {
         let priorities = || self.pods.iter().map(|(_, pod)| pod.info.meta.priority);
         let highest = priorities().next();
-        // Each victim counts, however low its priority is.
+        // The offset makes every priority positive, so that each victim adds to the sum.
         let sum: i64 = priorities().map(|priority| priority + (1 << 31)).sum();
         let important = self.pods.iter().filter(|(_, p)| Some(p.info.meta.priority) == highest);
         let oldest = important.map(|(_, pod)| pod.started).min();
@@ -117,12 +117,12 @@ fn find_candidate<'a>(
             break;
         }
     }
-    let found = as_extenders_say(state, found);
+    let found = filter_by_extenders(state, found);
     found.into_iter().min_by_key(Victims::loss).ok_or(statuses)
 }
 
 /// Lets the extenders narrow the candidates and their victims.
-fn as_extenders_say<'a>(state: &CycleState<'a>, found: Vec<Victims<'a>>) -> Vec<Victims<'a>> {
+fn filter_by_extenders<'a>(state: &CycleState<'a>, found: Vec<Victims<'a>>) -> Vec<Victims<'a>> {
     let Some(conversation) = state.conversation else { return found };
     let candidates = found.iter().map(|Victims { node, pods, violations }| {
         let pods = pods.iter().map(|(key, pod)| ((***key).clone(), pod.uid.clone())).collect();

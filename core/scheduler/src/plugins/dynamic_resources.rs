@@ -32,7 +32,6 @@ const MAX_ALTERNATIVES: i64 = 8;
 
 type Claims<'a> = Vec<(ObjectKey, &'a ResourceClaim)>;
 
-/// The claims of a Pod.
 fn claims<'a>(
     devices: &'a DraManager,
     key: &ObjectKey,
@@ -99,7 +98,7 @@ fn allocate(
     Ok(keys.into_iter().zip(allocations).collect())
 }
 
-fn is_there(claim: &ResourceClaim, node: &Node) -> bool {
+fn is_available_on(claim: &ResourceClaim, node: &Node) -> bool {
     let label = |key: &str| node.label(key);
     let node = knarr_dra_core::Node { name: &node.name, label: &label };
     let selector = claim.allocation.iter().filter_map(|one| one.node_selector.as_ref());
@@ -131,7 +130,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     let allocations = allocate(devices, &claims, node, &mut steps, &mut String::new);
     state.device_steps.set(left - (own - steps));
     let why = match allocations {
-        Ok(_) if claims.iter().all(|(_, claim)| is_there(claim, node)) => return Ok(()),
+        Ok(_) if claims.iter().all(|(_, claim)| is_available_on(claim, node)) => return Ok(()),
         Ok(_) => {
             state.has_misplaced_claim.set(true);
             "resourceclaim not available on the node".into()
@@ -184,7 +183,7 @@ fn misplaced<'a>(state: &CycleState<'a>) -> Option<(ObjectKey, &'a ResourceClaim
     claims.into_iter().find(|(_, claim)| {
         let is_alone = claim.reserved_for.iter().all(|user| *user.uid == *uid);
         let mut nodes = cache.order().iter().map(|at| &cache.node(*at).node);
-        is_alone && claim.allocation.is_some() && !nodes.all(|node| is_there(claim, node))
+        is_alone && claim.allocation.is_some() && !nodes.all(|node| is_available_on(claim, node))
     })
 }
 

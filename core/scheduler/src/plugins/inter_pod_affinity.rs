@@ -30,7 +30,7 @@ struct AffinityTerm {
     topology_key: String,
     namespaces: BTreeSet<String>,
     namespace_selector: Option<LabelSelector>,
-    /// `None` selects nothing.
+    /// The label selector; `None` selects nothing.
     selector: Option<LabelSelector>,
 }
 
@@ -62,7 +62,7 @@ impl AffinityTerm {
                 || self.namespace_selector.as_ref().is_some_and(selected))
     }
 
-    /// Whether it matches, assuming that any namespace selector does.
+    /// Whether the term matches a Pod, assuming that its namespace selector does.
     fn may_match(&self, pod: &PodMeta) -> bool {
         self.selects(pod)
             && (self.namespaces.contains(&pod.namespace) || self.namespace_selector.is_some())
@@ -271,7 +271,7 @@ fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
     QueueingHint::queue_if(match event {
         ClusterEvent::NodeAdd(_) => true,
         ClusterEvent::NodeUpdate { old, new } => !old.labels().eq(new.labels()),
-        // It may now be the first Pod of its group.
+        // The Pod may now be the first of its self-affine group.
         ClusterEvent::NodeDelete(_) => !required.is_empty(),
         ClusterEvent::AssignedPodAdd(new) => required.iter().any(|term| term.may_match(&new.meta)),
         ClusterEvent::AssignedPodDelete(gone) => {

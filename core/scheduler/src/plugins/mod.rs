@@ -21,10 +21,10 @@ mod volume_zone;
 
 use crate::framework::Plugin;
 
-/// All plugins with upstream's weights, in upstream's order: a node names the first that objects.
+/// All plugins, with upstream's weights and order. A node is rejected by the first that fails.
 ///
-/// Upstream's NodeName is missing since no Pod that has a node comes into the queue; PrioritySort
-/// is the order of the queue, and DefaultBinder the caller.
+/// NodeName is omitted, because a Pod with a node is never queued. The queue's order implements
+/// PrioritySort, and the caller implements DefaultBinder.
 pub(crate) const PLUGINS: &[Plugin] = &[
     scheduling_gates::PLUGIN,
     node_unschedulable::PLUGIN,

@@ -45,8 +45,8 @@ pub(crate) fn insufficient_resources(pod: &PodInfo, node: &NodeInfo) -> Vec<Insu
     lacking.collect()
 }
 
-/// The same, without the resources that the profile ignores, and those that a DeviceClass provides
-/// on a node that has none of its own.
+/// The insufficient resources, except those that the profile ignores and those that a DeviceClass
+/// provides on a node that does not advertise them.
 pub(crate) fn lacking(state: &CycleState<'_>, node: &NodeInfo) -> Vec<InsufficientResource> {
     let mut lacking = insufficient_resources(state.pod, node);
     let (devices, names) = (&state.cache.listers.devices, &state.cache.resources);

@@ -60,7 +60,7 @@ pub(crate) struct TopologySpreadConstraint {
     max_skew: i64,
     topology_key: Cow<'static, str>,
     when_unsatisfiable: UnsatisfiableConstraintAction,
-    /// `None` selects nothing.
+    /// The label selector; `None` selects nothing.
     selector: Option<LabelSelector>,
     min_domains: usize,
     node_affinity_policy: NodeInclusionPolicy,
@@ -130,13 +130,14 @@ impl TopologySpreadConstraint {
         self.selector.as_ref().is_some_and(|selector| selector.matches_map(&pod.labels))
     }
 
-    /// Whether another Pod counts. As upstream, an empty selector matches none.
+    /// Whether another Pod counts towards the constraint. As upstream, an empty selector matches
+    /// none.
     fn counts(&self, pod: &PodMeta, other: &PodMeta) -> bool {
         let empty = self.selector.as_ref().is_none_or(LabelSelector::is_empty);
         !empty && pod.namespace == other.namespace && self.selects(other)
     }
 
-    /// Whether the node's Pods, and its domain, count.
+    /// Whether the node inclusion policies include this node.
     fn includes(&self, pod: &PodInfo, node: &Node) -> bool {
         (self.node_affinity_policy == NodeInclusionPolicy::Ignore
             || pod.node_constraints.matches(node))

@@ -25,7 +25,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     Err(Status::unresolvable("node(s) had untolerated taint(s)"))
 }
 
-/// How many soft taints the Pod does not tolerate.
+/// The number of `PreferNoSchedule` taints that the Pod does not tolerate.
 fn score(state: &CycleState<'_>, node: &NodeInfo) -> i64 {
     let soft = node.node.taints.iter().filter(|taint| &*taint.effect == "PreferNoSchedule");
     soft.filter(|taint| !state.pod.tolerates(taint)).count() as i64

@@ -37,11 +37,11 @@ const NO_VOLUME: &str = "node(s) unavailable due to one or more pvc(s) bound to 
 /// A claim's binding state.
 enum Binding<'a> {
     Bound(&'a PersistentVolume),
-    /// It is bound to a volume that does not exist.
+    /// The claim is bound to a volume that does not exist.
     Dangling,
-    /// It waits for its first consumer.
+    /// The claim waits for its first consumer.
     Delayed(&'a StorageClass),
-    /// It is unbound, with binding mode `Immediate`.
+    /// The claim is unbound, with binding mode `Immediate`.
     Immediate,
 }
 
@@ -161,7 +161,7 @@ fn objection(listers: &Listers, choices: &[Choice<'_>], node: &Node) -> Option<&
         return Some(BIND_CONFLICT);
     }
     let mut new = choices.iter().filter(|choice| choice.volume.is_none());
-    new.find_map(|Choice { claim, class, .. }| match can_make(class, node) {
+    new.find_map(|Choice { claim, class, .. }| match can_provision(class, node) {
         false => Some(BIND_CONFLICT),
         true if !has_capacity(listers, (claim, class), node) => Some(NOT_ENOUGH_SPACE),
         true => None,
@@ -169,7 +169,7 @@ fn objection(listers: &Listers, choices: &[Choice<'_>], node: &Node) -> Option<&
 }
 
 /// Whether a class can provision volumes for a node.
-fn can_make(class: &StorageClass, node: &Node) -> bool {
+fn can_provision(class: &StorageClass, node: &Node) -> bool {
     let holds = |expression: &Value| {
         let label = expression["key"].as_str().and_then(|key| node.label(key));
         let mut values = expression["values"].as_array().into_iter().flatten();
@@ -214,7 +214,7 @@ fn volume_on<'a>(
     let is_own = |volume: &PersistentVolume| {
         volume.claim.as_ref().is_some_and(|own| own.means(key, &claim.uid))
     };
-    // A pre-bound claim gets no other volume, even if the node cannot reach this one.
+    // A claim with a pre-bound volume gets no other, even if the node cannot reach that volume.
     if let Some(own) = volumes.clone().find(|(_, volume)| is_own(volume)) {
         return Some(own).filter(|(_, volume)| reaches(volume, node));
     }

@@ -25,7 +25,7 @@ const LABELS: [(&str, &str); 4] = [
     ("topology.kubernetes.io/region", "topology.kubernetes.io/region"),
 ];
 
-/// The names of the volumes that the Pod's claims have.
+/// The names of the PersistentVolumes that the Pod's claims are bound to.
 fn volumes<'a>(state: &CycleState<'a>) -> impl Iterator<Item = &'a str> {
     let claims = &state.cache.listers.claims;
     let claims = state.pod.claim_keys().filter_map(|key| claims.get(&key));
@@ -40,7 +40,7 @@ fn check(state: &CycleState<'_>) -> Result<(), Status> {
 }
 
 /// Whether a volume's topology matches a node. A label may have several values, separated by `__`.
-fn is_there(volume: &PersistentVolume, node: &Node) -> bool {
+fn matches_topology(volume: &PersistentVolume, node: &Node) -> bool {
     LABELS.into_iter().all(|(label, of_node)| {
         let values: Option<&String> = volume.labels.get(label);
         let value = node.label(label).or_else(|| node.label(of_node));
@@ -56,7 +56,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     // A node without zone labels passes, as in a cluster without zones.
     if state.pod.claims.is_empty()
         || LABELS.into_iter().all(|(label, _)| node.label(label).is_none())
-        || found.all(|volume| is_there(volume, node))
+        || found.all(|volume| matches_topology(volume, node))
     {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! An API server in memory, as far as the scheduler knows it: objects, watches, bindings.
+//! A minimal in-memory API server for the scheduler: objects, watches and bindings.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 pub mod naive;
@@ -11,7 +11,6 @@ use knarr_api_core::ObjectKey;
 use knarr_scheduler_core::{Configuration, Kind, PodRef, PreBindRequest, Scheduler, Verb};
 use serde_json::{Value, json};
 
-/// A watch event.
 pub enum Item {
     Restarted,
     Put(Value, u64),
@@ -68,7 +67,6 @@ impl Cluster {
         self.objects.get(&(kind, key.clone()))
     }
 
-    /// All objects of a kind.
     pub fn all(&self, kind: Kind) -> impl Iterator<Item = (&ObjectKey, &Value)> {
         let all = self.objects.iter().filter(move |((of, _), _)| *of == kind);
         all.map(|((_, key), (tree, _))| (key, tree))
@@ -116,7 +114,7 @@ impl Cluster {
         watch.push_back(Item::Synced);
     }
 
-    /// Lets a watch tell one thing, if there is one.
+    /// Delivers one pending event of a watch, if there is one.
     pub fn deliver(&mut self, kind: Kind) -> bool {
         let Some(item) = self.watch(kind).pop_front() else { return false };
         let bytes = |tree| serde_json::to_vec(&tree).unwrap();
@@ -129,7 +127,7 @@ impl Cluster {
         true
     }
 
-    /// All others first, so that Pods find what they refer to.
+    /// Delivers all pending events, Pods last so that the objects they refer to are known.
     pub fn deliver_all(&mut self) {
         while Kind::ALL.into_iter().rev().any(|kind| self.deliver(kind)) {}
     }
@@ -181,7 +179,7 @@ impl Cluster {
         }
     }
 
-    /// Begins to end a Pod that has to make room; its node would see to the rest.
+    /// Marks a preemption victim as terminating. Its kubelet would finish the deletion.
     pub fn preempt(&mut self, pod: &PodRef, patch: &Value) -> Result<(), String> {
         self.patch_status(pod, patch)?;
         let mut tree = self.get(Kind::Pod, &pod.key).unwrap().0.clone();

@@ -1,5 +1,5 @@
-//! Filter and score once more, straight from the objects and from upstream's formulas, without
-//! anything kept: what the scheduler is compared with.
+//! The reference implementation of filter and score: upstream's formulas applied directly to the
+//! objects, without caching.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,7 +69,7 @@ fn list<'a>(pod: &'a Value, at: &str) -> std::slice::Iter<'a, Value> {
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-/// Whether the node is in a domain of the term where there is such a Pod.
+/// Whether the node's topology domain for the term contains a Pod that `wanted` accepts.
 fn near(term: &Value, node: &Value, nodes: &Nodes<'_>, wanted: impl Fn(&Value) -> bool) -> bool {
     let here =
         |other: &Value| label(node, term).is_some() && label(node, term) == label(other, term);
@@ -146,13 +146,13 @@ pub fn fits(pod: &Value, at: usize, nodes: &Nodes<'_>) -> bool {
         && spread_holds(pod, node, nodes)
 }
 
-/// Whether nothing that happens on one node makes evictions on another one worth while.
+/// Whether changes on one node cannot affect preemption for this Pod on another node.
 pub fn is_independent(pod: &Value) -> bool {
     pod["spec"]["affinity"]["podAffinity"].is_null()
         && pod["spec"]["topologySpreadConstraints"].is_null()
 }
 
-/// The same nodes, one of them without the Pods that are less important than this one.
+/// The nodes, with the Pods of lower priority than this one removed from one of them.
 pub fn without_less_important<'a>(
     pod: &Value,
     at: usize,
@@ -247,7 +247,7 @@ fn evenness(pod: &Value, feasible: &[usize], nodes: &Nodes<'_>) -> Vec<i64> {
     sums.iter().map(score).collect()
 }
 
-/// The score of each of these nodes, which the Pod fits on.
+/// The score of each feasible node.
 pub fn scores(pod: &Value, feasible: &[usize], nodes: &Nodes<'_>) -> Vec<i64> {
     let affinity = |node: &Value| {
         let wanted = !pod["spec"]["affinity"]["nodeAffinity"].is_null();
@@ -257,7 +257,7 @@ pub fn scores(pod: &Value, feasible: &[usize], nodes: &Nodes<'_>) -> Vec<i64> {
     let all: Vec<&Value> = nodes.iter().map(|(node, _)| *node).collect();
     let attractions = attractions(pod, feasible, nodes);
     let evenness = evenness(pod, feasible, nodes);
-    // There is one taint and one preferred term at most, so normalising makes 0 or 100 of them.
+    // With at most one taint and one preferred term, normalizing gives 0 or 100.
     let local = feasible.iter().map(|at| {
         let (node, pods) = &nodes[*at];
         WEIGHT_TAINTS * if disliked(node) { 0 } else { 100 }

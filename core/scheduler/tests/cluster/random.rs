@@ -3,7 +3,6 @@
 use knarr_random_core::Random;
 use serde_json::{Value, json};
 
-/// Generates objects.
 pub struct Generator(pub Random);
 
 impl Generator {
@@ -32,7 +31,7 @@ impl Generator {
         node
     }
 
-    /// The images that a node has.
+    /// A random list of node images.
     pub fn images(&mut self) -> Value {
         let size = self.0.pick(&[0, 300_000_000, 2_000_000_000_u64]);
         if size == 0 {

@@ -28,11 +28,11 @@ pub(super) struct Declaration {
     pub(super) ty: Type,
     /// The maximum number of elements, characters or bytes.
     max_elements: u64,
-    /// Its minimum size as JSON.
+    /// The minimum size of a value of this type, as JSON.
     pub(super) min_size: u64,
     pub(super) inner: Inner,
     pub(super) rules: Vec<Rule>,
-    /// Whether it or a nested schema has rules.
+    /// Whether the schema or a nested one has rules.
     pub(super) has_rules: bool,
 }
 

@@ -32,15 +32,15 @@ pub fn validate_rules(schema: &Json, path: &str) -> Vec<Cause> {
 
 struct Check {
     causes: Vec<Cause>,
-    /// The estimated costs of all expressions.
+    /// The total estimated cost of all expressions.
     total: u64,
     /// The significant costs, each with its rule's path.
     expensive: Vec<(u64, String)>,
 }
 
 impl Check {
-    /// `times` is the maximum number of values per object that the schema applies to, if bounded.
-    /// `apart` is the enclosing list whose elements cannot be correlated with old values.
+    /// Checks a schema's rules. `times` is its maximum cardinality per object, if bounded. `apart`
+    /// is the enclosing uncorrelatable list, whose elements cannot be matched with old values.
     fn visit(
         &mut self,
         schema: &Json,
@@ -159,7 +159,7 @@ fn exceeds(what: &str, cost: u64, limit: u64) -> String {
     )
 }
 
-/// Shows the rule with all its fields, as Go's `json.Marshal` does.
+/// An Invalid error that shows the rule with all its fields, as Go's `json.Marshal` does.
 fn invalid(field: String, rule: &Rule, why: &str) -> Cause {
     let names = [
         ("Rule", "rule", json!("")),

@@ -14,8 +14,8 @@ const REFERENCE: &str = "#/components/schemas/";
 const KINDS: &str = "x-kubernetes-group-version-kind";
 const EITHER: &str = "x-kubernetes-int-or-string";
 
-/// Declares a kind, `{"group": …, "version": …, "kind": …}`, as a document of `/openapi/v3`
-/// describes it; `None`: the document does not know it.
+/// Declares a kind, `{"group": …, "version": …, "kind": …}`, from a `/openapi/v3` document; `None`
+/// if the document lacks it.
 pub fn declare_kind(document: &Json, kind: &Json, environment: &mut Environment) -> Option<Type> {
     let schemas = document["components"]["schemas"].as_object()?;
     let is_kind = |schema: &Json| schema[KINDS].as_array().is_some_and(|all| all.contains(kind));

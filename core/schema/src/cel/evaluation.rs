@@ -95,7 +95,6 @@ fn child(path: &str, name: &str) -> String {
     if path.is_empty() { name.to_string() } else { format!("{path}.{name}") }
 }
 
-/// Why an expression failed.
 enum Failure {
     OutOfBudget,
     Failed(Error),
@@ -120,7 +119,7 @@ impl Rules {
 }
 
 impl Findings {
-    /// Breaks when no further rule may run.
+    /// Evaluates the rules at a path and below. Breaks when no further rule may run.
     fn visit(
         &mut self,
         schema: &Json,

@@ -44,7 +44,6 @@ impl Rules {
     }
 }
 
-/// A compiled expression.
 #[derive(Debug)]
 struct Expression {
     program: Program,
@@ -52,7 +51,6 @@ struct Expression {
     uses_old_self: bool,
 }
 
-/// The purpose of an expression.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Rule,

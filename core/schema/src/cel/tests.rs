@@ -170,8 +170,8 @@ fn schemas_share_the_compiled_form_of_a_custom_type() {
     assert!(core::ptr::eq(first.get(id), second.get(id)));
 }
 
-/// Expressions and what is wrong with them, from upstream's `typeresolution_test.go`; the last one
-/// is about quantities, whose type upstream does not know.
+/// Expressions with their expected errors, from upstream's `typeresolution_test.go`. The last is
+/// about quantities, whose type upstream does not know.
 const OF_DEPLOYMENTS: [(&str, &str); 6] = [
     ("object.spec.replicas > 1", ""),
     ("object.spec.missing > 1", "undefined field 'missing'"),

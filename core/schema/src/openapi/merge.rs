@@ -78,8 +78,8 @@ fn taken(document: &mut Value, field: &str) -> Map<String, Value> {
     }
 }
 
-/// New names for their definitions that conflict with ours. One that was renamed before keeps its
-/// name.
+/// New names for the other document's definitions that conflict with ours. A definition that an
+/// earlier merge renamed gets the same name again.
 fn rename(ours: &Value, theirs: &Map<String, Value>) -> BTreeMap<String, String> {
     let mut renamed = BTreeMap::new();
     for (name, schema) in theirs {

@@ -72,8 +72,8 @@ fn parameters(newer: &Value) -> Vec<Value> {
     newer.as_array().into_iter().flatten().map(flat).collect()
 }
 
-/// Converts a schema: a wrapped reference is unwrapped, and of two types the one that can represent
-/// all values is kept.
+/// Converts a schema to v2: unwraps a wrapped reference, and reduces a union of two types to the
+/// one that can represent all values.
 fn older(schema: &Value) -> Value {
     let Value::Object(fields) = schema else { return schema.clone() };
     let mut out = Map::new();

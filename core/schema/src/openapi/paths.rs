@@ -340,14 +340,14 @@ impl<'a> Served<'a> {
         format!("{}{suffix}", name.unwrap_or(kind))
     }
 
-    /// `apps`, `rbacAuthorization`, `core`
+    /// The group's part of an operation id: `apps`, `rbacAuthorization`, `core`.
     fn group_word(&self) -> String {
         let mut labels = self.group.trim_end_matches(".k8s.io").split('.');
         let first = labels.next().filter(|first| !first.is_empty()).unwrap_or("core");
         labels.fold(first.to_string(), |word, label| word + &capital(label))
     }
 
-    /// `patchAppsV1NamespacedDeploymentStatus`
+    /// An operation id, such as `patchAppsV1NamespacedDeploymentStatus`.
     fn operation_id(&self, verb: &Verb, target: &Target<'_>) -> String {
         let (word, place) = match (verb.action, verb.name) {
             ("connect", _) => ("connect", capital(verb.method)),

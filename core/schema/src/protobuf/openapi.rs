@@ -65,8 +65,8 @@ fn put_response(out: &mut Vec<u8>, response: &Value) {
     }
 }
 
-/// A body parameter has its own field numbers. Those of a path parameter are one less than a query
-/// parameter's.
+/// Encodes parameters. A body parameter has its own field numbers; a path parameter's are one less
+/// than a query parameter's.
 fn put_parameters(out: &mut Vec<u8>, number: u16, parameters: &Value) {
     for parameter in parameters.as_array().into_iter().flatten() {
         let is_required = u64::from(parameter["required"] == true);
@@ -112,7 +112,7 @@ fn put_extensions(out: &mut Vec<u8>, number: u16, of: &Value) {
     }
 }
 
-/// Schemas by their names.
+/// Encodes a map of named schemas.
 fn put_named(out: &mut Vec<u8>, schemas: &Value) {
     for (name, schema) in schemas.as_object().into_iter().flatten() {
         put_message(out, 1, |out| {

@@ -52,7 +52,6 @@ struct Message<'s> {
     depth: usize,
 }
 
-/// The meaning of a field number.
 enum Found<'s> {
     Field(&'s Field),
     /// A Go struct that is inlined in JSON, with its path.
@@ -149,7 +148,7 @@ impl Message<'_> {
         Ok(())
     }
 
-    /// Key and value of a map; either may be left out when it is zero.
+    /// Decodes a map entry. A zero key or value may be omitted.
     fn entry(self, element: &Shape, bytes: &[u8]) -> Result<(String, Value)> {
         let (mut key, mut value) = ("", zero_element(element));
         let mut reader = Reader(bytes);
@@ -268,7 +267,7 @@ fn int_or_string(bytes: &[u8]) -> Result<Value> {
     Ok(if is_text { text.into() } else { number.into() })
 }
 
-/// Seconds and nanoseconds since 1970; Go's zero time has neither.
+/// Decodes a timestamp from seconds and nanoseconds since 1970. Go's zero time has neither.
 fn time(bytes: &[u8], precision: Precision) -> Result<Value> {
     if bytes.is_empty() {
         return Ok(Value::Null);

@@ -143,7 +143,7 @@ pub(super) fn put_bytes(out: &mut Vec<u8>, number: u16, value: &[u8]) {
     out.extend_from_slice(value);
 }
 
-/// A message as a field.
+/// Encodes a nested message as a field.
 pub(super) fn put_message(out: &mut Vec<u8>, number: u16, write: impl FnOnce(&mut Vec<u8>)) {
     let mut inner = Vec::new();
     write(&mut inner);

@@ -27,8 +27,8 @@ impl Schema {
         self.put_fields(def, &def.wire, 0, tree.as_object(), out);
     }
 
-    /// The fields of `range` (indices in order of their numbers) that lie below one message at
-    /// `level` of their paths.
+    /// Encodes the fields in `range` (indexes in field number order), which belong to one nested
+    /// message at `level` of their paths.
     fn put_fields(
         &self,
         def: &TypeDef,
@@ -83,7 +83,7 @@ impl Schema {
         }
     }
 
-    /// One value; null is the zero value.
+    /// Encodes one value; null is the zero value.
     fn put(&self, number: u16, shape: &Shape, value: &Value, out: &mut Vec<u8>) {
         let text = value.as_str().unwrap_or_default();
         match shape {

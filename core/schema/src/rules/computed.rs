@@ -97,8 +97,8 @@ fn empty_dir(volume: &mut Object) {
     }
 }
 
-/// Resources of a whole Pod: huge page limits are the containers' sum; requests are the
-/// containers' sum for CPU and memory, and the Pod's limits for what is still missing.
+/// Defaults Pod-level resources. Huge page limits and CPU and memory requests default to the
+/// containers' sum; other missing requests default to the Pod's limits.
 fn pod_level_resources(pod: &mut Object) {
     let spec = pod.get_mut("spec").filter(|spec| spec["resources"].is_object());
     let Some(spec) = spec else { return };
@@ -142,7 +142,8 @@ fn add_missing(resources: &mut Object, key: &str, name: &str, value: Value) {
     }
 }
 
-/// Singular and list kind from the kind, stored versions from the storage version.
+/// Defaults a CRD's `singular` and `listKind` from its kind, and `storedVersions` from its storage
+/// version.
 fn crd_names(crd: &mut Object) {
     let Some(spec) = crd.get_mut("spec").and_then(Value::as_object_mut) else { return };
     let versions = spec.get("versions").and_then(Value::as_array).into_iter().flatten();

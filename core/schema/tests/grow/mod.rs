@@ -1,4 +1,4 @@
-//! Trees that fit the types of the table, grown from random choices.
+//! Generates random values that conform to the types of the table.
 
 use knarr_schema_core::{Schema, Shape, TypeId};
 use proptest::prelude::*;

@@ -74,7 +74,7 @@ fn cluster_ips(service: &Value) -> Vec<String> {
     addresses
 }
 
-/// Node ports, that of the health check included.
+/// A Service's node ports, including the health check node port.
 fn held_ports(service: &Value) -> BTreeSet<u16> {
     let mut ports = intent::node_ports(service);
     let health = service["spec"]["healthCheckNodePort"].as_u64();
@@ -235,7 +235,7 @@ impl<'a> Pool<'a> {
             "spec": {"parentRef":
                 {"group": "", "resource": "services", "namespace": namespace, "name": name}},
         });
-        // Its uid must differ from the Service's, and from that of a second address.
+        // The IPAddress's uid must differ from the Service's, and from that of a second address.
         let salt = (self.claims.before.len() + self.claims.take.len() + 1) as u128;
         let seed = ctx.seed.rotate_left(32) ^ salt;
         crate::meta::prepare_create(self.addresses, &mut object, "", ctx.now, seed);
@@ -254,7 +254,7 @@ impl<'a> Pool<'a> {
         }
     }
 
-    /// Completes node ports.
+    /// Allocates the node ports.
     fn ports(
         &mut self,
         service: &mut Value,
@@ -338,7 +338,7 @@ impl<'a> Pool<'a> {
         free.next().ok_or_else(|| Status::internal(why))
     }
 
-    /// Releases what `live` has and `service` does not.
+    /// Releases the addresses and ports that `live` has and `service` no longer does.
     fn free(&mut self, service: &Value, live: &Value) {
         let kept = cluster_ips(service);
         let gone = cluster_ips(live).into_iter().filter(|address| !kept.contains(address));
@@ -370,7 +370,8 @@ fn is_usable(range: &Value) -> bool {
     text(range, "/metadata/deletionTimestamp").is_empty() && !unfit
 }
 
-/// Neither the network's own address nor, in IPv4, its broadcast address.
+/// Whether an address can be allocated: it is not the network address or the IPv4 broadcast
+/// address.
 fn usable(range: &Cidr, address: IpAddr) -> bool {
     address != range.network() && (address.is_ipv6() || address != range.last())
 }
@@ -380,7 +381,7 @@ fn refusal(address: &str, asked: &[String], why: String) -> Cause {
     Cause::invalid("spec.clusterIPs", &json!(asked), &why)
 }
 
-/// The node port of another port of the same number.
+/// The node port of another Service port with the same port number.
 fn twin(service: &Value, at: usize) -> Option<u16> {
     let ports = service["spec"]["ports"].as_array()?;
     let number = &ports.get(at)?["port"];

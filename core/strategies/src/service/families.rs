@@ -54,7 +54,7 @@ pub(super) fn set_families(
         return Ok(());
     }
     infer_policy(service, live);
-    let wrong = super::addresses_wrong(service);
+    let wrong = super::cluster_ip_errors(service);
     if !wrong.is_empty() {
         return Err(wrong);
     }

@@ -17,13 +17,13 @@ pub(super) fn needs_node_ports(service: &Value) -> bool {
     matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer")
 }
 
-/// Whether it needs a health check node port.
+/// Whether a Service needs a health check node port.
 pub(super) fn needs_health_port(service: &Value) -> bool {
     text(service, "/spec/type") == "LoadBalancer"
         && text(service, "/spec/externalTrafficPolicy") == "Local"
 }
 
-/// Whether it is reachable from outside the cluster.
+/// Whether a Service is reachable from outside the cluster.
 pub(super) fn is_external(service: &Value) -> bool {
     let addresses = service["spec"]["externalIPs"].as_array();
     needs_node_ports(service)
@@ -60,7 +60,7 @@ pub(super) fn create(service: &mut Value) {
 pub(super) fn update(service: &mut Value, live: &Value) {
     preserve_allocated(service, live);
     align_addresses(service, live);
-    drop_what_the_type_has_not(service, live);
+    drop_type_dependent_fields(service, live);
 }
 
 /// Keeps allocated values that the update omits.
@@ -128,7 +128,7 @@ fn align_addresses(service: &mut Value, live: &Value) {
 }
 
 /// Drops unchanged fields that the new type does not allow.
-fn drop_what_the_type_has_not(service: &mut Value, live: &Value) {
+fn drop_type_dependent_fields(service: &mut Value, live: &Value) {
     let untouched = |service: &mut Value, fields: &[&str]| {
         if fields.iter().all(|field| same(service, live, field)) {
             fields.iter().for_each(|field| drop(remove(service, &["spec", field])));
@@ -157,16 +157,16 @@ fn drop_what_the_type_has_not(service: &mut Value, live: &Value) {
         let ports = service["spec"]["ports"].as_array_mut().into_iter().flatten();
         ports.for_each(|port| drop(remove(port, &["nodePort"])));
     }
-    let loses_addresses = !balances(service) || is_to_be_balanced_anew(service, live);
+    let loses_addresses = !balances(service) || must_clear_balancer_status(service, live);
     if loses_addresses && !is_blank(&service["status"]["loadBalancer"]) {
         set(service, &["status", "loadBalancer"], json!({}));
     }
 }
 
 /// Whether the load balancer status must be cleared because ports were added. The built-in load
-/// balancer uses node addresses, where a new port may belong to another Service or the node, and
-/// every node forwards it while the status has them.
-fn is_to_be_balanced_anew(service: &Value, live: &Value) -> bool {
+/// balancer uses node addresses, on which a new port may already belong to another Service or to
+/// the node. Every node would forward that port while the status lists those addresses.
+fn must_clear_balancer_status(service: &Value, live: &Value) -> bool {
     is_blank(&service["spec"]["loadBalancerClass"]) && !ports(service).is_subset(&ports(live))
 }
 

@@ -50,7 +50,7 @@ pub(crate) fn service(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) 
     ports.items().for_each(|port| service_port(&port, several, &mut taken, out));
     spec.get("selector").labels(out);
     affinity(&spec, out);
-    out.extend(addresses_wrong(tree));
+    out.extend(cluster_ip_errors(tree));
     spec.get("externalIPs")
         .items()
         .for_each(|address| super::networking::endpoint_address(&address, out));
@@ -109,7 +109,7 @@ fn affinity(spec: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates cluster IPs, IP families and their policy.
-fn addresses_wrong(tree: &Value) -> Vec<Cause> {
+fn cluster_ip_errors(tree: &Value) -> Vec<Cause> {
     let (spec, mut causes) = (Part::root(tree).get("spec"), Vec::new());
     let out = &mut causes;
     if spec.get("type").text() == "ExternalName" {
@@ -203,7 +203,8 @@ fn balancer(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Earlier releases stored any value on any type, and such a Service stays writable.
+/// Validates the source ranges annotation. Earlier releases stored any value on any Service type,
+/// and such a Service must stay writable.
 fn source_ranges_annotation(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     fn inputs(service: &Value) -> [&Value; 3] {
         let annotation = &service["metadata"]["annotations"][source_ranges::ANNOTATION];
@@ -285,7 +286,8 @@ fn unchanged(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// The second entry may be added or removed; existing entries are immutable.
+/// Validates an update of a dual-stack list: the second entry may be added or removed, but existing
+/// entries are immutable.
 fn frozen(spec: &Part<'_>, live: &Value, field: &str, unset: &str, out: &mut Vec<Cause>) {
     let list = spec.get(field);
     let old = knarr_apiserver_context_core::object::strings(live, &format!("/spec/{field}"));

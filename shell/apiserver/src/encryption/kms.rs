@@ -25,11 +25,11 @@ use tracing::warn;
 
 use super::ciphers::{AesGcm, Cipher, DerivedGcm};
 
-/// As upstream: the status poll interval for a healthy and an unhealthy plugin.
-const WELL: Duration = Duration::from_secs(60);
+/// The status poll intervals for a healthy and an unhealthy plugin, as upstream's.
+const HEALTHY_INTERVAL: Duration = Duration::from_secs(60);
 const UNWELL: Duration = Duration::from_secs(10);
 /// A seed is not used for writes once its plugin has been unreachable this long.
-const LASTS: Duration = Duration::from_secs(3 * 60);
+const SEED_LIFETIME: Duration = Duration::from_secs(3 * 60);
 /// After a failure, the plugin is not called for this long.
 const RETRY: Duration = Duration::from_secs(1);
 /// The source type that says the data key is derived from a seed.
@@ -115,7 +115,6 @@ pub(crate) struct Service {
     state: Mutex<State>,
 }
 
-/// The connection to a plugin.
 #[derive(Clone)]
 struct Client {
     name: String,
@@ -127,7 +126,7 @@ struct Client {
 struct State {
     /// The current seed for writes, its `EncryptedObject` without data, and when the seed expires.
     writing: Option<(Arc<[u8]>, EncryptedObject, Instant)>,
-    /// Seeds by their ciphertext.
+    /// Decrypted seeds, by their ciphertext.
     known: HashMap<Vec<u8>, Arc<[u8]>>,
     /// When decryption last failed.
     failed: Option<Instant>,
@@ -172,14 +171,14 @@ impl Service {
         service
     }
 
-    /// Whether it has a seed to write with.
+    /// Whether there is a seed for encrypting writes.
     pub(crate) fn is_ready(&self) -> bool {
         self.state().writing.is_some()
     }
 
     async fn refresh(&self) -> Duration {
         match self.renew().await {
-            Ok(()) => WELL,
+            Ok(()) => HEALTHY_INTERVAL,
             Err(why) => {
                 warn!(provider = self.client.name, %why, "KMS provider is unhealthy");
                 UNWELL
@@ -193,7 +192,7 @@ impl Service {
         if status.healthz != "ok" {
             return Err(format!("healthz is {:?}", status.healthz));
         }
-        let ends = Instant::now() + LASTS;
+        let ends = Instant::now() + SEED_LIFETIME;
         if let Some((_, object, until)) = &mut self.state().writing
             && object.key_id == status.key_id
         {

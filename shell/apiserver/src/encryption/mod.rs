@@ -27,7 +27,7 @@ use self::kms::Service;
 use crate::server::StartError;
 
 /// The poll interval of the configuration, if reloading is on.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The configuration of encryption at rest.
 #[derive(Clone, Debug)]
@@ -59,7 +59,8 @@ struct Providers {
 }
 
 impl Providers {
-    /// Unchanged KMS plugins of `old` are reused, with their cached seeds.
+    /// Reads the configuration file. Unchanged KMS plugins of `old` are reused, with their cached
+    /// seeds.
     async fn read(file: &Path, old: &[(Kms, Arc<Service>)]) -> Result<Self, String> {
         let text = read_file(file).map_err(|error| error.to_string())?;
         let document = knarr_yaml_core::Document::strict(&text)?;
@@ -146,7 +147,7 @@ impl Encryption {
     /// Encrypts what a transaction writes.
     ///
     /// # Errors
-    /// When that is not possible: nothing is written in the clear instead.
+    /// If encryption fails. Plaintext is never written instead.
     pub(crate) fn seal(&self, txn: &mut Txn) -> Result<(), String> {
         let current = self.current.load();
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
@@ -236,7 +237,7 @@ fn read_file(file: &std::path::Path) -> std::io::Result<Vec<u8>> {
 async fn follow(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
     let mut refused = Vec::new();
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(RELOAD_INTERVAL).await;
         let Some(encryption) = encryption.upgrade() else { return };
         let text = read_file(&file).unwrap_or_default();
         let current = encryption.current.load_full();

@@ -41,7 +41,7 @@ fn on_no_other(node: &str) -> String {
     format!("fieldSelector={}", terms.join(","))
 }
 
-/// The events before that of the Pod `last`.
+/// The events before the one for the Pod named `last`.
 async fn until_last(watcher: &mut Watcher) -> Vec<(EventType, Revision, Bytes)> {
     let mut events = Vec::new();
     loop {

@@ -12,7 +12,7 @@ use serde_json::Value;
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Effect {
-    /// 1; releases without previews send none.
+    /// Always 1. Releases without previews omit it.
     pub version: u32,
     /// Why it failed, wholly or in part.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -34,7 +34,7 @@ pub struct Effect {
 }
 
 impl Effect {
-    /// Describes a plan that takes `now` to `then`.
+    /// Summarizes the plan that reverts `now` to `then`.
     pub(super) fn of(revert: &Revert, now: &Keyspace, then: &Keyspace) -> Self {
         let Revert { created, changed, deleted, .. } = *revert;
         let mut effect = Self { created, changed, deleted, ..Self::default() };
@@ -78,7 +78,8 @@ impl Effect {
     }
 }
 
-/// `pods` of `/registry/pods/default/a`; custom resources have their group in the key.
+/// The resource of a key: `pods` for `/registry/pods/default/a`. Custom resources have their group
+/// in the key.
 pub fn resource(key: &[u8]) -> String {
     let key = String::from_utf8_lossy(key);
     let Some(rest) = key.strip_prefix("/registry/") else { return "other keys".to_owned() };

@@ -1,4 +1,4 @@
-//! A real API server in this process, with the account that Pods run as.
+//! An in-process API server, with the default ServiceAccount that Pods need.
 
 use std::sync::Arc;
 

@@ -48,7 +48,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// `method` is a service's name, a slash and the method's.
+    /// Connects for calls of `method`, given as `Service/Method`.
     pub async fn open(address: &str, method: &str) -> Self {
         let stream = TcpStream::connect(address).await.unwrap();
         stream.set_nodelay(true).unwrap();
@@ -80,7 +80,7 @@ impl Connection {
         stream
     }
 
-    /// Sends a message with its prefix of gRPC, the last one of its stream or not.
+    /// Sends a message with its gRPC prefix. `last` ends the stream.
     pub fn send(&mut self, stream: u32, message: &impl prost::Message, last: bool) {
         let len = message.encoded_len();
         let mut out = BytesMut::with_capacity(14 + len);
@@ -99,7 +99,7 @@ impl Connection {
         }
     }
 
-    /// Sends what was written, and waits for what the server says next.
+    /// Flushes the output, and waits for the server's next frames.
     pub async fn hear(&mut self) -> Vec<Heard> {
         self.stream.write_all_buf(&mut self.write).await.unwrap();
         self.read.reserve(64 << 10);
@@ -146,7 +146,7 @@ impl Connection {
         }
     }
 
-    /// Lets the server send as much more on a stream as was heard of it.
+    /// Sends a WINDOW_UPDATE for `bytes` that were received on a stream.
     pub fn welcome(&mut self, stream: u32, bytes: usize) {
         welcome(&mut self.write, stream, bytes as u32);
     }

@@ -25,7 +25,7 @@ use prost::Message;
 
 /// The number of clients per connection.
 const PER_CONNECTION: usize = 100;
-/// Keys that are put and read.
+/// The number of keys that are put and read.
 const KEYS: u64 = 100_000;
 /// Streams and watches of the watch workload.
 const STREAMS: usize = 10;
@@ -219,7 +219,6 @@ async fn ended(to: &mut Connection) {
     while !to.hear().await.iter().any(|heard| matches!(heard, Heard::End(_))) {}
 }
 
-/// A stream of watches.
 struct Watcher {
     from: Connection,
     read: BytesMut,

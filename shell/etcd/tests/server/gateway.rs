@@ -1,5 +1,5 @@
-//! JSON and protobuf are two forms of one message; and whatever comes, the server lives on and says
-//! what is wrong.
+//! Tests of the JSON gateway: it agrees with gRPC, and any input gets a proper error without
+//! harming the server.
 
 use std::sync::LazyLock;
 
@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 
 use super::served::{ByHand, Client, Served, quick};
 
-/// One server for all cases, which has to survive them.
+/// One server for all cases, so that it has to survive each.
 static FACE: LazyLock<(Runtime, Served, KvClient<Channel>)> = LazyLock::new(|| {
     let runtime = Runtime::new().unwrap();
     let (served, kv) = runtime.block_on(async {
@@ -239,7 +239,6 @@ async fn gateway_accepts_only_post_and_status_pages_accept_get() {
     }
 }
 
-/// Sends a GET request.
 async fn get(served: &Served, path: &str) -> (u16, String) {
     let request = Request::get(path).header("host", "etcd").body(Full::default()).unwrap();
     let mut answer = served.client().send(request).await.unwrap();
@@ -352,7 +351,7 @@ async fn store_over_its_quota_is_unhealthy() {
     assert_eq!(health().await, (503, r#"{"health":"false","reason":"ALARM NOSPACE"}"#.into()));
 }
 
-/// It must recover by itself, because clients stop writing to a store that is reported full.
+/// The store must recover by itself, because clients stop writing to one that is reported full.
 #[tokio::test]
 async fn store_on_a_full_disk_is_unhealthy_until_space_is_freed() {
     let mut hand = ByHand::new(StoreConfig { segment_bytes: 64 << 10, ..StoreConfig::default() });

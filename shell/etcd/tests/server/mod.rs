@@ -1,9 +1,11 @@
-//! The server from outside: what its clients are answered over the network, whatever they ask.
+//! Black-box tests of the server over the network.
 //!
-//! * `golden/etcd` – scripts that an etcd answers the same; `golden/own` – what is our own, or of a
-//!   newer etcd than the judge; `script` – their language; `served` – a server and its clients.
-//! * `tls` – certificates; `queues` – locks and elections; `rights` – rights that change while
-//!   something is under way; `past` – what memory has let go; `gateway` – JSON, right and hostile.
+//! `golden/etcd` has scripts that a real etcd answers identically. `golden/own` has those that are
+//! specific to knarr, or need a newer etcd than the reference. `script` runs them, and `served`
+//! provides a server and its clients.
+//!
+//! `tls` tests certificates, `queues` locks and elections, `rights` permission changes during a
+//! request, `past` history that is only on disk, and `gateway` valid and invalid JSON.
 
 #[path = "../../../store/tests/contract/etcd.rs"]
 mod etcd;

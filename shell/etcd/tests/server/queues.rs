@@ -1,4 +1,4 @@
-//! Locks and elections: who comes first is first, and who leaves makes room.
+//! Tests that locks and elections are first in, first out, and pass on when a holder leaves.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Rights that change while something is under way, and words that speak for themselves.
+//! Tests of permissions that change during a request, and of JWTs.
 
 use std::future::Future;
 use std::pin::pin;
@@ -19,7 +19,7 @@ use tonic::{Code, Request, Status};
 
 use super::served::{ByHand, Client, Served, quick};
 
-/// Root, and Ann who may write `a`.
+/// Creates the users root and ann, who may write the key `a`.
 async fn users(client: &Client) {
     for (path, body) in [
         ("auth/user/add", json!({"name": "root", "password": "r"})),

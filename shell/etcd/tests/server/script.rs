@@ -303,7 +303,7 @@ fn each_bytes(value: &mut Value, path: &str, turn: &impl Fn(&str) -> String) {
     }
 }
 
-/// The numbers of cluster and member are random.
+/// Removes the cluster and member IDs, which are random.
 fn without_ids(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;

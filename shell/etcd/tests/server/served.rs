@@ -1,4 +1,4 @@
-//! A server that is served in this process, and who asks it: JSON over HTTP, with or without TLS.
+//! An in-process server and its client: JSON over HTTP, with or without TLS.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -22,13 +22,12 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio_rustls::TlsConnector;
 
-/// A server, served while it lives.
+/// A server that runs until it is dropped.
 pub struct Served {
     pub address: SocketAddr,
     _until_dropped: watch::Sender<bool>,
 }
 
-/// A client of the server.
 #[derive(Clone)]
 pub struct Client {
     pub address: SocketAddr,
@@ -51,7 +50,7 @@ impl ByHand {
         Self { store, disk, clock, pump }
     }
 
-    /// Lets everything happen until something is done.
+    /// Steps the store until `done` completes.
     pub async fn until<T>(&mut self, done: impl Future<Output = T>) -> T {
         let mut done = pin!(done);
         loop {
@@ -63,20 +62,19 @@ impl ByHand {
         }
     }
 
-    /// Lets everything happen that is due.
+    /// Steps the store until it is idle.
     pub fn settle(&mut self) {
         while self.pump.step() || self.pump.work() {}
     }
 }
 
-/// A response.
 pub struct Answer {
     pub code: u16,
     body: Incoming,
     read: Vec<u8>,
 }
 
-/// Settings for tests: hashes that take no time.
+/// A test configuration with cheap password hashing.
 pub fn quick() -> EtcdConfig {
     EtcdConfig { bcrypt_cost: 4, ..EtcdConfig::default() }
 }
@@ -127,7 +125,7 @@ impl Client {
         })
     }
 
-    /// The only answer.
+    /// Posts a unary request, and returns the status and the response.
     pub async fn ask(&self, path: &str, body: &Value) -> (u16, Value) {
         let mut answer = self.post(path, body.to_string()).await.unwrap();
         (answer.code, serde_json::from_str(&answer.rest().await).unwrap())
@@ -158,7 +156,7 @@ impl Answer {
         }
     }
 
-    /// All that is left.
+    /// The rest of the response body.
     pub async fn rest(&mut self) -> String {
         while let Some(frame) = self.body.frame().await {
             self.read.extend_from_slice(&frame.unwrap().into_data().unwrap_or_default());

@@ -1,4 +1,5 @@
-//! Certificates: whose are let in, who they say one is, and that new files count at once.
+//! TLS tests: which client certificates are accepted, the user that they name, and certificate
+//! reloading.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! What reaches endpoints, and what does not.
+//! Tests which requests reach endpoints, and in what form.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, UdpSocket};

@@ -50,7 +50,7 @@ impl Identity {
         secret(&self.certificate.pem(), &self.key)
     }
 
-    /// An endpoint that serves with it.
+    /// Starts an endpoint that serves with this certificate.
     fn endpoint(&self) -> SocketAddr {
         let chain = vec![self.certificate.der().clone()];
         let key = PrivateKeyDer::Pkcs8(self.key.serialize_der().into());
@@ -65,7 +65,7 @@ impl Identity {
         })
     }
 
-    /// A client that trusts only its CA.
+    /// A client that trusts only this certificate's CA.
     fn client(&self, port: u16) -> Client {
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.der().clone()).unwrap();

@@ -1,4 +1,4 @@
-//! A gateway in the test's process, and endpoints that are threads.
+//! An in-process gateway, with endpoints that run on threads.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -112,17 +112,17 @@ impl Gateway {
         stream
     }
 
-    /// Sends a request as it is; all that comes back until the connection ends.
+    /// Sends a raw request, and returns all that is received until the connection closes.
     pub fn ask(&self, request: &str) -> String {
         answer(self.connect(), request)
     }
 
-    /// The same for a GET with more header lines.
+    /// Like [`Self::ask`], for a GET with extra header lines.
     pub fn get(&self, path: &str, headers: &str) -> String {
         self.ask(&format!("GET {path} HTTP/1.1\r\nHost: h\r\n{headers}Connection: close\r\n\r\n"))
     }
 
-    /// The same from another address of this machine.
+    /// Like [`Self::ask`], from another local address.
     pub fn ask_from(&self, address: &str, request: &str) -> String {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind(format!("{address}:0").parse().unwrap()).unwrap();
@@ -132,12 +132,12 @@ impl Gateway {
         answer(stream, request)
     }
 
-    /// A call of gRPC: the answer's body and its `grpc-status`.
+    /// Makes a gRPC call. Returns the response body and its `grpc-status`.
     pub fn call(&self, path: &str, body: &str) -> (String, Option<String>) {
         self.http2("POST", path, body)
     }
 
-    /// The same with any method.
+    /// Like [`Self::call`], with any HTTP method.
     pub fn http2(&self, method: &str, path: &str, body: &str) -> (String, Option<String>) {
         let (port, path, body) = (self.port("http"), path.to_owned(), body.to_owned());
         self.runtime.block_on(async move {
@@ -166,7 +166,7 @@ fn answer(mut stream: TcpStream, request: &str) -> String {
     String::from_utf8_lossy(&answer).replace('\r', "")
 }
 
-/// An endpoint that does this with each connection.
+/// Starts an endpoint that runs `serve` on each connection.
 pub fn endpoint(mut serve: impl FnMut(&mut TcpStream) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -178,7 +178,7 @@ pub fn endpoint(mut serve: impl FnMut(&mut TcpStream) + Send + 'static) -> Socke
     address
 }
 
-/// The lines of a message up to the empty one.
+/// Reads a message's header lines, up to the empty one.
 pub fn read_head(stream: &mut impl Read) -> String {
     let mut head = Vec::new();
     let mut byte = [0];
@@ -188,7 +188,7 @@ pub fn read_head(stream: &mut impl Read) -> String {
     String::from_utf8(head).unwrap()
 }
 
-/// An endpoint that answers with the request's head, on as many connections as there are.
+/// Starts an endpoint that echoes each request's head.
 pub fn echo() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -213,7 +213,7 @@ pub fn echo() -> SocketAddr {
     address
 }
 
-/// An answer on a connection that stays open.
+/// Reads one response from a connection that stays open.
 pub fn read_answer(reader: &mut impl BufRead) -> String {
     let (mut answer, mut length) = (String::new(), 0);
     loop {
@@ -232,7 +232,7 @@ pub fn read_answer(reader: &mut impl BufRead) -> String {
     answer + &String::from_utf8_lossy(&body)
 }
 
-/// An endpoint that speaks HTTP/2 only, and sends back what it gets, with a trailer.
+/// Starts an HTTP/2-only endpoint that echoes the request body, with a trailer.
 pub fn grpc() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

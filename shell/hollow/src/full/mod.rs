@@ -30,7 +30,7 @@ pub(crate) struct Kubelet {
     pub(crate) events: events::Queue,
     objects: volumes::ObjectCache,
     images: Mutex<BTreeSet<String>>,
-    /// Whether the watch of its own Node last showed it as not Ready.
+    /// Whether the watch last showed this node's Node as not Ready.
     pub(crate) seems_not_ready: AtomicBool,
     /// Asks for a Node status update.
     pub(crate) status_changed: Notify,
@@ -53,7 +53,7 @@ impl Kubelet {
     }
 }
 
-/// Every image exists, and runs as a user other than root.
+/// A fake image. Every image exists, and runs as a non-root user.
 fn image(name: &str) -> Image {
     let (id, repo_tags) = (name.to_owned(), vec![name.to_owned()]);
     Image { id, repo_tags, size: IMAGE_SIZE, uid: Some(65535), ..Image::default() }

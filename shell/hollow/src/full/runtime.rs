@@ -57,7 +57,7 @@ impl Runtime {
         self.observed.sandboxes.retain(|sandbox| sandbox.id != id);
     }
 
-    /// Records that an image was pulled for a run of a container.
+    /// Records that an image was pulled for an attempt of a container.
     pub(super) fn pull(&mut self, image: String, name: String, attempt: u32) {
         let (outcome, error) = (PullOutcome::Done, String::new());
         self.observed.pulls.insert(image, Pull { name, attempt, outcome, failures: 0, error });
@@ -115,7 +115,7 @@ fn runs_to_completion(pod: &Pod, name: &str) -> bool {
     inits.any(|init| init.name == name && init.restart_policy.as_deref() != Some("Always"))
 }
 
-/// An ID of the usual length.
+/// A fake container ID of the usual length.
 fn id(pod: &Pod, name: &str, attempt: u32) -> String {
     let mut hasher = DefaultHasher::new();
     (&pod.metadata.uid, name, attempt).hash(&mut hasher);

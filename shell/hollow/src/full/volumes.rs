@@ -35,7 +35,6 @@ const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const TOKEN_RETRY: SignedDuration = SignedDuration::from_secs(10);
 
-/// The state of a ConfigMap or Secret.
 enum State {
     Unknown,
     Refused(String),
@@ -98,7 +97,7 @@ fn is_immutable(json: &[u8]) -> bool {
     serde_json::from_slice(json).is_ok_and(|object: Object| object.immutable == Some(true))
 }
 
-/// What is kept of one thing that a Pod refers to.
+/// The cached state of one object or token that a Pod refers to.
 enum Source {
     Watched(Arc<CachedObject>),
     /// When the token is to be replaced. The token itself is not used.

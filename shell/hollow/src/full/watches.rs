@@ -78,7 +78,7 @@ async fn drain(node: Arc<Node>, mut watcher: Watcher, consumer: Consumer) {
                 if !is_listing {
                     record_arrival(&node, &item);
                 }
-                // The first node tracks for all which Pods receive traffic.
+                // The first node tracks which Pods receive traffic, on behalf of all nodes.
                 if node.index == 0 {
                     node.fleet.endpoints.send_modify(|all| track_endpoints(all, &node, &item));
                 }

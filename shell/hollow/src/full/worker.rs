@@ -37,7 +37,6 @@ use crate::pods::{self, PODS};
 
 const STATUS_RETRY: SignedDuration = SignedDuration::from_secs(1);
 
-/// One version of a Pod.
 #[derive(Default)]
 struct Version {
     revision: u64,
@@ -108,7 +107,7 @@ impl Handle {
     }
 }
 
-/// What a worker waits for after a sync, besides a change of its Pod.
+/// The conditions that wake an idle worker, besides a change of its Pod.
 struct Idle {
     until: Option<Timestamp>,
     /// The UID of a terminating Pod, which waits to be removed from its EndpointSlices.
@@ -166,7 +165,7 @@ impl Worker {
             }
             self.observe(&pod);
             let decision = decide(&pod, &self.runtime.observed, &mut self.memory, now())?;
-            // They are looked up again for the next decision.
+            // Images are looked up again for the next decision.
             self.runtime.observed.images = Default::default();
             self.report(&pod, &decision).await;
             if decision.actions.is_empty() {
@@ -183,7 +182,7 @@ impl Worker {
         }
     }
 
-    /// The kubelet reads its Node to admit a new Pod. Here every Pod is admitted.
+    /// Reads the Node, as the kubelet does to admit a new Pod. Here every Pod is admitted.
     async fn admit(&mut self, pod: &Pod) {
         let has_started = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
         let is_new = !has_started && !has_ended(pod) && pod.metadata.deletion_timestamp.is_none();

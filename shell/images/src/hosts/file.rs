@@ -26,7 +26,7 @@ type Value<'a> = Spanned<DeValue<'a>>;
 /// The settings of the registry or of a mirror. Paths are relative to the file.
 #[derive(Debug, Default)]
 pub(super) struct Settings {
-    /// In lower case. If empty, the host has all.
+    /// The capabilities, in lower case. Empty means all.
     capabilities: Vec<String>,
     pub(super) ca: Vec<String>,
     /// A certificate and its key.
@@ -48,7 +48,7 @@ impl Settings {
 pub(super) struct File {
     pub(super) server: Option<String>,
     pub(super) own: Settings,
-    /// By URL, in the file's order.
+    /// The mirrors by URL, in the file's order.
     pub(super) mirrors: Vec<(String, Settings)>,
     /// Warnings about keys that have no effect.
     pub(super) warnings: Vec<Error>,
@@ -78,7 +78,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// `others` are the keys that the caller reads.
+    /// Parses a host's settings. `others` are the keys that the caller handles.
     fn settings(&mut self, table: &DeTable<'_>, others: &[&str]) -> Result<Settings, Error> {
         let mut settings = Settings::default();
         for (key, value) in table {
@@ -165,7 +165,8 @@ fn one_or_many<'v, 'i>(value: &'v Value<'i>) -> &'v [Value<'i>] {
     value.get_ref().as_array().map_or(std::slice::from_ref(value), |items| items)
 }
 
-/// `"both.pem"`, `["cert.pem", "key.pem"]` or a list whose first element is one of these.
+/// Parses `client`: `"both.pem"`, `["cert.pem", "key.pem"]`, or a list whose first element is one
+/// of these.
 fn pair(client: &Value<'_>) -> Option<(String, String)> {
     let (first, rest) = one_or_many(client).split_first()?;
     if first.get_ref().is_array() {

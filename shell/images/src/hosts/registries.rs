@@ -22,7 +22,7 @@ use crate::tls::read_limited;
 
 const DOCKER_HUB: &str = "registry-1.docker.io";
 
-/// A key without a value is null in YAML.
+/// A map in which both the map and its values may be null, as a YAML key without a value is.
 type Entries<T> = Option<BTreeMap<String, Option<T>>>;
 
 #[derive(Default, Deserialize)]
@@ -187,7 +187,7 @@ fn path(field: &Option<PathBuf>) -> Option<PathBuf> {
     field.clone().filter(|path| !path.as_os_str().is_empty())
 }
 
-/// An endpoint's URL in full. A path other than `/v2` replaces that.
+/// Expands an endpoint to a full URL. Its path, if it has one, replaces the default `/v2`.
 fn endpoint(url: &str) -> String {
     let whole = base(url, Scheme::Usual, true);
     let has_path = whole.parse::<Uri>().is_ok_and(|uri| uri.path() != "/");

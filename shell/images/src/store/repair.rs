@@ -116,7 +116,7 @@ impl Store {
         Ok(damage)
     }
 
-    /// `layers` are the intact ones, sorted.
+    /// Whether an image is intact. `layers` are the intact layers, sorted.
     fn is_intact_image(&self, id: &str, layers: &[String]) -> Result<bool, Error> {
         let dir = self.root.join("images").join(id);
         let record = inspect(&dir.join("record.json"), |json| serde_json::from_slice(json).ok())?;

@@ -1,4 +1,4 @@
-//! A registry of lies: a server that answers as its script says and remembers what it was asked.
+//! A fake registry that answers from a script and records its requests.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -15,12 +15,11 @@ pub fn digest(bytes: &[u8]) -> String {
     format!("sha256:{hex}")
 }
 
-/// A received request.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub method: String,
     pub path: String,
-    /// Names in lower case.
+    /// The headers, with names in lower case.
     pub headers: BTreeMap<String, String>,
 }
 
@@ -30,7 +29,6 @@ impl Request {
     }
 }
 
-/// A response to send.
 #[derive(Clone, Debug, Default)]
 pub struct Reply {
     pub status: u16,
@@ -71,7 +69,7 @@ impl Fake {
         Fake::serve_with(None, script)
     }
 
-    /// The same, with TLS if it has a configuration.
+    /// Like [`Self::serve`], with TLS if it is configured.
     pub fn serve_with(
         tls: Option<Arc<ServerConfig>>,
         script: impl Fn(&Request) -> Reply + Send + Sync + 'static,
@@ -97,7 +95,8 @@ impl Fake {
         format!("{}/{rest}", self.address)
     }
 
-    /// Requests whose path holds a text, with the bytes of the bodies they got.
+    /// The requests whose path contains `part`, each with the number of body bytes sent in
+    /// response.
     pub fn asked(&self, part: &str) -> Vec<(Request, usize)> {
         let log = self.log.lock().unwrap();
         log.iter().filter(|(request, _)| request.path.contains(part)).cloned().collect()

@@ -1,5 +1,5 @@
-//! Machines for tests with real packets: network namespaces, each with a thread. Needs root. A
-//! namespace goes with its thread, and its links and tables with it.
+//! Network namespaces for tests with real packets, each owned by a thread. Needs root. A namespace,
+//! with its links and tables, is removed when its thread ends.
 #![allow(dead_code, reason = "not every test uses all of it")]
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use knarr_net::{Attachment, Network};
 
-/// A thread in a new network namespace; runs what it is sent.
+/// A thread in a new network namespace, which runs the closures sent to it.
 pub struct Namespace {
     pub path: PathBuf,
     jobs: mpsc::Sender<Box<dyn FnOnce() + Send>>,
@@ -40,8 +40,7 @@ impl Namespace {
         result.recv().expect("the job ends")
     }
 
-    /// Connects Pods, and whoever else, as the built-in network does: by links of these names, with
-    /// these addresses.
+    /// Connects other namespaces as the built-in network does, with these link names and addresses.
     pub fn attach<const N: usize>(&self, rows: [(&str, &Namespace, [&str; 2]); N]) {
         let links = rows.map(|(link, namespace, addresses)| {
             let addresses = addresses.map(|a| a.parse::<IpAddr>().expect("an address")).to_vec();
@@ -83,13 +82,13 @@ impl Namespace {
         });
     }
 
-    /// What is answered at an address; or why nothing is.
+    /// Connects to an address, and returns the response or the error.
     pub fn ask(&self, to: &str) -> Result<String, ErrorKind> {
         let to: SocketAddr = to.parse().expect("an address");
         self.run(move || open(to).map(|(text, _)| text))
     }
 
-    /// Who answers, asked often.
+    /// The distinct responses to many connections.
     pub fn who(&self, to: &str) -> BTreeSet<String> {
         (0..40).map(|_| self.ask(to).expect("somebody answers")).collect()
     }

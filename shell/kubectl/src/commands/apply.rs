@@ -22,7 +22,7 @@ use crate::output::{Output, list_of};
 use crate::selection::{Fetch, Info};
 use crate::writer::{Ownership, Writer};
 
-/// Upstream's limit for patches that meet a conflict.
+/// Upstream's retry limit for patches that conflict.
 const MAX_RETRIES: usize = 5;
 
 const CONFLICT_ADVICE: &str = "\
@@ -122,7 +122,7 @@ fn check(writer: &Writer<'_>) -> Result<()> {
     ])
 }
 
-/// Returns the resulting object, and the word for what happened to it.
+/// Applies one object. Returns the result, and the operation to print, such as `configured`.
 fn apply<'a>(writer: &Writer<'a>, info: &Info<'a>) -> Result<(Value, &'static str)> {
     let Info { target, source, object } = info;
     let prefix = text(object, "/metadata/generateName");
@@ -215,7 +215,7 @@ pub(super) fn update<'a>(
 fn three_way_patch(cx: &Context<'_>, info: &Info<'_>, live: &Value) -> Result<Patch> {
     let is_on = |flag| !cx.flags.is_set(flag) || cx.flags.is_on(flag);
     let builtin = MergeRules::builtin(&SCHEMA, live);
-    // Without the document, the patch is a merge patch, as it is for a custom resource.
+    // Without the OpenAPI document, a JSON merge patch is used, as for a custom resource.
     let document = (builtin.is_none() && is_on("openapi-patch"))
         .then(|| cx.openapi(info.target.resource).ok())
         .flatten();
@@ -234,7 +234,8 @@ fn three_way_patch(cx: &Context<'_>, info: &Info<'_>, live: &Value) -> Result<Pa
     })
 }
 
-/// `--force`. The old object is restored if the new one is refused.
+/// Implements `--force`: deletes and recreates an object. The old one is restored if the new one is
+/// refused.
 fn recreate<'a>(writer: &Writer<'a>, info: &Info<'a>, live: &Value) -> Result<Value> {
     let mut deleter = Deleter::new(writer.cx)?;
     deleter.delete_quietly(&info.target)?;
@@ -265,7 +266,8 @@ pub(super) fn server_side(writer: &Writer<'_>, info: &Info<'_>) -> Result<Value>
     })
 }
 
-/// Moves the fields of client-side `apply` to the field manager. A failure is only a warning.
+/// Migrates the fields owned by client-side `apply` to the server-side field manager. A failure is
+/// only a warning.
 fn take_over_fields(writer: &Writer<'_>, info: &Info<'_>, applied: Value) -> Value {
     if writer.cx.flags.has("subresource") {
         return applied;

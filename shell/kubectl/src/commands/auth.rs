@@ -16,7 +16,7 @@ use crate::output::Output;
 use crate::selection::{Fetch, Info};
 use crate::writer::Writer;
 
-/// Upstream's limit for updates that meet a conflict.
+/// Upstream's retry limit for updates that conflict.
 const MAX_RETRIES: usize = 10;
 const RBAC_VERSION: &str = "rbac.authorization.k8s.io/v1";
 
@@ -51,7 +51,7 @@ pub(super) fn can_i(cx: &Context<'_>) -> Result<()> {
         console::print(&access::rules(flags, &rules["status"]));
         return Ok(());
     }
-    // An unknown type is only a warning below, which would not refresh the cache.
+    // An unknown type is only a warning below, so refresh the discovery cache here.
     let kind =
         flags.args.get(1).and_then(|it| it.split('/').next()).filter(|it| !matches!(*it, "" | "*"));
     _ = kind.map(|kind| cx.resolve(|mapper, _| mapper.by_argument(kind, &mut Vec::new())));
@@ -134,7 +134,7 @@ fn execute(
         Operation::Recreate => drop(writer.delete(target, &writer.delete_options(-1)?)?),
         Operation::Create if target.namespace.is_empty() => {}
         Operation::Create => {
-            // If this fails although the namespace is missing, so does the next request.
+            // If the namespace is missing and cannot be created, the next request reports that.
             let metadata = json!({"name": target.namespace});
             let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
             _ = writer.send(Request::post("/api/v1/namespaces", &namespace));

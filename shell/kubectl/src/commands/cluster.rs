@@ -107,7 +107,7 @@ pub(super) fn explain(cx: &Context<'_>) -> Result<()> {
                     rest,
                 ));
             }
-            // The name may continue with its group.
+            // The resource name may be followed by its group.
             let grouped = versions().filter(|it| !it.group.is_empty()).find_map(|it| {
                 let fields = rest
                     .strip_prefix(&it.group)
@@ -146,7 +146,7 @@ pub(super) fn dump(cx: &Context<'_>) -> Result<()> {
     let (flags, api, mut output) = (cx.flags, cx.api()?, Output::new(cx.flags)?);
     let dir = Some(flags.text("output-directory")).filter(|dir| !matches!(*dir, "" | "-"));
     let save = |file: &str, bytes: &[u8]| match dir {
-        // The names come from the server.
+        // The file names come from the server, so reject path traversal.
         Some(_) if file.split('/').any(|part| matches!(part, "" | "..")) => {
             Err(format!("invalid name {file:?}").into())
         }

@@ -71,7 +71,7 @@ impl Container<'_> {
             })
         });
         let unpacked = process.wait(console::write);
-        // A failure to read is the cause of whatever tar then reports.
+        // A local read error takes precedence: it causes whatever tar then reports.
         packing.join().expect("packing does not panic").and(unpacked)
     }
 

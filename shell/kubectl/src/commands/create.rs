@@ -73,7 +73,8 @@ pub(super) fn generated<'a>(cx: &'a Context<'a>) -> Result<()> {
         }
     };
     if flags.command.name() == "tls" {
-        // The files may be pipes, which the generator has emptied.
+        // Read the pair from the object: the files may be pipes that the generator has already
+        // drained.
         let entry = |key: &str| {
             let bytes = STANDARD.decode(object["data"][key].as_str().unwrap_or_default());
             String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
@@ -88,7 +89,8 @@ pub(super) fn generated<'a>(cx: &'a Context<'a>) -> Result<()> {
     output.print(created?, "created")
 }
 
-/// Upstream's subcommands differ in how they report the server's refusal.
+/// The error wrapper for a `create` subcommand. Upstream's differ in how they report a server
+/// error.
 fn failure_context(path: &'static str) -> Option<impl Fn(Error) -> Error + Copy> {
     let words: Vec<_> = path.split(' ').skip(1).collect();
     let subject = match words[..] {
@@ -121,7 +123,7 @@ pub(super) fn token<'a>(cx: &'a Context<'a>) -> Result<()> {
     Ok(())
 }
 
-/// `expose` and `autoscale`, which create an object for each selected one.
+/// Implements `expose` and `autoscale`, which create an object for each selected one.
 pub(super) fn for_objects<'a>(cx: &'a Context<'a>) -> Result<()> {
     let (writer, mut output) = (Writer::new(cx)?, Output::new(cx.flags)?);
     let (generator, is_expose) = (cx.generator()?, cx.flags.command.path == "expose");

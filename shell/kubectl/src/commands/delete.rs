@@ -19,7 +19,7 @@ use crate::{console, watch};
 /// The default timeout of the deletion in `replace --force`.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// After this time, a user at a terminal learns what a deletion waits for.
+/// After this time, a user at a terminal is told what a deletion is waiting for.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
@@ -100,7 +100,7 @@ fn grace_period(flags: &Invocation<'_>) -> Result<i64> {
 pub(super) struct Deleter<'a> {
     writer: Writer<'a>,
     options: Value,
-    /// With their UIDs.
+    /// The deleted objects, with their UIDs.
     deleted: Vec<(Target<'a>, String)>,
 }
 

@@ -1,4 +1,4 @@
-//! The end of `kubectl describe --why`: what `knarr why` knows about the object.
+//! The Diagnosis section of `kubectl describe --why`, from the same analysis as `knarr why`.
 
 use knarr_diagnosis_core::{Answer, Finding, Snapshot, Target, problem};
 use knarr_kubectl_core::Result;

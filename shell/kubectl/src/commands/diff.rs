@@ -19,7 +19,7 @@ use crate::files;
 use crate::selection::{Fetch, Info};
 use crate::writer::Writer;
 
-/// Exit code 1 means that there are differences, so errors have 2.
+/// Runs `kubectl diff`. Exit code 1 means that there are differences, so errors exit with 2.
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     match compare(cx) {
         Ok(0) => Ok(()),
@@ -61,7 +61,8 @@ fn versions<'a>(writer: &Writer<'a>, info: &Info<'a>) -> Result<[Value; 2]> {
 
     let (live, mut merged) = (live.unwrap_or_default(), merged);
     if !writer.cx.flags.is_on("server-side") {
-        // The annotation repeats every change, and upstream leaves it as it is.
+        // The last-applied annotation would repeat every change, so keep the live one, as upstream
+        // does.
         copy_last_applied(&live, &mut merged);
     }
     Ok([live, merged])

@@ -17,7 +17,7 @@ use crate::selection::{Fetch, Info};
 use crate::writer::Writer;
 use crate::{console, watch};
 
-/// Upstream's periods.
+/// Upstream's retry and poll intervals.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const POLL_PERIOD: Duration = Duration::from_secs(1);
 
@@ -103,7 +103,8 @@ fn remove_pods(writer: &Writer<'_>, node: &str) -> Result<()> {
     let pods: Vec<_> = plan.pods.into_iter().map(|pod| Info::listed(resource, pod)).collect();
     let options = writer.delete_options(cx.flags.integer("grace-period"))?;
     let removal = Removal { writer, options, deadline: cx.deadline("timeout") };
-    // A Pod that a budget protects must not hold up the others.
+    // Evict concurrently, so that a Pod protected by a PodDisruptionBudget does not block the
+    // others.
     let threads = if writer.dry_run == DryRun::None { pods.len() } else { 1 };
     let outcomes = parallel(&pods, threads, |pod| removal.remove(pod));
     let pending = pods.iter().zip(&outcomes).filter(|it| it.1.is_err());
@@ -182,7 +183,7 @@ impl Removal<'_> {
                     "error when evicting pods/{name:?} -n {namespace:?} (will retry after 5s): {}",
                     refusal.message
                 )),
-                // The namespace's controller deletes the Pod.
+                // The namespace is terminating, so its controller deletes the Pod.
                 Err(Error::Server(refusal))
                     if items(&refusal.details, "/causes")
                         .any(|it| it["reason"] == "NamespaceTerminating") =>

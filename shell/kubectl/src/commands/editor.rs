@@ -38,7 +38,7 @@ struct Session<'a> {
     purpose: Purpose,
     originals: Vec<Info<'a>>,
     file: PathBuf,
-    /// Whether the file has anything that the user would lose with it.
+    /// Whether the file has edits that would be lost if it were deleted.
     has_changes: bool,
 }
 
@@ -154,7 +154,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns the reasons to open the editor again.
+    /// Saves the edited objects. Returns the errors for which the editor is reopened.
     fn save(&mut self, text: &str) -> Result<Vec<String>> {
         let documents = files::parse("edited-file", text.as_bytes()).into_iter();
         let manifests: Result<Vec<_>> =

@@ -32,7 +32,7 @@ pub(super) fn exec<'a>(cx: &'a Context<'a>) -> Result<()> {
     terminal::interact(start(cx, &pod, container, command, mode)?, mode, DetachKeys::default())
 }
 
-/// The container of `-c` in a Pod that still runs.
+/// The container that `-c` selects, in a Pod that has not completed.
 pub(super) fn exec_container<'a>(cx: &Context<'_>, pod: &'a Value) -> Result<&'a str> {
     let problem = "cannot exec into a container in a completed pod; current phase is";
     Error::when(is_finished(pod), &format!("{problem} {}", text(pod, "/status/phase")))?;

@@ -83,7 +83,7 @@ impl<'a> Get<'a> {
         if self.cx.flags.is_on("ignore-not-found") { ignore_not_found(outcome) } else { outcome }
     }
 
-    /// Unless they are sorted, objects are printed as they arrive, and not kept.
+    /// Prints the objects. Unless they are sorted, they are streamed and not kept in memory.
     fn objects(&self, mut printer: Printer) -> Result<()> {
         let (mut out, mut held, mut count) = (Vec::new(), Vec::new(), 0);
         let is_single = self.selection.is_single();
@@ -202,7 +202,7 @@ impl<'a> Get<'a> {
         outcome
     }
 
-    /// The one collection to watch. A named object must exist.
+    /// The single collection to watch. A named object must exist.
     fn watched(&self) -> Result<(&'a ApiResource, Request)> {
         let problem = "you may only specify a single resource type";
         if let Targets::Lists(resources) = &self.selection.targets {

@@ -20,7 +20,6 @@ const USAGE: &str = "expected 'logs [-f] [-p] (POD | TYPE/NAME) [-c CONTAINER]'.
                      POD or TYPE/NAME is a required argument for the logs command";
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The log of one container.
 struct Log {
     request: Request,
     prefix: String,
@@ -67,7 +66,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
          {limit}, use --max-log-requests to increase the limit"
     );
     Error::when(i64::try_from(count).is_ok_and(|count| count > limit), &problem)?;
-    // The others may never end.
+    // Exit at the first error, because the other streams may never end.
     parallel(&logs, count, |log| {
         if let Err(error) = print(cx, log, count) {
             console::note(error.to_string());
@@ -146,7 +145,7 @@ fn with_options(flags: &Invocation<'_>, request: Request) -> Result<Request> {
         .switch("timestamps", flags.is_on("timestamps")))
 }
 
-/// With `--follow`, a container that has not started yet is waited for.
+/// Prints one log. With `--follow`, it waits for a container that has not started yet.
 fn print(cx: &Context<'_>, log: &Log, streams: usize) -> Result<()> {
     let deadline = cx.deadline("pod-running-timeout");
     loop {
@@ -166,7 +165,7 @@ fn print(cx: &Context<'_>, log: &Log, streams: usize) -> Result<()> {
     }
 }
 
-/// Several streams are written by whole lines, so that they do not mix.
+/// Copies a log to standard output; line by line if there are several, so that they do not mix.
 fn copy(cx: &Context<'_>, log: &Log, streams: usize) -> Result<()> {
     let mut body = cx.api()?.open(log.request.clone())?;
     if streams == 1 && log.prefix.is_empty() {

@@ -90,7 +90,7 @@ pub(crate) fn run<'a>(cx: &'a Context<'a>, table: &Table) -> Result<()> {
     }
 }
 
-/// Answers a shell. If the server cannot be asked, there are just no candidates.
+/// Implements shell completion. If the server is unreachable, there are no candidates.
 pub(crate) fn complete(mut completion: Completion<'_>, version: &'static str) {
     if let Some(lookup) = &completion.lookup {
         let names = look_up(&Context::new(&completion.invocation, version), lookup);

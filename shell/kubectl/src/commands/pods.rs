@@ -1,4 +1,4 @@
-//! Finds the Pod and the container that a streaming command means.
+//! Finds the Pod and the container that a streaming command targets.
 
 use std::ops::ControlFlow;
 

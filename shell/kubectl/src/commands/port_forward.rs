@@ -82,7 +82,7 @@ fn addresses(specs: &[String]) -> Result<Vec<IpAddr>> {
     Ok(all)
 }
 
-/// Returns whether any of the addresses could be used. They all get the same port.
+/// Listens on all addresses with the same port. Returns whether any could be bound.
 fn listen(session: &Arc<Session>, mut forward: Forward, addresses: &[IpAddr]) -> bool {
     let mut failures = Vec::new();
     for address in addresses {

@@ -27,7 +27,7 @@ pub(super) struct Pruner<'a> {
 }
 
 impl<'a> Pruner<'a> {
-    /// Without `--prune`, it finds nothing.
+    /// Creates a pruner, which finds nothing without `--prune`.
     pub(super) fn new(writer: Writer<'a>) -> Result<Self> {
         let (cx, mut searched) = (writer.cx, Extent::default());
         let set =
@@ -79,7 +79,7 @@ impl<'a> Pruner<'a> {
         applied.map(drop).map_err(|error| error.context("failed to update ApplySet"))
     }
 
-    /// Notes an object that has been applied.
+    /// Records an applied object, so that it is not pruned.
     pub(super) fn keep(&mut self, target: &Target<'_>, object: &Value) {
         self.searched.add(target);
         self.applied.add(target);

@@ -49,7 +49,7 @@ fn remove<'a>(cx: &'a Context<'a>, object: Value) -> Result<()> {
     if cx.flags.is_on("wait") { deleter.wait() } else { Ok(()) }
 }
 
-/// Attaches to the Pod of `run`, and ends with its exit code.
+/// Attaches to the Pod of `kubectl run`, and exits with its exit code.
 fn follow(cx: &Context<'_>, pod: &Value) -> Result<()> {
     let target = pods::target(cx, pod)?;
     let wait = |is_reached: &dyn Fn(&Value) -> bool| -> Result<Value> {

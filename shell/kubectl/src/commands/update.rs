@@ -87,7 +87,8 @@ fn given_patch(cx: &Context<'_>) -> Result<Patch> {
     })
 }
 
-/// `--record`, for a change that has been made without it.
+/// Implements `--record` for `kubectl patch` and `scale`: sets the change-cause annotation in a
+/// second patch.
 fn record(writer: &Writer<'_>, target: &Target<'_>, object: Value) -> Result<Value> {
     let mut body = json!({});
     record_change_cause(writer.cx.flags, &mut body);
@@ -134,7 +135,8 @@ pub(super) fn replace<'a>(cx: &'a Context<'a>) -> Result<()> {
     })
 }
 
-/// Some resources refuse an update without a resource version, so the current one is added.
+/// Replaces an object. Some resources refuse an update without a resourceVersion, so the current
+/// one is added.
 fn overwrite(writer: &Writer<'_>, target: &Target<'_>, mut object: Value) -> Result<Value> {
     if text(&object, "/metadata/resourceVersion").is_empty()
         && let Ok(live) = writer.cx.get(target)

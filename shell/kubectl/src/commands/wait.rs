@@ -46,7 +46,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     Error::all(read.err().into_iter().chain(failures))
 }
 
-/// The object in the state that meets the condition.
+/// Waits for an object to meet the condition, and returns it in that state.
 fn wait(
     cx: &Context<'_>,
     info: &Info<'_>,

@@ -93,8 +93,8 @@ impl Link {
     }
 }
 
-// In both pumps a failed write does not end the session, because the server's last messages may
-// still be unread.
+// In both pump functions, a failed write does not end the session, because the server's last
+// messages may still be unread.
 
 async fn pump_messages(
     connection: impl AsyncRead + AsyncWrite + Unpin,
@@ -105,7 +105,7 @@ async fn pump_messages(
     let (mut sink, mut source) =
         WebSocketStream::from_raw_socket(connection, Role::Client, None).await.split();
     let write = async {
-        // Also during an upload, in which the pongs are all that arrives.
+        // Ping during an upload too, when pongs are the only incoming data.
         let mut pings = tokio::time::interval(PING_PERIOD);
         pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

@@ -19,10 +19,10 @@ use crate::api;
 /// Upstream's limit for the creation of a stream.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Bytes of a stream, with the tag that it was opened with.
+/// A chunk of a stream, with the tag that the stream was opened with.
 pub(crate) type Piece = (u8, Bytes);
 
-/// A queue for the pieces of some streams. It ends when all of them have.
+/// A queue for the chunks of some streams. It closes when all of them have ended.
 pub(crate) fn queue() -> (SyncSender<Piece>, Receiver<Piece>) {
     sync_channel(16)
 }
@@ -125,7 +125,7 @@ impl Session {
                 }
             }
             Frame::Reset(id) => drop(lock(&self.streams).remove(&id)),
-            // Waiting for room here could block both directions.
+            // Do not wait for queue space, which could deadlock both directions.
             Frame::Ping(id) if id % 2 == 0 => drop(self.link.try_send(spdy::pong(id))),
             Frame::Ping(_) | Frame::Open { .. } | Frame::GoAway | Frame::Other => {}
         }

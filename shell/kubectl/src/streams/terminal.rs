@@ -15,7 +15,8 @@ use super::remote_command::{Input, Mode, Process};
 use crate::api::{self, RUNTIME};
 use crate::console::{self, Blocking};
 
-/// The mode for `--stdin`, if the container's side is or would be a terminal as `wants_tty` says.
+/// The mode for `--stdin`. `wants_tty` says whether the container's side has or would get a
+/// terminal.
 pub(crate) fn mode(flags: &Invocation<'_>, wants_tty: bool) -> Mode {
     match (flags.is_on("stdin"), wants_tty) {
         (false, _) => Mode::OutputOnly,
