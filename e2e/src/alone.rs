@@ -15,7 +15,7 @@ use crate::snapshot::cgroups;
 
 /// Set inside; holds the test's folder.
 const INSIDE: &str = "E2E_INSIDE";
-/// In that folder, once the test runs there.
+/// A marker file in that folder, created once the test runs inside the namespaces.
 const BEGUN: &str = "begun";
 
 /// Runs `test` on a machine of its own. Needs root, and says so.
@@ -44,7 +44,7 @@ pub fn alone_within<F: FnOnce(&Machine)>(limit: Duration, test: F) {
     );
     let dir = tempfile::Builder::new().prefix("knarr-e2e-").tempdir_in("/var/tmp").unwrap();
     fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    // Ended from here, before the test runner would end us, the test is cleaned up after.
+    // Time out here, before the test runner does, so that the cleanup still runs.
     let status = Command::new("timeout")
         .args([
             "--foreground",
@@ -63,7 +63,7 @@ pub fn alone_within<F: FnOnce(&Machine)>(limit: Duration, test: F) {
         .arg(std::env::current_exe().unwrap())
         .args(["--exact", name, "--nocapture", "--include-ignored"])
         .env(INSIDE, dir.path())
-        // Nodes do not mind how full the disk is that the tests run on.
+        // Keep a full test disk from causing disk-pressure evictions.
         .env("KNARR_EVICTION_HARD", "memory.available<100Mi")
         .status()
         .expect("coreutils has timeout");
@@ -88,7 +88,7 @@ fn prepare() {
     for line in [
         "link set lo up",
         "link add uplink type bridge",
-        // Without this the kernel adds addresses and routes of its own in its own time.
+        // Otherwise the kernel adds IPv6 link-local addresses and routes asynchronously.
         "link set uplink addrgenmode none",
         "address add 198.51.100.10/24 dev uplink",
         "link set uplink up",
@@ -99,7 +99,7 @@ fn prepare() {
     }
 }
 
-/// Control groups are the one thing that no namespace takes along.
+/// Removes the test's cgroups, which outlive its namespaces.
 fn remove_cgroups(dir: &Path) {
     for group in cgroups(&noted_clusters(dir)) {
         fs::remove_dir(group).ok();

@@ -7,23 +7,24 @@ use std::process::Command;
 use crate::machine::{Machine, cached};
 use crate::process::{Outcome, Running};
 
-/// A containerd of the test's own; it ends with it.
+/// A private containerd, which ends with the test.
 pub struct Containerd {
     process: Running,
     dir: PathBuf,
 }
 
-/// The images that hold sandboxes and that tests use.
+/// The sandbox image and the test image.
 const IMAGES: [&str; 2] = ["pause", "busybox"];
 
 impl Containerd {
-    /// Starts it, with the images of the tests and a bridge for Pods. What its shims need of
-    /// `/run` is this machine's own.
+    /// Starts containerd with the test images and a bridge for Pods. Its shims use this machine's
+    /// private `/run`.
     pub fn start(machine: &Machine) -> Self {
         let dir = machine.path("containerd");
         fs::create_dir_all(dir.join("net.d")).unwrap();
         Outcome::of(Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"])).success();
-        // It always writes CNI results to /var/lib/cni, which other tests would take for a leak.
+        // containerd always writes CNI results to /var/lib/cni, which other tests would report as a
+        // leak.
         let var_lib = dir.join("var-lib");
         fs::create_dir(&var_lib).unwrap();
         Outcome::of(Command::new("mount").arg("--bind").arg(var_lib).arg("/var/lib")).success();
@@ -48,7 +49,7 @@ impl Containerd {
         fs::write(dir.join("config.toml"), config).unwrap();
         fs::write(dir.join("net.d/10-test.conflist"), bridge(&place("addresses"))).unwrap();
         let mut command = Command::new(cached("containerd"));
-        // It looks for its shim beside the other programs.
+        // containerd looks for its shim in `PATH`.
         let path = std::env::var("PATH").unwrap_or_default();
         let programs = cached("containerd").parent().unwrap().display().to_string();
         command.env("PATH", format!("{programs}:{path}:/usr/sbin:/sbin"));

@@ -58,7 +58,7 @@ impl<'a> Etcd<'a> {
         self.members[n].take().expect("it runs").end(Signal::KILL);
     }
 
-    /// Ends a member in peace.
+    /// Stops a member gracefully.
     pub fn stop(&mut self, n: usize) {
         self.members[n].take().expect("it runs").end(Signal::TERM);
     }
@@ -69,7 +69,7 @@ impl<'a> Etcd<'a> {
         self.ready(n);
     }
 
-    /// Starts another member, which the others were told of, and waits until it serves.
+    /// Starts a member that was added to the cluster, and waits until it serves.
     pub fn join(&mut self) {
         self.members.push(None);
         self.flags += " --initial-cluster-state existing";
@@ -83,7 +83,7 @@ impl<'a> Etcd<'a> {
         member.line(text, |line| line.contains(text));
     }
 
-    /// Where a member is asked.
+    /// A member's client URL.
     pub fn url(&self, n: usize) -> String {
         format!("{}://127.0.0.1:{}", self.scheme, 2379 + 10 * n)
     }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::{Machine, Outcome, PATIENCE, Running, eventually};
 
-/// A kubectl that follows something (`--watch`, `logs -f`) and tells lines.
+/// A streaming kubectl (`--watch`, `logs -f`) whose output is read by lines.
 pub type Follow = Running;
 
 impl Machine {
@@ -27,7 +27,7 @@ impl Machine {
     /// Runs kubectl and returns what it printed.
     ///
     /// # Panics
-    /// With all that it said, when it fails.
+    /// kubectl fails; the message has its output.
     #[track_caller]
     pub fn kubectl(&self, args: &str) -> String {
         let outcome = self.try_kubectl(args);

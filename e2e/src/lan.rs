@@ -10,7 +10,7 @@ const LINK: &str = "lan";
 /// The temporary name of a relay's inner device, before it moves to its namespace.
 const INNER: &str = "inner";
 
-/// One of them, at 10.9.0.N.
+/// A simulated machine at 10.9.0.N.
 pub struct Neighbour {
     name: String,
     space: Running,
@@ -34,12 +34,12 @@ fn relay(name: &str, delay: Duration) -> Running {
 }
 
 impl Neighbour {
-    /// Builds one; its end of the link here has its name.
+    /// Creates a machine. The host end of its link has the machine's name.
     pub fn build(name: &str, n: u8) -> Self {
         Self::build_away(name, n, Duration::ZERO)
     }
 
-    /// Builds one whose frames take so long to the link, and so long from it.
+    /// Creates a machine with a one-way `delay` to and from the link.
     pub fn build_away(name: &str, n: u8, delay: Duration) -> Self {
         if !Outcome::of(Command::new("ip").args(["link", "show", LINK])).status.success() {
             run(&format!("ip link add {LINK} type bridge"));
@@ -62,7 +62,7 @@ impl Neighbour {
         this
     }
 
-    /// A program to be started there.
+    /// A command that runs a program in the machine's network namespace.
     pub fn inside(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         let process = self.space.pid().as_raw_nonzero().to_string();
@@ -77,7 +77,7 @@ impl Neighbour {
         Outcome::of(self.inside(program).args(rest.split(' '))).success()
     }
 
-    /// Takes it off the link, which it does not notice.
+    /// Disconnects the machine from the link, without it noticing.
     pub fn cut_off(&self) {
         run(&format!("ip link set dev {} down", self.name));
     }

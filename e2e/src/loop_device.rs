@@ -11,7 +11,7 @@ use crate::Outcome;
 pub struct LoopDevice(pub String);
 
 impl LoopDevice {
-    /// One of a mebibyte.
+    /// Creates a device of 1 MiB.
     pub fn new(file: &Path) -> Self {
         fs::write(file, vec![0; 1 << 20]).unwrap();
         let made = Outcome::of(Command::new("losetup").args(["--find", "--show"]).arg(file));

@@ -247,7 +247,7 @@ impl Machine {
         processes.iter().filter(|line| line.contains("nginx: master")).count()
     }
 
-    /// How many Pods have begun: each has a shim.
+    /// The number of Pod shims, one for each started Pod.
     pub fn shims(&self) -> usize {
         let processes = Snapshot::take().only("process");
         processes.iter().filter(|line| line.contains("pod-shim")).count()

@@ -45,10 +45,10 @@ impl Plugin {
         Self { name, dir, registry, kind, version }
     }
 
-    /// Tells of a call, and misbehaves if the test wants it to.
+    /// Logs a call, and injects a fault if the test has requested one.
     ///
     /// # Errors
-    /// The test wants it.
+    /// The injected fault.
     pub async fn called(&self, method: &str, what: &str) -> Result<(), Status> {
         println!("{method} {what}");
         let fault = self.dir.join("faults").join(method);

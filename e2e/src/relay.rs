@@ -6,13 +6,12 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Passes connections on to another port of this machine, each byte so long after it came, until
-/// the test ends.
+/// Proxies connections to another local port until the test ends, delaying each byte by `delay`.
 pub fn relay(port: u16, to: u16, delay: Duration) {
     let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
     thread::spawn(move || {
         for near in listener.incoming().flatten() {
-            // Without a server the caller is hung up on.
+            // Without a server, the client's connection is closed.
             let Ok(far) = TcpStream::connect(("127.0.0.1", to)) else { continue };
             let ends = [&near, &far].map(|end| end.try_clone().unwrap());
             let [near_too, far_too] = ends;

@@ -12,7 +12,7 @@ use crate::Outcome;
 pub struct Snapshot(BTreeMap<&'static str, BTreeSet<String>>);
 
 impl Snapshot {
-    /// Looks at the machine now.
+    /// Records the machine's current state.
     pub fn take() -> Self {
         let command = |line: &str| {
             let mut words = line.split(' ');
@@ -30,7 +30,7 @@ impl Snapshot {
         ]))
     }
 
-    /// The things of one sort.
+    /// The entries of one category.
     pub fn only(&self, sort: &str) -> BTreeSet<String> {
         self.0[sort].clone()
     }
@@ -58,7 +58,7 @@ impl Snapshot {
     }
 }
 
-/// Living processes but this one.
+/// All live processes except this one.
 fn processes() -> BTreeSet<String> {
     let own = i32::try_from(std::process::id()).unwrap();
     let describe = |pid: i32| {

@@ -88,7 +88,7 @@ fn invalid_token_is_unauthorized() {
     });
 }
 
-/// Without its bootstrap binding a component is refused; with it again, all goes on.
+/// Checks that a component is denied without its bootstrap binding, and recovers once it is back.
 fn without_binding(machine: &Machine, binding: &str, user: &str, never: &str, after: &str) {
     let up = machine.up();
     machine.import("nginx");

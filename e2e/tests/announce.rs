@@ -24,7 +24,7 @@ fn run(line: &str) -> String {
 struct Neighbour(Running);
 
 impl Neighbour {
-    /// One without links.
+    /// A machine without links.
     fn new() -> Self {
         let script = "ip link set lo up && echo there && exec sleep 1000";
         let own = Running::start(
@@ -35,7 +35,7 @@ impl Neighbour {
         Self(own)
     }
 
-    /// Plugs one into a bridge.
+    /// A machine that is connected to a bridge.
     fn plug(bridge: &str, addresses: &[&str]) -> Self {
         let this = Self::new();
         let process = this.0.pid().as_raw_nonzero();
@@ -71,14 +71,14 @@ impl Neighbour {
         bird
     }
 
-    /// Whether it gets a page, in a time that a person does not notice.
+    /// Whether the machine gets a page without a noticeable delay.
     fn gets_page(&self, address: &str) -> bool {
         let host = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
         let line = format!("curl -sf -g -m 0.3 -o /dev/null http://{host}/");
         self.command(&line).status().unwrap().success()
     }
 
-    /// The Ethernet address that it knows of a neighbour.
+    /// The MAC address in the machine's neighbour table for an IP address.
     fn neighbour(&self, address: &str) -> String {
         let told = self.run(&format!("ip neigh show {address}"));
         let mut words = told.split_whitespace().skip_while(|word| *word != "lladdr");
@@ -109,7 +109,7 @@ spec: {{type: LoadBalancer, selector: {{app: web}}, ports: [{{port: 80}}], {spec
     )
 }
 
-/// A server on the first node that answers by both families.
+/// A server on the first node that listens on both IP families.
 const BOTH_FAMILIES: &str = "apiVersion: v1
 kind: Pod
 metadata: {name: web, labels: {app: web}}
@@ -151,7 +151,8 @@ fn load_balancer_ip_range_flag_updates_the_pool_at_each_start() {
 #[test]
 fn layer_2_address_fails_over_when_its_node_dies() {
     alone(|machine| {
-        // Else the first node has its way with packets for the second, since it is their bridge.
+        // Otherwise the first node's netfilter rules would handle packets bridged to the second
+        // node.
         for family in ["ip", "ip6"] {
             let path = format!("/proc/sys/net/bridge/bridge-nf-call-{family}tables");
             std::fs::write(path, "0").ok();
@@ -194,11 +195,11 @@ fn layer_2_address_fails_over_when_its_node_dies() {
     });
 }
 
-/// Has a client for each address ask for page after page, from before a failure until all get
-/// theirs again. Prints the longest gap; its bound is tested in `core/lb-speaker`.
+/// Runs a client per address that requests pages from before a failure until all succeed again.
+/// Prints the longest gap; its bound is tested in `core/lb-speaker`.
 fn under_load(client: &Neighbour, addresses: &[String], fail: impl FnOnce()) {
     let netns = File::open(format!("/proc/{}/ns/net", client.0.pid().as_raw_nonzero())).unwrap();
-    // When each request began that was answered.
+    // The start time of each successful request.
     let answered: Vec<Mutex<Vec<Instant>>> = addresses.iter().map(|_| Mutex::default()).collect();
     let all_since = |at| answered.iter().all(|all| all.lock().unwrap().last() > Some(&at));
     let began = Instant::now();
@@ -226,7 +227,7 @@ fn under_load(client: &Neighbour, addresses: &[String], fail: impl FnOnce()) {
     eprintln!("{pages} pages in {:?}; the longest gap: {:?}", began.elapsed(), gap.unwrap());
 }
 
-/// A lost packet is not waited for: the kernel would send it again only after a second.
+/// Requests a page without waiting for a lost packet, which TCP would resend only after a second.
 fn page(address: &str) -> std::io::Result<String> {
     let address = SocketAddr::new(address.parse().unwrap(), 80);
     // Short timeout: the attempt is repeated.
@@ -302,7 +303,7 @@ fn behind(router: &Neighbour) -> Neighbour {
 }
 
 /// The nodes `near`, here, and `far`, each with a Pod of its name.
-fn near_and_far(machine: &Machine, far: &Neighbour) -> [Running; 2] {
+fn start_two_nodes(machine: &Machine, far: &Neighbour) -> [Running; 2] {
     let up = machine.start("up @data @root @kubeconfig --node-name near");
     up.line("Ready", |line| line.starts_with("Ready"));
     let token = std::fs::read_to_string(machine.path("data/token")).unwrap();
@@ -342,7 +343,7 @@ fn pod_traffic_uses_the_bgp_router_and_falls_back_to_the_tunnel() {
         let far = behind(&router);
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "0").unwrap();
         let mut bird = router.bird(machine, &(BIRD.to_owned() + SECOND_RACK));
-        let _nodes = near_and_far(machine, &far);
+        let _nodes = start_two_nodes(machine, &far);
         let get = format!("exec near -- wget -qO- {}", machine.value("pod/far", ".status.podIP"));
         let routes = || run("ip route show proto 107") + &far.run("ip route show proto 107");
         // The answer comes in by the node's own link, which has to forward it.

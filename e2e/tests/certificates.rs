@@ -45,7 +45,7 @@ fn certificates_are_renewed_when_the_clock_is_set_back_at_runtime() {
         set_clock(machine, 2);
         let up = start(machine);
         set_clock(machine, 0);
-        // In either order.
+        // The renewals may be logged in either order.
         let is_renewal = |line: &str| line.contains("renewed the control plane's certificates");
         let is_node_s = |line: &str| line.contains("renewed the node's certificates");
         match is_renewal(&up.line("a renewal", |line| is_renewal(line) || is_node_s(line))) {
@@ -61,7 +61,7 @@ fn certificates_are_renewed_when_the_clock_is_set_back_at_runtime() {
 fn client_certificate_signed_with_openssl_is_accepted() {
     alone(|machine| {
         let _up = machine.up();
-        // OpenSSL 3.0 makes X.509 v1 of this.
+        // OpenSSL 3.0 creates an X.509 v1 certificate from these commands.
         let script = "openssl req -newkey rsa:2048 -nodes -keyout alice.key -subj /CN=alice | \
             openssl x509 -req -CA data/pki/ca.crt -CAkey data/pki/ca.key -days 1 -out alice.crt";
         Outcome::of(Command::new("sh").args(["-c", script]).current_dir(machine.path("")))

@@ -289,7 +289,7 @@ fn csi_volume_is_expanded_online() {
         machine.import("busybox");
         let driver = driver(machine);
         registered(&driver);
-        // Looked at more often than a driver is asked that wants to be.
+        // Turn off `requiresRepublish`: the check for expansion runs more often than a republish.
         let objects = objects(false).replace("requiresRepublish: true", "requiresRepublish: false");
         machine.apply(&objects);
         machine.apply(&pod(SLEEP, CLAIM));
@@ -331,7 +331,6 @@ parameters: {{colour: red, {secret}-name: '${{pvc.name}}-key', {secret}-namespac
     let annotation = "annotations: {csi.knarr.io/local-controller: ''}";
     let driver =
         objects(true).replace("{name: test.csi}", &format!("{{name: test.csi, {annotation}}}"));
-    // Looked at more often than a driver is asked that wants to be.
     let (republish, capacity) = ("requiresRepublish: true", "storageCapacity: true");
     let driver = driver.split("---\n").next().unwrap().replace(republish, capacity);
     let claim = "apiVersion: v1
@@ -542,7 +541,7 @@ fn volume_limit_in_the_csi_node_is_updated_periodically() {
         let _up = machine.up();
         let driver = driver(machine);
         registered(&driver);
-        // The last call of its registration.
+        // Wait for the last step of the driver's registration.
         machine.wait(
             "csinode/node-1",
             r"jsonpath={.metadata.annotations.csi\.knarr\.io/capabilities}",

@@ -47,7 +47,7 @@ pub(crate) fn assert_has(text: &str, parts: &[&str]) {
 
 /// Checks a view in both color schemes, and that a narrow window does not scroll sideways.
 #[track_caller]
-fn look(browser: &mut Browser, name: &str) {
+fn check_layout(browser: &mut Browser, name: &str) {
     let background = "getComputedStyle(document.body).backgroundColor";
     browser.screenshot(name);
     let light = browser.eval(background);
@@ -87,7 +87,7 @@ fn overview_groups_causes_and_links_to_each_object() {
             causes.lines().count() == 3 && causes.contains("2 Pods are not Ready")
         });
         assert_has(&browser.text(".command"), &["kubectl label node node-1 disk=ssd"]);
-        look(browser, "overview");
+        check_layout(browser, "overview");
         let sizes = "performance.getEntries().filter(it => !/part=/.test(it.name) \
                      || it.startTime < 2000).reduce((sum, it) => sum + (it.transferSize ?? 0), 0)";
         assert!((10_000..100_000).contains(&browser.eval(sizes).as_u64().unwrap()));
@@ -97,11 +97,11 @@ fn overview_groups_causes_and_links_to_each_object() {
         let tree = browser.text(".tree");
         assert_has(&tree, &["replicaset/indexer-", "pod/indexer-", "is not scheduled", "32 more"]);
         assert_has(&browser.text("[data-part=events]"), &["ScalingReplicaSet"]);
-        look(browser, "object");
+        check_layout(browser, "object");
         browser.follow("YAML");
         let yaml = browser.text(".yaml");
         assert!(yaml.contains("replicas: 40") && !yaml.contains("managedFields"), "{yaml}");
-        look(browser, "yaml");
+        check_layout(browser, "yaml");
 
         let pod = &machine.values("pods -n shop -l app=web", ".items[*].metadata.name")[0];
         let page = dashboard.visit(browser, &format!("/objects/pods/shop/{pod}"));
@@ -110,7 +110,7 @@ fn overview_groups_causes_and_links_to_each_object() {
         browser.wait_for(".log", "listening on :8080");
         machine.kubectl(&format!("exec -n shop {pod} -- cp /etc/group /proc/1/fd/1"));
         browser.wait_for(".log", "nogroup:x:65534");
-        look(browser, "logs");
+        check_layout(browser, "logs");
     });
 }
 
@@ -159,7 +159,7 @@ fn lists_of_any_kind_are_paginated_filtered_and_live() {
         let names = |browser: &mut Browser| browser.text("tbody th");
 
         browser.follow("All kinds");
-        look(browser, "kinds");
+        check_layout(browser, "kinds");
         browser.follow("Widget");
         assert_has(&browser.text("thead"), &["Size"]);
         assert_eq!(names(browser).lines().count(), 100);
@@ -213,18 +213,18 @@ fn deleted_pod_is_diagnosed_from_history() {
         assert_has(&newest, &["changed by kubectl-label", "UTC", "+     team: data"]);
         assert_has(&browser.text(".revision:last-child"), &["created by kubectl"]);
         assert!(!browser.text(".diff").contains("fieldsV1"));
-        look(browser, "revisions");
+        check_layout(browser, "revisions");
         browser.follow("Summary");
 
         let revision = machine.value("pod/report", ".metadata.resourceVersion");
         machine.kubectl("delete pod report");
         machine.kubectl("label node node-1 a=b");
         browser.wait_for("[data-part=why]", "This Pod does not exist");
-        look(browser, "deleted");
+        check_layout(browser, "deleted");
         browser.follow("See it as it was");
         assert_has(&browser.text("[data-part=why]"), &["labels do not match a=b"]);
         assert_has(&browser.text(".past"), &["The past", "UTC, revision"]);
-        look(browser, "past");
+        check_layout(browser, "past");
         browser.follow("Overview");
         assert_has(&browser.text(".cause"), &["pod/report is not scheduled"]);
         browser.follow("Pods");
@@ -255,9 +255,9 @@ fn trace_finds_the_change_that_broke_a_connection() {
         let dashboard = Dashboard::start(machine, "@kubeconfig -n shop");
         let browser = &mut dashboard.browser(machine);
         browser.follow("Pods");
-        look(browser, "list");
+        check_layout(browser, "list");
         browser.follow("Trace");
-        look(browser, "trace-empty");
+        check_layout(browser, "trace-empty");
         browser.submit("from", "deploy/web");
         browser.submit("to", "service/db");
         assert_has(&browser.text("main"), &["Reached", "Nothing blocks this connection"]);
@@ -274,7 +274,7 @@ fn trace_finds_the_change_that_broke_a_connection() {
         let changed = browser.text("del, ins");
         assert_has(&changed, &["-     - port: 5432", "+     - port: 5433"]);
         assert!(!changed.contains("later"), "{changed}");
-        look(browser, "trace");
+        check_layout(browser, "trace");
         browser.follow("Trace just before");
         assert_has(&browser.text("main"), &["Nothing blocks this connection"]);
 
@@ -314,7 +314,7 @@ fn sites_view_shows_members_and_failure_tolerance() {
             counts.map(|words| sites.matches(words).count()) == [3, 1, 2]
         });
         assert_has(&browser.text("main"), &["The leader is server-"]);
-        look(browser, "sites");
+        check_layout(browser, "sites");
 
         for pid in Snapshot::pids() {
             let arguments = std::fs::read_to_string(format!("/proc/{pid}/cmdline"));
@@ -327,7 +327,7 @@ fn sites_view_shows_members_and_failure_tolerance() {
             &dashboard.visit(browser, "/sites"),
             &["There is no leader", "writes are blocked"],
         );
-        look(browser, "sites-no-leader");
+        check_layout(browser, "sites-no-leader");
     });
 }
 

@@ -176,7 +176,7 @@ fn pod_has_scheduled_created_and_started_events(machine: &Machine) {
     deploy_web(machine, 1);
     let pod = machine.value("pods", ".items[0].metadata.name");
     let events = machine.follow(&format!("events --for pod/{pod} --watch"));
-    // In whatever order they were written.
+    // The Events may be written in any order.
     let mut left = vec!["Scheduled", "Created", "Started"];
     while !left.is_empty() {
         let line = events.line(&left.join(" or "), |line| left.iter().any(|w| line.contains(w)));

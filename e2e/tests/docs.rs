@@ -66,7 +66,7 @@ fn blocks(page: &str, mark: &str) -> Vec<String> {
 }
 
 /// Gives the machine private copies of knarr's default directories.
-fn furnish(machine: &Machine) {
+fn isolate_default_dirs(machine: &Machine) {
     let at = |name: &str| machine.path(name).display().to_string();
     let kubectl = machine.kubectl_command("").get_program().to_owned();
     let script = format!(
@@ -99,7 +99,7 @@ fn typed(machine: &Machine, script: &str) -> Outcome {
 
 /// Runs a page's code blocks in order.
 fn follow(machine: &Machine, page: &str) {
-    furnish(machine);
+    isolate_default_dirs(machine);
     let images = machine.archive("nginx");
     let begin = format!(
         "knarr up --detach --wait 60s; knarr images import busybox.tar; knarr images import {}",
@@ -186,7 +186,7 @@ fn lines(script: &str) -> Vec<String> {
 #[test]
 fn documented_commands_that_are_not_run_are_parsed() {
     alone(|machine| {
-        furnish(machine);
+        isolate_default_dirs(machine);
         let mut count = 0;
         for page in PAGES {
             for line in blocks(page, "sh parsed").iter().flat_map(|block| lines(block)) {

@@ -60,7 +60,7 @@ fn restored(items: impl IntoIterator<Item = Item>) -> Keyspace {
 }
 
 /// All key-values at a revision, in etcdctl's JSON format.
-fn told(keyspace: &Keyspace, at: u64) -> Value {
+fn key_values_json(keyspace: &Keyspace, at: u64) -> Value {
     let text = |bytes: &Bytes| json!(BASE64_STANDARD.encode(bytes));
     let all = keyspace.range(&KeyRange::prefix(""), Revision(at), 0).unwrap();
     let kvs = all.kvs.iter().map(|kv| {
@@ -90,7 +90,11 @@ fn agree(keyspace: &Keyspace) {
     let oldest = keyspace.oldest_readable().0.max(1);
     for at in (oldest..=keyspace.revision().0).rev().take(60) {
         let theirs = answer(&format!("get '' --prefix --rev={at}"));
-        assert_eq!(theirs.get("kvs").unwrap_or(&json!([])), &told(keyspace, at), "at {at}");
+        assert_eq!(
+            theirs.get("kvs").unwrap_or(&json!([])),
+            &key_values_json(keyspace, at),
+            "at {at}"
+        );
         if at > oldest {
             let hash = answer(&format!("endpoint hashkv --rev={at}"));
             assert_eq!(hash[0]["HashKV"]["hash"], json!(image.hash_kv(Revision(at))), "at {at}");

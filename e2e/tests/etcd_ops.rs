@@ -106,7 +106,7 @@ fn invalid_or_unsafe_to_ignore_etcd_flags_are_rejected() {
 }
 
 /// The frames that a server sends to an idle HTTP/2 client until it closes the connection.
-fn told_in_silence() -> Vec<u8> {
+fn idle_client_frames() -> Vec<u8> {
     let mut stream = TcpStream::connect("127.0.0.1:2379").unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
@@ -122,7 +122,7 @@ fn grpc_keepalive_stream_and_gateway_flags_take_effect() {
         let limits = "--max-concurrent-streams 7 --enable-grpc-gateway=false";
         let _knarr = serve(machine, &format!("@data {times} {limits}"));
         let begun = Instant::now();
-        let told = told_in_silence();
+        let told = idle_client_frames();
         assert!(begun.elapsed() >= Duration::from_secs(2));
         let (ping, limit) = (&[0, 0, 8, 6, 0][..], &[0, 3, 0, 0, 0, 7][..]);
         for part in [ping, limit] {

@@ -205,7 +205,7 @@ fn controller_manager_and_scheduler_accept_upstream_flags() {
         );
         serving_certificates_need_approval(machine);
 
-        // A candidate goes by the holder's lease duration, not by its own.
+        // A candidate uses the holder's lease duration, not its own.
         machine.apply(
             "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: second, \
              namespace: default}, spec: {holderIdentity: gone, leaseDurationSeconds: 1}}",

@@ -48,7 +48,7 @@ fn sites(machine: &Machine, n: usize) -> Value {
 
 /// Waits until member `n`'s view of the group satisfies `is_so`.
 #[track_caller]
-fn says(machine: &Machine, n: usize, what: &str, is_so: impl Fn(&Value) -> bool) {
+fn wait_for_status(machine: &Machine, n: usize, what: &str, is_so: impl Fn(&Value) -> bool) {
     let began = Instant::now();
     while !is_so(&sites(machine, n)) {
         let told = sites(machine, n);
@@ -66,7 +66,7 @@ fn replace(machine: &Machine) -> [Running; 2] {
         ready(&new);
         new
     });
-    says(machine, 3, "that both vote", |told| {
+    wait_for_status(machine, 3, "that both vote", |told| {
         let votes = |name: &str| {
             let mut members = told["members"].as_array().unwrap().iter();
             members.any(|member| member["name"] == name && member["role"] == "voter")
@@ -109,11 +109,11 @@ fn witness_rejoins_after_all_its_known_peers_were_replaced() {
         old.iter_mut().for_each(|member| _ = member.end(Signal::KILL));
         let room = witness();
         ready(&room);
-        says(machine, 3, "that the witness votes", |told| {
+        wait_for_status(machine, 3, "that the witness votes", |told| {
             let mut members = told["members"].as_array().unwrap().iter();
             members.any(|member| member["role"] == "witness" && member["late"] == false)
         });
-        // Its vote is needed.
+        // With this member down, quorum needs the witness's vote.
         new[0].end(Signal::KILL);
         etcdctl(4, "put greeting hello");
     });
@@ -130,7 +130,7 @@ fn members_are_upgraded_one_by_one() {
         let old = "--group-version 1";
         let mut members = [0, 1, 2].map(|n| start(n, old));
         members.iter().for_each(|(_, member)| ready(member));
-        says(machine, 0, "its version", |told| told["version"] == 1);
+        wait_for_status(machine, 0, "its version", |told| told["version"] == 1);
         let mut change = |n: usize, version: &str| {
             members[n].1.end(Signal::TERM);
             members[n] = start(n, version);
@@ -147,7 +147,7 @@ fn members_are_upgraded_one_by_one() {
             let known: Vec<_> = known.map(|member| member["newestVersion"].as_u64()).collect();
             known == newest.map(Some)
         };
-        says(machine, 0, "who knows what", |told| knows(told, [3, 3, 1]));
+        wait_for_status(machine, 0, "who knows what", |told| knows(told, [3, 3, 1]));
         assert_eq!(sites(machine, 0)["version"], 1);
         let told = machine.knarr("sites --data-dir @etcd-0").success();
         assert!(
@@ -162,12 +162,12 @@ fn members_are_upgraded_one_by_one() {
         // An enabled downgrade keeps rollback possible after all members are upgraded.
         downgrade("ENABLE", "1.0", r#""version":"1.0""#);
         change(2, "");
-        says(machine, 0, "who knows what", |told| knows(told, [3, 3, 3]));
+        wait_for_status(machine, 0, "who knows what", |told| knows(told, [3, 3, 3]));
         downgrade("VALIDATE", "1.0", "has a downgrade job in progress");
         change(2, old);
         change(2, "");
         downgrade("CANCEL", "", r#""version":"1.0""#);
-        says(machine, 0, "its version", |told| told["version"] == 3);
+        wait_for_status(machine, 0, "its version", |told| told["version"] == 3);
         restore().success();
         for n in 0..3 {
             assert_eq!(etcdctl(n, "get a"), "a\n40\n");
@@ -240,7 +240,7 @@ fn group_keeps_serving_when_the_disk_of_one_member_is_full() {
             let full = if does_lead { leads } else { (leads + 1) % 3 };
             let other = (full + 1) % 3;
             let ballast = fill(&machine.path(&format!("etcd-{full}")));
-            // Its preallocated log takes a few more writes.
+            // The member's preallocated log still accepts a few writes.
             for n in 0..12 {
                 put(other, &format!("key-{does_lead}-{n}")).success();
                 acknowledged += 1;
@@ -248,7 +248,7 @@ fn group_keeps_serving_when_the_disk_of_one_member_is_full() {
             etcd.line(full, "this member pauses until space is freed");
             let refused = put(full, "refused");
             assert!(refused.failure().contains("no space left on the disk"));
-            says(machine, other, "that another one leads", |told| {
+            wait_for_status(machine, other, "that another one leads", |told| {
                 told["leader"].as_str().is_some_and(|name| name != format!("m{full}"))
             });
             fs::remove_file(ballast).unwrap();
@@ -494,7 +494,7 @@ fn promoted_control_plane_keeps_its_watches() {
         watch.line("what is there", |line| line.starts_with("before"));
         near.end(Signal::KILL);
         let began = Instant::now();
-        // It is refused until the leader has been silent for an election timeout.
+        // Promotion is refused until the leader has been silent for an election timeout.
         let promote = "sites promote s1 --data-dir @s1 --yes --others-are-off";
         while !machine.knarr(promote).status.success() {
             assert!(began.elapsed() < PATIENCE, "{}", machine.knarr(promote).failure());

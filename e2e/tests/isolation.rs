@@ -59,7 +59,7 @@ fn places(machine: &Machine, name: &str, app: &str) -> Vec<String> {
 #[test]
 fn isolation_examples_separate_workloads_at_every_level() {
     alone(|machine| {
-        // The machines that are none say nothing, which is no matter for so long.
+        // The fake Nodes send no heartbeats; the long grace period keeps them Ready.
         let up = machine.start(&format!("{UP} --node-monitor-grace-period 10m"));
         up.line("Ready", |line| line.starts_with("Ready"));
         machine.import("busybox");
@@ -90,7 +90,7 @@ fn isolation_examples_separate_workloads_at_every_level() {
         assert_eq!(single.iter().collect::<BTreeSet<_>>().len(), 3);
 
         a_team_stays_within_its_own(machine);
-        // Checkout matters more than all others.
+        // The checkout service has the highest priority.
         places(machine, "service", "checkout");
         let priorities = machine.values("pods --selector=app=checkout", ".items[*].spec.priority");
         assert_eq!(priorities, ["100000"; 3]);
@@ -116,7 +116,7 @@ fn isolation_examples_separate_workloads_at_every_level() {
     });
 }
 
-/// Budget, rights and security of a product line; its network has tests of its own.
+/// Checks a team's quota, RBAC and Pod security. Network isolation has its own tests.
 fn a_team_stays_within_its_own(machine: &Machine) {
     machine.apply(&example("product-line"));
     let as_team = "--as=ann --as-group=shop-team";

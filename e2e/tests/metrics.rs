@@ -4,7 +4,7 @@ use std::path::Path;
 
 use knarr_e2e::alone;
 
-/// It would use all that it gets, and gets a fifth of a processor.
+/// A CPU-bound workload, limited to a fifth of a CPU.
 const BUSY: &str = "\
 apiVersion: apps/v1
 kind: Deployment
@@ -24,7 +24,7 @@ spec:
         resources: {limits: {cpu: 200m, memory: 64Mi}}
 ";
 
-/// It should use half of that.
+/// An autoscaler that targets half of that.
 const AUTOSCALER: &str = "\
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler

@@ -42,7 +42,7 @@ impl Logind {
         Outcome::of(Command::new("/usr/bin/python3").args(["-c", &script, &self.address]))
     }
 
-    /// Waits until those who hold a shutdown up are these.
+    /// Waits until the shutdown inhibitor locks match `wanted`.
     fn wait_for_inhibitors(&self, wanted: &str) {
         let deadline = Instant::now() + PATIENCE;
         let list = "print([str(own[1]) for own in manager.ListInhibitors()])";

@@ -58,7 +58,7 @@ fn userns_ranges_are_unique() {
             machine.wait(&format!("pod/{name}"), "condition=Ready");
             let said = machine.logs(name, 2);
             let words: Vec<u32> = said.split_whitespace().map(|own| own.parse().unwrap()).collect();
-            // The file is root's in the Pod, whose users are others outside.
+            // The file belongs to root in the Pod, whose user IDs map to other IDs on the host.
             let [0, 0, first, 65536] = words[..] else { panic!("{said}") };
             first
         });

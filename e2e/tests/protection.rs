@@ -361,7 +361,7 @@ fn oidc_and_webhooks_authenticate_and_authorize_requests() {
         whoami("claims", "shut").failure();
         whoami("moved", "open").failure();
 
-        // The webhook allows, RBAC need not.
+        // The webhook allows the request, so RBAC need not.
         machine.kubectl("create configmap c");
         bearer(machine, "sesame", "get configmap c").success();
         bearer(machine, "sesame", "create configmap d").success();

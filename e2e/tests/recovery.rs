@@ -95,7 +95,8 @@ fn servers_returning_after_force_new_cluster_join_the_new_epoch() {
     });
 }
 
-/// Changes a text in a member's log so that no checksum notices: by the polynomial of CRC-32.
+/// Changes a text in a member's log by XORing in the CRC-32 polynomial, so that its checksum still
+/// matches.
 fn corrupt(machine: &Machine, n: usize, text: &[u8]) {
     for file in fs::read_dir(machine.path(&format!("s{n}/store"))).unwrap().flatten() {
         let mut bytes = fs::read(file.path()).unwrap();

@@ -121,7 +121,7 @@ impl<'a> Site<'a> {
 
     /// Waits until `knarr sites` reports these costs of losing each site.
     #[track_caller]
-    fn says(&self, costs: &[(&str, &str)], copies: u64) -> Value {
+    fn wait_for_costs(&self, costs: &[(&str, &str)], copies: u64) -> Value {
         let began = Instant::now();
         loop {
             let told = self.sites();
@@ -168,7 +168,7 @@ fn group_survives_the_loss_of_any_one_site() {
         let [north, south, room, mut far] = build_all(machine);
         let fine = [("north", "None"), ("south", "None"), ("room", "None"), ("far", "None")];
         north.put("first");
-        let told = south.says(&fine, 3);
+        let told = south.wait_for_costs(&fine, 3);
         let roles = ["north", "south", "room", "far"].map(|name| role(&told, name));
         assert_eq!(roles, ["voter", "voter", "witness", "follower"]);
 
@@ -180,7 +180,7 @@ fn group_survives_the_loss_of_any_one_site() {
             north.put(&format!("far-{n}"));
         }
         far.rebuild();
-        north.says(&fine, 3);
+        north.wait_for_costs(&fine, 3);
         assert_eq!(far.etcdctl("get far-19 --print-value-only").success(), "in-far-19\n");
 
         // Lose the leader's site, then the other near site.
@@ -197,13 +197,13 @@ fn group_survives_the_loss_of_any_one_site() {
                 assert_eq!(found, format!("in-{key}\n"), "an acknowledged write is lost");
             }
             // The follower has a copy too, but does not vote: losing this site would stop writes.
-            left.says(&[(left.name, "Availability"), ("room", "Availability")], 2);
+            left.wait_for_costs(&[(left.name, "Availability"), ("room", "Availability")], 2);
             far.lose();
             left.put("alone");
-            left.says(&[(left.name, "Entries")], 1);
+            left.wait_for_costs(&[(left.name, "Entries")], 1);
             far.rebuild();
             near[leads].rebuild();
-            near[0].says(&fine, 3);
+            near[0].wait_for_costs(&fine, 3);
         }
 
         // A healthy leader transfers leadership to the preferred member.
@@ -235,7 +235,7 @@ fn group_survives_the_loss_of_any_one_site() {
 fn leader_steps_down_in_a_one_way_partition() {
     alone(|machine| {
         let all = build_all(machine);
-        all[0].says(&[("north", "None"), ("south", "None"), ("room", "None")], 3);
+        all[0].wait_for_costs(&[("north", "None"), ("south", "None"), ("room", "None")], 3);
         let nft = |site: &Site<'_>, rules: &str| {
             Outcome::of(site.inside("nft").arg(rules)).success();
         };
@@ -254,7 +254,7 @@ fn leader_steps_down_in_a_one_way_partition() {
             let refused = old.etcdctl(&format!("--command-timeout 2s put cut-{hook} x"));
             assert!(!refused.status.success(), "two members take writes");
             nft(old, "flush ruleset");
-            other.says(&[("north", "None"), ("south", "None"), ("room", "None")], 3);
+            other.wait_for_costs(&[("north", "None"), ("south", "None"), ("room", "None")], 3);
             let read = old.etcdctl(&format!("get without-{hook} --print-value-only"));
             assert_eq!(read.success(), format!("in-without-{hook}\n"));
         }
@@ -281,7 +281,7 @@ fn old_members_learn_of_a_newer_epoch_from_an_unknown_member() {
     alone(|machine| {
         let [mut north, mut south, mut room, mut far] = build_all(machine);
         north.put("received");
-        north.says(&[("far", "None")], 3);
+        north.wait_for_costs(&[("far", "None")], 3);
         [&mut north, &mut south, &mut room].into_iter().for_each(Site::lose);
         machine.knarr("sites promote far --data-dir @far --yes --others-are-off").success();
         let mut new = Site::build(machine, 5, "new", "--initial-cluster-state existing");
@@ -289,7 +289,7 @@ fn old_members_learn_of_a_newer_epoch_from_an_unknown_member() {
         new.known = "far=http://10.9.0.4:2380,new=http://10.9.0.5:2380";
         new.start();
         new.ready();
-        far.says(&[("new", "Availability")], 2);
+        far.wait_for_costs(&[("new", "Availability")], 2);
         let members = new.etcdctl("member list").success();
         let id = members.lines().find(|line| line.contains(", far, ")).unwrap();
         new.etcdctl(&format!("member remove {}", id.split(',').next().unwrap())).success();
@@ -310,7 +310,7 @@ fn promoted_follower_site_continues_alone_and_old_sites_rejoin() {
     alone(|machine| {
         let [mut north, mut south, mut room, far] = build_all(machine);
         north.put("received");
-        let before = north.says(&[("far", "None")], 3);
+        let before = north.wait_for_costs(&[("far", "None")], 3);
         let promote = || machine.knarr("sites promote far --data-dir @far --yes --others-are-off");
         let refused = promote().failure();
         assert!(refused.contains("still accepts connections"), "{refused}");
@@ -354,7 +354,7 @@ fn promoted_follower_site_continues_alone_and_old_sites_rejoin() {
             let output = site.member.as_ref().unwrap().output();
             assert!(output.contains("reusing the local"), "{} was sent everything", site.name);
         }
-        far.says(&[("north", "None"), ("south", "None"), ("far", "None")], 3);
+        far.wait_for_costs(&[("north", "None"), ("south", "None"), ("far", "None")], 3);
 
         // The witness rejoins as a new member, without its earlier votes.
         let id = |told: &Value| {
@@ -370,7 +370,7 @@ fn promoted_follower_site_continues_alone_and_old_sites_rejoin() {
         member.wait();
         room.start();
         room.ready();
-        let told = far.says(&[("room", "None"), ("far", "None")], 3);
+        let told = far.wait_for_costs(&[("room", "None"), ("far", "None")], 3);
         assert_ne!(id(&told), id(&before), "its promises are asked of somebody who forgot them");
     });
 }
@@ -413,14 +413,14 @@ fn remote_voter_completes_the_quorum_without_a_witness() {
         all.iter().for_each(Site::ready);
         let [mut north, mut south, far] = all;
         north.put("first");
-        north.says(&[("north", "None"), ("south", "None"), ("far", "None")], 3);
+        north.wait_for_costs(&[("north", "None"), ("south", "None"), ("far", "None")], 3);
 
         north.lose();
         south.put("second");
         let began = Instant::now();
         south.put("third");
         assert!(began.elapsed() >= 2 * FAR, "a write did not wait for the far site");
-        south.says(&[("south", "Availability"), ("far", "Availability")], 2);
+        south.wait_for_costs(&[("south", "Availability"), ("far", "Availability")], 2);
         let promote = || machine.knarr("sites promote far --data-dir @far --yes --others-are-off");
         assert!(promote().failure().contains("south (https://10.9.0.2:2380) still accepts"));
 

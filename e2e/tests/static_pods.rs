@@ -64,7 +64,7 @@ fn forged_mirror_pod_annotation_is_harmless() {
         let precious = machine.path("precious");
         fs::create_dir(&precious).unwrap();
         fs::write(precious.join("data"), "").unwrap();
-        // The annotation is the uid of the file's Pod, whose folder is named by it.
+        // The annotation holds the static Pod's UID, which names its directory.
         let mirror = format!("kubernetes.io/config.mirror: {}", precious.display());
         let liar = format!(
             "metadata: {{name: liar, annotations: {{{mirror}}}}}\nspec:\n  nodeName: node-1"

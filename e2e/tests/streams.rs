@@ -112,7 +112,7 @@ impl Terminal {
 
     /// Reads until the output contains `wanted`.
     #[track_caller]
-    fn hear(&mut self, wanted: &str) {
+    fn read_until(&mut self, wanted: &str) {
         use rustix::event::{PollFd, PollFlags, Timespec, poll};
         use std::io::Read;
         let deadline = std::time::Instant::now() + knarr_e2e::PATIENCE;
@@ -146,16 +146,16 @@ fn exec_tty_is_resized_and_hangs_up_on_disconnect() {
         let _up = with_box(machine);
         let command = &mut machine.kubectl_command("exec -it box -- sh");
         let mut terminal = Terminal::start(command, 100, 30);
-        terminal.hear("# ");
+        terminal.read_until("# ");
         terminal.say("tty; stty size; echo a-$((40+2))\n");
-        terminal.hear("/dev/pts/");
-        terminal.hear("30 100");
-        terminal.hear("a-42");
+        terminal.read_until("/dev/pts/");
+        terminal.read_until("30 100");
+        terminal.read_until("a-42");
         terminal.say("while sleep 0.1; do stty size; done\n");
         terminal.resize(77, 22);
-        terminal.hear("22 77");
+        terminal.read_until("22 77");
         terminal.say("\x03");
-        terminal.hear("# ");
+        terminal.read_until("# ");
         terminal.say("sleep 31415 & sleep 27182\n");
         // Wait until both run: a forked shell that has not yet exec'd may swallow the signal.
         await_processes(machine, "sleep 31415", 1);
@@ -193,9 +193,9 @@ fn exec_and_port_forward_work_over_spdy(machine: &Machine) {
     let input = vec![b'a'; 5_000_000];
     assert!(exec("cat", &input).success().as_bytes() == input);
     let mut terminal = Terminal::start(&mut kubectl("exec -it box -- sh"), 100, 30);
-    terminal.hear("# ");
+    terminal.read_until("# ");
     terminal.say("stty size\n");
-    terminal.hear("30 100");
+    terminal.read_until("30 100");
     exec("echo hello > /tmp/index.html; httpd -p 8000 -h /tmp", b"").success();
     let mut forward =
         Running::start("port-forward", &mut kubectl("port-forward pod/box 18000:8000"));
@@ -309,14 +309,14 @@ fn run_with_a_terminal_attaches_and_removes_the_pod(machine: &Machine) {
     let run = "run -it --rm once --restart=Never --image=docker.io/library/busybox:1 \
                --image-pull-policy=Never -- sh";
     let mut terminal = Terminal::start(&mut machine.kubectl_command(run), 80, 24);
-    terminal.hear("If you don't see a command prompt");
+    terminal.read_until("If you don't see a command prompt");
     terminal.say("\n");
-    terminal.hear("# ");
+    terminal.read_until("# ");
     terminal.say("echo b-$((20+2)); stty size\n");
-    terminal.hear("b-22");
-    terminal.hear("24 80");
+    terminal.read_until("b-22");
+    terminal.read_until("24 80");
     terminal.say("exit\n");
-    terminal.hear("pod \"once\" deleted");
+    terminal.read_until("pod \"once\" deleted");
     assert_eq!(machine.kubectl("get pods -o name"), "");
 }
 
@@ -325,12 +325,12 @@ fn debug_with_a_terminal_sees_the_processes_of_its_target(machine: &Machine) {
     let debug = "debug -it box --target=main --container=look --image-pull-policy=Never \
                  --image=docker.io/library/busybox:1 -- sh";
     let mut terminal = Terminal::start(&mut machine.kubectl_command(debug), 80, 24);
-    terminal.hear("If you don't see a command prompt");
+    terminal.read_until("If you don't see a command prompt");
     terminal.say("\n");
-    terminal.hear("# ");
+    terminal.read_until("# ");
     terminal.say("tr '\\0' ' ' < /proc/1/cmdline; echo c-$((20+2)); exit 3\n");
-    terminal.hear("sleep");
-    terminal.hear("c-22");
+    terminal.read_until("sleep");
+    terminal.read_until("c-22");
     let code = "{.status.ephemeralContainerStatuses[0].state.terminated.exitCode}";
     machine.wait("pod/box", &format!("jsonpath={code}=3"));
 }

@@ -55,7 +55,7 @@ fn opens_the_state_of(machine: &Machine, release: &str) {
     machine.import("busybox");
     // The node's name is the stored one.
     let up = ready(&mut machine.command(&UP.replace("--node-name node-1", "")));
-    // The count goes on from the attempt in the container's record.
+    // The restart count continues from the attempt number in the container's record.
     machine.wait("pod/rich", "jsonpath={.status.containerStatuses[0].restartCount}=1");
     machine.wait("pod/batch", "jsonpath={.status.phase}=Failed");
     assert_objects_work(machine);

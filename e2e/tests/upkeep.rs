@@ -5,7 +5,7 @@ use std::fs;
 
 use knarr_e2e::{Machine, PATIENCE, UP, alone, eventually};
 
-/// Five Pods that show all of it within one look of the node.
+/// Five Pods that cover all cases within one housekeeping pass of the node.
 const PODS: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -131,7 +131,7 @@ fn node_enforces_storage_limits_log_rotation_and_pod_options() {
         evicted(machine, "layer", whole);
         evicted(machine, "hosts", whole);
 
-        // Another process brings an image: the node tells of it at once.
+        // An image that another process imports appears in the Node's status at once.
         machine.import("nginx");
         machine.wait("node/node-1", "jsonpath={.status.images[1].names[0]}");
 

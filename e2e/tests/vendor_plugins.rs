@@ -10,7 +10,7 @@ use knarr_e2e::{PATIENCE, alone};
 
 use crate::device_plugins::{offered, plugin, pod};
 
-/// Whether a call is answered that has the socket's path as `:authority`, as grpc-go sends it.
+/// Whether a call with the socket's path as `:authority`, as grpc-go sends it, is answered.
 fn answers_grpc_go(socket: &Path) -> bool {
     const HEADERS: u8 = 1;
     let authority = socket.to_str().unwrap().replace('/', "%2F");

@@ -28,7 +28,7 @@ spec:
 }
 
 /// A script that prints the output of `line` whenever it changes.
-fn told(line: &str) -> String {
+fn print_on_change(line: &str) -> String {
     format!(
         "while true; do now=$({line} 2>&1); [ \"$now\" = \"$last\" ] || echo \"$now\"; \
          last=$now; usleep 100000; done"
@@ -64,7 +64,7 @@ fn config_map_updates_reach_a_running_container() {
         machine.import("busybox");
         machine.kubectl("create configmap map --from-literal=key=one --from-literal=old=x");
         machine.kubectl("create secret generic secret --from-literal=key=hidden");
-        let script = told(
+        let script = print_on_change(
             "echo $(for file in /map/key /part /both/* /secret/key; do cat $file; echo; done; \
              ls /map)",
         );
@@ -145,7 +145,7 @@ fn mounts_propagate_between_containers_and_are_cleaned_up() {
     volumeMounts: [{{name: v, mountPath: /v, mountPropagation: HostToContainer}}]
     command: [sh, -c, {:?}]
 ",
-            told("cat /v/a/file")
+            print_on_change("cat /v/a/file")
         );
         run(machine, &[first, other].concat());
         let log = machine.follow("logs -f p -c other");
@@ -162,7 +162,7 @@ fn downward_api_volume_reflects_label_changes(machine: &Machine) {
         {path: deep/name, fieldRef: {fieldPath: metadata.name}}, \
         {path: memory, mode: 0440, resourceFieldRef: {containerName: main, \
         resource: limits.memory, divisor: 1Mi}}]}}";
-    let script = told("echo $(cat /self/labels /self/deep/name /self/memory)");
+    let script = print_on_change("echo $(cat /self/labels /self/deep/name /self/memory)");
     run(machine, &pod(&script, volumes, "{name: self, mountPath: /self}", ""));
     let log = machine.follow("logs -f p");
     log.line("its first labels", |line| line == "app=\"first\"p64");
@@ -226,7 +226,7 @@ fn empty_dir_is_shared_and_its_memory_size_limit_is_enforced(machine: &Machine) 
             mounts,
             "securityContext: {fsGroup: 3000}"
         ),
-        told("cat /shared/file")
+        print_on_change("cat /shared/file")
     );
     run(machine, &second);
     let log = machine.follow("logs -f p -c other");

@@ -14,7 +14,7 @@ rules:
 - {level: Metadata, users: ['system:node:node-1'], verbs: [watch]}
 ";
 
-/// On a node without Pods, sorted.
+/// The watches that the agent keeps open on a node without Pods, sorted.
 const EXPECTED: [&str; 11] = [
     "bgppeers",
     "clusternetworkpolicies",

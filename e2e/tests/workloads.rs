@@ -105,8 +105,8 @@ fn stateful_set_and_daemon_set_roll_out_and_drain_honours_the_pdb() {
         machine.kubectl("rollout undo daemonset/agent");
         machine.kubectl("rollout status daemonset/agent --timeout=60s");
 
-        // One Pod at a time may be evicted: draining waits for the first to be back, which the
-        // cordoned node will not have.
+        // Only one Pod may be evicted at a time, so the drain waits for the first to be replaced,
+        // which cannot happen on the cordoned node.
         machine.wait("pdb/db", "jsonpath={.status.disruptionsAllowed}=1");
         let drain = "drain node-1 --ignore-daemonsets --pod-selector=app=db --timeout=5s";
         let refused = machine.try_kubectl(drain);

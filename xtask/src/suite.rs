@@ -13,7 +13,7 @@ use junit::Case;
 use table::Table;
 pub(crate) use table::check;
 
-/// More failures than this are no accident, so none of them is run again.
+/// More failures than this are not flakiness, so no test is rerun.
 const MAX_RERUNS: usize = 3;
 /// nextest's exit code for a complete run with failed tests.
 const TESTS_FAILED: i32 = 100;
@@ -100,7 +100,7 @@ impl Suite<'_> {
     fn run_groups(&self, profile: &str, filter: &str, groups: &[&str]) -> Result<(), String> {
         let table = &self.table.groups;
         self.set_up(groups)?;
-        // Before the run: files may be edited while it lasts.
+        // Compute the digests before the run, since files may be edited during it.
         let digests: Vec<_> =
             groups.iter().map(|name| due::digest(self.root, &table[*name])).collect();
         if self.run(profile, filter)? == Verdict::Passed {
@@ -109,7 +109,7 @@ impl Suite<'_> {
         Ok(())
     }
 
-    /// Runs tests, and those that failed once more if all of them may be run again.
+    /// Runs tests, and reruns the failed ones once if all of them may be rerun.
     fn run(&self, profile: &str, filter: &str) -> Result<Verdict, String> {
         let report = self.root.join("target/nextest").join(profile).join("junit.xml");
         fs::remove_file(&report).ok();

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-/// Hops that are gone: (file, function).
+/// The tour's steps whose function no longer exists: (file, function).
 fn missing(root: &Path) -> Vec<String> {
     let tour = fs::read_to_string(root.join("docs/tour.md")).unwrap_or_default();
     let mut file = String::new();

@@ -43,7 +43,7 @@ pub(crate) fn source_for(destination: IpAddr) -> Option<IpAddr> {
     route(any, destination).ok()
 }
 
-/// Connecting a datagram socket sends nothing; it only asks the kernel for a route.
+/// The source address that the kernel chooses. Connecting a datagram socket sends nothing.
 fn route(from: IpAddr, to: IpAddr) -> io::Result<IpAddr> {
     let socket = UdpSocket::bind((from, 0))?;
     socket.connect(SocketAddr::new(to, 9))?;
@@ -61,9 +61,9 @@ fn is_gone(address: IpAddr) -> bool {
 /// A condition under which the process restarts to pick up a new address.
 #[derive(Clone, Debug)]
 pub(crate) enum RestartWhen {
-    /// One of these is gone.
+    /// One of these addresses is gone.
     Gone(Vec<IpAddr>),
-    /// One of these is gone, and there is a default route.
+    /// One of these addresses is gone, and there is a default route.
     Replaced(Vec<IpAddr>),
     /// One of the families has a default route whose source address is outside the ranges.
     Online(Vec<Family>, Vec<Cidr>),

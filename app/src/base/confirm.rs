@@ -15,8 +15,8 @@ pub(crate) struct ConfirmFlags {
     pub(crate) dry_run: bool,
 }
 
-/// What a command does without `--yes` when standard input is no terminal. It must stay what the
-/// first release with that command did, because scripts depend on it.
+/// What a command does without `--yes` when standard input is not a terminal. Scripts depend on it,
+/// so it must not change once a command is released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unattended {
     Proceed,

@@ -9,7 +9,7 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
-/// Set for the child and all that it starts.
+/// The environment variable that marks the child and its descendants.
 const VARIABLE: &str = "_KNARR_INIT";
 
 /// Whether this process runs under [`run`], so that all containers end with it.

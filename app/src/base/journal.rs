@@ -5,7 +5,8 @@ use std::io::{self, Write};
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
-/// Whether standard error is the journal. The variable alone may be inherited; see systemd.exec(5).
+/// Whether standard error is the journal. `JOURNAL_STREAM` alone may be inherited; see
+/// systemd.exec(5).
 pub(crate) fn is_stderr() -> bool {
     let stream = std::env::var("JOURNAL_STREAM").ok();
     let stat = rustix::fs::fstat(io::stderr()).ok();

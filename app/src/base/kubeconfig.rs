@@ -111,7 +111,8 @@ fn read_merged(sources: &Sources, context: &str) -> Result<Kubeconfig, Error> {
     })
 }
 
-/// Another user's file must not make root run a program or send a file to a server.
+/// Reads the kubeconfig of the user who ran `sudo`. It must not make root run a program or send a
+/// file to a server.
 fn read_for_sudo_user(file: &Path, context: &str) -> Result<Kubeconfig, Fatal> {
     let config = read(file, context)?;
     if config.auth.plugin.is_some() || config.auth.token_file.is_some() {

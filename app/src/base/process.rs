@@ -98,7 +98,7 @@ pub(crate) fn is_restarting() -> bool {
 
 fn exec_again() -> Result<(), Fatal> {
     let path = std::env::current_exe()?.to_string_lossy().into_owned();
-    // After an upgrade it is the new binary that has this path.
+    // After an upgrade, this path names the new binary.
     let path = path.trim_end_matches(" (deleted)");
     let error = Command::new(path).args(std::env::args_os().skip(1)).exec();
     Err(Fatal(format!("failed to restart {path}: {error}")))

@@ -31,7 +31,7 @@ fn minor(version: &str) -> Option<u32> {
 pub(crate) fn check(data: &Path, services: &[Cidr]) -> Result<(), Fatal> {
     state_format::check(data)?;
     let Ok(text) = fs::read_to_string(file(data)) else { return Ok(()) };
-    // Every start rewrites it, so a power cut may leave it without content.
+    // Every start rewrites the file, so a power cut may leave it empty.
     if text.trim_matches('\0').is_empty() {
         tracing::warn!(file = %file(data).display(), "skipping the version check: empty file");
         return Ok(());

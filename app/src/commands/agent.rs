@@ -58,7 +58,6 @@ pub(crate) struct AgentFlags {
     pub(crate) node: NodeFlags,
 }
 
-/// Joins a cluster and runs the agent.
 pub(crate) async fn run(flags: AgentFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     preflight::require_root()?;
     let is_embedded = flags.node.has_embedded_runtime();

@@ -75,7 +75,6 @@ impl Read for SnapshotReader {
     }
 }
 
-/// Writes a backup.
 pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
     let name = flags.file.display();
     let encryptor = flags.encryption.encryptor()?;
@@ -130,7 +129,8 @@ fn find_volumes(flags: &BackupFlags) -> Result<Vec<Volume>, Fatal> {
     }
 }
 
-/// Warns that volumes are no snapshot, and lists changed and missing data.
+/// Warns that the volume copies are not point-in-time snapshots, and lists changed and missing
+/// data.
 fn warn_of_volumes(past: Option<&Past>, saved: &[Volume], flaws: &Warnings) -> Result<(), Fatal> {
     if !saved.is_empty() {
         eprintln!(

@@ -19,7 +19,7 @@ use crate::commands::certificate::rotate::RotateFlags;
 use crate::config::instance::InstanceFlags;
 
 const DAY: i64 = 24 * 3600;
-/// In days. A running server or node renews its certificates earlier than this.
+/// The expiry warning threshold, in days. A running server or node renews its certificates earlier.
 const SOON: i64 = 30;
 
 /// Flags of `knarr certificate`.

@@ -17,7 +17,6 @@ pub(crate) struct CompletionFlags {
     pub(crate) shell: Shell,
 }
 
-/// Prints a shell's completions.
 pub(crate) fn run(flags: &CompletionFlags, mut root: clap::Command) -> Result<(), Fatal> {
     let mut text = Vec::new();
     clap_complete::generate(flags.shell, &mut root, "knarr", &mut text);

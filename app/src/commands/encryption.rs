@@ -145,7 +145,7 @@ impl Keys {
         Ok(())
     }
 
-    /// A member that is down may still encrypt with an old key.
+    /// Refuses to proceed while a member is down, as it may still encrypt with an old key.
     async fn refuse_absent(&self) -> Result<(), Fatal> {
         match self.cluster.absent_members().await?.join(", ") {
             none if none.is_empty() => Ok(()),
@@ -266,7 +266,8 @@ fn is_aggregated(services: &Value, version: &str) -> bool {
     })
 }
 
-/// The API server stores an unchanged object again if it is not encrypted with the current key.
+/// Rewrites a resource's objects unchanged. The API server re-encrypts those that are not under the
+/// current key.
 async fn rewrite(client: &Client, resource: &Served) -> Result<usize, Fatal> {
     let (mut count, mut token, empty) = (0, String::new(), json!({}));
     loop {

@@ -112,7 +112,7 @@ fn import(store: Store, paths: &NodePaths, file: &Path, name: Option<&str>) -> R
     let cannot = |error: io::Error| Fatal(format!("failed to read {}: {error}", file.display()));
     let further = paths.child_nodes();
     let mut archive = match file == Path::new("-") {
-        // It is read once per node, so it must be seekable.
+        // The archive is read once per node, so it must be seekable.
         true => spool(&paths.state)?,
         false => File::open(file).map_err(cannot)?,
     };

@@ -109,7 +109,7 @@ pub(crate) fn run(flags: ImportFlags, mut root: Command) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// A datastore in k3s's data directory may be left from before it moved to an external one.
+/// Refuses a k3s with an external datastore: a local one may be a leftover from before the move.
 fn refuse_external_datastore(configured: &Settings, refused: &[String]) -> Result<(), Fatal> {
     let is_named = |line: &String| line.contains("`datastore-endpoint`");
     if configured.contains_key("etcd-servers") || refused.iter().any(is_named) {
@@ -142,7 +142,8 @@ fn nodes(objects: &Objects) -> impl Iterator<Item = (&str, &serde_json::Value)> 
     nodes.map(|(_, node)| (text(node, "/metadata/name"), node))
 }
 
-/// The name and the last flags of this machine's Node: the server of this name, or the only one.
+/// The name and the last flags of this machine's Node: the server named `name`, or else the only
+/// server.
 fn own_node(objects: &Objects, name: &str) -> Option<(String, Vec<(String, String)>)> {
     let servers = nodes(objects);
     let servers =

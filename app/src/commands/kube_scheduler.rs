@@ -23,7 +23,6 @@ pub(crate) struct SchedulerRoleFlags {
     pub(crate) scheduler: SchedulerFlags,
 }
 
-/// Runs the scheduler against an API server.
 pub(crate) async fn run(flags: SchedulerRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     let SchedulerRoleFlags { mut component, scheduler } = flags;
     scheduler.complete(&mut component)?;

@@ -15,7 +15,6 @@ pub(crate) struct ManFlags {
     pub(crate) dir: PathBuf,
 }
 
-/// Writes a manual page for each command.
 pub(crate) fn run(flags: &ManFlags, root: clap::Command) -> Result<(), Fatal> {
     let failed =
         |error: io::Error| Fatal(format!("failed to write {}: {error}", flags.dir.display()));

@@ -42,7 +42,8 @@ const SERVER_ENTRIES: [&str; 7] = [
 /// The files that a data directory can have before any of those exists.
 const EARLY_ENTRIES: [&str; 4] = ["pid", "format", "pki", "lost+found"];
 
-/// Also true for the temporary file, `NAME.PID.tmp`, of a first write that is unfinished.
+/// Whether a name is one of [`EARLY_ENTRIES`], or the `NAME.PID.tmp` file of an unfinished first
+/// write.
 fn is_early_entry(name: &str) -> bool {
     match name.strip_suffix(".tmp").and_then(|rest| rest.rsplit_once('.')) {
         Some((file, _)) => EARLY_ENTRIES.contains(&file) || SERVER_ENTRIES.contains(&file),
@@ -74,7 +75,7 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
     for file in log_file::files(&node.log).filter(|file| file.exists()) {
         fs::remove_file(&file)?;
     }
-    // Last, so that an interrupted reset finds them again.
+    // Remove the state directories last, so that an interrupted reset finds them again.
     [&node.state, &place.data_dir].into_iter().try_for_each(|dir| remove_state(dir))?;
     for dir in [&node.state, &node.logs].into_iter().filter_map(|dir| dir.parent()) {
         remove_empty_parents(dir, &place.root_dir);

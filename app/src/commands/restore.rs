@@ -23,7 +23,7 @@ use crate::commands::store::new_store::{self, NewStoreFlags};
 use crate::components::recovery;
 use crate::config::backup::{DecryptFlags, S3Flags};
 
-/// This command in the marker of an incomplete data directory.
+/// The command name recorded in the marker of an incomplete data directory.
 const COMMAND: &str = "restore";
 
 /// Flags of `knarr restore`.
@@ -72,7 +72,7 @@ struct Backup<'a> {
     file: &'a Path,
     keys: Keys,
     content: Content,
-    /// Its volumes that this machine does not have.
+    /// The backup's volumes that this machine does not have.
     missing: Vec<Volume>,
 }
 
@@ -183,7 +183,7 @@ impl<'a> Backup<'a> {
         lines
     }
 
-    /// Returns the directories that it made.
+    /// Restores the missing volumes, and returns the directories that it created.
     fn restore_volumes(&self) -> Result<Vec<PathBuf>, Fatal> {
         let Self { flags, file, keys, content, missing } = self;
         if missing.is_empty() {
@@ -266,14 +266,15 @@ fn write_file(entry: &str, path: &Path, text: &[u8]) -> Result<(), Fatal> {
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
     knarr_pki::write_private(path, text)?;
-    // Not written to that path: the backup's author could overwrite any file on this machine.
+    // Do not write to the original path: the backup's author could overwrite any file on this
+    // machine.
     if let Some(was) = entry.strip_prefix(FILES) {
         println!("{} was {was}: move it to the path that the server's flags name", path.display());
     }
     Ok(())
 }
 
-/// The keys of another cluster would fit neither its Secrets nor its nodes.
+/// Refuses another cluster's backup, whose Secrets and nodes would not match this cluster's keys.
 fn refuse_another(data: &Path, content: &Content) -> Result<(), Fatal> {
     let own = fs::read(data.join("pki/ca.crt")).unwrap_or_default();
     match content.entries.get("pki/ca.crt") {

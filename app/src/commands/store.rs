@@ -79,7 +79,8 @@ pub(crate) fn run(flags: StoreFlags) -> Result<(), Fatal> {
                 new_store::begin(data, "store restore")?;
                 restore_items(items, &target)?;
                 if is_snapshot {
-                    // As with etcd, its revision is kept, unless a control plane starts on it.
+                    // As with etcd, the restored store keeps its revision, unless a control plane
+                    // starts on it.
                     recovery::mark_as_copy(data)?;
                 }
                 new_store::finish(data)?;

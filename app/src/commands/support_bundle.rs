@@ -96,7 +96,6 @@ impl Bundle {
     }
 }
 
-/// Writes the archive.
 pub(crate) async fn run(flags: SupportFlags, root: clap::Command) -> Result<(), Fatal> {
     let now = knarr_clock::now();
     let folder = format!("knarr-support-{}", now.strftime("%Y%m%dT%H%M%SZ"));

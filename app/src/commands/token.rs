@@ -96,7 +96,6 @@ pub(crate) struct Cluster {
     pub(crate) config: Kubeconfig,
 }
 
-/// Runs a token command.
 pub(crate) async fn run(flags: TokenFlags) -> Result<(), Fatal> {
     match flags.command {
         TokenCommand::List { output, cluster } => cluster.connect()?.list(output).await,
@@ -205,7 +204,7 @@ impl Cluster {
     }
 
     async fn revoke(&self, ids: &[String]) -> Result<(), Fatal> {
-        // Not echoed: it may be a whole token.
+        // The argument is not echoed: it may be a whole token.
         if !ids.iter().all(|id| id.len() == 6 && id.bytes().all(|c| c.is_ascii_alphanumeric())) {
             return Err(Fatal("a token ID has six characters; see `knarr token list`".to_owned()));
         }
@@ -236,7 +235,8 @@ impl Cluster {
         let file = self.file(role);
         let old = own_id(&file, role)?;
         let new = self.create(role, &TokenDetails::of_default_token(&address::host_name())).await?;
-        // Revoked first: after an interruption the file still names the token to revoke.
+        // Revoke before rewriting the file: after an interruption it still names the token to
+        // revoke.
         if let Some(old) = old
             && revoke(&self.client, &old).await?
         {

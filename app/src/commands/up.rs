@@ -26,7 +26,8 @@ use crate::local::nodes::{self, NodeNetwork};
 use crate::local::readiness::{NODES, Readiness};
 use crate::local::servers::{self, Servers};
 
-/// Shorter than the unit's `TimeoutStartSec`, after which systemd would stop the API server too.
+/// The startup time limit. It is shorter than the unit's `TimeoutStartSec`, after which systemd
+/// would stop the API server too.
 const START_LIMIT: Duration = Duration::from_secs(165);
 
 /// Adds the control-plane role label, as kubeadm does. A node may not set it itself.
@@ -159,8 +160,8 @@ async fn choose_addresses(
     let families: Vec<_> = flags.server.cluster_cidr.iter().map(|range| range.family()).collect();
     let has_route = families.iter().any(|family| default_source(*family).is_some());
     let online = RestartWhen::Online(families, flags.server.ranges());
-    // A new cluster is refused if its ranges contain the machine's address. One that has moved into
-    // such a network goes on as if offline.
+    // A new cluster is refused if its ranges contain the machine's address. An existing cluster
+    // whose machine has moved into such a network continues as if offline.
     let is_new = !knarr_paths::store(&flags.server.data_dir).exists();
     if online.reason().is_some() || is_new && has_route {
         return Ok((None, local_nodes, None));
@@ -200,7 +201,7 @@ async fn join_network(
     Ok(network)
 }
 
-/// Such as "node a, servers b, c, "; empty lists are left out.
+/// Formats lists as in "node a, servers b, c, "; empty lists are left out.
 fn list(all: &[(&str, &[String])]) -> String {
     let all = all.iter().filter(|(_, names)| !names.is_empty());
     let words = all.map(|(what, names)| {

@@ -19,7 +19,7 @@ use crate::config::backup::BackupSchedule;
 
 /// The longest pause after a failure.
 const RETRY: Duration = Duration::from_mins(10);
-/// The wall clock may step, and the machine may sleep.
+/// How often the schedule is checked, since the wall clock may step and the machine may sleep.
 const TICK: Duration = Duration::from_secs(1);
 
 /// Starts a thread that lasts as long as the process. `cluster` is the store's cluster ID.

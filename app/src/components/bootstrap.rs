@@ -92,7 +92,7 @@ async fn publish(server: &Arc<Server>, settings: Option<&NodeSettings>) -> bool 
 async fn remove_disabled(client: &Client, disabled: &[AddOn]) -> Result<(), ClientError> {
     const OBJECTS: [(AddOn, &str, &str, &str, &str); 4] = [
         (AddOn::Gateway, "networking.k8s.io/v1", "ingressclasses", "", "knarr"),
-        // It keeps ports 80 and 443 from other LoadBalancer Services.
+        // This Service would keep ports 80 and 443 from other LoadBalancer Services.
         (AddOn::Gateway, "v1", "services", "kube-system", "gateway"),
         (AddOn::LocalStorage, "storage.k8s.io/v1", "storageclasses", "", "local-path"),
         (AddOn::Dns, "v1", "services", "kube-system", "kube-dns"),

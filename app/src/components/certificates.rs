@@ -40,7 +40,8 @@ pub(super) async fn restart_after_rotation_step(dir: PathBuf, loaded: Phase) {
     process::restart();
 }
 
-/// A new CA that is still being copied, or is damaged, would keep the server from starting again.
+/// Whether the rotation has left the `loaded` phase. A new CA that is damaged or still being copied
+/// does not count: the server could not start again.
 fn has_taken_step(dir: &Path, loaded: Phase) -> bool {
     let phase = rotation::phase(dir);
     phase != loaded && (phase != Phase::Prepared || rotation::next(dir).is_ok())
@@ -65,7 +66,6 @@ pub(crate) struct Urls {
 }
 
 impl Certificates {
-    /// Issues nothing yet.
     pub(crate) fn new(
         authority: Arc<Authority>,
         config: &ControlPlaneConfig,

@@ -65,7 +65,8 @@ impl ContainerRuntime {
             }
             Self::Remote(endpoints, paths) => {
                 record_endpoints(&paths, &endpoints)?;
-                // That runtime would take the built-in network's file for its own network.
+                // An external runtime would load the built-in network's CNI configuration as its
+                // own.
                 knarr_cni::unpublish(&cni_config(&paths).state_dir)?;
                 let runtime = Arc::new(connect(endpoints, &paths, cgroups).await?);
                 Ok((Cri { runtime: runtime.clone(), images: runtime.clone() }, runtime.cgroups()))

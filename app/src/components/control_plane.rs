@@ -94,8 +94,8 @@ impl ControlPlane {
             info!("stopped before the API server was ready");
             return Ok(None);
         };
-        // A corrupt member still votes and reports its hash. The next start waits for the alarm's
-        // end before it writes anything.
+        // A corrupt member still votes and reports its hash. The next start waits for the alarm to
+        // clear before it writes anything.
         if let Err(error) = &started
             && store.is_some_and(|store| store.is_corrupt())
         {
@@ -190,7 +190,7 @@ impl ControlPlane {
             backup_schedule::start(backups, self.server.store().identity().cluster);
         }
         let Some(dir) = tasks.manifests else { return };
-        // An administrator's `kubectl apply`, so unlike a controller it is not limited by RBAC.
+        // Manifests act as an administrator's `kubectl apply`, so RBAC does not limit them.
         let client =
             self.server.clone().client(User::new(knarr_manifests::USER, &["system:masters"]));
         let (restored, mut shutdown) = (self.restored.clone(), shutdown.clone());

@@ -55,8 +55,8 @@ pub(crate) struct NodeBootstrap {
     /// Pod ranges; if empty, they are read from the cluster.
     pub(crate) cluster_cidrs: Vec<Cidr>,
     pub(crate) identity: Identity,
-    /// Whether the node restarts when the cluster's settings change. One in a server's process has
-    /// that server's.
+    /// Whether the node restarts when the cluster's settings change. A node in a server's process
+    /// uses that server's settings instead.
     pub(crate) follows_cluster: bool,
     /// Interval of certificate expiry checks.
     pub(crate) check_interval: Duration,
@@ -252,11 +252,11 @@ async fn optional<E>(component: Option<impl Future<Output = Result<(), E>>>) -> 
     }
 }
 
-/// The configured name, that of the last start, or the host name. Volumes and Pods are bound to a
-/// Node, so a new host name must not make a second one.
+/// The node's name: the configured one, else that of the last start, else the host name. Volumes
+/// and Pods are bound to a Node, so a new host name must not create a second Node.
 ///
-/// For the same reason, a node that registered under the `former` reading of the configured name
-/// keeps that.
+/// For the same reason, a node keeps the name that an earlier release parsed from the configuration
+/// (`former`), if it registered under that.
 pub(crate) fn node_name(
     configured: Option<&str>,
     former: Option<&str>,

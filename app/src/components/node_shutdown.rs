@@ -24,7 +24,7 @@ pub(crate) fn after_pods(
 ) -> (ShutdownSignal, StopPods) {
     let ((send, delayed), stop_pods) = (watch::channel(false), StopPods::new(false));
     let stop = stop_pods.clone();
-    // The containers of an external runtime outlive knarr's own.
+    // The containers of an external runtime outlive the container that knarr runs in.
     let ends_with_init = init::is_child() && has_embedded_runtime;
     tokio::spawn(async move {
         shutdown.wait_for(|shutdown| *shutdown).await.ok();
@@ -40,7 +40,8 @@ pub(crate) fn after_pods(
     (delayed, stop_pods)
 }
 
-/// Longer than a node takes to stop its Pods, and shorter than systemd's `TimeoutStopSec`.
+/// How long to wait for Pods to stop: longer than a node takes, and shorter than systemd's
+/// `TimeoutStopSec`.
 const LIMIT: Duration = Duration::from_secs(70);
 
 /// Whether systemd is shutting the machine down.

@@ -111,7 +111,7 @@ pub(crate) fn create_encryption_file(file: &Path, store: &Store) -> Result<(), F
 pub(crate) async fn wait_for_group(store: &Store, data: &Path) {
     while store.group().is_some() && store.fresh().await.is_err() {
         if store.is_corrupt() {
-            // The store has logged why. Meanwhile this member votes.
+            // The store has logged the corruption. The member keeps voting while it waits.
             store.until_not_corrupt().await;
             continue;
         }
@@ -222,7 +222,8 @@ async fn open_log(
 /// Connects to etcd, which may be starting at the same time.
 async fn connect(etcd: &ExternalEtcd) -> Result<Store, Fatal> {
     let external = config(etcd);
-    // The cluster is etcd's; this process is a member of its own, whatever directory it shares.
+    // The cluster is etcd's. This process gets its own member ID, even if it shares a data
+    // directory.
     let identity = Identity { cluster: 0, member: random()? };
     let history_cache = HistoryCache::API_SERVER;
     let config = StoreConfig { identity, history_cache, ..StoreConfig::default() };
@@ -243,7 +244,7 @@ async fn connect(etcd: &ExternalEtcd) -> Result<Store, Fatal> {
     }
 }
 
-/// Every cache in the process has revisions of the lost history.
+/// Restarts the process after etcd was restored: every cache holds revisions of the lost history.
 async fn restart_after_restore(rolled_back: impl Future<Output = bool>) {
     if rolled_back.await {
         warn!("etcd was restored from a snapshot; restarting to load it");

@@ -34,7 +34,7 @@ pub(crate) struct ApiServerLoader {
     plugins: Result<Plugins, String>,
     admission_file: Option<PathBuf>,
     encryption: Option<EncryptionConfig>,
-    /// Used without `encryption`, if it exists.
+    /// The file of `--secrets-encryption`. Used if it exists and `encryption` is unset.
     own_encryption: PathBuf,
     wants_own_encryption: bool,
     disabled: Vec<AddOn>,
@@ -77,7 +77,8 @@ impl ApiServerLoader {
         self.wants_own_encryption || self.encryption().is_some()
     }
 
-    /// A file that cannot be examined counts as present, so that nothing is written unencrypted.
+    /// The encryption configuration. A file that cannot be examined counts as present, so that
+    /// nothing is written unencrypted.
     fn encryption(&self) -> Option<EncryptionConfig> {
         let own = EncryptionConfig { file: self.own_encryption.clone(), reload: true };
         self.encryption.clone().or(own.file.try_exists().unwrap_or(true).then_some(own))

@@ -62,7 +62,7 @@ fn embedded(flags: &NodeFlags, paths: &NodePaths) -> knarr_runtime::Config {
     knarr_runtime::Config {
         state_dir: paths.state.clone(),
         instance: paths.instance.clone(),
-        // Not by path: an upgrade may have replaced the binary there.
+        // Not the binary's path: an upgrade may have replaced the file there.
         shim: vec!["/proc/self/exe".to_owned(), POD_SHIM.to_owned()],
         index: flags.node_index,
         selinux: flags.selinux,

@@ -47,7 +47,7 @@ pub(crate) struct ControlPlaneConfig {
     pub(crate) disabled: Vec<AddOn>,
 }
 
-/// What a server does with the files of its machine. A child server of `up --servers` does none.
+/// The tasks that use files of the server's machine. A child server of `up --servers` has none.
 pub(crate) struct HostTasks {
     pub(crate) manifests: Option<PathBuf>,
     pub(crate) backups: Option<BackupSchedule>,

@@ -145,7 +145,7 @@ fn path(flag: &Option<String>) -> Option<&Path> {
 }
 
 impl Cluster {
-    /// Whether a controller has a job in this cluster.
+    /// Whether a controller is needed in this cluster.
     pub(crate) fn runs(&self, controller: &str) -> bool {
         match controller {
             "node-ipam-controller" => !self.pod_cidrs.is_empty(),

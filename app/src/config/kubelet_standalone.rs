@@ -81,7 +81,7 @@ pub(crate) struct KubeletFlags {
     /// Directory of the Pods' logs.
     #[arg(long, default_value = "/var/log/pods", value_name = "DIR")]
     pod_logs_dir: PathBuf,
-    // Before `node`, which takes the values out of the matches.
+    // Must precede `node`, which takes the values out of clap's matches.
     #[command(flatten)]
     _agent_only: RefuseAgentFlags,
     #[command(flatten)]
@@ -137,7 +137,7 @@ impl KubeletFlags {
     }
 }
 
-/// Gives the shared node flags upstream's meaning, and hides those of the agent alone.
+/// Gives the shared node flags upstream's meaning, and hides the agent-only flags.
 #[derive(Clone, Debug)]
 struct UpstreamMeaning;
 
@@ -176,7 +176,7 @@ impl FromArgMatches for UpstreamMeaning {
     }
 }
 
-/// Fails if a flag of the agent alone is given.
+/// Fails if an agent-only flag is given.
 #[derive(Clone, Debug)]
 struct RefuseAgentFlags;
 

@@ -23,7 +23,7 @@ const ALLOCATIONS_FILE: &str = "chosen.yaml";
 /// Lower ports are left to the unnamed cluster and to upstream's components.
 const SERVER_PORTS: RangeInclusive<u16> = 6444..=6999;
 const NODE_PORTS: RangeInclusive<u16> = 10261..=10999;
-/// Pods have 10.N.0.0/16, Services the next one.
+/// The range of N, where Pods get 10.N.0.0/16 and Services the next /16.
 const SECOND_BYTES: RangeInclusive<u8> = 64..=254;
 
 /// A cluster's data directory.

@@ -132,7 +132,7 @@ pub(crate) fn read_pem<T, E: std::fmt::Display>(
 pub(crate) fn read_ca(flag: &str, file: Option<&Path>) -> Result<Option<String>, Fatal> {
     let check = |pem: String| match Roots::from_readable(&pem).is_empty() {
         true => Err("expected a PEM certificate"),
-        // It is published, and the file may also hold a key.
+        // Keep only certificates: the bundle is published, and the file may also hold a key.
         false => Ok(knarr_pki::only_certificates(&pem)),
     };
     file.map(|file| read_pem(flag, file, check)).transpose()
@@ -268,8 +268,8 @@ impl PkiFiles {
         self.flags.tls_sni_cert_key.iter().map(read).collect()
     }
 
-    /// The cluster's `own` key verifies until other keys are listed, so that a new signing key
-    /// leaves the tokens of running Pods valid.
+    /// Reads the ServiceAccount token keys. The cluster's `own` key still verifies tokens unless
+    /// other keys are listed, so that a new signing key leaves the tokens of running Pods valid.
     fn read_token_keys(&self, own: Option<TokenKeys>) -> Result<TokenKeys, Fatal> {
         let verifying = &self.flags.service_account_key_file;
         let mut keys = match &self.flags.service_account_signing_key_file {

@@ -34,7 +34,7 @@ impl Ranges {
                 )));
             }
         }
-        // Loopback will do for a control plane that only this machine talks to.
+        // Loopback is fine for a control plane that only this machine talks to.
         let class = Class::of(advertise);
         if let Some(why) = class.unusable().filter(|_| class != Class::Loopback) {
             return Err(Fatal(format!("--advertise-address {advertise} cannot be used: {why}")));

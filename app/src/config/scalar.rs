@@ -11,7 +11,8 @@ use serde_json::Number;
 pub(crate) struct Scalar {
     /// The value as typed.
     pub(crate) text: String,
-    /// The boolean or number that release 0.1 made of an unquoted value, if it is another text.
+    /// The boolean or number that release 0.1 parsed from an unquoted value, if that differs from
+    /// `text`.
     pub(crate) former: Option<String>,
 }
 
@@ -40,7 +41,7 @@ impl Scalar {
         Some(Self { text: text.to_owned(), former })
     }
 
-    /// The text as typed, unless the flag takes only what it means in YAML: `yes` for a boolean,
+    /// The text as typed, unless the flag accepts only its YAML meaning: `yes` for a boolean,
     /// `1_000` for a number.
     pub(crate) fn for_flag(&self, flag: &Arg) -> &str {
         match &self.former {

@@ -21,7 +21,7 @@ const WITHOUT_EFFECT: [&str; 8] = [
     "/parallelism",
 ];
 
-/// Those that apply only to `kube-scheduler --config`.
+/// The fields that apply only to `kube-scheduler --config`.
 const OF_PROCESS: [&str; 2] = ["/clientConnection/kubeconfig", "/leaderElection"];
 
 /// Scheduler flags.
@@ -60,7 +60,8 @@ impl SchedulerFlags {
         }
     }
 
-    /// Takes the kubeconfig and the leader election settings that no flag sets from the file.
+    /// Fills in the kubeconfig and the leader election settings from the file, unless a flag sets
+    /// them.
     pub(crate) fn complete(&self, flags: &mut ComponentFlags) -> Result<(), Fatal> {
         if !self.scheduler_config_is_main {
             self.warn_about(&OF_PROCESS);

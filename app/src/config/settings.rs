@@ -211,8 +211,9 @@ fn add_derived(command: &Command, own: &GivenFlags, added: &mut Settings) {
     }
 }
 
-/// `images import --name X` has named the image in one release and the cluster in another. It is
-/// the cluster if one has that name; otherwise the flag becomes `--image-name`. Returns which.
+/// In `images import --name X`, X meant the image in one release and the cluster in another. It
+/// means the cluster if one has that name; otherwise the flag becomes `--image-name`. Returns
+/// which.
 fn resolve_import_name(words: &mut [String], is_cluster: impl Fn(&str) -> bool) -> Option<String> {
     let find = |flag: &str| words.iter().position(|word| word.split('=').next() == Some(flag));
     let at = find("--name").filter(|_| find("--image-name").is_none())?;

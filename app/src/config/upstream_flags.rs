@@ -78,7 +78,8 @@ fn is_same(accepted: &str, value: &str) -> bool {
         || duration_or_zero(accepted).is_ok_and(|it| duration_or_zero(value) == Ok(it))
 }
 
-/// Makes a component's name the first argument, be it the program's name or behind global flags.
+/// Makes a component's name the first argument, whether it is the program name or follows global
+/// flags.
 pub(crate) fn with_subcommand(mut args: Vec<String>) -> Vec<String> {
     let program = args.first().and_then(|path| path.rsplit('/').next());
     if let Some((name, _)) = COMPONENTS.iter().find(|(name, _)| program == Some(name)) {

@@ -73,7 +73,7 @@ pub(crate) fn run(flags: &UpFlags) -> Result<(), Fatal> {
         .stdout(file.try_clone()?)
         .stderr(file)
         .spawn()?;
-    // From now on `knarr down` finds it, however early.
+    // Write the PID now, so that `knarr down` finds the child at any stage of its start.
     pid_file::write_pid_of(&flags.server.data_dir, child.id())?;
     let deadline = Instant::now() + flags.detach.wait;
     let mut status = "no status reported yet".to_owned();

@@ -96,7 +96,7 @@ impl FirstNode<'_> {
         nodes.map_or(true, |list| !list["items"][0].is_null())
     }
 
-    /// Starts the node and runs it. What it has started ends with it.
+    /// Starts the node and runs it. Its tasks end when this returns.
     async fn attempt(
         &mut self,
         progress: &watch::Sender<Progress>,
@@ -150,8 +150,8 @@ impl FirstNode<'_> {
         Ok((bootstrap, node))
     }
 
-    /// Waits while the node's name belongs to another machine. The only server takes its own Node
-    /// back, as after a restore.
+    /// Waits while the node's name belongs to another machine. A sole server reclaims its own Node,
+    /// as after a restore.
     async fn wait_for_name(&self, identity: &Identity) -> Result<(), Fatal> {
         let (admin, store) =
             (bootstrap_client(self.plane.server.clone()), self.plane.server.store());
@@ -160,7 +160,7 @@ impl FirstNode<'_> {
             None => !store.is_shared(),
         };
         while let Some(node) = identity.foreign_node(&admin).await? {
-            // Format 1 set neither the label nor a key.
+            // State format 1 set neither the label nor a node key.
             let label = node["metadata"]["labels"].get("node-role.kubernetes.io/control-plane");
             if is_only && (label.is_some() || node_key::recorded(&node).is_none()) {
                 return Ok(identity.release_name(&admin).await?);

@@ -69,7 +69,8 @@ pub(crate) async fn stop_containers(node: &NodePaths) -> Result<(), Fatal> {
     unbind_local_volumes(node)
 }
 
-/// Otherwise removing the kubelet's directory of a stopped node would delete the volumes' data.
+/// Unmounts a stopped node's local volumes. Otherwise removing the kubelet's directory would delete
+/// their data.
 fn unbind_local_volumes(node: &NodePaths) -> Result<(), Fatal> {
     // The directory may be another distribution's.
     if !has_run(node) {

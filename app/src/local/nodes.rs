@@ -122,7 +122,7 @@ impl NodeNetwork {
         let space = self.open_namespace(number, &root).await?;
         let addresses = self.addresses(number);
         let child = space.spawn(child_config.command(number, &name, &root, &addresses)?)?;
-        // From now on `knarr down` finds it, however early.
+        // Write the PID now, so that `knarr down` finds the child at any stage of its start.
         pid_file::write_pid_of(&own.state, child.id())?;
         info!(node = name, ?addresses, process = child.id(), "started a child node");
         Ok(ChildNode { name, child })
@@ -141,7 +141,7 @@ impl ChildConfig<'_> {
         let mut command = Command::new(std::env::current_exe()?);
         // The child exits when its standard input closes, that is, whenever this process ends.
         command.stdin(Stdio::piped()).stdout(Stdio::null());
-        // All its flags are passed here.
+        // The child gets all its settings as flags, so clear the variables.
         process::clear_own_variables(&mut command);
         command.args(["agent", "--config", "/dev/null", "--end-with-stdin"]);
         command.args(["--server", self.server, "--node-name", name]);
@@ -169,7 +169,7 @@ impl ChildConfig<'_> {
             command.arg(flag).arg(value.to_string());
         }
         command.arg(format!("--image-maximum-gc-age={}ns", node.image_maximum_gc_age.as_nanos()));
-        // With "=": it may be negative.
+        // Joined with `=`, because the value may be negative.
         command.arg(format!("--container-log-max-size={}", node.container_log_max_size));
         self.flags.server.monitoring.add_to(&mut command);
         node.host_network.add_to(&mut command);

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use knarr_e2e::{Browser, Machine, Outcome, alone};
 use serde_json::json;
 
-use super::{Dashboard, assert_has, look};
+use super::{Dashboard, assert_has, check_layout};
 
 const MARKUP: &str = "\"'><img src=x onerror=alert(1) id=injected><a href=//evil id=injected>";
 
@@ -139,7 +139,7 @@ fn namespaced_user_sees_only_their_namespace() {
         browser.wait_for(".cause", "missing.invalid/a");
         assert_has(&browser.text("[data-part=capacity]"), &["Forbidden", "team:jane"]);
         assert_has(&browser.text("[data-part=causes]"), &["Not checked: nodes (forbidden)"]);
-        look(browser, "forbidden");
+        check_layout(browser, "forbidden");
         for path in [
             "/objects/configmaps",
             "/objects/configmaps/default/foreign?tab=yaml",

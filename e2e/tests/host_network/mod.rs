@@ -71,7 +71,7 @@ impl Pod {
         self.run(&format!("busybox nc -w 1 {address} {port} -e true")).status.success()
     }
 
-    /// The host end of its link.
+    /// The host end of the Pod's link.
     fn link(&self) -> String {
         sh(&format!("ip -o route get {}", self.ip)).split(' ').nth(2).unwrap().to_owned()
     }
@@ -245,7 +245,7 @@ fn links_and_their_routes_neighbours_addresses_and_sysctls_are_restored() {
             (format!("ip address flush dev {dns}"), format!("{dns} (address {DNS}/32)")),
             (format!("ip link del {dns}"), format!("{dns} (deleted)")),
             (format!("echo 1 > /proc/sys/net/ipv6/conf/{link}/accept_ra"), "accept_ra=0".into()),
-            // The repair before this one has caused no notification either.
+            // The previous repair caused no netlink notification either.
             (format!("echo 1 > /proc/sys/net/ipv6/conf/{link}/accept_redirects"), {
                 "accept_redirects=0".into()
             }),

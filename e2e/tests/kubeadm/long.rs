@@ -17,7 +17,7 @@ use crate::dashboard::{Dashboard, assert_has};
 /// Every component takes part in these checks, so the same ones serve for all.
 fn replace_and_restore(machine: &Machine, component: &'static str) {
     let mut cluster = Cluster::start(machine);
-    // Upstream's exit when they lose their lease, and nothing here would restart them.
+    // Upstream's components exit when they lose their lease, and nothing here would restart them.
     for elected in [CONTROLLER_MANAGER, SCHEDULER].into_iter().filter(|_| component == API_SERVER) {
         cluster.arguments.get_mut(elected).unwrap().push("--leader-elect=false".to_owned());
         cluster.run(elected, Upstream);

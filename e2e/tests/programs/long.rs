@@ -122,7 +122,7 @@ fn patroni_fails_over_without_losing_a_row() {
         let leader = || machine.value("endpoints/db", ".metadata.annotations.leader");
         until_value(machine, "endpoints/db-sync", ".metadata.annotations.sync_standby", "db-1");
         assert_eq!(leader(), "db-0");
-        // Its emptyDir goes with it.
+        // The Pod's emptyDir is deleted with it.
         machine.kubectl("delete pod db-0");
         until(machine, "db-1", leader);
         until(machine, "42", || sql("select n from t"));

@@ -255,12 +255,12 @@ pub(crate) struct Node {
     /// The node's capacity and allocatable resources.
     pub(crate) capacity: ResourceList,
     pub(crate) allocatable: ResourceList,
-    /// Control groups above the Pods' own.
+    /// The parent cgroups of the Pods' cgroups.
     pub(crate) cgroups: Arc<dyn CgroupManager>,
     /// Notified when Pods are added, removed or changed.
     pub(crate) pods_changed: Notify,
     pub(crate) events: knarr_informer::Recorder,
-    /// The Services that containers get variables of.
+    /// The Services for which containers get environment variables.
     pub(crate) services: watch::Sender<Services>,
     pub(crate) endpoints: watch::Sender<PodEndpoints>,
     /// The ConfigMaps and Secrets of this node's Pods.
@@ -326,7 +326,6 @@ impl Node {
         lock(&self.mirrors)
     }
 
-    /// Whether a container runs.
     pub(crate) async fn runs(&self, id: &str) -> bool {
         let status = self.runtime.container_status(id).await;
         status.is_ok_and(|status| status.state == ContainerState::Running)
@@ -482,7 +481,7 @@ async fn listen(
     if let Some(address) = own.healthz {
         tasks.spawn(health.clone().serve(bind(address).await?));
     }
-    // As in Go, the unspecified address is that of both families.
+    // As in Go, the unspecified address listens on both IP families.
     let has_ipv6 = config.address.is_ipv6() || config.second_address.is_some();
     let is_dual = own.bind_address.is_unspecified() && has_ipv6;
     let address = if is_dual { Ipv6Addr::UNSPECIFIED.into() } else { own.bind_address };

@@ -93,7 +93,7 @@ impl ContainerLifecycle {
         let created = node.runtime.create_container(&sandbox, &config, &sandbox_config).await;
         let id = created.or_fail(CreateContainerError)?;
         self.event(&name, PodEvent::normal("Created", "Container created"));
-        // A container that fails to start stays: it is a run, to which the restart policy applies.
+        // A container that fails to start is kept, so that the restart policy applies to it.
         let started = node.runtime.start_container(&id).await;
         started.or_fail(RunContainerError)?;
         // Its CPUs may have been allocated to another container meanwhile.
@@ -187,7 +187,6 @@ pub(crate) enum Logs {
     Remove,
 }
 
-/// Removes a container.
 pub(crate) async fn remove(node: &Node, id: &str, logs: Logs) -> Result<(), CriError> {
     let status = node.runtime.container_status(id).await;
     node.runtime.remove_container(id).await?;

@@ -30,9 +30,9 @@ use crate::{files, machine};
 /// Whether a Pod is new to this node.
 #[derive(Clone, Copy)]
 pub(crate) enum Admission {
-    /// It must pass admission.
+    /// The Pod must pass admission.
     New,
-    /// An earlier agent started it, so it keeps its allocations.
+    /// An earlier agent started the Pod, so it keeps its allocations.
     Begun,
 }
 
@@ -62,8 +62,8 @@ fn write(file: &Path, checkpoint: &impl Serialize) -> io::Result<()> {
     knarr_pki::write_private(file, &serde_json::to_vec(checkpoint)?).map_err(io::Error::other)
 }
 
-/// Restores a manager from its checkpoint. One that a power cut has emptied or truncated is
-/// skipped, as no container has survived that. Other damage is an error, as upstream.
+/// Restores a manager from its checkpoint. A checkpoint that a power cut has emptied or truncated
+/// is ignored, as no container survived either. Other damage is an error, as upstream.
 fn restore<C: DeserializeOwned>(
     name: &str,
     file: &Path,
@@ -162,7 +162,7 @@ impl Node {
     /// Allocates a Pod's exclusive CPUs, memory and devices.
     ///
     /// # Errors
-    /// It does not fit; upstream's reason and words.
+    /// The Pod does not fit; the reason and message are upstream's.
     pub(crate) async fn allocate(&self, pod: &Pod, admission: Admission) -> Result<(), Rejection> {
         let own = &self.containers;
         {

@@ -123,7 +123,7 @@ async fn account(
 }
 
 impl Plugin {
-    /// Credentials by the registries that they are for.
+    /// The plugin's credentials, by the registry pattern that they match.
     async fn credentials(
         self: &Arc<Self>,
         node: &Node,
@@ -208,7 +208,7 @@ impl Plugin {
     async fn execute(&self, request: &str, token: Option<String>) -> Written {
         let mut command = Command::new(&self.program);
         command.args(&self.provider.args);
-        // It inherits the node's environment, without knarr's own variables.
+        // The plugin inherits the node's environment, without knarr's own variables.
         let own = std::env::vars_os().map(|(name, _)| name);
         own.filter(|name| name.as_encoded_bytes().starts_with(b"KNARR_")).for_each(|name| {
             command.env_remove(name);

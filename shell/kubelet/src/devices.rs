@@ -73,7 +73,7 @@ impl Devices {
         let file = config.state_dir.join("node/devices.json");
         let nodes = machine::numa_nodes(Path::new("/sys/devices/system/node"))?;
         let nodes = nodes.iter().map(|node| node.id).collect();
-        // As upstream's kubelet: a node without its devices is better than none.
+        // As upstream, ignore a damaged checkpoint: a node without its devices is better than none.
         let checkpoint: DeviceCheckpoint = files::read_rebuildable(&file).unwrap_or_default();
         let mut manager = DeviceManager::restore(checkpoint, nodes, now());
         let here = files::pod_uids(config);

@@ -91,7 +91,7 @@ async fn usage(
         let folder = Path::new(&run.log_path).parent().map(Path::to_owned);
         let logs = blocking(move || folder.map_or(Ok(0), |folder| bytes(&folder))).await?;
         let taken: &mut i64 = containers.entry(run.metadata.name.clone()).or_default();
-        // All runs of a container share one log directory.
+        // All instances of a container share one log directory.
         *taken = (*taken).max(layer.saturating_add(logs));
     }
     let own = paths.clone();

@@ -38,7 +38,7 @@ fn files(kubelet_dir: &Path, home: Option<&Path>) -> impl Iterator<Item = (PathB
     files.into_iter().filter_map(|(path, form)| Some((path?, form)))
 }
 
-/// `None` if there is no such file.
+/// Reads a Docker configuration file; `None` if it does not exist.
 fn read(path: &Path, form: ConfigForm) -> Result<Option<Keyring>, String> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(MAX_FILE + 1).read_to_end(&mut bytes)) {

@@ -51,7 +51,7 @@ pub(crate) struct Dra {
 /// A Pod's prepared devices.
 #[derive(Clone, Default)]
 pub(crate) struct PodDevices {
-    /// The claims' names, by those in its `spec.resourceClaims`.
+    /// The ResourceClaim names, by their names in the Pod's `spec.resourceClaims`.
     pub(crate) claims: BTreeMap<String, String>,
     pub(crate) devices: Prepared,
 }
@@ -122,7 +122,7 @@ pub(crate) fn uses(container: &Container) -> impl Iterator<Item = (&str, &str)> 
     claims.map(|own| (&*own.name, own.request.as_deref().unwrap_or_default()))
 }
 
-/// The same with the claim for extended resources.
+/// As [`uses`], plus the claim for extended resources.
 pub(crate) fn all_uses<'a>(
     extended: &'a [ContainerExtendedResourceRequest],
     container: &'a Container,
@@ -158,7 +158,7 @@ impl PodClaims {
         Some(Self { prepared, stop, task, extended })
     }
 
-    /// Whether all are ready.
+    /// Whether all claims are prepared.
     pub(crate) fn is_done(&self) -> bool {
         self.prepared.borrow().is_some()
     }
@@ -170,7 +170,7 @@ impl PodClaims {
         prepared.iter().flat_map(|all| knarr_dra_core::cdi_devices(all, uses.clone())).collect()
     }
 
-    /// Waits until all are ready. Cancel safe.
+    /// Waits until all claims are prepared. Cancel safe.
     pub(crate) async fn changed(&mut self) {
         if self.prepared.changed().await.is_err() {
             pending().await

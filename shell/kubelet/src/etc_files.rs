@@ -41,7 +41,7 @@ fn hostname(node: &NodeConfig, pod: &Pod) -> String {
     dns_config::kernel_hostname(pod, &node.cluster_dns).unwrap_or_else(|_| config::hostname(pod))
 }
 
-/// Writes the files unless they exist: a sandbox that upstream's kubelet started has none.
+/// Writes the Pod's `/etc` files if missing: a sandbox that upstream's kubelet started has none.
 pub(crate) fn ensure(node: &Node, pod: &Pod, addresses: &[String]) -> std::io::Result<()> {
     let paths = node.paths(pod);
     if files::shared(&paths).iter().all(|(_, file)| Path::new(file).exists()) {

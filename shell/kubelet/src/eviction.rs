@@ -132,7 +132,7 @@ async fn evict(
             .iter()
             .find(|own| Some(&own.attributes.metadata.uid) == pod.metadata.uid.as_ref());
         if own.is_none() && local.is_evicted() {
-            // It has stopped, but its terminal status is not reported yet.
+            // The Pod has stopped, but its terminal status is not reported yet.
             continue;
         }
         let mut stats = own.map(used);
@@ -184,7 +184,7 @@ async fn measure(node: &Node, pod: &Pod, stats: &mut PodStats) -> Result<(), Err
     for run in PodStatus::of(&*node.runtime, uid).await?.containers {
         let own = stats.containers.entry(run.metadata.name.clone()).or_default();
         let logs = Path::new(&paths.logs).join(&run.metadata.name);
-        // All runs of a container share one log directory.
+        // All instances of a container share one log directory.
         own.logs = taken(blocking(move || disk_usage(&logs)).await?);
         let Ok(found) = node.runtime.container_stats(&run.id).await else { continue };
         let number = |value: Option<u64>| i64::try_from(value.unwrap_or(0)).unwrap_or(i64::MAX);

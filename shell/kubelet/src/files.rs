@@ -143,7 +143,7 @@ fn empty(own: &Path, memory: Option<i64>, group: Option<u32>) -> io::Result<()> 
     }
     dir(own, 0o777)?;
     match memory {
-        // As upstream, it keeps the mode of a new tmpfs, 1777.
+        // As upstream, keep the default mode of a new tmpfs, 1777.
         Some(limit) => in_memory(own, limit)?,
         None => fs::set_permissions(own, fs::Permissions::from_mode(0o777))?,
     }
@@ -176,7 +176,7 @@ fn in_memory(own: &Path, limit: i64) -> io::Result<()> {
         rustix::mount::mount("tmpfs", own, "tmpfs", flags, data.as_c_str())
     };
     match mount(format!("{size}noswap")) {
-        // Before Linux 6.4, and in a user namespace.
+        // `noswap` is refused before Linux 6.4, and in a user namespace.
         Err(rustix::io::Errno::INVAL) => mount(size)?,
         mounted => return Ok(mounted?),
     }
@@ -221,7 +221,7 @@ fn write_files(
         // The mode of an emptyDir, as upstream. Containers mount it read-only.
         empty(own, None, None)?;
     }
-    // First, so that the links inherit the group.
+    // Set the group first, so that the symlinks inherit it.
     group.map_or(Ok(()), |group| give_folder(own, group, 0o440))?;
     atomic::replace(own, files, group, crate::now())?;
     folders.iter().try_for_each(|folder| dir(&own.join(folder), 0o755))
@@ -346,12 +346,13 @@ pub(crate) fn write_names(paths: &Paths, names: &Names) -> io::Result<()> {
     fs::write(pod.join("resolv.conf"), &names.resolv_conf)
 }
 
-/// The name of a Pod's `/etc/hosts`: upstream's, unless it has the file of state format 3.
+/// The file name of a Pod's `/etc/hosts`: upstream's name, unless the Pod still has the file from
+/// state format 3.
 fn hosts_file(paths: &Paths) -> &'static str {
     if Path::new(&paths.pod).join("hosts").exists() { "hosts" } else { "etc-hosts" }
 }
 
-/// The files that every container of a Pod sees: (path inside, path outside).
+/// The files mounted into every container of a Pod: (container path, host path).
 pub(crate) fn shared(paths: &Paths) -> Vec<(String, String)> {
     let hosts = hosts_file(paths);
     [("/etc/hosts", hosts), ("/etc/hostname", "hostname"), ("/etc/resolv.conf", "resolv.conf")]

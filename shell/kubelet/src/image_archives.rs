@@ -118,7 +118,7 @@ async fn read(node: &Node, path: &Path, name: &str, version: FileVersion) {
             let ids = images.into_iter().map(|image| image.id).collect();
             node.archives.note(name, version, Some(ids));
         }
-        // It is still being written; a notification follows when that ends.
+        // The archive is still being written; a notification follows when it is closed.
         Err(_) if file_version(path).ok().flatten() != Some(version) => {}
         Err(error) => {
             warn!(archive = name, %error, "failed to import an image archive");
@@ -129,7 +129,6 @@ async fn read(node: &Node, path: &Path, name: &str, version: FileVersion) {
     }
 }
 
-/// The archives of a folder.
 fn files(folder: &Path) -> io::Result<BTreeMap<String, FileVersion>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(folder)? {

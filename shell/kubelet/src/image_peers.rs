@@ -42,10 +42,10 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const BLAMED: Duration = Duration::from_secs(600);
 /// Limits concurrent uploads; further requesters use the registry.
 static PLACES: Semaphore = Semaphore::const_new(8);
-/// A lookup reads at most so many pages of Nodes, so its cost does not grow with the cluster.
+/// The most pages of Nodes that a lookup reads, so that its cost does not grow with the cluster.
 const MAX_PAGES: usize = 5;
 const PAGE_SIZE: usize = 100;
-/// A lookup stops at the page on which it has found so many peers.
+/// A lookup stops paging once it has found this many peers.
 const ENOUGH_PEERS: usize = 2;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the result of a lookup serves the other layers of its image.
@@ -59,7 +59,7 @@ pub struct ImagePeers {
     client: Client,
     /// The time and result of recent lookups, by image. Locked during a lookup.
     lookups: tokio::sync::Mutex<BTreeMap<String, (Instant, Vec<ImagePeer>)>>,
-    /// When each peer was blamed.
+    /// When each peer was excluded for sending unusable data.
     blamed: Mutex<BTreeMap<String, Instant>>,
 }
 
@@ -130,7 +130,7 @@ impl ImagePeers {
             }
             match tokio::time::timeout(PATIENCE, self.ask(peer, digest)).await {
                 Ok(Ok(Some(body))) => return Some((peer.name.clone(), body)),
-                // It is busy, or no longer has the layer.
+                // The peer is busy, or no longer has the layer.
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => {
                     debug!(peer = peer.name, error, "failed to get images from a peer node");

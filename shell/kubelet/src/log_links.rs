@@ -82,7 +82,8 @@ pub(crate) async fn run(node: Arc<Node>) {
 
 async fn reconcile(node: &Arc<Node>) -> io::Result<()> {
     let own = node.clone();
-    // Before the list, so that a container that starts in between has no link here.
+    // Read the links before listing containers, so that a container that starts in between keeps
+    // its link.
     let links = blocking(move || {
         // Shippers mount the directory before the first container has started.
         dir(&own.config.system_logs_dir.join(DIR), 0o755)?;

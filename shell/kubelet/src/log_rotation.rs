@@ -53,7 +53,7 @@ async fn rotate(node: &Node, policy: Policy, id: &str, log: &str) -> io::Result<
         return Ok(());
     };
     node.runtime.reopen_container_log(id).await.or_else(|error| {
-        // The container still writes to it: rename it back, and retry next time.
+        // The container still writes to the rotated file: rename it back, and retry next time.
         fs::rename(&rotated, log)?;
         Err(io::Error::other(error))
     })

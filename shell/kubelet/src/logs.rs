@@ -26,9 +26,9 @@ pub(crate) struct LogOptions {
     pub(crate) since: Option<Timestamp>,
     /// Prefix each line with its time.
     pub(crate) timestamps: bool,
-    /// The output limit in bytes.
+    /// `limitBytes`.
     pub(crate) limit: Option<usize>,
-    /// The previous run's log.
+    /// Read the log of the container's previous instance.
     pub(crate) previous: bool,
     /// Continue until the container exits.
     pub(crate) follow: bool,
@@ -37,7 +37,6 @@ pub(crate) struct LogOptions {
 }
 
 impl LogOptions {
-    /// Reads a query.
     pub(crate) fn parse(query: &Query, now: Timestamp) -> Self {
         let number = |key: &str| query.get(key).and_then(|value| value.parse().ok());
         let seconds = query.get("sinceSeconds").and_then(|value| value.parse().ok());
@@ -74,10 +73,10 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// Opens a log where its reader wants to begin.
+    /// Opens a log at the position that the options select.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub(crate) fn open(path: &Path, options: LogOptions) -> io::Result<Self> {
         let mut file = File::open(path)?;
         if let Some(lines) = options.tail {
@@ -90,10 +89,10 @@ impl Log {
         Ok(Self { path, file, options, rest, open: false, left, records_left })
     }
 
-    /// The next piece for the reader; `None` when there is no more now.
+    /// The next chunk of output; `None` if there is no more for now.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub(crate) fn read(&mut self) -> io::Result<Option<Bytes>> {
         let mut out = Vec::new();
         while out.is_empty() && !self.is_done() {
@@ -337,7 +336,7 @@ mod tests {
             file.write_all(line("two").as_bytes()).expect("written");
         });
         assert_eq!(got.as_deref(), Some(&b"two\n"[..]));
-        // More for the old file, after a new one has taken its place.
+        // The old file gets more output after it has been rotated.
         std::fs::rename(&path, dir.path().join("0.log.old")).expect("renamed");
         std::fs::write(&path, line("four")).expect("written");
         file.write_all(line("three").as_bytes()).expect("written");

@@ -24,10 +24,10 @@ fn thermal_throttle_paths(cpus: &Path) -> Vec<String> {
     paths.filter(|path| path.exists()).map(|path| path.display().to_string()).collect()
 }
 
-/// All that the node has.
+/// The node's capacity.
 ///
 /// # Errors
-/// Nothing is known of the disk with Pods' volumes.
+/// The file system that holds Pods' volumes cannot be queried.
 pub(crate) fn capacity(config: &NodeConfig) -> io::Result<ResourceList> {
     let cpus = std::thread::available_parallelism().map_or(1, |count| count.get() as i64);
     let disk = file_system(&config.pods_dir)?.bytes.capacity;
@@ -104,7 +104,7 @@ pub(crate) fn numa_nodes(folder: &Path) -> io::Result<Vec<NumaNode>> {
     online.iter().map(node).collect()
 }
 
-/// Bytes of huge pages by their resource. Their folders are called `hugepages-2048kB`.
+/// Bytes of huge pages by resource name, from sysfs directories such as `hugepages-2048kB`.
 fn huge_pages(folder: &Path) -> BTreeMap<String, u64> {
     let pages = |entry: fs::DirEntry| {
         let name = entry.file_name();
@@ -154,7 +154,7 @@ fn tasks(load: &str) -> Option<i64> {
     load.split(' ').nth(3)?.split_once('/')?.1.parse().ok()
 }
 
-/// A file system: its bytes and its inodes, if it counts them.
+/// A file system's bytes, and its inodes if it counts them.
 pub(crate) struct FileSystem {
     pub(crate) bytes: Observation,
     pub(crate) inodes: Option<Observation>,
@@ -162,7 +162,6 @@ pub(crate) struct FileSystem {
     pub(crate) device: u64,
 }
 
-/// The file system that a folder is on.
 pub(crate) fn file_system(folder: &Path) -> io::Result<FileSystem> {
     let found = rustix::fs::statvfs(folder)?;
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);

@@ -130,7 +130,7 @@ pub(crate) struct PodTimer {
     pending_since: Option<Instant>,
     /// Whether it was first seen pending, and not all its containers have run yet.
     is_starting: bool,
-    /// The time spent on image pulls, and the start of the last sync if one ran then.
+    /// The time spent on image pulls, and the start of the last sync if a pull was running then.
     pulling: Duration,
     pulling_since: Option<Instant>,
 }

@@ -14,10 +14,10 @@ const DEFINITIONS: Resource = Resource::new("k8s.cni.cncf.io/v1", "network-attac
 /// The API server's limit on annotations, in bytes.
 const MAX_ANNOTATIONS: usize = 256 << 10;
 
-/// The networks that a Pod asks for besides its own. None where Multus reads the annotation.
+/// A Pod's secondary networks. Empty if Multus handles the annotation.
 ///
 /// # Errors
-/// One is not there, or the Pod cannot have it.
+/// A network does not exist, or the Pod may not use it.
 pub(crate) async fn of(node: &Node, pod: &Pod) -> Result<Vec<NetworkAttachment>, String> {
     let annotations = pod.metadata.annotations.as_ref();
     let Some(asked) = annotations.and_then(|all| all.get(NETWORKS)) else { return Ok(Vec::new()) };

@@ -22,9 +22,9 @@ use crate::node_status;
 use crate::pod_status::PodStatus;
 use crate::pod_workers::{LocalPod, PodsRequest, has_ended, local_pods};
 
-/// After logind was not there, or has gone.
+/// The delay before reconnecting when logind is unavailable.
 const RECONNECT: Duration = Duration::from_secs(10);
-/// How often it is looked whether a Pod has ended.
+/// The interval of checks for whether a Pod has terminated.
 const PERIOD: Duration = Duration::from_millis(100);
 /// The longest grace period at a reboot, in seconds: of most Pods, and then of critical ones.
 const REBOOT_GRACE: (u64, u64) = (30, 10);
@@ -45,7 +45,7 @@ trait Logind {
     fn inhibit_delay_max(&self) -> zbus::Result<u64>;
 }
 
-/// Ends Pods in order whenever the machine is shut down, if there is a time for that.
+/// Terminates Pods in priority order at each shutdown of the machine, if a grace period is set.
 pub(crate) async fn run(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
     while !node.config.shutdown_grace_periods.is_empty() {
         if let Err(error) = follow(&node, &pods).await {

@@ -122,7 +122,8 @@ fn features(runtime: &StatusResponse) -> [(&'static str, Value); 2] {
     ]
 }
 
-/// Upstream's scheduler and API server allow these only on a node that declares them. Sorted.
+/// Upstream's scheduler and API server allow these features only on a node that declares them.
+/// Sorted.
 const DECLARED_FEATURES: [&str; 3] = [
     "InPlacePodLevelResourcesVerticalScaling",
     "InPlacePodVerticalScalingInitContainers",
@@ -195,7 +196,8 @@ async fn publish(node: &Arc<Node>) -> Result<(), ClientError> {
         Some(key) => claim_name(&node.client, &node.config.name, key).await,
         None => Ok(()),
     };
-    // A webhook on Nodes need not cover their status.
+    // Continue after other errors: a webhook that rejects Node updates may still allow status
+    // updates.
     if claimed.as_ref().is_err_and(|error| is_name_taken(error, &node.config.name)) {
         return claimed;
     }

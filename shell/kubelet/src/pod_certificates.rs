@@ -24,7 +24,7 @@ use crate::{NODES, node_status, pod_key};
 const REQUESTS: Resource = Resource::new(Feature::API_VERSION, "podcertificaterequests");
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(60);
-/// A signer that takes longer causes a FailedMount Event.
+/// How long a signer may take before a FailedMount Event is recorded.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Starts the task of a source. It ends when the receiver is dropped.

@@ -53,7 +53,8 @@ async fn listen(folder: &Path, lister: Lister) -> io::Result<()> {
     served.serve_with_incoming(listener).await.map_err(io::Error::other)
 }
 
-/// No client that stays connected keeps a node that ends.
+/// Serves the Pod resources API. The reference is weak, so that a connected client does not keep a
+/// stopping node alive.
 struct Lister {
     node: Weak<Node>,
     pods: mpsc::Sender<PodsRequest>,
@@ -97,7 +98,7 @@ fn dynamic_resources(
     uses.into_iter().filter_map(claim).collect()
 }
 
-/// Devices of each resource, those of one place together.
+/// The devices of each resource, grouped by their NUMA nodes.
 fn devices(
     manager: &DeviceManager,
     all: impl IntoIterator<Item = (String, BTreeSet<String>)>,

@@ -16,10 +16,10 @@ pub(crate) struct PodStatus {
 }
 
 impl PodStatus {
-    /// Asks the runtime.
+    /// Queries the runtime.
     ///
     /// # Errors
-    /// It does not answer; nothing is known then.
+    /// The runtime does not answer, so the Pod's state is unknown.
     pub(crate) async fn of(runtime: &dyn RuntimeService, uid: &str) -> Result<Self, CriError> {
         let label_selector = BTreeMap::from([(POD_UID_LABEL.to_owned(), uid.to_owned())]);
         let mut status = Self::default();
@@ -47,7 +47,6 @@ impl PodStatus {
     }
 }
 
-/// The addresses of a sandbox.
 pub(crate) fn addresses(sandbox: &PodSandboxStatus) -> Vec<String> {
     let network = &sandbox.network;
     let all = [&network.ip].into_iter().chain(&network.additional_ips);

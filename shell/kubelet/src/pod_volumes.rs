@@ -54,7 +54,7 @@ pub(crate) struct PodVolumes {
     needs: BTreeSet<Need>,
     sources: Sources,
     paths: BTreeMap<String, String>,
-    /// The number of used volumes when all were last ready. It can only grow.
+    /// The number of volumes in use when all were last ready. That number can only grow.
     prepared: Option<usize>,
     /// The volumes that CSI drivers mount.
     driver_mounts: Option<PodMounts>,
@@ -150,7 +150,8 @@ impl PodVolumes {
             claims.end().await;
         }
         release_volumes(node, Path::new(&node.paths(pod).pod)).await?;
-        // It has no attached volumes, and must be able to end without an API server.
+        // A static Pod has no attached volumes, and must be able to terminate without an API
+        // server.
         if knarr_kubelet_core::static_pods::is_static(pod) {
             return Ok(());
         }
@@ -197,7 +198,7 @@ impl PodVolumes {
         self.prepared == Some(used_volumes(pod).count())
     }
 
-    /// Whether they were ready once. Those volumes are refreshed even while a new one fails.
+    /// Whether the volumes were ready once. They are then refreshed even while a new one fails.
     pub(crate) fn was_prepared(&self) -> bool {
         self.prepared.is_some()
     }
@@ -205,7 +206,7 @@ impl PodVolumes {
     /// Sets up the volumes. Drivers may still be mounting some afterwards.
     pub(crate) async fn prepare(&mut self, node: &Arc<Node>, pod: &Pod) -> Result<(), StepError> {
         let is_ready = self.set_up(node, pod).await.map_err(|mut errors| {
-            // The last one is recorded with the failure of the step.
+            // The last error is recorded as the step's failure.
             let last = errors.pop().unwrap_or_default();
             errors.iter().for_each(|why| node_status::event(node, pod, true, "FailedMount", why));
             FailureReason::FailedMount.because(last)
@@ -234,7 +235,8 @@ impl PodVolumes {
         let (own, mut single) = (node.clone(), single_pod_volumes(pod, &self.sources));
         let mut devices = local_devices(pod, &self.sources);
         if !errors.is_empty() {
-            // A Pod that cannot start takes no volume and changes no ownership at each retry.
+            // A Pod that cannot start must not acquire volumes or change their ownership at each
+            // retry.
             contents.retain(|(_, content)| matches!(content, Content::Host(..)));
             single.clear();
             devices.clear();

@@ -44,14 +44,12 @@ const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(120);
 /// The grace period of a Pod that was deleted from the API, in seconds.
 const ORPHAN_GRACE: i64 = 2;
-/// How long a new Pod waits for such Pods' exclusive resources.
+/// How long a new Pod waits for force-deleted Pods to release their exclusive resources.
 const FREED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Which Pod workers must resync with the runtime.
 pub(crate) enum Resync {
-    /// The Pod of this uid.
     Pod(String),
-    /// All Pods.
     All,
 }
 
@@ -194,7 +192,7 @@ pub(crate) fn has_ended(pod: &Pod) -> bool {
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-/// A Pod for the node's resource accounting, by its spec only.
+/// The Pod as the node's resource accounting sees it: its spec only.
 fn accounted(pod: &Pod) -> Vec<u8> {
     let mut pod = pod.clone();
     if let Some(status) = &mut pod.status {
@@ -568,7 +566,7 @@ impl PodWorkers {
         let node = self.node.clone();
         self.tasks.spawn(async move {
             worker.run().await;
-            // Its sandbox may have stopped before this agent began.
+            // The Pod's sandbox may have stopped before this agent started.
             node.notify_stopped(&uid).await;
             uid
         });
@@ -601,7 +599,7 @@ impl PodWorkers {
         };
         for sandbox in sandboxes {
             let PodSandboxMetadata { name, uid, namespace, .. } = sandbox.metadata;
-            // Paths are made of the uid, and any CRI client may have chosen it.
+            // The UID becomes part of paths, and any CRI client may have chosen it.
             let is_uid = !uid.is_empty() && !uid.contains(['/', '.']);
             if self.is_known(&uid) || !is_uid {
                 continue;
@@ -682,7 +680,8 @@ pub(crate) async fn delete_pod(node: &Node, pod: &Pod) -> Result<(), ClientError
         Err(error) if !is_transient(&error) => {
             debug!(pod = %key, %error, "the Pod is already deleted");
         }
-        // Its successor may be the API server. The mirror Pod is removed as an orphan later.
+        // The static Pod's successor may be the API server. The mirror Pod is removed as an orphan
+        // later.
         Err(_) if is_static(pod) && node.config.standalone.is_some() => {}
         Err(error) => return Err(error),
     }

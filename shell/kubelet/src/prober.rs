@@ -20,12 +20,12 @@ use tokio::time::timeout;
 use crate::agent::Node;
 use crate::probe_tls;
 
-/// Most bytes of a page or a command's output that are looked at.
+/// The most bytes read of a response body or a command's output.
 const MAX_OUTPUT: usize = 10 * 1024;
 const MAX_REDIRECTS: u32 = 10;
 const HEALTH: &str = "/grpc.health.v1.Health/Check";
 
-/// Makes a probe, within its time.
+/// Runs a probe with a timeout.
 pub(crate) async fn probe(node: &Arc<Node>, id: &str, check: &Check, within: Duration) -> Outcome {
     let late = format!("{}s", within.as_secs());
     match check {
@@ -186,7 +186,7 @@ fn redirected(get: &HttpGet, answer: &Response<Incoming>) -> Option<HttpGet> {
     Some(HttpGet { scheme, port, path, ..get.clone() })
 }
 
-/// Sends the request for a page, over TLS when that is wanted.
+/// Sends the GET request, over TLS for HTTPS.
 async fn send(get: &HttpGet) -> Result<Response<Incoming>, String> {
     let request = request(get)?;
     let socket = connect(&get.host, get.port).await?;
@@ -217,7 +217,7 @@ async fn send_on(
     let mut client = hyper::client::conn::http1::Builder::new();
     let connected = client.title_case_headers(true).handshake(TokioIo::new(socket)).await;
     let (mut sender, connection) = connected.map_err(|error| error.to_string())?;
-    // Ends when the answer is dropped.
+    // The connection task ends when the response is dropped.
     tokio::spawn(connection);
     sender.send_request(request).await.map_err(|error| error.to_string())
 }
@@ -257,7 +257,7 @@ async fn health(host: &str, port: u16, service: &str) -> Outcome {
 enum Refusal {
     /// A gRPC status.
     Code(u32, String),
-    /// No gRPC at all.
+    /// A failure below the gRPC layer.
     Broken(String),
 }
 
@@ -344,7 +344,7 @@ mod tests {
         assert_eq!([answered(&[]), answered(&[0; 5])], [0, 0], "nothing is UNKNOWN");
     }
 
-    /// A server that gives each connection the next of the answers; what it was asked.
+    /// A server that sends one of `answers` on each connection, and returns the requests.
     async fn server(answers: &[&str]) -> (u16, tokio::task::JoinHandle<String>) {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");

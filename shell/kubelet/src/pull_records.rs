@@ -45,7 +45,7 @@ impl Holder {
 
 #[derive(Default, Serialize, Deserialize)]
 struct Records {
-    /// Image id, then repository.
+    /// By image ID, then by repository.
     grants: BTreeMap<String, BTreeMap<String, Grant>>,
     /// The number of pulls in progress, by repository.
     intents: BTreeMap<String, u32>,

@@ -43,7 +43,7 @@ impl Pulls {
         lock(&self.known).clone()
     }
 
-    /// Begins a pull for a container's next run.
+    /// Starts an image pull for a container's next instance.
     pub(crate) fn start(
         &mut self,
         (node, pod, wakeup): (&Arc<Node>, &Pod, &Arc<Notify>),

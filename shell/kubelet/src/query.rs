@@ -2,7 +2,6 @@
 
 use knarr_gostd_core::percent::decode_query;
 
-/// Its parameters, decoded, in order.
 pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {

@@ -37,11 +37,10 @@ const LAST_RETRY: Duration = Duration::from_secs(10);
 pub(crate) enum CachedObject {
     /// Not fetched yet.
     Unknown,
-    /// The API server does not let the node see it.
+    /// The API server denies the node access.
     Refused(String),
     /// It does not exist.
     Absent,
-    /// Its newest version.
     Here(Arc<Value>),
     /// All ClusterTrustBundles.
     TrustBundles(TrustBundles),

@@ -280,7 +280,7 @@ async fn session(
     }
 }
 
-/// Serves a container's log. The Pod's status selects the run.
+/// Serves a container's log. The Pod's status selects the container instance.
 async fn container_logs(
     node: &Arc<Node>,
     pod: &ObjectKey,

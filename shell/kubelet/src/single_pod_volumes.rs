@@ -16,7 +16,7 @@ use knarr_sync::lock;
 
 use crate::files;
 
-/// In a Pod's directory, with a subdirectory for each volume that it holds.
+/// A subdirectory of a Pod's directory, with an entry for each volume that the Pod holds.
 pub(crate) const DIR: &str = "single-pod-volumes";
 
 /// Tracks which Pod holds each ReadWriteOncePod volume.
@@ -32,11 +32,11 @@ impl SinglePodVolumes {
         Self { pods: dir.join("pods"), acquiring: Mutex::default() }
     }
 
-    /// Gives a Pod all of these volumes, or none: two Pods that each wait for what the other has
-    /// would wait for ever. Safe to repeat.
+    /// Acquires all of these volumes for a Pod, or none, so that two Pods cannot deadlock.
+    /// Idempotent.
     ///
     /// # Errors
-    /// Another Pod has one; upstream's words.
+    /// Another Pod holds one of them; the message is upstream's.
     pub(crate) fn acquire(&self, pod_dir: &Path, volumes: &BTreeSet<String>) -> Result<(), String> {
         if volumes.is_empty() {
             return Ok(());

@@ -46,13 +46,13 @@ pub(crate) async fn register(node: Arc<Node>) {
     }
 }
 
-/// The static Pod of a mirror Pod that no API server has completed.
+/// Builds the static Pod from a mirror Pod that no API server has defaulted.
 pub(crate) fn local_pod(mirror: &Value) -> Result<Pod, String> {
     let schema = Schema::builtin();
     let id = schema.kind_type("", "v1", "Pod").expect("Pod is built in");
     let mut tree = schema.decode_value(id, mirror).map_err(|error| error.to_string())?.tree;
     schema.default(id, &mut tree);
-    // With a start time it is not admitted against a Node, which may not exist yet.
+    // A start time skips admission against the Node, which may not exist yet.
     tree["status"] = json!({"qosClass": qos_class(&tree["spec"]), "startTime": stamp(now())});
     Pod::decode(tree.to_string().as_bytes()).map(static_pod).map_err(|error| error.to_string())
 }

@@ -100,7 +100,7 @@ pub(crate) async fn read_files(node: &Arc<Node>, folder: &Path) -> Result<Static
     Ok(load(node, folder, uid).await)
 }
 
-/// The same for the Node of this `uid`, which only mirror Pods need.
+/// Reads the manifests for the Node with this `uid`, which only mirror Pods need.
 pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods {
     let (folder, name) = (folder.to_owned(), node.config.name.clone());
     let cache = node.config.state_dir.join("node/static-pods.json");
@@ -125,8 +125,8 @@ pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods 
     found
 }
 
-/// Adopts the static Pods that upstream's kubelet started from unchanged manifests: maps the uid
-/// that each manifest has here to the one under which its Pod runs.
+/// Adopts the static Pods that upstream's kubelet started from unchanged manifests: maps knarr's
+/// UID for each manifest to the UID of the running Pod.
 pub(crate) async fn adopt(node: &Node, folder: &Path) -> Result<(), CriError> {
     let sandboxes = node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await?;
     let (folder, name) = (folder.to_owned(), node.config.name.clone());
@@ -224,7 +224,7 @@ pub(crate) async fn remove_mirror(node: &Node, mirror: &Pod) {
     }
 }
 
-/// Creates a missing or deleted mirror Pod. That of an earlier Pod is removed once that has
+/// Creates a missing or deleted mirror Pod. An earlier Pod's mirror is removed once that Pod has
 /// terminated.
 async fn show(node: &Node, uid: &str, mirror: &Value) -> Result<(), ClientError> {
     if node.mirrors().get(uid).is_some_and(|own| !own.is_going) {

@@ -115,7 +115,7 @@ struct Target {
     volumes: BTreeMap<String, MountedVolume>,
 }
 
-/// The node as it is now.
+/// Samples the node's statistics.
 ///
 /// # Errors
 /// The container runtime does not answer.
@@ -127,7 +127,7 @@ pub(crate) async fn sample(
     let mut targets = targets(node, pods).await?;
     for target in targets.iter_mut().filter(|_| detail == Detail::Processes) {
         for container in &target.containers {
-            // It may have been removed since it was listed.
+            // The container may have been removed since it was listed.
             if let Ok(status) = node.runtime.container_status(&container.id).await {
                 target.resources.insert(status.id, status.resources);
             }
@@ -261,7 +261,8 @@ pub(crate) fn bytes_of(meminfo: &str, name: &str) -> Option<u64> {
 fn busy(stat: &str) -> u64 {
     let ticks = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);
     let ticks: Vec<u64> = ticks.filter_map(|ticks| ticks.parse().ok()).collect();
-    // user nice system idle iowait irq softirq steal; guests are counted as users.
+    // The columns are user, nice, system, idle, iowait, irq, softirq, steal. Guest time is part of
+    // user.
     let busy: u64 = [0, 1, 2, 5, 6].iter().filter_map(|at| ticks.get(*at)).sum();
     busy * (1_000_000_000 / TICKS)
 }

@@ -25,7 +25,7 @@ enum Found {
     File(File),
 }
 
-/// A file's content, or a page with the names in a folder.
+/// A file's content, or a directory listing.
 pub(crate) async fn read(folder: &Path, path: &str) -> Answer {
     let (folder, path) = (folder.to_owned(), path.trim_matches('/').to_owned());
     match blocking(move || open(&folder, &path)).await {
@@ -76,7 +76,7 @@ fn open(folder: &Path, path: &str) -> io::Result<Found> {
     }
 }
 
-/// Names in order, those of folders with a slash.
+/// The sorted entry names, with a trailing slash for directories.
 fn names(dir: Dir) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in dir {

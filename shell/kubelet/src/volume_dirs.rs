@@ -67,7 +67,7 @@ pub(crate) fn bind_local(volume: &Path, target: &Path) -> io::Result<()> {
         unmount_below(target)?;
         mount_bind(volume, target)?;
     }
-    // As a peer of the volume's mount, it would pass unmounts on to disks inside the volume.
+    // Make it a slave mount: as a peer, it would propagate unmounts to disks inside the volume.
     Ok(mount_change(target, MountPropagationFlags::DOWNSTREAM)?)
 }
 

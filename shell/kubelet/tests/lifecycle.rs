@@ -1,5 +1,5 @@
-//! Pods from their binding to their end, on a real API server in this process and a runtime
-//! without containers: what the node asks of CRI, and what it tells of it.
+//! Pod lifecycle tests with a real in-process API server and a fake runtime. They check the
+//! kubelet's CRI calls and the status that it reports.
 
 mod node_interface;
 mod volume_layout;
@@ -617,7 +617,7 @@ async fn qos_cgroup_shares_follow_allocatable_and_pod_requests() {
         groups.get(&format!("/knarr-test/kubepods{group}")).map(|limits| limits.cpu_shares)
     };
     let shared = async {
-        // The two are set one after the other.
+        // The two QoS cgroups are updated one after the other.
         while (shares("/burstable"), shares("/besteffort")) != (Some(102), Some(2)) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -680,7 +680,7 @@ async fn final_pod_deletion_is_retried_after_a_server_error() {
     let world = World::new().await;
     world.create("a", "Always").await;
     world.wait_for_phase("a", "Running").await;
-    // It accepts no TLS connection: the kubelet's request fails with 500.
+    // The listener accepts no TLS connection, so the kubelet's request fails with 500.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let webhook = json!({"metadata": {"name": "down"}, "webhooks": [{"name": "down.example.com",
         "clientConfig": {"url": format!("https://{}", listener.local_addr().unwrap())},
@@ -753,7 +753,7 @@ async fn final_status_of_a_deleted_pod_is_retried_after_a_server_error() {
     let containers = json!([{"name": "c", "image": "registry/i:1"}]);
     world.create_of(&["example.com/held"], "Always", containers).await;
     world.wait_for_phase("p", "Running").await;
-    // It accepts no TLS connection: the kubelet's request fails with 500.
+    // The listener accepts no TLS connection, so the kubelet's request fails with 500.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let webhook = json!({"metadata": {"name": "down"}, "webhooks": [{"name": "down.example.com",
         "clientConfig": {"url": format!("https://{}", listener.local_addr().unwrap())},

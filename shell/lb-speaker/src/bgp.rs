@@ -169,7 +169,7 @@ impl Router {
                 None => Ok(None),
             };
             let ended = match password {
-                Ok(password) => self.converse(&mut told, password.as_deref()).await,
+                Ok(password) => self.run_connection(&mut told, password.as_deref()).await,
                 Err(error) => Err(error),
             };
             // A stopping node no longer changes its routes, so other nodes must not change theirs.
@@ -190,7 +190,7 @@ impl Router {
     }
 
     /// Runs one connection to its end.
-    async fn converse(
+    async fn run_connection(
         &self,
         told: &mut watch::Receiver<Directive>,
         password: Option<&[u8]>,
@@ -207,7 +207,7 @@ impl Router {
         stream.set_nodelay(true)?;
         let began = Instant::now();
         let local = stream.local_addr()?.ip();
-        if let Err(error) = let_in(local).await {
+        if let Err(error) = enable_forwarding(local).await {
             warn!(%error, "failed to enable forwarding; external traffic may not reach Pods");
         }
         let mut session = Session::new(self.speaker(local), began.elapsed());
@@ -248,8 +248,8 @@ impl Router {
         }
     }
 
-    /// The local speaker of a connection from `local`. That is the next hop, and for the other
-    /// family the node's first address is.
+    /// The local BGP speaker for a connection from `local`. The next hop is `local`, or for the
+    /// other IP family the node's first address.
     fn speaker(&self, local: IpAddr) -> Speaker {
         let other = self.own.iter().find(|ip| ip.is_ipv4() != local.is_ipv4());
         let next_hops: Vec<IpAddr> = [local].into_iter().chain(other.copied()).collect();
@@ -269,7 +269,7 @@ impl Router {
 }
 
 /// Enables forwarding on the link with this address, by which packets from routers arrive.
-async fn let_in(local: IpAddr) -> Result<(), NetError> {
+async fn enable_forwarding(local: IpAddr) -> Result<(), NetError> {
     let network = Network::open()?;
     let links = network.ethernet_links().await?;
     let link = links.iter().find(|link| link.has(local));

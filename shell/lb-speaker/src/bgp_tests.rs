@@ -104,7 +104,7 @@ impl Bird {
                 let speaks = async {
                     while !told.borrow().is_last() {
                         // BIRD starts listening a moment after it starts.
-                        router.converse(&mut told, Some(b"knock")).await.ok();
+                        router.run_connection(&mut told, Some(b"knock")).await.ok();
                         tokio::time::sleep(Duration::from_millis(50)).await;
                     }
                 };

@@ -126,7 +126,8 @@ impl Announcer {
         self.catch_up();
         let now = self.now();
         if !cluster.is_ready(cluster.own()) {
-            // Stop announcing and say so: the others wait for this node to fall silent.
+            // Stop announcing and tell the other nodes, which wait for this node's heartbeats to
+            // end.
             self.leave();
         }
         let duties = Duties::of(cluster, &self.peers, now);

@@ -40,7 +40,7 @@ pub struct AnnounceConfig {
     pub pod_routers: PodRouters,
 }
 
-/// The `nice` value of its thread.
+/// The `nice` value of the speaker's thread.
 const PRIORITY: i32 = -10;
 
 /// Why the speaker cannot start.
@@ -131,7 +131,7 @@ pub async fn run(
     let (send, done) = oneshot::channel();
     let thread = std::thread::Builder::new().name("announce".into());
     let thread = thread.spawn(move || {
-        // It applies to this thread only, and is optional.
+        // The priority applies to this thread only, and is optional.
         rustix::process::setpriority_process(None, PRIORITY).ok();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let announced = runtime

@@ -53,11 +53,11 @@ impl fmt::Display for VirtualIpError {
 pub struct VirtualIp {
     address: IpAddr,
     network: Network,
-    /// Its link, while this node holds it.
+    /// The address's link, while this node holds the address.
     port: Option<Port>,
     frames: (mpsc::Sender<Frame>, mpsc::Receiver<Frame>),
     began: Instant,
-    /// The last error in assigning it.
+    /// The last error in assigning the address.
     trouble: String,
 }
 
@@ -68,7 +68,7 @@ impl VirtualIp {
     /// [`VirtualIpError`].
     pub async fn open(address: IpAddr) -> Result<Self, VirtualIpError> {
         let network = Network::open().map_err(VirtualIpError::Network)?;
-        // A process that was killed just before may have left it.
+        // A process that was just killed may have left the address assigned.
         network.take_back(address).await.map_err(VirtualIpError::Network)?;
         let frames = mpsc::channel(MAX_FRAMES);
         let (port, trouble) = Default::default();
@@ -80,7 +80,7 @@ impl VirtualIp {
         }
     }
 
-    /// The link that it belongs to.
+    /// The link whose subnet contains the address.
     async fn link(&self) -> Result<EthernetLink, VirtualIpError> {
         let links = self.network.ethernet_links().await.map_err(VirtualIpError::Network)?;
         let near = links.into_iter().filter_map(|link| Some((link.nearness(self.address)?, link)));

@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// Also ends a cycle of symbolic links.
+/// The maximum directory depth, which also stops symlink cycles.
 const MAX_DEPTH: usize = 8;
 const STICKY: u32 = 0o1000;
 const GROUP_WRITE: u32 = 0o020;

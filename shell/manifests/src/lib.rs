@@ -31,9 +31,9 @@ const POLL: Duration = Duration::from_secs(1);
 /// documents, and an object may be on its way to another file.
 const SETTLE: Duration = Duration::from_secs(10);
 const MAX_RETRY: Duration = Duration::from_secs(60);
-/// The errors in a file's status.
+/// The most errors in a file's status.
 const MAX_ERRORS: usize = 10;
-/// The characters of one error. A ConfigMap has a size limit.
+/// The most characters of one error, since a ConfigMap has a size limit.
 const MAX_ERROR: usize = 1000;
 
 /// Follows a directory. `host_name` identifies this server in the status of its files, and

@@ -332,7 +332,8 @@ impl MemberConfig {
         let corrupt_check_interval = self.corrupt_check_interval();
         let config = StoreConfig { identity, corrupt_check_interval, ..config };
         if let Some(superseded) = superseded.as_ref().filter(|_| start == Start::Rejoin) {
-            // Before the new member exists: a later start would not know where the epochs diverged.
+            // Salvage before the new member exists: a later start would not know where the epochs
+            // diverged.
             superseded.salvage(&dir, &config, &admitted)?;
         }
         let store =
@@ -446,7 +447,7 @@ impl MemberConfig {
             _ => {
                 let own = members.iter().find(|(_, member)| member.name == name);
                 let member = *own.expect("it was checked").0;
-                // Without its votes and log, it could contradict what it has promised.
+                // A member that lost its votes and log could contradict its earlier Raft promises.
                 if self.ask(name, &members, tls).await.is_ok_and(|reply| reply.has_begun) {
                     return Err(has_lost_its_data(member));
                 }
@@ -585,8 +586,8 @@ fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
-/// Keeps the peer addresses in sync with the replicated member list, and uses the configured ones
-/// until that has them. A leader that is not in the list connects by itself.
+/// Keeps the peer addresses in sync with the replicated member list, and uses the configured
+/// addresses until that list has them. A leader that is not in the list connects by itself.
 async fn follow(
     server: Arc<EtcdServer>,
     store: Store,
@@ -597,7 +598,7 @@ async fn follow(
     loop {
         peers.follow(group.borrow_and_update().leader);
         peers.admit_strangers(store.began_epoch());
-        // Members from before a promotion must learn of it when they return.
+        // Include the members from before a promotion, which must learn of it when they return.
         let members = server.members_and_former();
         let named = members
             .iter()

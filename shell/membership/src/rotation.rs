@@ -28,7 +28,7 @@ pub fn missing_keys(
 ) -> BTreeSet<String> {
     let mut missing = BTreeSet::new();
     for secret in secrets {
-        // A Secret of a KMS counts as readable: the plugin may start after this server.
+        // A KMS-encrypted Secret counts as readable: the plugin may start after this server.
         match key_name(&secret.value) {
             Some(name) if !is_readable(secret) => missing.insert(name),
             _ => return BTreeSet::new(),

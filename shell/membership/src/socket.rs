@@ -51,7 +51,7 @@ pub enum Request {
     Promote,
     /// Remove the member whose ID follows, in hex.
     Remove,
-    /// Make a follower of the voter whose ID follows, in hex.
+    /// Demote the voter whose ID follows, in hex, to a follower.
     Demote,
     /// Roll back to the state that follows.
     Revert,

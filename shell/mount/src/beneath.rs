@@ -59,7 +59,7 @@ pub fn read(volume: &Path, path: &str, max: u64) -> std::io::Result<String> {
 
 /// The number of attempts to resolve a path while concurrent renames and mounts make the kernel
 /// fail it.
-const MAX_ASKED: usize = 1_000;
+const MAX_ATTEMPTS: usize = 1_000;
 
 fn root(volume: &Path) -> Result<OwnedFd, Errno> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -85,7 +85,7 @@ pub fn resolve(
     limit: ResolveFlags,
 ) -> Result<OwnedFd, Errno> {
     let ask = || rustix::fs::openat2(&root, path, flags, Mode::empty(), limit);
-    let mut asked = (0..MAX_ASKED).map(|_| ask());
+    let mut asked = (0..MAX_ATTEMPTS).map(|_| ask());
     asked.find(|found| !matches!(found, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
 }
 

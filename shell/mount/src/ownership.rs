@@ -23,7 +23,7 @@ const FOLDER_MODE: u32 = 0o2110;
 /// # Errors
 /// It is not there, or the kernel refuses.
 pub fn give_folder(path: &Path, group: u32, files: u32) -> io::Result<()> {
-    give(&open_top(path)?, group, files).map(drop)
+    set_group_and_mode(&open_top(path)?, group, files).map(drop)
 }
 
 /// Recursively sets a directory's group, and grants at least these file permissions. Mounts below
@@ -32,7 +32,7 @@ pub fn give_folder(path: &Path, group: u32, files: u32) -> io::Result<()> {
 /// # Errors
 /// It is not there, changes too much meanwhile, or the kernel refuses.
 pub fn give_all(path: &Path, group: u32, files: u32) -> io::Result<()> {
-    change_all(open_top(path)?, |file| give(file, group, files))
+    change_all(open_top(path)?, |file| set_group_and_mode(file, group, files))
 }
 
 /// Recursively sets the SELinux context, on file systems that support one. Mounts below the path
@@ -84,7 +84,7 @@ fn open_top(path: &Path) -> Result<OwnedFd, Errno> {
 }
 
 /// Changes one file's group and mode, and returns its type.
-fn give(file: &OwnedFd, group: u32, files: u32) -> io::Result<FileType> {
+fn set_group_and_mode(file: &OwnedFd, group: u32, files: u32) -> io::Result<FileType> {
     let group = Some(Gid::from_raw(group));
     rustix::fs::chownat(file, c"", None, group, AtFlags::EMPTY_PATH)?;
     let found = rustix::fs::fstat(file)?;

@@ -84,7 +84,7 @@ fn set(path: &Path, hard_limit: u64) -> io::Result<()> {
         let project = match own_project(path, &folder)? {
             Some(own) => own,
             None if hard_limit == 0 || fs::read_dir(path)?.next().is_some() => return Ok(()),
-            None => give_project(&folder)?,
+            None => assign_project(&folder)?,
         };
         let quota = Quota { hard_limit, valid: SIZES, ..Quota::default() };
         quotactl(&folder, SET_QUOTA, project, quota).map(drop)
@@ -110,7 +110,7 @@ fn own_project(path: &Path, folder: &File) -> io::Result<Option<u32>> {
 }
 
 /// Assigns an unused project to a directory.
-fn give_project(folder: &File) -> io::Result<u32> {
+fn assign_project(folder: &File) -> io::Result<u32> {
     static CHOICE: Mutex<()> = Mutex::new(());
     let _alone = lock(&CHOICE);
     for project in FIRST_PROJECT.. {

@@ -23,7 +23,7 @@ const FOLDER: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::C
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Passes {
     One,
-    /// Again after its subdirectories have been visited, so that they can be removed.
+    /// Reread after its subdirectories have been visited, so that they can be removed.
     UntilNoneIsEntered,
 }
 
@@ -75,10 +75,10 @@ impl Walk {
         self.pass
     }
 
-    /// The next entry; past the last one of a folder, that of the folder above. `None` at the end.
+    /// The next entry. After a directory's last entry, continues in its parent. `None` at the end.
     ///
     /// # Errors
-    /// `ESTALE`: a folder was moved while the walk was deep inside of it.
+    /// `ESTALE`: a directory was moved while the walk was deep inside it.
     pub(crate) fn next(&mut self) -> Result<Option<DirEntry>, Errno> {
         loop {
             match self.here.read().transpose()? {
@@ -105,7 +105,7 @@ impl Walk {
         rustix::fs::openat2(self.here()?, name, FOLDER, Mode::empty(), limit)
     }
 
-    /// Goes on with the entries of a subfolder.
+    /// Descends into a subdirectory.
     ///
     /// # Errors
     /// `ENAMETOOLONG`: the tree is too deep.

@@ -1,4 +1,4 @@
-//! Quotas on another kernel than the one that runs this: not every one has them.
+//! Runs the quota tests in a VM, as the host's kernel may lack project quotas.
 
 #[test]
 fn project_quota_tests_pass_in_a_guest() {

@@ -1,4 +1,4 @@
-//! What a folder with a bound takes, on the file systems that keep project quotas.
+//! Directory size limits on the file systems that support project quotas.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -15,7 +15,7 @@ fn run(program: &str, args: &[&str]) {
     assert!(out.status.success(), "{program}: {}", String::from_utf8_lossy(&out.stderr));
 }
 
-/// A file system of its own, mounted until the machine ends.
+/// Creates a file system, which stays mounted until the VM shuts down.
 fn mounted(dir: &Path, fs_type: &str, make: &[&str]) -> PathBuf {
     let (image, to) = (dir.join("image"), dir.join("mounted"));
     fs::create_dir(&to).unwrap();
@@ -42,7 +42,7 @@ fn size(volume: &Path) -> u64 {
     found.f_blocks * found.f_frsize
 }
 
-/// Limits do not hold for who has this capability; containers do not have it.
+/// Drops `CAP_SYS_RESOURCE`, which overrides quotas. Containers do not have it.
 fn give_up_resources() {
     let mut own = capabilities(None).unwrap();
     own.effective.remove(CapabilitySet::SYS_RESOURCE);

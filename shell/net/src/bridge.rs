@@ -57,7 +57,8 @@ impl Network {
             let seats = seats.to_vec();
             within(inside, move |netlink| set_up_node(netlink, &seats)).await?;
         }
-        // Not kept up: taking the link down is how people simulate the loss of a node.
+        // The link state is not reconciled: people take the link down to simulate the loss of a
+        // node.
         let spec = LinkSpec { bridge: Some(bridge.to_owned()), ..LinkSpec::default() };
         self.manage(link, KeptLink { spec, ..KeptLink::default() }).await?;
         self.netlink(|host| up(host, link)).await

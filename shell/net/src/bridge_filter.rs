@@ -44,9 +44,9 @@ pub struct BridgeFilter {
     monitor: Monitor,
     /// The Pod addresses of the last call of [`Self::sync`].
     pods: BTreeSet<IpAddr>,
-    /// The bridges that have had a Pod, by name, each with its index.
+    /// The interface index of each bridge that has had a Pod, by name.
     bridges: BTreeMap<String, u32>,
-    /// The Pod addresses that are on one of them.
+    /// The Pod addresses that are on one of those bridges.
     bridged: BTreeSet<IpAddr>,
     is_due: bool,
     failure: Option<String>,

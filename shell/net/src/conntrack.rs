@@ -36,7 +36,7 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     }
 }
 
-/// Source and destination of a tuple, if it is of UDP.
+/// The source and destination of a conntrack tuple, if it is UDP.
 fn tuple(bytes: &[u8]) -> Option<[(IpAddr, u16); 2]> {
     let (ip, protocol) = (find(bytes, 1)?, find(bytes, 2)?);
     if find(protocol, 1)?.first() != Some(&UDP) {

@@ -32,7 +32,7 @@ pub(crate) fn program(family: Family) -> &'static str {
     if family == Family::V4 { "iptables" } else { "ip6tables" }
 }
 
-/// Whether the namespace has the table. Any other question about it would create it.
+/// Whether the namespace has the legacy `filter` table. Any other query would create it.
 pub(crate) fn exists(family: Family) -> bool {
     let file = if family == Family::V4 { "ip_tables_names" } else { "ip6_tables_names" };
     let names = std::fs::read_to_string(format!("/proc/thread-self/net/{file}"));

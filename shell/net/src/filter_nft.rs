@@ -17,7 +17,7 @@ const META_IIFNAME: u32 = 6;
 const META_OIFNAME: u32 = 7;
 const REGISTER: u32 = 1;
 const ACCEPT: u32 = 1;
-/// Each failed attempt means that another program's transaction succeeded.
+/// The most attempts of an edit. Each failure means that another program's transaction succeeded.
 const ATTEMPTS: usize = 100;
 
 /// `NFPROTO_IPV4` or `NFPROTO_IPV6`.
@@ -102,7 +102,7 @@ fn put_accept(out: &mut Messages, accept: Accept, links: &str) {
     expression(out, "cmp", |out| {
         out.number(1, REGISTER);
         out.number(2, 0);
-        // Without a terminating zero it is a prefix.
+        // Without a terminating NUL, the interface name matches as a prefix.
         out.nest(3, |out| out.put(1, links.as_bytes()));
     });
     expression(out, "counter", |_| {});

@@ -17,7 +17,7 @@ use tracing::warn;
 
 use crate::links::KeptLink;
 
-/// The interval of comparisons without a notification.
+/// The interval of the full resync that backs up notifications.
 const DEFAULT_RESYNC_PERIOD: Duration = Duration::from_secs(30);
 /// The maximum number of notices waiting to become Events.
 const MAX_NOTICES: usize = 256;
@@ -102,7 +102,7 @@ impl HostNetwork {
         self.policy_tables.subscribe()
     }
 
-    /// Notes [`crate::BridgeFilter::failure`], on a node that enforces network policies.
+    /// Records [`crate::BridgeFilter::failure`], on a node that enforces network policies.
     pub fn note_bridge_failure(&self, failure: Option<&str>) {
         self.policy_tables.send_if_modified(|tables| {
             let before = std::mem::replace(&mut tables.bridge_failure, failure.map(str::to_owned));
@@ -110,7 +110,7 @@ impl HostNetwork {
         });
     }
 
-    /// Notes the outcome of a transaction on a table that network policies need.
+    /// Records the outcome of a transaction on a table that network policies need.
     pub(crate) fn note_policy_write(&self, table: &str, kind: TableKind, failure: Option<String>) {
         self.policy_tables.send_if_modified(|tables| {
             let before = tables.clone();

@@ -16,7 +16,7 @@ use crate::veth::{NetError, Network, PodEnd, add_address, during, lost, neighbou
 
 /// `RTPROT_KERNEL`: the routes that come with addresses.
 const KERNEL_PROTOCOL: u8 = 2;
-/// Leaves time to restore a sysctl within two seconds.
+/// The sysctl poll interval, short enough to restore one within two seconds.
 const SYSCTL_POLL: std::time::Duration = std::time::Duration::from_millis(1500);
 /// The metric of an IPv6 route that was added without one.
 const IPV6_METRIC: u32 = 1024;
@@ -64,7 +64,7 @@ fn sysctl_path(link: &str, sysctl: Sysctl) -> String {
     format!("/proc/sys/net/{protocol}/conf/{link}/{name}")
 }
 
-/// Writes a sysctl. One of IPv6 may be missing: the kernel is older, or IPv6 is disabled.
+/// Writes a sysctl. An IPv6 sysctl may be missing, on an older kernel or with IPv6 disabled.
 pub(crate) fn write_sysctl(link: &str, sysctl: Sysctl) -> Result<(), NetError> {
     let (path, (protocol, _, value)) = (sysctl_path(link, sysctl), sysctl.row());
     match std::fs::write(&path, value) {
@@ -78,7 +78,7 @@ fn sysctl_holds(link: &str, sysctl: Sysctl) -> bool {
     value.ok().is_none_or(|value| value.trim() == sysctl.row().2)
 }
 
-/// The sysctls of one of knarr's links that carries packets of these addresses' families.
+/// The sysctls for a knarr link that forwards packets of these addresses' IP families.
 pub(crate) fn router_sysctls(addresses: impl IntoIterator<Item = IpAddr>) -> BTreeSet<Sysctl> {
     let has_v6 = addresses.into_iter().any(|address| address.is_ipv6());
     Sysctl::ROUTER.into_iter().filter(|sysctl| has_v6 || *sysctl != Sysctl::ForwardV6).collect()
@@ -174,7 +174,7 @@ impl Network {
         Ok(())
     }
 
-    /// Applies all of a spec to a link, of which only the link message was read.
+    /// Applies a whole spec to a link, without reading more of its state than the link message.
     pub(crate) async fn set_up(&self, name: &str, spec: &LinkSpec) -> Result<(), NetError> {
         let state = self.find(name).await?.ok_or_else(|| lost(name))?;
         self.apply((state.index, name), &spec.changes(name, &state, &BTreeMap::new())).await
@@ -254,7 +254,7 @@ impl Network {
         Ok(Some(format!("{name} (deleted)")))
     }
 
-    /// Compares all kept links once, and repairs them.
+    /// Checks all reconciled links once, and repairs them.
     async fn repair_all(&self) -> Result<Outcome, NetError> {
         let _repairing = self.shared.repairing.lock().await;
         let kept = lock(&self.shared.links).clone();

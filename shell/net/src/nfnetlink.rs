@@ -53,7 +53,7 @@ pub enum NetfilterError {
 }
 
 impl NetfilterError {
-    /// The cause alone, which stays the same from one attempt to the next.
+    /// The errno without the batch position, so that it stays the same across attempts.
     pub(crate) fn errno_text(&self) -> String {
         std::error::Error::source(self).map_or_else(|| self.to_string(), ToString::to_string)
     }

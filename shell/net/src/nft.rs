@@ -134,7 +134,7 @@ impl Table {
     }
 }
 
-/// One transaction.
+/// One nftables transaction.
 struct Batch<'a> {
     table: &'a str,
     out: Messages,
@@ -429,8 +429,8 @@ enum Write {
     Delete = 2,
 }
 
-/// Writes the noted value to a map under the loaded key. A deletion needs no data, but the kernel
-/// requires a data register anyway.
+/// Emits a `dynset` expression: updates or deletes the map element under the loaded key. A deletion
+/// needs no data, but the kernel requires a data register anyway.
 fn write(out: &mut Messages, how: Write, key: &[Load], set: Set, seconds: Option<u32>) {
     let noted = load(out, key, R0);
     load(out, &[Load::Noted], noted);
@@ -514,7 +514,8 @@ fn put_statement(out: &mut Messages, statement: &Statement) {
     }
 }
 
-/// The load fails for a packet without a port; the comparison is always true.
+/// Matches packets that have a port: the payload load fails otherwise, and the comparison is always
+/// true.
 fn has_port(out: &mut Messages) {
     load(out, &[Load::Port], R0);
     compare(out, Compare::AtLeast, &[0; 2]);
@@ -542,7 +543,7 @@ fn connection_key(out: &mut Messages, key: u32) {
     });
 }
 
-/// Matches if any of these bits of the connection's state (0) or status (2) is set.
+/// Matches if any of these bits is set in the conntrack state (key 0) or status (key 2).
 fn connection(out: &mut Messages, key: u32, bits: u32) {
     connection_key(out, key);
     bitwise(out, R0, &bits.to_ne_bytes(), &[0; 4]);

@@ -228,7 +228,7 @@ fn link_address(link: u32, ether_type: u16) -> SockAddr {
     address.sll_protocol = ether_type.to_be();
     address.sll_ifindex = link as i32;
     let length = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
-    // SAFETY: the storage holds a sockaddr_ll, which is so long.
+    // SAFETY: the storage holds a sockaddr_ll, and `length` is its size.
     unsafe { SockAddr::new(storage, length) }
 }
 

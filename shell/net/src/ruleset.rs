@@ -100,7 +100,7 @@ pub(crate) fn summary(
     let Some(flags) = flags else { return Ok(None) };
     let mut summary = TableSummary::default();
     if flags != 0 {
-        // Dormant, or owned by another process: nothing in it counts.
+        // The table is dormant, or owned by another process: its contents do not count.
         return Ok(Some(summary));
     }
     for chain in chains(socket, INET)?.iter().filter(|chain| chain.table == table) {

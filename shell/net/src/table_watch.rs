@@ -39,7 +39,8 @@ struct Watch {
     own_port: u32,
     subscription: Subscription,
     host: Arc<HostNetwork>,
-    /// Held during the owner's transactions, so that no comparison sees one unaccounted for.
+    /// Held during the owner's transactions, so that no comparison mistakes one for a foreign
+    /// change.
     state: Mutex<State>,
 }
 
@@ -187,7 +188,7 @@ impl Watch {
         }
     }
 
-    /// Reads the table back, unless every transaction since the last time is accounted for.
+    /// Reads the table back, unless every transaction since the last comparison is accounted for.
     fn compare(&self, state: &mut State) -> Result<(), NetfilterError> {
         let expected = match &state.expected {
             Expected::Unknown => return Ok(()),

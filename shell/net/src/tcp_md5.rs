@@ -22,10 +22,10 @@ struct Md5Signature {
     password: [u8; MAX_PASSWORD],
 }
 
-/// Has a socket sign what it sends to a peer, and take nothing else from there.
+/// Makes a socket sign its segments to a peer, and drop unsigned segments from that peer.
 ///
 /// # Errors
-/// The password is empty or longer than 80 bytes, or the kernel cannot do it (CONFIG_TCP_MD5SIG).
+/// The password is empty or longer than 80 bytes, or the kernel lacks `CONFIG_TCP_MD5SIG`.
 #[allow(unsafe_code)] // no library has this option
 pub fn sign_segments(socket: impl AsFd, peer: SocketAddr, password: &[u8]) -> io::Result<()> {
     if !(1..=MAX_PASSWORD).contains(&password.len()) {
@@ -43,7 +43,7 @@ pub fn sign_segments(socket: impl AsFd, peer: SocketAddr, password: &[u8]) -> io
     option.length = password.len() as u16;
     option.password[..password.len()].copy_from_slice(password);
     let (fd, length) = (socket.as_fd().as_raw_fd(), size_of::<Md5Signature>());
-    // SAFETY: the option is a whole tcp_md5sig of the length that is told.
+    // SAFETY: the option is a whole tcp_md5sig, and the length passed is its size.
     let set = unsafe {
         let option = (&raw const option).cast();
         libc::setsockopt(fd, libc::IPPROTO_TCP, libc::TCP_MD5SIG, option, length as u32)

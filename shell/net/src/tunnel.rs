@@ -86,7 +86,7 @@ impl Network {
             return Ok(None);
         }
         if self.find(&name).await?.is_none() {
-            // It has no MAC, so udev has none to replace.
+            // The tunnel link has no MAC address, so udev has none to replace.
             let made =
                 self.netlink(|host| host.create_link((&name, "vxlan"), 0, |_| {}, vxlan_options));
             made.await.map_err(refused(format!("create the tunnel {name}")))?;

@@ -83,7 +83,7 @@ pub struct VethMacs {
 #[derive(Clone, Debug)]
 pub(crate) struct PodEnd {
     netns: PathBuf,
-    /// The path may name a process, and its id may be reused.
+    /// Identifies the namespace, since the path may contain a PID that gets reused.
     inode: u64,
     mac: Mac,
     addresses: Vec<IpAddr>,
@@ -226,8 +226,8 @@ impl Network {
         within(inside, move |netlink| set_up_inside(netlink, &addresses, mac)).await
     }
 
-    /// Creates a veth pair whose other end is [`INSIDE`] of another namespace from the start, where
-    /// the host's udev and network manager never see it. This end is up.
+    /// Creates a veth pair whose peer, [`INSIDE`], is created directly in another namespace, so
+    /// that the host's udev and network manager never see it. The local end is up.
     pub(crate) async fn create_veth(
         &self,
         (name, mac): (&str, Mac),
@@ -300,8 +300,9 @@ pub(crate) fn lost(link: &str) -> NetError {
     during::<Source>(format!("find link {link}"))("link not found".into())
 }
 
-/// A second line of defence for the time when the table of [`knarr_kube_proxy_core::source_rules`]
-/// is gone. It is not reconciled: systemd overwrites it on every new link.
+/// Enables strict `rp_filter`, a second line of defence while the table of
+/// [`knarr_kube_proxy_core::source_rules`] is gone. It is not reconciled: systemd overwrites it on
+/// every new link.
 fn strict_reverse_path(link: &str) -> Result<(), NetError> {
     let path = format!("/proc/sys/net/ipv4/conf/{link}/rp_filter");
     std::fs::write(&path, "1").map_err(during(format!("write {path}")))

@@ -1,4 +1,4 @@
-//! What not every kernel has, on one that has it.
+//! Runs the tests that need optional kernel features in a VM.
 
 use knarr_test_vm::Guest;
 

@@ -1,4 +1,4 @@
-//! Datagrams that only neighbours can send.
+//! Datagram sockets that accept only on-link neighbours.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;

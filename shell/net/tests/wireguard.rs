@@ -1,4 +1,4 @@
-//! Two nodes that encrypt for each other, and somebody on the wire between them who listens.
+//! Two WireGuard nodes, and a packet capture on the link between them.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};

@@ -146,7 +146,8 @@ pub async fn filter_bridges(
     }
 }
 
-/// A Pod that a relist no longer has stays, which is harmless: options are never taken back.
+/// Tracks Pod addresses. A Pod missing from a relist stays, which is harmless: bridge options are
+/// never turned off again.
 fn note_addresses(pods: &mut BTreeMap<Option<String>, BTreeSet<IpAddr>>, change: &Change) {
     let (Change::Put(bytes, _) | Change::Deleted(bytes, _)) = change else { return };
     let Ok(pod) = Pod::decode(bytes) else { return };

@@ -15,9 +15,9 @@ use knarr_typed_core::{Pod, Typed};
 /// The sources that still report a Pod. [`Policies`] has it while either does.
 #[derive(Clone, Copy, Debug, Default)]
 struct Known {
-    /// The API has it in a non-terminal phase.
+    /// The API server has the Pod in a non-terminal phase.
     to_api: bool,
-    /// Its sandbox has not stopped.
+    /// The Pod's sandbox has not stopped.
     to_agent: bool,
 }
 

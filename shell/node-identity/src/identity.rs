@@ -178,7 +178,8 @@ impl Identity {
             }
             joined => joined?,
         };
-        // Before they are stored: stored certificates count as proof that the Node is ours.
+        // Check before storing the certificates: once stored, they count as proof that the Node is
+        // ours.
         self.check_name(&Client::connect(&self.kubeconfig(Some(&joined.client)))?).await?;
         info!(node = self.name, "node joined the cluster");
         Ok(joined)
@@ -275,7 +276,8 @@ impl Identity {
     }
 }
 
-/// Whether both certificates pass a test and match their keys: a crash may come between two files.
+/// Whether both certificates pass `test` and match their keys, which a crash between two file
+/// writes can break.
 fn is_usable(Certificates { client, serving }: &Certificates, test: fn(&str) -> bool) -> bool {
     [client, serving].into_iter().all(|signed| {
         test(&signed.certificate) && knarr_pki::server_config(signed, Clients::Anyone).is_ok()
@@ -316,7 +318,7 @@ mod tests {
         for other in [identity("b", state.path(), &own), identity("a", state.path(), &foreign)] {
             assert!(matches!(other.connect().await, Err(Error::Token(_))));
         }
-        // A crash between two files.
+        // Simulates a crash between the writes of a certificate and its key.
         fs::write(file(state.path(), "serving.key"), knarr_pki::new_key().unwrap()).unwrap();
         assert!(!is_usable(&node.stored().unwrap(), is_valid));
     }

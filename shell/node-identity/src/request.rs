@@ -86,8 +86,8 @@ pub(crate) fn issue(
     })
 }
 
-/// Gets a client certificate for `client_key` (PEM) with the credentials in `config`, and with that
-/// a serving certificate.
+/// Gets a client certificate for `client_key` (PEM) with the credentials in `config`, and then uses
+/// it to get a serving certificate.
 pub(crate) async fn both_certificates(
     config: &Kubeconfig,
     name: &str,

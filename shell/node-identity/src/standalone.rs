@@ -225,7 +225,7 @@ fn read_serving(settings: &CredentialSettings) -> Result<Signed, Error> {
     Ok(signed)
 }
 
-/// Empty without `--client-ca-file`.
+/// The client CA bundle; empty without `--client-ca-file`.
 fn client_ca(settings: &CredentialSettings, serving: &Signed) -> Result<String, Error> {
     let Some(file) = &settings.client_ca_file else { return Ok(String::new()) };
     let ca = read(file)?;
@@ -272,7 +272,7 @@ fn is_valid(signed: &Signed) -> bool {
     Validity::of(&signed.certificate).is_some_and(|it| now().as_second() < it.not_after)
 }
 
-/// Whether 80 % of its life is over; upstream renews between 70 and 90 %.
+/// Whether 80 % of a certificate's lifetime is over; upstream renews between 70 and 90 %.
 fn is_due(signed: &Signed) -> bool {
     Validity::of(&signed.certificate).is_none_or(|Validity { not_before, not_after }| {
         now().as_second() >= not_after - (not_after - not_before) / 5

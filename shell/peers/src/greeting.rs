@@ -46,7 +46,7 @@ pub(crate) enum Reply {
 #[derive(Debug)]
 pub(crate) struct Introduced {
     pub(crate) own: LocalMember,
-    /// It has taken part in the group before.
+    /// The new member has taken part in the group before.
     pub(crate) has_begun: bool,
     pub(crate) answers: MemberId,
     pub(crate) others: Vec<(MemberId, String)>,

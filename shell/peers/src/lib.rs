@@ -356,8 +356,8 @@ impl Peers {
         )
     }
 
-    /// Accepts a caller. `None` if it is unknown and cannot be a member that this one has yet to
-    /// learn of.
+    /// Accepts a caller. Returns `None` for an unknown caller, unless it may be a member that
+    /// joined without this one's knowledge.
     fn accept_caller(&self, from: MemberId, caller: &Caller) -> Option<AcceptedCaller> {
         let mut known = self.lock();
         let announced: Option<Vec<Address>> =

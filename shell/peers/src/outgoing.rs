@@ -43,7 +43,7 @@ pub(crate) struct Link {
     task: JoinHandle<()>,
 }
 
-/// Where members may be beside their recorded addresses; shared by all links.
+/// Addresses to try for members besides their recorded ones; shared by all links.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hints(Arc<Mutex<AddressBook<Address>>>);
 

@@ -1,5 +1,5 @@
-//! Who is let in, and who is not: members that somebody does not know yet, and those that do not
-//! know the group's version.
+//! Which callers a member accepts: members that it does not know yet, and those that do not support
+//! the group's version.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,9 +30,9 @@ impl Tls for Open {
 }
 
 #[derive(Clone)]
-struct Heard(mpsc::UnboundedSender<(MemberId, Bytes)>);
+struct RecordingInbox(mpsc::UnboundedSender<(MemberId, Bytes)>);
 
-impl Inbox for Heard {
+impl Inbox for RecordingInbox {
     async fn deliver(&self, from: MemberId, frame: Bytes) {
         self.0.send((from, frame)).unwrap();
     }
@@ -48,12 +48,12 @@ async fn member(
     let caller = Caller { versions, urls: vec![url.clone()] };
     let peers = Peers::new(LocalMember { cluster: 7, member }, caller, Arc::new(Open));
     let (send, heard) = mpsc::unbounded_channel();
-    tokio::spawn(serve(peers.clone(), Heard(send), listener, false));
+    tokio::spawn(serve(peers.clone(), RecordingInbox(send), listener, false));
     (peers, url.parse().unwrap(), heard)
 }
 
 /// Waits until a member has an incoming connection from another.
-async fn hears(peers: &Peers, from: MemberId) {
+async fn wait_for_connection(peers: &Peers, from: MemberId) {
     peers.versions().wait_for(|versions| versions.contains_key(&from)).await.unwrap();
 }
 
@@ -68,10 +68,10 @@ async fn leaderless_member_accepts_an_unknown_peer() {
     assert!(!leader.send(1, "refused".into()), "another one leads");
 
     behind.follow(None);
-    hears(&behind, 2).await;
+    wait_for_connection(&behind, 2).await;
     assert_eq!(behind.guests(), [[its_address.to_string()]]);
     // Responses reach the leader although its address was never configured.
-    hears(&leader, 1).await;
+    wait_for_connection(&leader, 1).await;
     while !leader.send(1, "entries".into()) {
         tokio::task::yield_now().await;
     }
@@ -110,5 +110,5 @@ async fn moved_member_is_dialed_at_its_advertised_address() {
     let (_other, old, _heard_elsewhere) = member(3, NEW).await;
     stayed.set(BTreeMap::from([(2, vec![old])]), []);
     moved.set(BTreeMap::from([(1, vec![address])]), []);
-    hears(&moved, 1).await;
+    wait_for_connection(&moved, 1).await;
 }

@@ -227,7 +227,7 @@ fn join(first: &str, second: &str) -> String {
     if second.is_empty() { first.to_owned() } else { format!("{}\n{second}", first.trim_end()) }
 }
 
-/// Some certificate with the name by which the CA signs for nodes' servers, PEM.
+/// A placeholder certificate with the issuer name of kubelet serving certificates, PEM.
 pub(crate) fn named_for_nodes() -> Result<String, PkiError> {
     Ok(ca_params(NODES).self_signed(&KeyPair::generate()?)?.pem())
 }
@@ -332,8 +332,8 @@ pub(crate) fn set_life(params: &mut CertificateParams, life: Duration) {
     params.not_after = (now + life).into();
 }
 
-/// Whether a certificate is for `identity`, is fresh, and is that of a key: a crash may have come
-/// between the two files.
+/// Whether a certificate is for `identity`, is fresh, and matches `key`, which a crash between the
+/// two file writes can break.
 fn is_reusable(certificate: &str, key: &str, identity: &Identity) -> bool {
     let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()) else {
         return false;
@@ -385,7 +385,7 @@ mod tests {
         assert_eq!(again.certificate(), authority.certificate());
     }
 
-    /// Whether a client takes a server's certificate for `name`.
+    /// Whether a client accepts a server's certificate for `name`.
     fn takes(trust: Trust<'_>, signed: &Signed, name: &str) -> bool {
         let client = crate::client_config(trust, None).expect("TLS");
         let server = crate::server_config(signed, crate::Clients::Anyone).expect("TLS");

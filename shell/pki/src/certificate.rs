@@ -105,12 +105,13 @@ impl Certificate {
         }
     }
 
-    /// Whether its key may sign certificates. Before X.509 v3, no extension can forbid that.
+    /// Whether this certificate's key may sign certificates. Before X.509 v3, no extension can
+    /// forbid that.
     pub(crate) fn may_sign_certificates(&self) -> bool {
         self.extensions.is_ca.unwrap_or(!self.is_v3) && !self.extensions.lacks_cert_sign
     }
 
-    /// Checks that the key of `issuer` signed it.
+    /// Checks that this certificate is signed by the key of `issuer`.
     pub(crate) fn check_signed_by(
         &self,
         issuer: &Self,
@@ -125,7 +126,8 @@ impl Certificate {
         issuer.check_signature(&self.signed_part, &self.signature, &named)
     }
 
-    /// Checks that its key signed a message, with the first algorithm that is for such a key.
+    /// Checks a message's signature with this certificate's key, using the first algorithm that
+    /// fits the key type.
     pub(crate) fn check_signature(
         &self,
         message: &[u8],

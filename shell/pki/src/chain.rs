@@ -19,7 +19,7 @@ const MAX_SIGNATURE_CHECKS: u32 = 100;
 /// A valid path from a peer's certificate to a trusted one.
 pub(crate) struct Path {
     pub(crate) leaf: Certificate,
-    /// The leaf is itself among the trusted certificates.
+    /// Whether the leaf is itself a trusted certificate.
     is_trusted_itself: bool,
     has_name_constraints: bool,
 }

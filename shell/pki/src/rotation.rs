@@ -64,7 +64,7 @@ pub fn phase(dir: &Path) -> Phase {
 #[derive(Default)]
 pub(crate) struct OtherCas {
     pub(crate) rotating: String,
-    /// The issuer of the kubelet certificates of `rotating`.
+    /// The issuer of the kubelet serving certificates that the `rotating` CA signed.
     pub(crate) nodes: String,
     pub(crate) clients: String,
 }
@@ -213,7 +213,7 @@ pub(crate) fn complete_switch(dir: &Path) -> Result<(), PkiError> {
     remove_durably(dir, NEXT)
 }
 
-/// A file that returned after a power cut would undo a step.
+/// Removes a file durably: if it reappeared after a power cut, it would undo a rotation step.
 fn remove_durably(dir: &Path, name: &str) -> Result<(), PkiError> {
     remove_file(&dir.join(name))?;
     crate::sync_dir(dir).map_err(|error| PkiError::Io(dir.to_owned(), error))
@@ -285,7 +285,7 @@ mod tests {
         assert_eq!(leaf(), old_leaf);
 
         switch(dir).unwrap();
-        // A crash after the first of the two files.
+        // Simulates a crash after the first of the two file writes.
         write_public(&dir.join("ca.crt"), new.as_bytes()).unwrap();
         assert_eq!(load().bundle(), format!("{new}{old}"));
         assert!(is_signed_by(&leaf(), &new) && !is_signed_by(&leaf(), &old));

@@ -137,7 +137,7 @@ impl Trust<'_> {
         Ok(match self {
             Self::Anyone => TrustedServers::Any,
             Self::Authority(ca) | Self::Bundle(ca) => TrustedServers::Roots(Roots::from_pem(ca)?),
-            // The CA's key signs for nodes' servers under another name.
+            // The CA's key signs kubelet serving certificates under another issuer name.
             Self::Nodes(ca) => {
                 let named = Roots::from_pem(&named_for_nodes()?)?;
                 TrustedServers::Roots(Roots::from_pem(ca)?.renamed(&named))

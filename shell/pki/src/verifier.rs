@@ -77,7 +77,7 @@ impl Roots {
         Ok(())
     }
 
-    /// The same keys under the subject of the first of `other`.
+    /// The same keys, renamed to the subject of the first certificate in `other`.
     pub(crate) fn renamed(mut self, other: &Self) -> Self {
         let (parsed, anchor) = (&other.parsed[0], &other.webpki.roots[0]);
         self.parsed.iter_mut().for_each(|root| root.subject.clone_from(&parsed.subject));

@@ -163,7 +163,7 @@ fn check_request(signer: &Signer, der: &[u8]) -> bool {
     true
 }
 
-/// A certificate has the approved identity and the verified key, or less.
+/// Checks that a certificate has the verified key, and no more than the approved identity.
 fn check_issued(der: &[u8], mut approved: Request, verified: Option<Signed<'_>>) {
     let (_, issued) = X509Certificate::from_der(der).unwrap();
     let read = certificate_identity(&issued).unwrap();

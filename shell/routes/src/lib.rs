@@ -78,7 +78,7 @@ struct Routes {
 enum Claim {
     True,
     False,
-    /// The Node does not exist. Without it the plan would send unencrypted.
+    /// The Node does not exist. Without it, the route plan would send traffic unencrypted.
     Missing,
 }
 
@@ -193,9 +193,9 @@ impl Routes {
 
     async fn try_commit(&mut self) -> Result<(), NetError> {
         self.restore_key().await?;
-        if self.says_key().await {
+        if self.ensure_key_annotation().await {
             let links = self.sync().await?;
-            self.done = self.says_routers(&links).await;
+            self.done = self.ensure_routers_annotation(&links).await;
         }
         Ok(())
     }
@@ -220,8 +220,8 @@ impl Routes {
         Ok((links, (plan, mtu)))
     }
 
-    /// Finds out whether a commit is needed after the kernel's state has changed. It writes no
-    /// route itself, so the notifications of a commit end here.
+    /// Checks whether a commit is needed after the kernel's state has changed. It writes no route
+    /// itself, so a commit's own notifications cause no loop.
     async fn compare(&mut self) -> Result<(), NetError> {
         self.restore_key().await?;
         let (links, wanted) = self.plan().await?;
@@ -237,21 +237,21 @@ impl Routes {
 
     /// Whether the Node's annotation has this node's key (or none, without encryption). Other nodes
     /// and the plan rely on it. If not, patches it; the watch reports the change.
-    async fn says_key(&self) -> bool {
+    async fn ensure_key_annotation(&self) -> bool {
         match claim(self.nodes.wireguard_key(&self.config.node_name), self.key) {
             Claim::True => return true,
             Claim::Missing => return false,
             Claim::False => {}
         }
         let key = self.key.map(|key| key.to_string());
-        if let Err(error) = self.say(WIREGUARD_KEY, json!(key)).await {
+        if let Err(error) = self.set_annotation(WIREGUARD_KEY, json!(key)).await {
             warn!(%error, "failed to publish the Node's WireGuard key");
         }
         false
     }
 
-    /// Like [`Self::says_key`], for the on-link routers that have the node's Pod CIDRs.
-    async fn says_routers(&self, links: &[Cidr]) -> bool {
+    /// Like [`Self::ensure_key_annotation`], for the on-link routers with the node's Pod CIDRs.
+    async fn ensure_routers_annotation(&self, links: &[Cidr]) -> bool {
         let mut routers: Vec<IpAddr> = self.config.pod_routers.borrow().values().copied().collect();
         routers.retain(|router| links.iter().any(|link| link.contains(*router)));
         if self.nodes.pod_routers(&self.config.node_name).is_none_or(|said| said == routers) {
@@ -262,7 +262,7 @@ impl Routes {
         }
         let words: Vec<String> = routers.iter().map(ToString::to_string).collect();
         let value = (!words.is_empty()).then(|| words.join(","));
-        if let Err(error) = self.say(POD_ROUTERS, json!(value)).await {
+        if let Err(error) = self.set_annotation(POD_ROUTERS, json!(value)).await {
             warn!(%error, "failed to publish the Node's BGP routers");
         }
         false
@@ -317,14 +317,14 @@ impl Routes {
         if links == self.told {
             return;
         }
-        match self.say(LINKS, json!(links)).await {
+        match self.set_annotation(LINKS, json!(links)).await {
             Ok(()) => self.told = links,
             Err(error) => warn!(%error, "failed to publish the Node's link networks"),
         }
     }
 
     /// Sets an annotation of the Node.
-    async fn say(&self, annotation: &str, value: Value) -> Result<(), ClientError> {
+    async fn set_annotation(&self, annotation: &str, value: Value) -> Result<(), ClientError> {
         let key = ObjectKey::new("", &self.config.node_name);
         let patch = json!({"metadata": {"annotations": {annotation: value}}});
         self.client.patch(NodeTable::NODES, &key, "", PatchType::Merge, &patch).await.map(drop)

@@ -55,7 +55,7 @@ fn read(path: &Path) -> io::Result<Spec> {
     if bytes.trim_ascii().is_empty() {
         return Err(io::Error::other("the file is empty"));
     }
-    // JSON is YAML.
+    // The YAML parser also reads JSON specifications.
     Document::strict(&bytes).map_err(io::Error::other)?.decode().map_err(io::Error::other)
 }
 

@@ -17,7 +17,7 @@ const MAX_EVENTS: usize = 4096;
 #[derive(Default)]
 pub(crate) struct Events {
     listeners: Mutex<Vec<mpsc::Sender<ContainerEventResponse>>>,
-    /// Changes with each event.
+    /// Incremented for each event.
     count: watch::Sender<u64>,
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn report(inner: &Inner, id: &str, what: ContainerEventType) {
     });
 }
 
-/// Returns when a container no longer runs.
+/// Waits until a container is no longer running.
 pub(crate) async fn exited(inner: &Inner, id: &str) {
     let mut events = inner.events.count.subscribe();
     let runs = || {

@@ -26,7 +26,7 @@ const CHUNK: usize = 4 << 10;
 /// How long a shim may take to kill a command.
 const KILLED_WITHIN: Duration = Duration::from_secs(20);
 
-/// Runs a command. A zero `timeout` is none.
+/// Runs a command. A zero `timeout` means no timeout.
 pub(crate) async fn exec_sync(
     inner: &Arc<Inner>,
     id: &str,
@@ -47,7 +47,7 @@ pub(crate) async fn exec_sync(
     tokio::time::timeout(within, ended).await.unwrap_or(Err(Error::Timeout))
 }
 
-/// Waits for the end of a command.
+/// Waits for the command to exit, and returns its output and exit code.
 async fn answer(mut session: Session) -> Result<ExecSyncResponse, Error> {
     let failed = |error| Error::Io("exec".into(), error);
     let streams = [session.output.take(), session.error.take()];
@@ -127,7 +127,7 @@ mod tests {
 
     use super::*;
 
-    /// A stream, and the end that a command writes to.
+    /// A pipe: the read end, and the write end for the command.
     fn stream() -> (Option<OwnedFd>, std::fs::File) {
         let (ours, theirs) = pipe_with(PipeFlags::CLOEXEC).expect("a pipe");
         rustix::io::ioctl_fionbio(&ours, true).expect("it does not block");
@@ -142,7 +142,7 @@ mod tests {
             err.write_all(b"why").expect("written");
             out.write_all(&vec![b'x'; 1 << 20]).expect("read to the end");
             end.send(Ok(3)).expect("somebody waits");
-            // A child of the command may hold them for ever.
+            // A child of the command may keep the pipes open forever.
             (out, err)
         });
         let exit = async { ended.await.expect("it ends") };

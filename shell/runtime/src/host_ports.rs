@@ -70,12 +70,12 @@ impl PortRules {
         }
     }
 
-    /// Another program has changed the table.
+    /// Marks the nftables table for reloading, after another program has changed it.
     pub(crate) fn invalidate(&self) {
         self.state().loaded = Loaded::Unknown;
     }
 
-    /// Loads the table unless the kernel has it.
+    /// Loads the nftables table unless it is already in the kernel.
     pub(crate) fn ensure(&self) -> Result<(), NetfilterError> {
         let mut state = self.state();
         if state.loaded != Loaded::Unknown {
@@ -131,7 +131,7 @@ impl State {
         delta
     }
 
-    /// Removes the UDP flows that an earlier start forwarded from a reserved port.
+    /// Deletes the UDP conntrack entries of reserved ports that an earlier runtime forwarded.
     fn release_reserved(&self) -> Result<(), NetfilterError> {
         let is_reserved = |port: &HostPort| {
             port.protocol == Protocol::Udp && self.reserved.contains("UDP", port.port)
@@ -139,7 +139,7 @@ impl State {
         for (ports, _) in self.sandboxes.values() {
             let reserved: Vec<HostPort> =
                 ports.iter().filter(|it| is_reserved(it)).cloned().collect();
-            // No address is a valid destination for them any more.
+            // A reserved port has no valid destination address.
             forget_flows(&reserved, &[])?;
         }
         Ok(())

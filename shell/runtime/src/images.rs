@@ -80,7 +80,7 @@ struct Layers(Mutex<BTreeMap<String, (u64, Stage)>>);
 pub(crate) struct Pulls(Mutex<BTreeMap<String, Weak<Layers>>>);
 
 impl Pulls {
-    /// A progress callback for a pull. The entry is dropped with the last one.
+    /// A progress callback for a pull. The image's entry lasts until its last callback is dropped.
     fn watcher(&self, image: &str) -> Watcher {
         let mut pulls = lock(&self.0);
         pulls.retain(|_, layers| layers.strong_count() > 0);
@@ -101,7 +101,7 @@ impl Layers {
         let mut layers = lock(&self.0);
         let is_coming =
             !matches!(layers.get(news.digest), None | Some((_, Stage::Waiting | Stage::Present)));
-        // Another pull is fetching it.
+        // Keep the progress of a layer that another pull is fetching.
         if !(is_coming && matches!(news.stage, Stage::Waiting | Stage::Present)) {
             layers.insert(news.digest.to_owned(), (news.size, news.stage));
         }

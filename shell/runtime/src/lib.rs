@@ -153,7 +153,7 @@ impl Runtime {
         Ok((Self { inner, _tasks: tasks }, happened))
     }
 
-    /// Makes a blocking call.
+    /// Runs a call on the blocking thread pool.
     async fn blocking<R: Send + 'static>(
         &self,
         call: impl FnOnce(&Inner) -> R + Send + 'static,

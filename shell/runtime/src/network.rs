@@ -32,7 +32,7 @@ const SWEEP_EVERY: Duration = Duration::from_secs(10);
 /// The retry delay after a table failed to load.
 const RETRY: Duration = Duration::from_secs(1);
 
-type Why = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The networks of a node's sandboxes.
 pub(crate) struct PodNetwork {
@@ -48,10 +48,11 @@ pub(crate) struct PodNetwork {
     pool: Mutex<Pool>,
 }
 
-/// The table that lets a Pod of the built-in network send from its own addresses only.
+/// The anti-spoofing nftables table: a Pod on the built-in network may send only from its own
+/// addresses.
 struct SourceRules {
     links: String,
-    /// The table, and whether the kernel has it.
+    /// The table, and whether it is loaded in the kernel.
     table: Mutex<(Table, bool)>,
     watch: TableWatch,
 }
@@ -67,7 +68,7 @@ impl SourceRules {
         lock(&self.table).1 = false;
     }
 
-    /// Loads the table unless the kernel has it.
+    /// Loads the nftables table unless it is already in the kernel.
     fn ensure(&self) -> Result<(), NetfilterError> {
         let (table, loaded) = &mut *lock(&self.table);
         if !*loaded {
@@ -84,7 +85,7 @@ impl PodNetwork {
         config: &Config,
         sandboxes: &knarr_sandbox::Runtime,
         reserved: knarr_kube_proxy_core::ReservedPorts,
-    ) -> Result<Self, Why> {
+    ) -> Result<Self, BoxError> {
         let addresses_dir = config.state_dir.join("addresses");
         // No address is allocated before the Pod CIDRs are known.
         let pool = Pool::open(&addresses_dir, &[])?;
@@ -116,7 +117,11 @@ impl PodNetwork {
     }
 
     /// Takes over the built-in link of a running sandbox, if it has one.
-    async fn adopt(&self, sandboxes: &knarr_sandbox::Runtime, sandbox: &str) -> Result<(), Why> {
+    async fn adopt(
+        &self,
+        sandboxes: &knarr_sandbox::Runtime,
+        sandbox: &str,
+    ) -> Result<(), BoxError> {
         let addresses = self.pool().of(sandbox);
         let netns = sandboxes.config_and_netns(sandbox)?.1.filter(|_| !addresses.is_empty());
         let Some(netns) = netns else { return Ok(()) };
@@ -125,16 +130,16 @@ impl PodNetwork {
         self.route_loopback(sandbox)
     }
 
-    fn route_loopback(&self, sandbox: &str) -> Result<(), Why> {
+    fn route_loopback(&self, sandbox: &str) -> Result<(), BoxError> {
         if self.host_ports.is_at_loopback(sandbox) {
             self.links.route_loopback(&self.link(sandbox))?;
         }
         Ok(())
     }
 
-    /// Loads the tables that the kernel lacks; whether it has them all now.
+    /// Loads the missing nftables tables. Returns whether all of them are now loaded.
     fn ensure_tables(&self) -> bool {
-        // Sources first: earlier releases checked IPv6 sources in the other table.
+        // Anti-spoofing rules first: earlier releases checked IPv6 sources in the host port table.
         let results =
             [("sources", self.sources.ensure()), ("host ports", self.host_ports.ensure())];
         for (table, result) in &results {
@@ -160,7 +165,7 @@ impl PodNetwork {
     }
 
     /// Sets the Pod CIDRs of the built-in network.
-    pub(crate) fn set_pod_cidr(&self, ranges: &str) -> Result<(), Why> {
+    pub(crate) fn set_pod_cidr(&self, ranges: &str) -> Result<(), BoxError> {
         let subnets: Result<Vec<Subnet>, String> = ranges.split(',').map(str::parse).collect();
         let mut pool = self.pool();
         *pool = Pool::open(&self.addresses_dir, &subnets?)?;
@@ -168,7 +173,7 @@ impl PodNetwork {
         Ok(())
     }
 
-    /// Whether sandboxes can be connected; the text is containerd's.
+    /// The CRI `NetworkReady` condition, with containerd's message.
     pub(crate) async fn condition(&self) -> RuntimeCondition {
         let trouble = self.cni.check_status().await.err();
         let message = trouble.map(|why| format!("Network plugin returns error: {why}"));
@@ -186,7 +191,7 @@ impl PodNetwork {
         inner: &Arc<Inner>,
         sandbox: &str,
         config: &PodSandboxConfig,
-    ) -> Result<(), Why> {
+    ) -> Result<(), BoxError> {
         let netns = inner.sandboxes.config_and_netns(sandbox)?.1.unwrap_or_default();
         let own = self.cni.network()?;
         let mut further = Vec::new();
@@ -230,7 +235,7 @@ impl PodNetwork {
         sandbox: &str,
         config: &PodSandboxConfig,
         netns: &Path,
-    ) -> Result<VethMacs, Why> {
+    ) -> Result<VethMacs, BoxError> {
         let addresses = self.pool().allocate(sandbox)?;
         if addresses.is_empty() {
             return Err("the node has no Pod address range (podCIDR) yet".into());
@@ -253,18 +258,18 @@ impl PodNetwork {
     }
 
     /// Removes a sandbox's network. Idempotent.
-    pub(crate) async fn disconnect(&self, sandbox: &str) -> Result<(), Why> {
+    pub(crate) async fn disconnect(&self, sandbox: &str) -> Result<(), BoxError> {
         self.cni.disconnect(sandbox).await?;
         self.disconnect_built_in(sandbox).await
     }
 
-    async fn disconnect_built_in(&self, sandbox: &str) -> Result<(), Why> {
+    async fn disconnect_built_in(&self, sandbox: &str) -> Result<(), BoxError> {
         self.host_ports.remove(sandbox)?;
         Ok(self.links.detach(&self.link(sandbox)).await?)
     }
 
-    /// Frees the built-in link, host ports and addresses of a sandbox that is gone. They do not
-    /// wait for a plugin whose DEL fails: each attempt to start the Pod would use up an address.
+    /// Frees the built-in link, host ports and addresses of a sandbox that is gone, even if a CNI
+    /// plugin's DEL fails. Otherwise each attempt to start the Pod would leak an address.
     pub(crate) async fn release_lost(&self, sandbox: &str) {
         let disconnected = self.disconnect_built_in(sandbox).await;
         if let Err(error) = disconnected.and_then(|()| Ok(self.release(sandbox)?)) {
@@ -296,7 +301,6 @@ impl PodNetwork {
         Value::from(all).to_string()
     }
 
-    /// The addresses that a sandbox has.
     pub(crate) fn status(&self, sandbox: &str) -> PodSandboxNetworkStatus {
         let own = self.pool().of(sandbox);
         let annotation = self.annotation(sandbox, &own);
@@ -311,7 +315,7 @@ impl PodNetwork {
 pub(crate) async fn end_unconnected(inner: &Arc<Inner>) {
     for id in inner.network.cni.unfinished() {
         info!(sandbox = id, "stopping a sandbox whose network was never set up");
-        // It may be gone already.
+        // The sandbox may be gone already.
         blocking(inner, move |inner| inner.sandboxes.stop_pod_sandbox(&id)).await.ok();
     }
 }
@@ -331,7 +335,7 @@ pub(crate) async fn tidy(inner: Arc<Inner>) {
 
 async fn restore_tables(network: &PodNetwork) {
     loop {
-        // A sandbox's own change of a table may fail at any time.
+        // A table update for a sandbox may have failed since the last pass.
         let pause = if network.ensure_tables() { SWEEP_EVERY } else { RETRY };
         tokio::select! {
             () = network.sources.watch.drifted() => network.sources.invalidate(),

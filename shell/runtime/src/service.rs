@@ -135,7 +135,7 @@ impl RuntimeService for Runtime {
     }
 
     async fn remove_pod_sandbox(&self, id: &str) -> Result<(), CriError> {
-        // It may have ended by itself.
+        // A sandbox that ended by itself still has its network.
         self.inner.network.disconnect(id).await.map_err(unknown)?;
         let own = id.to_owned();
         let removed = self.blocking(move |inner| inner.sandboxes.remove_pod_sandbox(&own)).await;
@@ -186,7 +186,7 @@ impl RuntimeService for Runtime {
         if tokio::time::timeout(within, events::exited(&self.inner, id)).await.is_ok() {
             return Ok(());
         }
-        // Its shim hangs; this kills both.
+        // The container's shim is unresponsive; this kills both.
         let own = id.to_owned();
         let stop = move |inner: &Inner| inner.sandboxes.stop_container(&own, Duration::ZERO);
         self.blocking(stop).await.map_err(refused)
@@ -263,7 +263,7 @@ impl RuntimeService for Runtime {
             let stats = ready.into_iter().filter_map(|sandbox| {
                 let own = containers.iter().filter(|own| own.pod_sandbox_id == sandbox.id);
                 let containers = own.filter_map(|own| container_stats(inner, own)).collect();
-                // It may have ended meanwhile.
+                // The sandbox may have stopped meanwhile.
                 let (cpu, memory, process_count) = inner.sandboxes.pod_usage(&sandbox.id).ok()?;
                 let PodSandbox { id, metadata, labels, annotations, .. } = sandbox;
                 let attributes = PodSandboxAttributes { id, metadata, labels, annotations };
@@ -307,7 +307,7 @@ fn container_stats(inner: &Inner, container: &Container) -> Option<ContainerStat
     if container.state != ContainerState::Running {
         return None;
     }
-    // It may have ended meanwhile.
+    // The container may have exited meanwhile.
     let (cpu, memory) = inner.sandboxes.container_usage(&container.id).ok()?;
     let Container { id, metadata, labels, annotations, .. } = container.clone();
     let attributes = ContainerAttributes { id, metadata, labels, annotations };

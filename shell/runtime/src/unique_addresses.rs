@@ -12,11 +12,11 @@ use tracing::warn;
 
 use crate::Inner;
 
-/// More than a node has Pods.
+/// More than the number of Pods on any node.
 const MAX_ATTEMPTS: usize = 256;
 
-/// Connects a sandbox before any of its containers runs, and again while it gets an address that
-/// is in use: allocators go round their range, so the next attempt gets another.
+/// Sets up a sandbox's network before any of its containers runs, and retries while it gets an
+/// address that is in use. IPAM allocates round-robin, so each attempt gets another address.
 pub(crate) async fn connect(
     inner: &Arc<Inner>,
     id: &str,

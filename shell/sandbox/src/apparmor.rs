@@ -76,10 +76,10 @@ impl AppArmor {
         }
     }
 
-    /// The profile of a container, if it has one.
+    /// The AppArmor profile of a container, if it has one.
     ///
     /// # Errors
-    /// It asks for one, and there are none here.
+    /// The container requests a profile that is not available on this node.
     pub(crate) fn profile(
         self,
         security: &LinuxContainerSecurityContext,
@@ -89,7 +89,7 @@ impl AppArmor {
             (Some(_), Self::Disabled) => Err(Error::Invalid("apparmor is not supported".into())),
             _ if security.privileged => Ok(None),
             (Some(SecurityProfile::Unconfined), _) => Ok(None),
-            // To the kernel "unconfined" and whatever that begins with is a profile, too.
+            // The kernel treats "unconfined", and any prefix of that word, as a valid profile name.
             (Some(SecurityProfile::Localhost(name)), _) if !is_loaded(name) => {
                 Err(Error::Invalid(format!("apparmor profile not found {name}")))
             }
@@ -110,7 +110,7 @@ pub fn has_apparmor() -> bool {
     fs::read_to_string(ENABLED).is_ok_and(|text| text.starts_with('Y'))
 }
 
-/// Whether the kernel has a profile: `NAME (MODE)` are the lines of its list.
+/// Whether the AppArmor profile is loaded. Each line of the kernel's list is `NAME (MODE)`.
 fn is_loaded(name: &str) -> bool {
     let loaded = fs::read_to_string(LOADED).unwrap_or_default();
     loaded.lines().filter_map(|line| line.rsplit_once(" (")).any(|(own, _)| own == name)
@@ -145,10 +145,10 @@ impl NextProgram {
         own.or_else(|_| open("/proc/self/attr/exec")).map(Self)
     }
 
-    /// Has it confined.
+    /// Sets the profile for the next exec.
     ///
-    /// The kernel forgets then that this process is to die with its shim. What outlives one is
-    /// ended by the agent that finds that out (`Inner::shim_died`).
+    /// That exec clears the parent-death signal, so the process may outlive its shim. The agent
+    /// kills it on detecting the shim's death (`Inner::shim_died`).
     pub(crate) fn confine(mut self, profile: &str) -> io::Result<()> {
         self.0.write_all(format!("exec {profile}").as_bytes())
     }

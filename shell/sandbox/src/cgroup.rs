@@ -30,9 +30,9 @@ const EMPTY_WITHIN: Duration = Duration::from_secs(10);
 /// The mounted hierarchies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hierarchies {
-    /// Version 1: controller names and mount point.
+    /// The cgroup v1 hierarchies: controller names and mount point.
     v1: Vec<(Vec<String>, PathBuf)>,
-    /// Version 2.
+    /// The mount point of cgroup v2.
     unified: Option<PathBuf>,
 }
 
@@ -104,13 +104,13 @@ impl Hierarchies {
         self.unified.as_ref().is_some_and(|point| under(point, path).join(file).exists())
     }
 
-    /// Folder of a group in the hierarchy of a version 1 controller.
+    /// A cgroup's directory in the hierarchy of a v1 controller.
     fn v1_dir(&self, controller: &str, path: &str) -> Option<PathBuf> {
         let row = self.v1.iter().find(|(names, _)| names.iter().any(|name| name == controller));
         row.map(|(_, point)| under(point, path))
     }
 
-    /// Folder of a group in every hierarchy.
+    /// A cgroup's directory in every hierarchy.
     fn dirs(&self, path: &str) -> impl Iterator<Item = PathBuf> {
         let points = self.v1.iter().map(|(_, point)| point).chain(&self.unified);
         points.map(move |point| under(point, path))
@@ -154,7 +154,8 @@ impl Hierarchies {
         }
         if let Some(point) = &self.unified {
             make_dirs(point, path, |parent, _| match subtree_control::enable(point, parent) {
-                // Beside cgroup v1 only `hugetlb` is here; a limit that needs it fails by itself.
+                // On a hybrid host only `hugetlb` uses v2, and a limit that needs it reports its
+                // own error.
                 Err(error) if error.kind() == ErrorKind::ResourceBusy && !self.is_unified() => {
                     Ok(())
                 }
@@ -313,10 +314,7 @@ impl Hierarchies {
         Ok(text.trim().parse().unwrap_or(0))
     }
 
-    /// Processes of a group and those below it, in any hierarchy.
-    ///
-    /// # Errors
-    /// A directory cannot be read.
+    /// The processes of a cgroup and its descendants, in any hierarchy.
     pub fn processes(&self, path: &str) -> Vec<i32> {
         let mut pids: Vec<i32> = self.dirs(path).flat_map(|dir| processes_below(&dir)).collect();
         pids.sort_unstable();
@@ -422,7 +420,7 @@ fn make_dirs(
     Ok(())
 }
 
-/// A new version 1 cpuset has no CPU and takes no process until it is given its parent's.
+/// Copies the parent's cpuset: a new v1 cpuset is empty, and no process can join it.
 fn inherit_cpuset(parent: &Path, child: &Path) -> io::Result<()> {
     for file in ["cpuset.cpus", "cpuset.mems"] {
         if fs::read_to_string(child.join(file))?.trim().is_empty() {
@@ -441,7 +439,7 @@ fn processes_below(dir: &Path) -> Vec<i32> {
     pids
 }
 
-/// Waits up to a tenth of a second for the end of the processes, without polling.
+/// Waits up to 100 ms for the processes to exit, without polling.
 fn wait_for_end(pids: &[i32]) {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let Some(Ok(handle)) = pids.first().map(|pid| sys::pidfd_open(*pid)) else { return };

@@ -26,17 +26,17 @@ pub fn cleanup(state_dir: &Path) -> io::Result<()> {
     state::remove_dir(state_dir)
 }
 
-/// Kills and removes a sandbox, however much of it was made.
+/// Kills and removes a sandbox, even a partially created one.
 pub(crate) fn remove_sandbox(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Result<()> {
     take_down(hierarchies, dir)?;
     unmount_below(&dir.0)?;
     state::remove_dir(&dir.0)
 }
 
-/// Unpins a sandbox's network namespace, kills its processes, the shim last, and removes its
-/// groups.
+/// Unpins a sandbox's network namespace, kills its processes (the shim last), and removes its
+/// cgroups.
 ///
-/// The Pod's group stays while another sandbox of the same Pod lives in it.
+/// The Pod's cgroup stays while another sandbox of the same Pod uses it.
 pub(crate) fn take_down(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Result<()> {
     // A pin that cannot be removed must not keep the processes alive.
     let unpinned = netns::unpin(&dir.0.file_name().unwrap_or_default().to_string_lossy());
@@ -46,7 +46,7 @@ pub(crate) fn take_down(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Resu
 fn remove_groups(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Result<()> {
     let spec = match state::read(&dir.record()) {
         Ok(SandboxGroups { spec }) => spec,
-        Err(error) if error.kind() == ErrorKind::NotFound || state::is_nonsense(&error) => {
+        Err(error) if error.kind() == ErrorKind::NotFound || state::is_corrupt(&error) => {
             // Without a shim nothing was started, or a power cut has ended it.
             let Some(groups) = groups_of_shim(dir) else { return Ok(()) };
             groups

@@ -64,9 +64,10 @@ fn remove(pin: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes a pin that `ip netns add` has covered by bind-mounting the directory onto itself.
+/// Removes a pin that `ip netns add` has hidden by bind-mounting the directory onto itself.
 ///
-/// It is uncovered in a temporary mount namespace. Removing the file there detaches it everywhere.
+/// The bind mount is undone in a temporary mount namespace. Unlinking the pin there detaches it in
+/// all namespaces.
 fn remove_covered(pin: &Path) -> io::Result<()> {
     let uncover = || {
         sys::unshare(libc::CLONE_NEWNS)?;

@@ -89,7 +89,8 @@ fn explain(dir: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), text)
 }
 
-/// Differs between concurrent probes, and from what a killed process with the same PID has left.
+/// A name that collides neither with a concurrent probe nor with the leftovers of a killed process
+/// that had the same PID.
 fn unique_name() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);

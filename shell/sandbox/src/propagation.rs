@@ -38,7 +38,7 @@ impl HostMount {
         Ok(Self { point, is_shared: has("shared:"), is_slave: has("master:") })
     }
 
-    /// Whether it holds one of these directories, or is mounted below one.
+    /// Whether this mount contains one of `dirs`, or is mounted below one.
     fn belongs_to(&self, dirs: &[PathBuf]) -> bool {
         let holds = |dir: &Path| Self::of(dir).is_ok_and(|own| own.point == self.point);
         let is_below = |dir: &Path| dir.canonicalize().is_ok_and(|it| self.point.starts_with(it));

@@ -67,9 +67,9 @@ pub(crate) enum Request {
 /// What happens to a container's standard input when an attachment ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AtEnd {
-    /// It stays open for the next.
+    /// Standard input stays open for the next attachment.
     KeepInput,
-    /// It ends (`stdinOnce`).
+    /// Standard input is closed (`stdinOnce`).
     CloseInput,
 }
 
@@ -77,23 +77,38 @@ pub(crate) enum AtEnd {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Reply {
     /// Confirms the subscription, and lists the running containers.
-    Hello { version: u32, running: Vec<Running> },
+    Hello {
+        version: u32,
+        running: Vec<Running>,
+    },
     /// The process runs.
-    Started { pid: i32, at: i64 },
+    Started {
+        pid: i32,
+        at: i64,
+    },
     /// The process could not be started; the text is for the user.
-    StartFailed { message: String },
+    StartFailed {
+        message: String,
+    },
     /// A container ended.
-    Exited { id: String, exit: Exit },
+    Exited {
+        id: String,
+        exit: Exit,
+    },
     /// The process of an exec ended.
-    ExecExited { code: i32, timed_out: bool },
+    ExecExited {
+        code: i32,
+        timed_out: bool,
+    },
     /// The attachment lasts until its connection is closed.
     Attached,
-    /// Done.
     Done,
     /// No such container runs.
     NotRunning,
     /// The shim does not know such a request, or cannot do it now.
-    Refused { why: String },
+    Refused {
+        why: String,
+    },
 }
 
 /// A running container.
@@ -149,8 +164,8 @@ pub(crate) fn receive<T: DeserializeOwned>(socket: impl AsFd) -> Received<T> {
 
 /// Receives without blocking; [`io::ErrorKind::WouldBlock`] if no message is queued.
 pub(crate) fn receive_now<T: DeserializeOwned>(socket: impl AsFd) -> Received<T> {
-    // Linux looks at the queue before the shutdown flag, so it reports the end of the connection
-    // when the peer sends its last message and exits in between. A second look is conclusive.
+    // Linux checks the queue before the shutdown flag, so it reports EOF if the peer sends its last
+    // message and exits in between. A second receive is conclusive.
     let receive = || receive_bytes(&socket, RecvFlags::DONTWAIT);
     parsed(receive()?.map_or_else(receive, |message| Ok(Some(message)))?)
 }
@@ -252,8 +267,8 @@ pub(crate) fn answer_within(socket: &OwnedFd, time: Duration) -> io::Result<()> 
     Ok(set_socket_timeout(socket, Timeout::Recv, Some(time))?)
 }
 
-/// A container's specification without what a shim of this version does not know.
-pub(crate) fn known_to(version: u32, mut spec: ContainerSpec) -> ContainerSpec {
+/// Strips the fields that a shim of this version does not support from a container's spec.
+pub(crate) fn spec_for_version(version: u32, mut spec: ContainerSpec) -> ContainerSpec {
     if version < 4 {
         spec.mounts.retain(|mount| mount.kind != MountKind::Volume);
     }
@@ -283,7 +298,7 @@ pub(crate) fn listen(dir: &Path) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// A connected pair, between a shim and a process it starts.
+/// A socket pair between a shim and a process that it starts.
 pub(crate) fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = SocketFlags::CLOEXEC;
     Ok(rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?)

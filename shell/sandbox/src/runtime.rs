@@ -130,7 +130,7 @@ struct Container {
     sandbox: String,
     record: ContainerRecord,
     status: cri::ContainerStatus,
-    /// Its first process while it runs, else 0.
+    /// The PID of the container's first process while it runs, else 0.
     pid: i32,
 }
 
@@ -151,7 +151,7 @@ fn new_id() -> Result<String, Error> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Sends a request on a new connection, and returns that for the reply.
+/// Sends a request on a new connection, and returns the connection to read the reply from.
 fn send_to_shim(dir: &SandboxDir, request: &Request) -> Result<OwnedFd, Error> {
     let socket = protocol::connect(&dir.0).map_err(io_error("connect to the pod shim"))?;
     protocol::send_request(&socket, request, &[])
@@ -160,14 +160,14 @@ fn send_to_shim(dir: &SandboxDir, request: &Request) -> Result<OwnedFd, Error> {
 }
 
 /// Waits for a shim's reply to a stop.
-fn hear_end(socket: &OwnedFd, grace: Duration) -> Result<Reply, Error> {
+fn receive_stop_reply(socket: &OwnedFd, grace: Duration) -> Result<Reply, Error> {
     protocol::answer_within(socket, grace.saturating_add(ENDS_WITHIN))
         .map_err(io_error("wait for the pod shim"))?;
-    hear(socket)
+    receive_reply(socket)
 }
 
 /// Receives a shim's next reply.
-fn hear(socket: &OwnedFd) -> Result<Reply, Error> {
+fn receive_reply(socket: &OwnedFd) -> Result<Reply, Error> {
     let heard = protocol::receive(socket).map_err(io_error("read from the pod shim"))?;
     let gone = || Error::Io("pod shim".into(), io::ErrorKind::UnexpectedEof.into());
     heard.map(|(reply, _)| reply).ok_or_else(gone)
@@ -191,7 +191,8 @@ impl Runtime {
     /// # Errors
     /// The state directory or the cgroups cannot be read.
     pub fn open(config: Config) -> Result<(Runtime, Events), Error> {
-        // Containers that see a process of the shim see its executable, too (`/proc/PID/exe`).
+        // Opened read-only: a container that sees a shim process can reach its executable
+        // (`/proc/PID/exe`).
         let sealed = |(program, args): (&String, &[String])| {
             let program = sys::read_only(program);
             program.map(|program| (program, args.to_vec()))
@@ -335,8 +336,8 @@ impl Runtime {
             sandbox.state = PodSandboxState::NotReady;
         }
         // A shim that does not answer is killed with its group.
-        let _ =
-            send_to_shim(&dir, &Request::Shutdown).and_then(|shim| hear_end(&shim, Duration::ZERO));
+        let _ = send_to_shim(&dir, &Request::Shutdown)
+            .and_then(|shim| receive_stop_reply(&shim, Duration::ZERO));
         self.inner.take_down(id)
     }
 
@@ -441,7 +442,7 @@ impl Runtime {
             let why = "the sandbox predates the node's upgrade; this needs a new sandbox";
             return Err(Error::Invalid(why.into()));
         }
-        let spec = protocol::known_to(version, spec);
+        let spec = protocol::spec_for_version(version, spec);
         let (version, config) = (protocol::record_version(version), config.clone());
         let record = ContainerRecord { version, config, spec, created_at: state::now() };
         let dir = dir.container(&id);
@@ -460,7 +461,7 @@ impl Runtime {
     pub fn stop_container(&self, id: &str, timeout: Duration) -> Result<(), Error> {
         let Some(socket) = self.signal(id, timeout)? else { return Ok(()) };
         let sandbox = self.pod_sandbox_id(id)?;
-        match self.inner.in_time(&sandbox, hear_end(&socket, timeout)) {
+        match self.inner.kill_on_timeout(&sandbox, receive_stop_reply(&socket, timeout)) {
             Ok(Reply::Exited { exit, .. }) => self.inner.note_exit(id, &exit),
             Ok(Reply::NotRunning) => {}
             Ok(other) => return Err(unexpected(&other)),
@@ -493,7 +494,8 @@ impl Runtime {
         let told = send_to_shim(&self.inner.sandbox_dir(&sandbox), &request);
         match status.state {
             ContainerState::Running => told.map(Some),
-            // It may still be starting, for an earlier agent; without a shim it cannot be.
+            // An earlier agent's start of the container may still be in progress, unless the shim
+            // is gone.
             _ => Ok(told.ok()),
         }
     }
@@ -676,12 +678,12 @@ impl Inner {
 
     /// Sends a request to a shim on a new connection, and returns the reply.
     fn ask(&self, sandbox: &str, request: &Request) -> Result<Reply, Error> {
-        send_to_shim(&self.sandbox_dir(sandbox), request).and_then(|shim| hear(&shim))
+        send_to_shim(&self.sandbox_dir(sandbox), request).and_then(|shim| receive_reply(&shim))
     }
 
-    /// Passes on a shim's reply to a stop. After a timeout the sandbox is killed: nothing else
+    /// Passes on a shim's reply to a stop request. On a timeout, kills the sandbox: nothing else
     /// could stop the container.
-    fn in_time(&self, sandbox: &str, answer: Result<Reply, Error>) -> Result<Reply, Error> {
+    fn kill_on_timeout(&self, sandbox: &str, answer: Result<Reply, Error>) -> Result<Reply, Error> {
         let late = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
         if matches!(&answer, Err(Error::Io(_, error)) if late(error)) {
             tracing::error!(sandbox, "pod shim is unresponsive; killing it");
@@ -724,7 +726,7 @@ impl Inner {
     }
 
     /// Handles a message on a shim's subscription.
-    pub(crate) fn heard(&self, sandbox: &str, reply: &Reply) {
+    pub(crate) fn handle_notification(&self, sandbox: &str, reply: &Reply) {
         match reply {
             Reply::Exited { id, exit } => self.note_exit(id, exit),
             Reply::Hello { version, running } => self.reconcile(sandbox, *version, running),
@@ -738,7 +740,7 @@ impl Inner {
         of_it.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Kills what a dead shim left, and reports its containers' exits.
+    /// Kills the processes that outlived a shim, and reports its containers' exits.
     pub(crate) fn shim_died(&self, sandbox: &str) {
         let was_ready = {
             let mut state = self.lock();

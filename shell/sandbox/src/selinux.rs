@@ -12,10 +12,10 @@ use crate::Error;
 const ENFORCE: &str = "/sys/fs/selinux/enforce";
 const CONFIG: &str = "/etc/selinux/config";
 
-/// What the policy has for containers.
+/// The SELinux policy's container contexts.
 ///
 /// # Errors
-/// SELinux is off, or its policy knows no containers.
+/// SELinux is disabled, or its policy defines no container contexts.
 pub(crate) fn container_contexts() -> Result<ContainerContexts, Error> {
     let refused = |why: &str| Error::Invalid(format!("SELinux labels are requested, but {why}"));
     if !Path::new(ENFORCE).exists() {
@@ -42,7 +42,6 @@ impl NextContext {
         Ok(Self([open("exec")?, open("keycreate")?]))
     }
 
-    /// Sets both.
     pub(crate) fn set(self, context: &str) -> io::Result<()> {
         self.0.into_iter().try_for_each(|mut file| file.write_all(context.as_bytes()))
     }

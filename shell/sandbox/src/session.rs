@@ -88,16 +88,16 @@ impl Session {
     }
 }
 
-/// A pipe to or from a container: this side's non-blocking end, and the container's.
-fn near_and_far(way: Way) -> io::Result<(OwnedFd, OwnedFd)> {
+/// A pipe to or from a container: the local, non-blocking end, and the container's end.
+fn stream_pipe(way: Direction) -> io::Result<(OwnedFd, OwnedFd)> {
     let (read, write) = pipe_with(PipeFlags::CLOEXEC)?;
-    let (near, far) = if way == Way::In { (write, read) } else { (read, write) };
+    let (near, far) = if way == Direction::In { (write, read) } else { (read, write) };
     unblock(&near)?;
     Ok((near, far))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum Direction {
     In,
     Out,
 }
@@ -107,9 +107,9 @@ fn unblock(fd: &OwnedFd) -> io::Result<()> {
 }
 
 /// A pipe if the stream is wanted, or else the null device.
-fn stream(wanted: bool, way: Way) -> io::Result<(Option<OwnedFd>, OwnedFd)> {
+fn stream(wanted: bool, way: Direction) -> io::Result<(Option<OwnedFd>, OwnedFd)> {
     if wanted {
-        return near_and_far(way).map(|(near, far)| (Some(near), far));
+        return stream_pipe(way).map(|(near, far)| (Some(near), far));
     }
     Ok((None, sys::open_null()?))
 }
@@ -139,9 +139,9 @@ impl Runtime {
             let session = Session::of_terminal(master, streams).map_err(failed)?;
             return Ok(Session { links: vec![link], ..session });
         }
-        let (input, far_input) = stream(streams.stdin, Way::In).map_err(failed)?;
-        let (output, far_output) = stream(streams.stdout, Way::Out).map_err(failed)?;
-        let (error, far_error) = stream(streams.stderr, Way::Out).map_err(failed)?;
+        let (input, far_input) = stream(streams.stdin, Direction::In).map_err(failed)?;
+        let (output, far_output) = stream(streams.stdout, Direction::Out).map_err(failed)?;
+        let (error, far_error) = stream(streams.stderr, Direction::Out).map_err(failed)?;
         let fds = [far_input.as_fd(), far_output.as_fd(), far_error.as_fd()];
         let (link, _) = ask(&dir, &request, &fds)?;
         Ok(Session { input, output, error, links: vec![link], ..Session::default() })
@@ -156,8 +156,8 @@ impl Runtime {
         let (dir, config) = self.folder_and_config(id)?;
         let streams = StreamOptions { tty: streams.tty && config.tty, ..streams };
         let once = streams.stdin && config.stdin_once;
-        let (output, far_output) = near_and_far(Way::Out).map_err(failed)?;
-        let (error, far_error) = near_and_far(Way::Out).map_err(failed)?;
+        let (output, far_output) = stream_pipe(Direction::Out).map_err(failed)?;
+        let (error, far_error) = stream_pipe(Direction::Out).map_err(failed)?;
         let request = Request::AttachOutput { id: id.to_string() };
         let (link, _) = ask(&dir, &request, &[far_output.as_fd(), far_error.as_fd()])?;
         let mut session = Session { links: vec![link], ..Session::default() };
@@ -204,8 +204,8 @@ impl Runtime {
                     let text = format!(
                         "failed to connect to localhost:{port} inside namespace, IPv4: dial tcp4 \
                          {four}: {} IPv6: dial tcp6 {six}: {}",
-                        words(&first),
-                        words(&second)
+                        go_error_text(&first),
+                        go_error_text(&second)
                     );
                     io::Error::new(first.kind(), text)
                 })
@@ -220,8 +220,8 @@ impl Runtime {
     }
 }
 
-/// An error as Go words it.
-fn words(error: &io::Error) -> String {
+/// Formats an error as Go does.
+fn go_error_text(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connect: connection refused".into(),
         _ => format!("connect: {error}"),

@@ -55,7 +55,6 @@ pub(crate) struct UserRecord {
     pub(crate) groups: Vec<u32>,
 }
 
-/// The folder of one sandbox.
 #[derive(Clone, Debug)]
 pub(crate) struct SandboxDir(pub(crate) PathBuf);
 
@@ -89,12 +88,10 @@ impl SandboxDir {
     }
 }
 
-/// The folder of one container.
 #[derive(Clone, Debug)]
 pub(crate) struct ContainerDir(pub(crate) PathBuf);
 
 impl ContainerDir {
-    /// The folder of its sandbox.
     pub(crate) fn sandbox(&self) -> SandboxDir {
         let above = self.0.ancestors().nth(2);
         SandboxDir(above.expect("it is in `containers` of a sandbox").to_path_buf())
@@ -121,7 +118,7 @@ impl ContainerDir {
     }
 }
 
-/// Names of the folders in a folder, sorted; none when it is missing.
+/// The sorted names of a directory's subdirectories; empty if it is missing.
 pub(crate) fn folder_names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut names: Vec<String> = entries
@@ -132,7 +129,6 @@ pub(crate) fn folder_names(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Reads a JSON file.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     let parsed = fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
     parsed.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
@@ -150,8 +146,8 @@ pub(crate) fn read_record<T>(
     }
 }
 
-/// Whether a file is corrupt. A process crash never leaves one so.
-pub(crate) fn is_nonsense(error: &io::Error) -> bool {
+/// Whether an error means that a file is corrupt, which a process crash never causes.
+pub(crate) fn is_corrupt(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
@@ -193,9 +189,9 @@ pub(crate) fn layers_of(spec: &ContainerSpec) -> Vec<String> {
     [&spec.rootfs].into_iter().chain(mounted).flat_map(|rootfs| rootfs.lower.clone()).collect()
 }
 
-/// Writes a JSON file so that it is there whole or not at all.
+/// Writes a JSON file atomically.
 ///
-/// It is not synced: nothing it describes survives a power failure either.
+/// It is not synced: nothing that it describes survives a power failure either.
 pub(crate) fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let next = path.with_extension("next");
     fs::write(&next, serde_json::to_vec(value)?)?;
@@ -219,7 +215,7 @@ mod tests {
         fs::create_dir_all(&folder.0).unwrap();
         fs::write(folder.record(), "").unwrap();
         let error = layers_in_use(state.path()).unwrap_err();
-        assert!(is_nonsense(&error), "{error:?}");
+        assert!(is_corrupt(&error), "{error:?}");
         assert!(error.to_string().contains("pod/containers/main/container.json"), "{error}");
     }
 }

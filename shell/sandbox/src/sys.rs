@@ -9,7 +9,7 @@ use knarr_oci_core::seccomp::Instruction;
 
 /// New mount namespace.
 pub(crate) const NEWNS: u64 = libc::CLONE_NEWNS as u64;
-/// New process namespace.
+/// New PID namespace.
 pub(crate) const NEWPID: u64 = libc::CLONE_NEWPID as u64;
 
 /// Layout of capget(2) and capset(2).
@@ -30,7 +30,7 @@ struct CloneArgs {
 
 /// A new child process.
 pub(crate) struct Forked {
-    /// Its id in our process namespace.
+    /// Its PID in our PID namespace.
     pub(crate) pid: i32,
     /// A pidfd, which never refers to another process.
     pub(crate) pidfd: OwnedFd,
@@ -63,9 +63,9 @@ pub(crate) fn fork(flags: u64) -> io::Result<Option<Forked>> {
     Ok(Some(Forked { pid: i32::try_from(pid).expect("pids are 32 bits"), pidfd }))
 }
 
-/// Forks a sibling: its parent is this process's own. `None` in the sibling.
+/// Forks a sibling (`CLONE_PARENT`). Returns `None` in the sibling.
 ///
-/// By clone(2), whose flags a filter of system calls can see; so that one may be in force already.
+/// Uses clone(2), whose flags seccomp can inspect, so that it works under a loaded filter.
 pub(crate) fn fork_sibling() -> io::Result<Option<Forked>> {
     let mut pidfd: RawFd = -1;
     let flags = libc::CLONE_PARENT | libc::CLONE_PIDFD | libc::SIGCHLD;
@@ -231,7 +231,7 @@ pub(crate) fn set_capabilities(permitted: u64, inheritable: u64) -> io::Result<(
     check(unsafe { libc::syscall(libc::SYS_capset, header.as_ptr(), rows.as_ptr()) }).map(drop)
 }
 
-/// The capabilities that this thread may have.
+/// This thread's permitted capability set.
 pub(crate) fn permitted_capabilities() -> io::Result<u64> {
     let header = [CAPABILITY_VERSION_3, 0];
     let mut rows = [[0u32; 3]; 2];
@@ -240,7 +240,7 @@ pub(crate) fn permitted_capabilities() -> io::Result<u64> {
     Ok(u64::from(rows[1][1]) << 32 | u64::from(rows[0][1]))
 }
 
-/// Loads a filter for this process, with the kernel's flags.
+/// Loads a seccomp filter for this process, with the flags of seccomp(2).
 pub(crate) fn load_seccomp(program: &[Instruction], flags: u32) -> io::Result<()> {
     #[repr(C)]
     struct Program {
@@ -255,7 +255,7 @@ pub(crate) fn load_seccomp(program: &[Instruction], flags: u32) -> io::Result<()
     check(unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) }).map(drop)
 }
 
-/// mount_setattr(2): sets attributes and a propagation (0 keeps it), on the tree or only its top.
+/// mount_setattr(2): sets attributes and the propagation type (0 leaves it unchanged).
 pub(crate) fn mount_setattr(
     mount: BorrowedFd<'_>,
     attributes: u64,
@@ -284,7 +284,7 @@ pub(crate) fn map_ids(mount: BorrowedFd<'_>, users: BorrowedFd<'_>) -> io::Resul
     set_mount(mount, [IDMAP, 0, 0, users], Recursion::Tree)
 }
 
-/// `attr` is the kernel's `struct mount_attr`: what to set, what to clear, propagation, users.
+/// `attr` is the kernel's `struct mount_attr`: `attr_set`, `attr_clr`, `propagation`, `userns_fd`.
 fn set_mount(mount: BorrowedFd<'_>, attr: [u64; 4], recursive: Recursion) -> io::Result<()> {
     let depth = if recursive == Recursion::Tree { libc::AT_RECURSIVE } else { 0 };
     let flags = libc::AT_EMPTY_PATH | depth;
@@ -369,9 +369,10 @@ pub(crate) fn dup_to(fd: BorrowedFd<'_>, number: RawFd) -> io::Result<()> {
     check(unsafe { libc::dup2(fd.as_raw_fd(), number) }.into()).map(drop)
 }
 
-/// Closes every descriptor from `first` on but some.
+/// Closes every descriptor from `first` on, except `kept`.
 ///
-/// Only for a process that never drops what owned the closed ones: it ends by execve or `_exit`.
+/// The owners of the closed descriptors must never be dropped: the caller ends in execve or
+/// `_exit`.
 pub(crate) fn close_from(first: u32, kept: &[BorrowedFd<'_>]) {
     let mut kept: Vec<u32> = kept.iter().filter_map(|fd| fd.as_raw_fd().try_into().ok()).collect();
     kept.sort_unstable();

@@ -67,7 +67,8 @@ impl Shared {
         match self.subscribe(sandbox) {
             Ok(()) => {}
             Err(error) if protocol::is_gone(&error) => self.inner.shim_gone(sandbox),
-            // The reply of a newer shim, or no file descriptors left: the shim is not at fault.
+            // The shim is newer, or this process is out of file descriptors: the shim is not at
+            // fault.
             Err(error) => self.inner.retain_unreadable(sandbox, &error),
         }
     }
@@ -82,7 +83,9 @@ impl Shared {
                 self.inner
                     .retain_unreadable(sandbox, &io::Error::other("its shim has not answered"));
             }
-            hello => self.inner.heard(sandbox, &hello?.ok_or(io::ErrorKind::UnexpectedEof)?.0),
+            hello => self
+                .inner
+                .handle_notification(sandbox, &hello?.ok_or(io::ErrorKind::UnexpectedEof)?.0),
         }
         let mut links = self.links.lock().expect("nothing panics while it holds the links");
         links.next += 1;
@@ -107,15 +110,15 @@ impl Shared {
             if ready.contains(&STOP) {
                 return;
             }
-            ready.into_iter().for_each(|number| self.hear(number));
+            ready.into_iter().for_each(|number| self.read_subscription(number));
         }
     }
 
-    fn hear(&self, number: u64) {
+    fn read_subscription(&self, number: u64) {
         let links = || self.links.lock().expect("nothing panics while it holds the links");
         let Some((sandbox, socket)) = links().by_number.get(&number).cloned() else { return };
         match protocol::receive::<Reply>(&*socket) {
-            Ok(Some((reply, _))) => self.inner.heard(&sandbox, &reply),
+            Ok(Some((reply, _))) => self.inner.handle_notification(&sandbox, &reply),
             // The shim has ended, or has closed a connection that was read too slowly.
             Ok(None) | Err(_) => {
                 links().by_number.remove(&number);

@@ -1,4 +1,4 @@
-//! Containers that AppArmor confines. `guest.rs` runs this: the machine of the tests may have none.
+//! Tests of AppArmor confinement. `guest.rs` runs them in a VM, as the host may lack AppArmor.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ fn containers_get_the_requested_apparmor_profile() {
     assert!(own.starts_with("knarr-default (enforce)\n") && own.contains("EACCES"), "{own}");
     let free = run(Some(SecurityProfile::Unconfined));
     assert!(free.starts_with("unconfined\n") && free.contains("System RAM"), "{free}");
-    // To the kernel the last two mean none.
+    // The kernel takes the last two names to mean unconfined.
     for name in ["none", "unconfined", "u"] {
         let mut config = probe(&["exit", "0"]);
         config.linux.security_context.apparmor = Some(SecurityProfile::Localhost(name.into()));

@@ -1,4 +1,4 @@
-//! Real containers: what runs in them sees what CRI promises, and nothing is left of them.
+//! Tests with real containers: they see what CRI promises, and leave nothing behind.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -149,7 +149,7 @@ fn capabilities_no_new_privs_and_seccomp_are_enforced() {
     world.finish();
 }
 
-/// The agent disables them, and its shims inherit that.
+/// The agent disables transparent huge pages, and its shims inherit that.
 #[test]
 fn container_does_not_inherit_disabled_transparent_huge_pages() {
     rustix::thread::disable_transparent_huge_pages(true).unwrap();

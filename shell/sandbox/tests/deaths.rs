@@ -1,4 +1,4 @@
-//! Agents and shims that die: what runs goes on or ends as promised, and nothing is left behind.
+//! Crashes of agents and shims: containers survive or end as promised, and nothing is left behind.
 
 use std::fs;
 use std::time::Duration;

@@ -1,6 +1,5 @@
-//! The same containers on the kernel that most people have: Debian's cloud kernel, whose control
-//! groups are version 2 alone, and which has AppArmor. Machines that run these tests may have
-//! neither.
+//! Runs the container tests in a VM on Debian's cloud kernel, which has pure cgroup v2 and
+//! AppArmor. The host may have neither.
 
 use knarr_test_vm::Guest;
 
@@ -26,12 +25,12 @@ fn sandbox_tests_pass_in_a_cgroup_v2_only_guest() {
 #[test]
 fn apparmor_tests_pass_in_a_guest() {
     let mut guest = guest();
-    // With it there is a profile for all.
+    // With the parser, containers get the default profile.
     guest.program("/usr/sbin/apparmor_parser");
     guest.run_tests(&["apparmor --ignored"]);
 }
 
-/// A policy in which the categories of a level alone keep containers apart.
+/// An SELinux policy in which only MCS categories separate containers.
 fn policy() -> Vec<u8> {
     const SIDS: &str = "kernel security unlabeled fs file file_labels init any_socket port netif \
         netmsg node igmp_packet icmp_socket tcp_socket sysctl_modprobe sysctl sysctl_fs \

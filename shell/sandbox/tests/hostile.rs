@@ -1,7 +1,7 @@
-//! Containers that try to get at the node. MARK is a file of the node outside every container.
+//! Container escape attempts. MARK is a file on the node, outside every container.
 //!
-//! Each test is written as an attacker, by what it may do: nothing, a capability that was given to
-//! it, or a volume that it fills before another container starts.
+//! Each test plays an attacker with no privileges, with a granted capability, or with a volume that
+//! it fills before another container starts.
 
 use std::fs;
 use std::path::PathBuf;
@@ -48,7 +48,7 @@ impl Node {
         self.world.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap()
     }
 
-    /// Why a container does not start.
+    /// Asserts that a container fails to start, and returns the error message.
     fn refused(&self, sandbox: &str, config: &ContainerConfig) -> String {
         self.refused_created(&self.world.create(sandbox, config))
     }
@@ -379,7 +379,7 @@ fn root_in_a_user_namespace_is_unprivileged_on_the_host() {
     node.finish();
 }
 
-/// The kernel runs what `release_agent` of a control group names, as the node's root.
+/// The kernel runs a cgroup's `release_agent` program as the node's root user.
 #[test]
 fn container_cannot_set_a_cgroup_release_agent() {
     let node = node();

@@ -1,6 +1,6 @@
-//! Agents, shims and containers on their way that are killed before each system call with effects,
-//! from a Pod's start to its end. Whatever there is then, the next agent can remove it; what ran
-//! goes on, unless its shim died. `strace` does the killing.
+//! Fault injection: `strace` kills the agent, the shim or a starting container before each system
+//! call with side effects in a Pod's lifecycle. The next agent must be able to remove what is left,
+//! and running containers must survive unless their shim died.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -37,7 +37,7 @@ fn live(world: &World) -> Result<(), Error> {
     runtime.remove_pod_sandbox(&sandbox)
 }
 
-/// Names the container that has to run, if any.
+/// The file with the ID of the container that must be running, if any.
 fn running(world: &World) -> PathBuf {
     world.dir.path().join("running")
 }

@@ -1,5 +1,5 @@
-//! Containers that SELinux confines. `guest.rs` runs this, with a policy of its own: the machine of
-//! the tests may have none.
+//! Tests of SELinux confinement. `guest.rs` runs them in a VM with a test policy, as the host may
+//! lack SELinux.
 
 use std::fs;
 

@@ -9,7 +9,6 @@ use crate::disk::{BLOCK, DiskFile};
 /// The buffer capacity that is kept between writes.
 const KEPT: usize = 64 << 10;
 
-/// Appends to a file.
 #[derive(Debug)]
 pub(crate) struct Appender {
     file: Box<dyn DiskFile>,
@@ -71,7 +70,6 @@ impl Appender {
         Ok(written)
     }
 
-    /// Makes what was written durable.
     pub(crate) fn sync(&mut self) -> io::Result<()> {
         self.file.sync_data()
     }

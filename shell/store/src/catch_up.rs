@@ -37,7 +37,7 @@ pub(crate) struct CatchUp {
     readers: Semaphore,
 }
 
-/// Keys begin with the keyspace's generation.
+/// The map keys begin with the keyspace's generation.
 #[derive(Debug, Default)]
 struct Caches {
     /// Keyed by the revision after which each begins.
@@ -174,7 +174,7 @@ impl<'a> Read<'a> {
                 segment_end = Segment::bounds(batch.next).1;
             }
             let step = match self.step(segment.as_deref(), hash, batch.next) {
-                // The next call reports it.
+                // Return the progress so far; the next call reports the error.
                 Err(_) if batch.next > after => break,
                 step => step?,
             };

@@ -226,7 +226,7 @@ impl Input {
         Ok(&self.bytes[self.at..self.bytes.len().min(self.at + len)])
     }
 
-    /// The next `len` bytes, fewer where the file ends.
+    /// Consumes the next `len` bytes, or fewer at the end of the file.
     fn take(&mut self, len: usize) -> io::Result<&[u8]> {
         let taken = self.peek(len)?.len();
         self.at += taken;

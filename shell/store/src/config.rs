@@ -74,7 +74,7 @@ pub struct Renewals {
 }
 
 impl Default for ArchiveConfig {
-    /// A day: "what was it yesterday at this time" is what people ask after an incident.
+    /// One day, because after an incident people compare with the same time yesterday.
     fn default() -> Self {
         Self { bytes: 1 << 30, age: Duration::from_hours(24), renewals: None }
     }

@@ -23,7 +23,7 @@ use crate::log::{Log, Segment, SegmentJob};
 use crate::past::Past;
 use crate::record::{FILE_HEADER, Magic, Record};
 use crate::recovery::{Recovered, recover};
-use crate::spawn::Aside;
+use crate::spawn::JobKind;
 use crate::store::{read_lock, write_lock};
 use hash::HashJob;
 
@@ -89,7 +89,7 @@ pub(crate) type Failure = Arc<OnceLock<Arc<str>>>;
 #[derive(Debug, PartialEq, Eq)]
 enum Checkpoint {
     Idle,
-    /// The log's size when it began.
+    /// A checkpoint is being written. Holds the log's size when it began.
     Running(u64),
 }
 
@@ -119,7 +119,6 @@ impl Engine {
         Ok(Self::new(recovered, config))
     }
 
-    /// Builds the engine from the recovered state.
     pub(crate) fn new(recovered: Recovered, config: StoreConfig) -> Self {
         let mut engine = Self {
             archive: recovered.archive,
@@ -314,27 +313,27 @@ impl Engine {
 
     /// The background job that must finish before more writes are accepted, because the history
     /// that it pins is over the limit.
-    pub(crate) fn awaits(&self) -> Option<Aside> {
+    pub(crate) fn awaits(&self) -> Option<JobKind> {
         let keyspace = read_lock(&self.keyspace);
         let limit = HISTORY_LIMIT * self.config.history_bytes;
         let over = |limit| keyspace.history_bytes() > limit;
         // Ask the keyspace, not `archiving`: a finished job's result may be queued behind many
         // writes.
         if over(limit) && keyspace.is_at_hold() {
-            return Some(Aside::Archive);
+            return Some(JobKind::Archive);
         }
         // A checkpoint may pin half the state's size, or a quarter for a large state. A restart
         // replays as much log.
         let live = keyspace.live_bytes();
         let held = (live / 4).max(self.config.checkpoint_bytes.min(live / 2));
-        over(limit + held).then_some(Aside::Checkpoint)
+        over(limit + held).then_some(JobKind::Checkpoint)
     }
 
     /// Whether writes must wait for a running background job.
     pub(crate) fn holds_back(&self) -> bool {
         match self.awaits() {
-            Some(Aside::Archive) => self.archiving == Archiving::Running,
-            Some(Aside::Checkpoint) => self.checkpoint != Checkpoint::Idle,
+            Some(JobKind::Archive) => self.archiving == Archiving::Running,
+            Some(JobKind::Checkpoint) => self.checkpoint != Checkpoint::Idle,
             _ => false,
         }
     }
@@ -359,10 +358,11 @@ impl Engine {
         self.pace.set(Tempo::Hurried);
     }
 
-    /// Ends the log with a mark, which makes even a broken last record provable damage.
+    /// Appends an empty record, so that recovery can tell damage to the last real record from a
+    /// torn write.
     ///
     /// # Errors
-    /// As [`Engine::commit`]; nothing acknowledged is at stake.
+    /// As [`Engine::commit`]; no acknowledged write is at risk.
     pub fn seal(&mut self) -> Result<(), StoreError> {
         if let Some(why) = self.failed.get() {
             return Err(StoreError::Failed(why.clone()));
@@ -374,8 +374,8 @@ impl Engine {
         seal(&mut self.log).map(drop).map_err(|error| self.fail(&error))
     }
 
-    /// The checkpoint that is due, to be run anywhere; its result goes to
-    /// [`Engine::end_checkpoint`]. On a full disk one is due early: it needs less than it frees.
+    /// The checkpoint job that is due, to be run on any thread; its result goes to
+    /// [`Engine::end_checkpoint`]. On a full disk it is due early, as it frees more than it needs.
     pub fn begin_checkpoint(&mut self) -> Option<CheckpointJob> {
         let starved = std::mem::take(&mut self.starved) && self.log.segments.len() > 1;
         let due = starved || self.log_is_long();
@@ -466,7 +466,7 @@ impl Engine {
         self.hashing.due = Some(HashJob::new(self.keyspace.clone(), position));
     }
 
-    /// The hash that is due, to be run anywhere; its result goes to [`Engine::end_hash`].
+    /// The hash job that is due, to be run on any thread; its result goes to [`Engine::end_hash`].
     pub(crate) fn begin_hash(&mut self) -> Option<HashJob> {
         let job = self.hashing.due.take_if(|_| !self.hashing.is_running)?;
         self.hashing.is_running = true;
@@ -486,7 +486,8 @@ impl Engine {
         self.hashing.done.take()
     }
 
-    /// Removes the log up to a record, and the checkpoints before one unless they are `needed`.
+    /// Removes the log up to `record`, and the checkpoints before `checkpoint` that are not
+    /// `needed`.
     pub(crate) fn retire(&mut self, record: u64, checkpoint: u64, needed: impl Fn(u64) -> bool) {
         let retired = self.log.retire(record);
         if let Err(error) = retired.and_then(|()| self.retire_checkpoints(checkpoint, needed)) {

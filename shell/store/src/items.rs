@@ -18,13 +18,13 @@ pub struct Items {
 }
 
 impl Items {
-    /// With up to `history_bytes` of history.
+    /// A snapshot with up to `history_bytes` of history.
     pub(crate) fn new(keyspace: Arc<RwLock<Keyspace>>, history_bytes: usize) -> Self {
         let walk = write_lock(&keyspace).begin_walk(history_bytes);
         Self { keyspace, walk, read: vec::IntoIter::default() }
     }
 
-    /// With all history in memory except the history cache.
+    /// A snapshot with all in-memory history except the history cache.
     pub(crate) fn without_cache(keyspace: Arc<RwLock<Keyspace>>) -> Self {
         let mut state = write_lock(&keyspace);
         let history_bytes = state.history_bytes();
@@ -33,7 +33,7 @@ impl Items {
         Self { keyspace, walk, read: vec::IntoIter::default() }
     }
 
-    /// Of the newest revision only.
+    /// A snapshot of the newest revision only.
     pub(crate) fn without_history(keyspace: Arc<RwLock<Keyspace>>) -> Self {
         let walk = write_lock(&keyspace).begin_walk_without_history();
         Self { keyspace, walk, read: vec::IntoIter::default() }

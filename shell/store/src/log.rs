@@ -91,7 +91,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// A segment of zeros, under a temporary name.
+    /// Creates a zero-filled segment under a temporary name.
     fn make(disk: &dyn Disk, temporary: &str, bytes: u64) -> io::Result<Self> {
         let make = || {
             let mut file = Appender::open(disk.create(temporary)?, 0)?;
@@ -125,7 +125,7 @@ impl Segment {
         Ok(self)
     }
 
-    /// A segment whose records end at an offset.
+    /// Opens a segment whose records end at offset `end`.
     pub(crate) fn open(file: Box<dyn DiskFile>, end: u64) -> io::Result<Self> {
         let size = file.len()?;
         Ok(Self { file: Appender::open(file, end)?, size })
@@ -133,7 +133,7 @@ impl Segment {
 }
 
 impl Log {
-    /// A log that begins with an index, and with these records.
+    /// Creates a log that begins at an index, with these records.
     pub(crate) fn create(
         disk: Arc<dyn Disk>,
         header: FileHeader,
@@ -215,7 +215,7 @@ impl Log {
         Some(SegmentJob { disk: self.disk.clone(), bytes: self.segment_bytes })
     }
 
-    /// Handles that job's result.
+    /// Handles the result of the preallocation job.
     pub(crate) fn end_segment(&mut self, result: io::Result<Segment>) {
         match result {
             Ok(segment) => self.spare = Spare::Ready(segment),

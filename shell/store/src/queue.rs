@@ -73,8 +73,9 @@ impl Queue {
         Sending(self)
     }
 
-    /// Takes the only queued command, with the result of `at_hand`, if its sender is not busy.
-    /// `did` says whether the caller did any work in this turn.
+    /// Takes the only queued command for the sender to commit, together with the result of
+    /// `at_hand`, unless the sender is busy. `did` says whether the caller did any work in this
+    /// turn.
     pub(crate) fn lone<T>(
         &self,
         did: bool,

@@ -64,7 +64,7 @@ pub(crate) struct FileHeader {
 /// Why a file header is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeaderError {
-    /// The oldest format that may read it.
+    /// Holds the oldest format version that may read the file.
     TooNew(u32),
     Damaged(&'static str),
 }
@@ -106,7 +106,6 @@ impl FileHeader {
     }
 }
 
-/// One record, its payload borrowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record<'a> {
     pub(crate) index: u64,
@@ -116,12 +115,12 @@ pub(crate) struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// Bytes a record with a payload of this length takes.
+    /// The encoded size of a record with a payload of this length.
     pub(crate) fn size(payload: usize) -> usize {
         (RECORD_HEADER + payload).next_multiple_of(8)
     }
 
-    /// Bytes the record with this header takes.
+    /// The encoded size of the record with this header.
     pub(crate) fn size_from(header: &[u8; RECORD_HEADER]) -> usize {
         Self::size(u32_at(header, 0) as usize)
     }

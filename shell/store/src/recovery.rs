@@ -348,7 +348,7 @@ impl Records {
 }
 
 impl LogEnd {
-    /// Opens the last segment for appending, after cutting what was torn.
+    /// Opens the last segment for appending, after truncating a torn write.
     pub(crate) fn open(self, disk: Arc<dyn Disk>, segment_bytes: u64) -> Result<Log, OpenError> {
         let Self { records, segments, end } = self;
         let name = segment_name(segments[segments.len() - 1]);

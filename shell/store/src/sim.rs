@@ -16,7 +16,7 @@ use crate::config::StoreConfig;
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
 use crate::group::GroupConfig;
-use crate::spawn::{Aside, Spawn, Work};
+use crate::spawn::{JobKind, Spawn, Work};
 use crate::store::Store;
 use crate::writer::Writer;
 
@@ -55,7 +55,7 @@ impl Clock for SimClock {
 
 /// A disk in memory. Clones are the same disk.
 #[derive(Clone, Debug)]
-pub struct SimDisk(Arc<Mutex<Platter>>);
+pub struct SimDisk(Arc<Mutex<DiskState>>);
 
 /// An injected disk fault; none by default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +69,7 @@ pub enum Fault {
 }
 
 #[derive(Debug)]
-struct Platter {
+struct DiskState {
     /// The directory as the running system sees it.
     names: BTreeMap<String, u64>,
     /// The directory entries that survive a power cut.
@@ -122,7 +122,7 @@ struct SimFile {
 
 impl Default for SimDisk {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(Platter {
+        Self(Arc::new(Mutex::new(DiskState {
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
             dir_changes: Vec::new(),
@@ -230,7 +230,7 @@ impl SimDisk {
         self.lock().trace
     }
 
-    fn lock(&self) -> MutexGuard<'_, Platter> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         lock(&self.0)
     }
 
@@ -239,12 +239,12 @@ impl SimDisk {
     }
 }
 
-/// One thing survives with odds of (odds - 1) in odds.
+/// Draws whether an unsynced change survives, with probability `(odds - 1) / odds`.
 fn survives(rng: &mut Random, odds: u64) -> bool {
     !rng.one_in(odds)
 }
 
-impl Platter {
+impl DiskState {
     /// Mixes a change into the trace (FNV-1a over checksums).
     fn note(&mut self, what: &str, numbers: &[u64], bytes: &[u8]) {
         self.changes += 1;
@@ -421,7 +421,7 @@ impl SimFile {
         assert!(!self.is_direct || whole(offset as usize) && whole(len), "a part of a sector");
     }
 
-    fn with<R>(&self, f: impl FnOnce(&mut Platter, u64) -> io::Result<R>) -> io::Result<R> {
+    fn with<R>(&self, f: impl FnOnce(&mut DiskState, u64) -> io::Result<R>) -> io::Result<R> {
         let mut platter = self.disk.lock();
         if platter.boots != self.boot || !platter.inodes.contains_key(&self.inode) {
             return Err(io::Error::other("the file is gone"));
@@ -514,7 +514,7 @@ pub struct Pump {
 struct Later(Mutex<VecDeque<Work>>);
 
 impl Spawn for Later {
-    fn spawn(&self, _: Aside, work: Work) -> io::Result<()> {
+    fn spawn(&self, _: JobKind, work: Work) -> io::Result<()> {
         self.lock().push_back(work);
         Ok(())
     }

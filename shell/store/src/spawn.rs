@@ -5,14 +5,14 @@ use std::thread;
 
 /// The kinds of background job. At most one of each runs at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Aside {
+pub(crate) enum JobKind {
     Archive,
     Checkpoint,
     Hash,
     Segment,
 }
 
-impl Aside {
+impl JobKind {
     /// Its thread's name.
     fn name(self) -> &'static str {
         match self {
@@ -29,7 +29,7 @@ pub(crate) type Work = Box<dyn FnOnce() + Send>;
 /// Runs background jobs.
 pub(crate) trait Spawn: Send + Sync {
     /// Schedules a job.
-    fn spawn(&self, what: Aside, work: Work) -> io::Result<()>;
+    fn spawn(&self, what: JobKind, work: Work) -> io::Result<()>;
 
     /// Called before waiting for all jobs.
     fn awaited(&self) {}
@@ -39,7 +39,7 @@ pub(crate) trait Spawn: Send + Sync {
 pub(crate) struct Threads;
 
 impl Spawn for Threads {
-    fn spawn(&self, what: Aside, work: Work) -> io::Result<()> {
+    fn spawn(&self, what: JobKind, work: Work) -> io::Result<()> {
         thread::Builder::new().name(what.name().into()).spawn(work).map(drop)
     }
 }

@@ -21,7 +21,9 @@ use crate::disk::Disk;
 use crate::engine::{Engine, Failure};
 use crate::error::{OpenError, PastError, StoreError};
 use crate::external::{External, ExternalConfig};
-use crate::group::{self, Asker, ClusterStatus, GroupConfig, GroupStatus, Question, Told};
+use crate::group::{
+    self, Asker, ClusterStatus, GroupConfig, GroupStatus, LeaderResponse, Question,
+};
 use crate::items::Items;
 use crate::measure::{MeasuredDisk, Measures};
 use crate::past::Past;
@@ -285,7 +287,7 @@ impl Store {
     /// # Errors
     /// `Group` when it cannot; otherwise as [`Store::fresh`].
     pub async fn move_leader(&self, to: u64) -> Result<(), StoreError> {
-        self.see_to(Question::MoveLeader(to)).await
+        self.request_change(Question::MoveLeader(to)).await
     }
 
     /// Adds, updates or removes a member, and waits until the change takes effect.
@@ -293,7 +295,7 @@ impl Store {
     /// # Errors
     /// As [`Store::move_leader`].
     pub async fn change_member(&self, id: u64, member: Option<Member>) -> Result<(), StoreError> {
-        self.see_to(Question::Member(id, member)).await
+        self.request_change(Question::Member(id, member)).await
     }
 
     /// The cluster's status, and the effect of losing each of these sets of members.
@@ -305,7 +307,7 @@ impl Store {
             Backend::Log(log) if log.group.is_some() => {
                 let question = Question::ClusterStatus(sets);
                 match log.ask(|asker| group::Input::Ask(question, asker)).await? {
-                    Told::ClusterStatus(standing) => Ok(standing),
+                    LeaderResponse::ClusterStatus(standing) => Ok(standing),
                     other => unreachable!("a question about the group was answered {other:?}"),
                 }
             }
@@ -329,9 +331,9 @@ impl Store {
         }
     }
 
-    async fn see_to(&self, question: Question) -> Result<(), StoreError> {
+    async fn request_change(&self, question: Question) -> Result<(), StoreError> {
         match &self.shared.backend {
-            Backend::Log(log) if log.group.is_some() => log.see_to(question).await,
+            Backend::Log(log) if log.group.is_some() => log.request_change(question).await,
             _ => Err(StoreError::Group("this store is not replicated".into())),
         }
     }
@@ -686,14 +688,14 @@ impl Log {
     async fn lease(&self, id: LeaseId, renew: bool) -> Result<Option<(u64, i64)>, StoreError> {
         let question = Question::Lease { id, renew };
         match self.ask(|asker| group::Input::Ask(question, asker)).await? {
-            Told::Lease(left) => Ok(left),
+            LeaderResponse::Lease(left) => Ok(left),
             other => unreachable!("a question about a lease was answered {other:?}"),
         }
     }
 
-    async fn see_to(&self, question: Question) -> Result<(), StoreError> {
+    async fn request_change(&self, question: Question) -> Result<(), StoreError> {
         match self.ask(|asker| group::Input::Ask(question, asker)).await? {
-            Told::Refused(why) => Err(StoreError::Group(why.into())),
+            LeaderResponse::Refused(why) => Err(StoreError::Group(why.into())),
             _ => Ok(()),
         }
     }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use crate::store::Store;
 
-/// Counted by the writer.
+/// Usage counters, updated by the writer.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     refused: AtomicU64,

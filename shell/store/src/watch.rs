@@ -23,12 +23,12 @@ const MAX_DEPTH: usize = 6;
 /// Reports which watches have pending changes. Many watches may share one notifier.
 #[derive(Debug, Default)]
 pub struct WatchNotifier {
-    rung: Mutex<Rung>,
+    rung: Mutex<NotifierState>,
     notify: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Rung {
+struct NotifierState {
     /// For each watch token, the first matching revision since the watch last read.
     first: BTreeMap<u64, Revision>,
     closed: bool,
@@ -226,7 +226,8 @@ pub struct Watch {
     store: Store,
     range: KeyRange,
     cursor: Revision,
-    /// Everything up to the cursor has been delivered, and later changes of the range notify it.
+    /// Whether the watch has caught up: everything up to the cursor is delivered, and it is
+    /// notified of later changes.
     level: bool,
     bell: Arc<WatchNotifier>,
     token: u64,
@@ -264,7 +265,8 @@ impl Watch {
     /// # Errors
     /// [`WatchError`]; the watch has then ended.
     pub async fn try_next(&mut self) -> Result<Option<EventBatch>, WatchError> {
-        // Read before the notifier: all matching changes up to this revision have been signalled.
+        // Read this before checking the notifier: all matching changes up to it have been
+        // signalled.
         let published = self.store.hub().published();
         {
             let mut rung = lock(&self.bell.rung);

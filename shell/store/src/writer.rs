@@ -23,7 +23,7 @@ use crate::engine::{Engine, Entry};
 use crate::error::StoreError;
 use crate::group::{self, Member};
 use crate::queue::Queue;
-use crate::spawn::{Aside, Spawn};
+use crate::spawn::{JobKind, Spawn};
 use crate::store::read_lock;
 use crate::usage::Usage;
 use crate::watch::Hub;
@@ -51,7 +51,7 @@ pub(crate) enum Message {
     /// A timer may be due.
     Wake,
     /// The background job with this number has finished.
-    Done(Aside, u64),
+    Done(JobKind, u64),
     /// An input for a member of a group.
     Group(group::Input),
     /// Shut down, and then reply.
@@ -68,7 +68,6 @@ pub(crate) struct Job {
     pub(crate) room: u32,
 }
 
-/// The thread's state.
 pub(crate) struct Writer {
     pub(crate) engine: Engine,
     pub(crate) queue: Arc<Queue>,
@@ -82,7 +81,7 @@ pub(crate) struct Writer {
     pub(crate) workers: Arc<dyn Spawn>,
     /// The running background jobs: each one's number, and a closure that awaits and handles its
     /// result.
-    pub(crate) aside: BTreeMap<Aside, (u64, End)>,
+    pub(crate) aside: BTreeMap<JobKind, (u64, End)>,
     /// The number of background jobs started so far.
     pub(crate) begun: u64,
     pub(crate) compactor: Compactor,
@@ -143,16 +142,16 @@ impl Desk {
     }
 
     /// Locks the writer, if it is free and the disk has been fast.
-    pub(crate) fn at_hand(&self) -> Option<AtHand<'_>> {
+    pub(crate) fn at_hand(&self) -> Option<LockedWriter<'_>> {
         let held = self.0.try_lock().ok()?;
-        held.as_ref().is_some_and(Writer::is_prompt).then_some(AtHand(held))
+        held.as_ref().is_some_and(Writer::is_prompt).then_some(LockedWriter(held))
     }
 }
 
 /// The writer, locked by a sender.
-pub(crate) struct AtHand<'a>(MutexGuard<'a, Option<Writer>>);
+pub(crate) struct LockedWriter<'a>(MutexGuard<'a, Option<Writer>>);
 
-impl AtHand<'_> {
+impl LockedWriter<'_> {
     /// Commits a job, and wakes the writer's thread if that leaves it work to do.
     pub(crate) fn commit(mut self, job: Box<Job>) {
         let writer = self.0.as_mut().expect("it was there");
@@ -216,23 +215,23 @@ impl Writer {
     /// Starts the background jobs that are due.
     fn begin(&mut self) {
         if let Some(job) = self.engine.begin_checkpoint() {
-            self.aside(Aside::Checkpoint, || job.run(), Engine::end_checkpoint);
+            self.aside(JobKind::Checkpoint, || job.run(), Engine::end_checkpoint);
         }
         if let Some(job) = self.engine.begin_archive() {
-            self.aside(Aside::Archive, || job.run(), Engine::end_archive);
+            self.aside(JobKind::Archive, || job.run(), Engine::end_archive);
         }
         if let Some(job) = self.engine.begin_hash() {
-            self.aside(Aside::Hash, || Ok(job.run()), Engine::end_hash);
+            self.aside(JobKind::Hash, || Ok(job.run()), Engine::end_hash);
         }
         if let Some(job) = self.engine.begin_segment() {
-            self.aside(Aside::Segment, || job.run(), Engine::end_segment);
+            self.aside(JobKind::Segment, || job.run(), Engine::end_segment);
         }
     }
 
     /// Runs a background job; `end` handles its result on the writer.
     fn aside<T: Send + 'static>(
         &mut self,
-        what: Aside,
+        what: JobKind,
         job: impl FnOnce() -> io::Result<T> + Send + 'static,
         end: fn(&mut Engine, io::Result<T>),
     ) {
@@ -254,13 +253,13 @@ impl Writer {
     }
 
     /// Handles a finished job, unless the writer has already waited for it.
-    fn end_of(&mut self, what: Aside, number: u64) {
+    fn end_of(&mut self, what: JobKind, number: u64) {
         if self.aside.get(&what).is_some_and(|(begun, _)| *begun == number) {
             self.end(what);
         }
     }
 
-    fn end(&mut self, what: Aside) {
+    fn end(&mut self, what: JobKind) {
         if let Some((_, end)) = self.aside.remove(&what) {
             end(&mut self.engine);
         }

@@ -1,4 +1,4 @@
-//! A state out in etcd's format and into a new directory, with power cuts on the way.
+//! Snapshots in etcd's format and their restore into a new directory, with simulated power cuts.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Bytes that change after they were acknowledged: refused with file and offset, never guessed at.
+//! Corruption of acknowledged data is reported with file and offset, never guessed at.
 
 use std::sync::Arc;
 
@@ -115,7 +115,7 @@ fn failed_open_releases_the_disk() {
     }
 }
 
-/// Except the last segment: without it, the log only looks shorter.
+/// The last segment is an exception: without it, the log only looks shorter.
 #[test]
 fn missing_store_file_is_refused() {
     let (disk, _) = filled();
@@ -237,8 +237,8 @@ fn next_log_segment_is_preallocated() {
             write(&mut engine, 0..1);
             changes = disk.changes() - begun;
         }
-        // Six changes begin the segment and write the record. Without preallocation, creating,
-        // zeroing and syncing the file add three.
+        // Starting the segment and writing the record take six disk operations. Without
+        // preallocation, creating, zeroing and syncing the file add three.
         assert_eq!(changes, if can_be_made { 6 } else { 9 });
     }
     let held = all(&engine);
@@ -266,7 +266,6 @@ fn checkpoint_interval_grows_with_the_state_size() {
     assert!(due[1] > 2 * due[0], "{due:?}");
 }
 
-/// A valid record at another's place in a checkpoint.
 #[test]
 fn reordered_checkpoint_records_are_refused() {
     let disk = SimDisk::default();

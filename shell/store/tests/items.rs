@@ -1,4 +1,4 @@
-//! A state that is read in steps is that of one moment, whatever is written meanwhile.
+//! A state that is read in steps is a point-in-time view, despite concurrent writes.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -349,7 +349,7 @@ fn seed(seed: u64) -> (u64, Seen) {
     Run::new(seed, Fault::None).play()
 }
 
-/// The gate's share of the seeds.
+/// The seeds that run by default.
 #[test]
 fn acknowledged_writes_are_never_lost() {
     seeds::for_each(SEEDS / 10, |number| _ = seed(number));

@@ -1,4 +1,4 @@
-//! The handle as its callers use it.
+//! Tests of the `Store` handle.
 
 use std::future::Future;
 use std::pin::pin;
@@ -222,7 +222,7 @@ async fn sender_commits_still_trigger_lease_expiry_and_history_trimming() {
     let (history_bytes, archive) = (100_000, ArchiveConfig::OFF);
     let config = StoreConfig { history_bytes, archive, senders_commit: true, ..small() };
     let store = Store::open(Arc::new(SimDisk::default()), clock, config).unwrap();
-    // Whether both were committed here.
+    // Returns whether the sender committed both commands itself.
     let leased = async |id| {
         let mut grant = Box::pin(store.lease_grant(id, 1));
         let (ready, granted) = store.together(|| poll_once(&mut grant).is_ready());

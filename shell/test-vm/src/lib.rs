@@ -72,10 +72,10 @@ impl Default for Guest {
 }
 
 impl Guest {
-    /// One with busybox and the kernel's modules.
+    /// A guest with busybox and the kernel's modules.
     ///
     /// # Panics
-    /// The kernel is not there; so do all functions here when something is missing or fails.
+    /// The kernel is missing. All functions here panic when something is missing or fails.
     pub fn new() -> Self {
         let kernel = kernel_dir().join("vmlinuz");
         assert!(kernel.exists(), "no {}: run scripts/setup first", kernel.display());

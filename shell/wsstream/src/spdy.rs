@@ -180,15 +180,15 @@ impl Default for Reader {
 }
 
 impl Reader {
-    /// Takes what came.
+    /// Appends received bytes.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next whole frame, if it is there.
+    /// The next complete frame, if there is one.
     ///
     /// # Errors
-    /// After one the connection is of no use.
+    /// After an error the connection is unusable.
     #[expect(clippy::should_implement_trait, reason = "more frames follow a `None`")]
     pub fn next(&mut self) -> Result<Option<Frame>, SpdyError> {
         let Some(head) = self.buffer.first_chunk::<HEAD>() else { return Ok(None) };
@@ -329,7 +329,7 @@ pub fn data(stream: u32, bytes: &[u8], last: bool) -> Bytes {
     [&stream.to_be_bytes()[..], &flags_and_length(flags, bytes.len()), bytes].concat().into()
 }
 
-/// Gives a stream up.
+/// Resets a stream (`RST_STREAM`).
 pub fn reset(stream: u32) -> Bytes {
     const CANCEL: u32 = 5;
     control(RST_STREAM, &[&stream.to_be_bytes(), &CANCEL.to_be_bytes()])

@@ -26,7 +26,6 @@ impl Drop for Connection {
     }
 }
 
-/// The form in which a body comes.
 enum Body {
     Sized(usize),
     Chunked,

@@ -13,7 +13,6 @@ const LIMIT_MS: f64 = 5_000.0;
 /// For the loss of an etcd follower, which needs no election.
 const ENDPOINT_LIMIT_MS: f64 = 1_000.0;
 
-/// The benchmark.
 pub(super) fn failover(site: &Site) -> Outcome<Vec<Row>> {
     let [mut api, mut store, mut ratios, mut endpoint] = [const { Vec::new() }; 4];
     for run in 0..RUNS {

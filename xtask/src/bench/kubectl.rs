@@ -34,7 +34,6 @@ struct Kubectls<'a> {
     kubeconfig: PathBuf,
 }
 
-/// The benchmark.
 pub(super) fn kubectl(site: &Site) -> Outcome<Vec<Row>> {
     let data = site.dir.join("kubectl-server");
     let _server = Process::api_server(site, &data, PORT)?;

@@ -32,7 +32,7 @@ fn iperf(pod: &str) -> Outcome<Command> {
     Ok(command)
 }
 
-/// The network namespace of the Pod of this name: each knows its own.
+/// The network namespace of the Pod with this name.
 fn netns(pod: &str) -> Outcome<PathBuf> {
     for entry in fs::read_dir("/proc")?.flatten() {
         let named = fs::read_to_string(entry.path().join("root/etc/hostname"));
@@ -43,7 +43,7 @@ fn netns(pod: &str) -> Outcome<PathBuf> {
     Err(format!("no process of Pod {pod}").into())
 }
 
-/// Gbit/s that arrive.
+/// Measures the received throughput, in Gbit/s.
 fn round(from: &str, to: &str) -> Outcome<f64> {
     let output = iperf(from)?.args(["-c", to, "-t", SECONDS, "--json"]).output()?;
     let told: Value = serde_json::from_slice(&output.stdout)?;
@@ -51,7 +51,7 @@ fn round(from: &str, to: &str) -> Outcome<f64> {
     Ok(rate.ok_or(format!("iperf3: {}", told["error"]))? / 1e9)
 }
 
-/// A Service whose one endpoint is this address; its own address.
+/// Creates a Service with one endpoint, and returns its cluster IP.
 fn service(cluster: &Cluster<'_>, endpoint: &str) -> Outcome<String> {
     let mut requests = cluster.connect()?;
     let service = json!({"metadata": {"name": "b"}, "spec": {"ports": [{"port": PORT}]}});

@@ -130,7 +130,7 @@ pub(super) fn requests(site: &Site) -> Outcome<Vec<Row>> {
         rows.extend(compare(name, *target, *count, &servers, work)?);
     }
     for (format, accept) in [("JSON", JSON), ("protobuf", PROTOBUF)] {
-        let work = |server: &Server, round| tell_watchers(&pki, server, accept, round);
+        let work = |server: &Server, round| watch_fanout_cost(&pki, server, accept, round);
         let name = format!("an event to {WATCHERS} {format} watchers");
         rows.extend(compare(&name, 0.15, EVENTS, &servers, work)?);
     }
@@ -208,7 +208,12 @@ fn compare(
 }
 
 /// The cost of changing objects until all watchers have seen it.
-fn tell_watchers(pki: &Path, server: &Server, accept: &'static str, round: usize) -> Outcome<f64> {
+fn watch_fanout_cost(
+    pki: &Path,
+    server: &Server,
+    accept: &'static str,
+    round: usize,
+) -> Outcome<f64> {
     let list = Connection::open(pki, server.port)?.send("GET", &format!("{MAPS}?limit=1"), "")?;
     let version = list["metadata"]["resourceVersion"].as_str().unwrap_or_default();
     let path = format!("{MAPS}?labelSelector=app=bench&watch=1&resourceVersion={version}");

@@ -45,8 +45,8 @@ pub(super) fn select<'a>(
     Ok(order(states, committed))
 }
 
-/// The changed groups and then one more, those first that have not passed for the longest time.
-/// `offset` rotates the groups without a record, as on a machine that is new for each run.
+/// Orders the changed groups and then one more, least recently passed first. `offset` rotates the
+/// groups without a record, as on a fresh CI machine.
 fn order(mut states: Vec<State<'_>>, offset: usize) -> Vec<(&str, &'static str)> {
     let first = offset.checked_rem(states.len()).unwrap_or(0);
     states.rotate_left(first);

@@ -43,7 +43,7 @@ pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
     if !flags.confirm.confirm(&(effect + &revokes), Unattended::Refuse)? {
         return Ok(());
     }
-    // First, because a server that removes itself can no longer write.
+    // Revoke the tokens first, because a server that removes itself can no longer write.
     if let Ok(Some((client, ids))) = tokens {
         for id in ids {
             match server_token::revoke(&client, &id).await {
@@ -64,7 +64,7 @@ pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Prints the effect on quorum, asks for confirmation, and makes a follower of a voter.
+/// Prints the effect on quorum, asks for confirmation, and demotes a voter to a follower.
 pub(crate) async fn demote(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
     let report = ask(data, Request::Sites, "").await?;
     check_refusal(&report)?;

@@ -59,7 +59,7 @@ fn run_pod(machine: &Machine, name: &str) -> String {
     )
 }
 
-/// The kernel's values after a reload, at which systemd writes its own.
+/// The kernel's cgroup limits after a `daemon-reload`, which makes systemd rewrite them.
 fn limits(host: &mut Host<'_>, slice: &str) -> String {
     host.run(&format!(
         "systemctl daemon-reload; cd /sys/fs/cgroup/kubepods.slice; cat memory.max cpu.weight

@@ -28,7 +28,7 @@ pub(super) async fn follow(node: &Arc<Node>) {
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
     let watch = node.informers.subscribe(Scope::all(DRIVERS), send);
     let handle = async {
-        // `stale` has those that a relist has not shown yet.
+        // `stale` holds the updaters of CSIDrivers that a relist has not delivered yet.
         let (mut updaters, mut stale) = (Updaters::new(), Updaters::new());
         while let Some((_, change)) = items.recv().await {
             match &change {
@@ -67,8 +67,9 @@ fn updater(node: Arc<Node>, driver: String, period: Duration) -> JoinSet<()> {
     task
 }
 
-/// Waits until a volume's attachment has failed for the node's limit, which is checked after each
-/// attach timeout. Returns why the Pod is rejected, so that its controller can place another.
+/// Waits until a volume's attachment has failed because of the node's volume limit, checking after
+/// each attach timeout. Returns the Pod's rejection, so that its controller can create a
+/// replacement.
 pub(super) async fn exhausted(node: &Node, volume: &Volume) -> Rejection {
     loop {
         tokio::time::sleep(node.config.attach_timeout).await;

@@ -21,11 +21,10 @@ const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
 /// A volume's expansion state.
 #[derive(Default)]
 pub(super) struct Growth {
-    /// Its driver's capabilities.
     pub(super) capabilities: Capabilities,
-    /// The size with which it is mounted here.
+    /// The size with which the volume is mounted on this node.
     size: Option<i64>,
-    /// It cannot be expanded while it is in use here.
+    /// Whether to stop trying: the volume cannot be expanded while it is in use here.
     is_over: bool,
 }
 

@@ -45,7 +45,7 @@ pub(crate) struct Csi {
 }
 
 impl Csi {
-    /// `dir` is the kubelet's directory.
+    /// `dir` is the kubelet's root directory.
     pub(crate) fn new(dir: &Path) -> Self {
         let drivers = Drivers::default();
         Self {

@@ -41,9 +41,8 @@ pub(crate) const GROWTH: Duration = Duration::from_secs(30);
 /// The default lifetime of a driver's token.
 const TOKEN_SECONDS: i64 = 3600;
 
-/// Names and values.
 type Texts = BTreeMap<String, String>;
-/// Host paths by the volumes' names.
+/// Host paths by volume name.
 type Paths = BTreeMap<String, String>;
 
 /// The task that mounts a Pod's CSI volumes.
@@ -327,8 +326,7 @@ impl VolumeMounter {
 /// The next step for a mounted volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Next {
-    /// Nothing.
     Done,
-    /// Publish it again later.
+    /// Republish the volume later (`requiresRepublish`).
     Again,
 }

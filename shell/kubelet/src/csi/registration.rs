@@ -18,7 +18,7 @@ use crate::agent::Node;
 use crate::node_status::own_key;
 
 const CSI_NODES: Resource = Resource::new("storage.k8s.io/v1", "csinodes");
-/// Attempts of a write that conflicts.
+/// The number of attempts of a write that conflicts.
 const TRIES: usize = 5;
 
 /// Enables controller-managed attachment, and ensures a CSINode that this Node owns.
@@ -36,7 +36,7 @@ async fn own_csi_node(node: &Node, live: &Value) -> Result<Value, ClientError> {
     match node.client.get(CSI_NODES, &key).await {
         Ok(found) if is_owned_by(&found, uid) => return Ok(found),
         Ok(found) => {
-            // It belongs to a deleted Node of the same name.
+            // The CSINode belongs to a deleted Node of the same name.
             let options = json!({"preconditions": {"uid": found["metadata"]["uid"]}});
             node.client.delete(CSI_NODES, &key, &options).await?;
         }
@@ -67,13 +67,13 @@ pub(super) async fn refresh_driver(node: &Node, driver: &str) {
         }
     };
     let _publishing = node.csi.publishing.lock().await;
-    // Its removal may have been published during the call.
+    // The driver's removal may have been published during the call.
     if node.csi.drivers.get(driver).is_ok() {
         publish_with_retries(node, driver, Some(&info)).await.ok();
     }
 }
 
-/// Logs a failure too.
+/// Publishes a driver's registration or removal, with retries. Logs a failure.
 async fn publish_with_retries(
     node: &Node,
     driver: &str,

@@ -18,8 +18,8 @@ use crate::query::Query;
 use crate::serve::{Answer, answer};
 pub(crate) use log::over_socket;
 
-/// A Pod as the kubelet's paths name it. Without a uid it may also be an earlier one of this name
-/// that still ends.
+/// A Pod as named in a request path. Without a UID, it may also match a terminating Pod of that
+/// name.
 #[derive(Clone, Copy)]
 pub(crate) struct PodName<'a> {
     pub(crate) namespace: &'a str,
@@ -96,7 +96,7 @@ async fn sandboxes(node: &Node, pod: PodName<'_>) -> Result<Vec<PodSandbox>, Cri
     Ok(list)
 }
 
-/// The run of a container that is alive.
+/// The running instance of a container.
 async fn running(node: &Node, pod: PodName<'_>, name: &str) -> Result<Option<Container>, CriError> {
     let sandboxes = sandboxes(node, pod).await?;
     let is_ours = |run: &Container| {

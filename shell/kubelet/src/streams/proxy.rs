@@ -51,8 +51,8 @@ async fn join(client: OnUpgrade, server: OnUpgrade, is_websocket: bool) {
     }
 }
 
-/// Copies both ways until the client is gone: not every runtime ends a session when only its input
-/// has ended. Other runtimes than the embedded one speak SPDY, too.
+/// Copies both ways until the client disconnects, since not every runtime ends a session at the end
+/// of its input. External runtimes may speak SPDY here.
 async fn copy_both(
     client: impl AsyncRead + AsyncWrite,
     server: impl AsyncRead + AsyncWrite,

@@ -22,7 +22,8 @@ pub(super) struct Observer {
     termination_messages: BTreeMap<String, String>,
     pub(super) disk_usage: DiskUsage,
     pub(super) endpoints: watch::Receiver<PodEndpoints>,
-    /// Looked up once, if a mount depends on it. While it is unknown, the runtime is asked to try.
+    /// Whether the runtime supports recursive read-only mounts. Looked up once, if a mount needs
+    /// it; while unknown, the runtime is asked to try.
     recursive_read_only: Option<RecursiveReadOnly>,
 }
 

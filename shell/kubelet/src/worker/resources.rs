@@ -35,7 +35,7 @@ pub(super) async fn update_resources(
     if let Some(container) = container
         && swap_behavior(node) != SwapBehavior::NoSwap
     {
-        // A memory limit alone would take its swap away.
+        // Setting only a memory limit would reset the container's swap limit.
         resources.unified = unified_settings(node, pod, &container);
     }
     let updated = runtime.update_container_resources(id, &resources).await;

@@ -18,7 +18,7 @@ const MAX_RESULTS: usize = 64;
 /// Attempts of a probe that could not be run.
 const PROBE_TRIES: u32 = 3;
 
-/// A probe of one run of a container.
+/// A probe of one container instance.
 pub(super) struct ProbeTarget {
     pub(super) name: String,
     pub(super) kind: ProbeKind,

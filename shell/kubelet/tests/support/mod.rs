@@ -1,4 +1,4 @@
-//! A container runtime without containers: what it is asked for it has done at once.
+//! A fake container runtime that completes every request at once.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,7 +37,7 @@ pub(crate) struct State {
     pub(crate) v2_files: Vec<&'static str>,
     /// The resources of the container that was created last.
     pub(crate) last_resources: LinuxContainerResources,
-    /// Its mounts.
+    /// The mounts of the container that was created last.
     pub(crate) last_mounts: Vec<Mount>,
     /// The configuration of the sandbox that was run last.
     pub(crate) last_sandbox: PodSandboxConfig,
@@ -46,8 +46,8 @@ pub(crate) struct State {
     pub(crate) images: BTreeMap<String, Image>,
     listeners: Vec<mpsc::Sender<ContainerEventResponse>>,
     refuses_lists: bool,
-    /// The point where the caller dies: twice the call's index, plus one if the call takes effect
-    /// first.
+    /// The crash point at which the caller dies: twice the call's index, plus one if the call takes
+    /// effect first.
     pub(crate) death: Option<usize>,
 }
 

@@ -72,8 +72,8 @@ impl MemberConfig {
         self.witness || self.follower || self.joins
     }
 
-    /// Configures this member to join the members with these peer URLs. After a lost disk they
-    /// include its own, which must not give it a name.
+    /// Configures this member to join the members with these peer URLs. After a disk loss they
+    /// include its own URLs, from which it must not take a name.
     pub fn join_members(&mut self, members: &[Vec<String>]) {
         let is_other = |urls: &Vec<String>| !urls.is_empty() && !self.are_own(urls);
         let named: Vec<_> = members.iter().enumerate().filter(|(_, urls)| is_other(urls)).collect();

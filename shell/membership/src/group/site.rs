@@ -1,6 +1,7 @@
 //! Keeps a member's site, and with it a server's name, across a start without `--site`.
 //!
-//! It is in a file, because a witness has no replicated state and a superseded member loses its.
+//! The site is kept in a file, because a witness has no replicated state and a superseded member
+//! discards its state.
 
 use std::fs;
 use std::path::Path;
@@ -37,8 +38,8 @@ pub(super) async fn join_as_recorded(
 }
 
 impl MemberConfig {
-    /// Records `--site` in the data directory or, without that flag, takes the recorded one.
-    /// `owner` is that of the store, after a superseded one was set aside.
+    /// Records `--site` in the data directory or, without that flag, uses the recorded site.
+    /// `owner` is the store's kind after a superseded store has been set aside.
     pub fn keep_site(&mut self, data: &Path, owner: Owner) {
         let file = data.join("site");
         let recorded = fs::read_to_string(&file).unwrap_or_default().replace('\0', "");

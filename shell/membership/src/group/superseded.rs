@@ -187,8 +187,8 @@ impl Superseded {
 
     /// Removes the record and the old vote of a witness that the new epoch has admitted.
     pub(super) fn forget(&self) -> Result<(), Error> {
-        // Remove the record first: with only that left, the next start would move the new vote
-        // aside.
+        // Remove the record first: if only the record were left, the next start would move the new
+        // vote aside.
         fs::remove_file(&self.note)?;
         if self.dir.exists() {
             fs::remove_dir_all(&self.dir)?;

@@ -17,7 +17,7 @@ pub async fn remove(server: &EtcdServer, id: &str) -> Value {
     }
 }
 
-/// Makes a follower of the voter with an id, given in hex.
+/// Demotes the voter with an ID, given in hex, to a follower.
 pub async fn demote(server: &EtcdServer, store: &Store, id: &str) -> Value {
     let is_voter =
         |id: &u64| server.placed().iter().any(|it| it.id == *id && it.member.role == Role::Voter);

@@ -111,7 +111,7 @@ impl Report {
             "role": match placed.member.role {
                 Role::Voter => "voter",
                 Role::Witness => "witness",
-                // It votes once it has caught up.
+                // This learner becomes a voter once it has caught up.
                 Role::Learner if placed.member.priority > 0 => "joining",
                 Role::Learner => "follower",
             },

@@ -8,11 +8,8 @@ use knarr_wsstream::Encoding;
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
-/// Standard input.
 pub(crate) const STDIN: u8 = 0;
-/// Standard output.
 pub(crate) const STDOUT: u8 = 1;
-/// Standard error.
 pub(crate) const STDERR: u8 = 2;
 /// The final `Status`.
 pub(crate) const ERROR: u8 = 3;
@@ -31,14 +28,12 @@ pub(crate) const PROTOCOLS: [(&str, Protocol); 6] = [
     ("", Protocol { version: Version::V1, encoding: Encoding::Binary }),
 ];
 
-/// A subprotocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Protocol {
     pub(crate) version: Version,
     pub(crate) encoding: Encoding,
 }
 
-/// Version of the subprotocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Version {
     /// A failure is sent as text, and a success not at all.
@@ -52,17 +47,16 @@ pub(crate) enum Version {
 /// A client's message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Input {
-    /// For standard input.
+    /// Data for standard input.
     Bytes(Bytes),
     /// The end of standard input.
     End,
-    /// The terminal has that many columns and rows.
+    /// A terminal resize: columns and rows.
     Size(u16, u16),
     /// An ignored message.
     Nothing,
 }
 
-/// Reads a client's message.
 pub(crate) fn input(Protocol { version, encoding }: Protocol, message: &Bytes) -> Input {
     decode(encoding, message).map_or(Input::Nothing, |plain| binary(version, &plain))
 }

@@ -44,7 +44,7 @@ pub(crate) enum Request {
     PortForward(PortForwardRequest),
 }
 
-/// The requests that wait for their client, by token.
+/// Prepared requests whose client has not connected yet, by URL token.
 pub(crate) struct StreamingServer {
     address: SocketAddr,
     requests: Mutex<BTreeMap<String, (Instant, Request)>>,

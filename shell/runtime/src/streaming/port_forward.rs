@@ -92,7 +92,7 @@ impl Lane {
 }
 
 /// Forwards one connection.
-async fn carry(
+async fn forward_connection(
     inner: Arc<Inner>,
     sandbox: String,
     port: u16,
@@ -197,7 +197,7 @@ struct Forwards {
     inner: Arc<Inner>,
     sandbox: String,
     sink: Sink,
-    /// By the stream or channel on which the client sends.
+    /// The connections, by the ID of the stream or channel on which the client sends.
     lanes: BTreeMap<u32, (mpsc::Sender<Bytes>, AbortHandle)>,
     tasks: JoinSet<u32>,
 }
@@ -206,7 +206,8 @@ impl Forwards {
     fn open(&mut self, id: u32, port: u16, kind: Kind) {
         let (send, receive) = mpsc::channel(WAITING);
         let lane = Lane { sink: self.sink.clone(), kind };
-        let carrying = carry(self.inner.clone(), self.sandbox.clone(), port, lane, receive);
+        let carrying =
+            forward_connection(self.inner.clone(), self.sandbox.clone(), port, lane, receive);
         let task = self.tasks.spawn(async move {
             carrying.await;
             id
@@ -222,7 +223,7 @@ impl Forwards {
     }
 
     /// Forwards bytes to the Pod, with backpressure. `None` if the client is gone.
-    async fn give(&mut self, id: u32, bytes: Bytes) -> Option<()> {
+    async fn send_to_pod(&mut self, id: u32, bytes: Bytes) -> Option<()> {
         let Some((lane, _)) = self.lanes.get(&id) else { return Some(()) };
         tokio::select! {
             // Data for a closed connection is dropped.
@@ -284,13 +285,13 @@ impl Tunnel {
         Ok(())
     }
 
-    /// `None` if the client is gone.
+    /// Handles a SPDY frame. Returns `None` if the client is gone.
     async fn handle(&mut self, forwards: &mut Forwards, frame: Frame) -> Option<()> {
         match frame {
             Frame::Open { stream, headers, .. } => self.open(forwards, stream, &headers).await,
             Frame::Data { stream, bytes, last } => {
                 if !bytes.is_empty() {
-                    forwards.give(stream, bytes).await?;
+                    forwards.send_to_pod(stream, bytes).await?;
                 }
                 if last {
                     forwards.finish(stream);
@@ -354,7 +355,7 @@ async fn by_channels(
         }
         let Some(bytes) = channels::decode(encoding, &message.into_data()) else { continue };
         if let Some(channel) = bytes.first().copied().filter(|_| bytes.len() > 1)
-            && forwards.give(channel.into(), bytes.slice(1..)).await.is_none()
+            && forwards.send_to_pod(channel.into(), bytes.slice(1..)).await.is_none()
         {
             return Ok(());
         }

@@ -44,25 +44,21 @@ impl Client {
     }
 }
 
-/// Exec or attach.
 #[derive(Clone, Debug)]
 enum Work {
     /// Run this command.
     Exec(Vec<String>),
-    /// Attach to the running process.
     Attach,
 }
 
 /// The parameters of a session.
 #[derive(Clone, Debug)]
 struct Plan {
-    /// The container's id.
     container: String,
     work: Work,
     streams: StreamOptions,
 }
 
-/// Serves a command.
 pub(super) fn exec(
     inner: &Arc<Inner>,
     request: &mut http::Request<Incoming>,
@@ -73,7 +69,6 @@ pub(super) fn exec(
     begin(inner, request, Plan { container: container_id, work: Work::Exec(cmd), streams })
 }
 
-/// Serves an attachment.
 pub(super) fn attach(
     inner: &Arc<Inner>,
     request: &mut http::Request<Incoming>,
@@ -118,7 +113,7 @@ async fn serve(inner: Arc<Inner>, plan: Plan, protocol: Protocol, socket: Socket
             if client.send(first, &[]).await.is_none() {
                 return;
             }
-            match converse(session, &work, streams, protocol, &client, &mut source).await {
+            match relay_session(session, &work, streams, protocol, &client, &mut source).await {
                 Some(status) => status,
                 None => return,
             }
@@ -153,7 +148,7 @@ fn open(inner: &Inner, plan: &Plan) -> Result<Session, String> {
 }
 
 /// Relays a session's streams, and returns its `Status`; `None` if the client is gone.
-async fn converse(
+async fn relay_session(
     mut session: Session,
     work: &Work,
     streams: StreamOptions,
@@ -232,7 +227,7 @@ async fn listen(
     None
 }
 
-/// Pings a client that is not being read, and returns when it is gone.
+/// Pings the client while its input is not being read, and returns when it has disconnected.
 pub(super) async fn stalled(sink: &Sink) {
     loop {
         tokio::time::sleep(STALLED).await;
@@ -250,7 +245,6 @@ fn resize(session: &Session, columns: u16, rows: u16) {
     }
 }
 
-/// Waits for a command's end.
 pub(crate) async fn exit_code(control: OwnedFd) -> Result<i32, Error> {
     let failed = |error| Error::Io("exec".into(), error);
     let control = UnixStream::from_std(control.into()).map_err(failed)?;

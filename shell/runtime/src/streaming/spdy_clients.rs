@@ -202,7 +202,7 @@ struct Listener<'a> {
     to_server: SplitSink<Socket, Message>,
     reader: Reader,
     writer: Writer,
-    /// By their channels.
+    /// The SPDY stream IDs, by channel number.
     streams: BTreeMap<u8, u32>,
 }
 

@@ -32,13 +32,14 @@ pub(super) fn enable(root: &Path, group: &Path) -> io::Result<()> {
     if wanted.iter().all(|name| enabled.contains(name)) {
         return Ok(());
     }
-    // The machine's root cgroup has no type.
+    // Only the machine's root cgroup lacks `cgroup.type`.
     let type_file = group.join("cgroup.type");
     if group != root || !type_file.exists() {
         return write(group, '+', &wanted);
     }
     if words(&type_file)? == ["domain", "threaded"] {
-        // `cpu` or `pids` was enabled beside processes; no child takes one until that is undone.
+        // `cpu` or `pids` was enabled while the cgroup had processes. No process can join a child
+        // until they are disabled again.
         write(group, '-', &enabled)?;
     }
     for _ in 1..MAX_PASSES {

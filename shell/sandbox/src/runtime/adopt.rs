@@ -26,7 +26,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Loads a sandbox again whose shim has answered or died late. Returns whether it is loaded.
+    /// Retries adopting a sandbox whose shim has finally answered or died. Returns whether it is
+    /// adopted.
     fn adopt_late(&self, id: &str) -> bool {
         let is_late = self.lock().unreadable.contains_key(id);
         if is_late {
@@ -80,7 +81,7 @@ impl Inner {
         let gone = |id: &String| !running.iter().any(|container| container.id == *id);
         for id in self.containers_of(sandbox).into_iter().filter(gone) {
             let folder = self.sandbox_dir(sandbox).container(&id);
-            // Without that file it may be starting right now.
+            // Without `exit.json`, the container may still be starting.
             if folder.exit().exists() {
                 self.note_recorded_exit(&id, &folder);
             }
@@ -88,8 +89,8 @@ impl Inner {
         self.lock().unreadable.remove(sandbox);
     }
 
-    /// Records the exit of a container that does not run. One that was ever started never counts as
-    /// created again, even if its files are unreadable: it would run twice.
+    /// Records the exit of a container that is not running. A container that was ever started never
+    /// returns to the created state, even if its files are unreadable: it would run twice.
     pub(super) fn note_recorded_exit(&self, id: &str, folder: &ContainerDir) {
         if !folder.exit().exists() && !folder.running().exists() {
             return;
@@ -108,7 +109,7 @@ impl Inner {
 /// The records of a sandbox and its containers; `None` if its creation was interrupted.
 fn read(dir: &SandboxDir) -> io::Result<Option<Records>> {
     let Some(record) = state::read_record(&dir.record(), SandboxRecord::from_json)? else {
-        // The record is written before the shim starts, so this one was lost.
+        // `sandbox.json` is written before the shim starts, so it must have been lost.
         let lost = io::Error::new(io::ErrorKind::InvalidData, "sandbox.json is missing");
         return if dir.container_ids().is_empty() { Ok(None) } else { Err(lost) };
     };

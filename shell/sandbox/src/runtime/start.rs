@@ -40,7 +40,8 @@ impl Runtime {
             reason: "StartError".into(),
             message: error.to_string(),
         };
-        // For the next kubelet. The shim records no exit of a process that it did not fork.
+        // Record the exit for the next kubelet: the shim records none if it never forked the
+        // process.
         let file = self.inner.container_dir(id)?.exit();
         if !file.exists()
             && let Err(error) = state::write(&file, &exit)

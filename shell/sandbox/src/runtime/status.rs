@@ -18,7 +18,7 @@ impl Runtime {
     #[must_use]
     pub fn list_containers(&self, filter: &cri::ContainerFilter) -> Vec<cri::Container> {
         let state = self.inner.lock();
-        // Each sync of a Pod lists its containers, so the others must not be copied.
+        // Filter before cloning: every Pod sync makes this call.
         let matching = state.containers.values().filter(|Container { sandbox, status, .. }| {
             filter.matches(&status.id, sandbox, status.state, &status.labels)
         });

@@ -48,7 +48,7 @@ impl Inner {
     pub(crate) fn retain_unreadable(&self, id: &str, cause: &io::Error) {
         let dir = self.sandbox_dir(id);
         if protocol::connect(&dir.0).is_err_and(|error| protocol::is_gone(&error))
-            && state::is_nonsense(cause)
+            && state::is_corrupt(cause)
         {
             return self.set_aside(id, &dir, cause);
         }

@@ -17,11 +17,11 @@ use crate::protocol::{AtEnd, Reply};
 /// The size of a pipe after its container has exited: the default maximum for any user.
 const WIDE: usize = 1 << 20;
 
-/// One stream of one attachment.
+/// The pipe that carries one output stream to an attached client.
 pub(super) struct Tap {
     client: ClientId,
     fd: OwnedFd,
-    /// What did not fit into the pipe.
+    /// The backlog that did not fit into the pipe.
     behind: Vec<u8>,
     /// Its epoll token, while it has a backlog.
     source: Option<u64>,
@@ -29,7 +29,7 @@ pub(super) struct Tap {
 
 impl Tap {
     /// Writes bytes, or buffers them while the pipe is full.
-    pub(super) fn give(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn write_or_buffer(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.behind.extend_from_slice(bytes);
         self.flush()
     }
@@ -92,8 +92,8 @@ impl Shim {
             for output in container.outputs.iter_mut().flatten() {
                 output.taps.retain(|tap| tap.client != client);
             }
-            self.arrange(&id, 0);
-            self.arrange(&id, 1);
+            self.update_polling(&id, 0);
+            self.update_polling(&id, 1);
         }
     }
 
@@ -103,11 +103,11 @@ impl Shim {
         if let Some(output) = &mut container.outputs[stream] {
             output.taps.retain_mut(|tap| tap.flush().is_ok());
         }
-        self.arrange(id, stream);
+        self.update_polling(id, stream);
     }
 
     /// Polls the full pipes, and the container's stream only if none is full.
-    pub(super) fn arrange(&mut self, id: &str, stream: usize) {
+    pub(super) fn update_polling(&mut self, id: &str, stream: usize) {
         let Shim { containers, sources, epoll, next_source, .. } = self;
         let output = containers.get_mut(id).and_then(|c| c.outputs[stream].as_mut());
         if output.as_ref().is_some_and(|output| output.taps.is_empty() && !output.paused) {

@@ -42,15 +42,15 @@ pub(super) enum ChildMessage {
     Failed(String),
     /// Passes a terminal's master.
     Terminal,
-    /// This PID continues in the child's place; its pidfd is passed with the message.
+    /// The PID of the sibling that takes over from the child; its pidfd is passed with the message.
     Successor(i32),
 }
 
 /// How a child enters its container, in runc's terms.
 pub(super) enum InitType<'a> {
-    /// It builds the container.
+    /// Creates the container.
     Standard { dir: &'a ContainerDir, spec: &'a ContainerSpec, hierarchies: &'a Hierarchies },
-    /// It joins a running one, by a pidfd of its first process.
+    /// Joins a running container, by a pidfd of its first process.
     Setns { container: BorrowedFd<'a> },
 }
 
@@ -67,7 +67,7 @@ impl InitType<'_> {
 pub(super) struct Processes<'a> {
     /// A pidfd of one of its processes.
     pub(super) member: BorrowedFd<'a>,
-    /// Where its procfs is mounted, for a root that is still to be built.
+    /// Where the namespace's procfs is mounted, if a new root file system needs it.
     pub(super) proc: Option<std::path::PathBuf>,
 }
 
@@ -149,7 +149,7 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
     join(task)?;
     drop_privileges(process, &identity)?;
     if task.processes.is_some() {
-        succeed(socket)?;
+        fork_successor(socket)?;
     }
     lead_session(process.stdio)?;
     die_with_the_shim(socket)?;
@@ -161,7 +161,8 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
     Ok(program)
 }
 
-/// Consumes the file: it is the node's, and must be closed before a container can see this process.
+/// Writes `user.json` and closes it: a host file must not be open once a container can see this
+/// process.
 fn record_user(mut file: fs::File, identity: &Identity) -> std::io::Result<()> {
     let Identity { uid, gid, groups, .. } = identity.clone();
     file.write_all(&serde_json::to_vec(&UserRecord { uid, gid, groups })?)
@@ -192,14 +193,15 @@ fn join(task: &Task<'_>) -> Result<(), Failure> {
     let Some(users) = task.users else { return Ok(()) };
     sys::setns(users.namespace, libc::CLONE_NEWUSER).doing(|| "join the user namespace".into())?;
     match task.init_type {
-        // Its root user can then add mounts, but not remove the existing ones.
+        // In a new mount namespace, the container's root user can add mounts but not remove
+        // existing ones.
         InitType::Standard { .. } => sys::unshare(libc::CLONE_NEWNS).doing(|| "own mounts".into()),
         InitType::Setns { .. } => Ok(()),
     }
 }
 
-/// Forks a sibling in the joined PID namespace, which continues, and exits.
-fn succeed(socket: &OwnedFd) -> Result<(), Failure> {
+/// Forks a sibling into the joined PID namespace. The sibling continues, and this process exits.
+fn fork_successor(socket: &OwnedFd) -> Result<(), Failure> {
     sys::close_from(3, &[socket.as_fd()]);
     let (gate, key) =
         rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).doing(|| "pipe".into())?;
@@ -222,9 +224,9 @@ fn succeed(socket: &OwnedFd) -> Result<(), Failure> {
     }
 }
 
-/// Asks for SIGKILL when the shim dies, and makes sure that it has not died already.
+/// Sets the parent-death signal to SIGKILL, and checks that the shim has not died already.
 ///
-/// Asked again after the change of user, which the kernel lets forget it, and by a sibling.
+/// Must be repeated after a change of user, which clears the setting, and in a forked sibling.
 fn die_with_the_shim(socket: &OwnedFd) -> Result<(), Failure> {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0)
@@ -276,9 +278,9 @@ fn take_streams(
     Ok(())
 }
 
-/// Opens a pseudo-terminal of the container, gives its master to the shim.
+/// Opens a pseudo-terminal in the container, and sends its master to the shim.
 ///
-/// Whatever lies at /dev/ptmx may be the container's work: it is used if it is a multiplexer.
+/// The container may have replaced /dev/ptmx, so the file is used only if it is the multiplexer.
 fn open_terminal(socket: &OwnedFd) -> Result<[OwnedFd; 3], Failure> {
     use rustix::pty::{OpenptFlags, grantpt, ioctl_tiocgptpeer, unlockpt};
     let open = || -> std::io::Result<[OwnedFd; 3]> {
@@ -314,7 +316,7 @@ fn open_own(path: &str, flags: OFlags) -> Result<OwnedFd, Errno> {
     beneath::resolve(CWD, path, flags, ResolveFlags::NO_MAGICLINKS)
 }
 
-/// Reads an account file of the container, if it is regular, up to a limit.
+/// Reads the container's /etc/passwd or /etc/group, up to a limit and only if it is a regular file.
 fn read_accounts(path: &str, open: impl Fn(&str, OFlags) -> Result<OwnedFd, Errno>) -> String {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let Ok(file) = open(path, flags).map(fs::File::from) else { return String::new() };

@@ -44,14 +44,14 @@ struct Setup {
     socket: OwnedFd,
     source: u64,
     client: ClientId,
-    /// Whether its final process has started, which others can see and may have taken over. Its
-    /// messages may then be shown, but are never acted on.
+    /// Whether the final process has started. A container can see it and may have taken it over, so
+    /// its messages may be displayed but are never acted on.
     in_sight: bool,
 }
 
 /// Whether a starting child sent a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Heard {
+pub(super) enum Progress {
     Something,
     Nothing,
 }
@@ -233,7 +233,7 @@ impl Shim {
             container.outputs[stream] = None;
             self.sources.remove(&source);
         }
-        self.arrange(id, stream);
+        self.update_polling(id, stream);
     }
 
     fn setup_of(&mut self, starting: &Starting) -> Option<&mut Setup> {
@@ -245,24 +245,24 @@ impl Shim {
 
     /// Reads a starting child's next message, if any; EOF means that the program runs. Never
     /// blocks, since others may stop the child (SIGSTOP).
-    pub(super) fn settle(&mut self, source: u64, starting: &Starting) -> Heard {
+    pub(super) fn read_child_message(&mut self, source: u64, starting: &Starting) -> Progress {
         let Some(Setup { socket, in_sight, .. }) = self.setup_of(starting) else {
-            return Heard::Nothing;
+            return Progress::Nothing;
         };
         match protocol::receive_now::<ChildMessage>(socket) {
-            Err(error) if error.kind() == ErrorKind::WouldBlock => return Heard::Nothing,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return Progress::Nothing,
             Ok(Some((ChildMessage::Failed(why), _))) => self.note_failure(starting, why),
             Ok(Some(_)) if *in_sight => {}
             Ok(Some((ChildMessage::Terminal, mut fds))) => self.store_terminal(starting, fds.pop()),
             Ok(Some((ChildMessage::Successor(pid), mut fds))) => {
                 *in_sight = true;
                 if let Some(pidfd) = fds.pop() {
-                    self.succeed(starting, Forked { pid, pidfd });
+                    self.replace_with_successor(starting, Forked { pid, pidfd });
                 }
             }
             Ok(None) | Err(_) => self.end_setup(source, starting),
         }
-        Heard::Something
+        Progress::Something
     }
 
     fn end_setup(&mut self, source: u64, starting: &Starting) {
@@ -274,7 +274,7 @@ impl Shim {
     }
 
     /// Replaces a child with its successor. A pending kill carries over.
-    fn succeed(&mut self, starting: &Starting, process: Forked) {
+    fn replace_with_successor(&mut self, starting: &Starting, process: Forked) {
         let pid = process.pid;
         let unwanted = match starting {
             Starting::Container(id) => {
@@ -449,7 +449,7 @@ impl Shim {
     /// successor may hold the other end. Returns whether it has a successor.
     fn has_successor(&mut self, starting: &Starting, ended: &Reaped) -> bool {
         while let Some(source) = self.setup_of(starting).map(|setup| setup.source) {
-            if self.settle(source, starting) == Heard::Nothing {
+            if self.read_child_message(source, starting) == Progress::Nothing {
                 self.end_setup(source, starting);
             }
             let process = match starting {
@@ -563,7 +563,7 @@ pub(super) fn hang_up(hierarchies: &Hierarchies, exec: &Exec) {
 
 /// Kills an unreaped process and its process group.
 pub(super) fn kill_session(pid: i32) {
-    // It may not lead a group yet.
+    // The process may not be a group leader yet.
     let _ = sys::kill(-pid, libc::SIGKILL);
     let _ = sys::kill(pid, libc::SIGKILL);
 }
@@ -637,7 +637,8 @@ mod tests {
         let (mut shim, theirs) = with_silent_exec(&dir);
         let (done, late) = patience(theirs);
         let source = shim.execs[&1].setup.as_ref().unwrap().source;
-        // As after an event whose message was taken when the child before this one was reaped.
+        // Simulates a stale epoll event, whose message was already read while reaping another
+        // child.
         shim.handle(source);
         assert!(shim.execs[&1].setup.is_some(), "it is still starting");
         let ended = Reaped { pid: shim.execs[&1].process.pid, code: 0 };

@@ -85,7 +85,7 @@ impl Output {
                 let time = rfc3339_nanos(state::now());
                 self.stream.feed(&buffer[..count], &time, &mut lines);
                 log.write(&lines);
-                self.taps.retain_mut(|tap| tap.give(&buffer[..count]).is_ok());
+                self.taps.retain_mut(|tap| tap.write_or_buffer(&buffer[..count]).is_ok());
                 More::Later
             }
             Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => More::Later,

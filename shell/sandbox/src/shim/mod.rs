@@ -30,7 +30,6 @@ use crate::sys::{self, Forked};
 use containers::{Container, Exec};
 use rootfs::{Doing, Failure};
 
-/// The source of an epoll event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Source {
     Listener,
@@ -51,7 +50,6 @@ enum Source {
     Setup(Starting),
 }
 
-/// Which process is starting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Starting {
     Container(String),
@@ -71,7 +69,7 @@ struct Shim {
     clients: BTreeMap<ClientId, OwnedFd>,
     subscribers: Vec<ClientId>,
     containers: BTreeMap<String, Container>,
-    /// By a separate ID, since an exec's PID changes while it starts.
+    /// Keyed by a separate ID, since an exec's PID changes while it starts.
     execs: BTreeMap<u64, Exec>,
     next_exec: u64,
     /// First process of the shared process namespace.
@@ -100,14 +98,14 @@ pub fn shim_main(args: &[String]) -> ExitCode {
     };
     let told = io::stdout().write_all(word.as_bytes()).and_then(|()| io::stdout().flush());
     let (Ok(shim), Ok(())) = (started, told) else { return ExitCode::FAILURE };
-    match let_go_of_the_agent().and_then(|()| shim.run()) {
+    match detach_from_agent().and_then(|()| shim.run()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }
 }
 
 /// Detaches from the agent, so that the shim survives its death.
-fn let_go_of_the_agent() -> io::Result<()> {
+fn detach_from_agent() -> io::Result<()> {
     let null = fs::OpenOptions::new().read(true).write(true).open("/dev/null")?;
     for number in 0..=2 {
         sys::dup_to(null.as_fd(), number)?;
@@ -116,7 +114,7 @@ fn let_go_of_the_agent() -> io::Result<()> {
 }
 
 fn start(dir: SandboxDir, agent: &str) -> Result<Shim, Failure> {
-    // Die with the agent until it has been told of success: it would not know of the shim.
+    // Die with the agent until success is reported: before that, no agent knows of this shim.
     sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0).doing(|| "prctl".into())?;
     let parent = rustix::process::getppid().map_or(0, |pid| pid.as_raw_nonzero().get());
     if parent.to_string() != agent {
@@ -203,13 +201,13 @@ impl Shim {
         match self.sources.get(&id).cloned() {
             Some(Source::Listener) => self.accept(),
             Some(Source::Signals) => self.reap(),
-            Some(Source::Client) => self.hear(id),
+            Some(Source::Client) => self.read_request(id),
             Some(Source::Output { container, stream }) => self.pump(id, &container, stream),
             Some(Source::Tap { container, stream }) => self.tap_ready(&container, stream),
             Some(Source::Setup(starting)) => {
-                self.settle(id, &starting);
+                self.read_child_message(id, &starting);
             }
-            // Its source was dropped while handling an earlier event of the same batch.
+            // The event's source was removed while handling an earlier event of the same batch.
             None => {}
         }
     }
@@ -224,7 +222,7 @@ impl Shim {
     }
 
     /// Reads one request from a connection, or its EOF.
-    fn hear(&mut self, client: ClientId) {
+    fn read_request(&mut self, client: ClientId) {
         let Some(socket) = self.clients.get(&client) else { return };
         match protocol::receive_request(socket) {
             Ok(Some((value, fds))) => match serde_json::from_value(value) {

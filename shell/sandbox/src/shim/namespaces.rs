@@ -23,7 +23,8 @@ use crate::sys::{self, Forked};
 /// Size of a Pod's /dev/shm, as with containerd.
 const SHM_SIZE: &str = "mode=1777,size=65536k";
 
-/// Makes or joins everything but the shared process namespace; the Pod's own users, if it has some.
+/// Creates or joins the sandbox's namespaces, except a shared PID namespace. Returns the Pod's user
+/// namespace, if it has one.
 pub(super) fn enter(spec: &SandboxSpec, shm: &Path) -> Result<Option<OwnedFd>, Failure> {
     let mut fresh = 0;
     if spec.network == NetworkNs::New {
@@ -36,7 +37,7 @@ pub(super) fn enter(spec: &SandboxSpec, shm: &Path) -> Result<Option<OwnedFd>, F
         fresh |= libc::CLONE_NEWUTS;
     }
     let users = match spec.users {
-        Some(range) => Some(own_users(range, fresh)?),
+        Some(range) => Some(create_user_namespace(range, fresh)?),
         None => sys::unshare(fresh).doing(|| "new namespaces".into()).map(|()| None)?,
     };
     if let NetworkNs::Path(path) = &spec.network {
@@ -54,21 +55,22 @@ pub(super) fn enter(spec: &SandboxSpec, shm: &Path) -> Result<Option<OwnedFd>, F
         set_sysctl(path, value).doing(|| format!("sysctl {}", path.replace('/', ".")))?;
     }
     if let Some(offsets) = spec.time_offsets {
-        own_clocks(offsets).doing(|| "new time namespace".into())?;
+        create_time_namespace(offsets).doing(|| "new time namespace".into())?;
     }
     Ok(users)
 }
 
-/// A time namespace for all that this process forks; the kernel takes offsets until the first.
-fn own_clocks(TimeOffsets { monotonic, boottime }: TimeOffsets) -> std::io::Result<()> {
+/// Creates a time namespace for this process's children. The offsets can be set only before the
+/// first fork.
+fn create_time_namespace(TimeOffsets { monotonic, boottime }: TimeOffsets) -> std::io::Result<()> {
     sys::unshare(libc::CLONE_NEWTIME)?;
     let offsets = format!("monotonic {monotonic} 0\nboottime {boottime} 0\n");
     fs::write("/proc/self/timens_offsets", offsets)
 }
 
-/// A user namespace for a range of the node's ids, and others that belong to it, which this process
-/// joins: their administrator is the root of the new one.
-fn own_users(range: IdRange, others: i32) -> Result<OwnedFd, Failure> {
+/// Creates a user namespace for a range of host IDs, and the `others` namespaces owned by it, so
+/// that its root user administers them. This process joins only the `others`.
+fn create_user_namespace(range: IdRange, others: i32) -> Result<OwnedFd, Failure> {
     let doing = || "new user namespace".to_string();
     let flags = u64::try_from(others | libc::CLONE_NEWUSER).expect("flags are not negative");
     let Some(holder) = sys::fork(flags).doing(doing)? else {
@@ -93,7 +95,7 @@ fn own_users(range: IdRange, others: i32) -> Result<OwnedFd, Failure> {
     users
 }
 
-/// Mounts the Pod's /dev/shm, which belongs to the root of its users.
+/// Mounts the Pod's /dev/shm, owned by the root user of the Pod's user namespace.
 fn mount_shm(shm: &Path, spec: &SandboxSpec) -> Result<(), Failure> {
     let owner = spec.users.map_or(0, |range| range.first);
     fs::create_dir_all(shm).doing(|| "make shm".into())?;
@@ -107,7 +109,7 @@ fn mount_shm(shm: &Path, spec: &SandboxSpec) -> Result<(), Failure> {
     rustix::mount::mount("shm", shm, "tmpfs", flags, &*options).doing(|| "mount shm".into())
 }
 
-/// Writes a kernel parameter, which is a file of procfs below /proc/sys and nothing else.
+/// Writes a sysctl. The target must be a procfs file below /proc/sys.
 fn set_sysctl(path: &str, value: &str) -> std::io::Result<()> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let all = rustix::fs::open("/proc/sys", flags, Mode::empty())?;
@@ -119,17 +121,16 @@ fn set_sysctl(path: &str, value: &str) -> std::io::Result<()> {
     std::io::Write::write_all(&mut fs::File::from(file), value.as_bytes())
 }
 
-/// The first process of the process namespace that the containers of a Pod share, which they see at
-/// the folder `proc`.
+/// Starts PID 1 of the Pod's shared PID namespace, and mounts that namespace's procfs at `proc`.
 ///
-/// It is there to be the first. Containers see it too, so it has nothing that they could take:
-/// no root but an empty folder, no open file, no capability, no call that theirs do not have.
+/// Containers can see this process, so it keeps nothing of use to them: it has an empty root, no
+/// open files, no capabilities, and no system calls beyond theirs.
 pub(super) fn start_init(proc: &Path) -> Result<Forked, Failure> {
     fs::create_dir_all(proc).doing(|| "make proc".into())?;
     let (ours, theirs) = protocol::pair().doing(|| "socket".into())?;
     if let Some(forked) = sys::fork(sys::NEWPID).doing(|| "new PID namespace".into())? {
         drop(theirs);
-        // Its end of the socket is closed when it is ready.
+        // The child closes its end of the socket when it is ready.
         return match protocol::receive::<Failure>(&ours) {
             Ok(None) => Ok(forked),
             Ok(Some((why, _))) => Err(why),
@@ -139,7 +140,7 @@ pub(super) fn start_init(proc: &Path) -> Result<Forked, Failure> {
     let _ = sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0);
     sys::reset_signals();
     sys::close_from(0, &[theirs.as_fd()]);
-    if let Err(why) = rootfs::seclude(proc).and_then(|()| disarm()) {
+    if let Err(why) = rootfs::enter_empty_root(proc).and_then(|()| drop_all_privileges()) {
         let _ = protocol::send(&theirs, &why, &[]);
         sys::exit_now(1);
     }
@@ -147,8 +148,8 @@ pub(super) fn start_init(proc: &Path) -> Result<Forked, Failure> {
     sys::adopt_orphans()
 }
 
-/// Gives up every right.
-fn disarm() -> Result<(), Failure> {
+/// Drops all privileges.
+fn drop_all_privileges() -> Result<(), Failure> {
     drop_bounds(0);
     sys::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0).doing(|| "no_new_privs".into())?;
     sys::set_capabilities(0, 0).doing(|| "set capabilities".into())?;

@@ -49,9 +49,9 @@ impl<T, E: std::fmt::Display> Doing<T> for Result<T, E> {
     }
 }
 
-/// Builds the root of a container and makes it this process's.
+/// Builds a container's root file system and pivots into it.
 ///
-/// `proc` is what to mount at /proc, unless that is this process's own namespace.
+/// `proc` is the procfs to mount at /proc; `None` for that of this process's PID namespace.
 pub(super) fn enter(
     dir: &ContainerDir,
     spec: &ContainerSpec,
@@ -60,7 +60,7 @@ pub(super) fn enter(
     users: Option<Users<'_>>,
 ) -> Result<(), Failure> {
     sys::clear_umask();
-    // Opened before this namespace leaves the node's peer groups, which slaves must still find.
+    // Open the sources before this namespace leaves the node's peer groups: slave mounts need them.
     let shm = dir.sandbox().shm();
     let source = |mount| open_source(mount, &shm, users);
     let mut sources = spec.mounts.iter().map(source).collect::<Result<Vec<_>, _>>()?;
@@ -108,7 +108,7 @@ pub(super) fn enter(
     hooks::run(&spec.hooks, container, &point)?;
     sys::clear_umask();
     spec.masked_paths.iter().try_for_each(|path| root.mask(path, &null))?;
-    spec.readonly_paths.iter().try_for_each(|path| root.freeze(path))?;
+    spec.readonly_paths.iter().try_for_each(|path| root.make_read_only(path))?;
     root.pivot()?;
     if spec.readonly_rootfs {
         let top = rustix::fs::open("/", flags, Mode::empty()).doing(|| "open /".into())?;
@@ -141,7 +141,7 @@ fn null_device() -> Result<OwnedFd, Failure> {
 
 /// Gives this process an empty read-only root, and mounts its namespace's procfs at `proc` on the
 /// node, for later containers.
-pub(super) fn seclude(proc: &Path) -> Result<(), Failure> {
+pub(super) fn enter_empty_root(proc: &Path) -> Result<(), Failure> {
     let mount = |fs: &OwnedFd| {
         let point = rustix::fs::open(proc, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         attach(fs, &point)
@@ -184,10 +184,10 @@ pub(super) fn is_on_proc(fd: impl AsFd) -> Result<bool, Errno> {
     Ok(rustix::fs::fstatfs(fd)?.f_type == rustix::fs::PROC_SUPER_MAGIC)
 }
 
-/// A detached copy of the host path of a bind mount; the path is made when missing.
+/// A detached clone of a bind mount's host path, which is created if missing.
 ///
-/// The Pod's own `shm` belongs to its users already, and tmpfs takes no id-mapped mount before
-/// Linux 6.3.
+/// The Pod's `shm` is not ID-mapped: it already has the right owner, and tmpfs supports ID-mapped
+/// mounts only since Linux 6.3.
 fn open_source(
     mount: &MountSpec,
     shm: &Path,
@@ -261,7 +261,7 @@ fn open_image(
 ) -> Result<OwnedFd, Failure> {
     let mut layers = own_layers(point, rootfs, users)?;
     if label.is_some() {
-        // One layer alone would keep the context that it has on the node.
+        // A single layer would be bind-mounted, and keep its SELinux context from the node.
         let empty = point.with_extension("empty");
         fs::create_dir_all(&empty).doing(|| "make a layer".into())?;
         layers.push(empty.to_string_lossy().into_owned());
@@ -356,7 +356,7 @@ enum Links {
 }
 
 impl Root<'_> {
-    /// A file system that is not attached yet, with the container's context where it can have one.
+    /// A new detached file system, with the container's SELinux context if it supports one.
     fn new_fs(
         &self,
         fs_type: &str,
@@ -424,7 +424,7 @@ impl Root<'_> {
             (MountKind::Fs { .. }, Some(tree)) => {
                 sys::mount_setattr(tree.as_fd(), attributes.bits().into(), 0, Recursion::Top)
                     .doing(|| "attributes".into())?;
-                self.fence(path, &tree)
+                self.mount_standard_fs(path, &tree)
             }
             (MountKind::Fs { fs_type, data }, None) => {
                 let data = self.owned(fs_type, data);
@@ -434,7 +434,7 @@ impl Root<'_> {
                     let owned = [".", "ptmx"].iter().try_for_each(|name| self.own(&fs, name));
                     owned.doing(|| "chown devpts".into())?;
                 }
-                self.fence(path, &fs)
+                self.mount_standard_fs(path, &fs)
             }
             (MountKind::Cgroup, _) => self.cgroups(path, attributes, groups),
             (MountKind::Volume, _) => self.volume(path, volume),
@@ -459,7 +459,7 @@ impl Root<'_> {
 
     /// Mounts a standard file system. Its mount point may not involve a symlink, so that later
     /// masks apply to it.
-    fn fence(&self, path: &str, fs: &OwnedFd) -> Result<(), Failure> {
+    fn mount_standard_fs(&self, path: &str, fs: &OwnedFd) -> Result<(), Failure> {
         self.make_dir(path).doing(|| "target".into())?;
         let target = self.find(path, OFlags::PATH | OFlags::DIRECTORY, Links::Refused);
         self.attach(fs, &target.doing(|| "target".into())?).doing(|| "attach".into())
@@ -532,7 +532,7 @@ impl Root<'_> {
             let tree = clone_tree(CWD, &dir.to_string_lossy()).doing(|| format!("open {name}"))?;
             self.bind(&format!("{path}/{name}"), &tree, attributes, Recursion::Top)
                 .doing(|| format!("bind {name}"))?;
-            // `cpu` and `cpuacct` lead to `cpu,cpuacct`.
+            // Symlinks such as `cpu` and `cpuacct` point to `cpu,cpuacct`.
             for controller in name.split(',').filter(|controller| controller != name) {
                 rustix::fs::symlinkat(name, &fs, controller)
                     .doing(|| format!("link {controller}"))?;
@@ -559,7 +559,7 @@ impl Root<'_> {
     }
 
     /// Opens a path to mask or make read-only; `None` if it is missing.
-    fn fenced(&self, path: &str) -> Result<Option<OwnedFd>, Failure> {
+    fn open_mask_target(&self, path: &str) -> Result<Option<OwnedFd>, Failure> {
         let is_kernel_path = ["/proc", "/sys"].iter().any(|dir| Path::new(path).starts_with(dir));
         let links = if is_kernel_path { Links::Refused } else { Links::Followed };
         match self.find(path, OFlags::PATH, links) {
@@ -571,7 +571,7 @@ impl Root<'_> {
 
     /// Masks a path with an empty directory or the node's null device.
     fn mask(&self, path: &str, null: &OwnedFd) -> Result<(), Failure> {
-        let Some(target) = self.fenced(path)? else { return Ok(()) };
+        let Some(target) = self.open_mask_target(path)? else { return Ok(()) };
         let stat = rustix::fs::fstat(&target).doing(|| format!("mask {path}"))?;
         let cover = if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
             self.new_fs("tmpfs", "nr_inodes=2", MountAttrFlags::MOUNT_ATTR_RDONLY)
@@ -587,8 +587,8 @@ impl Root<'_> {
     }
 
     /// Makes a path read-only.
-    fn freeze(&self, path: &str) -> Result<(), Failure> {
-        let Some(target) = self.fenced(path)? else { return Ok(()) };
+    fn make_read_only(&self, path: &str) -> Result<(), Failure> {
+        let Some(target) = self.open_mask_target(path)? else { return Ok(()) };
         let attach_frozen = || -> Result<(), std::io::Error> {
             let tree = clone_tree(target.as_fd(), "")?;
             let readonly = u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits());
@@ -632,7 +632,7 @@ fn fd_path(fd: &OwnedFd) -> PathBuf {
     format!("/proc/self/fd/{}", fd.as_raw_fd()).into()
 }
 
-/// Parent and last part of a path.
+/// Splits a path into its parent and its last component.
 fn split(path: &str) -> (&str, &str) {
     path.trim_end_matches('/').rsplit_once('/').unwrap_or(("", path))
 }

@@ -1,5 +1,5 @@
-//! A runtime in a folder of its own, a root file system with the probe, and the check that
-//! nothing of it is left.
+//! Test support: a runtime in a temporary directory, a root file system with the probe program, and
+//! a check for leftovers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -67,7 +67,6 @@ impl World {
         world.opened()
     }
 
-    /// The instance in a directory.
     pub(crate) fn at(dir: Folder) -> World {
         let name = dir.path().file_name().unwrap().to_str().unwrap().to_string();
         World { dir, runtime: None, events: None, name, selinux: false, state: "state".into() }
@@ -172,7 +171,6 @@ impl World {
         self.runtime().create_container(request)
     }
 
-    /// Creates and starts.
     pub(crate) fn start(&self, sandbox: &str, config: &ContainerConfig) -> String {
         let id = self.create(sandbox, config);
         self.runtime().start_container(&id).unwrap();
@@ -197,7 +195,7 @@ impl World {
         }
     }
 
-    /// Runs a container to its end; its status and what it wrote to standard output.
+    /// Runs a container to completion, and returns its status and standard output.
     pub(crate) fn run(&self, sandbox: &str, config: &ContainerConfig) -> (ContainerStatus, String) {
         self.run_created(&self.create(sandbox, config))
     }
@@ -225,7 +223,7 @@ impl World {
         self.assert_clean();
     }
 
-    /// Nothing of this instance is left: mounts, control groups, processes (and so namespaces).
+    /// Asserts that this instance left no mounts, cgroups or processes (and so no namespaces).
     pub(crate) fn assert_clean(&self) {
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
         let left: Vec<&str> = mounts.lines().filter(|line| line.contains(&self.name)).collect();
@@ -268,7 +266,6 @@ impl World {
         }
     }
 
-    /// Process id of the shim of a sandbox.
     pub(crate) fn shim_of(&self, sandbox: &str) -> i32 {
         let group = format!("{}/{sandbox}", self.group());
         Hierarchies::detect().unwrap().processes(&group)[0]
@@ -319,7 +316,7 @@ fn read(stream: &Option<std::os::fd::OwnedFd>, into: &mut Vec<u8>) {
 impl Drop for World {
     fn drop(&mut self) {
         self.close();
-        // Only after a failed test is anything there.
+        // Only a failed test leaves anything to clean up.
         let _ = knarr_sandbox::cleanup(&self.state_dir());
         let _ = Hierarchies::detect().unwrap().remove(&format!("/{}", self.name));
     }
@@ -335,7 +332,7 @@ fn dir_names(dir: &Path) -> Vec<String> {
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
-/// Groups below one named after the instance; the instance's own group is the caller's.
+/// The cgroups below the one named after the instance. That one itself belongs to the caller.
 fn groups_named(dir: &Path, name: &str, depth: u32) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -391,7 +388,7 @@ pub(crate) fn output(log: &str) -> String {
     log.lines().filter_map(line).collect()
 }
 
-/// The program that runs in the containers, built if it is not there or older than its source.
+/// The probe program that runs in the containers. It is built if missing or out of date.
 pub(crate) fn probe_program() -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/probe.c");
     let built = Path::new(env!("CARGO_TARGET_TMPDIR")).join("probe");

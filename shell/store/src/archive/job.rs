@@ -33,7 +33,8 @@ impl ArchiveJob {
         let Some(prefix) = config.renewals.map(|renewals| renewals.prefix.as_bytes()) else {
             return self.append(changes, Selection::All);
         };
-        // Eviction waits for the series that is behind. After a crash that may be either.
+        // Archive the series that lags, since eviction waits for it. After a crash it may be
+        // either.
         if changes.end() <= renewals.end() {
             self.append(changes, Selection::WithoutRenewals(prefix))?;
         }

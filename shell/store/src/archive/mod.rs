@@ -62,7 +62,7 @@ pub(crate) struct Archive {
 }
 
 impl Archive {
-    /// Opens the files of a directory whose history in memory begins after `floor`.
+    /// Opens the archive. The in-memory history begins after `floor`.
     pub(crate) fn open(
         disk: &Arc<dyn Disk>,
         identity: Identity,
@@ -91,7 +91,8 @@ impl Archive {
         self.changes.end().max(self.renewals.end()) > revision
     }
 
-    /// The oldest revision whose state can be reconstructed, if memory's history begins at the end.
+    /// The oldest revision that can be reconstructed, if the in-memory history begins at the
+    /// archive's end.
     pub(crate) fn oldest(&self) -> Option<Revision> {
         self.changes.oldest()
     }
@@ -228,8 +229,9 @@ impl Archive {
     }
 }
 
-/// The revision up to which a series omits nothing after `floor`. That is its end, unless a crash
-/// came between the appends to the two series: those renewals are then archived from the log.
+/// The revision up to which the `changes` series omits no renewal after `floor`. That is its end,
+/// unless a crash came between the appends to the two series: the missing renewals are then
+/// archived from the log.
 fn complete_until(changes: &Series, floor: Revision) -> Revision {
     let Ok(mut chunks) = changes.chunks(floor) else { return floor };
     let mut end = floor;

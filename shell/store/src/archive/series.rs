@@ -54,7 +54,7 @@ struct Files {
 #[derive(Clone, Debug)]
 struct HistoryFile {
     prefix: &'static str,
-    /// It begins after this revision.
+    /// The file begins after this revision.
     after: Revision,
     /// The time of its first change, if known.
     begins: Option<u64>,
@@ -76,7 +76,7 @@ pub(super) struct Chunk {
 }
 
 impl Series {
-    /// Opens the files of a directory whose history in memory begins after `floor`.
+    /// Opens the series. The in-memory history begins after `floor`.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
         identity: Identity,
@@ -178,7 +178,8 @@ impl Series {
         self.lock().end
     }
 
-    /// The oldest revision whose state can be reconstructed, if memory's history begins at the end.
+    /// The oldest revision that can be reconstructed, if the in-memory history begins at the
+    /// series' end.
     pub(super) fn oldest(&self) -> Option<Revision> {
         self.lock().entries.first().map(|entry| entry.after)
     }
@@ -188,7 +189,7 @@ impl Series {
         self.lock().entries.iter().map(|entry| entry.len).sum()
     }
 
-    /// Begins a series without files after a later revision. It changes nothing on disk.
+    /// Moves the start of an empty series to a later revision. Changes nothing on disk.
     pub(super) fn skip_to(&self, revision: Revision) {
         let mut files = self.lock();
         debug_assert!(files.entries.is_empty(), "a series has no gaps");
@@ -336,10 +337,10 @@ impl Series {
         }
     }
 
-    /// The chunks from the one on that has what came after `after`.
+    /// The chunks with changes after revision `after`.
     ///
     /// # Errors
-    /// [`PastError::Gone`] when they do not go back so far.
+    /// [`PastError::Gone`] if the series does not reach back that far.
     pub(super) fn chunks(&self, after: Revision) -> Result<Chunks<'_>, PastError> {
         let files = self.lock();
         let at = files.entries.partition_point(|entry| entry.after <= after);
@@ -406,7 +407,7 @@ impl HistoryFile {
         }
     }
 
-    /// The offset of a record that begins at or before the one after a revision.
+    /// The offset at which to start reading to find the changes after revision `after`.
     fn seek(&self, after: Revision) -> u64 {
         let later = self.offsets.partition_point(|(begins, _)| *begins <= after);
         self.offsets[..later].last().map_or(FILE_HEADER as u64, |entry| entry.1)

@@ -30,7 +30,7 @@ pub(crate) struct HashJob {
 }
 
 impl HashJob {
-    /// For a state that has applied the entry at `position`, and nothing after it.
+    /// The keyspace must have applied the entry at `position`, and nothing after it.
     pub(crate) fn new(keyspace: Arc<RwLock<Keyspace>>, position: Position) -> Self {
         Self { position, items: Items::without_history(keyspace) }
     }
@@ -105,7 +105,8 @@ mod tests {
         job.run().hash.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Computed from the table above, without this code. Another value needs a new group version.
+    /// Computed independently from the table in the module doc. Changing it needs a new cluster
+    /// version.
     const PINNED: &str = "c7149f31b8a0057541823a82e226074c9ccdd124688913122f04d2f6b601f04d";
 
     #[test]

@@ -20,14 +20,14 @@ const KEY: Bytes = Bytes::from_static(b"compact_rev_key");
 
 /// One server's view of the compaction protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Turn {
+struct CompactorState {
     /// The key's version when last seen.
     version: u64,
     /// etcd's revision at that time.
     revision: Revision,
 }
 
-impl Turn {
+impl CompactorState {
     /// The transaction that increments the key's version, if no other server has.
     fn bid(self) -> Txn {
         let value = Bytes::from(self.revision.0.to_string());
@@ -59,7 +59,7 @@ impl Turn {
 pub(crate) async fn run(link: Link, every: Duration) {
     // The key is outside every server's prefix.
     let link = Link { scope: Scope::everything(), ..link };
-    let mut turn = Turn::default();
+    let mut turn = CompactorState::default();
     loop {
         sleep(every).await;
         if let Err(error) = compete(&link, &mut turn).await {
@@ -68,7 +68,7 @@ pub(crate) async fn run(link: Link, every: Duration) {
     }
 }
 
-async fn compete(link: &Link, turn: &mut Turn) -> Result<(), StoreError> {
+async fn compete(link: &Link, turn: &mut CompactorState) -> Result<(), StoreError> {
     let answer = link.txn(&turn.bid()).await?;
     let (next, compact) = turn.after_round(&answer);
     *turn = next;
@@ -88,7 +88,7 @@ mod tests {
     /// round's compaction.
     fn play(servers: usize, turns: &[usize]) -> Vec<Option<u64>> {
         let mut etcd = Keyspace::new();
-        let mut known = vec![Turn::default(); servers];
+        let mut known = vec![CompactorState::default(); servers];
         let mut apply = |txn: Txn| match etcd.apply(0, &Command::Txn(txn)) {
             Ok(Answer::Txn(answer)) => answer,
             other => panic!("{other:?}"),

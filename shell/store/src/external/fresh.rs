@@ -17,7 +17,7 @@ use crate::store::{read_lock, write_lock};
 /// The maximum number of waiters that share one request to etcd.
 const TOGETHER: usize = 1024;
 
-/// The error of a request that etcd answers from behind the mirror.
+/// The error when etcd's revision is lower than the mirror's.
 pub(crate) const RESTORED: &str = "etcd was restored to an earlier revision";
 
 /// A waiter for etcd's current revision.

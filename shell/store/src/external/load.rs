@@ -30,7 +30,7 @@ pub(crate) async fn load(link: &Link) -> Result<Loaded, StoreError> {
     fresh::ask(link, Revision(0)).await?;
     loop {
         match load_once(link).await {
-            // It was compacted between two pages.
+            // The revision was compacted between two pages.
             Err(StoreError::Refused(Refusal::Compacted(_))) => {}
             done => return done,
         }

@@ -65,7 +65,7 @@ enum End {
     Broken(String),
     /// The next revision has been compacted.
     Compacted,
-    /// The member is of another cluster, which has this id.
+    /// The member belongs to another cluster, with this ID.
     Foreign(u64),
     /// etcd was restored from a snapshot.
     RolledBack,
@@ -128,8 +128,8 @@ impl Mirror {
         let checked = async {
             let answers = self.open(channel.clone()).await;
             let answers = answers.map_err(|status| End::Broken(chain(&status)))?;
-            // A member's own state needs no leader, but only a linearizable read tells a member
-            // that lags from one that was restored.
+            // A serializable read needs no leader, but only a linearizable read can tell a lagging
+            // member from a restored one.
             if self.check_history(&channel, true).await.is_err() {
                 self.check_history(&channel, false).await?;
             }

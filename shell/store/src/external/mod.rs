@@ -176,8 +176,8 @@ impl External {
         }
     }
 
-    /// An etcd user that is limited to our prefix cannot watch the revisions that others write. The
-    /// mirror gets past one of those by a write of ours that comes after it.
+    /// Advances a prefix watch to `revision` by writing a key of ours after it. An etcd user that
+    /// is limited to our prefix does not see the revisions of other writers.
     async fn advance_limited_watch(&self, revision: Revision) -> Result<(), StoreError> {
         let Some(synced) = &self.synced else { return Ok(()) };
         let mut durable = self.durable.clone();

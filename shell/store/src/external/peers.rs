@@ -56,7 +56,7 @@ pub(crate) enum Repeat {
 
 impl Peers {
     /// # Errors
-    /// When an address or the key material is of no use.
+    /// An address, certificate or key is invalid.
     pub(crate) fn new(endpoints: &[String], tls: &Tls) -> Result<Self, String> {
         let member = |name: &String| Ok((name.clone(), Mutex::new(channel(name, tls, ANSWER)?)));
         let list = endpoints.iter().map(member).collect::<Result<Vec<_>, String>>()?;
@@ -78,14 +78,14 @@ impl Peers {
         *timeout = next(*timeout).clamp(ANSWER, LARGE);
     }
 
-    /// The current turn, with its member's name and channel.
+    /// The failover count (`turn`), with the current member's name and channel.
     pub(crate) fn current(&self) -> (usize, &str, Channel) {
         let turn = *self.turn.borrow();
         let (name, channel) = &self.list[turn % self.list.len()];
         (turn, name, lock(channel).clone())
     }
 
-    /// Fails over to the next member, unless another task has already ended this turn.
+    /// Fails over to the next member, unless another task has already done so since `turn`.
     pub(crate) fn leave(&self, turn: usize) {
         self.turn.send_if_modified(|now| {
             let lasts = *now == turn;

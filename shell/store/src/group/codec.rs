@@ -52,7 +52,6 @@ impl Input {
         self.0.try_get_u64_le().ok()
     }
 
-    /// 0 or 1.
     pub(super) fn flag(&mut self) -> Option<bool> {
         match self.number()? {
             0 => Some(false),

@@ -34,7 +34,7 @@ pub fn agreed(state: &Keyspace) -> Option<u32> {
     number(state.settings().get(&VERSION)?)
 }
 
-/// Follows the agreed version through commands without applying them.
+/// Tracks the agreed cluster version through commands without applying them.
 #[derive(Debug)]
 pub(super) struct Agreement {
     pub(super) version: Option<u32>,

@@ -9,7 +9,7 @@ use knarr_raft_core::{
 
 use crate::group::ClusterStatus;
 use crate::group::codec::{Input, Output};
-use crate::group::waiting::{Proposal, Question, Told};
+use crate::group::waiting::{LeaderResponse, Proposal, Question};
 
 /// A message between members.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(super) enum Frame {
     /// A request to the leader, with its ticket.
     Ask(u64, Question),
     /// The leader's response.
-    Tell(u64, Told),
+    Tell(u64, LeaderResponse),
     /// The sender's state hash. Since version 3.
     Hash(HashReport),
 }
@@ -44,7 +44,7 @@ impl Frame {
                 out.numbers(&[2, term.0]).list(tickets, |out, ticket| _ = out.numbers(&[*ticket]));
             }
             Self::Ask(ticket, question) => put_question(out.numbers(&[3, *ticket]), question),
-            Self::Tell(ticket, told) => put_told(out.numbers(&[4, *ticket]), told),
+            Self::Tell(ticket, told) => put_response(out.numbers(&[4, *ticket]), told),
             Self::Hash(HashReport { position, revision, hash }) => {
                 out.numbers(&[5]).position(*position).numbers(&[*revision]).string(hash);
             }
@@ -67,7 +67,7 @@ impl Frame {
             }
             2 => Self::Declined(Term(input.number()?), input.list(Input::number)?),
             3 => Self::Ask(input.number()?, take_question(&mut input)?),
-            4 => Self::Tell(input.number()?, take_told(&mut input)?),
+            4 => Self::Tell(input.number()?, take_response(&mut input)?),
             5 => Self::Hash(HashReport {
                 position: input.position()?,
                 revision: input.number()?,
@@ -114,13 +114,15 @@ fn take_question(input: &mut Input) -> Option<Question> {
     })
 }
 
-fn put_told(out: &mut Output, told: &Told) {
+fn put_response(out: &mut Output, told: &LeaderResponse) {
     match told {
-        Told::Lease(None) => out.numbers(&[0]),
-        Told::Lease(Some((millis, granted))) => out.numbers(&[1, *millis, *granted as u64]),
-        Told::Done => out.numbers(&[2]),
-        Told::Refused(why) => out.numbers(&[3]).string(why.as_bytes()),
-        Told::ClusterStatus(ClusterStatus { leader, commit, members, losses }) => out
+        LeaderResponse::Lease(None) => out.numbers(&[0]),
+        LeaderResponse::Lease(Some((millis, granted))) => {
+            out.numbers(&[1, *millis, *granted as u64])
+        }
+        LeaderResponse::Done => out.numbers(&[2]),
+        LeaderResponse::Refused(why) => out.numbers(&[3]).string(why.as_bytes()),
+        LeaderResponse::ClusterStatus(ClusterStatus { leader, commit, members, losses }) => out
             .numbers(&[4, *leader, *commit])
             .list(members, |out, member| {
                 let MemberStatus { id, role, match_index, lag, is_late } = *member;
@@ -137,13 +139,13 @@ fn put_told(out: &mut Output, told: &Told) {
     };
 }
 
-fn take_told(input: &mut Input) -> Option<Told> {
+fn take_response(input: &mut Input) -> Option<LeaderResponse> {
     Some(match input.number()? {
-        0 => Told::Lease(None),
-        1 => Told::Lease(Some((input.number()?, input.number()? as i64))),
-        2 => Told::Done,
-        3 => Told::Refused(String::from_utf8_lossy(&input.string()?).into_owned()),
-        4 => Told::ClusterStatus(ClusterStatus {
+        0 => LeaderResponse::Lease(None),
+        1 => LeaderResponse::Lease(Some((input.number()?, input.number()? as i64))),
+        2 => LeaderResponse::Done,
+        3 => LeaderResponse::Refused(String::from_utf8_lossy(&input.string()?).into_owned()),
+        4 => LeaderResponse::ClusterStatus(ClusterStatus {
             leader: input.number()?,
             commit: input.number()?,
             members: input.list(take_status)?,
@@ -366,7 +368,7 @@ mod tests {
                 let sets = vec![vec![rng.draw(), rng.draw()]; rng.below(3) as usize];
                 Frame::Ask(rng.draw(), Question::ClusterStatus(sets))
             }
-            11 => Frame::Tell(rng.draw(), Told::ClusterStatus(standing(rng))),
+            11 => Frame::Tell(rng.draw(), LeaderResponse::ClusterStatus(standing(rng))),
             0 => {
                 let commands = (0..3).map(|_| bytes(rng)).collect();
                 let (term, session, done) = (Term(rng.draw()), rng.draw(), rng.draw());
@@ -380,9 +382,12 @@ mod tests {
                 Frame::Ask(rng.draw(), Question::Member(id, member.map(|(_, member)| member)))
             }
             4 => Frame::Ask(rng.draw(), Question::MoveLeader(rng.draw())),
-            5 => Frame::Tell(rng.draw(), Told::Lease(rng.one_in(2).then(|| (rng.draw(), 7)))),
-            6 if rng.one_in(2) => Frame::Tell(rng.draw(), Told::Done),
-            6 => Frame::Tell(rng.draw(), Told::Refused("no".into())),
+            5 => Frame::Tell(
+                rng.draw(),
+                LeaderResponse::Lease(rng.one_in(2).then(|| (rng.draw(), 7))),
+            ),
+            6 if rng.one_in(2) => Frame::Tell(rng.draw(), LeaderResponse::Done),
+            6 => Frame::Tell(rng.draw(), LeaderResponse::Refused("no".into())),
             _ => {
                 let (from, to, term) = (rng.draw(), rng.draw(), Term(rng.draw()));
                 Frame::Raft(Message { from, to, term, body: body(rng) })
@@ -420,8 +425,8 @@ mod tests {
         }
     }
 
-    /// Parts and damaged frames mean nothing, or something else; nothing of them costs more than
-    /// they are long.
+    /// A truncated frame is rejected. A corrupt one may decode as another frame, but never costs
+    /// more than its length.
     #[test]
     fn truncated_frames_are_rejected_and_corrupt_ones_do_not_panic() {
         let mut rng = Random(2);

@@ -8,9 +8,9 @@ use crate::disk::Disk;
 /// A marker file in a member's data directory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Marker {
-    /// Its previous start had `--force-new-cluster`.
+    /// The member's previous start had `--force-new-cluster`.
     Forced,
-    /// A majority disagrees with its state.
+    /// A majority disagrees with the member's state.
     Corrupt,
 }
 

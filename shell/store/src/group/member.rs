@@ -182,7 +182,7 @@ impl Member {
         (member, watched)
     }
 
-    /// Whether it leads and has applied all that earlier leaders committed.
+    /// Whether this member is the leader and has applied everything that earlier leaders committed.
     pub(super) fn leads(&self) -> bool {
         self.raft.state() == State::Leader && self.applied.0 == self.raft.term()
     }
@@ -235,7 +235,7 @@ impl Member {
             self.network.send(from, Frame::Declined(term, tickets).encode());
             return;
         }
-        let new = self.taken.1.new_ones(from, proposal);
+        let new = self.taken.1.deduplicate(from, proposal);
         let tickets = tickets(&new);
         if new.is_empty() || self.takes_commands(engine) && self.raft.propose(now, new).is_ok() {
             return;
@@ -393,7 +393,7 @@ impl Member {
         self.disk.written = VecDeque::from([(0, engine.next_record())]);
         engine.write([&Record::Received(snapshot).encode()[..]].into_iter())?;
         done.has_applied = true;
-        for waiting in self.commands.passed_over() {
+        for waiting in self.commands.take_sent() {
             let why = "this member installed a snapshot that may include the write".into();
             done.answer(waiting, Err(StoreError::Unknown(why)));
         }
@@ -501,8 +501,8 @@ impl Member {
         }
     }
 
-    /// Whether clients' commands may be appended. Once the member leads, an epoch's first commands
-    /// are already ahead of them.
+    /// Whether clients' commands may be appended. On a leader, the epoch's first commands already
+    /// precede them in the log.
     fn takes_commands(&self, engine: &Engine) -> bool {
         !engine.holds_back() && (self.leads() || self.first_commands(engine).is_empty())
     }
@@ -646,7 +646,8 @@ impl Member {
         for id in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
             let mut members = self.raft.membership().members.clone();
             members.insert(id, consensus::Member { role: Role::Voter, priority: 0 });
-            // This is refused until it has caught up, and while another change is under way.
+            // Raft refuses this until the learner has caught up, and during another membership
+            // change.
             let _ = self.raft.change_membership(now, members);
         }
     }

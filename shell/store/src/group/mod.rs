@@ -51,7 +51,7 @@ pub use rejoin::{Kept, copy_shared_state};
 pub(crate) use restore::read;
 pub use restore::{Owner, owner};
 pub use start::{ForcePreview, plan_start, prepare_start, preview_force};
-pub(crate) use waiting::{Asker, Question, Told};
+pub(crate) use waiting::{Asker, LeaderResponse, Question};
 pub use witness::{WitnessInbox, WitnessStore};
 
 /// The transport to other members.

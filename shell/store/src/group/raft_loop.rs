@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use crate::error::StoreError;
 use crate::group::Member;
 use crate::group::frame::Frame;
-use crate::group::waiting::{Asker, Question, Reader, Told};
+use crate::group::waiting::{Asker, LeaderResponse, Question, Reader};
 use crate::store::read_lock;
 use crate::writer::{Job, MARK_EVERY, Message, Writer};
 
@@ -24,7 +24,7 @@ pub(crate) enum Input {
     /// A linearizable read.
     Fresh(Asker<()>),
     /// A request to the leader.
-    Ask(Question, Asker<Told>),
+    Ask(Question, Asker<LeaderResponse>),
     /// A request to promote this member to a group of one.
     Promote(Asker<Revision>),
 }

@@ -203,8 +203,8 @@ pub(super) fn state(
     }
 }
 
-/// Recovers or initializes a member's directory. `first` are a new group's members. Nothing is
-/// changed until all of it is known to be readable with these `versions`.
+/// Recovers or initializes a member's directory. `first` holds a new group's members. Nothing is
+/// changed until the whole directory is known to be readable with these `versions`.
 pub(crate) fn recover(
     disk: Arc<dyn Disk>,
     config: &StoreConfig,

@@ -51,7 +51,7 @@ impl Snapshots {
         self.outgoing.values().any(is_sent)
     }
 
-    /// Makes a piece durable; the last one completes the checkpoint.
+    /// Persists a snapshot chunk; the last one completes the checkpoint.
     pub(super) fn write(&mut self, disk: &dyn Disk, received: &ReceivedPiece) -> io::Result<()> {
         let SnapshotPiece { snapshot, offset, data, is_last } = &received.piece;
         let index = snapshot.position.index;

@@ -27,12 +27,12 @@ pub(super) struct Waiting {
     /// The encoded log payload.
     payload: Bytes,
     until: u64,
-    /// The leader that it was sent to. It is in no other leader's log.
+    /// Set once the command is sent to a leader. It is in no other leader's log.
     sent: Option<Sent>,
 }
 
 impl Waiting {
-    /// Whether a leader may have it.
+    /// Whether the command may be in a leader's log.
     pub(super) fn is_sent(&self) -> bool {
         self.sent.is_some()
     }
@@ -43,7 +43,7 @@ impl Waiting {
 struct Sent {
     term: Term,
     at: u64,
-    /// It was sent twice, so one refusal does not prove that it was not appended.
+    /// The command was sent twice, so one refusal does not prove that it was not appended.
     again: bool,
 }
 
@@ -83,7 +83,7 @@ pub(super) struct Taken(BTreeMap<(MemberId, u64), (u64, BTreeSet<u64>)>);
 
 impl Taken {
     /// Returns the commands that are not duplicates, and records their tickets.
-    pub(super) fn new_ones(&mut self, from: MemberId, proposal: Proposal) -> Vec<Bytes> {
+    pub(super) fn deduplicate(&mut self, from: MemberId, proposal: Proposal) -> Vec<Bytes> {
         let Proposal { session, done, commands, .. } = proposal;
         let (known_done, taken) = self.0.entry((from, session)).or_default();
         *known_done = done.max(*known_done);
@@ -102,7 +102,6 @@ impl Taken {
         }
     }
 
-    /// Resets it for a new term.
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
@@ -251,7 +250,7 @@ impl Commands {
     }
 
     /// Takes the sent commands after a snapshot was installed. Their outcome is unknown.
-    pub(super) fn passed_over(&mut self) -> Vec<Waiting> {
+    pub(super) fn take_sent(&mut self) -> Vec<Waiting> {
         let sent = self.waiting.extract_if(.., |_, waiting| waiting.sent.is_some());
         sent.map(|(_, waiting)| waiting).collect()
     }
@@ -278,12 +277,13 @@ pub(super) struct Request {
 #[derive(Debug)]
 pub(super) enum Reader {
     Caller(Asker<()>),
-    /// It is answered once a majority has confirmed that this member still leads.
+    /// A request that is answered once a majority has confirmed that this member is still the
+    /// leader.
     Request(Request),
 }
 
 impl Reader {
-    /// A `Request` needs no error: its member retries it.
+    /// Fails a local reader. A `Request` gets no error, because its sender retries.
     fn fail(self, why: &StoreError) {
         if let Self::Caller(asker) = self {
             let _ = asker.send(Err(why.clone()));
@@ -344,7 +344,7 @@ impl Reads {
         applied.flat_map(|(_, askers)| askers).map(|(_, asker)| asker).collect()
     }
 
-    /// Fails the waiters of an index, because applying has stalled.
+    /// Fails the waiters whose read index is not applied yet, because applying has stalled.
     pub(super) fn give_up_applying(&mut self, why: &StoreError) {
         for (_, reader) in self.applying.drain(..).flat_map(|(_, askers)| askers) {
             reader.fail(why);
@@ -377,7 +377,7 @@ pub(crate) enum Question {
 
 /// The leader's response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Told {
+pub(crate) enum LeaderResponse {
     /// The lease's remaining milliseconds, and its granted TTL in seconds.
     Lease(Option<(u64, i64)>),
     ClusterStatus(ClusterStatus),
@@ -390,7 +390,7 @@ pub(crate) enum Told {
 #[derive(Debug)]
 struct Asked {
     question: Question,
-    asker: Asker<Told>,
+    asker: Asker<LeaderResponse>,
     until: u64,
     /// When the request was last sent.
     at: Option<u64>,
@@ -400,7 +400,7 @@ struct Asked {
 #[derive(Debug, Default)]
 pub(super) struct Questions {
     waiting: BTreeMap<u64, Asked>,
-    answered: Vec<(Asker<Told>, Told)>,
+    answered: Vec<(Asker<LeaderResponse>, LeaderResponse)>,
     next: u64,
 }
 
@@ -410,7 +410,7 @@ impl Questions {
         Self { next: seed / 2, ..Self::default() }
     }
 
-    pub(super) fn add(&mut self, now: u64, question: Question, asker: Asker<Told>) {
+    pub(super) fn add(&mut self, now: u64, question: Question, asker: Asker<LeaderResponse>) {
         self.next += 1;
         let asked = Asked { question, asker, until: now + PATIENCE, at: None };
         self.waiting.insert(self.next, asked);
@@ -431,7 +431,7 @@ impl Questions {
         .collect()
     }
 
-    pub(super) fn answer(&mut self, ticket: u64, told: Told) {
+    pub(super) fn answer(&mut self, ticket: u64, told: LeaderResponse) {
         if let Some(asked) = self.waiting.remove(&ticket) {
             self.answered.push((asked.asker, told));
         }
@@ -501,7 +501,7 @@ mod tests {
     #[test]
     fn proposal_possibly_covered_by_a_snapshot_is_never_resent() {
         let mut commands = sent();
-        assert_eq!(commands.passed_over().len(), 1);
+        assert_eq!(commands.take_sent().len(), 1);
         commands.begin_term(NEXT);
         assert!(!commands.has_unsent() && !commands.are_waiting());
     }
@@ -514,14 +514,14 @@ mod tests {
             Proposal { commands: vec![command], ..commands.proposal(FIRST, Vec::new()) }
         };
         let mut taken = Taken::default();
-        assert_eq!(taken.new_ones(7, copy()).len(), 1);
-        assert_eq!(taken.new_ones(7, copy()).len(), 0);
+        assert_eq!(taken.deduplicate(7, copy()).len(), 1);
+        assert_eq!(taken.deduplicate(7, copy()).len(), 0);
         let answered = Proposal { done: 1, commands: Vec::new(), ..copy() };
-        taken.new_ones(7, answered);
-        assert_eq!(taken.new_ones(7, copy()).len(), 0, "its ticket is no longer held");
+        taken.deduplicate(7, answered);
+        assert_eq!(taken.deduplicate(7, copy()).len(), 0, "its ticket is no longer held");
         let restarted = Proposal { session: 50, ..copy() };
-        assert_eq!(taken.new_ones(7, restarted).len(), 1);
+        assert_eq!(taken.deduplicate(7, restarted).len(), 1);
         taken.forget_tickets(7, 50, &[100]);
-        assert_eq!(taken.new_ones(7, Proposal { session: 50, ..copy() }).len(), 1);
+        assert_eq!(taken.deduplicate(7, Proposal { session: 50, ..copy() }).len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! An etcd of a test's own: on loopback, in a folder that goes with it.
+//! A private etcd for a test, on loopback and in a temporary directory.
 #![allow(dead_code, reason = "each of the tests uses its part")]
 
 use std::net::TcpListener;
@@ -23,7 +23,7 @@ struct Member {
 }
 
 impl Etcd {
-    /// Starts one of a single member.
+    /// Starts a single-member etcd.
     pub async fn start() -> Self {
         Self::of(1).await
     }

@@ -1,8 +1,8 @@
-//! One contract: golden scripts in etcd's words run on the embedded store and by gRPC on its
-//! server, on the external backend over that server and over a real etcd, and straight on that
-//! etcd, which is the judge of the others. All must print the same.
+//! Contract tests: golden scripts of etcd operations must print the same on the embedded store, on
+//! its gRPC server, on the external backend (over that server and over a real etcd), and directly
+//! on a real etcd, which is the reference.
 //!
-//! `KNARR_BLESS=1` writes the judge's answers into the scripts.
+//! `KNARR_BLESS=1` writes the real etcd's answers into the scripts.
 
 use std::fs;
 use std::future::Future;

@@ -1,4 +1,4 @@
-//! Straight to an etcd, by gRPC.
+//! A plain gRPC client of etcd.
 
 use futures_util::stream::{self, StreamExt as _};
 use knarr_etcdpb::etcdserverpb as pb;

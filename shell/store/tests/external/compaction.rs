@@ -1,4 +1,4 @@
-//! Upstream's agreement on who compacts, played by two servers on one etcd of three members.
+//! Upstream's compaction protocol, with two servers that share a three-member etcd.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! A road to an etcd that a test can make lose answers, cut and open again.
+//! A fault-injecting TCP proxy to an etcd: it can drop responses, and cut and restore connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ enum State {
     Cut,
 }
 
-/// A road that begins at `endpoint`.
+/// A proxy that listens at `endpoint`.
 pub struct Road {
     pub endpoint: String,
     state: Arc<watch::Sender<State>>,
@@ -30,7 +30,7 @@ pub struct Road {
 }
 
 impl Road {
-    /// Builds a road to an address, `http://HOST:PORT`.
+    /// Starts a proxy to `http://HOST:PORT`.
     pub async fn to(endpoint: &str) -> Self {
         let target = endpoint.trim_start_matches("http://").to_owned();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,5 +1,4 @@
-//! Certificates that are changed while an etcd is in use: files are read again when it no longer
-//! answers.
+//! Certificate rotation of an external etcd: the files are reloaded when etcd stops answering.
 
 use std::fs;
 use std::path::{Path, PathBuf};

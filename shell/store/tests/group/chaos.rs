@@ -1,5 +1,4 @@
-//! One run from its seed: all that goes wrong, what an operator does meanwhile, and the peace at
-//! its end.
+//! One seeded chaos run: random faults and operator actions, then healing and a final check.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -23,7 +22,7 @@ const DRIFT_PERCENT: u8 = 10;
 const GROUPS: [&[Role]; 3] =
     [&[Voter, Voter, Voter], &[Voter, Voter, Witness], &[Voter, Voter, Witness, Learner]];
 
-/// How often the interesting things happen.
+/// Counts the rare events, to check that the runs cover them.
 #[derive(Debug, Default)]
 pub struct Seen(pub BTreeMap<&'static str, u64>);
 
@@ -47,7 +46,7 @@ struct Run {
     promotions: usize,
 }
 
-/// Plays a seed to the end, and checks it; a hash of all that was answered and written.
+/// Runs a seed to the end and checks it. Returns a hash of all responses and writes.
 pub fn run(seed: u64) -> (u64, Seen) {
     let reads = [ReadMode::Index, ReadMode::Lease { drift_percent: DRIFT_PERCENT }];
     let mut world = Simulation::new(seed, GROUPS[seed as usize % 3], reads[seed as usize % 2]);

@@ -1,4 +1,4 @@
-//! Clients at every member, and the history of what they were told in one epoch.
+//! Simulated clients of every member, and the history of their calls in one epoch.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -76,27 +76,27 @@ impl Clients {
         self.time
     }
 
-    /// Notes something that is known now.
+    /// Records an observation as an instantaneous call.
     pub fn note(&mut self, what: What) {
         let (called, until) = (self.tick(), self.tick());
         self.calls.push(Call { called, until, what });
     }
 
-    /// Notes a command that may happen from now on; its place in the history.
+    /// Records the invocation of a command, and returns its index in the history.
     pub fn begin(&mut self, command: Command) -> usize {
         let called = self.tick();
         self.calls.push(Call { called, until: FOREVER, what: What::Write(command, None) });
         self.calls.len() - 1
     }
 
-    /// Time has passed: leases may have ended.
+    /// Records the lease expiries that are possible by `now`.
     pub fn pass(&mut self, now: u64) {
         for (_, id) in self.expiries.extract_if(.., |(at, _)| *at <= now).collect::<Vec<_>>() {
             self.begin(Command::LeaseRevoke { id });
         }
     }
 
-    /// Some client looks for its answer, or calls.
+    /// A random client polls its pending call, or makes a new one.
     pub fn call(&mut self, world: &mut Simulation, store: Store) {
         let at = world.rng.below(CLIENTS as u64) as usize;
         if self.clients[at].is_some() {
@@ -170,7 +170,7 @@ impl Clients {
         *answered = Some(outcome);
     }
 
-    /// Grants a lease, or renews one: the older ones seldom, so that they end.
+    /// Grants or renews a lease. Older leases are seldom renewed, so that they expire.
     pub fn renew(&mut self, world: &mut Simulation, store: Store) {
         let alive = self.held.iter().rev().filter(|(_, held)| held.ended.is_none());
         let alive: Vec<_> = alive.map(|(id, _)| *id).take(3).collect();
@@ -200,7 +200,7 @@ impl Clients {
         });
     }
 
-    /// Looks which leases a member has ended.
+    /// Records which leases a member has revoked.
     pub fn observe(&mut self, now: u64, keyspace: &Keyspace) {
         for (id, held) in self.held.iter_mut().filter(|(_, held)| held.ended.is_none()) {
             if keyspace.lease(*id).is_some() {
@@ -212,7 +212,7 @@ impl Clients {
         }
     }
 
-    /// A watcher begins, or reads. When its member is gone, and now and then, it resumes here.
+    /// Starts or polls a watch. It resumes on `store` when its member is gone, and at random.
     pub fn watch(&mut self, world: &mut Simulation, store: &Store) {
         if self.watchers.len() < WATCHERS {
             // A member that joins may not have come to this epoch yet.

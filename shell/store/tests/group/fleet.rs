@@ -116,7 +116,7 @@ impl Fleet {
         self.machines.iter().enumerate().filter_map(|(at, it)| Some((at, it.process.as_ref()?)))
     }
 
-    /// The machine that takes a connection from another one at a URL.
+    /// The machine that accepts a connection from machine `from` to `url`.
     pub fn dial(&self, from: usize, url: &str) -> Option<usize> {
         let is_cut = |at: usize| self.machines[at].is_isolated;
         let mut running = self.running().map(|(at, _)| at);
@@ -136,8 +136,8 @@ impl Fleet {
         (machine.process, machine.superseded, machine.disk) = (None, None, SimDisk::default());
     }
 
-    /// Starts a machine that is off; how, or `None` if the start is refused or fails. An empty one
-    /// asks the machine `join` to be admitted.
+    /// Starts a stopped machine. Returns the kind of start, or `None` if it is refused or fails. A
+    /// machine without data joins through machine `join`.
     pub fn start(&mut self, at: usize, join: Option<usize>) -> Option<Start> {
         let Machine { disk, force, superseded, .. } = &self.machines[at];
         let (disk, is_superseded) = (shared(disk), superseded.is_some());
@@ -347,7 +347,7 @@ impl Fleet {
         }
     }
 
-    /// Lets time pass until there is an answer, for at most two seconds.
+    /// Advances time until the future completes, for at most two seconds.
     pub fn try_wait<T>(&mut self, asked: impl Future<Output = T>) -> Option<T> {
         self.wait_for(20 * ELECTION, asked)
     }

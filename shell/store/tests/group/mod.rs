@@ -1,8 +1,7 @@
-//! Members of a group in one process, on simulated disks and clocks and a network that loses and
-//! delays, all by seed; and the checker of `linearizable`, which decides whether what clients of
-//! all members were told can be true.
+//! Deterministic simulation of a Raft group in one process, with seeded disk, clock and network
+//! faults. The `linearizable` checker verifies the responses to the clients of all members.
 //!
-//! `chaos` has the faults and the checker; `operator` and `rotations` have what operators do, on a
+//! `chaos` has the faults and the checker; `operator` and `rotations` have operator actions, on a
 //! `fleet` of machines that start as the binary does. A seed names one run of each.
 //!
 //! `cargo xtask sim --stores --seed N` replays one seed, `--seeds FROM..TO` runs many.

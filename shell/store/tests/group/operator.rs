@@ -273,7 +273,8 @@ impl Run {
         self.note("restores", at);
     }
 
-    /// Some member is asked to remove a machine's member, which runs on. The call may be cancelled.
+    /// Asks the leader, or the member itself, to remove a machine's member, which keeps running.
+    /// The call may be cancelled.
     fn remove(&mut self, at: usize) {
         let asked = if self.fleet.rng.one_in(2) { Some(at) } else { self.leader() };
         let find = |at| self.members().find(|(other, _)| *other == at).map(|(_, it)| it);
@@ -294,7 +295,7 @@ impl Run {
         self.note("new addresses", at);
     }
 
-    /// Empties a machine that the newest group has no member on, and has it join.
+    /// Wipes a machine that is not a member of the newest group, and has it join.
     fn replace(&mut self, at: usize) {
         let Some(leader) = self.leader().filter(|leader| *leader != at) else { return };
         let Some(process) = &self.fleet.machines[at].process else { return };

@@ -28,7 +28,7 @@ const HEARTBEAT: u64 = 20;
 /// A learner that votes once it has caught up.
 pub const JOINER: Member = Member { role: Role::Learner, priority: 1 };
 
-/// A call under way.
+/// A call in progress.
 pub type Pending<T> = Pin<Box<dyn Future<Output = Result<T, StoreError>>>>;
 
 /// The frames in transit, with sender and recipient.
@@ -61,9 +61,9 @@ pub struct Node {
     pub drift: u64,
     /// The duration of each sync, in milliseconds.
     pub sync_millis: u64,
-    /// Until then its process does nothing.
+    /// The process is stalled until this time.
     pub busy_until: u64,
-    /// Whether it was sent a piece of a state.
+    /// Whether it was sent a snapshot chunk.
     pub was_sent_state: bool,
     is_witness: bool,
     /// Its initial membership.
@@ -89,7 +89,7 @@ pub struct Simulation {
     pub versions: Versions,
 }
 
-/// Looks at a future once.
+/// Polls a future once.
 pub fn poll<F: Future + ?Sized>(future: Pin<&mut F>) -> Poll<F::Output> {
     future.poll(&mut Context::from_waker(Waker::noop()))
 }
@@ -130,7 +130,7 @@ impl Simulation {
         world
     }
 
-    /// One more machine, which is off.
+    /// Adds a stopped machine.
     pub fn build(&mut self, role: Role) -> u64 {
         let node = Node { is_witness: role == Role::Witness, ..Node::default() };
         node.clock.advance(self.rng.below(100_000));
@@ -139,8 +139,8 @@ impl Simulation {
         id
     }
 
-    /// Gives a new machine what an old one has in common with the group of a promoted member: the
-    /// last entry that is kept.
+    /// Seeds a new machine with the state that an old one shares with a promoted member's group.
+    /// Returns the last entry kept.
     pub fn inherit(&mut self, old: u64, new: u64, newer: &GroupStatus) -> Option<u64> {
         self.crash(old);
         let disk = |id| Arc::new(self.nodes[&id].disk.clone()) as Arc<dyn Disk>;
@@ -212,14 +212,14 @@ impl Simulation {
         self.now += millis;
     }
 
-    /// Some frame leaves the wire, not always the oldest.
+    /// Takes a frame in transit, not always the oldest.
     pub fn take_frame(&mut self) -> Option<(u64, u64, Bytes)> {
         let mut wire = self.wire.lock().unwrap();
         let at = self.rng.below((wire.len() as u64).clamp(1, 8)) as usize;
         (at < wire.len()).then(|| wire.remove(at))
     }
 
-    /// Some frame arrives. Whether there was one.
+    /// Delivers a frame. Returns whether there was one.
     pub fn deliver(&mut self) -> bool {
         let Some((from, to, frame)) = self.take_frame() else { return false };
         if self.cut.contains(&(from, to)) {
@@ -238,7 +238,7 @@ impl Simulation {
         true
     }
 
-    /// A process takes what has come. Whether there was something to do.
+    /// Lets a member process its input. Returns whether it did any work.
     pub fn pump(&mut self, id: u64) -> bool {
         let node = self.nodes.get_mut(&id).unwrap();
         if node.busy_until > self.now {
@@ -292,7 +292,7 @@ impl Simulation {
         self.wire.lock().unwrap().extend(answers.into_iter().map(|(to, frame)| (id, to, frame)));
     }
 
-    /// Does a piece of work in the background. Whether there was one.
+    /// Runs one background job. Returns whether there was one.
     pub fn work(&mut self, id: u64) -> bool {
         match &mut self.node(id).process {
             Some(Process::Store(_, pump)) => pump.work(),
@@ -300,7 +300,7 @@ impl Simulation {
         }
     }
 
-    /// The power of a member goes. What its clients asked for may still happen.
+    /// Cuts a member's power. Its clients' pending requests may still take effect.
     pub fn crash(&mut self, id: u64) {
         self.node(id).process = None;
         self.nodes[&id].disk.crash(self.rng.draw());
@@ -358,7 +358,7 @@ impl Simulation {
         }
     }
 
-    /// Lets time pass until there is an answer.
+    /// Advances time until the future completes.
     pub fn wait<T>(&mut self, asked: impl Future<Output = T>) -> T {
         let mut asked = pin!(asked);
         for _ in 0..3000 {
@@ -374,7 +374,7 @@ impl Simulation {
         self.wait(self.store(id).command(traffic::marker()))
     }
 
-    /// All that members have in common.
+    /// The replicated state, which must be equal on all members.
     pub fn state(&self, id: u64) -> impl PartialEq + std::fmt::Debug + use<> {
         self.store(id).read(|keyspace, at| {
             let all = keyspace.range(&KeyRange::prefix(""), Revision(0), 0);

@@ -1,5 +1,5 @@
-//! The checker itself: histories made by hand, which it must refuse, each beside a true one that
-//! differs in one word.
+//! Tests of the checker: handwritten histories that it must reject, each beside a nearly identical
+//! valid one.
 
 use std::slice::from_ref;
 

@@ -70,7 +70,8 @@ impl Told {
         Self { range, after, events: Vec::new(), upto: after }
     }
 
-    /// Takes the next batch: everything after what came before, in order, and no less than it says.
+    /// Records the next batch, and checks that its events are in order and within its revision
+    /// range.
     pub fn batch(&mut self, batch: EventBatch) -> Result<(), String> {
         for event in batch.events {
             let newest = self.events.last().map_or(self.after, |event| event.revision);

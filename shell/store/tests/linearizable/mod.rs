@@ -27,7 +27,7 @@ fn seed(seed: u64) -> (u64, Seen) {
     Run::new(seed, Fault::None).play()
 }
 
-/// The gate's share of the seeds.
+/// The seeds that run by default.
 #[test]
 fn simulated_histories_are_linearizable() {
     seeds::for_each(SEEDS / 10, |number| _ = seed(number));

@@ -1,4 +1,4 @@
-//! One run: everything that happens comes from the seed, one thing at a time.
+//! One single-threaded run, fully determined by its seed.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -62,7 +62,7 @@ pub struct Run {
     pub seen: Seen,
 }
 
-/// That the interesting things do happen.
+/// Counts the rare events, to check that the runs cover them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Seen {
     pub answered: u64,

@@ -21,7 +21,7 @@ pub fn range(rng: &mut Random) -> KeyRange {
     }
 }
 
-/// A read of the present, or of a past that may be gone or not there yet.
+/// A query at the current revision, or at one that may be compacted or in the future.
 pub fn query(rng: &mut Random, now: Revision) -> Query {
     let at = match rng.below(3) {
         0 => Revision((now.0 + 2).saturating_sub(rng.below(14))),
@@ -52,7 +52,7 @@ pub fn command(rng: &mut Random, now: Revision, clock: u64) -> Command {
     }
 }
 
-/// The end of all keys.
+/// A command that deletes all keys.
 pub fn nothing() -> Command {
     let delete = Op::Delete { range: KeyRange::prefix("") };
     Command::Txn(Txn { success: vec![delete], ..Txn::default() })

@@ -1,4 +1,4 @@
-//! The simulated disk, with syncs that take a millisecond of real time while that is wanted.
+//! The simulated disk, with syncs that can be made to take a millisecond of real time.
 
 use std::io;
 use std::sync::Arc;

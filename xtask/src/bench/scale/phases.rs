@@ -288,7 +288,7 @@ impl Run<'_, '_> {
             eprintln!("the last failed call of the admin: {error}");
         }
         table.p99("Lease", &latencies.lease);
-        // A change that has not arrived yet has taken at least as long as it is old.
+        // For a change that has not arrived yet, its age is a lower bound of the lag.
         let lags = hollow.reports().filter_map(|it| it.endpoint_lag_ms);
         let slowest = lags.chain(latencies.endpoint_propagation.percentile(100)).reduce(f64::max);
         table.p99("endpoint at every node", &latencies.endpoint_propagation);

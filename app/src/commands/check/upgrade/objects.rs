@@ -77,7 +77,8 @@ pub(crate) fn warnings(data: &Path) -> Result<Vec<String>, Fatal> {
     Ok(warnings)
 }
 
-/// A restarted member cannot reach its peers past the packet rules of a node that is not upgraded.
+/// Warns of a Service on a reserved port: the packet rules of a node that is not upgraded would
+/// keep a restarted member from reaching its peers.
 fn reserved_port(service: &Value, reserved: &ReservedPorts) -> Option<String> {
     let spec = &service["spec"];
     let is_exposed = spec["type"] == "LoadBalancer" || spec["externalIPs"].is_array();

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 
 use super::{Doing, Failure, Root, attach, clone_tree, split};
 
-/// Paths that a privileged container gets its own of, not the node's.
+/// Paths that even a privileged container does not share with the node.
 const NOT_SHARED: [&str; 6] =
     ["/dev/pts", "/dev/ptmx", "/dev/shm", "/dev/mqueue", "/dev/fd", "/dev/console"];
 
@@ -45,7 +45,7 @@ impl HostDevice {
     }
 }
 
-/// All devices of the node, for a privileged container; not those that are removed meanwhile.
+/// All devices of the node, for a privileged container. Skips those removed during the scan.
 pub(super) fn host_devices() -> Vec<(DeviceNode, HostDevice)> {
     let mut found = Vec::new();
     collect(Path::new("/dev"), &mut found);

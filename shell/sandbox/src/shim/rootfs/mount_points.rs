@@ -49,8 +49,8 @@ impl Root<'_> {
         Err(Errno::LOOP)
     }
 
-    /// Creates the last component of a path, or returns what must exist first: its parent, or the
-    /// target of the link that it is.
+    /// Creates the last component of a path, or returns what must exist first: its parent, or its
+    /// target if it is a dangling symlink.
     fn create(&self, path: &str, kind: Kind) -> Result<Option<(String, Kind)>, Errno> {
         let (parent_path, name) = split(path);
         let parent = match self.open(parent_path, OFlags::PATH) {

@@ -56,8 +56,8 @@ impl Member {
         }
     }
 
-    /// Proposes the first commands if they are still due and nothing is under way. That happens in
-    /// the middle of a term when a group that an older build has promoted shrinks to one member.
+    /// Proposes the epoch's first commands if they are still due and nothing is in flight. This
+    /// happens mid-term when a group promoted by an older build shrinks to one member.
     pub(super) fn finish_promotion(&mut self, now: u64, engine: &Engine) {
         if self.leads() && self.applied.1 == self.raft.last().index {
             let first = self.first_commands(engine);

@@ -10,7 +10,7 @@ use super::{Done, Member};
 use crate::engine::Engine;
 use crate::group::ClusterStatus;
 use crate::group::frame::Frame;
-use crate::group::waiting::{Question, Reader, Request, Told};
+use crate::group::waiting::{LeaderResponse, Question, Reader, Request};
 use crate::store::{read_lock, write_lock};
 
 impl Member {
@@ -62,7 +62,7 @@ impl Member {
 
     fn answer(&mut self, now: u64, engine: &Engine, request: Request) {
         let Request { from, ticket, .. } = request;
-        match self.see_to(now, engine, request) {
+        match self.handle_as_leader(now, engine, request) {
             Some(told) if from == self.raft.id() => self.questions.answer(ticket, told),
             Some(told) => _ = self.network.send(from, Frame::Tell(ticket, told).encode()),
             None => {}
@@ -70,30 +70,35 @@ impl Member {
     }
 
     /// Handles a request as the leader. With `None`, the sender retries.
-    fn see_to(&mut self, now: u64, engine: &Engine, request: Request) -> Option<Told> {
+    fn handle_as_leader(
+        &mut self,
+        now: u64,
+        engine: &Engine,
+        request: Request,
+    ) -> Option<LeaderResponse> {
         if !self.leads() {
             return None;
         }
         match request.question {
             Question::Lease { id, renew } => {
-                Some(Told::Lease(look_at_lease(now, engine, id, renew)))
+                Some(LeaderResponse::Lease(lease_time_to_live(now, engine, id, renew)))
             }
             Question::ClusterStatus(sets) => {
                 let losses = sets.iter().map(|lost| self.raft.loss_of(lost)).collect::<Option<_>>();
                 let (leader, commit) = (self.raft.id(), self.raft.commit());
                 let members = self.raft.members();
-                Some(Told::ClusterStatus(ClusterStatus {
+                Some(LeaderResponse::ClusterStatus(ClusterStatus {
                     leader,
                     commit,
                     members,
                     losses: losses?,
                 }))
             }
-            Question::MoveLeader(to) if to == self.raft.id() => Some(Told::Done),
+            Question::MoveLeader(to) if to == self.raft.id() => Some(LeaderResponse::Done),
             Question::MoveLeader(to)
                 if !self.raft.membership().may_lead(to) || self.is_corrupt(to) =>
             {
-                Some(Told::Refused("bad leader transferee".into()))
+                Some(LeaderResponse::Refused("bad leader transferee".into()))
             }
             Question::MoveLeader(to) => {
                 self.raft.transfer_leader(now, to);
@@ -107,7 +112,7 @@ impl Member {
                     None => members.remove(&id),
                 };
                 if membership.members == members && self.raft.is_settled() {
-                    return Some(Told::Done);
+                    return Some(LeaderResponse::Done);
                 }
                 match self.raft.change_membership(now, members) {
                     Err(
@@ -115,7 +120,7 @@ impl Member {
                         | ProposeError::NoVoter
                         | ProposeError::Unhealthy
                         | ProposeError::OtherKind(_)),
-                    ) => Some(Told::Refused(error.to_string())),
+                    ) => Some(LeaderResponse::Refused(error.to_string())),
                     Ok(_) => {
                         self.change = Some(request);
                         None
@@ -129,7 +134,7 @@ impl Member {
 }
 
 /// Optionally renews a lease. Returns its remaining milliseconds and its granted TTL in seconds.
-fn look_at_lease(now: u64, engine: &Engine, id: LeaseId, renew: bool) -> Option<(u64, i64)> {
+fn lease_time_to_live(now: u64, engine: &Engine, id: LeaseId, renew: bool) -> Option<(u64, i64)> {
     let keyspace = engine.keyspace();
     if renew {
         let ttl_secs = write_lock(&keyspace).keep_alive(id, now)?;
