@@ -58,7 +58,8 @@ fn metrics_reference_is_up_to_date() {
 
 #[test]
 fn every_declared_metric_is_exported() {
-    let exporters = sources().into_iter().filter(|(_, code)| code.contains("knarr_metrics"));
+    let exports = |code: &str| code.contains("knarr_metrics") || code.contains("Page::default()");
+    let exporters = sources().into_iter().filter(|(_, code)| exports(code));
     let code: String = exporters.map(|(_, code)| code).collect();
     let paths: Vec<&str> =
         code.split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':').collect();

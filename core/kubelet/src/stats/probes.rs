@@ -5,8 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use knarr_metrics_core::Page;
-use knarr_metrics_core::probes::{prober_probe_duration_seconds, prober_probe_total};
+use knarr_metrics_core::{Page, probes};
 use knarr_typed_core::Pod;
 
 use crate::sync::probes::{Outcome, ProbeKind};
@@ -32,7 +31,7 @@ struct Histogram {
 
 impl Histogram {
     fn observe(&mut self, seconds: f64) {
-        let bounds = prober_probe_duration_seconds.buckets;
+        let bounds = probes::prober_probe_duration_seconds.buckets;
         self.buckets.resize(bounds.len(), 0);
         for (count, bound) in self.buckets.iter_mut().zip(bounds) {
             *count += u64::from(seconds <= *bound);
@@ -79,13 +78,13 @@ impl ProbeCounts {
         // The labels have no uid, so a Pod and its successor of the same name can collide.
         let durations: BTreeMap<_, _> = self.0.values().flat_map(|pod| &pod.durations).collect();
         for (labels, histogram) in durations {
-            let metric = prober_probe_duration_seconds;
+            let metric = probes::prober_probe_duration_seconds;
             let buckets = metric.buckets.iter().copied().zip(histogram.buckets.iter().copied());
             let totals = || (histogram.sum, histogram.count);
             page.histogram(metric, &labels.each_ref().map(String::as_str), buckets, totals);
         }
         for (labels, count) in self.0.values().flat_map(|pod| &pod.results) {
-            page.sample(prober_probe_total, &labels.each_ref().map(String::as_str), count);
+            page.sample(probes::prober_probe_total, &labels.each_ref().map(String::as_str), count);
         }
         page.into_text()
     }
