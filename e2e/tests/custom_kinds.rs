@@ -200,13 +200,13 @@ impl Operator {
             let operator = Arc::new(Operator { client, kind: kind.clone() });
             let controller = Controller::new_with(sites, watcher::Config::default(), kind);
             let again = |_, _: &_, _| Action::requeue(std::time::Duration::from_secs(1));
-            let done = controller.run(|site, operator| operator.look(site), again, operator);
+            let done = controller.run(|site, operator| operator.reconcile(site), again, operator);
             done.for_each(|_| async {}).await;
         });
         runtime
     }
 
-    async fn look(
+    async fn reconcile(
         self: Arc<Self>,
         site: Arc<DynamicObject>,
     ) -> Result<Action, kube::runtime::finalizer::Error<kube::Error>> {

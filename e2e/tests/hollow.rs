@@ -109,7 +109,8 @@ fn each_node_writes_under_its_own_identity() {
     });
 }
 
-/// Only a Pod's own node may make it Running. The ConfigMap `probe` shows that the policy applies.
+/// An admission policy that lets only a Pod's node set its phase to Running. It also denies
+/// creating the ConfigMap `probe`, so the test can tell when the policy is in effect.
 const ONLY_NODE_IDENTITIES: &str = r#"
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy

@@ -250,7 +250,7 @@ fn image_imported_from_stdin_reaches_every_node() {
 }
 
 #[test]
-fn load_balancer_node_and_published_ports_answer_on_loopback() {
+fn load_balancer_port_node_port_and_published_port_answer_on_loopback() {
     alone(|machine| {
         let ports = "--publish 8080:80 --node-name n";
         up_detached(machine, &format!("@data @root @kubeconfig {ports}")).success();

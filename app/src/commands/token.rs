@@ -127,7 +127,7 @@ impl Cluster {
         Ok(secrets.filter(|it| it["type"] == SECRET_TYPE).cloned().collect())
     }
 
-    /// The members of the group that hold keys, and that are not running or not up to date.
+    /// The key-holding members that are down or out of date.
     pub(crate) async fn absent_members(&self) -> Result<Vec<String>, Fatal> {
         match discovery::get(&self.client, "/sites").await {
             // The server has an external etcd.

@@ -59,9 +59,9 @@ pub(crate) struct Certificates {
 
 /// The API server's URLs.
 pub(crate) struct Urls {
-    /// For the controller manager and the scheduler.
+    /// The API server address for the controller manager and the scheduler.
     pub(crate) own: String,
-    /// For users; the virtual IP if there is one.
+    /// The API server address for users: the virtual IP, if there is one.
     pub(crate) endpoint: String,
 }
 

@@ -39,7 +39,7 @@ impl VirtualIpHolder {
             group.borrow_and_update().leader == Some(self.own)
         };
         match self.group.as_mut().is_none_or(leads) {
-            true => self.address.hold().await,
+            true => self.address.acquire_or_renew().await,
             false => self.address.release().await,
         }
     }

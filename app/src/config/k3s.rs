@@ -34,7 +34,7 @@ const HOMONYMS: [(&str, &str); 4] = [
     ("secure-port", "set `secure-port` for the API server; the other ports are fixed"),
 ];
 
-/// Each word of the table as (key, value, rule).
+/// Parses the table of k3s settings into (key, value, rule).
 fn rows() -> impl Iterator<Item = (&'static str, Option<&'static str>, &'static str)> {
     let mut rule = "";
     KEYS.lines().flat_map(move |line| {

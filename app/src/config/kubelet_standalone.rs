@@ -137,7 +137,8 @@ impl KubeletFlags {
     }
 }
 
-/// Gives the shared node flags upstream's meaning, and hides the agent-only flags.
+/// Overrides the shared node flags' defaults and help to match upstream's kubelet, and hides the
+/// agent-only flags.
 #[derive(Clone, Debug)]
 struct UpstreamMeaning;
 

@@ -104,8 +104,8 @@ fn tables(command: &str) -> Option<&'static [&'static str]> {
     COMPONENTS.iter().find(|(name, _)| *name == command).map(|(_, tables)| *tables)
 }
 
-/// Checks a flag that a component does not implement, as [`remove`] does. Returns the warning, if
-/// any; `None` if no table has the flag.
+/// Checks the value of an upstream flag that `component` does not implement. Returns an optional
+/// warning, or an error if the value is refused. Returns `None` for any other flag.
 pub(crate) fn check(
     component: &str,
     name: &str,

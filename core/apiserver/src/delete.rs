@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
-/// The option that deletes an object which cannot be decrypted or decoded.
+/// The delete option for corrupt objects, which cannot be decrypted or decoded.
 const IGNORE_READ_ERROR: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
 
 /// metav1.DeletionPropagation.

@@ -98,7 +98,7 @@ fn list_seats(ctx: &Context, info: &RequestInfo) -> u32 {
 pub enum FlowUpkeep {
     /// A mandatory object in its required form.
     Object(Value),
-    /// A patch of the status of the FlowSchema of this name.
+    /// A FlowSchema's name and a patch for its status.
     Status(String, Value),
 }
 

@@ -196,8 +196,8 @@ struct ContinueToken {
     after: String,
     /// When the first page was requested, in Unix seconds.
     since: i64,
-    /// The number of keys after that key at that revision. Absent for a list with a selector, and
-    /// in tokens of older releases.
+    /// The number of keys left to list. Absent for a list with a selector, and in tokens of older
+    /// releases.
     remaining: Option<usize>,
 }
 

@@ -83,7 +83,7 @@ struct Variables {
 
 impl Variables {
     /// Removes `count` variable names from the start of the arguments.
-    fn take(
+    fn split_from(
         build: &Builder,
         args: &mut Vec<Expr>,
         count: usize,
@@ -133,7 +133,7 @@ const SIMPLE_NAME: &str = "argument must be a simple name";
 
 fn quantifier(build: &mut Builder, name: &str, range: Expr, mut args: Vec<Expr>) -> Expanded {
     let count = args.len() - 1;
-    let variables = Variables::take(build, &mut args, count, SIMPLE_NAME)?;
+    let variables = Variables::split_from(build, &mut args, count, SIMPLE_NAME)?;
     let predicate = args.remove(0);
     let accumulator = build.ident(ACCUMULATOR);
     let (init, steps) = match name {
@@ -185,7 +185,7 @@ fn transform_list(build: &mut Builder, name: &str, range: Expr, mut args: Vec<Ex
         "map" => (1, "argument is not an identifier"),
         _ => (2, SIMPLE_NAME),
     };
-    let variables = Variables::take(build, &mut args, count, wrong)?;
+    let variables = Variables::split_from(build, &mut args, count, wrong)?;
     let transform = args.pop().expect("a macro has its number of arguments");
     let step = appended(build, transform);
     let step = filtered(build, args.pop(), step);
@@ -196,7 +196,7 @@ fn transform_list(build: &mut Builder, name: &str, range: Expr, mut args: Vec<Ex
 
 fn filter(build: &mut Builder, range: Expr, mut args: Vec<Expr>) -> Expanded {
     let element = args[0].clone();
-    let variables = Variables::take(build, &mut args, 1, "argument is not an identifier")?;
+    let variables = Variables::split_from(build, &mut args, 1, "argument is not an identifier")?;
     let step = appended(build, element);
     let step = filtered(build, args.pop(), step);
     let steps = [build.literal(true), step, build.ident(ACCUMULATOR)];
@@ -205,7 +205,7 @@ fn filter(build: &mut Builder, range: Expr, mut args: Vec<Expr>) -> Expanded {
 }
 
 fn transform_map(build: &mut Builder, name: &str, range: Expr, mut args: Vec<Expr>) -> Expanded {
-    let variables = Variables::take(build, &mut args, 2, SIMPLE_NAME)?;
+    let variables = Variables::split_from(build, &mut args, 2, SIMPLE_NAME)?;
     let transform = args.pop().expect("a macro has its number of arguments");
     let map = build.ident(ACCUMULATOR);
     let inserted = match name {

@@ -110,13 +110,13 @@ impl<'a> Parser<'a> {
         is(self.peek(), symbol)
     }
 
-    fn take(&mut self, symbol: &str) -> Option<usize> {
+    fn eat(&mut self, symbol: &str) -> Option<usize> {
         self.is_at(symbol).then(|| self.next().offset)
     }
 
     fn expect(&mut self, symbol: &str) -> Parsed<usize> {
         let token = self.peek();
-        match self.take(symbol) {
+        match self.eat(symbol) {
             Some(offset) => Ok(offset),
             None => Err(self.unexpected(&format!("'{symbol}'"), is(self.second(), symbol), token)),
         }
@@ -148,7 +148,7 @@ impl<'a> Parser<'a> {
             return Err(Issue::whole(message));
         }
         let condition = self.binary(1)?;
-        let expr = match self.take("?") {
+        let expr = match self.eat("?") {
             None => condition,
             Some(offset) => {
                 let truthy = self.binary(1)?;
@@ -186,7 +186,7 @@ impl<'a> Parser<'a> {
     fn logic(&mut self, first: Expr, operator: (&str, usize, &str)) -> Parsed {
         let (symbol, binding, function) = operator;
         let (mut terms, mut offsets) = (Vec::from([Some(first)]), Vec::new());
-        while let Some(offset) = self.take(symbol) {
+        while let Some(offset) = self.eat(symbol) {
             offsets.push(offset);
             terms.push(Some(self.binary(binding + 1)?));
         }
@@ -203,7 +203,7 @@ impl<'a> Parser<'a> {
             }
             let offset = self.peek().offset;
             let mut times = 0;
-            while self.take(symbol).is_some() {
+            while self.eat(symbol).is_some() {
                 times += 1;
             }
             let operand = self.member()?;
@@ -219,10 +219,10 @@ impl<'a> Parser<'a> {
         let mut expr = self.primary()?;
         loop {
             self.build.check()?;
-            if let Some(dot) = self.take(".") {
+            if let Some(dot) = self.eat(".") {
                 expr = self.select(expr, dot)?;
-            } else if let Some(bracket) = self.take("[") {
-                let function = if self.take("?").is_some() { "_[?_]" } else { "_[_]" };
+            } else if let Some(bracket) = self.eat("[") {
+                let function = if self.eat("?").is_some() { "_[?_]" } else { "_[_]" };
                 let index = self.expr()?;
                 self.expect("]")?;
                 expr = self.build.at(bracket).call(function, [expr, index]);
@@ -233,7 +233,7 @@ impl<'a> Parser<'a> {
     }
 
     fn select(&mut self, operand: Expr, dot: usize) -> Parsed {
-        let is_optional = self.take("?").is_some();
+        let is_optional = self.eat("?").is_some();
         let token = self.peek();
         if token.kind != Kind::Identifier {
             return Err(match token.text {
@@ -249,7 +249,7 @@ impl<'a> Parser<'a> {
             let field = self.build.at(token.offset).literal(name);
             return Ok(self.build.at(dot).call("_?._", [operand, field]));
         }
-        match self.take("(") {
+        match self.eat("(") {
             None => Ok(self.build.at(dot).select(operand, name)),
             Some(open) => {
                 let args = self.arguments()?;
@@ -260,11 +260,11 @@ impl<'a> Parser<'a> {
 
     fn arguments(&mut self) -> Parsed<Vec<Expr>> {
         let mut args = Vec::new();
-        if self.take(")").is_some() {
+        if self.eat(")").is_some() {
             return Ok(args);
         }
         args.push(self.expr()?);
-        while self.take(",").is_some() {
+        while self.eat(",").is_some() {
             args.push(self.expr()?);
         }
         self.expect(")")?;
@@ -333,7 +333,7 @@ impl<'a> Parser<'a> {
 
     /// Parses a variable, a call or an object literal.
     fn name(&mut self) -> Parsed {
-        let dot = if self.take(".").is_some() { "." } else { "" };
+        let dot = if self.eat(".").is_some() { "." } else { "" };
         if let Some(length) = self.type_name() {
             return self.object(dot, length);
         }
@@ -343,7 +343,7 @@ impl<'a> Parser<'a> {
             return Err(Issue::new(token.offset, message));
         }
         let name = format!("{dot}{}", token.text);
-        match self.take("(") {
+        match self.eat("(") {
             None => Ok(self.build.at(token.offset).ident(&name)),
             Some(open) => {
                 let args = self.arguments()?;
@@ -368,7 +368,7 @@ impl<'a> Parser<'a> {
         let brace = self.next().offset;
         let mut fields = Vec::new();
         while !self.is_at("}") {
-            let optional = self.take("?").is_some();
+            let optional = self.eat("?").is_some();
             let token = self.peek();
             if token.kind != Kind::Identifier {
                 let wanted = match optional || !fields.is_empty() {
@@ -382,7 +382,7 @@ impl<'a> Parser<'a> {
             let colon = self.expect(":")?;
             let key = self.build.at(colon).literal(token.text);
             fields.push(Entry { key, value: self.expr()?, optional });
-            if self.take(",").is_none() {
+            if self.eat(",").is_none() {
                 break;
             }
         }
@@ -394,9 +394,9 @@ impl<'a> Parser<'a> {
         let bracket = self.next().offset;
         let mut elements = Vec::new();
         while !self.is_at("]") {
-            let optional = self.take("?").is_some();
+            let optional = self.eat("?").is_some();
             elements.push(Element { value: self.expr()?, optional });
-            if self.take(",").is_none() {
+            if self.eat(",").is_none() {
                 break;
             }
         }
@@ -408,7 +408,7 @@ impl<'a> Parser<'a> {
         let brace = self.next().offset;
         let mut entries = Vec::new();
         while !self.is_at("}") {
-            let optional = self.take("?").is_some();
+            let optional = self.eat("?").is_some();
             let token = self.peek();
             if entries.is_empty() && !optional && !begins_expression(token) {
                 let wanted = EXPRESSION
@@ -419,7 +419,7 @@ impl<'a> Parser<'a> {
             let key = self.expr()?;
             self.expect(":")?;
             entries.push(Entry { key, value: self.expr()?, optional });
-            if self.take(",").is_none() {
+            if self.eat(",").is_none() {
                 break;
             }
         }

@@ -31,7 +31,7 @@ use replicas::{Calculator, Pod, Proposal};
 const AUTOSCALERS: Resource = Resource::new("autoscaling/v2", "horizontalpodautoscalers");
 /// The sync period, in seconds.
 const PERIOD: i64 = 15;
-/// The condition that shows that the autoscaler, not a user, scaled the target to zero.
+/// This condition is set when the autoscaler, not a user, scaled the target to zero.
 const SCALED_TO_ZERO: &str = "ScaledToZero";
 const BELOW_MINIMUM: &str = "Current number of replicas below Spec.MinReplicas";
 

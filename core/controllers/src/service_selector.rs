@@ -43,7 +43,7 @@ pub(crate) struct Backend<'a> {
     pod: &'a Pod,
 }
 
-/// The Pods that a Service selects, that have an address and have not ended.
+/// A Service's selected Pods, excluding terminated Pods and Pods without an IP.
 pub(crate) fn backends<'a>(
     view: &'a InformerCache,
     service: &'a CachedObject,

@@ -180,7 +180,7 @@ fn pack_slices<'a>(mut own: Vec<Draft<'a>>, group: Group) -> (Vec<Draft<'a>>, Ve
     (used, free)
 }
 
-/// Reuses slices that would be deleted for those that would be created.
+/// Turns a slice deletion plus a creation into one update.
 fn reuse<'a>(kept: &mut [Draft<'a>], free: &mut Vec<Draft<'a>>) {
     for new in kept.iter_mut().filter(|draft| draft.row.is_none()) {
         if let Some(at) = free.iter().position(|old| old.family == new.family) {

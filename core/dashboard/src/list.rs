@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_upstream_format_continue_tokens_are_unpinned() {
+    fn continue_token_is_reset_to_the_latest_revision_only_in_upstream_format() {
         let unpin = |token: Value| {
             let token = unpinned(&URL_SAFE_NO_PAD.encode(token.to_string()))?;
             serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(token).ok()?).ok()

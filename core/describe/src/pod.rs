@@ -157,7 +157,7 @@ fn spread_constraints(page: &mut Page<'_>, spec: &Value, owner: Owner) {
     }
 }
 
-/// The class in the status, or else the one that follows from the spec.
+/// The Pod's QoS class: from its status, or else computed from its spec.
 fn qos_class(pod: &Value) -> &str {
     if is_set(&pod["status"]["qosClass"]) {
         return text(pod, "/status/qosClass");

@@ -47,7 +47,7 @@ const NESTED: [(&str, &str, &str); 4] = [
     ("/status/devices", "device", "/device"),
 ];
 
-/// The conditions that report a problem, and a phase that does.
+/// Findings for an object's unhealthy conditions and phase.
 pub(crate) fn unmet(object: &Object<'_>) -> Vec<Finding> {
     let mut found: Vec<Finding> = of(object.at("/status")).collect();
     for (list, word, name) in NESTED {

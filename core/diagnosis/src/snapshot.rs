@@ -201,8 +201,8 @@ impl Snapshot {
         Some(Object::of(resource, self.object(resource, &key)?))
     }
 
-    /// The objects of a collection; `None` if it is unknown. A finding that says that there is no
-    /// such object must use this, not [`Self::objects`].
+    /// The objects of a collection; `None` if it is unknown. Use this, not [`Self::objects`],
+    /// before reporting an object as missing.
     pub(crate) fn listed(&self, resource: Resource, namespace: &str) -> Option<Vec<Object<'_>>> {
         let all = self.all(resource, namespace).ok()?;
         Some(all.into_iter().map(|tree| Object::of(resource, tree)).collect())

@@ -21,6 +21,14 @@ const ANY_CLASS: u16 = 255;
 /// A compression pointer to the question's name.
 const QUESTION: [u8; 2] = [0xc0, HEADER as u8];
 
+// Header flags: response, opcode, recursion desired, checking disabled.
+const FLAG_QR: u16 = 0x8000;
+const OPCODE_MASK: u16 = 0x7800;
+const FLAG_RD: u16 = 0x0100;
+const FLAG_CD: u16 = 0x0010;
+/// The length of an EDNS OPT record without options.
+const OPT_LENGTH: usize = 11;
+
 /// A response code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -87,10 +95,10 @@ impl Query {
     pub fn parse(message: &[u8]) -> Result<Self, Malformed> {
         let header = |at| u16_at(message, at).filter(|_| message.len() >= HEADER);
         let (id, flags) = (header(0).ok_or(Malformed::Silent)?, header(2).unwrap_or(0));
-        if flags & 0x8000 != 0 {
+        if flags & FLAG_QR != 0 {
             return Err(Malformed::Silent);
         }
-        if flags & 0x7800 != 0 {
+        if flags & OPCODE_MASK != 0 {
             return Err(Malformed::Refuse(Code::NotImp));
         }
         let bad = Malformed::Refuse(Code::FormErr);
@@ -118,14 +126,14 @@ impl Query {
         question.extend(kind.to_be_bytes());
         question.extend(IN.to_be_bytes());
         let name = name.to_ascii_lowercase();
-        Self { id, name, kind, udp_limit: MAX_UDP.into(), edns: true, flags: 0x0100, question }
+        Self { id, name, kind, udp_limit: MAX_UDP.into(), edns: true, flags: FLAG_RD, question }
     }
 
     /// Encodes it for an upstream server, with recursion desired and EDNS.
     pub fn bytes(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(HEADER + self.question.len() + 11);
+        let mut out = Vec::with_capacity(HEADER + self.question.len() + OPT_LENGTH);
         // Set RD, and pass on the client's CD and AD flags.
-        let flags = 0x0100 | self.flags & 0x0030;
+        let flags = FLAG_RD | self.flags & 0x0030;
         for word in [self.id, flags, 1, 0, 0, 1] {
             out.extend(word.to_be_bytes());
         }
@@ -138,14 +146,14 @@ impl Query {
     /// flag above the class.
     pub fn key(&self) -> (&str, u16, u16) {
         let class = self.question.last().copied().unwrap_or_default();
-        (&self.name, self.kind, (self.flags & 0x0010) << 8 | u16::from(class))
+        (&self.name, self.kind, (self.flags & FLAG_CD) << 8 | u16::from(class))
     }
 
     /// Whether a message answers this question.
     pub fn is_answered_by(&self, message: &[u8]) -> bool {
         let end = HEADER + self.question.len();
         u16_at(message, 0) == Some(self.id)
-            && u16_at(message, 2).is_some_and(|flags| flags & 0x8000 != 0)
+            && u16_at(message, 2).is_some_and(|flags| flags & FLAG_QR != 0)
             && u16_at(message, 4) == Some(1)
             && message.get(HEADER..end).is_some_and(|q| q.eq_ignore_ascii_case(&self.question))
     }
@@ -283,7 +291,7 @@ impl<'q> Reply<'q> {
         put_data(&mut self.out, record);
         let length = (self.out.len() - length_at - 2) as u16;
         self.out[length_at..length_at + 2].copy_from_slice(&length.to_be_bytes());
-        let room = self.limit - if self.query.edns { 11 } else { 0 };
+        let room = self.limit - if self.query.edns { OPT_LENGTH } else { 0 };
         if self.out.len() > room {
             self.out.truncate(before);
             self.truncated = section == Section::Answer;

@@ -236,7 +236,7 @@ pub(crate) fn is_selectable(
         for (at, selector) in selectors.iter().enumerate() {
             let mut cost = 0;
             let matches = selector.matches(device, &mut cost);
-            steps.take(cost)?;
+            steps.spend(cost)?;
             let matches = matches.map_err(|why| match is_class {
                 true => format!("class {}: selector #{at}: {why}", data.class.name),
                 false => format!("claim {}: selector #{at}: {why}", claim.key()),

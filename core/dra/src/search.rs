@@ -23,7 +23,7 @@ pub(crate) struct Steps<'s>(pub(crate) &'s mut u64);
 const COST_OF_STEP: u64 = 100;
 
 impl Steps<'_> {
-    pub(crate) fn take(&mut self, selectors_cost: u64) -> Result<(), AllocationError> {
+    pub(crate) fn spend(&mut self, selectors_cost: u64) -> Result<(), AllocationError> {
         let steps = 1 + selectors_cost / COST_OF_STEP;
         let left = self.0.checked_sub(steps);
         *self.0 = left.unwrap_or_default();
@@ -116,7 +116,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
     ) -> Result<Option<Vec<Vec<Chosen<'a>>>>, AllocationError> {
         let (mut choices, mut step) = (Vec::new(), Step::Forward(Position::default()));
         loop {
-            steps.take(0)?;
+            steps.spend(0)?;
             step = match step {
                 Step::Done => return Ok(Some(self.chosen)),
                 Step::Forward(at) => self.advance(at, &mut choices, steps)?,
@@ -211,7 +211,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         steps: &mut Steps<'_>,
     ) -> Result<Step, AllocationError> {
         while let Some((here, candidate)) = self.candidate(&mut next) {
-            steps.take(0)?;
+            steps.spend(0)?;
             if self.is_free(&at, &candidate)
                 && self.is_selectable(&at, here, &candidate, steps)?
                 && self.choose_device(&at, candidate)?

@@ -13,7 +13,7 @@ use crate::set::{go_json, key_element};
 /// The shape of values without a schema: maps merge by key, and lists are atomic.
 static UNTYPED: Shape = Shape::Json(JsonKind::Free);
 
-/// The type of a value in its context: a field, a list or a map.
+/// A value's schema type, together with the field that declares its merge strategy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Type<'s> {
     pub(crate) schema: &'s Schema,
@@ -96,7 +96,7 @@ impl<'s> Type<'s> {
         }
     }
 
-    /// The path element of an item of a list of this type, identified by `keys`.
+    /// The path element for an item of this list, identified by `keys`.
     pub(crate) fn element(
         self,
         keys: &[Cow<'static, str>],

@@ -63,9 +63,9 @@ impl PartialEq for Expression {
 impl Expression {
     /// Whether a text matches; false if the step budget is exhausted.
     pub(crate) fn fits(&self, text: &str, steps: &Steps) -> bool {
-        let begins = steps.take(1) && self.may_have_prefix(text);
+        let begins = steps.spend(1) && self.may_have_prefix(text);
         begins
-            && steps.take(self.max_states.saturating_mul(text.len()))
+            && steps.spend(self.max_states.saturating_mul(text.len()))
             && self.regex.is_match(text)
     }
 

@@ -101,10 +101,10 @@ impl Conditions {
     pub(crate) fn fit(&self, head: &RequestHead<'_>, steps: &Steps) -> bool {
         let header = |(name, wanted): &(Box<str>, TextMatch)| {
             let value = (head.header)(name);
-            value.is_some_and(|value| steps.take(value.len()) && wanted.fits(&value, steps))
+            value.is_some_and(|value| steps.spend(value.len()) && wanted.fits(&value, steps))
         };
         let parameter = |(name, wanted): &(Box<str>, TextMatch)| {
-            let value = steps.take(head.query.len()).then(|| query(head.query, name)).flatten();
+            let value = steps.spend(head.query.len()).then(|| query(head.query, name)).flatten();
             value.is_some_and(|value| wanted.fits(&value, steps))
         };
         self.method.as_deref().is_none_or(|method| method == head.method)

@@ -10,7 +10,7 @@ use knarr_api_core::{ApiRequest, ObjectKey, PatchType, Resource};
 use knarr_reconcile_core::{Event, EventKind};
 use serde_json::{Map, Value, json};
 
-/// The condition that warns that unverified client certificates are accepted.
+/// The warning condition for accepting unverified client certificates.
 pub(crate) const INSECURE: &str = "InsecureFrontendValidationMode";
 pub(crate) const OVERLAPPING: &str = "OverlappingTLSConfig";
 pub(crate) const PARTIALLY_INVALID: &str = "PartiallyInvalid";

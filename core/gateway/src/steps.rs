@@ -20,7 +20,7 @@ impl Default for Steps {
 
 impl Steps {
     /// Spends steps. If too few remain, the budget is exhausted for good.
-    pub(crate) fn take(&self, steps: usize) -> bool {
+    pub(crate) fn spend(&self, steps: usize) -> bool {
         self.0.set(self.0.get().and_then(|left| left.checked_sub(steps)));
         self.are_left()
     }

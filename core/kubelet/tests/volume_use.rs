@@ -70,7 +70,7 @@ fn present_image_volume_gets_a_pulled_event_about_the_pod() {
 }
 
 #[test]
-fn only_a_local_block_volume_is_linked_by_its_persistent_volume_name() {
+fn device_symlink_is_created_only_for_a_local_block_volume() {
     let pod = pod(json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}],
         "containers": []}));
     let devices = |kind: &str, mode: &str| {

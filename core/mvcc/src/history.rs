@@ -327,7 +327,7 @@ impl History {
         Piece { upto: newest, ..piece }
     }
 
-    pub(crate) fn hold(&mut self, revision: Revision) {
+    pub(crate) fn retain_history_above(&mut self, revision: Revision) {
         self.hold = revision;
     }
 

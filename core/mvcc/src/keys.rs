@@ -197,8 +197,8 @@ impl Keys {
     }
 }
 
-/// The number of items that stay in a full block that is split for an insertion at `at`. Ascending
-/// insertions leave full blocks behind.
+/// How many items stay in a full block when an insertion at `at` splits it. Ascending insertions
+/// leave full blocks behind.
 fn kept(at: usize) -> usize {
     if at == FULL { FULL } else { FULL / 2 }
 }

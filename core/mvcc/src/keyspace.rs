@@ -363,11 +363,11 @@ impl Keyspace {
     }
 
     /// Pins the history above `revision`, which a reader still has to copy.
-    pub fn hold(&mut self, revision: Revision) {
-        self.history.hold(revision);
+    pub fn retain_history_above(&mut self, revision: Revision) {
+        self.history.retain_history_above(revision);
     }
 
-    /// Whether everything not pinned by [`Keyspace::hold`] has been trimmed.
+    /// Whether everything not pinned by [`Keyspace::retain_history_above`] has been trimmed.
     pub fn is_at_hold(&self) -> bool {
         self.history.is_at_hold()
     }

@@ -80,7 +80,7 @@ impl Script {
                 )
             }
             "hold" => {
-                self.keyspace.hold(Revision(number(line, 1)));
+                self.keyspace.retain_history_above(Revision(number(line, 1)));
                 String::new()
             }
             "time" => self.apply(Command::Time { wall_ms: number(line, 1) }),

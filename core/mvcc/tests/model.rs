@@ -183,7 +183,7 @@ proptest! {
                 }
                 Step::Restart(budget, hold) => {
                     let before = keyspace.floor();
-                    keyspace.hold(Revision(hold));
+                    keyspace.retain_history_above(Revision(hold));
                     let restarted = restart(&mut keyspace, budget);
                     let floor = restarted.floor();
                     prop_assert!(floor >= before && floor <= Revision(hold).max(before));

@@ -118,7 +118,7 @@ struct Allowance {
 }
 
 impl Allowance {
-    fn take(&mut self, now: Timestamp) -> bool {
+    fn try_spend(&mut self, now: Timestamp) -> bool {
         while self.left < BURST && now.duration_since(self.since) >= REFILL {
             self.left += 1;
             self.since = self.since.saturating_add(REFILL).unwrap_or(now);
@@ -168,7 +168,7 @@ impl EventCorrelator {
         let allowance = || Allowance { left: BURST, since: now };
         self.allowances
             .get(&who, allowance)
-            .take(now)
+            .try_spend(now)
             .then(|| record(source, event, message, log, now))
     }
 

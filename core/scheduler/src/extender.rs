@@ -256,9 +256,8 @@ impl ExtenderResponses {
         self.interruption.borrow().clone()
     }
 
-    /// Passes the response of each interested extender to `take`, which returns the input for the
-    /// next extender. Stops at one that has not been called yet, or that failed and is not
-    /// ignorable.
+    /// Runs the interested extenders in order. `take` turns each response into the next extender's
+    /// input. Stops if a response is still missing, or if a non-ignorable extender failed.
     fn ask(
         &self,
         state: &CycleState<'_>,

@@ -267,7 +267,7 @@ pub(crate) fn normalize_reversed(scores: &mut [i64]) {
     scores.iter_mut().for_each(|score| *score = MAX_NODE_SCORE - *score);
 }
 
-/// A set of plugins, by their index in the table.
+/// A bit set of plugins, indexed by position in the plugin table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PluginSet(u64);
 

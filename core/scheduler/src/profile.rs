@@ -22,7 +22,8 @@ pub const DEFAULT_SCHEDULER: &str = "default-scheduler";
 /// Upstream's plugins that are accepted but not in the plugin table, because their function is
 /// built in or not implemented.
 const WITHOUT_EFFECT: [&str; 4] = ["PrioritySort", "DefaultBinder", "NodeName", "SchedulingGates"];
-/// The allocation steps that correspond to [`FILTER_TIMEOUT`], upstream's default in seconds.
+/// The DRA allocator's default step budget. It stands in for upstream's default `filterTimeout`
+/// ([`FILTER_TIMEOUT`] seconds), and scales with a configured timeout.
 const DEVICE_STEPS: u64 = 500_000;
 const FILTER_TIMEOUT: f64 = 10.0;
 /// The extension points at which plugins can be enabled or disabled.

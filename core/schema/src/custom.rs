@@ -106,7 +106,7 @@ impl Schema {
     }
 }
 
-/// Builds the table of a custom kind.
+/// Builds the type definitions of a custom kind.
 struct Builder {
     number: u32,
     metadata: TypeId,

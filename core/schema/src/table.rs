@@ -149,7 +149,7 @@ pub enum Shape {
     SchemaOrBool(TypeId),
     /// A JSON schema or a list of strings.
     SchemaOrStrings(TypeId),
-    /// An object of a type of the table.
+    /// An object of a named type, like an OpenAPI `$ref`.
     Ref(TypeId),
     /// A list.
     List(Box<Shape>),

@@ -474,7 +474,7 @@ fn validate_number(schema: &Value, place: Place<'_>, out: &mut Outcome) {
     out.matches += 1;
 }
 
-/// The keys of an entry of a list whose type is `map`.
+/// An entry's key fields, in a list with `x-kubernetes-list-type: map`.
 pub(crate) fn keys_of(schema: &Value, entry: &Value) -> Value {
     let names = schema["x-kubernetes-list-map-keys"].as_array().into_iter().flatten();
     let keys = names

@@ -12,7 +12,15 @@ use core::net::IpAddr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::der::{Der, OCTETS, OID, SEQUENCE, SET};
+use crate::der::{Der, INTEGER, OCTETS, OID, SEQUENCE, SET};
+
+// DER tags (RFC 5280).
+const RFC822_NAME: u8 = 0x81;
+const DNS_NAME: u8 = 0x82;
+const IP_ADDRESS: u8 = 0x87;
+const UTF8_STRING: u8 = 0x0C;
+const PRINTABLE_STRING: u8 = 0x13;
+const IA5_STRING: u8 = 0x16;
 
 const ATTRIBUTES: u8 = 0xA0;
 const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
@@ -60,7 +68,7 @@ impl Request {
     /// Reads the DER form.
     pub fn from_der(der: &[u8]) -> Option<Self> {
         let mut info = Der(Der(Der(der).take(SEQUENCE)?).take(SEQUENCE)?);
-        info.take(0x02)?;
+        info.take(INTEGER)?;
         let mut request = Self::default();
         request.read_subject(info.take(SEQUENCE)?)?;
         request.public_key = public_key(info.take(SEQUENCE)?).unwrap_or_default().into();
@@ -124,9 +132,11 @@ impl Request {
         let mut names = Der(Der(names).take_last(SEQUENCE)?);
         while !names.0.is_empty() {
             match names.general_name()? {
-                (0x81, _) => self.emails += 1,
-                (0x82, name) => self.dns_names.push(core::str::from_utf8(name).ok()?.to_owned()),
-                (0x87, bytes) => self.addresses.push(address(bytes)?),
+                (RFC822_NAME, _) => self.emails += 1,
+                (DNS_NAME, name) => {
+                    self.dns_names.push(core::str::from_utf8(name).ok()?.to_owned());
+                }
+                (IP_ADDRESS, bytes) => self.addresses.push(address(bytes)?),
                 _ => self.other_names += 1,
             }
         }
@@ -156,5 +166,5 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
 /// Decodes a UTF8String, PrintableString or IA5String.
 fn text(tag: u8, value: &[u8]) -> Option<String> {
     let text = core::str::from_utf8(value).ok()?;
-    matches!(tag, 0x0C | 0x13 | 0x16).then(|| text.to_owned())
+    matches!(tag, UTF8_STRING | PRINTABLE_STRING | IA5_STRING).then(|| text.to_owned())
 }

@@ -7,6 +7,16 @@ use alloc::vec::Vec;
 
 use crate::der::{Der, INTEGER, OCTETS, OID, SEQUENCE};
 
+// DER tags (RFC 5280).
+const VERSION: u8 = 0xA0;
+const ISSUER_UNIQUE_ID: u8 = 0x81;
+const SUBJECT_UNIQUE_ID: u8 = 0x82;
+const EXTENSIONS: u8 = 0xA3;
+const RFC822_NAME: u8 = 0x81;
+const DNS_NAME: u8 = 0x82;
+const UTC_TIME: u8 = 0x17;
+const GENERALIZED_TIME: u8 = 0x18;
+
 const RSA: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x01";
 const ECDSA: &[u8] = b"\x2a\x86\x48\xce\x3d\x02\x01";
 const ED25519: &[u8] = b"\x2b\x65\x70";
@@ -132,7 +142,7 @@ impl<'a> Certificate<'a> {
     pub fn from_der(der: &'a [u8]) -> Option<Self> {
         let mut fields = Der(Der(envelope(der)?.0).take(SEQUENCE)?);
         // Skip the version, serial number, signature algorithm and issuer.
-        fields.optional(0xA0);
+        fields.optional(VERSION);
         [INTEGER, SEQUENCE, SEQUENCE].into_iter().try_for_each(|tag| fields.take(tag).map(drop))?;
         let mut validity = Der(fields.take(SEQUENCE)?);
         let (not_before, not_after) = (time(validity.next()?)?, time(validity.next()?)?);
@@ -141,10 +151,10 @@ impl<'a> Certificate<'a> {
         let (dns_names, emails) = (Vec::new(), Vec::new());
         let mut certificate = Self { key, not_before, not_after, is_ca: false, dns_names, emails };
         // Skip the unique identifiers of issuer and subject.
-        fields.optional(0x81);
-        fields.optional(0x82);
+        fields.optional(ISSUER_UNIQUE_ID);
+        fields.optional(SUBJECT_UNIQUE_ID);
         if !fields.0.is_empty() {
-            certificate.read_extensions(Der(fields.take_last(0xA3)?).take_last(SEQUENCE)?)?;
+            certificate.read_extensions(Der(fields.take_last(EXTENSIONS)?).take_last(SEQUENCE)?)?;
         }
         Some(certificate)
     }
@@ -175,8 +185,8 @@ impl<'a> Certificate<'a> {
         let ascii = |name| core::str::from_utf8(name).ok().filter(|name| name.is_ascii());
         while !names.0.is_empty() {
             match names.general_name()? {
-                (0x81, name) => self.emails.push(ascii(name)?),
-                (0x82, name) => self.dns_names.push(ascii(name)?),
+                (RFC822_NAME, name) => self.emails.push(ascii(name)?),
+                (DNS_NAME, name) => self.dns_names.push(ascii(name)?),
                 _ => {}
             }
         }
@@ -204,8 +214,8 @@ fn time((tag, value): (u8, &[u8])) -> Option<String> {
     let digits = value.strip_suffix(b"Z").filter(|rest| rest.iter().all(u8::is_ascii_digit))?;
     let digits = core::str::from_utf8(digits).ok()?;
     let (century, digits) = match (tag, digits.len()) {
-        (0x17, 12) => (if digits < "50" { "20" } else { "19" }, digits),
-        (0x18, 14) => digits.split_at(2),
+        (UTC_TIME, 12) => (if digits < "50" { "20" } else { "19" }, digits),
+        (GENERALIZED_TIME, 14) => digits.split_at(2),
         _ => return None,
     };
     let [year, month, day, hour, minute, second] =

@@ -162,7 +162,7 @@ fn tables_are_restored_after_a_firewall_reload() {
             client.until_connected(&web);
             assert!(client.reaches("198.51.100.10", 81) && !client.reaches(&closed.ip, 80));
             let repairs = || up.output().matches("restored nftables table").count();
-            // A flush skips the table of DNS, which its process owns.
+            // A ruleset flush skips the DNS nftables table, because a process owns it.
             let flushed = before.lines().filter(|table| !table.contains("knarr-dns-")).count();
             eventually(PATIENCE, "each repair is logged once", || repairs() == round * flushed);
         }
@@ -245,7 +245,8 @@ fn links_and_their_routes_neighbours_addresses_and_sysctls_are_restored() {
             (format!("ip address flush dev {dns}"), format!("{dns} (address {DNS}/32)")),
             (format!("ip link del {dns}"), format!("{dns} (deleted)")),
             (format!("echo 1 > /proc/sys/net/ipv6/conf/{link}/accept_ra"), "accept_ra=0".into()),
-            // The previous repair caused no netlink notification either.
+            // A second sysctl in a row: repairing the first sent no netlink notification that could
+            // trigger this repair.
             (format!("echo 1 > /proc/sys/net/ipv6/conf/{link}/accept_redirects"), {
                 "accept_redirects=0".into()
             }),

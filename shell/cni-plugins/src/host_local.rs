@@ -112,7 +112,12 @@ impl Store {
     }
 
     /// Allocates from a range set: the requested address, or the next free one.
-    fn take(&self, call: &Call, from: &mut Addresses, set: usize) -> Result<Offer, Failure> {
+    fn allocate_from_set(
+        &self,
+        call: &Call,
+        from: &mut Addresses,
+        set: usize,
+    ) -> Result<Offer, Failure> {
         if let Some(wanted) = from.take_requested(set)? {
             let ip = wanted.address.address;
             return match self.reserve(call, ip, set)? {
@@ -149,7 +154,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
     let mut ips = Vec::new();
     let mut all = || -> Result<(), Failure> {
         for set in 0..from.sets.len() {
-            let offer = store.take(call, &mut from, set);
+            let offer = store.allocate_from_set(call, &mut from, set);
             let Offer { address, gateway } =
                 offer.map_err(during(format!("failed to allocate for range {set}")))?;
             ips.push(Ip { interface: None, address, gateway: Some(gateway) });

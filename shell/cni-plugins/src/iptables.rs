@@ -34,6 +34,53 @@ const ATTEMPTS: u32 = 1000;
 const REGISTER: u32 = 1;
 const VERDICT: u32 = 0;
 
+// From the Linux netfilter headers.
+const NFPROTO_IPV4: u8 = 2;
+const NFPROTO_IPV6: u8 = 10;
+const NF_INET_PRE_ROUTING: u32 = 0;
+const NF_INET_LOCAL_IN: u32 = 1;
+const NF_INET_FORWARD: u32 = 2;
+const NF_INET_LOCAL_OUT: u32 = 3;
+const NF_INET_POST_ROUTING: u32 = 4;
+const NFT_META_MARK: u32 = 3;
+const NFT_META_IIFNAME: u32 = 6;
+const NFT_META_OIFNAME: u32 = 7;
+const NFT_META_L4PROTO: u32 = 16;
+const NF_IP_PRI_NAT_DST: i32 = -100;
+const NF_IP_PRI_NAT_SRC: i32 = 100;
+const NF_DROP: i32 = 0;
+const NF_ACCEPT: i32 = 1;
+const NFT_JUMP: i32 = -3;
+const NFT_RETURN: i32 = -5;
+const NFTA_CHAIN_NAME: u16 = 3;
+const NFTA_CHAIN_HOOK: u16 = 4;
+const NFTA_CHAIN_TYPE: u16 = 7;
+const NFTA_HOOK_HOOKNUM: u16 = 1;
+const NFTA_HOOK_PRIORITY: u16 = 2;
+const NFTA_RULE_TABLE: u16 = 1;
+const NFTA_RULE_CHAIN: u16 = 2;
+const NFTA_RULE_HANDLE: u16 = 3;
+const NFTA_RULE_EXPRESSIONS: u16 = 4;
+const NFTA_RULE_COMPAT: u16 = 5;
+const NFTA_LIST_ELEM: u16 = 1;
+const NFTA_EXPR_NAME: u16 = 1;
+const NFTA_EXPR_DATA: u16 = 2;
+const NFTA_META_DREG: u16 = 1;
+const NFTA_META_KEY: u16 = 2;
+const NFTA_PAYLOAD_DREG: u16 = 1;
+const NFTA_PAYLOAD_BASE: u16 = 2;
+const NFTA_PAYLOAD_OFFSET: u16 = 3;
+const NFTA_PAYLOAD_LEN: u16 = 4;
+const NFTA_CMP_SREG: u16 = 1;
+const NFTA_CMP_OP: u16 = 2;
+const NFTA_CMP_DATA: u16 = 3;
+const NFTA_DATA_VALUE: u16 = 1;
+const NFTA_DATA_VERDICT: u16 = 2;
+const NFTA_IMMEDIATE_DREG: u16 = 1;
+const NFTA_IMMEDIATE_DATA: u16 = 2;
+const NFTA_VERDICT_CODE: u16 = 1;
+const NFTA_VERDICT_CHAIN: u16 = 2;
+
 /// A base chain: name, hook and priority.
 type Base = (&'static str, u32, i32);
 
@@ -43,20 +90,26 @@ fn base(table: Table) -> (&'static str, &'static str, &'static [Base]) {
             "nat",
             "nat",
             &[
-                ("PREROUTING", 0, -100),
-                ("INPUT", 1, 100),
-                ("OUTPUT", 3, -100),
-                ("POSTROUTING", 4, 100),
+                ("PREROUTING", NF_INET_PRE_ROUTING, NF_IP_PRI_NAT_DST),
+                ("INPUT", NF_INET_LOCAL_IN, NF_IP_PRI_NAT_SRC),
+                ("OUTPUT", NF_INET_LOCAL_OUT, NF_IP_PRI_NAT_DST),
+                ("POSTROUTING", NF_INET_POST_ROUTING, NF_IP_PRI_NAT_SRC),
             ],
         ),
-        Table::Filter => {
-            ("filter", "filter", &[("INPUT", 1, 0), ("FORWARD", 2, 0), ("OUTPUT", 3, 0)])
-        }
+        Table::Filter => (
+            "filter",
+            "filter",
+            &[
+                ("INPUT", NF_INET_LOCAL_IN, 0),
+                ("FORWARD", NF_INET_FORWARD, 0),
+                ("OUTPUT", NF_INET_LOCAL_OUT, 0),
+            ],
+        ),
     }
 }
 
 fn number(family: Family) -> u8 {
-    if family == Family::V4 { 2 } else { 10 }
+    if family == Family::V4 { NFPROTO_IPV4 } else { NFPROTO_IPV6 }
 }
 
 /// A rule read from the kernel.
@@ -142,7 +195,7 @@ impl Iptables {
                         entries.for_each(|known| batch.delete(&known.chain, Some(known.handle)));
                         batch.delete(name, None);
                         batch.begin(DELETE_CHAIN, 0);
-                        batch.out.text(3, name);
+                        batch.out.text(NFTA_CHAIN_NAME, name);
                         batch.out.end();
                     }
                 }
@@ -213,7 +266,7 @@ impl Iptables {
     fn rules(&mut self, family: Family, table: Table) -> Result<Vec<KernelRule>, NetfilterError> {
         let (mut ask, mut found) = (Messages::default(), Vec::new());
         ask.begin(SUBSYSTEM << 8 | GET_RULE, F_DUMP, number(family), 0);
-        ask.text(1, base(table).0);
+        ask.text(NFTA_RULE_TABLE, base(table).0);
         ask.end();
         match self.socket.exchange(&ask, |bytes| found.extend(read_rule(bytes))) {
             Err(NetfilterError::Refused(_, Errno::NOENT)) => Ok(Vec::new()),
@@ -239,13 +292,17 @@ fn groups(chains: &[Chain]) -> Vec<(Family, Table, Vec<Chain>)> {
 
 fn read_rule(bytes: &[u8]) -> Option<KernelRule> {
     let get = |kind| attributes(bytes).find(|(k, _)| *k == kind).map(|(_, value)| value);
-    let expressions = attributes(get(4)?).filter_map(|(_, one)| {
+    let expressions = attributes(get(NFTA_RULE_EXPRESSIONS)?).filter_map(|(_, one)| {
         let get = |kind| attributes(one).find(|(k, _)| *k == kind).map(|(_, value)| value);
-        let name = read_text(get(1)?);
-        (name != "counter").then(|| (name, get(2).unwrap_or_default().to_vec()))
+        let name = read_text(get(NFTA_EXPR_NAME)?);
+        (name != "counter").then(|| (name, get(NFTA_EXPR_DATA).unwrap_or_default().to_vec()))
     });
     let expressions = expressions.collect();
-    Some(KernelRule { chain: read_text(get(2)?), handle: get(3)?.try_into().ok()?, expressions })
+    Some(KernelRule {
+        chain: read_text(get(NFTA_RULE_CHAIN)?),
+        handle: get(NFTA_RULE_HANDLE)?.try_into().ok()?,
+        expressions,
+    })
 }
 
 fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
@@ -256,7 +313,10 @@ impl KernelRule {
     /// The rule's jump target.
     fn jump(&self) -> Option<String> {
         let (_, verdict) = self.expressions.iter().find(|(name, _)| name == "immediate")?;
-        Some(read_text(attribute(attribute(attribute(verdict, 2)?, 2)?, 2)?))
+        Some(read_text(attribute(
+            attribute(attribute(verdict, NFTA_IMMEDIATE_DATA)?, NFTA_DATA_VERDICT)?,
+            NFTA_VERDICT_CHAIN,
+        )?))
     }
 
     fn comment(&self) -> Option<String> {
@@ -312,18 +372,18 @@ impl Batch {
         self.out.end();
         for (name, hook, priority) in hooks {
             self.begin(NEW_CHAIN, F_CREATE);
-            self.out.text(3, name);
-            self.out.nest(4, |out| {
-                out.number(1, *hook);
-                out.number(2, priority.cast_unsigned());
+            self.out.text(NFTA_CHAIN_NAME, name);
+            self.out.nest(NFTA_CHAIN_HOOK, |out| {
+                out.number(NFTA_HOOK_HOOKNUM, *hook);
+                out.number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
             });
-            self.out.text(7, purpose);
+            self.out.text(NFTA_CHAIN_TYPE, purpose);
             self.out.end();
         }
         let own = chains.iter().filter(|chain| hooks.iter().all(|(name, ..)| *name != chain.name));
         for chain in own {
             self.begin(NEW_CHAIN, F_CREATE);
-            self.out.text(3, &chain.name);
+            self.out.text(NFTA_CHAIN_NAME, &chain.name);
             self.out.end();
         }
     }
@@ -331,8 +391,8 @@ impl Batch {
     fn add(&mut self, chain: &Chain, rule: &Rule) {
         let place = if chain.place == Place::Last { F_APPEND } else { 0 };
         self.begin(NEW_RULE, F_CREATE | place);
-        self.out.text(2, &chain.name);
-        self.out.nest(4, |out| {
+        self.out.text(NFTA_RULE_CHAIN, &chain.name);
+        self.out.nest(NFTA_RULE_EXPRESSIONS, |out| {
             let mut all = expressions(self.family, rule);
             // `iptables` expects a counter in every rule.
             let target = all.pop();
@@ -344,8 +404,8 @@ impl Batch {
             _ => None,
         });
         if let Some(protocol) = protocol {
-            // Some xtables matches need the protocol (`NFTA_RULE_COMPAT`).
-            self.out.nest(5, |out| {
+            // Some xtables matches need the protocol.
+            self.out.nest(NFTA_RULE_COMPAT, |out| {
                 out.number(1, protocol.into());
                 out.number(2, 0);
             });
@@ -356,8 +416,8 @@ impl Batch {
     /// Removes one rule of a chain, or all.
     fn delete(&mut self, chain: &str, handle: Option<[u8; 8]>) {
         self.begin(DELETE_RULE, 0);
-        self.out.text(2, chain);
-        handle.into_iter().for_each(|handle| self.out.put(3, &handle));
+        self.out.text(NFTA_RULE_CHAIN, chain);
+        handle.into_iter().for_each(|handle| self.out.put(NFTA_RULE_HANDLE, &handle));
         self.out.end();
     }
 }
@@ -375,9 +435,9 @@ fn expressions(family: Family, rule: &Rule) -> Vec<(String, Vec<u8>)> {
 impl Expressions {
     pub(crate) fn write(&self, out: &mut Messages) {
         for (name, data) in &self.0 {
-            out.nest(1, |out| {
-                out.text(1, name);
-                out.nest(2, |out| out.raw(data));
+            out.nest(NFTA_LIST_ELEM, |out| {
+                out.text(NFTA_EXPR_NAME, name);
+                out.nest(NFTA_EXPR_DATA, |out| out.raw(data));
             });
         }
     }
@@ -390,8 +450,8 @@ impl Expressions {
 
     pub(crate) fn meta(&mut self, key: u32) {
         self.put("meta", |out| {
-            out.number(2, key);
-            out.number(1, REGISTER);
+            out.number(NFTA_META_KEY, key);
+            out.number(NFTA_META_DREG, REGISTER);
         });
     }
 
@@ -399,18 +459,18 @@ impl Expressions {
     /// transport's.
     pub(crate) fn payload(&mut self, base: u32, offset: u32, length: usize) {
         self.put("payload", |out| {
-            out.number(1, REGISTER);
-            out.number(2, base);
-            out.number(3, offset);
-            out.number(4, u32::try_from(length).expect("at most 16"));
+            out.number(NFTA_PAYLOAD_DREG, REGISTER);
+            out.number(NFTA_PAYLOAD_BASE, base);
+            out.number(NFTA_PAYLOAD_OFFSET, offset);
+            out.number(NFTA_PAYLOAD_LEN, u32::try_from(length).expect("at most 16"));
         });
     }
 
     pub(crate) fn compare(&mut self, sense: Sense, with: &[u8]) {
         self.put("cmp", |out| {
-            out.number(1, REGISTER);
-            out.number(2, u32::from(sense == Sense::IsNot));
-            out.nest(3, |out| out.put(1, with));
+            out.number(NFTA_CMP_SREG, REGISTER);
+            out.number(NFTA_CMP_OP, u32::from(sense == Sense::IsNot));
+            out.nest(NFTA_CMP_DATA, |out| out.put(NFTA_DATA_VALUE, with));
         });
     }
 
@@ -457,15 +517,15 @@ impl Expressions {
         let sides = if family == Family::V4 { (12, 16) } else { (8, 24) };
         match one {
             Match::In(sense, name) => {
-                self.meta(6);
+                self.meta(NFT_META_IIFNAME);
                 self.compare(*sense, format!("{name}\0").as_bytes());
             }
             Match::Out(sense, name) => {
-                self.meta(7);
+                self.meta(NFT_META_OIFNAME);
                 self.compare(*sense, format!("{name}\0").as_bytes());
             }
             Match::Protocol(number) => {
-                self.meta(16);
+                self.meta(NFT_META_L4PROTO);
                 self.compare(Sense::Is, &[*number]);
             }
             Match::Source(sense, net) => self.address(*sense, sides.0, *net),
@@ -475,7 +535,7 @@ impl Expressions {
                 self.compare(Sense::Is, &port.to_be_bytes());
             }
             Match::Mark(bits) => {
-                self.meta(3);
+                self.meta(NFT_META_MARK);
                 self.mask(&bits.to_ne_bytes());
                 self.compare(Sense::Is, &bits.to_ne_bytes());
             }
@@ -499,11 +559,11 @@ impl Expressions {
 
     pub(crate) fn verdict(&mut self, code: i32, chain: Option<&str>) {
         self.put("immediate", |out| {
-            out.number(1, VERDICT);
-            out.nest(2, |out| {
-                out.nest(2, |out| {
-                    out.number(1, code.cast_unsigned());
-                    chain.into_iter().for_each(|chain| out.text(2, chain));
+            out.number(NFTA_IMMEDIATE_DREG, VERDICT);
+            out.nest(NFTA_IMMEDIATE_DATA, |out| {
+                out.nest(NFTA_DATA_VERDICT, |out| {
+                    out.number(NFTA_VERDICT_CODE, code.cast_unsigned());
+                    chain.into_iter().for_each(|chain| out.text(NFTA_VERDICT_CHAIN, chain));
                 });
             });
         });
@@ -511,10 +571,10 @@ impl Expressions {
 
     fn target(&mut self, family: Family, target: &Target) {
         match target {
-            Target::Drop => self.verdict(0, None),
-            Target::Accept => self.verdict(1, None),
-            Target::Return => self.verdict(-5, None),
-            Target::Jump(chain) => self.verdict(-3, Some(chain)),
+            Target::Drop => self.verdict(NF_DROP, None),
+            Target::Accept => self.verdict(NF_ACCEPT, None),
+            Target::Return => self.verdict(NFT_RETURN, None),
+            Target::Jump(chain) => self.verdict(NFT_JUMP, Some(chain)),
             Target::Masquerade => {
                 // One empty NAT range. IPv4 has a list of ranges, preceded by their count.
                 let data = match family {

@@ -51,7 +51,7 @@ fn version(object: &Value) -> Option<u64> {
     text(object, "/metadata/resourceVersion").parse().ok()
 }
 
-/// A list that is cheap to read, and that users of a namespace may usually read.
+/// A cheap list to probe with. Namespace users usually have permission to read it.
 fn probe(namespace: &str) -> String {
     format!("/api/v1/namespaces/{}/pods?limit=1", encoded(namespace))
 }

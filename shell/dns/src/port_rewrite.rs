@@ -83,7 +83,7 @@ impl PortRewrite {
     }
 }
 
-/// A transaction on the table of an address.
+/// A transaction on the nftables table for one DNS address.
 struct Table {
     address: IpAddr,
     out: Messages,

@@ -204,7 +204,7 @@ impl EtcdServer {
         }
     }
 
-    /// The members that have reported that they are out of space.
+    /// The members that have reported running out of space.
     pub(crate) fn full_members(&self) -> Vec<u64> {
         let members = self.members();
         let is_full = |id: &u64| {

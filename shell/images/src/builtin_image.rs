@@ -63,7 +63,7 @@ impl<'a> Mapping<'a> {
         Some(Self { address, end, is_code, path: &line[line.find('/')?..] })
     }
 
-    /// The file, or the one that an upgrade has put in its place.
+    /// The file's path, or its replacement's after an upgrade.
     fn file(&self) -> PathBuf {
         self.path.trim_end_matches(" (deleted)").into()
     }

@@ -13,8 +13,7 @@ impl Failures {
         self.0.push((repository.describe(&error), error));
     }
 
-    /// Logs the failures of hosts before the one that succeeded. A mirror that lacks an image is
-    /// normal.
+    /// Logs the hosts that failed before one succeeded. It is normal for a mirror to lack an image.
     pub(crate) fn log(self) {
         for (host, error) in self.0 {
             if !matches!(error, RegistryError::NotFound(_)) {

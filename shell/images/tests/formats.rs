@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use crate::pull::{World, as_user, world};
+use crate::pull::{Fixture, as_user, fixture};
 use crate::support::{Fake, Image, Reply, architecture, digest, tar_of};
 
 fn plain(name: &str, edit_config: impl Fn(&mut Value)) -> Image {
@@ -37,7 +37,7 @@ fn entry(name: &str, pax: &[(&str, &[u8])], size: u64, contents: &[u8]) -> Vec<u
     builder.get_ref().clone()
 }
 
-impl World {
+impl Fixture {
     async fn top_layer(&self, image: Image) -> PathBuf {
         let id = self.pull(image).await.unwrap().id;
         self.store.unpacked(&id).unwrap().rootfs.lower[0].clone().into()
@@ -50,8 +50,8 @@ async fn pax_size_record_overrides_the_header() {
     let inner = tar_of("smuggled", b"x");
     let size = inner.len().to_string();
     let layer = [entry("big", &[("size", size.as_bytes())], 0, &inner), tar_of("next", b"2")];
-    let world = world();
-    let top = world.top_layer(Image::of(&[layer.concat()], |_| (), |_| ())).await;
+    let fixture = fixture();
+    let top = fixture.top_layer(Image::of(&[layer.concat()], |_| (), |_| ())).await;
     assert_eq!(fs::read(top.join("big")).unwrap(), inner);
     assert!(top.join("next").exists() && !top.join("smuggled").exists());
 }
@@ -66,7 +66,7 @@ async fn broken_tar_framing_is_refused() {
         (tar_of("a", b"1")[..100].to_vec(), "truncated"),
         (wrong_checksum, "checksum"),
     ] {
-        let error = world().pull(Image::of(&[layer], |_| (), |_| ())).await.unwrap_err();
+        let error = fixture().pull(Image::of(&[layer], |_| (), |_| ())).await.unwrap_err();
         assert!(error.to_string().contains(reason), "{error}");
     }
 }
@@ -78,8 +78,9 @@ async fn extended_attributes_may_hold_line_feeds() {
     capability[..5].copy_from_slice(&[1, 0, 0, 2, 0x0a]);
     let attributes: [(&str, &[u8]); 2] =
         [("SCHILY.xattr.security.capability", &capability), ("SCHILY.xattr.user.a", b"\n9 a=b\n")];
-    let world = world();
-    let top = world.top_layer(Image::of(&[entry("a", &attributes, 1, b"1")], |_| (), |_| ())).await;
+    let fixture = fixture();
+    let top =
+        fixture.top_layer(Image::of(&[entry("a", &attributes, 1, b"1")], |_| (), |_| ())).await;
     for (key, wanted) in attributes {
         let (name, mut value) = (key.trim_start_matches("SCHILY.xattr."), [0; 64]);
         let length = rustix::fs::getxattr(top.join("a"), name, &mut value).unwrap();
@@ -92,33 +93,34 @@ async fn baseline_variant_is_chosen_regardless_of_index_order() {
     let (newer, baseline) = (plain("newer", |_| ()), plain("baseline", |_| ()));
     let platform =
         |variant| json!({"os": "linux", "architecture": architecture(), "variant": variant});
-    let world = world();
-    let top = world.top_layer(index(&[(&newer, platform("v4")), (&baseline, platform(""))])).await;
+    let fixture = fixture();
+    let top =
+        fixture.top_layer(index(&[(&newer, platform("v4")), (&baseline, platform(""))])).await;
     assert!(top.join("baseline").exists());
 }
 
 #[tokio::test]
 async fn foreign_architecture_is_rejected_only_from_an_unlabelled_index() {
     let foreign = plain("a", |config| config["architecture"] = "s390x".into());
-    world().pull(foreign.clone()).await.unwrap();
+    fixture().pull(foreign.clone()).await.unwrap();
     let own = json!({"os": "linux", "architecture": architecture()});
-    world().pull(index(&[(&foreign, own)])).await.unwrap();
+    fixture().pull(index(&[(&foreign, own)])).await.unwrap();
     let windows = plain("a", |config| config["os"] = "windows".into());
     for image in [index(&[(&foreign, Value::Null)]), windows] {
-        let error = world().pull(image).await.unwrap_err().to_string();
+        let error = fixture().pull(image).await.unwrap_err().to_string();
         assert!(error.contains("the image is for"), "{error}");
     }
 }
 
 #[tokio::test]
 async fn image_config_accepts_nulls_and_any_letter_case() {
-    let world = world();
+    let fixture = fixture();
     let nulls = json!({"User": null, "WorkingDir": null, "Volumes": {"/data": null}});
-    world.pull(plain("a", |config| config["config"] = nulls.clone())).await.unwrap();
+    fixture.pull(plain("a", |config| config["config"] = nulls.clone())).await.unwrap();
     let lower = json!({"entrypoint": ["/a"], "USER": "7"});
-    let pulled = world.pull(plain("a", |config| config["config"] = lower.clone())).await.unwrap();
+    let pulled = fixture.pull(plain("a", |config| config["config"] = lower.clone())).await.unwrap();
     assert_eq!(pulled.uid, Some(7));
-    assert_eq!(world.store.unpacked(&pulled.id).unwrap().config.config.entrypoint, ["/a"]);
+    assert_eq!(fixture.store.unpacked(&pulled.id).unwrap().config.config.entrypoint, ["/a"]);
 }
 
 #[tokio::test]
@@ -138,10 +140,10 @@ async fn foreign_layer_is_fetched_from_its_urls_without_credentials() {
         image.parts.remove(&digest(&layer));
         Fake::serve(move |request| image.reply(request))
     };
-    let world = world();
-    let why = world.refused(&registry("other").name("a:1")).await.to_string();
+    let fixture = fixture();
+    let why = fixture.refused(&registry("other").name("a:1")).await.to_string();
     assert!(why.contains("digest mismatch"), "{why}");
-    world.puller.pull(&registry("layer?v=1").name("a:1"), &as_user()).await.unwrap();
+    fixture.puller.pull(&registry("layer?v=1").name("a:1"), &as_user()).await.unwrap();
     let asked = elsewhere.asked("");
     assert!(asked.iter().all(|(request, _)| request.header("authorization").is_empty()));
 }

@@ -111,20 +111,20 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     out.finish().unwrap()
 }
 
-struct World {
+struct Fixture {
     dir: tempfile::TempDir,
     store: Store,
 }
 
-fn world() -> World {
+fn fixture() -> Fixture {
     assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("outside"), "untouched").unwrap();
     let store = Store::open(dir.path().join("store")).unwrap();
-    World { dir, store }
+    Fixture { dir, store }
 }
 
-impl World {
+impl Fixture {
     fn top_layer(&self, name: &str) -> PathBuf {
         PathBuf::from(&self.store.unpacked(name).unwrap().rootfs.lower[0])
     }
@@ -149,18 +149,19 @@ impl World {
 
 #[test]
 fn docker_and_oci_archives_of_an_image_have_the_same_id() {
-    let world = world();
+    let fixture = fixture();
     let layers = vec![
         tar_of(&[(DIR, "etc/", ""), (FILE, "etc/a", "one"), (FILE, "gone", "x")]),
         tar_of(&[(FILE, "etc/b", "two"), (FILE, ".wh.gone", ""), (HARD, "etc/c", "etc/b")]),
     ];
-    let first = world.store.import(gzip(&docker("nginx", &layers)).as_slice(), None).unwrap();
+    let first = fixture.store.import(gzip(&docker("nginx", &layers)).as_slice(), None).unwrap();
     let stored = vec![gzip(&layers[0]), zstd::encode_all(layers[1].as_slice(), 1).unwrap()];
-    let second = world.store.import(oci("other/web:1", &layers, &stored).as_slice(), None).unwrap();
+    let second =
+        fixture.store.import(oci("other/web:1", &layers, &stored).as_slice(), None).unwrap();
     assert_eq!(first[0].id, second[0].id);
     assert_eq!(second[0].repo_tags, ["docker.io/library/nginx:latest", "docker.io/other/web:1"]);
     assert_eq!((second[0].username.as_str(), second[0].size), ("web", 7));
-    let lower = world.store.unpacked("docker.io/library/nginx").unwrap().rootfs.lower;
+    let lower = fixture.store.unpacked("docker.io/library/nginx").unwrap().rootfs.lower;
     assert_eq!(lower.len(), 2);
     let (top, bottom) = (Path::new(&lower[0]), Path::new(&lower[1]));
     assert_eq!(fs::read_to_string(bottom.join("etc/a")).unwrap(), "one");
@@ -168,14 +169,14 @@ fn docker_and_oci_archives_of_an_image_have_the_same_id() {
     assert_eq!((meta.uid(), meta.gid(), meta.mtime(), meta.nlink()), (7, 8, 1_000_000, 2));
     let whiteout = fs::symlink_metadata(top.join("gone")).unwrap();
     assert!(whiteout.file_type().is_char_device() && whiteout.rdev() == 0);
-    world.store.remove("nginx", &BTreeSet::new()).unwrap();
-    assert!(world.store.status("nginx").unwrap().is_none());
-    assert!(world.store.status("other/web:1").unwrap().is_some());
+    fixture.store.remove("nginx", &BTreeSet::new()).unwrap();
+    assert!(fixture.store.status("nginx").unwrap().is_none());
+    assert!(fixture.store.status("other/web:1").unwrap().is_some());
     let in_use: BTreeSet<String> = [lower[1].clone()].into();
-    world.store.remove(&first[0].id, &in_use).unwrap();
-    assert!(world.store.list().unwrap().is_empty());
+    fixture.store.remove(&first[0].id, &in_use).unwrap();
+    assert!(fixture.store.list().unwrap().is_empty());
     assert!(bottom.exists() && !top.exists(), "only the layer in use stays");
-    world.store.remove("nginx", &BTreeSet::new()).unwrap();
+    fixture.store.remove("nginx", &BTreeSet::new()).unwrap();
     assert!(!bottom.exists());
 }
 
@@ -191,16 +192,16 @@ impl Read for Unlocked<'_> {
 
 #[test]
 fn store_is_not_locked_while_an_archive_is_read() {
-    let world = world();
+    let fixture = fixture();
     let archive = docker("a", &[tar_of(&[(FILE, "a", "one")])]);
-    let lock = world.dir.path().join("store/lock");
+    let lock = fixture.dir.path().join("store/lock");
     fs::write(&lock, "").unwrap();
-    assert_eq!(world.store.import(Unlocked(&archive, lock), None).unwrap().len(), 1);
+    assert_eq!(fixture.store.import(Unlocked(&archive, lock), None).unwrap().len(), 1);
 }
 
 #[test]
 fn whiteouts_and_replaced_entries_convert_to_overlayfs_format() {
-    let world = world();
+    let fixture = fixture();
     let layer = tar_of(&[
         (DIR, "d/", ""),
         (FILE, "d/.wh..wh..opq", ""),
@@ -210,8 +211,8 @@ fn whiteouts_and_replaced_entries_convert_to_overlayfs_format() {
         (LINK, "f", "elsewhere"),
         (tar::EntryType::Block, "disk", ""),
     ]);
-    world.store.import(docker("a", &[layer]).as_slice(), None).unwrap();
-    let top = world.top_layer("a");
+    fixture.store.import(docker("a", &[layer]).as_slice(), None).unwrap();
+    let top = fixture.top_layer("a");
     for name in ["d", "e"] {
         let mut value = [0u8; 8];
         let path = top.join(name);
@@ -224,8 +225,8 @@ fn whiteouts_and_replaced_entries_convert_to_overlayfs_format() {
 
 #[test]
 fn hostile_archives_are_refused_and_leave_nothing() {
-    let world = world();
-    let before = world.contents();
+    let fixture = fixture();
+    let before = fixture.contents();
     let cases: [(&str, &[Row<'_>]); 6] = [
         ("a name with ..", &[(FILE, "../outside", "x")]),
         ("a name with .. inside", &[(FILE, "a/../../outside", "x")]),
@@ -237,18 +238,18 @@ fn hostile_archives_are_refused_and_leave_nothing() {
     for (what, rows) in cases {
         let good = tar_of(&[(FILE, "fine", "x")]);
         let archive = docker("evil", &[good, tar_of(rows)]);
-        let refused = world.store.import(archive.as_slice(), None);
+        let refused = fixture.store.import(archive.as_slice(), None);
         assert!(matches!(refused, Err(Error::Archive(_))), "{what}: {refused:?}");
-        assert_eq!(world.contents(), before, "{what} left something");
+        assert_eq!(fixture.contents(), before, "{what} left something");
     }
-    assert_eq!(fs::read_to_string(world.dir.path().join("outside")).unwrap(), "untouched");
+    assert_eq!(fs::read_to_string(fixture.dir.path().join("outside")).unwrap(), "untouched");
 }
 
 /// Nix, kaniko and bazel write absolute entry names.
 #[test]
 fn absolute_entry_names_are_relative_to_the_image_root() {
-    let world = world();
-    let outside = world.dir.path().join("outside");
+    let fixture = fixture();
+    let outside = fixture.dir.path().join("outside");
     let outside = outside.to_str().unwrap();
     let layer = tar_of(&[
         (DIR, "/w/", ""),
@@ -257,8 +258,8 @@ fn absolute_entry_names_are_relative_to_the_image_root() {
         (HARD, "./again", "//w/abs"),
         (FILE, outside, "evil"),
     ]);
-    world.store.import(docker("a", &[layer]).as_slice(), None).unwrap();
-    let top = world.top_layer("a");
+    fixture.store.import(docker("a", &[layer]).as_slice(), None).unwrap();
+    let top = fixture.top_layer("a");
     assert_eq!(fs::read_to_string(top.join("w/same")).unwrap(), "one");
     assert_eq!(fs::metadata(top.join("again")).unwrap().nlink(), 3);
     assert_eq!(fs::read_to_string(outside).unwrap(), "untouched");
@@ -267,7 +268,7 @@ fn absolute_entry_names_are_relative_to_the_image_root() {
 /// With `tmp/x` but no entry for `tmp`, that directory gets the lower layer's metadata.
 #[test]
 fn implied_directories_inherit_metadata_from_lower_layers() {
-    let world = world();
+    let fixture = fixture();
     let tmp = {
         let mut out = tar::Builder::new(Vec::new());
         let mut header = tar::Header::new_gnu();
@@ -285,8 +286,8 @@ fn implied_directories_inherit_metadata_from_lower_layers() {
         tar_of(&[(FILE, "tmp/x", "x"), (FILE, "tmp/own/y", "y"), (DIR, "d", "")]),
         tar_of(&[(FILE, "tmp/own/z", "z"), (FILE, "d/z", "z"), (DIR, "tmp/own", "")]),
     ];
-    world.store.import(docker("a", &layers).as_slice(), None).unwrap();
-    let lower = world.store.unpacked("a").unwrap().rootfs.lower;
+    fixture.store.import(docker("a", &layers).as_slice(), None).unwrap();
+    let lower = fixture.store.unpacked("a").unwrap().rootfs.lower;
     let found = |layer: usize, name: &str| {
         let meta = fs::metadata(Path::new(&lower[layer]).join(name)).unwrap();
         (meta.mode() & 0o7777, meta.uid(), meta.gid(), meta.mtime())
@@ -298,7 +299,7 @@ fn implied_directories_inherit_metadata_from_lower_layers() {
 
 #[test]
 fn setuid_setgid_and_file_capabilities_are_preserved() {
-    let world = world();
+    let fixture = fixture();
     // cap_net_bind_service=ep, as setcap(8) writes it.
     let capability = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let mut out = tar::Builder::new(Vec::new());
@@ -316,8 +317,8 @@ fn setuid_setgid_and_file_capabilities_are_preserved() {
         out.append_data(&mut header, name, &b"x"[..]).unwrap();
     }
     let layer = out.into_inner().unwrap();
-    world.store.import(docker("a", &[layer]).as_slice(), None).unwrap();
-    let top = world.top_layer("a");
+    fixture.store.import(docker("a", &[layer]).as_slice(), None).unwrap();
+    let top = fixture.top_layer("a");
     let found = |name: &str| {
         let meta = fs::metadata(top.join(name)).unwrap();
         (meta.uid(), meta.gid(), meta.mode() & 0o7777)
@@ -331,9 +332,9 @@ fn setuid_setgid_and_file_capabilities_are_preserved() {
 
 #[test]
 fn symlinks_in_a_layer_cannot_redirect_writes_outside_it() {
-    let world = world();
-    let outside = world.dir.path().join("outside");
-    let dir = world.dir.path().to_str().unwrap();
+    let fixture = fixture();
+    let outside = fixture.dir.path().join("outside");
+    let dir = fixture.dir.path().to_str().unwrap();
     let layer = tar_of(&[
         (LINK, "abs", dir),
         (LINK, "up", "../../../../../../.."),
@@ -342,21 +343,21 @@ fn symlinks_in_a_layer_cannot_redirect_writes_outside_it() {
         (FILE, "file", "evil"),
         (HARD, "hard", "abs"),
     ]);
-    world.store.import(docker("a", &[layer]).as_slice(), None).unwrap();
+    fixture.store.import(docker("a", &[layer]).as_slice(), None).unwrap();
     assert_eq!(fs::read_to_string(&outside).unwrap(), "untouched");
-    assert_eq!(fs::read_to_string(world.top_layer("a").join("outside")).unwrap(), "evil");
+    assert_eq!(fs::read_to_string(fixture.top_layer("a").join("outside")).unwrap(), "evil");
     // An absolute link target resolves within the layer, even if the node has that directory.
     let through = tar_of(&[(LINK, "abs", dir), (FILE, "abs/outside", "evil")]);
-    world.store.import(docker("b", &[through]).as_slice(), None).unwrap();
+    fixture.store.import(docker("b", &[through]).as_slice(), None).unwrap();
     assert_eq!(fs::read_to_string(&outside).unwrap(), "untouched");
-    let within = world.top_layer("b").join(outside.strip_prefix("/").unwrap());
+    let within = fixture.top_layer("b").join(outside.strip_prefix("/").unwrap());
     assert_eq!(fs::read_to_string(within).unwrap(), "evil");
 }
 
 #[test]
 fn wrong_digests_sizes_and_platforms_are_refused() {
-    let world = world();
-    let before = world.contents();
+    let fixture = fixture();
+    let before = fixture.contents();
     let (layer, other) = (tar_of(&[(FILE, "a", "one")]), tar_of(&[(FILE, "a", "two")]));
     let honest = docker("a", std::slice::from_ref(&layer));
     let tampered = {
@@ -384,48 +385,48 @@ fn wrong_digests_sizes_and_platforms_are_refused() {
         ("nothing", b"".as_slice()),
         ("no tar", [7u8; 2048].as_slice()),
     ] {
-        let refused = world.store.import(archive, None);
+        let refused = fixture.store.import(archive, None);
         assert!(matches!(refused, Err(Error::Archive(_))), "{what}: {refused:?}");
-        assert_eq!(world.contents(), before, "{what} left something");
+        assert_eq!(fixture.contents(), before, "{what} left something");
     }
-    let small = Store::open(world.dir.path().join("store")).unwrap();
+    let small = Store::open(fixture.dir.path().join("store")).unwrap();
     for limits in [
         Limits { bytes: 100, ..Limits::default() },
         Limits { entries: 2, ..Limits::default() },
         Limits { names: 100, ..Limits::default() },
     ] {
-        let refused = Store::open(world.dir.path().join("store")).unwrap().with_limits(limits);
+        let refused = Store::open(fixture.dir.path().join("store")).unwrap().with_limits(limits);
         assert!(matches!(refused.import(honest.as_slice(), None), Err(Error::Archive(_))));
-        assert_eq!(world.contents(), before);
+        assert_eq!(fixture.contents(), before);
     }
     assert_eq!(small.import(honest.as_slice(), None).unwrap().len(), 1);
 }
 
 #[test]
 fn leftovers_of_an_interrupted_import_are_removed_by_the_next_change() {
-    let world = world();
-    let left = world.dir.path().join("store/tmp/work/image0/abc/fs");
+    let fixture = fixture();
+    let left = fixture.dir.path().join("store/tmp/work/image0/abc/fs");
     fs::create_dir_all(&left).unwrap();
-    let orphan = world.dir.path().join("store/layers/abc/fs");
+    let orphan = fixture.dir.path().join("store/layers/abc/fs");
     fs::create_dir_all(&orphan).unwrap();
     let layer = tar_of(&[(FILE, "a", "one")]);
-    world.store.import(docker("a", &[layer]).as_slice(), None).unwrap();
+    fixture.store.import(docker("a", &[layer]).as_slice(), None).unwrap();
     assert!(!left.exists());
-    world.store.remove("unknown", &BTreeSet::new()).unwrap();
-    assert!(!orphan.exists() && world.store.status("a").unwrap().is_some());
+    fixture.store.remove("unknown", &BTreeSet::new()).unwrap();
+    assert!(!orphan.exists() && fixture.store.status("a").unwrap().is_some());
 }
 
 /// CVE-2023-25153: containerd read the JSON documents of an archive without a limit.
 #[test]
 fn oversized_documents_in_an_archive_are_refused() {
-    let (world, layer) = (world(), tar_of(&[(FILE, "a", "one")]));
+    let (fixture, layer) = (fixture(), tar_of(&[(FILE, "a", "one")]));
     let config = config_of(std::slice::from_ref(&layer));
     let manifest = br#"[{"Config":"c","RepoTags":["a"],"Layers":["l"]}]"#;
     let is_imported = |[of_config, of_manifest]: [usize; 2]| {
         let config = [&config[..], &vec![b' '; of_config]].concat();
         let manifest = [&manifest[..], &vec![b' '; of_manifest]].concat();
         let archive = files(&[("c", &config), ("l", &layer), ("manifest.json", &manifest)]);
-        world.store.import(archive.as_slice(), None).is_ok()
+        fixture.store.import(archive.as_slice(), None).is_ok()
     };
     assert_eq!([[8 << 20, 0], [0, 8 << 20], [1, 1]].map(is_imported), [false, false, true]);
 }

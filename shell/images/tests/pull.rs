@@ -11,17 +11,17 @@ use knarr_oci_core::credentials::AuthConfig;
 
 use crate::support::{Fake, Image, Reply, architecture, digest};
 
-pub struct World {
+pub struct Fixture {
     pub dir: tempfile::TempDir,
     pub store: Arc<Store>,
     pub puller: Puller,
 }
 
-pub fn world() -> World {
+pub fn fixture() -> Fixture {
     assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let dir = tempfile::tempdir().unwrap();
     let (store, puller) = open(&dir);
-    World { dir, store, puller }
+    Fixture { dir, store, puller }
 }
 
 pub fn open(dir: &tempfile::TempDir) -> (Arc<Store>, Puller) {
@@ -30,7 +30,7 @@ pub fn open(dir: &tempfile::TempDir) -> (Arc<Store>, Puller) {
     (store, puller)
 }
 
-impl World {
+impl Fixture {
     fn partial(&self, digest: &str) -> PathBuf {
         self.dir.path().join("store/partial").join(digest.trim_start_matches("sha256:"))
     }
@@ -60,33 +60,33 @@ fn big() -> Image {
 
 #[tokio::test]
 async fn image_is_pulled_by_tag_and_blobs_are_not_fetched_again() {
-    let world = world();
+    let fixture = fixture();
     let image = Image::new(&[("one", b"1"), ("two", b"2")]);
     let wanted = digest(&image.manifest);
     let fake = Fake::serve(move |request| image.reply(request));
-    let pulled = world.puller.pull(&fake.name("a/b:1"), &PullOptions::default()).await.unwrap();
+    let pulled = fixture.puller.pull(&fake.name("a/b:1"), &PullOptions::default()).await.unwrap();
     assert_eq!(pulled.repo_tags, [fake.name("a/b:1")]);
     assert_eq!(pulled.repo_digests, [fake.name(&format!("a/b@{wanted}"))]);
-    let lower = world.store.unpacked(&pulled.id).unwrap().rootfs.lower;
+    let lower = fixture.store.unpacked(&pulled.id).unwrap().rootfs.lower;
     assert_eq!(fs::read_to_string(PathBuf::from(&lower[0]).join("two")).unwrap(), "2");
     let fetched = fake.asked("blobs").len();
     assert_eq!(fetched, 3);
-    let again = world.puller.pull(&fake.name("a/b:2"), &PullOptions::default()).await.unwrap();
+    let again = fixture.puller.pull(&fake.name("a/b:2"), &PullOptions::default()).await.unwrap();
     assert_eq!(again.repo_tags, [fake.name("a/b:1"), fake.name("a/b:2")]);
     let by_digest = fake.name(&format!("a/b@{wanted}"));
-    let again = world.puller.pull(&by_digest, &PullOptions::default()).await.unwrap();
+    let again = fixture.puller.pull(&by_digest, &PullOptions::default()).await.unwrap();
     assert_eq!(again.id, pulled.id);
     assert_eq!(fake.asked("blobs").len(), fetched, "nothing is fetched twice");
-    assert!(fs::read_dir(world.dir.path().join("store/partial")).unwrap().next().is_none());
+    assert!(fs::read_dir(fixture.dir.path().join("store/partial")).unwrap().next().is_none());
     for name in ["a/b:1", "a/b:2"] {
-        world.store.remove(&fake.name(name), &Default::default()).unwrap();
+        fixture.store.remove(&fake.name(name), &Default::default()).unwrap();
     }
-    assert!(world.store.list().unwrap().is_empty(), "a digest alone keeps nothing");
+    assert!(fixture.store.list().unwrap().is_empty(), "a digest alone keeps nothing");
 }
 
 #[tokio::test]
 async fn interrupted_layer_download_resumes_with_a_range_request() {
-    let world = world();
+    let fixture = fixture();
     let image = big();
     let layer = image.layers[0].clone();
     let size = image.parts[&layer].len();
@@ -98,7 +98,7 @@ async fn interrupted_layer_download_resumes_with_a_range_request() {
         }
         reply
     });
-    world.puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
+    fixture.puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
     let asked = fake.asked(&layer);
     assert_eq!(asked.len(), 2);
     assert_eq!(asked[1].0.header("range"), "bytes=300000-");
@@ -107,7 +107,7 @@ async fn interrupted_layer_download_resumes_with_a_range_request() {
 
 #[tokio::test]
 async fn truncated_manifest_is_fetched_again() {
-    let world = world();
+    let fixture = fixture();
     let image = Image::new(&[("one", b"1")]);
     let count = AtomicUsize::new(0);
     let fake = Fake::serve(move |request| {
@@ -115,13 +115,13 @@ async fn truncated_manifest_is_fetched_again() {
         let first = request.method == "GET" && count.fetch_add(1, Ordering::SeqCst) == 0;
         if first { reply.cut(10) } else { reply }
     });
-    world.puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
+    fixture.puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
     assert_eq!(fake.asked("manifests").len(), 3, "HEAD, half of it, all of it");
 }
 
 #[tokio::test]
 async fn partial_download_is_resumed_after_a_restart() {
-    let world = world();
+    let fixture = fixture();
     let image = big();
     let layer = image.layers[0].clone();
     let (part, count) = (layer.clone(), AtomicUsize::new(0));
@@ -133,10 +133,10 @@ async fn partial_download_is_resumed_after_a_restart() {
             _ => reply,
         }
     });
-    let why = world.refused(&fake.name("a:1")).await;
+    let why = fixture.refused(&fake.name("a:1")).await;
     assert!(matches!(why, RegistryError::NotFound(_)), "{why:?}");
-    assert_eq!(fs::metadata(world.partial(&layer)).unwrap().len(), 300_000);
-    let World { dir, store, puller } = world;
+    assert_eq!(fs::metadata(fixture.partial(&layer)).unwrap().len(), 300_000);
+    let Fixture { dir, store, puller } = fixture;
     drop((store, puller));
     let (_, puller) = open(&dir);
     puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
@@ -145,7 +145,7 @@ async fn partial_download_is_resumed_after_a_restart() {
 
 #[tokio::test]
 async fn download_restarts_if_the_registry_ignores_ranges() {
-    let world = world();
+    let fixture = fixture();
     let image = big();
     let layer = image.layers[0].clone();
     let (part, count) = (layer.clone(), AtomicUsize::new(0));
@@ -158,13 +158,13 @@ async fn download_restarts_if_the_registry_ignores_ranges() {
             false => reply,
         }
     });
-    world.puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
+    fixture.puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
     assert_eq!(fake.asked(&layer).len(), 2);
 }
 
 #[tokio::test]
 async fn bearer_token_is_fetched_once_with_the_credentials() {
-    let world = world();
+    let fixture = fixture();
     let image = Image::new(&[("one", b"1")]);
     let fake = Fake::serve(move |request| {
         let host = request.header("host");
@@ -183,9 +183,9 @@ async fn bearer_token_is_fetched_once_with_the_credentials() {
             }
         }
     });
-    let why = world.refused(&fake.name("a:1")).await;
+    let why = fixture.refused(&fake.name("a:1")).await;
     assert!(matches!(why, RegistryError::Denied(_)), "{why:?}");
-    world.puller.pull(&fake.name("a:1"), &as_user()).await.unwrap();
+    fixture.puller.pull(&fake.name("a:1"), &as_user()).await.unwrap();
     let tokens = fake.asked("/token");
     assert_eq!(tokens.len(), 2, "one without and one with credentials");
     assert_eq!(tokens[1].0.path, "/token?service=the%20registry&scope=repository:a:pull");
@@ -193,7 +193,7 @@ async fn bearer_token_is_fetched_once_with_the_credentials() {
 
 #[tokio::test]
 async fn status_429_and_503_are_retried_honouring_retry_after() {
-    let world = world();
+    let fixture = fixture();
     let image = Image::new(&[("one", b"1")]);
     let count = AtomicUsize::new(0);
     let fake = Fake::serve(move |request| match count.fetch_add(1, Ordering::SeqCst) {
@@ -202,22 +202,22 @@ async fn status_429_and_503_are_retried_honouring_retry_after() {
         _ => image.reply(request),
     });
     let began = Instant::now();
-    world.puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
+    fixture.puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
     assert!(began.elapsed() >= Duration::from_secs(1));
 }
 
 #[tokio::test]
 async fn pull_gives_up_after_five_server_errors() {
-    let world = world();
+    let fixture = fixture();
     let fake = Fake::serve(|_| Reply::of(500).with("Retry-After", "0"));
-    let why = world.refused(&fake.name("a:1")).await;
+    let why = fixture.refused(&fake.name("a:1")).await;
     assert!(matches!(why, RegistryError::Status(500, _)), "{why:?}");
     assert_eq!(fake.asked("").len(), 5);
 }
 
 #[tokio::test]
 async fn digest_mismatch_is_rejected_and_nothing_is_kept() {
-    let world = world();
+    let fixture = fixture();
     for what in ["blobs/sha256:layer", "config", "manifest", "longer"] {
         let mut image = Image::new(&[("one", b"1")]);
         let layer = image.layers[0].clone();
@@ -239,31 +239,31 @@ async fn digest_mismatch_is_rejected_and_nothing_is_kept() {
         let fake = Fake::serve(move |request| {
             image.reply(request).with("docker-content-digest", digest(&image.manifest))
         });
-        let why = world.refused(&fake.name("a:1")).await;
+        let why = fixture.refused(&fake.name("a:1")).await;
         let RegistryError::Broken(text) = &why else { panic!("{what}: {why:?}") };
         assert!(text.contains("digest mismatch"), "{what}: {text}");
-        assert!(!world.partial(&layer).exists(), "{what}: what is wrong is kept");
-        assert!(world.store.list().unwrap().is_empty());
+        assert!(!fixture.partial(&layer).exists(), "{what}: what is wrong is kept");
+        assert!(fixture.store.list().unwrap().is_empty());
     }
 }
 
 #[tokio::test]
 async fn manifest_size_and_layer_count_are_limited_before_fetching_blobs() {
-    let world = world();
+    let fixture = fixture();
     let fake = Fake::serve(|_| Reply::ok(vec![b' '; (4 << 20) + 1]));
-    let why = world.refused(&fake.name("a:1")).await.to_string();
+    let why = fixture.refused(&fake.name("a:1")).await.to_string();
     assert!(why.contains("is longer than 4194304 bytes"), "{why}");
     let many: Vec<(&str, &[u8])> = vec![("x", b"1"); 128];
     let image = Image::new(&many);
     let fake = Fake::serve(move |request| image.reply(request));
-    let why = world.refused(&fake.name("a:1")).await.to_string();
+    let why = fixture.refused(&fake.name("a:1")).await.to_string();
     assert!(why.contains("128 layers"), "{why}");
     assert!(fake.asked("blobs").is_empty());
 }
 
 #[tokio::test]
 async fn credentials_are_not_sent_on_a_redirect_to_another_host() {
-    let world = world();
+    let fixture = fixture();
     let image = Image::new(&[("one", b"1")]);
     let blobs = image.clone();
     let elsewhere = Fake::serve(move |request| blobs.reply(request));
@@ -277,7 +277,7 @@ async fn credentials_are_not_sent_on_a_redirect_to_another_host() {
             false => image.reply(request),
         }
     });
-    world.puller.pull(&fake.name("a:1"), &as_user()).await.unwrap();
+    fixture.puller.pull(&fake.name("a:1"), &as_user()).await.unwrap();
     let seen = elsewhere.asked("");
     assert_eq!(seen.len(), 2);
     assert!(seen.iter().all(|(request, _)| request.header("authorization").is_empty()));
@@ -285,7 +285,7 @@ async fn credentials_are_not_sent_on_a_redirect_to_another_host() {
 
 #[tokio::test]
 async fn auth_challenge_from_a_redirect_target_gets_no_credentials() {
-    let world = world();
+    let fixture = fixture();
     let image = Image::new(&[("one", b"1")]);
     let elsewhere = Fake::serve(move |request| match request.path.starts_with("/token") {
         true => Reply::ok(r#"{"token": "t0ken"}"#),
@@ -299,7 +299,7 @@ async fn auth_challenge_from_a_redirect_target_gets_no_credentials() {
         true => Reply::of(307).with("Location", format!("http://{address}/blob?signature=s3cret")),
         false => image.reply(request),
     });
-    let why = world.puller.pull(&fake.name("a:1"), &as_user()).await.unwrap_err().to_string();
+    let why = fixture.puller.pull(&fake.name("a:1"), &as_user()).await.unwrap_err().to_string();
     assert!(why.contains(&format!("401 from GET http://{address}/blob")), "{why}");
     assert!(!why.contains("s3cret"), "{why}");
     let seen = elsewhere.asked("");
@@ -308,7 +308,7 @@ async fn auth_challenge_from_a_redirect_target_gets_no_credentials() {
 
 #[tokio::test]
 async fn index_resolves_to_the_image_for_the_host_platform() {
-    let world = world();
+    let fixture = fixture();
     let (own, other) = (Image::new(&[("own", b"1")]), Image::new(&[("other", b"2")]));
     let row = |image: &Image, architecture: &str| {
         serde_json::json!({"mediaType": "application/vnd.oci.image.manifest.v1+json",
@@ -328,28 +328,28 @@ async fn index_resolves_to_the_image_for_the_host_platform() {
     image.parts.extend([(digest(&good), good.clone()), (digest(&none), none.clone())]);
     image.manifest = good.clone();
     let fake = Fake::serve(move |request| image.reply(request));
-    let pulled = world.puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
+    let pulled = fixture.puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
     assert_eq!(pulled.repo_digests, [fake.name(&format!("a@{}", digest(&good)))]);
-    let top = &world.store.unpacked(&pulled.id).unwrap().rootfs.lower[0];
+    let top = &fixture.store.unpacked(&pulled.id).unwrap().rootfs.lower[0];
     assert!(PathBuf::from(top).join("own").exists());
-    let why = world.refused(&fake.name(&format!("a@{}", digest(&none)))).await.to_string();
+    let why = fixture.refused(&fake.name(&format!("a@{}", digest(&none)))).await.to_string();
     assert!(why.contains("no image for linux/"), "{why}");
 }
 
 #[tokio::test]
 async fn docker_schema_1_manifest_is_rejected_explicitly() {
-    let world = world();
+    let fixture = fixture();
     let manifest = br#"{"schemaVersion": 1}"#.to_vec();
     let parts = [(digest(&manifest), manifest.clone())].into();
     let image = Image { manifest, parts, ..Image::default() };
     let fake = Fake::serve(move |request| image.reply(request));
-    let why = world.refused(&fake.name("a:1")).await.to_string();
+    let why = fixture.refused(&fake.name("a:1")).await.to_string();
     assert!(why.contains("manifest schema 1"), "{why}");
 }
 
 #[tokio::test]
 async fn layer_shared_by_concurrent_pulls_is_fetched_once() {
-    let world = world();
+    let fixture = fixture();
     let bytes = vec![7; 1_000_000];
     let one = Image::new(&[("shared", &bytes), ("one", b"1")]);
     let two = Image::new(&[("shared", &bytes), ("two", b"2")]);
@@ -361,14 +361,14 @@ async fn layer_shared_by_concurrent_pulls_is_fetched_once() {
     let (first, second) = (fake.name("one"), fake.name("two"));
     let options = PullOptions::default();
     let (one, two) =
-        tokio::join!(world.puller.pull(&first, &options), world.puller.pull(&second, &options));
+        tokio::join!(fixture.puller.pull(&first, &options), fixture.puller.pull(&second, &options));
     assert_ne!(one.unwrap().id, two.unwrap().id);
     assert_eq!(fake.asked(&layer).len(), 1);
 }
 
 #[tokio::test]
 async fn cancelled_pull_does_not_block_the_next_pull() {
-    let world = world();
+    let fixture = fixture();
     let image = big();
     let layer = image.layers[0].clone();
     let part = layer.clone();
@@ -388,17 +388,17 @@ async fn cancelled_pull_does_not_block_the_next_pull() {
     let options = PullOptions { watcher: Some(watcher), ..PullOptions::default() };
     let name = fake.name("a:1");
     tokio::select! {
-        _ = world.puller.pull(&name, &options) => panic!("it cannot end"),
+        _ = fixture.puller.pull(&name, &options) => panic!("it cannot end"),
         stage = telling.recv() => assert_eq!(stage, Some(Stage::Waiting)),
     }
     drop(send);
-    world.puller.pull(&name, &PullOptions::default()).await.unwrap();
-    assert!(world.store.status(&name).unwrap().is_some());
+    fixture.puller.pull(&name, &PullOptions::default()).await.unwrap();
+    assert!(fixture.store.status(&name).unwrap().is_some());
 }
 
 #[tokio::test]
 async fn leftovers_of_failed_pulls_are_removed_after_a_day() {
-    let world = world();
+    let fixture = fixture();
     let image = Image::new(&[("good", b"1"), ("bad", b"2")]);
     let (good, bad) = (image.layers[0].clone(), image.layers[1].clone());
     let (done, unpacked) = std::sync::mpsc::channel();
@@ -418,21 +418,21 @@ async fn leftovers_of_failed_pulls_are_removed_after_a_day() {
         }
     });
     let options = PullOptions { watcher: Some(watcher), ..PullOptions::default() };
-    world.puller.pull(&fake.name("a:1"), &options).await.unwrap_err();
-    let layer = world.dir.path().join("store/pulls/0").join(good.trim_start_matches("sha256:"));
-    world.puller.forget_left().unwrap();
-    assert!(layer.exists() && world.partial(&good).exists(), "the next pull takes them up");
+    fixture.puller.pull(&fake.name("a:1"), &options).await.unwrap_err();
+    let layer = fixture.dir.path().join("store/pulls/0").join(good.trim_start_matches("sha256:"));
+    fixture.puller.forget_left().unwrap();
+    assert!(layer.exists() && fixture.partial(&good).exists(), "the next pull takes them up");
     let long_ago = std::time::SystemTime::now() - Duration::from_secs(25 * 3600);
-    for path in [&layer, &world.partial(&good)] {
+    for path in [&layer, &fixture.partial(&good)] {
         fs::File::open(path).unwrap().set_modified(long_ago).unwrap();
     }
-    world.puller.forget_left().unwrap();
-    assert!(!layer.exists() && !world.partial(&good).exists());
+    fixture.puller.forget_left().unwrap();
+    assert!(!layer.exists() && !fixture.partial(&good).exists());
 }
 
 #[tokio::test]
 async fn mirror_is_tried_first_and_never_gets_registry_credentials() {
-    let world = world();
+    let fixture = fixture();
     let image = Image::new(&[("one", b"1")]);
     let (own, tag) = (image.clone(), digest(&image.manifest));
     let mirror = Fake::serve(move |request| match request.path.contains("/blobs/") {
@@ -446,17 +446,17 @@ async fn mirror_is_tried_first_and_never_gets_registry_credentials() {
         "" => Reply::of(401).with("WWW-Authenticate", "Basic"),
         _ => own.reply(request),
     });
-    let folder = world.dir.path().join("certs.d/registry.example");
+    let folder = fixture.dir.path().join("certs.d/registry.example");
     fs::create_dir_all(&folder).unwrap();
     let text =
         format!("server = \"http://{}\"\n[host.\"http://{}\"]\n", fake.address, mirror.address);
     fs::write(folder.join("hosts.toml"), text).unwrap();
-    let pulled = world.puller.pull("registry.example/a:1", &as_user()).await.unwrap();
+    let pulled = fixture.puller.pull("registry.example/a:1", &as_user()).await.unwrap();
     assert_eq!(pulled.repo_digests, [format!("registry.example/a@{tag}")]);
     assert_eq!(mirror.asked("manifests").len(), 2);
     assert!(fake.asked("manifests").is_empty(), "what the mirror has comes from there");
     // The mirror demands credentials, so the image comes from the registry.
-    world.puller.pull("registry.example/private/a:1", &as_user()).await.unwrap();
+    fixture.puller.pull("registry.example/private/a:1", &as_user()).await.unwrap();
     let asked = mirror.asked("");
     assert!(asked.iter().all(|(request, _)| request.header("authorization").is_empty()));
     assert!(asked.iter().all(|(request, _)| request.path.ends_with("?ns=registry.example")));
@@ -464,34 +464,34 @@ async fn mirror_is_tried_first_and_never_gets_registry_credentials() {
 
 #[tokio::test]
 async fn registries_yaml_mirror_gets_its_credentials_and_rewritten_name() {
-    let world = world();
+    let fixture = fixture();
     let image = Image::new(&[("one", b"1")]);
     let mirror = Fake::serve(move |request| match request.header("authorization") {
         // "own:pass"
         "Basic b3duOnBhc3M=" if request.path.starts_with("/v2/cache/a/") => image.reply(request),
         _ => Reply::of(401).with("WWW-Authenticate", "Basic"),
     });
-    let (file, address) = (world.dir.path().join("registries.yaml"), &mirror.address);
+    let (file, address) = (fixture.dir.path().join("registries.yaml"), &mirror.address);
     let text = format!(
         "mirrors:\n  '*':\n    endpoint: ['http://{address}']\n    rewrite: {{'^(.*)': cache/$1}}\n\
          configs:\n  '{address}':\n    auth: {{username: own, password: pass}}"
     );
     fs::write(&file, text).unwrap();
-    let puller = Puller::open_with(world.store.clone(), None, Some(file)).unwrap();
+    let puller = Puller::open_with(fixture.store.clone(), None, Some(file)).unwrap();
     let name = Fake::serve(|_| Reply::of(404)).name("a:1");
     assert_eq!(puller.pull(&name, &as_user()).await.unwrap().repo_tags, [name]);
 }
 
 #[tokio::test]
 async fn image_round_trips_through_export_and_import() {
-    let world = world();
+    let fixture = fixture();
     let image = Image::new(&[("one", b"1"), ("two", b"2")]);
     let fake = Fake::serve(move |request| image.reply(request));
     let name = fake.name("a:1");
-    world.puller.pull(&name, &PullOptions::default()).await.unwrap();
+    fixture.puller.pull(&name, &PullOptions::default()).await.unwrap();
     let mut archive = Vec::new();
-    world.store.export(&name, &mut archive).unwrap();
-    let other = Store::open(world.dir.path().join("other")).unwrap();
+    fixture.store.export(&name, &mut archive).unwrap();
+    let other = Store::open(fixture.dir.path().join("other")).unwrap();
     let imported = other.import(archive.as_slice(), None).unwrap();
     assert_eq!(imported[0].repo_tags, [name]);
     let lower = other.unpacked(&imported[0].id).unwrap().rootfs.lower;
@@ -501,7 +501,7 @@ async fn image_round_trips_through_export_and_import() {
 #[tokio::test]
 async fn stored_image_is_pulled_by_digest_only_after_a_successful_response() {
     for head in [400, 405, 431] {
-        let world = world();
+        let fixture = fixture();
         let image = Image::new(&[("private", b"1")]);
         let by_digest = format!("a@{}", digest(&image.manifest));
         let fake = Fake::serve(move |request| match request.header("authorization") {
@@ -510,9 +510,9 @@ async fn stored_image_is_pulled_by_digest_only_after_a_successful_response() {
             _ => image.reply(request),
         });
         for _ in 0..2 {
-            world.puller.pull(&fake.name(&by_digest), &as_user()).await.unwrap();
+            fixture.puller.pull(&fake.name(&by_digest), &as_user()).await.unwrap();
         }
-        let why = world.refused(&fake.name(&by_digest)).await;
+        let why = fixture.refused(&fake.name(&by_digest)).await;
         assert!(matches!(why, RegistryError::Denied(_)), "{head}: {why:?}");
     }
 }

@@ -8,7 +8,7 @@ use knarr_images::{PullOptions, RegistryError};
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_pki::{Clients, Signed, server_config};
 
-use crate::pull::{World, as_user, world};
+use crate::pull::{Fixture, as_user, fixture};
 use crate::support::{Fake, Image, Reply, Request};
 
 const CA: &str = include_str!("../../pki/tests/openssl/ca.crt");
@@ -44,7 +44,7 @@ fn tls_registry(certificate: &str, clients: Clients<'_>) -> Fake {
     Fake::serve_with(Some(config.into()), open_registry())
 }
 
-impl World {
+impl Fixture {
     /// Writes files into a registry's folder of `certs.d`.
     fn configure(&self, registry: &str, files: &[(&str, &str)]) -> PathBuf {
         let folder = self.dir.path().join("certs.d").join(registry);
@@ -66,78 +66,78 @@ const IMAGE: &str = "registry.example/a:1";
 
 #[tokio::test]
 async fn self_signed_certificate_is_trusted_when_configured_as_ca() {
-    let (world, fake) = (world(), tls_registry(SELF_SIGNED, Clients::Anyone));
-    world.hosts_toml(&format!("server = 'https://{}'\nca = 'ca.pem'", fake.address));
-    world.configure("registry.example", &[("ca.pem", CA)]);
-    assert!(world.pull_as_user(IMAGE).await.unwrap_err().contains("UnknownIssuer"));
-    world.configure("registry.example", &[("ca.pem", SELF_SIGNED)]);
-    world.pull_as_user(IMAGE).await.unwrap();
+    let (fixture, fake) = (fixture(), tls_registry(SELF_SIGNED, Clients::Anyone));
+    fixture.hosts_toml(&format!("server = 'https://{}'\nca = 'ca.pem'", fake.address));
+    fixture.configure("registry.example", &[("ca.pem", CA)]);
+    assert!(fixture.pull_as_user(IMAGE).await.unwrap_err().contains("UnknownIssuer"));
+    fixture.configure("registry.example", &[("ca.pem", SELF_SIGNED)]);
+    fixture.pull_as_user(IMAGE).await.unwrap();
 }
 
 #[tokio::test]
 async fn v1_certificates_work_as_client_and_with_skip_verify() {
-    let (world, fake) = (world(), tls_registry(V1, Clients::MustShow(CA)));
+    let (fixture, fake) = (fixture(), tls_registry(V1, Clients::MustShow(CA)));
     let settings = "skip_verify = true\nclient = [['v1.pem', 'key.pem']]";
-    world.hosts_toml(&format!("server = 'https://{}'\n{settings}", fake.address));
-    world.configure("registry.example", &[("v1.pem", V1), ("key.pem", KEY)]);
-    world.pull_as_user(IMAGE).await.unwrap();
+    fixture.hosts_toml(&format!("server = 'https://{}'\n{settings}", fake.address));
+    fixture.configure("registry.example", &[("v1.pem", V1), ("key.pem", KEY)]);
+    fixture.pull_as_user(IMAGE).await.unwrap();
 }
 
 #[tokio::test]
 async fn loopback_registry_is_tried_with_tls_first() {
-    let (world, fake) = (world(), tls_registry(SELF_SIGNED, Clients::Anyone));
-    world.pull_as_user(&fake.name("a:1")).await.unwrap();
-    world.pull_as_user(&format!("localhost:{}/a:1", fake.address.port())).await.unwrap();
+    let (fixture, fake) = (fixture(), tls_registry(SELF_SIGNED, Clients::Anyone));
+    fixture.pull_as_user(&fake.name("a:1")).await.unwrap();
+    fixture.pull_as_user(&format!("localhost:{}/a:1", fake.address.port())).await.unwrap();
 }
 
 #[tokio::test]
 async fn certs_directory_without_hosts_toml_is_read_like_docker() {
-    let (world, fake) = (world(), tls_registry(SELF_SIGNED, Clients::MustShow(CA)));
+    let (fixture, fake) = (fixture(), tls_registry(SELF_SIGNED, Clients::MustShow(CA)));
     let registry = fake.address.to_string();
-    world.configure(&registry, &[("ca.crt", CA), ("client.cert", V1), ("client.key", KEY)]);
+    fixture.configure(&registry, &[("ca.crt", CA), ("client.cert", V1), ("client.key", KEY)]);
     // Neither certificate verification nor TLS may be skipped as a fallback.
-    let error = world.pull_as_user(&fake.name("a:1")).await.unwrap_err();
+    let error = fixture.pull_as_user(&fake.name("a:1")).await.unwrap_err();
     assert!(error.contains("https://") && error.contains("UnknownIssuer"), "{error}");
-    world.configure(&registry, &[("other.crt", SELF_SIGNED)]);
-    world.pull_as_user(&fake.name("a:1")).await.unwrap();
+    fixture.configure(&registry, &[("other.crt", SELF_SIGNED)]);
+    fixture.pull_as_user(&fake.name("a:1")).await.unwrap();
 }
 
 #[tokio::test]
 async fn unreadable_hosts_toml_is_an_error() {
-    let (world, fake) = (world(), Fake::serve(open_registry()));
-    fs::create_dir(world.configure(&fake.address.to_string(), &[]).join("hosts.toml")).unwrap();
-    assert!(world.pull_as_user(&fake.name("a:1")).await.unwrap_err().contains("hosts.toml"));
+    let (fixture, fake) = (fixture(), Fake::serve(open_registry()));
+    fs::create_dir(fixture.configure(&fake.address.to_string(), &[]).join("hosts.toml")).unwrap();
+    assert!(fixture.pull_as_user(&fake.name("a:1")).await.unwrap_err().contains("hosts.toml"));
 }
 
 #[tokio::test]
 async fn mirror_gets_pod_credentials_only_with_forward_credentials() {
-    let (world, mirror) = (world(), Fake::serve(token_registry(BASIC)));
+    let (fixture, mirror) = (fixture(), Fake::serve(token_registry(BASIC)));
     let origin = Fake::serve(|_| Reply::of(404));
     let text =
         format!("server = 'http://{}'\n[host.'http://{}']\n", origin.address, mirror.address);
-    world.hosts_toml(&text);
-    let error = world.pull_as_user(IMAGE).await.unwrap_err();
+    fixture.hosts_toml(&text);
+    let error = fixture.pull_as_user(IMAGE).await.unwrap_err();
     assert!(error.contains(&format!("mirror http://{}/v2", mirror.address)), "{error}");
     assert!(error.contains("forward_credentials = true") && error.contains("401"), "{error}");
     assert!(mirror.asked("").iter().all(|(request, _)| request.header("authorization").is_empty()));
-    world.hosts_toml(&format!("{text}forward_credentials = true"));
-    world.pull_as_user(IMAGE).await.unwrap();
+    fixture.hosts_toml(&format!("{text}forward_credentials = true"));
+    fixture.pull_as_user(IMAGE).await.unwrap();
 }
 
 #[tokio::test]
 async fn mirror_credentials_are_exchanged_for_a_token() {
-    let (world, mirror) = (world(), Fake::serve(token_registry("Basic bWlycm9y")));
+    let (fixture, mirror) = (fixture(), Fake::serve(token_registry("Basic bWlycm9y")));
     let origin = Fake::serve(|_| Reply::of(404));
-    world.hosts_toml(&format!(
+    fixture.hosts_toml(&format!(
         "server = 'http://{}'\n[host.'http://{}'.header]\nauthorization = 'Basic bWlycm9y'",
         origin.address, mirror.address
     ));
-    world.pull_as_user(IMAGE).await.unwrap();
+    fixture.pull_as_user(IMAGE).await.unwrap();
 }
 
 #[tokio::test]
 async fn host_entry_for_the_registry_itself_is_not_a_mirror() {
-    let (world, registry) = (world(), open_registry());
+    let (fixture, registry) = (fixture(), open_registry());
     let own = Signed { certificate: SELF_SIGNED.into(), key: KEY.into() };
     let tls = server_config(&own, Clients::Anyone).unwrap();
     let fake = Fake::serve_with(Some(tls), move |request| match request.header("authorization") {
@@ -145,20 +145,20 @@ async fn host_entry_for_the_registry_itself_is_not_a_mirror() {
         _ => Reply::of(401).with("WWW-Authenticate", "Basic"),
     });
     let text = format!("[host.'https://{}']\nskip_verify = true", fake.address);
-    world.configure(&fake.address.to_string(), &[("hosts.toml", &text)]);
-    world.pull_as_user(&fake.name("a:1")).await.unwrap();
+    fixture.configure(&fake.address.to_string(), &[("hosts.toml", &text)]);
+    fixture.pull_as_user(&fake.name("a:1")).await.unwrap();
     assert!(fake.asked("?ns=").is_empty());
 }
 
 #[tokio::test]
 async fn redirect_to_another_registry_uses_an_anonymous_token() {
-    let (world, target) = (world(), Fake::serve(token_registry("")));
+    let (fixture, target) = (fixture(), Fake::serve(token_registry("")));
     let address = target.address;
     let alias = Fake::serve(move |request| {
         Reply::of(307).with("Location", format!("http://{address}{}", request.path))
     });
-    world.hosts_toml(&format!("server = 'http://{}'\n[header]\nx-key = 's3cret'", alias.address));
-    world.pull_as_user(IMAGE).await.unwrap();
+    fixture.hosts_toml(&format!("server = 'http://{}'\n[header]\nx-key = 's3cret'", alias.address));
+    fixture.pull_as_user(IMAGE).await.unwrap();
     assert_eq!(target.asked("/token").len(), 1);
     for (request, _) in target.asked("") {
         assert!(request.header("x-key").is_empty() && request.header("authorization") != BASIC);
@@ -178,16 +178,16 @@ async fn status_429_from_the_token_service_is_retried_and_reported() {
             }
         })
     };
-    let (world, always) = (world(), limited(usize::MAX));
-    let why = world.refused(&always.name("a:1")).await;
+    let (fixture, always) = (fixture(), limited(usize::MAX));
+    let why = fixture.refused(&always.name("a:1")).await;
     assert!(matches!(why, RegistryError::Status(429, _)), "{why:?}");
     assert_eq!(always.asked("/token").len(), 5);
-    world.puller.pull(&limited(2).name("a:1"), &PullOptions::default()).await.unwrap();
+    fixture.puller.pull(&limited(2).name("a:1"), &PullOptions::default()).await.unwrap();
 }
 
 #[tokio::test]
 async fn empty_credentials_are_not_sent() {
-    let (world, fake) = (world(), Fake::serve(token_registry("")));
+    let (fixture, fake) = (fixture(), Fake::serve(token_registry("")));
     let options = PullOptions { credentials: AuthConfig::parse(":"), ..PullOptions::default() };
-    world.puller.pull(&fake.name("a:1"), &options).await.unwrap();
+    fixture.puller.pull(&fake.name("a:1"), &options).await.unwrap();
 }

@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::namespaces::{Namespace, block_on, ip, nft, open};
 
-struct World {
+struct Fixture {
     node: Namespace,
     one: Namespace,
     two: Namespace,
@@ -23,7 +23,7 @@ struct World {
     proxy: Proxy,
 }
 
-impl World {
+impl Fixture {
     /// A node 192.0.2.1 with Pods 10.88.0.2 and 10.88.0.3, and 203.0.113.5 outside.
     fn new() -> Self {
         let [node, one, two, outside] = [(); 4].map(|()| Namespace::new());
@@ -56,8 +56,8 @@ impl World {
         one.answer("one");
         two.answer("two");
         outside.answer("outside");
-        let mut world = Self { node, one, two, outside, proxy };
-        world.put(
+        let mut fixture = Self { node, one, two, outside, proxy };
+        fixture.put(
             NodeTable::NODES,
             r#"{"metadata":{"name":"n1"},"status":{"addresses":[
                 {"type":"InternalIP","address":"192.0.2.1"},
@@ -65,10 +65,10 @@ impl World {
                 {"type":"Hostname","address":"n1"}]}}"#,
         );
         for resource in [Services::SERVICES, Services::SLICES, NodeTable::NODES] {
-            world.proxy.take(resource, &Change::Synced(1));
+            fixture.proxy.take(resource, &Change::Synced(1));
         }
-        world.commit();
-        world
+        fixture.commit();
+        fixture
     }
 
     fn put(&mut self, resource: Resource, text: &str) {
@@ -117,41 +117,41 @@ fn set(words: &[&str]) -> BTreeSet<String> {
 
 #[test]
 fn cluster_ip_reaches_all_endpoints() {
-    let mut world = World::new();
-    world.service(TCP, "", &BOTH);
+    let mut fixture = Fixture::new();
+    fixture.service(TCP, "", &BOTH);
     let expected = set(&["one 192.0.2.1", "two 192.0.2.1"]);
-    assert_eq!(world.node.who("10.96.0.1:80"), expected, "from the node");
-    assert_eq!(world.outside.who("10.96.0.1:80"), expected, "from outside, masqueraded");
+    assert_eq!(fixture.node.who("10.96.0.1:80"), expected, "from the node");
+    assert_eq!(fixture.outside.who("10.96.0.1:80"), expected, "from outside, masqueraded");
     // A Pod that reaches itself must be masqueraded, or it would answer itself directly.
-    assert_eq!(world.two.who("10.96.0.1:80"), set(&["one 10.88.0.3", "two 192.0.2.1"]));
-    world.endpoints(&[("fd88::2", "n1"), ("fd88::3", "n1")]);
-    let seen = world.two.who("[fd96::1]:80");
+    assert_eq!(fixture.two.who("10.96.0.1:80"), set(&["one 10.88.0.3", "two 192.0.2.1"]));
+    fixture.endpoints(&[("fd88::2", "n1"), ("fd88::3", "n1")]);
+    let seen = fixture.two.who("[fd96::1]:80");
     assert_eq!(seen, set(&["one fd88::3", "two 2001:db8:1::1"]), "the same with IPv6");
-    assert_eq!(world.one.ask("10.96.0.1:80"), Err(ErrorKind::ConnectionRefused));
+    assert_eq!(fixture.one.ask("10.96.0.1:80"), Err(ErrorKind::ConnectionRefused));
 }
 
 #[test]
 fn service_without_endpoints_refuses_tcp_connections() {
-    let mut world = World::new();
-    world.service(NODE_PORT, "", &[]);
+    let mut fixture = Fixture::new();
+    fixture.service(NODE_PORT, "", &[]);
     let refused = Err(ErrorKind::ConnectionRefused);
     for to in ["10.96.0.1:80", "192.0.2.1:30080"] {
         for (name, from) in
-            [("node", &world.node), ("one", &world.one), ("outside", &world.outside)]
+            [("node", &fixture.node), ("one", &fixture.one), ("outside", &fixture.outside)]
         {
             assert_eq!(from.ask(to), refused, "{name} to {to}");
         }
     }
-    assert_eq!(world.one.ask("[fd96::1]:80"), refused);
-    world.endpoints(&BOTH);
-    assert_eq!(world.one.ask("10.96.0.1:81"), refused, "a port that the Service does not have");
-    assert!(world.one.ask("10.96.0.1:80").is_ok());
+    assert_eq!(fixture.one.ask("[fd96::1]:80"), refused);
+    fixture.endpoints(&BOTH);
+    assert_eq!(fixture.one.ask("10.96.0.1:81"), refused, "a port that the Service does not have");
+    assert!(fixture.one.ask("10.96.0.1:80").is_ok());
 }
 
 #[test]
 fn service_without_endpoints_refuses_udp_datagrams() {
-    let mut world = World::new();
-    world.service(r#""ports":[{"name":"udp","port":53,"protocol":"UDP"}]"#, "", &[]);
+    let mut fixture = Fixture::new();
+    fixture.service(r#""ports":[{"name":"udp","port":53,"protocol":"UDP"}]"#, "", &[]);
     let refusal = |namespace: &Namespace| {
         namespace.run(|| {
             let socket = UdpSocket::bind("0.0.0.0:0").expect("bound");
@@ -162,54 +162,54 @@ fn service_without_endpoints_refuses_udp_datagrams() {
         })
     };
     // The node's own packets are rejected on output, which gives another error.
-    for from in [&world.one, &world.outside] {
+    for from in [&fixture.one, &fixture.outside] {
         assert_eq!(refusal(from), ErrorKind::ConnectionRefused);
     }
 }
 
 #[test]
 fn node_ports_follow_the_external_traffic_policy() {
-    let mut world = World::new();
-    world.service(NODE_PORT, "", &BOTH);
+    let mut fixture = Fixture::new();
+    fixture.service(NODE_PORT, "", &BOTH);
     let to = "192.0.2.1:30080";
     let masqueraded = set(&["one 192.0.2.1", "two 192.0.2.1"]);
-    assert_eq!(world.outside.who(to), masqueraded);
-    assert_eq!(world.node.who(to), masqueraded, "from the node itself");
+    assert_eq!(fixture.outside.who(to), masqueraded);
+    assert_eq!(fixture.node.who(to), masqueraded, "from the node itself");
     let local = NODE_PORT.replace("\"type\"", "\"externalTrafficPolicy\":\"Local\",\"type\"");
-    world.service(&local, "", &[("10.88.0.2", "n1"), ("10.88.0.3", "n2")]);
-    assert_eq!(world.outside.who(to), set(&["one 203.0.113.5"]), "local only, source kept");
-    assert_eq!(world.node.who(to), masqueraded, "the node is not outside");
-    assert_eq!(world.one.who(to), set(&["one 192.0.2.1", "two 10.88.0.2"]), "nor are Pods");
-    world.endpoints(&[("10.88.0.3", "n2")]);
-    assert_eq!(world.outside.ask(to), Err(ErrorKind::TimedOut), "dropped, not refused");
+    fixture.service(&local, "", &[("10.88.0.2", "n1"), ("10.88.0.3", "n2")]);
+    assert_eq!(fixture.outside.who(to), set(&["one 203.0.113.5"]), "local only, source kept");
+    assert_eq!(fixture.node.who(to), masqueraded, "the node is not outside");
+    assert_eq!(fixture.one.who(to), set(&["one 192.0.2.1", "two 10.88.0.2"]), "nor are Pods");
+    fixture.endpoints(&[("10.88.0.3", "n2")]);
+    assert_eq!(fixture.outside.ask(to), Err(ErrorKind::TimedOut), "dropped, not refused");
     let local = r#""internalTrafficPolicy":"Local","ports":[{"port":80,"protocol":"TCP"}]"#;
-    world.service(local, "", &[("10.88.0.2", "n1"), ("10.88.0.3", "n2")]);
-    assert_eq!(world.node.who("10.96.0.1:80"), set(&["one 192.0.2.1"]));
-    world.endpoints(&[("10.88.0.3", "n2")]);
-    assert_eq!(world.one.ask("10.96.0.1:80"), Err(ErrorKind::TimedOut));
+    fixture.service(local, "", &[("10.88.0.2", "n1"), ("10.88.0.3", "n2")]);
+    assert_eq!(fixture.node.who("10.96.0.1:80"), set(&["one 192.0.2.1"]));
+    fixture.endpoints(&[("10.88.0.3", "n2")]);
+    assert_eq!(fixture.one.ask("10.96.0.1:80"), Err(ErrorKind::TimedOut));
 }
 
 #[test]
 fn client_ip_affinity_keeps_clients_on_their_endpoint() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let sticky = format!(r#""sessionAffinity":"ClientIP",{NODE_PORT}"#);
-    world.service(&sticky, "", &BOTH);
+    fixture.service(&sticky, "", &BOTH);
     for to in ["10.96.0.1:80", "192.0.2.1:30080"] {
-        world.endpoints(&BOTH);
-        let first = world.outside.who(to);
+        fixture.endpoints(&BOTH);
+        let first = fixture.outside.who(to);
         assert_eq!(first.len(), 1, "{first:?}");
         let one = first.contains("one 192.0.2.1");
         let (other, name) = if one { (BOTH[1], "two") } else { (BOTH[0], "one") };
-        world.endpoints(&[other]);
+        fixture.endpoints(&[other]);
         let second = set(&[&format!("{name} 192.0.2.1")]);
-        assert_eq!(world.outside.who(to), second, "the one it had is gone");
-        world.endpoints(&BOTH);
-        assert_eq!(world.outside.who(to), second, "and it keeps the new one");
+        assert_eq!(fixture.outside.who(to), second, "the one it had is gone");
+        fixture.endpoints(&BOTH);
+        assert_eq!(fixture.outside.who(to), second, "and it keeps the new one");
     }
-    world.endpoints(&[("fd88::2", "n1"), ("fd88::3", "n1")]);
-    assert_eq!(world.outside.who("[fd96::1]:80").len(), 1, "the same with IPv6");
+    fixture.endpoints(&[("fd88::2", "n1"), ("fd88::3", "n1")]);
+    assert_eq!(fixture.outside.who("[fd96::1]:80").len(), 1, "the same with IPv6");
     for how in ["list ruleset", "-j list ruleset"] {
-        assert!(world.node.run(move || nft(how)).contains("203.0.113.5"), "nft shows clients");
+        assert!(fixture.node.run(move || nft(how)).contains("203.0.113.5"), "nft shows clients");
     }
 }
 
@@ -229,86 +229,86 @@ fn kept_for(node: &Namespace) -> Duration {
 
 #[test]
 fn affinity_timeout_counts_from_the_last_connection() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let minute = r#""sessionAffinity":"ClientIP",
         "sessionAffinityConfig":{"clientIP":{"timeoutSeconds":60}}"#;
-    world.service(&format!("{minute},{TCP}"), "", &BOTH);
+    fixture.service(&format!("{minute},{TCP}"), "", &BOTH);
     let began = Instant::now();
     loop {
-        world.outside.who("10.96.0.1:80");
+        fixture.outside.who("10.96.0.1:80");
         if began.elapsed() >= Duration::from_millis(200) {
             break;
         }
     }
     let last = Instant::now();
-    world.outside.ask("10.96.0.1:80").expect("somebody answers");
-    let gone_by = Duration::from_secs(60).checked_sub(kept_for(&world.node)).expect("a minute");
+    fixture.outside.ask("10.96.0.1:80").expect("somebody answers");
+    let gone_by = Duration::from_secs(60).checked_sub(kept_for(&fixture.node)).expect("a minute");
     // The kernel counts in hundredths of a second, or finer.
     assert!(last.elapsed() >= gone_by.saturating_sub(Duration::from_millis(20)), "{gone_by:?}");
 }
 
 #[test]
 fn source_ranges_guard_load_balancer_addresses() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let ingress = r#""loadBalancer":{"ingress":[{"ip":"198.51.100.1"}]}"#;
     let spec = |range: &str| {
         format!(r#""type":"LoadBalancer","loadBalancerSourceRanges":["{range}"],{TCP}"#)
     };
-    world.service(&spec("203.0.113.0/24"), ingress, &BOTH);
-    assert!(world.outside.ask("198.51.100.1:80").is_ok());
-    world.service(&spec("203.0.113.6/32"), ingress, &BOTH);
-    assert_eq!(world.outside.ask("198.51.100.1:80"), Err(ErrorKind::TimedOut));
-    assert!(world.outside.ask("10.96.0.1:80").is_ok(), "other addresses are not guarded");
-    world.service(&spec("0.0.0.0/0"), ingress, &BOTH);
-    assert!(world.outside.ask("198.51.100.1:80").is_ok());
+    fixture.service(&spec("203.0.113.0/24"), ingress, &BOTH);
+    assert!(fixture.outside.ask("198.51.100.1:80").is_ok());
+    fixture.service(&spec("203.0.113.6/32"), ingress, &BOTH);
+    assert_eq!(fixture.outside.ask("198.51.100.1:80"), Err(ErrorKind::TimedOut));
+    assert!(fixture.outside.ask("10.96.0.1:80").is_ok(), "other addresses are not guarded");
+    fixture.service(&spec("0.0.0.0/0"), ingress, &BOTH);
+    assert!(fixture.outside.ask("198.51.100.1:80").is_ok());
 }
 
 #[test]
 fn external_and_load_balancer_ips_follow_external_traffic_policy() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let ingress = r#""loadBalancer":{"ingress":[{"ip":"198.51.100.1"}]}"#;
     let spec = format!(r#""type":"LoadBalancer","externalIPs":["198.51.100.2"],{TCP}"#);
     let masqueraded = set(&["one 192.0.2.1", "two 192.0.2.1"]);
     for (policy, seen) in [("Cluster", masqueraded), ("Local", set(&["one 203.0.113.5"]))] {
         let spec = format!(r#""externalTrafficPolicy":"{policy}",{spec}"#);
-        world.service(&spec, ingress, &[("10.88.0.2", "n1"), ("10.88.0.3", "n2")]);
+        fixture.service(&spec, ingress, &[("10.88.0.2", "n1"), ("10.88.0.3", "n2")]);
         for to in ["198.51.100.1:80", "198.51.100.2:80"] {
-            assert_eq!(world.outside.who(to), seen, "{policy} at {to}");
+            assert_eq!(fixture.outside.who(to), seen, "{policy} at {to}");
         }
     }
 }
 
 #[test]
 fn only_pod_traffic_leaving_the_cluster_is_masqueraded() {
-    let world = World::new();
-    assert_eq!(world.one.ask("203.0.113.5:8080").expect("reachable"), "outside 192.0.2.1");
-    assert_eq!(world.one.ask("10.88.0.3:8080").expect("reachable"), "two 10.88.0.2");
-    assert_eq!(world.outside.ask("10.88.0.3:8080").expect("reachable"), "two 203.0.113.5");
-    world.node.answer("node");
-    assert_eq!(world.one.ask("192.0.2.1:8080").expect("reachable"), "node 10.88.0.2");
+    let fixture = Fixture::new();
+    assert_eq!(fixture.one.ask("203.0.113.5:8080").expect("reachable"), "outside 192.0.2.1");
+    assert_eq!(fixture.one.ask("10.88.0.3:8080").expect("reachable"), "two 10.88.0.2");
+    assert_eq!(fixture.outside.ask("10.88.0.3:8080").expect("reachable"), "two 203.0.113.5");
+    fixture.node.answer("node");
+    assert_eq!(fixture.one.ask("192.0.2.1:8080").expect("reachable"), "node 10.88.0.2");
 }
 
 #[test]
 fn established_connections_survive_endpoint_changes() {
-    let mut world = World::new();
-    world.service(TCP, "", &[BOTH[0]]);
+    let mut fixture = Fixture::new();
+    fixture.service(TCP, "", &[BOTH[0]]);
     let to = "10.96.0.1:80".parse().expect("an address");
-    let (_, mut stream) = world.two.run(move || open(to)).expect("connected");
-    world.endpoints(&[BOTH[1]]);
+    let (_, mut stream) = fixture.two.run(move || open(to)).expect("connected");
+    fixture.endpoints(&[BOTH[1]]);
     let mut echo = move || {
         stream.write_all(b"x").expect("still connected");
         stream.read(&mut [0]).expect("ended well, by the other side")
     };
     assert_eq!(echo(), 0);
-    assert_eq!(world.two.who("10.96.0.1:80"), set(&["two 192.0.2.1"]));
+    assert_eq!(fixture.two.who("10.96.0.1:80"), set(&["two 192.0.2.1"]));
 }
 
 #[test]
 fn udp_flows_move_off_removed_endpoints() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let udp = r#""ports":[{"name":"udp","port":53,"protocol":"UDP"}]"#;
-    world.service(udp, "", &[BOTH[0]]);
-    let socket = world.outside.run(|| UdpSocket::bind("203.0.113.5:4000").expect("it is free"));
+    fixture.service(udp, "", &[BOTH[0]]);
+    let socket = fixture.outside.run(|| UdpSocket::bind("203.0.113.5:4000").expect("it is free"));
     socket.set_read_timeout(Some(Duration::from_secs(60))).expect("set");
     let ask = || {
         socket.send_to(b"x", "10.96.0.1:53").expect("sent");
@@ -319,7 +319,7 @@ fn udp_flows_move_off_removed_endpoints() {
     };
     assert_eq!(ask(), "one 192.0.2.1");
     assert_eq!(ask(), "one 192.0.2.1");
-    world.endpoints(&[BOTH[1]]);
+    fixture.endpoints(&[BOTH[1]]);
     assert_eq!(ask(), "two 192.0.2.1", "the same socket, another endpoint");
 }
 
@@ -335,9 +335,9 @@ async fn health(host: &str) -> Option<String> {
 
 #[test]
 fn health_check_node_port_counts_local_endpoints_per_ip_family() {
-    let mut world = World::new();
-    world.endpoints(&[BOTH[0], BOTH[1], ("fd88::2", "n1"), ("10.88.1.2", "n2")]);
-    let World { node, mut proxy, .. } = world;
+    let mut fixture = Fixture::new();
+    fixture.endpoints(&[BOTH[0], BOTH[1], ("fd88::2", "n1"), ("10.88.1.2", "n2")]);
+    let Fixture { node, mut proxy, .. } = fixture;
     let service = |name: &str, port: u16| {
         let text = format!(
             r#"{{"metadata":{{"namespace":"a","name":"{name}"}},"spec":{{"type":"LoadBalancer",

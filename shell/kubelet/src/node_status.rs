@@ -190,7 +190,7 @@ pub(crate) async fn complete_registration(node: Arc<Node>) {
     }
 }
 
-/// Writes the machine's key, the status and the CSINode of an existing Node.
+/// Updates an existing Node: writes its public key annotation, its status and its CSINode.
 async fn publish(node: &Arc<Node>) -> Result<(), ClientError> {
     let claimed = match &node.config.node_key {
         Some(key) => claim_name(&node.client, &node.config.name, key).await,

@@ -56,7 +56,7 @@ impl Drop for Agent {
 }
 
 /// A cluster of one node.
-struct World {
+struct Fixture {
     client: Client,
     runtime: Arc<FakeRuntime>,
     agent: Agent,
@@ -64,14 +64,14 @@ struct World {
     dir: tempfile::TempDir,
 }
 
-impl Drop for World {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.agent = Agent(None);
         knarr_mount::unmount_below(self.dir.path()).ok();
     }
 }
 
-impl World {
+impl Fixture {
     async fn new() -> Self {
         Self::with_policies(None).await
     }
@@ -220,13 +220,13 @@ async fn api_server(authority: &Authority) -> Client {
 
 #[tokio::test]
 async fn oom_group_and_no_swap_are_set_where_the_kernel_supports_them() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let (oom, swap) = (("memory.oom.group", "1"), ("memory.swap.max", "0"));
     for (name, expected) in [("v1", &[][..]), ("no-swap", &[oom]), ("v2", &[oom, swap])] {
-        world.runtime.state().v2_files = expected.iter().map(|(file, _)| *file).collect();
-        world.create_with(name, "Never", json!({"name": name})).await;
-        world.wait_for_phase(name, "Running").await;
-        let unified = world.runtime.state().last_resources.unified.clone();
+        fixture.runtime.state().v2_files = expected.iter().map(|(file, _)| *file).collect();
+        fixture.create_with(name, "Never", json!({"name": name})).await;
+        fixture.wait_for_phase(name, "Running").await;
+        let unified = fixture.runtime.state().last_resources.unified.clone();
         let unified: Vec<_> = unified.iter().map(|(file, value)| (&**file, &**value)).collect();
         assert_eq!(unified, expected);
     }
@@ -235,36 +235,38 @@ async fn oom_group_and_no_swap_are_set_where_the_kernel_supports_them() {
 #[tokio::test]
 async fn limited_swap_is_given_to_a_burstable_container_and_follows_a_resize() {
     let swap = knarr_kubelet::SwapBehavior::LimitedSwap { capacity: 1 << 40 };
-    let world = World::configured(|config| config.swap = swap).await;
-    world.runtime.state().v2_files = vec!["memory.swap.max"];
+    let fixture = Fixture::configured(|config| config.swap = swap).await;
+    fixture.runtime.state().v2_files = vec!["memory.swap.max"];
     let memory = |asked, most| json!({"requests": {"memory": asked}, "limits": {"memory": most}});
-    world.create_with("p", "Never", json!({"name": "c", "resources": memory("64Mi", "1Gi")})).await;
-    world.wait_for_phase("p", "Running").await;
-    let limit = || world.runtime.state().containers["c-0"].1.resources.unified.clone();
+    fixture
+        .create_with("p", "Never", json!({"name": "c", "resources": memory("64Mi", "1Gi")}))
+        .await;
+    fixture.wait_for_phase("p", "Running").await;
+    let limit = || fixture.runtime.state().containers["c-0"].1.resources.unified.clone();
     assert_ne!(limit()["memory.swap.max"], "0");
-    let of_pod = world.runtime.state().sandboxes["p-0"].resources.clone();
+    let of_pod = fixture.runtime.state().sandboxes["p-0"].resources.clone();
     assert_eq!(of_pod.unwrap().memory_swap_limit_in_bytes, -1);
 
-    let refused = world.resize("p", memory("96Mi", "1Gi")).await["status"].to_string();
+    let refused = fixture.resize("p", memory("96Mi", "1Gi")).await["status"].to_string();
     assert!(refused.contains("In-place resize of containers with swap is not"), "{refused}");
-    world.resize("p", memory("64Mi", "64Mi")).await;
-    world.wait("p", |pod| pod.is_some_and(|pod| !is_resizing(pod))).await;
+    fixture.resize("p", memory("64Mi", "64Mi")).await;
+    fixture.wait("p", |pod| pod.is_some_and(|pod| !is_resizing(pod))).await;
     assert_eq!(limit()["memory.swap.max"], "0");
 }
 
 #[tokio::test]
 async fn pod_is_started_and_removed_with_the_expected_cri_calls() {
-    let world = World::new().await;
-    world.create("p", "Never").await;
-    let pod = world.wait_for_phase("p", "Running").await;
+    let fixture = Fixture::new().await;
+    fixture.create("p", "Never").await;
+    let pod = fixture.wait_for_phase("p", "Running").await;
     assert_eq!(pod["status"]["podIP"], "10.0.0.7");
     let container = &pod["status"]["containerStatuses"][0];
     assert_eq!(container["imageID"], "registry/i:1@sha256:0");
     assert_eq!(container["containerID"], "fake://c-0");
     let key = ObjectKey::new("default", "p");
-    world.client.delete(PODS, &key, &json!({})).await.unwrap();
-    world.wait("p", |pod| pod.is_none()).await;
-    let state = world.runtime.state();
+    fixture.client.delete(PODS, &key, &json!({})).await.unwrap();
+    fixture.wait("p", |pod| pod.is_none()).await;
+    let state = fixture.runtime.state();
     assert!(state.sandboxes.is_empty() && state.containers.is_empty());
     let calls = [
         "run sandbox p-0",
@@ -279,7 +281,7 @@ async fn pod_is_started_and_removed_with_the_expected_cri_calls() {
     assert_eq!(state.calls, calls);
 }
 
-impl World {
+impl Fixture {
     /// Waits until a Pod is as wanted, and replaces the agent if it dies.
     async fn outlive(&mut self, wanted: impl Fn(Option<&Value>) -> bool) {
         tokio::select! {
@@ -312,23 +314,23 @@ fn mounts(volumes: &Value) -> Value {
 
 /// Runs a Pod's lifecycle with the agent dying at one point. Returns the number of points.
 async fn live_through(death: Option<usize>) -> usize {
-    let mut world = World::new().await;
-    let folder = world.create_folder().await;
-    world.runtime.state().death = death;
+    let mut fixture = Fixture::new().await;
+    let folder = fixture.create_folder().await;
+    fixture.runtime.state().death = death;
     let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}},
         {"name": "empty", "emptyDir": {}}, {"name": "self", "downwardAPI": {"items": [
             {"path": "name", "fieldRef": {"fieldPath": "metadata.name"}}]}}]);
     let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "node", "volumes": volumes,
         "automountServiceAccountToken": false, "terminationGracePeriodSeconds": 1,
         "containers": [{"name": "c", "image": "registry/i:1", "volumeMounts": mounts(&volumes)}]}});
-    world.client.create(PODS, "default", &pod).await.unwrap();
-    world.outlive(|pod| pod.is_some_and(|pod| pod["status"]["phase"] == "Running")).await;
+    fixture.client.create(PODS, "default", &pod).await.unwrap();
+    fixture.outlive(|pod| pod.is_some_and(|pod| pod["status"]["phase"] == "Running")).await;
     std::fs::write(folder.join("note"), "kept").unwrap();
-    world.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
-    world.outlive(|pod| pod.is_none()).await;
+    fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
+    fixture.outlive(|pod| pod.is_none()).await;
     assert_eq!(std::fs::read_to_string(folder.join("note")).unwrap(), "kept");
-    let left = std::fs::read_dir(world.dir.path().join("pods/pods")).unwrap().count();
-    let state = world.runtime.state();
+    let left = std::fs::read_dir(fixture.dir.path().join("pods/pods")).unwrap().count();
+    let state = fixture.runtime.state();
     assert_eq!((left, state.sandboxes.len(), state.containers.len()), (0, 0, 0), "{death:?}");
     2 * state.calls.len()
 }
@@ -352,64 +354,64 @@ async fn started(events: &mut mpsc::Receiver<SandboxEvent>) -> NewPod {
 #[tokio::test]
 async fn force_deleted_pod_reports_sandbox_stop_to_network_policies() {
     let (send, mut events) = mpsc::channel(1);
-    let world = World::with_policies(Some(send)).await;
-    world.create("p", "Never").await;
+    let fixture = Fixture::with_policies(Some(send)).await;
+    fixture.create("p", "Never").await;
     let new = started(&mut events).await;
     new.ready.send(()).unwrap();
-    world.wait_for_phase("p", "Running").await;
+    fixture.wait_for_phase("p", "Running").await;
     let at_once = json!({"gracePeriodSeconds": 0});
-    world.client.delete(PODS, &ObjectKey::new("default", "p"), &at_once).await.unwrap();
+    fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &at_once).await.unwrap();
     let Some(SandboxEvent::Stopped(uid)) = events.recv().await else { panic!("not stopped") };
     assert_eq!(Some(uid), new.pod.metadata.uid);
-    let calls = world.runtime.state().calls.clone();
+    let calls = fixture.runtime.state().calls.clone();
     assert!(calls.contains(&"stop sandbox p-0".to_owned()), "{calls:?}");
 }
 
 #[tokio::test]
 async fn containers_wait_until_network_policies_are_enforced() {
     let (send, mut events) = mpsc::channel(1);
-    let world = World::with_policies(Some(send)).await;
-    world.create("held", "Never").await;
+    let fixture = Fixture::with_policies(Some(send)).await;
+    fixture.create("held", "Never").await;
     let held = started(&mut events).await;
     assert_eq!(held.addresses, ["10.0.0.7".parse::<std::net::IpAddr>().unwrap()]);
     // Starting another Pod gives this one enough time to start, if it did not wait.
-    world.create("other", "Never").await;
+    fixture.create("other", "Never").await;
     started(&mut events).await.ready.send(()).unwrap();
-    world.wait_for_phase("other", "Running").await;
+    fixture.wait_for_phase("other", "Running").await;
     let starts =
-        || world.runtime.state().calls.iter().filter(|call| call.starts_with("start")).count();
+        || fixture.runtime.state().calls.iter().filter(|call| call.starts_with("start")).count();
     assert_eq!(starts(), 1);
     held.ready.send(()).unwrap();
-    world.wait_for_phase("held", "Running").await;
+    fixture.wait_for_phase("held", "Running").await;
     assert_eq!(starts(), 2);
 }
 
 #[tokio::test]
 async fn container_exit_is_detected_after_a_missed_event() {
-    let world = World::new().await;
-    world.create("p", "Never").await;
-    world.wait_for_phase("p", "Running").await;
-    world.runtime.exit_unheard("c-0", 3);
-    let pod = world.wait_for_phase("p", "Failed").await;
+    let fixture = Fixture::new().await;
+    fixture.create("p", "Never").await;
+    fixture.wait_for_phase("p", "Running").await;
+    fixture.runtime.exit_unheard("c-0", 3);
+    let pod = fixture.wait_for_phase("p", "Failed").await;
     let ended = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
     assert_eq!(ended["exitCode"], 3);
 }
 
 #[tokio::test]
 async fn failed_runtime_list_is_not_treated_as_empty() {
-    let world = World::new().await;
-    world.create("p", "Never").await;
-    world.wait_for_phase("p", "Running").await;
-    world.runtime.refuse_lists(true);
+    let fixture = Fixture::new().await;
+    fixture.create("p", "Never").await;
+    fixture.wait_for_phase("p", "Running").await;
+    fixture.runtime.refuse_lists(true);
     // Trigger a sync without a relevant change.
     let patch = json!({"metadata": {"labels": {"a": "b"}}});
     let key = ObjectKey::new("default", "p");
-    world.client.patch(PODS, &key, "", PatchType::Merge, &patch).await.unwrap();
-    world.runtime.refused.notified().await;
-    world.runtime.refuse_lists(false);
-    world.runtime.exit_unheard("c-0", 0);
-    world.wait_for_phase("p", "Succeeded").await;
-    let state = world.runtime.state();
+    fixture.client.patch(PODS, &key, "", PatchType::Merge, &patch).await.unwrap();
+    fixture.runtime.refused.notified().await;
+    fixture.runtime.refuse_lists(false);
+    fixture.runtime.exit_unheard("c-0", 0);
+    fixture.wait_for_phase("p", "Succeeded").await;
+    let state = fixture.runtime.state();
     let made = state.calls.iter().filter(|call| call.starts_with("run sandbox")).count();
     assert_eq!(made, 1, "{:?}", state.calls);
 }
@@ -419,7 +421,7 @@ fn is_resizing(pod: &Value) -> bool {
     { conditions }.any(|condition| condition["type"].as_str().unwrap().starts_with("PodResize"))
 }
 
-impl World {
+impl Fixture {
     /// Waits until `what` finds a value in the Node's status.
     async fn node_says<T>(&self, what: impl Fn(&Value) -> Option<T>) -> T {
         let known = async {
@@ -478,60 +480,60 @@ impl World {
 
 #[tokio::test]
 async fn running_container_is_resized_in_place() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let resources = json!({"requests": {"cpu": "100m", "memory": "64Mi"}});
-    world.create_with("p", "Never", json!({"name": "c", "resources": resources})).await;
-    world.wait_for_phase("p", "Running").await;
+    fixture.create_with("p", "Never", json!({"name": "c", "resources": resources})).await;
+    fixture.wait_for_phase("p", "Running").await;
     let wanted = json!({"requests": {"cpu": "200m", "memory": "96Mi"}});
-    world.resize("p", wanted.clone()).await;
-    let pod = world.wait("p", |pod| pod.is_some_and(|pod| !is_resizing(pod))).await;
+    fixture.resize("p", wanted.clone()).await;
+    let pod = fixture.wait("p", |pod| pod.is_some_and(|pod| !is_resizing(pod))).await;
     let container = &pod["status"]["containerStatuses"][0];
     assert_eq!(container["resources"], wanted);
     assert_eq!(container["allocatedResources"], wanted["requests"]);
     assert_eq!(container["restartCount"], 0);
-    let calls = world.runtime.state().calls.clone();
+    let calls = fixture.runtime.state().calls.clone();
     assert_eq!(calls.last().unwrap(), "resize c-0: 204 shares, 0 bytes");
 }
 
 /// An unanswered or cancelled request of the node can cause such a write.
 #[tokio::test]
 async fn volumes_in_use_is_corrected_after_a_stale_status_write() {
-    let world = World::new().await;
-    world.create_volume().await;
+    let fixture = Fixture::new().await;
+    fixture.create_volume().await;
     let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
     let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "node", "volumes": volumes,
         "automountServiceAccountToken": false, "terminationGracePeriodSeconds": 1,
         "containers": [{"name": "c", "image": "registry/i:1", "volumeMounts": mounts(&volumes)}]}});
-    world.client.create(PODS, "default", &pod).await.unwrap();
+    fixture.client.create(PODS, "default", &pod).await.unwrap();
     let in_use = async |wanted: &[&str]| {
         let is_told = |status: &Value| {
             let told = status["volumesInUse"].as_array().into_iter().flatten();
             told.filter_map(Value::as_str).eq(wanted.iter().copied()).then_some(())
         };
-        world.node_says(is_told).await;
+        fixture.node_says(is_told).await;
     };
     in_use(&["kubernetes.io/csi/d^h"]).await;
     for wrong in [json!([]), json!(["kubernetes.io/csi/d^h", "kubernetes.io/csi/d^old"])] {
         let (key, status) =
             (ObjectKey::new("", "node"), json!({"status": {"volumesInUse": wrong}}));
-        world.client.patch(NODES, &key, "status", PatchType::Merge, &status).await.unwrap();
+        fixture.client.patch(NODES, &key, "status", PatchType::Merge, &status).await.unwrap();
         in_use(&["kubernetes.io/csi/d^h"]).await;
     }
-    world.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
+    fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
     in_use(&[]).await;
 }
 
 #[tokio::test]
 async fn resize_is_deferred_until_it_fits() {
-    let world = World::new().await;
-    let cpus = world.cpus().await;
+    let fixture = Fixture::new().await;
+    let cpus = fixture.cpus().await;
     let requests = |milli: i64| json!({"requests": {"cpu": format!("{milli}m")}});
     let container = |name: &str, milli| json!({"name": name, "resources": requests(milli)});
-    world.create_with("other", "Never", container("o", cpus * 500)).await;
-    world.create_with("p", "Never", container("c", 100)).await;
-    world.wait_for_phase("other", "Running").await;
-    world.wait_for_phase("p", "Running").await;
-    let pod = world.resize("p", requests(cpus * 1000)).await;
+    fixture.create_with("other", "Never", container("o", cpus * 500)).await;
+    fixture.create_with("p", "Never", container("c", 100)).await;
+    fixture.wait_for_phase("other", "Running").await;
+    fixture.wait_for_phase("p", "Running").await;
+    let pod = fixture.resize("p", requests(cpus * 1000)).await;
     let conditions = pod["status"]["conditions"].as_array().unwrap();
     let pending = conditions.iter().find(|own| own["type"] == "PodResizePending").unwrap();
     assert_eq!(
@@ -540,28 +542,28 @@ async fn resize_is_deferred_until_it_fits() {
     );
     let container = &pod["status"]["containerStatuses"][0];
     assert_eq!(container["allocatedResources"], json!({"cpu": "100m"}));
-    world.client.delete(PODS, &ObjectKey::new("default", "other"), &json!({})).await.unwrap();
-    let pod = world.wait("p", |pod| pod.is_some_and(|pod| !is_resizing(pod))).await;
+    fixture.client.delete(PODS, &ObjectKey::new("default", "other"), &json!({})).await.unwrap();
+    let pod = fixture.wait("p", |pod| pod.is_some_and(|pod| !is_resizing(pod))).await;
     let allocated = &pod["status"]["containerStatuses"][0]["allocatedResources"];
     assert_eq!(*allocated, json!({"cpu": cpus.to_string()}));
 }
 
 #[tokio::test]
 async fn ephemeral_container_runs_without_blocking_pod_completion() {
-    let world = World::new().await;
-    world.create("p", "Never").await;
-    world.wait_for_phase("p", "Running").await;
+    let fixture = Fixture::new().await;
+    fixture.create("p", "Never").await;
+    fixture.wait_for_phase("p", "Running").await;
     let shell = json!({"name": "shell", "image": "registry/shell:1", "targetContainerName": "c"});
     let patch = json!({"spec": {"ephemeralContainers": [shell]}});
     let key = ObjectKey::new("default", "p");
     let sub = "ephemeralcontainers";
-    world.client.patch(PODS, &key, sub, PatchType::Strategic, &patch).await.unwrap();
+    fixture.client.patch(PODS, &key, sub, PatchType::Strategic, &patch).await.unwrap();
     let running = |pod: &Value| {
         pod["status"]["ephemeralContainerStatuses"][0]["state"]["running"].is_object()
     };
-    world.wait("p", |pod| pod.is_some_and(running)).await;
-    world.runtime.exit_unheard("c-0", 0);
-    world.wait_for_phase("p", "Succeeded").await;
+    fixture.wait("p", |pod| pod.is_some_and(running)).await;
+    fixture.runtime.exit_unheard("c-0", 0);
+    fixture.wait_for_phase("p", "Succeeded").await;
 }
 
 #[tokio::test]
@@ -572,23 +574,23 @@ async fn memory_pressure_evicts_pods_and_rejects_best_effort_pods() {
         soft_grace_period: [("memory.available".to_owned(), SignedDuration::from_millis(1))].into(),
         ..ThresholdConfig::default()
     };
-    let world = World::with(None, thresholds).await;
-    let held = world.node_says(|status| {
+    let fixture = Fixture::with(None, thresholds).await;
+    let held = fixture.node_says(|status| {
         let conditions = status["conditions"].as_array()?.iter();
         { conditions }.find(|one| one["reason"] == "KubeletHasInsufficientMemory").cloned()
     });
     assert_eq!(held.await["status"], "True");
-    world.create("best-effort", "Never").await;
-    let refused = world.wait_for_phase("best-effort", "Failed").await;
+    fixture.create("best-effort", "Never").await;
+    let refused = fixture.wait_for_phase("best-effort", "Failed").await;
     let why = "Pod was rejected: The node had condition: [MemoryPressure]. ";
     assert_eq!(
         (&refused["status"]["reason"], &refused["status"]["message"]),
         (&"Evicted".into(), &why.into())
     );
     let resources = json!({"requests": {"memory": "64Mi"}});
-    world.create_with("p", "Always", json!({"name": "c", "resources": resources})).await;
-    world.wait_for_phase("p", "Running").await;
-    let evicted = world.wait_for_phase("p", "Failed").await;
+    fixture.create_with("p", "Always", json!({"name": "c", "resources": resources})).await;
+    fixture.wait_for_phase("p", "Running").await;
+    let evicted = fixture.wait_for_phase("p", "Failed").await;
     let status = &evicted["status"];
     let message = status["message"].as_str().unwrap();
     assert!(
@@ -600,7 +602,7 @@ async fn memory_pressure_evicts_pods_and_rejects_best_effort_pods() {
         (&target["reason"], &target["message"]),
         (&"TerminationByKubelet".into(), &status["message"])
     );
-    let events = world.client.list(EVENTS, "default", "").await.unwrap();
+    let events = fixture.client.list(EVENTS, "default", "").await.unwrap();
     let events = events["items"].as_array().unwrap();
     let told = |reason: &str| events.iter().any(|event| event["reason"] == reason);
     assert!(told("Evicted") && told("EvictionThresholdMet") && told("NodeHasInsufficientMemory"));
@@ -608,12 +610,12 @@ async fn memory_pressure_evicts_pods_and_rejects_best_effort_pods() {
 
 #[tokio::test]
 async fn qos_cgroup_shares_follow_allocatable_and_pod_requests() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let limits = |cpu: &str| json!({"requests": {"cpu": cpu}});
-    world.create_with("p", "Never", json!({"name": "c", "resources": limits("100m")})).await;
-    world.wait_for_phase("p", "Running").await;
+    fixture.create_with("p", "Never", json!({"name": "c", "resources": limits("100m")})).await;
+    fixture.wait_for_phase("p", "Running").await;
     let shares = |group: &str| {
-        let groups = &world.runtime.state().groups;
+        let groups = &fixture.runtime.state().groups;
         groups.get(&format!("/knarr-test/kubepods{group}")).map(|limits| limits.cpu_shares)
     };
     let shared = async {
@@ -624,9 +626,9 @@ async fn qos_cgroup_shares_follow_allocatable_and_pod_requests() {
     };
     tokio::time::timeout(PATIENCE, shared).await.unwrap();
     let (cpus, memory) =
-        (world.cpus().await, |status: &Value| status["capacity"]["memory"].clone());
+        (fixture.cpus().await, |status: &Value| status["capacity"]["memory"].clone());
     assert_eq!(shares(""), Some(cpus * 1024));
-    let (all, rest) = world
+    let (all, rest) = fixture
         .node_says(|status| Some((memory(status), status["allocatable"]["memory"].clone())))
         .await;
     assert_eq!(all, rest, "nothing is reserved, and there is no threshold");
@@ -634,12 +636,12 @@ async fn qos_cgroup_shares_follow_allocatable_and_pod_requests() {
 
 #[tokio::test]
 async fn static_pod_runs_until_its_manifest_is_removed() {
-    let world = World::new().await;
-    let file = world.dir.path().join("manifests/web.yaml");
+    let fixture = Fixture::new().await;
+    let file = fixture.dir.path().join("manifests/web.yaml");
     let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: web}\n\
                 spec: {terminationGracePeriodSeconds: 1, containers: [{name: c, image: 'r/i:1'}]}";
     std::fs::write(&file, text).unwrap();
-    let first = world.wait_for_phase("web-node", "Running").await;
+    let first = fixture.wait_for_phase("web-node", "Running").await;
     let annotations = &first["metadata"]["annotations"];
     assert_eq!(annotations["kubernetes.io/config.source"], "file");
     assert_eq!(
@@ -649,19 +651,19 @@ async fn static_pod_runs_until_its_manifest_is_removed() {
 
     // Deleting the mirror Pod does not stop the static Pod.
     let key = ObjectKey::new("default", "web-node");
-    world.client.delete(PODS, &key, &json!({})).await.unwrap();
+    fixture.client.delete(PODS, &key, &json!({})).await.unwrap();
     let is_other = |pod: &Value| pod["metadata"]["uid"] != first["metadata"]["uid"];
     let is_shown = |pod: &Value| is_other(pod) && pod["status"]["phase"] == "Running";
-    world.wait("web-node", |pod| pod.is_some_and(is_shown)).await;
+    fixture.wait("web-node", |pod| pod.is_some_and(is_shown)).await;
     let starts = || {
-        let state = world.runtime.state();
+        let state = fixture.runtime.state();
         state.calls.iter().filter(|call| call.starts_with("start")).count()
     };
-    assert_eq!(starts(), 1, "{:?}", world.runtime.state().calls);
+    assert_eq!(starts(), 1, "{:?}", fixture.runtime.state().calls);
 
     std::fs::remove_file(&file).unwrap();
-    world.wait("web-node", |pod| pod.is_none()).await;
-    let state = world.runtime.state();
+    fixture.wait("web-node", |pod| pod.is_none()).await;
+    let state = fixture.runtime.state();
     assert!(state.sandboxes.is_empty() && state.containers.is_empty(), "{:?}", state.calls);
 }
 
@@ -677,9 +679,9 @@ fn certificates(
 async fn final_pod_deletion_is_retried_after_a_server_error() {
     const WEBHOOKS: Resource =
         Resource::new("admissionregistration.k8s.io/v1", "validatingwebhookconfigurations");
-    let world = World::new().await;
-    world.create("a", "Always").await;
-    world.wait_for_phase("a", "Running").await;
+    let fixture = Fixture::new().await;
+    fixture.create("a", "Always").await;
+    fixture.wait_for_phase("a", "Running").await;
     // The listener accepts no TLS connection, so the kubelet's request fails with 500.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let webhook = json!({"metadata": {"name": "down"}, "webhooks": [{"name": "down.example.com",
@@ -689,15 +691,15 @@ async fn final_pod_deletion_is_retried_after_a_server_error() {
             "expression": "has(oldObject.metadata.deletionTimestamp)"}],
         "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["DELETE"],
             "resources": ["pods"]}]}]});
-    world.client.create(WEBHOOKS, "", &webhook).await.unwrap();
-    world.client.delete(PODS, &ObjectKey::new("default", "a"), &json!({})).await.unwrap();
+    fixture.client.create(WEBHOOKS, "", &webhook).await.unwrap();
+    fixture.client.delete(PODS, &ObjectKey::new("default", "a"), &json!({})).await.unwrap();
     let call = tokio::time::timeout(PATIENCE, listener.accept()).await.unwrap();
-    world.client.delete(WEBHOOKS, &ObjectKey::new("", "down"), &json!({})).await.unwrap();
+    fixture.client.delete(WEBHOOKS, &ObjectKey::new("", "down"), &json!({})).await.unwrap();
     drop((call, listener));
-    world.wait("a", |pod| pod.is_none()).await;
+    fixture.wait("a", |pod| pod.is_none()).await;
 }
 
-impl World {
+impl Fixture {
     async fn create_of(&self, finalizers: &[&str], restart_policy: &str, containers: Value) {
         let pod = json!({"metadata": {"name": "p", "finalizers": finalizers}, "spec": {
             "nodeName": "node", "restartPolicy": restart_policy,
@@ -719,29 +721,29 @@ async fn container_that_fails_to_start_follows_its_restart_policy() {
         ("Never", "/state/terminated/reason", "StartError", 0),
         ("Always", "/state/waiting/reason", "CrashLoopBackOff", 1),
     ] {
-        let world = World::new().await;
-        world.runtime.state().unstartable = "a";
+        let fixture = Fixture::new().await;
+        fixture.runtime.state().unstartable = "a";
         let containers = ["a", "b"].map(|name| json!({"name": name, "image": "registry/i:1"}));
-        world.create_of(&[], policy, json!(containers)).await;
-        let status = world.wait_for_container(pointer, reason).await;
+        fixture.create_of(&[], policy, json!(containers)).await;
+        let status = fixture.wait_for_container(pointer, reason).await;
         assert_eq!(status["containerStatuses"][0]["restartCount"], restarts, "{policy}");
     }
 }
 
 #[tokio::test]
 async fn pod_that_is_deleted_before_its_first_container_fails() {
-    let mut world = World::new().await;
+    let mut fixture = Fixture::new().await;
     let missing = json!([{"configMapRef": {"name": "missing"}}]);
     let container = json!({"name": "c", "image": "registry/i:1", "envFrom": missing});
-    world.create_of(&["example.com/held"], "Never", json!([container])).await;
-    world.wait_for_container("/state/waiting/reason", "CreateContainerConfigError").await;
+    fixture.create_of(&["example.com/held"], "Never", json!([container])).await;
+    fixture.wait_for_container("/state/waiting/reason", "CreateContainerConfigError").await;
     // The kubelet that first sees the deletion has reported nothing yet.
-    let (config, runtime) = (world.config.clone(), world.runtime.clone());
-    world.agent = Agent(None);
-    world.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
-    world.agent = Agent::start(config, runtime, world.client.clone());
+    let (config, runtime) = (fixture.config.clone(), fixture.runtime.clone());
+    fixture.agent = Agent(None);
+    fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
+    fixture.agent = Agent::start(config, runtime, fixture.client.clone());
     let status =
-        world.wait_for_container("/state/terminated/reason", "ContainerStatusUnknown").await;
+        fixture.wait_for_container("/state/terminated/reason", "ContainerStatusUnknown").await;
     assert_eq!(status["phase"], "Failed");
 }
 
@@ -749,10 +751,10 @@ async fn pod_that_is_deleted_before_its_first_container_fails() {
 async fn final_status_of_a_deleted_pod_is_retried_after_a_server_error() {
     const WEBHOOKS: Resource =
         Resource::new("admissionregistration.k8s.io/v1", "validatingwebhookconfigurations");
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let containers = json!([{"name": "c", "image": "registry/i:1"}]);
-    world.create_of(&["example.com/held"], "Always", containers).await;
-    world.wait_for_phase("p", "Running").await;
+    fixture.create_of(&["example.com/held"], "Always", containers).await;
+    fixture.wait_for_phase("p", "Running").await;
     // The listener accepts no TLS connection, so the kubelet's request fails with 500.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let webhook = json!({"metadata": {"name": "down"}, "webhooks": [{"name": "down.example.com",
@@ -761,25 +763,25 @@ async fn final_status_of_a_deleted_pod_is_retried_after_a_server_error() {
         "matchConditions": [{"name": "a", "expression": "object.status.phase == 'Failed'"}],
         "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["UPDATE"],
             "resources": ["pods/status"]}]}]});
-    world.client.create(WEBHOOKS, "", &webhook).await.unwrap();
-    world.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
+    fixture.client.create(WEBHOOKS, "", &webhook).await.unwrap();
+    fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
     for _ in 0..2 {
         drop(tokio::time::timeout(PATIENCE, listener.accept()).await.unwrap());
     }
-    world.client.delete(WEBHOOKS, &ObjectKey::new("", "down"), &json!({})).await.unwrap();
+    fixture.client.delete(WEBHOOKS, &ObjectKey::new("", "down"), &json!({})).await.unwrap();
     drop(listener);
-    let status = world.wait_for_container("/state/terminated/reason", "Error").await;
+    let status = fixture.wait_for_container("/state/terminated/reason", "Error").await;
     assert_eq!(status["phase"], "Failed");
 }
 
 #[tokio::test]
 async fn failing_probe_is_one_counted_event_about_its_container() {
     const EVENTS: Resource = Resource::new("v1", "events");
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let query = "fieldSelector=reason%3DUnhealthy";
-    let mut events = world.client.watch(EVENTS, "default", query).await.unwrap();
+    let mut events = fixture.client.watch(EVENTS, "default", query).await.unwrap();
     let probe = json!({"tcpSocket": {"host": "127.0.0.1", "port": "missing"}, "periodSeconds": 1});
-    world.create_with("p", "Always", json!({"name": "c", "readinessProbe": probe})).await;
+    fixture.create_with("p", "Always", json!({"name": "c", "readinessProbe": probe})).await;
     for count in 1..=2 {
         let item = tokio::time::timeout(PATIENCE, events.next()).await.unwrap().unwrap();
         let StreamItem::Event { object, .. } = item else { panic!("no bookmark was requested") };

@@ -89,7 +89,7 @@ impl VirtualIp {
     }
 
     /// Acquires or renews the address. Call it at least once a second.
-    pub async fn hold(&mut self) {
+    pub async fn acquire_or_renew(&mut self) {
         let held = self.try_to_hold().await;
         let trouble = held.map_or_else(|error| error.to_string(), |()| String::new());
         if !trouble.is_empty() && trouble != self.trouble {

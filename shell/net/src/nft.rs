@@ -42,6 +42,25 @@ const VERDICT_TYPE: u32 = 0xffff_ff00;
 const R0: u32 = 8;
 const VERDICT_REGISTER: u32 = 0;
 
+// From the Linux netfilter headers.
+const NFTA_LOOKUP_SET: u16 = 1;
+const NFTA_LOOKUP_SREG: u16 = 2;
+const NFTA_LOOKUP_DREG: u16 = 3;
+const NFTA_LOOKUP_FLAGS: u16 = 5;
+const NFTA_NAT_TYPE: u16 = 1;
+const NFTA_NAT_FAMILY: u16 = 2;
+const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
+const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
+const NFTA_DYNSET_SET_NAME: u16 = 1;
+const NFTA_DYNSET_OP: u16 = 3;
+const NFTA_DYNSET_SREG_KEY: u16 = 4;
+const NFTA_DYNSET_SREG_DATA: u16 = 5;
+const NFTA_DYNSET_TIMEOUT: u16 = 6;
+const NFT_LOOKUP_F_INV: u32 = 1;
+const NFT_NAT_DNAT: u32 = 1;
+const NFPROTO_IPV4: u32 = 2;
+const NFPROTO_IPV6: u32 = 10;
+
 /// A table of one instance.
 #[derive(Debug)]
 pub struct Table {
@@ -403,11 +422,11 @@ fn load(out: &mut Messages, key: &[Load], mut at: u32) -> u32 {
 /// Looks up the key in register `from`, and stores the result in `to`, if given.
 fn lookup(out: &mut Messages, set: Set, from: u32, to: Option<u32>, sense: Sense) {
     expression(out, "lookup", |out| {
-        out.text(1, set);
-        out.number(2, from);
-        to.into_iter().for_each(|to| out.number(3, to));
+        out.text(NFTA_LOOKUP_SET, set);
+        out.number(NFTA_LOOKUP_SREG, from);
+        to.into_iter().for_each(|to| out.number(NFTA_LOOKUP_DREG, to));
         if sense == Sense::IsNot {
-            out.number(5, 1);
+            out.number(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
         }
     });
 }
@@ -416,10 +435,10 @@ fn lookup(out: &mut Messages, set: Set, from: u32, to: Option<u32>, sense: Sense
 fn translate(out: &mut Messages, family: Family, at: u32) {
     let address = Field::Address(family);
     expression(out, "nat", |out| {
-        out.number(1, 1);
-        out.number(2, if family == Family::V4 { 2 } else { 10 });
-        out.number(3, at);
-        out.number(5, at + size(&[address]) / 4);
+        out.number(NFTA_NAT_TYPE, NFT_NAT_DNAT);
+        out.number(NFTA_NAT_FAMILY, if family == Family::V4 { NFPROTO_IPV4 } else { NFPROTO_IPV6 });
+        out.number(NFTA_NAT_REG_ADDR_MIN, at);
+        out.number(NFTA_NAT_REG_PROTO_MIN, at + size(&[address]) / 4);
     });
 }
 
@@ -429,18 +448,18 @@ enum Write {
     Delete = 2,
 }
 
-/// Emits a `dynset` expression: updates or deletes the map element under the loaded key. A deletion
-/// needs no data, but the kernel requires a data register anyway.
+/// Emits a `dynset` expression, which updates or deletes the element of the map `set` at `key` for
+/// each packet. The kernel requires a data register even for a deletion.
 fn write(out: &mut Messages, how: Write, key: &[Load], set: Set, seconds: Option<u32>) {
     let noted = load(out, key, R0);
     load(out, &[Load::Noted], noted);
     expression(out, "dynset", |out| {
-        out.text(1, set);
-        out.number(3, how as u32);
-        out.number(4, R0);
-        out.number(5, noted);
+        out.text(NFTA_DYNSET_SET_NAME, set);
+        out.number(NFTA_DYNSET_OP, how as u32);
+        out.number(NFTA_DYNSET_SREG_KEY, R0);
+        out.number(NFTA_DYNSET_SREG_DATA, noted);
         if let Some(seconds) = seconds {
-            out.put(6, &(u64::from(seconds) * 1000).to_be_bytes());
+            out.put(NFTA_DYNSET_TIMEOUT, &(u64::from(seconds) * 1000).to_be_bytes());
         }
     });
 }

@@ -87,7 +87,7 @@ async fn leaderless_member_accepts_an_unknown_peer() {
 }
 
 #[tokio::test]
-async fn peer_without_support_for_the_group_version_gets_an_error() {
+async fn peer_too_old_for_the_agreed_protocol_version_is_rejected() {
     let (member, address, _heard) = member(1, NEW).await;
     let caller = |versions| Caller { versions, urls: vec!["http://127.0.0.1:1".to_owned()] };
     let ask = async |versions| {

@@ -56,7 +56,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// The connection that reports the command's exit; poll it, then call [`Session::hear_exit`].
+    /// The connection that reports the exit; poll it, then call [`Session::read_exit_code`].
     ///
     /// # Panics
     /// On a session that no runtime has opened.
@@ -69,7 +69,7 @@ impl Session {
     ///
     /// # Errors
     /// [`Error::Timeout`] if it was killed at its timeout; the shim is gone.
-    pub fn hear_exit(control: BorrowedFd<'_>) -> Result<Option<i32>, Error> {
+    pub fn read_exit_code(control: BorrowedFd<'_>) -> Result<Option<i32>, Error> {
         match protocol::receive(control) {
             Ok(Some((Reply::ExecExited { code, timed_out: false }, _))) => Ok(Some(code)),
             Ok(Some((other, _))) => Err(unexpected(&other)),

@@ -9,19 +9,19 @@ use knarr_oci_core::spec::Rootfs;
 use knarr_sandbox::CreateContainer;
 use rustix::process::Pid;
 
-use crate::support::{World, probe};
+use crate::support::{Fixture, probe};
 
 #[test]
 #[ignore = "needs a kernel with AppArmor, and apparmor_parser"]
 fn containers_get_the_requested_apparmor_profile() {
-    let world = World::new();
-    let sandbox = world.sandbox();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let run = |asked: Option<SecurityProfile>| {
         let mut config =
             probe(&["cat", "/proc/self/attr/current", "cat", "/sys/firmware/memmap/0/type"]);
         config.linux.security_context.apparmor = asked;
         config.linux.security_context.masked_paths.clear();
-        world.run(&sandbox, &config).1
+        fixture.run(&sandbox, &config).1
     };
     let own = run(None);
     assert!(own.starts_with("knarr-default (enforce)\n") && own.contains("EACCES"), "{own}");
@@ -39,22 +39,22 @@ fn containers_get_the_requested_apparmor_profile() {
             image_volumes: BTreeMap::new(),
             edits: ContainerEdits::default(),
         };
-        let why = world.runtime().create_container(request).unwrap_err().to_string();
+        let why = fixture.runtime().create_container(request).unwrap_err().to_string();
         assert!(why.contains(&format!("apparmor profile not found {name}")), "{why}");
     }
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 #[ignore = "needs a kernel with AppArmor, and apparmor_parser"]
 fn confined_container_is_killed_after_its_shim_dies() {
-    let mut world = World::new();
-    let sandbox = world.sandbox();
-    let id = world.start(&sandbox, &probe(&["pause"]));
-    let shim = Pid::from_raw(world.shim_of(&sandbox)).unwrap();
-    world.close();
+    let mut fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let id = fixture.start(&sandbox, &probe(&["pause"]));
+    let shim = Pid::from_raw(fixture.shim_of(&sandbox)).unwrap();
+    fixture.close();
     rustix::process::kill_process(shim, rustix::process::Signal::KILL).unwrap();
-    world.open();
-    assert_eq!(world.exit_of(&id).exit_code, 137);
-    world.finish();
+    fixture.open();
+    assert_eq!(fixture.exit_of(&id).exit_code, 137);
+    fixture.finish();
 }

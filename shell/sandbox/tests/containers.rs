@@ -7,71 +7,71 @@ use knarr_oci_core::cri::*;
 use knarr_oci_core::spec::{NetworkNs, Rootfs};
 use knarr_sandbox::{CreateContainer, Error, Hierarchies, Session, StreamOptions};
 
-use crate::support::{ExecSync, World, output, probe};
+use crate::support::{ExecSync, Fixture, output, probe};
 
 #[test]
 fn container_runs_logs_and_exits() {
-    let world = World::new();
-    let sandbox = world.sandbox();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let commands =
         ["echo", "hello", "err", "oops", "pid", "cat", "/proc/sys/kernel/hostname", "exit", "3"];
-    let (status, out) = world.run(&sandbox, &probe(&commands));
+    let (status, out) = fixture.run(&sandbox, &probe(&commands));
     assert_eq!(out, "hello\npid=1\nprobe-host\n");
     assert_eq!((status.exit_code, status.reason.as_str()), (3, "Error"));
     assert!(status.started_at > 0 && status.finished_at >= status.started_at);
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn log_lines_are_tagged_with_stream_and_partial_flag() {
-    let world = World::new();
-    let sandbox = world.sandbox();
-    let id = world.start(&sandbox, &probe(&["err", "oops", "partial", "no newline"]));
-    let log = fs::read_to_string(world.exit_of(&id).log_path).unwrap();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let id = fixture.start(&sandbox, &probe(&["err", "oops", "partial", "no newline"]));
+    let log = fs::read_to_string(fixture.exit_of(&id).log_path).unwrap();
     let tails: Vec<&str> = log.lines().map(|line| line.split_once(' ').unwrap().1).collect();
     assert!(tails.contains(&"stderr F oops"), "{log}");
     assert!(tails.contains(&"stdout P no newline"), "{log}");
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn reopened_log_continues_in_a_new_file() {
-    let world = World::new();
-    let sandbox = world.sandbox();
-    let id = world.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
-    wait_for_output(&world, &id, "up\n");
-    let path = world.runtime().container_status(&id).unwrap().log_path;
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let id = fixture.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
+    wait_for_output(&fixture, &id, "up\n");
+    let path = fixture.runtime().container_status(&id).unwrap().log_path;
     let rotated = format!("{path}.1");
     fs::rename(&path, &rotated).unwrap();
-    world.runtime().reopen_container_log(&id).unwrap();
-    world.runtime().stop_container(&id, Duration::from_secs(10)).unwrap();
+    fixture.runtime().reopen_container_log(&id).unwrap();
+    fixture.runtime().stop_container(&id, Duration::from_secs(10)).unwrap();
     let both = [rotated, path].map(|path| output(&fs::read_to_string(path).unwrap()));
     assert_eq!(both, ["up\n", "bye\n"]);
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn process_has_the_requested_user_groups_home_and_working_dir() {
-    let world = World::new();
-    let sandbox = world.sandbox();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let mut config = probe(&["id"]);
     config.working_dir = "/tmp".into();
     let security = &mut config.linux.security_context;
     security.run_as_username = "web".into();
     security.supplemental_groups = vec![4000];
-    let (_, out) = world.run(&sandbox, &config);
+    let (_, out) = fixture.run(&sandbox, &config);
     assert_eq!(out, "uid=33 gid=34 groups=34,77,4000, home=/srv cwd=/tmp\n");
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn sub_path_cannot_resolve_to_a_host_path() {
-    let world = World::new();
-    let sandbox = world.sandbox();
-    let volume = world.dir.path().join("volume");
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let volume = fixture.dir.path().join("volume");
     fs::create_dir_all(volume.join("part/deep")).unwrap();
     fs::write(volume.join("part/file"), "mine\n").unwrap();
-    fs::write(world.dir.path().join("file"), "the node's\n").unwrap();
+    fs::write(fixture.dir.path().join("file"), "the node's\n").unwrap();
     let start = |sub_path: &str, commands: &[&str]| {
         let mut config = probe(commands);
         config.mounts = vec![Mount {
@@ -82,12 +82,12 @@ fn sub_path_cannot_resolve_to_a_host_path() {
         }];
         config
     };
-    let (_, out) = world.run(&sandbox, &start("part", &["cat", "/data/file"]));
+    let (_, out) = fixture.run(&sandbox, &start("part", &["cat", "/data/file"]));
     assert_eq!(out, "mine\n");
-    let (_, out) = world.run(&sandbox, &start("part/file", &["cat", "/data"]));
+    let (_, out) = fixture.run(&sandbox, &start("part/file", &["cat", "/data"]));
     assert_eq!(out, "mine\n");
     // A container may plant such a link before it restarts.
-    let node = world.dir.path().to_str().unwrap().to_owned();
+    let node = fixture.dir.path().to_str().unwrap().to_owned();
     let swap = |target: &str| {
         fs::remove_file(volume.join("trap")).ok();
         std::os::unix::fs::symlink(target, volume.join("trap")).unwrap();
@@ -96,24 +96,24 @@ fn sub_path_cannot_resolve_to_a_host_path() {
         swap(target);
         for sub_path in ["trap", "trap/file"] {
             let config = start(sub_path, &["cat", "/data/file"]);
-            let id = world.create(&sandbox, &config);
-            let refused = world.runtime().start_container(&id).expect_err(target).to_string();
+            let id = fixture.create(&sandbox, &config);
+            let refused = fixture.runtime().start_container(&id).expect_err(target).to_string();
             assert!(refused.contains("mount") || refused.contains("open"), "{target}: {refused}");
-            world.runtime().remove_container(&id).unwrap();
+            fixture.runtime().remove_container(&id).unwrap();
         }
     }
     swap("part/deep/..");
-    let (_, out) = world.run(&sandbox, &start("trap", &["cat", "/data/file"]));
+    let (_, out) = fixture.run(&sandbox, &start("trap", &["cat", "/data/file"]));
     assert_eq!(out, "mine\n", "a link inside the volume is followed");
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn capabilities_no_new_privs_and_seccomp_are_enforced() {
-    let world = World::new();
-    let sandbox = world.sandbox();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let commands = ["status", "unshare", "clone3", "keyctl"];
-    let (_, root) = world.run(&sandbox, &probe(&commands));
+    let (_, root) = fixture.run(&sandbox, &probe(&commands));
     for expected in [
         "CapEff:\t00000000a80425fb",
         "CapBnd:\t00000000a80425fb",
@@ -133,7 +133,7 @@ fn capabilities_no_new_privs_and_seccomp_are_enforced() {
     security.no_new_privs = true;
     security.capabilities.drop_capabilities = vec!["ALL".into()];
     security.capabilities.add_capabilities = vec!["NET_BIND_SERVICE".into()];
-    let (_, user) = world.run(&sandbox, &config);
+    let (_, user) = fixture.run(&sandbox, &config);
     for expected in
         ["CapEff:\t0000000000000000", "CapBnd:\t0000000000000400", "NoNewPrivs:\t1", "Seccomp:\t2"]
     {
@@ -141,29 +141,29 @@ fn capabilities_no_new_privs_and_seccomp_are_enforced() {
     }
     let mut config = probe(&["status", "unshare"]);
     config.linux.security_context.privileged = true;
-    let (_, privileged) = world.run(&sandbox, &config);
+    let (_, privileged) = fixture.run(&sandbox, &config);
     assert!(
         privileged.contains("Seccomp:\t0") && privileged.contains("unshare ok"),
         "{privileged}"
     );
-    world.finish();
+    fixture.finish();
 }
 
 /// The agent disables transparent huge pages, and its shims inherit that.
 #[test]
 fn container_does_not_inherit_disabled_transparent_huge_pages() {
     rustix::thread::disable_transparent_huge_pages(true).unwrap();
-    let world = World::new();
-    let sandbox = world.sandbox();
-    let (_, status) = world.run(&sandbox, &probe(&["status"]));
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let (_, status) = fixture.run(&sandbox, &probe(&["status"]));
     assert!(status.contains("THP_enabled:\t1"), "{status}");
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn proc_sys_and_device_access_is_restricted() {
-    let world = World::new();
-    let sandbox = world.sandbox();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let commands = [
         "cat",
         "/proc/interrupts",
@@ -189,20 +189,20 @@ fn proc_sys_and_device_access_is_restricted() {
         "access",
         "/.host",
     ];
-    let (_, out) = world.run(&sandbox, &probe(&commands));
+    let (_, out) = fixture.run(&sandbox, &probe(&commands));
     let expected = "/proc/sys/kernel/panic EROFS\n/sys/x EROFS\nmknod ok\nopen EPERM\n\
                     /dev/null write ok\n/dev/ptmx access ok\n/dev/mqueue access ok\n\
                     /dev/shm access ok\n/proc/self/fd/0 access ok\n/.host access ENOENT\n";
     let tidy = out.replace(" write EROFS", " EROFS");
     assert_eq!(tidy, expected);
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn bind_mounts_honour_read_only_and_stay_inside_the_rootfs() {
-    let world = World::new();
-    let sandbox = world.sandbox();
-    let volume = world.dir.path().join("volume");
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let volume = fixture.dir.path().join("volume");
     fs::create_dir_all(&volume).unwrap();
     fs::write(volume.join("file"), "from the host\n").unwrap();
     let mount = |inside: &str, name: &str, readonly| Mount {
@@ -236,22 +236,22 @@ fn bind_mounts_honour_read_only_and_stay_inside_the_rootfs() {
         mount("/etc/hosts", "file", true),
         mount("/escape/trap", "file", true),
     ];
-    let (_, out) = world.run(&sandbox, &config);
+    let (_, out) = fixture.run(&sandbox, &config);
     let expected = "from the host\n/data/new write ok\n/ro/new write EROFS\nfrom the host\n\
                     from the host\n/tmp/own write ok\n";
     assert_eq!(out, expected);
     assert!(!std::path::Path::new("/etc/trap").exists());
-    assert!(!world.layer().join("tmp/own").exists(), "a layer was written to");
+    assert!(!fixture.layer().join("tmp/own").exists(), "a layer was written to");
     let mut config = probe(&["write", "/tmp/x", "x"]);
     config.linux.security_context.readonly_rootfs = true;
-    assert_eq!(world.run(&sandbox, &config).1, "/tmp/x write EROFS\n");
-    world.finish();
+    assert_eq!(fixture.run(&sandbox, &config).1, "/tmp/x write EROFS\n");
+    fixture.finish();
 }
 
 #[test]
 fn start_errors_name_the_program_and_the_cause() {
-    let world = World::new();
-    let sandbox = world.sandbox();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     for (command, expected) in [
         ("nothing", r#"exec: "nothing": executable file not found in $PATH"#),
         ("/nothing", r#"exec: "/nothing": stat /nothing: no such file or directory"#),
@@ -259,47 +259,47 @@ fn start_errors_name_the_program_and_the_cause() {
         ("/etc", r#"exec: "/etc": is a directory"#),
     ] {
         let config = ContainerConfig { command: vec![command.into()], args: vec![], ..probe(&[]) };
-        let id = world.create(&sandbox, &config);
-        match world.runtime().start_container(&id) {
+        let id = fixture.create(&sandbox, &config);
+        match fixture.runtime().start_container(&id) {
             Err(Error::Start(text)) => assert_eq!(text, expected),
             other => panic!("{other:?}"),
         }
-        let status = world.exit_of(&id);
+        let status = fixture.exit_of(&id);
         assert_eq!((status.exit_code, status.reason.as_str()), (128, "StartError"));
         assert_eq!(status.message, expected);
     }
     let mut config = probe(&["id"]);
     config.linux.security_context.run_as_username = "nobody-here".into();
-    let id = world.create(&sandbox, &config);
-    let error = world.runtime().start_container(&id).unwrap_err().to_string();
+    let id = fixture.create(&sandbox, &config);
+    let error = fixture.runtime().start_container(&id).unwrap_err().to_string();
     assert_eq!(error, "unable to find user nobody-here: no matching entries in passwd file");
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn stop_sends_sigterm_and_then_sigkill_at_the_deadline() {
-    let world = World::new();
-    let sandbox = world.sandbox();
-    let polite = world.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
-    wait_for_output(&world, &polite, "up\n");
-    world.runtime().stop_container(&polite, Duration::from_secs(10)).unwrap();
-    assert_eq!(world.runtime().container_status(&polite).unwrap().exit_code, 7);
-    let deaf = world.start(&sandbox, &probe(&["deaf", "orphans", "echo", "up", "pause"]));
-    wait_for_output(&world, &deaf, "up\n");
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let polite = fixture.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
+    wait_for_output(&fixture, &polite, "up\n");
+    fixture.runtime().stop_container(&polite, Duration::from_secs(10)).unwrap();
+    assert_eq!(fixture.runtime().container_status(&polite).unwrap().exit_code, 7);
+    let deaf = fixture.start(&sandbox, &probe(&["deaf", "orphans", "echo", "up", "pause"]));
+    wait_for_output(&fixture, &deaf, "up\n");
     let before = Instant::now();
-    world.runtime().stop_container(&deaf, Duration::from_millis(300)).unwrap();
+    fixture.runtime().stop_container(&deaf, Duration::from_millis(300)).unwrap();
     assert!(before.elapsed() >= Duration::from_millis(300));
-    let status = world.exit_of(&deaf);
+    let status = fixture.exit_of(&deaf);
     assert_eq!((status.exit_code, status.reason.as_str()), (137, "Error"));
-    let group = format!("{}/{deaf}", world.group());
+    let group = format!("{}/{deaf}", fixture.group());
     assert_eq!(Hierarchies::detect().unwrap().processes(&group), Vec::<i32>::new());
-    world.finish();
+    fixture.finish();
 }
 
 /// Waits for output in the log file, with inotify.
-fn wait_for_output(world: &World, id: &str, wanted: &str) {
+fn wait_for_output(fixture: &Fixture, id: &str, wanted: &str) {
     use rustix::fs::inotify;
-    let path = world.runtime().container_status(id).unwrap().log_path;
+    let path = fixture.runtime().container_status(id).unwrap().log_path;
     let watch = inotify::init(inotify::CreateFlags::CLOEXEC).unwrap();
     inotify::add_watch(&watch, path.as_str(), inotify::WatchFlags::MODIFY).unwrap();
     while output(&fs::read_to_string(&path).unwrap()) != wanted {
@@ -309,8 +309,8 @@ fn wait_for_output(world: &World, id: &str, wanted: &str) {
 
 #[test]
 fn memory_beyond_the_limit_is_an_oom_kill() {
-    let world = World::new();
-    let sandbox = world.sandbox();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let mut config = probe(&["eat", "64"]);
     config.linux.resources.memory_limit_in_bytes = 16 << 20;
     config.linux.resources.memory_swap_limit_in_bytes = 16 << 20;
@@ -318,20 +318,20 @@ fn memory_beyond_the_limit_is_an_oom_kill() {
     config.linux.resources.cpu_shares = 512;
     config.linux.resources.cpu_quota = 50_000;
     config.linux.resources.cpu_period = 100_000;
-    let (status, _) = world.run(&sandbox, &config);
+    let (status, _) = fixture.run(&sandbox, &config);
     assert_eq!((status.exit_code, status.reason.as_str()), (137, "OOMKilled"));
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn exec_runs_in_the_container_and_is_killed_on_timeout() {
-    let world = World::new();
-    let sandbox = world.sandbox();
-    let id = world.start(&sandbox, &probe(&["polite", "pause"]));
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let id = fixture.start(&sandbox, &probe(&["polite", "pause"]));
     let exec = |commands: &[&str], timeout| {
         let command: Vec<String> =
             ["probe"].iter().chain(commands).map(|part| (*part).into()).collect();
-        world.runtime().exec_sync(&id, &command, timeout)
+        fixture.runtime().exec_sync(&id, &command, timeout)
     };
     let done = exec(&["echo", "in", "err", "no", "status", "exit", "5"], Duration::ZERO).unwrap();
     let out = String::from_utf8(done.stdout).unwrap();
@@ -343,32 +343,32 @@ fn exec_runs_in_the_container_and_is_killed_on_timeout() {
         let late = exec(&["orphans", "pause"], Duration::from_millis(time));
         assert!(matches!(late, Err(Error::Timeout)), "{late:?}");
     }
-    let missing = world.runtime().exec_sync(&id, &["gone".into()], Duration::ZERO).unwrap_err();
+    let missing = fixture.runtime().exec_sync(&id, &["gone".into()], Duration::ZERO).unwrap_err();
     assert_eq!(missing.to_string(), r#"exec: "gone": executable file not found in $PATH"#);
 
     // Only the shim hangs up a terminal, so this command lives until its container is killed.
     let streams = StreamOptions { tty: true, ..StreamOptions::default() };
     let command = ["probe".into(), "pause".into()];
-    let mut session = world.runtime().exec(&id, &command, streams, Duration::ZERO).unwrap();
+    let mut session = fixture.runtime().exec(&id, &command, streams, Duration::ZERO).unwrap();
     exec(&["echo", "the shim is done with it"], Duration::ZERO).unwrap();
     (session.output, session.terminal) = (None, None);
-    world.runtime().stop_container(&id, Duration::ZERO).unwrap();
+    fixture.runtime().stop_container(&id, Duration::ZERO).unwrap();
     rustix::io::ioctl_fionbio(session.control(), false).unwrap();
-    assert_eq!(Session::hear_exit(session.control()).unwrap(), Some(128 + 9));
-    world.finish();
+    assert_eq!(Session::read_exit_code(session.control()).unwrap(), Some(128 + 9));
+    fixture.finish();
 }
 
 #[test]
 fn standard_streams_belong_to_the_user() {
-    let world = World::new();
-    let sandbox = world.sandbox();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let commands =
         ["write", "/dev/stdout", "a", "write", "/dev/stderr", "b", "access", "/dev/null"];
     let written = "/dev/stdout write ok\n/dev/stderr write ok\n/dev/null access ok\n";
     for tty in [false, true] {
         let mut config = ContainerConfig { tty, ..probe(&commands) };
         config.linux.security_context.run_as_user = Some(1000);
-        let (_, out) = world.run(&sandbox, &config);
+        let (_, out) = fixture.run(&sandbox, &config);
         // The one letter that goes to standard output stands before a line.
         let out = out.replace('\r', "").replacen('a', "", 1).replacen('b', "", usize::from(tty));
         assert_eq!(out, written, "tty: {tty}");
@@ -377,36 +377,36 @@ fn standard_streams_belong_to_the_user() {
     assert_eq!(owner("/dev/null"), 0, "the node's device was given away");
     let mut config = probe(&["polite", "pause"]);
     config.linux.security_context.run_as_user = Some(1000);
-    let id = world.start(&sandbox, &config);
+    let id = fixture.start(&sandbox, &config);
     let command = ["probe", "write", "/dev/stdout", "a"].map(String::from);
-    let ran = world.runtime().exec_sync(&id, &command, Duration::ZERO).unwrap();
+    let ran = fixture.runtime().exec_sync(&id, &command, Duration::ZERO).unwrap();
     assert_eq!(String::from_utf8(ran.stdout).unwrap(), "a/dev/stdout write ok\n");
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn exec_supports_a_very_large_environment() {
-    let world = World::new();
-    let sandbox = world.sandbox();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let mut config = probe(&["polite", "pause"]);
     let value = "x".repeat(100_000);
     config.envs =
         (0..10).map(|n| KeyValue { key: format!("E{n}"), value: value.clone() }).collect();
-    let id = world.start(&sandbox, &config);
+    let id = fixture.start(&sandbox, &config);
     let command = ["probe", "envs"].map(String::from);
-    let ran = world.runtime().exec_sync(&id, &command, Duration::ZERO).unwrap();
+    let ran = fixture.runtime().exec_sync(&id, &command, Duration::ZERO).unwrap();
     let out = String::from_utf8(ran.stdout).unwrap();
     let length: usize = out.trim().strip_prefix("envs=").unwrap().parse().unwrap();
     assert!(length > 1_000_000, "{out}");
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn image_volumes_and_working_dir_are_created() {
-    let world = World::new();
-    let sandbox = world.sandbox();
-    fs::create_dir_all(world.layer().join("data/sub")).unwrap();
-    fs::write(world.layer().join("data/file"), "of the image\n").unwrap();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    fs::create_dir_all(fixture.layer().join("data/sub")).unwrap();
+    fs::write(fixture.layer().join("data/file"), "of the image\n").unwrap();
     let mut image = knarr_oci_core::image::ImageConfig::default();
     image.config.env.push("PATH=/bin".into());
     image.config.working_dir = "/opt/app".into();
@@ -429,7 +429,7 @@ fn image_volumes_and_working_dir_are_created() {
     ];
     let mut config = probe(&commands);
     config.linux.security_context.readonly_rootfs = true;
-    let rootfs = Rootfs { lower: vec![world.layer().to_str().unwrap().into()] };
+    let rootfs = Rootfs { lower: vec![fixture.layer().to_str().unwrap().into()] };
     let request = CreateContainer {
         sandbox_id: &sandbox,
         config: &config,
@@ -438,59 +438,59 @@ fn image_volumes_and_working_dir_are_created() {
         image_volumes: Default::default(),
         edits: Default::default(),
     };
-    let id = world.runtime().create_container(request).unwrap();
-    world.runtime().start_container(&id).unwrap();
-    let out = output(&fs::read_to_string(world.exit_of(&id).log_path).unwrap());
+    let id = fixture.runtime().create_container(request).unwrap();
+    fixture.runtime().start_container(&id).unwrap();
+    let out = output(&fs::read_to_string(fixture.exit_of(&id).log_path).unwrap());
     let expected = "of the image\n/data/sub/x write ok\n/new/x write ok\n/x write EROFS\n\
                     /opt/app access ok\n";
     assert_eq!(out, expected);
-    assert!(!world.layer().join("data/sub/x").exists(), "the image was written to");
+    assert!(!fixture.layer().join("data/sub/x").exists(), "the image was written to");
     assert!(!std::path::Path::new("/etc/volume").exists());
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn tty_container_gets_a_terminal() {
-    let world = World::new();
-    let sandbox = world.sandbox();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let config = ContainerConfig { tty: true, ..probe(&["tty"]) };
-    assert_eq!(world.run(&sandbox, &config).1.trim_end(), "tty=1");
-    world.finish();
+    assert_eq!(fixture.run(&sandbox, &config).1.trim_end(), "tty=1");
+    fixture.finish();
 }
 
 #[test]
 fn pod_pid_namespace_is_shared_on_request() {
-    let world = World::new();
-    let mut config = world.sandbox_config();
+    let fixture = Fixture::new();
+    let mut config = fixture.sandbox_config();
     config.linux.security_context.namespace_options.pid = NamespaceMode::Pod;
-    let sandbox = world.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap();
+    let sandbox = fixture.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap();
     let mut config = probe(&["pid", "kill", "1", "orphans"]);
     config.linux.security_context.namespace_options.pid = NamespaceMode::Pod;
-    let (status, out) = world.run(&sandbox, &config);
+    let (status, out) = fixture.run(&sandbox, &config);
     assert_eq!(status.exit_code, 0);
     assert!(!out.contains("pid=1\n"), "{out}");
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn pod_gets_a_time_namespace_on_request() {
-    let world = World::new();
+    let fixture = Fixture::new();
     for users in [UserNamespace::Node, UserNamespace::Pod] {
-        let mut config = world.sandbox_config();
+        let mut config = fixture.sandbox_config();
         config.linux.security_context.namespace_options.users = users;
         config.annotations.insert("time.knarr.io/boottime".into(), "1000000000".into());
-        let sandbox = world.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap();
-        let (_, uptime) = world.run(&sandbox, &probe(&["cat", "/proc/uptime"]));
+        let sandbox = fixture.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap();
+        let (_, uptime) = fixture.run(&sandbox, &probe(&["cat", "/proc/uptime"]));
         let seconds: f64 = uptime.split(' ').next().unwrap().parse().unwrap();
         assert!(seconds > 1e9, "{users:?}: {uptime}");
     }
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn image_volume_is_mounted_read_only() {
-    let world = World::new();
-    let upper = world.dir.path().join("upper-layer");
+    let fixture = Fixture::new();
+    let upper = fixture.dir.path().join("upper-layer");
     fs::create_dir_all(upper.join("etc")).unwrap();
     fs::write(upper.join("etc/group"), "of the upper layer\n").unwrap();
     let volume = |container_path: &str, sub_path: &str| Mount {
@@ -506,106 +506,106 @@ fn image_volume_is_mounted_read_only() {
                     /part/new write EROFS\n";
     // Both write to the same log.
     for (runs, users) in [(1, UserNamespace::Node), (2, UserNamespace::Pod)] {
-        let mut own = world.sandbox_config();
+        let mut own = fixture.sandbox_config();
         own.linux.security_context.namespace_options.users = users;
-        let sandbox = world.runtime().run_pod_sandbox(&own, NetworkNs::New).unwrap();
-        assert_eq!(world.run(&sandbox, &config).1, expected.repeat(runs), "{users:?}");
+        let sandbox = fixture.runtime().run_pod_sandbox(&own, NetworkNs::New).unwrap();
+        assert_eq!(fixture.run(&sandbox, &config).1, expected.repeat(runs), "{users:?}");
         let mut missing = config.clone();
         missing.mounts[1].sub_path = "nowhere".into();
-        let id = world.create(&sandbox, &missing);
-        assert!(matches!(world.runtime().start_container(&id), Err(Error::Start(_))));
-        let in_use = world.runtime().layers_in_use().unwrap();
+        let id = fixture.create(&sandbox, &missing);
+        assert!(matches!(fixture.runtime().start_container(&id), Err(Error::Start(_))));
+        let in_use = fixture.runtime().layers_in_use().unwrap();
         assert!(in_use.contains(upper.to_str().unwrap()), "{in_use:?}");
     }
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn container_joins_the_pid_namespace_of_its_target() {
-    let world = World::new();
-    let sandbox = world.sandbox();
-    let target = world.start(&sandbox, &probe(&["polite", "pause"]));
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let target = fixture.start(&sandbox, &probe(&["polite", "pause"]));
     let mut config = probe(&["cat", "/proc/1/cmdline", "kill", "1"]);
     let options = &mut config.linux.security_context.namespace_options;
     (options.pid, options.target_id) = (NamespaceMode::Target, target.clone());
-    let out = world.run(&sandbox, &config).1;
+    let out = fixture.run(&sandbox, &config).1;
     // PID 1 of a namespace ignores signals from within it.
     assert!(out.contains("polite\0pause"), "{out}");
-    let status = world.runtime().container_status(&target).unwrap();
+    let status = fixture.runtime().container_status(&target).unwrap();
     assert_eq!(status.state, ContainerState::Running);
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn hugepage_limit_is_written_to_the_cgroup() {
-    let world = World::new();
-    let sandbox = world.sandbox();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let mut config = probe(&["polite", "pause"]);
     let limit = |limit| HugepageLimit { page_size: "2MB".into(), limit };
     config.linux.resources.hugepage_limits = vec![limit(4 << 20)];
-    let id = world.start(&sandbox, &config);
+    let id = fixture.start(&sandbox, &config);
     // The controller is in the unified hierarchy, also on a hybrid host.
     let root = match Hierarchies::detect().unwrap().is_unified() {
         true => "/sys/fs/cgroup",
         false => "/sys/fs/cgroup/unified",
     };
-    let file = format!("{root}{}/{id}/hugetlb.2MB.max", world.group());
+    let file = format!("{root}{}/{id}/hugetlb.2MB.max", fixture.group());
     assert_eq!(fs::read_to_string(file).unwrap().trim(), (4u64 << 20).to_string());
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn derived_pod_limit_leaves_swap_to_containers_if_the_sandbox_allows_it() {
-    let world = World::new();
-    let mut sandbox = world.sandbox_config();
+    let fixture = Fixture::new();
+    let mut sandbox = fixture.sandbox_config();
     sandbox.linux.resources.get_or_insert_default().memory_swap_limit_in_bytes = -1;
-    let sandbox = world.runtime().run_pod_sandbox(&sandbox, NetworkNs::New).unwrap();
+    let sandbox = fixture.runtime().run_pod_sandbox(&sandbox, NetworkNs::New).unwrap();
     let mut config = probe(&["polite", "pause"]);
     let resources = &mut config.linux.resources;
     (resources.memory_limit_in_bytes, resources.memory_swap_limit_in_bytes) = (64 << 20, 64 << 20);
     let read = |file: String| fs::read_to_string(format!("/sys/fs/cgroup{file}")).unwrap();
-    let group = world.group();
+    let group = fixture.group();
     if Hierarchies::detect().unwrap().is_unified() {
         resources.unified.insert("memory.swap.max".into(), "1048576".into());
-        let id = world.start(&sandbox, &config);
+        let id = fixture.start(&sandbox, &config);
         assert_eq!(read(format!("{group}/{id}/memory.swap.max")), "1048576\n");
         assert_eq!(read(format!("{group}/memory.swap.max")), "max\n");
     } else {
-        world.start(&sandbox, &config);
+        fixture.start(&sandbox, &config);
         let limit = read(format!("/memory{group}/memory.memsw.limit_in_bytes"));
         assert!(limit.trim().parse::<i64>().unwrap() > 1 << 50, "{limit}");
     }
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn resource_limits_are_updated_on_a_running_container() {
-    let world = World::new();
-    let sandbox = world.sandbox();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let mut config = probe(&["polite", "pause"]);
     config.linux.resources.memory_limit_in_bytes = 64 << 20;
-    let id = world.start(&sandbox, &config);
+    let id = fixture.start(&sandbox, &config);
     let change = LinuxContainerResources { memory_limit_in_bytes: 32 << 20, ..Default::default() };
-    world.runtime().update_container_resources(&id, &change).unwrap();
+    fixture.runtime().update_container_resources(&id, &change).unwrap();
     let hierarchies = Hierarchies::detect().unwrap();
     let (root, file) = match hierarchies.is_unified() {
         true => ("/sys/fs/cgroup", "memory.max"),
         false => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
     };
-    let text = fs::read_to_string(format!("{root}{}/{id}/{file}", world.group())).unwrap();
+    let text = fs::read_to_string(format!("{root}{}/{id}/{file}", fixture.group())).unwrap();
     assert_eq!(text.trim(), (32u64 << 20).to_string());
     // The Pod's limit is the containers' sum plus the shim's share; an unlimited container removes
     // it.
-    let whole = || fs::read_to_string(format!("{root}{}/{file}", world.group())).unwrap();
+    let whole = || fs::read_to_string(format!("{root}{}/{file}", fixture.group())).unwrap();
     assert_eq!(whole().trim(), (80u64 << 20).to_string());
-    let second = world.start(&sandbox, &config);
+    let second = fixture.start(&sandbox, &config);
     assert_eq!(whole().trim(), (112u64 << 20).to_string());
-    world.runtime().stop_container(&second, Duration::ZERO).unwrap();
-    world.run(&sandbox, &probe(&["exit", "0"]));
+    fixture.runtime().stop_container(&second, Duration::ZERO).unwrap();
+    fixture.run(&sandbox, &probe(&["exit", "0"]));
     assert!(whole().trim().parse::<i64>().is_ok_and(|limit| limit > 1 << 50) || whole() == "max\n");
-    let status = world.runtime().container_status(&id).unwrap();
+    let status = fixture.runtime().container_status(&id).unwrap();
     assert_eq!(status.resources.memory_limit_in_bytes, 32 << 20);
-    let (_, usage) = world.runtime().container_usage(&id).unwrap();
+    let (_, usage) = fixture.runtime().container_usage(&id).unwrap();
     assert!((1..32 << 20).contains(&usage.usage_bytes), "{usage:?}");
-    world.finish();
+    fixture.finish();
 }

@@ -7,36 +7,39 @@ use knarr_oci_core::cri::*;
 use knarr_oci_core::spec::NetworkNs;
 use knarr_sandbox::{Error, Event, cleanup};
 
-use crate::support::{ExecSync, World, probe};
+use crate::support::{ExecSync, Fixture, probe};
 
 #[test]
 fn restarted_agent_adopts_containers_and_learns_of_exits() {
-    let mut world = World::new();
-    let sandbox = world.sandbox();
-    let lasting = world.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
-    let fleeting = world.start(&sandbox, &probe(&["polite", "pause"]));
-    let waiting = world.create(&sandbox, &probe(&["exit", "4"]));
-    let pid = world.runtime().pid(&fleeting).unwrap();
+    let mut fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let lasting = fixture.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
+    let fleeting = fixture.start(&sandbox, &probe(&["polite", "pause"]));
+    let waiting = fixture.create(&sandbox, &probe(&["exit", "4"]));
+    let pid = fixture.runtime().pid(&fleeting).unwrap();
     let handle = pidfd(pid);
-    world.close();
+    fixture.close();
     // It exits while no agent runs; the shim records the exit when it reaps it.
     rustix::process::pidfd_send_signal(&handle, rustix::process::Signal::KILL).unwrap();
-    wait_for_file(&world, &sandbox, &fleeting, "exit.json");
-    world.open();
-    let status = world.exit_of(&fleeting);
+    wait_for_file(&fixture, &sandbox, &fleeting, "exit.json");
+    fixture.open();
+    let status = fixture.exit_of(&fleeting);
     assert_eq!((status.exit_code, status.reason.as_str()), (137, "Error"));
-    assert_eq!(world.runtime().container_status(&lasting).unwrap().state, ContainerState::Running);
-    let state = world.runtime().pod_sandbox_status(&sandbox).unwrap().state;
+    assert_eq!(
+        fixture.runtime().container_status(&lasting).unwrap().state,
+        ContainerState::Running
+    );
+    let state = fixture.runtime().pod_sandbox_status(&sandbox).unwrap().state;
     assert_eq!(state, PodSandboxState::Ready);
-    world.runtime().start_container(&waiting).unwrap();
-    assert_eq!(world.exit_of(&waiting).exit_code, 4);
-    let done = world.runtime().exec_sync(
+    fixture.runtime().start_container(&waiting).unwrap();
+    assert_eq!(fixture.exit_of(&waiting).exit_code, 4);
+    let done = fixture.runtime().exec_sync(
         &lasting,
         &["probe".into(), "echo".into(), "still".into()],
         Duration::ZERO,
     );
     assert_eq!(done.unwrap().stdout, b"still\n");
-    world.finish();
+    fixture.finish();
 }
 
 fn pidfd(pid: i32) -> std::os::fd::OwnedFd {
@@ -44,9 +47,10 @@ fn pidfd(pid: i32) -> std::os::fd::OwnedFd {
     rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()).unwrap()
 }
 
-fn wait_for_file(world: &World, sandbox: &str, container: &str, name: &str) {
+fn wait_for_file(fixture: &Fixture, sandbox: &str, container: &str, name: &str) {
     use rustix::fs::inotify;
-    let dir = world.state_dir().join("sandboxes").join(sandbox).join("containers").join(container);
+    let dir =
+        fixture.state_dir().join("sandboxes").join(sandbox).join("containers").join(container);
     let watch = inotify::init(inotify::CreateFlags::CLOEXEC).unwrap();
     inotify::add_watch(&watch, &dir, inotify::WatchFlags::MOVED_TO).unwrap();
     while !dir.join(name).exists() {
@@ -56,17 +60,17 @@ fn wait_for_file(world: &World, sandbox: &str, container: &str, name: &str) {
 
 #[test]
 fn killed_shim_kills_its_containers() {
-    let world = World::new();
-    let sandbox = world.sandbox();
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let mut shared = probe(&["deaf", "orphans", "pause"]);
     shared.linux.security_context.namespace_options.pid = NamespaceMode::Node;
-    let one = world.start(&sandbox, &probe(&["deaf", "orphans", "pause"]));
-    let two = world.start(&sandbox, &shared);
-    let shim = pidfd(world.shim_of(&sandbox));
+    let one = fixture.start(&sandbox, &probe(&["deaf", "orphans", "pause"]));
+    let two = fixture.start(&sandbox, &shared);
+    let shim = pidfd(fixture.shim_of(&sandbox));
     rustix::process::pidfd_send_signal(&shim, rustix::process::Signal::KILL).unwrap();
     let mut ended = Vec::new();
     loop {
-        match world.event() {
+        match fixture.event() {
             Event::ContainerExited(status) => {
                 assert_eq!(
                     (status.exit_code, status.reason.as_str()),
@@ -84,8 +88,8 @@ fn killed_shim_kills_its_containers() {
     let mut expected = vec![one, two];
     expected.sort();
     assert_eq!(ended, expected);
-    assert_eq!(world.processes(), Vec::<String>::new());
-    let again = world.runtime().create_container(knarr_sandbox::CreateContainer {
+    assert_eq!(fixture.processes(), Vec::<String>::new());
+    let again = fixture.runtime().create_container(knarr_sandbox::CreateContainer {
         sandbox_id: &sandbox,
         config: &probe(&["pid"]),
         image: &Default::default(),
@@ -94,7 +98,7 @@ fn killed_shim_kills_its_containers() {
         edits: Default::default(),
     });
     assert!(matches!(again, Err(Error::Invalid(_))));
-    world.finish();
+    fixture.finish();
 }
 
 /// Waits for a process to exit, with a timeout.
@@ -106,15 +110,15 @@ fn has_ended(process: &std::os::fd::OwnedFd) -> bool {
 
 #[test]
 fn unresponsive_shim_is_killed() {
-    let world = World::new();
-    let sandbox = world.sandbox();
-    let id = world.start(&sandbox, &probe(&["deaf", "orphans", "pause"]));
-    let shim = pidfd(world.shim_of(&sandbox));
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let id = fixture.start(&sandbox, &probe(&["deaf", "orphans", "pause"]));
+    let shim = pidfd(fixture.shim_of(&sandbox));
     rustix::process::pidfd_send_signal(&shim, rustix::process::Signal::STOP).unwrap();
-    world.runtime().remove_pod_sandbox(&sandbox).unwrap();
+    fixture.runtime().remove_pod_sandbox(&sandbox).unwrap();
     assert!(has_ended(&shim));
-    assert_eq!(world.exit_of(&id).reason, "ContainerStatusUnknown");
-    world.finish();
+    assert_eq!(fixture.exit_of(&id).reason, "ContainerStatusUnknown");
+    fixture.finish();
 }
 
 #[test]
@@ -128,25 +132,25 @@ fn shim_that_dies_during_adoption_ends_its_sandbox() {
 }
 
 fn adopted_late(signal: rustix::process::Signal) {
-    let mut world = World::new();
-    let sandbox = world.sandbox();
-    let id = world.start(&sandbox, &probe(&["deaf", "pause"]));
-    let (shim, pid) = (pidfd(world.shim_of(&sandbox)), world.runtime().pid(&id).unwrap());
-    world.close();
+    let mut fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let id = fixture.start(&sandbox, &probe(&["deaf", "pause"]));
+    let (shim, pid) = (pidfd(fixture.shim_of(&sandbox)), fixture.runtime().pid(&id).unwrap());
+    fixture.close();
     rustix::process::pidfd_send_signal(&shim, rustix::process::Signal::STOP).unwrap();
-    world.open();
-    let error = world.runtime().pod_sandbox_status(&sandbox).unwrap_err().to_string();
+    fixture.open();
+    let error = fixture.runtime().pod_sandbox_status(&sandbox).unwrap_err().to_string();
     assert!(error.contains("has not answered"), "{error}");
     rustix::process::pidfd_send_signal(&shim, signal).unwrap();
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-    while world.runtime().pod_sandbox_status(&sandbox).is_err() {
+    while fixture.runtime().pod_sandbox_status(&sandbox).is_err() {
         assert!(std::time::Instant::now() < deadline, "it was not adopted");
         std::thread::yield_now();
     }
     let expected = if signal == rustix::process::Signal::CONT { pid } else { 0 };
-    assert_eq!(world.runtime().pid(&id).unwrap(), expected);
-    world.runtime().remove_pod_sandbox(&sandbox).unwrap();
-    world.finish();
+    assert_eq!(fixture.runtime().pid(&id).unwrap(), expected);
+    fixture.runtime().remove_pod_sandbox(&sandbox).unwrap();
+    fixture.finish();
 }
 
 /// An older agent may come back after a newer one.
@@ -160,84 +164,84 @@ fn sandbox_with_an_unreadable_record_is_kept_and_reported() {
         ("sandbox.json", |_| String::new()),
     ];
     for (name, damage) in damages {
-        let mut world = World::new();
-        let sandbox = world.sandbox();
-        let id = world.start(&sandbox, &probe(&["deaf", "pause"]));
-        let container = pidfd(world.runtime().pid(&id).unwrap());
-        world.close();
-        let dir = world.state_dir().join("sandboxes").join(&sandbox);
+        let mut fixture = Fixture::new();
+        let sandbox = fixture.sandbox();
+        let id = fixture.start(&sandbox, &probe(&["deaf", "pause"]));
+        let container = pidfd(fixture.runtime().pid(&id).unwrap());
+        fixture.close();
+        let dir = fixture.state_dir().join("sandboxes").join(&sandbox);
         let dir = if name == "sandbox.json" { dir } else { dir.join("containers").join(&id) };
         let intact = fs::read_to_string(dir.join(name)).unwrap();
         assert_ne!(damage(&intact), intact);
         fs::write(dir.join(name), damage(&intact)).unwrap();
-        world.open();
-        let listed = world.runtime().list_pod_sandbox();
+        fixture.open();
+        let listed = fixture.runtime().list_pod_sandbox();
         assert!(matches!(&listed[..], [one] if !one.metadata.uid.is_empty()), "{name}");
-        let error = world.runtime().pod_sandbox_status(&sandbox).unwrap_err().to_string();
+        let error = fixture.runtime().pod_sandbox_status(&sandbox).unwrap_err().to_string();
         assert!(error.contains(name), "{error}");
-        assert!(world.runtime().layers_in_use().is_err(), "its layers may be deleted");
+        assert!(fixture.runtime().layers_in_use().is_err(), "its layers may be deleted");
 
         // The version that wrote it finds the container running.
-        world.close();
+        fixture.close();
         fs::write(dir.join(name), &intact).unwrap();
-        world.open();
-        assert_eq!(world.runtime().container_status(&id).unwrap().state, ContainerState::Running);
+        fixture.open();
+        assert_eq!(fixture.runtime().container_status(&id).unwrap().state, ContainerState::Running);
 
-        world.close();
+        fixture.close();
         fs::write(dir.join(name), damage(&intact)).unwrap();
-        world.open();
-        world.runtime().remove_pod_sandbox(&sandbox).unwrap();
+        fixture.open();
+        fixture.runtime().remove_pod_sandbox(&sandbox).unwrap();
         assert!(has_ended(&container), "{name}: it survives an explicit removal");
-        assert!(world.runtime().list_pod_sandbox().is_empty(), "{name}");
-        world.finish();
+        assert!(fixture.runtime().list_pod_sandbox().is_empty(), "{name}");
+        fixture.finish();
     }
 }
 
 #[test]
 fn stopped_sandbox_with_an_unreadable_record_is_moved_aside() {
-    let mut world = World::new();
-    let sandbox = world.sandbox();
-    world.runtime().stop_pod_sandbox(&sandbox).unwrap();
-    world.close();
-    let record = |dir: &str| world.state_dir().join(dir).join(&sandbox).join("sandbox.json");
+    let mut fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    fixture.runtime().stop_pod_sandbox(&sandbox).unwrap();
+    fixture.close();
+    let record = |dir: &str| fixture.state_dir().join(dir).join(&sandbox).join("sandbox.json");
     let (record, kept) = (record("sandboxes"), record("damaged"));
     fs::write(record, "{").unwrap();
-    world.open();
-    assert!(world.runtime().list_pod_sandbox().is_empty());
+    fixture.open();
+    assert!(fixture.runtime().list_pod_sandbox().is_empty());
     assert_eq!(fs::read_to_string(kept).unwrap(), "{");
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn shim_death_while_the_agent_is_down_is_detected() {
-    let mut world = World::new();
-    let sandbox = world.sandbox();
+    let mut fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let mut config = probe(&["pause"]);
     config.linux.security_context.run_as_user = Some(33);
-    let id = world.start(&sandbox, &config);
-    let container = pidfd(world.runtime().pid(&id).unwrap());
-    let shim = pidfd(world.shim_of(&sandbox));
-    world.close();
+    let id = fixture.start(&sandbox, &config);
+    let container = pidfd(fixture.runtime().pid(&id).unwrap());
+    let shim = pidfd(fixture.shim_of(&sandbox));
+    fixture.close();
     rustix::process::pidfd_send_signal(&shim, rustix::process::Signal::KILL).unwrap();
     assert!(has_ended(&shim) && has_ended(&container), "the container outlives its shim");
-    world.open();
-    assert_eq!(world.exit_of(&id).exit_code, 137);
-    let state = world.runtime().pod_sandbox_status(&sandbox).unwrap().state;
+    fixture.open();
+    assert_eq!(fixture.exit_of(&id).exit_code, 137);
+    let state = fixture.runtime().pod_sandbox_status(&sandbox).unwrap().state;
     assert_eq!(state, PodSandboxState::NotReady);
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn cleanup_removes_a_whole_instance() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     for _ in 0..2 {
-        let sandbox = world.sandbox();
-        world.start(&sandbox, &probe(&["deaf", "orphans", "pause"]));
+        let sandbox = fixture.sandbox();
+        fixture.start(&sandbox, &probe(&["deaf", "orphans", "pause"]));
     }
     // The leftovers of a crash during a start: only a directory, and only a record.
-    let sandboxes = world.state_dir().join("sandboxes");
+    let sandboxes = fixture.state_dir().join("sandboxes");
     fs::create_dir_all(sandboxes.join("unborn")).unwrap();
-    world.close();
+    fixture.close();
     let name = fs::read_dir(&sandboxes)
         .unwrap()
         .flatten()
@@ -245,94 +249,94 @@ fn cleanup_removes_a_whole_instance() {
         .find(|p| p.join("sandbox.json").exists());
     fs::create_dir_all(sandboxes.join("halfway")).unwrap();
     fs::copy(name.unwrap().join("sandbox.json"), sandboxes.join("halfway/sandbox.json")).unwrap();
-    cleanup(&world.state_dir()).unwrap();
-    world.assert_clean();
-    assert!(!world.state_dir().exists());
+    cleanup(&fixture.state_dir()).unwrap();
+    fixture.assert_clean();
+    assert!(!fixture.state_dir().exists());
 }
 
 #[test]
 fn failed_sandbox_creation_leaves_nothing_behind() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let path = NetworkNs::Path("/nowhere/netns".into());
-    let error = world.runtime().run_pod_sandbox(&world.sandbox_config(), path).unwrap_err();
+    let error = fixture.runtime().run_pod_sandbox(&fixture.sandbox_config(), path).unwrap_err();
     assert!(error.to_string().contains("/nowhere/netns"), "{error}");
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn invalid_cgroup_parent_is_rejected() {
-    let world = World::new();
+    let fixture = Fixture::new();
     for group in ["/", "kubepods", "/a/../b"] {
-        let mut config = world.sandbox_config();
+        let mut config = fixture.sandbox_config();
         config.linux.cgroup_parent = group.into();
-        let refused = world.runtime().run_pod_sandbox(&config, NetworkNs::New);
+        let refused = fixture.runtime().run_pod_sandbox(&config, NetworkNs::New);
         assert!(matches!(refused, Err(Error::Invalid(_))), "{group}");
     }
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn shim_starts_after_its_binary_is_replaced_or_removed() {
-    let mut world = World::new();
-    let program = world.dir.path().join("shim");
+    let mut fixture = Fixture::new();
+    let program = fixture.dir.path().join("shim");
     fs::copy(env!("CARGO_BIN_EXE_knarr-pod-shim"), &program).unwrap();
-    world.open_with(&[program.to_str().unwrap()]);
-    world.run(&world.sandbox(), &probe(&["echo", "before"]));
-    fs::write(world.dir.path().join("new"), "no program").unwrap();
-    fs::rename(world.dir.path().join("new"), &program).unwrap();
-    assert_eq!(world.run(&world.sandbox(), &probe(&["echo", "replaced"])).1, "replaced\n");
+    fixture.open_with(&[program.to_str().unwrap()]);
+    fixture.run(&fixture.sandbox(), &probe(&["echo", "before"]));
+    fs::write(fixture.dir.path().join("new"), "no program").unwrap();
+    fs::rename(fixture.dir.path().join("new"), &program).unwrap();
+    assert_eq!(fixture.run(&fixture.sandbox(), &probe(&["echo", "replaced"])).1, "replaced\n");
     fs::remove_file(&program).unwrap();
-    assert_eq!(world.run(&world.sandbox(), &probe(&["echo", "removed"])).1, "removed\n");
-    world.finish();
+    assert_eq!(fixture.run(&fixture.sandbox(), &probe(&["echo", "removed"])).1, "removed\n");
+    fixture.finish();
 }
 
 /// Many containers that ignore SIGTERM block no other call, and all are killed in the end.
 #[test]
 fn slow_container_stops_do_not_block_other_containers() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let many = || {
-        let sandbox = world.sandbox();
-        (0..20).map(|_| world.start(&sandbox, &probe(&["deaf", "pause"]))).collect::<Vec<_>>()
+        let sandbox = fixture.sandbox();
+        (0..20).map(|_| fixture.start(&sandbox, &probe(&["deaf", "pause"]))).collect::<Vec<_>>()
     };
     let mut deaf = std::collections::BTreeSet::new();
     (0..10).for_each(|_| deaf.extend(many()));
-    deaf.iter().for_each(|id| world.runtime().begin_stop(id, Duration::from_hours(1)).unwrap());
-    assert_eq!(world.run(&world.sandbox(), &probe(&["echo", "quick"])).1, "quick\n");
-    deaf.iter().for_each(|id| world.runtime().begin_stop(id, Duration::ZERO).unwrap());
+    deaf.iter().for_each(|id| fixture.runtime().begin_stop(id, Duration::from_hours(1)).unwrap());
+    assert_eq!(fixture.run(&fixture.sandbox(), &probe(&["echo", "quick"])).1, "quick\n");
+    deaf.iter().for_each(|id| fixture.runtime().begin_stop(id, Duration::ZERO).unwrap());
     while !deaf.is_empty() {
-        let Event::ContainerExited(status) = world.event() else { panic!("a shim died") };
+        let Event::ContainerExited(status) = fixture.event() else { panic!("a shim died") };
         assert!(deaf.remove(&status.id) && status.exit_code == 137, "{status:?}");
     }
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn container_that_was_never_forked_stays_exited_after_a_restart() {
-    let mut world = World::new();
-    let sandbox = world.sandbox();
+    let mut fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
     let mut config = probe(&["id"]);
     let (container_path, host_path) = ("/dev/x".into(), "/dev/no-such-device".into());
     let permissions = "r".into();
     config.devices = vec![knarr_oci_core::cri::Device { container_path, host_path, permissions }];
-    let id = world.create(&sandbox, &config);
-    world.runtime().start_container(&id).unwrap_err();
-    world.close();
-    world.open();
-    assert_eq!(world.runtime().container_status(&id).unwrap().reason, "StartError");
-    world.finish();
+    let id = fixture.create(&sandbox, &config);
+    fixture.runtime().start_container(&id).unwrap_err();
+    fixture.close();
+    fixture.open();
+    assert_eq!(fixture.runtime().container_status(&id).unwrap().reason, "StartError");
+    fixture.finish();
 }
 
 #[test]
 fn start_without_a_reply_leaves_the_container_exited() {
-    let world = World::new();
-    let sandbox = world.sandbox();
-    let id = world.create(&sandbox, &probe(&["id"]));
-    let shim = pidfd(world.shim_of(&sandbox));
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let id = fixture.create(&sandbox, &probe(&["id"]));
+    let shim = pidfd(fixture.shim_of(&sandbox));
     rustix::process::pidfd_send_signal(&shim, rustix::process::Signal::KILL).unwrap();
-    world.runtime().start_container(&id).unwrap_err();
-    let status = world.runtime().container_status(&id).unwrap();
+    fixture.runtime().start_container(&id).unwrap_err();
+    let status = fixture.runtime().container_status(&id).unwrap();
     assert_eq!(status.state, knarr_oci_core::cri::ContainerState::Exited);
-    world.finish();
+    fixture.finish();
 }
 
 mod long {
@@ -342,20 +346,20 @@ mod long {
 
     #[test]
     fn start_that_times_out_leaves_the_container_exited() {
-        let world = World::new();
-        let sandbox = world.sandbox();
-        let id = world.create(&sandbox, &probe(&["id"]));
-        let shim = pidfd(world.shim_of(&sandbox));
+        let fixture = Fixture::new();
+        let sandbox = fixture.sandbox();
+        let id = fixture.create(&sandbox, &probe(&["id"]));
+        let shim = pidfd(fixture.shim_of(&sandbox));
         pidfd_send_signal(&shim, Signal::STOP).unwrap();
         let resume = std::thread::spawn(move || {
             // The reply is due within 120 s.
             std::thread::sleep(std::time::Duration::from_secs(130));
             let _ = pidfd_send_signal(&shim, Signal::CONT);
         });
-        world.runtime().start_container(&id).unwrap_err();
+        fixture.runtime().start_container(&id).unwrap_err();
         resume.join().unwrap();
-        let status = world.runtime().container_status(&id).unwrap();
+        let status = fixture.runtime().container_status(&id).unwrap();
         assert_eq!(status.state, knarr_oci_core::cri::ContainerState::Exited);
-        world.finish();
+        fixture.finish();
     }
 }

@@ -12,7 +12,7 @@ use knarr_oci_core::cri::ContainerState;
 use knarr_oci_core::spec::NetworkNs;
 use knarr_sandbox::Error;
 
-use crate::support::{Folder, World, probe};
+use crate::support::{Fixture, Folder, probe};
 
 /// The system calls that change files, mounts, namespaces, cgroups or processes. Not every
 /// architecture has all of them.
@@ -24,11 +24,11 @@ const SHIM: &str = env!("CARGO_BIN_EXE_knarr-pod-shim");
 const WORLD: &str = "KNARR_WORLD";
 
 /// Runs a Pod's whole lifecycle.
-fn live(world: &World) -> Result<(), Error> {
-    let running = running(world);
-    let runtime = world.runtime();
-    let sandbox = runtime.run_pod_sandbox(&world.sandbox_config(), NetworkNs::New)?;
-    let id = world.try_create(&sandbox, &probe(&["polite", "pause"]), &[])?;
+fn live(fixture: &Fixture) -> Result<(), Error> {
+    let running = running(fixture);
+    let runtime = fixture.runtime();
+    let sandbox = runtime.run_pod_sandbox(&fixture.sandbox_config(), NetworkNs::New)?;
+    let id = fixture.try_create(&sandbox, &probe(&["polite", "pause"]), &[])?;
     runtime.start_container(&id)?;
     fs::write(&running, &id).unwrap();
     fs::remove_file(&running).unwrap();
@@ -38,8 +38,8 @@ fn live(world: &World) -> Result<(), Error> {
 }
 
 /// The file with the ID of the container that must be running, if any.
-fn running(world: &World) -> PathBuf {
-    world.dir.path().join("running")
+fn running(fixture: &Fixture) -> PathBuf {
+    fixture.dir.path().join("running")
 }
 
 /// An strace prefix that logs the steps of a program and its forks until they exec, and kills at
@@ -86,16 +86,16 @@ fn steps(log: &Path) -> Vec<String> {
 #[test]
 #[ignore = "the agent that another test kills"]
 fn agent() {
-    let mut world = World::at(Folder::Shared(std::env::var_os(WORLD).unwrap().into()));
-    world.open();
-    live(&world).unwrap();
+    let mut fixture = Fixture::at(Folder::Shared(std::env::var_os(WORLD).unwrap().into()));
+    fixture.open();
+    live(&fixture).unwrap();
 }
 
 #[test]
 fn runtime_recovers_from_an_agent_kill_at_any_step() {
-    let mut world = World::new();
-    world.close();
-    let dir = world.dir.path().to_owned();
+    let mut fixture = Fixture::new();
+    fixture.close();
+    let dir = fixture.dir.path().to_owned();
     let log = dir.join("steps");
     let agent = |kill: Option<&str>| {
         let words = strace(&log, kill);
@@ -113,30 +113,30 @@ fn runtime_recovers_from_an_agent_kill_at_any_step() {
         eprintln!("{step}");
         // Its threads split the steps differently each run, so the last ones may never occur.
         deaths += u32::from(!agent(Some(step)).status.success());
-        world.open();
-        let running = running(&world);
+        fixture.open();
+        let running = running(&fixture);
         // It may have died before it wrote the name.
         let id = fs::read_to_string(&running).ok().filter(|id| !id.is_empty());
-        let status = id.map(|id| world.runtime().container_status(&id).unwrap());
+        let status = id.map(|id| fixture.runtime().container_status(&id).unwrap());
         assert!(status.is_none_or(|status| status.state == ContainerState::Running));
         fs::remove_file(running).ok();
-        world.remove_all();
+        fixture.remove_all();
     }
     assert!(deaths as usize > steps.len() / 2, "{deaths} of {}", steps.len());
 }
 
 #[test]
 fn runtime_cleans_up_after_a_shim_kill_at_any_step() {
-    let mut world = World::new();
-    let log = world.dir.path().join("steps");
+    let mut fixture = Fixture::new();
+    let log = fixture.dir.path().join("steps");
     let mut shim = |kill: Option<&str>| {
         let mut words = strace(&log, kill);
         // `-D`: the shim's parent must be the agent, not strace.
         words.extend(["-D".to_owned(), SHIM.to_owned()]);
-        world.open_with(&words.iter().map(String::as_str).collect::<Vec<_>>());
-        let lived = live(&world);
-        world.remove_all();
-        world.wait_for_tracers();
+        fixture.open_with(&words.iter().map(String::as_str).collect::<Vec<_>>());
+        let lived = live(&fixture);
+        fixture.remove_all();
+        fixture.wait_for_tracers();
         lived
     };
     shim(None).unwrap();

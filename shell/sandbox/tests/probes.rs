@@ -6,7 +6,7 @@ use std::process::Command;
 
 use knarr_sandbox::{Hierarchies, probe_cgroups, probe_overlay};
 
-use crate::support::{World, probe};
+use crate::support::{Fixture, probe};
 
 const ROOT: &str = "/sys/fs/cgroup";
 const INSIDE: &str = "KNARR_TEST_IN_CGROUP_NAMESPACE";
@@ -32,10 +32,10 @@ fn in_cgroup_namespace(name: &str, controllers: Controllers, inside: fn()) {
         return inside();
     }
     // It removes its cgroups when it is dropped.
-    let world = World::new();
-    let parent = unified_root().join(&world.name);
+    let fixture = Fixture::new();
+    let parent = unified_root().join(&fixture.name);
     if controllers == Controllers::All {
-        let group = format!("/{}/container", world.name);
+        let group = format!("/{}/container", fixture.name);
         Hierarchies::detect().unwrap().create(&group, &Default::default(), &[]).unwrap();
     }
     fs::create_dir_all(parent.join("container")).unwrap();
@@ -52,12 +52,12 @@ fn in_cgroup_namespace(name: &str, controllers: Controllers, inside: fn()) {
 
 #[test]
 fn cgroup_probe_cleans_up_and_keeps_existing_cgroups() {
-    let (world, hierarchies) = (World::new(), Hierarchies::detect().unwrap());
-    let own = unified_root().join(&world.name);
-    probe_cgroups(&world.name).unwrap();
+    let (fixture, hierarchies) = (Fixture::new(), Hierarchies::detect().unwrap());
+    let own = unified_root().join(&fixture.name);
+    probe_cgroups(&fixture.name).unwrap();
     assert!(!own.exists());
-    hierarchies.create(&world.group(), &Default::default(), &[]).unwrap();
-    probe_cgroups(&world.name).unwrap();
+    hierarchies.create(&fixture.group(), &Default::default(), &[]).unwrap();
+    probe_cgroups(&fixture.name).unwrap();
     let children = fs::read_dir(&own).unwrap().map(|entry| entry.unwrap().path());
     assert_eq!(children.filter(|path| path.is_dir()).collect::<Vec<_>>(), [own.join("pod")]);
 }
@@ -102,18 +102,18 @@ fn containers_run_in_a_cgroup_namespace() {
     in_cgroup_namespace("containers_run_in_a_cgroup_namespace", Controllers::All, || {
         // With processes in it, this makes the root "domain threaded".
         fs::write(format!("{ROOT}/cgroup.subtree_control"), "+cpu").unwrap();
-        let world = World::new();
-        probe_cgroups(&world.name).unwrap();
+        let fixture = Fixture::new();
+        probe_cgroups(&fixture.name).unwrap();
         let files = ["memory.max", "memory.oom.group", "memory.swap.max"];
         let paths = files.map(|file| format!("{ROOT}/{file}"));
         let mut config = probe(&paths.iter().flat_map(|path| ["cat", path]).collect::<Vec<_>>());
         let resources = &mut config.linux.resources;
         (resources.cpu_shares, resources.memory_limit_in_bytes) = (1024, 64 << 20);
         resources.unified.extend([(files[1].into(), "1".into()), (files[2].into(), "0".into())]);
-        assert_eq!(world.run(&world.sandbox(), &config).1, "67108864\n1\n0\n");
+        assert_eq!(fixture.run(&fixture.sandbox(), &config).1, "67108864\n1\n0\n");
         let hierarchies = Hierarchies::detect().unwrap();
-        assert!(files.iter().all(|file| hierarchies.has_v2_file(&world.group(), file)));
-        world.finish();
+        assert!(files.iter().all(|file| hierarchies.has_v2_file(&fixture.group(), file)));
+        fixture.finish();
     });
 }
 

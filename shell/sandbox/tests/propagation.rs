@@ -9,7 +9,7 @@ use knarr_oci_core::cri::MountPropagation::{self, Bidirectional, HostToContainer
 use knarr_sandbox::{is_on_shared_mount, prepare_propagation};
 use rustix::mount::{MountFlags, MountPropagationFlags as Mode, mount, mount_bind, mount_change};
 
-use crate::support::{World, probe};
+use crate::support::{Fixture, probe};
 
 fn tmpfs(at: &Path, mode: Mode) {
     fs::create_dir_all(at).unwrap();
@@ -46,8 +46,8 @@ fn propagation_is_refused_on_a_mount_that_cannot_provide_it() {
 
 #[test]
 fn mounts_below_the_kubelet_directory_are_made_shared() {
-    let world = World::new();
-    let (disk, sandbox) = (world.dir.path().join("disk"), world.sandbox());
+    let fixture = Fixture::new();
+    let (disk, sandbox) = (fixture.dir.path().join("disk"), fixture.sandbox());
     let kubelet = disk.join("kubelet");
     let [empty_dir, memory] = ["empty-dir", "memory"].map(|name| kubelet.join(name));
     tmpfs(&disk, Mode::PRIVATE);
@@ -58,12 +58,12 @@ fn mounts_below_the_kubelet_directory_are_made_shared() {
         config.linux.security_context.privileged = true;
         config.mounts = vec![volume(path, Bidirectional)];
         prepare_propagation(&config.mounts[0], std::slice::from_ref(&kubelet)).unwrap();
-        world.run(&sandbox, &config);
+        fixture.run(&sandbox, &config);
         path.join("m/file").exists()
     };
     let was_shared = is_on_shared_mount(&kubelet).unwrap();
     let seen = [is_seen(&empty_dir), is_seen(&memory)];
     knarr_mount::unmount_below(&disk).unwrap();
     assert_eq!((was_shared, seen), (false, [true; 2]));
-    world.finish();
+    fixture.finish();
 }

@@ -12,7 +12,7 @@ use knarr_sandbox::CreateContainer;
 use rustix::fs::{CWD, FileType, Mode};
 use serde_json::json;
 
-use crate::support::{World, probe};
+use crate::support::{Fixture, probe};
 
 const BOTH: [UserNamespace; 2] = [UserNamespace::Node, UserNamespace::Pod];
 
@@ -20,15 +20,15 @@ fn text(path: &Path) -> String {
     path.to_str().unwrap().to_owned()
 }
 
-fn sandbox(world: &World, users: UserNamespace) -> String {
-    let mut config = world.sandbox_config();
+fn sandbox(fixture: &Fixture, users: UserNamespace) -> String {
+    let mut config = fixture.sandbox_config();
     config.linux.security_context.namespace_options.users = users;
-    world.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap()
+    fixture.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap()
 }
 
 /// The output of a container of these layers, which are also the image volume `same`.
 fn run(
-    (world, users): (&World, UserNamespace),
+    (fixture, users): (&Fixture, UserNamespace),
     config: &ContainerConfig,
     lower: &[String],
     edits: ContainerEdits,
@@ -37,36 +37,36 @@ fn run(
     image.config.env.push("PATH=/bin".into());
     let rootfs = Rootfs { lower: lower.to_vec() };
     let image_volumes = [("same".into(), rootfs.clone())].into();
-    let (sandbox_id, image) = (&sandbox(world, users), &image);
+    let (sandbox_id, image) = (&sandbox(fixture, users), &image);
     let request = CreateContainer { sandbox_id, config, image, rootfs, image_volumes, edits };
-    world.run_created(&world.runtime().create_container(request).unwrap()).1
+    fixture.run_created(&fixture.runtime().create_container(request).unwrap()).1
 }
 
 #[test]
 fn image_with_127_layers_runs_under_a_long_path() {
-    let world = World::with_long_path();
+    let fixture = Fixture::with_long_path();
     let mut lower = Vec::new();
     for number in 1..127 {
-        let layer = world.state_dir().with_file_name(format!("{number:064}"));
+        let layer = fixture.state_dir().with_file_name(format!("{number:064}"));
         fs::create_dir_all(&layer).unwrap();
         fs::write(layer.join("top"), format!("{number}\n")).unwrap();
         lower.push(text(&layer));
     }
-    lower.push(text(&world.layer()));
+    lower.push(text(&fixture.layer()));
     for users in BOTH {
         let mut config = probe(&["cat", "/top", "cat", "/image/top", "write", "/new", "x"]);
         let image = Some("same".into());
         config.mounts = vec![Mount { container_path: "/image".into(), image, ..Mount::default() }];
-        let out = run((&world, users), &config, &lower, ContainerEdits::default());
+        let out = run((&fixture, users), &config, &lower, ContainerEdits::default());
         assert_eq!(out, "1\n1\n/new write ok\n", "{users:?}");
     }
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn mount_points_behind_dangling_symlinks_stay_inside_the_rootfs() {
-    let world = World::new();
-    let (volume, outside) = (world.dir.path().join("volume"), world.dir.path().join("outside"));
+    let fixture = Fixture::new();
+    let (volume, outside) = (fixture.dir.path().join("volume"), fixture.dir.path().join("outside"));
     fs::create_dir(&volume).unwrap();
     fs::write(volume.join("file"), "mounted\n").unwrap();
     for (link, target) in [
@@ -78,7 +78,7 @@ fn mount_points_behind_dangling_symlinks_stay_inside_the_rootfs() {
         ("loop", "loop".to_owned()),
         ("late-loop", "absent/../late-loop".to_owned()),
     ] {
-        symlink(target, world.layer().join(link)).unwrap();
+        symlink(target, fixture.layer().join(link)).unwrap();
     }
     let mount = |(inside, name): (&str, &str)| Mount {
         container_path: inside.into(),
@@ -90,15 +90,16 @@ fn mount_points_behind_dangling_symlinks_stay_inside_the_rootfs() {
     for users in BOTH {
         let mut config = probe(&files.map(|file| ["cat", file]).concat());
         config.mounts = mounts.map(mount).into();
-        assert_eq!(world.run(&sandbox(&world, users), &config).1, "mounted\n".repeat(5));
+        assert_eq!(fixture.run(&sandbox(&fixture, users), &config).1, "mounted\n".repeat(5));
     }
     assert!(!outside.exists(), "a link led to the node");
     for link in ["/loop", "/late-loop"] {
         let config = ContainerConfig { mounts: vec![mount((link, "file"))], ..probe(&[]) };
-        let refused = world.runtime().start_container(&world.create(&world.sandbox(), &config));
+        let refused =
+            fixture.runtime().start_container(&fixture.create(&fixture.sandbox(), &config));
         assert!(refused.unwrap_err().to_string().contains("Too many levels of symbolic links"));
     }
-    world.finish();
+    fixture.finish();
 }
 
 /// A null device with mode 0640 that belongs to 7:109.
@@ -111,8 +112,8 @@ fn make_device(path: &Path) {
 
 #[test]
 fn devices_keep_their_owner_and_group() {
-    let world = World::new();
-    let host = world.dir.path().join("device");
+    let fixture = Fixture::new();
+    let host = fixture.dir.path().join("device");
     make_device(&host);
     let nodes = json!([{"path": "/dev/cdi", "hostPath": host},
         {"path": "/dev/given", "hostPath": host, "uid": 3, "gid": 44, "fileMode": 0o600}]);
@@ -127,70 +128,70 @@ fn devices_keep_their_owner_and_group() {
         config.linux.security_context.run_as_username = "web".into();
         config.linux.security_context.supplemental_groups = vec![109];
         let edits = cdi::edits(&["a.io/b=c".into()], &specs).unwrap();
-        let out = run((&world, users), &config, &[text(&world.layer())], edits);
+        let out = run((&fixture, users), &config, &[text(&fixture.layer())], edits);
         assert_eq!(out, "7:109 640 1,3\n33:109 640 1,3\n3:44 600 1,3\n", "{users:?}");
     }
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn privileged_container_sees_host_device_ownership() {
-    let world = World::new();
-    let host = Path::new("/dev").join(&world.name);
+    let fixture = Fixture::new();
+    let host = Path::new("/dev").join(&fixture.name);
     make_device(&host);
     let mut config = probe(&["stat", &text(&host), "access", "/dev/console"]);
     config.linux.security_context.privileged = true;
-    let (_, out) = world.run(&world.sandbox(), &config);
+    let (_, out) = fixture.run(&fixture.sandbox(), &config);
     fs::remove_file(host).unwrap();
     assert_eq!(out, "7:109 640 1,3\n/dev/console access ENOENT\n");
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn dev_console_is_the_container_terminal() {
-    let world = World::new();
+    let fixture = Fixture::new();
     for (users, privileged) in [(BOTH[0], false), (BOTH[0], true), (BOTH[1], false)] {
         let commands = ["stat", "/dev/console", "write", "/dev/console", "hello "];
         let mut config = ContainerConfig { tty: true, ..probe(&commands) };
         let security = &mut config.linux.security_context;
         (security.run_as_user, security.readonly_rootfs) = (Some(1000), true);
         security.privileged = privileged;
-        let out = world.run(&sandbox(&world, users), &config).1.replace('\r', "");
+        let out = fixture.run(&sandbox(&fixture, users), &config).1.replace('\r', "");
         assert_eq!(out, "1000:5 620 136,0\nhello /dev/console write ok\n", "{users:?}");
     }
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn shared_proc_gets_no_mounts_from_earlier_containers() {
-    let world = World::new();
-    let mut config = world.sandbox_config();
+    let fixture = Fixture::new();
+    let mut config = fixture.sandbox_config();
     config.linux.security_context.namespace_options.pid = NamespaceMode::Pod;
-    let sandbox = world.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap();
-    let proc = world.state_dir().join("sandboxes").join(&sandbox).join("proc");
+    let sandbox = fixture.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap();
+    let proc = fixture.state_dir().join("sandboxes").join(&sandbox).join("proc");
     // As on a node with systemd.
     rustix::mount::mount_change(&proc, rustix::mount::MountPropagationFlags::SHARED).unwrap();
     let mounts = [(); 3].map(|()| {
         let mut config = probe(&["cat", "/proc/self/mountinfo"]);
         config.linux.security_context.namespace_options.pid = NamespaceMode::Pod;
-        world.run(&sandbox, &config).1.matches(" /proc/").count()
+        fixture.run(&sandbox, &config).1.matches(" /proc/").count()
     });
     assert!(mounts[0] > 0 && mounts == [mounts[0]; 3], "{mounts:?}");
     let node = fs::read_to_string("/proc/self/mountinfo").unwrap();
     assert_eq!(node.matches(&text(&proc)).count(), 1, "{node}");
-    world.finish();
+    fixture.finish();
 }
 
 #[test]
 fn missing_host_path_is_created_with_mode_0755() {
-    let world = World::new();
-    let path = world.dir.path().join("not/there");
+    let fixture = Fixture::new();
+    let path = fixture.dir.path().join("not/there");
     let mut config = probe(&["id"]);
     let (container_path, host_path) = ("/data".into(), text(&path));
     config.mounts = vec![Mount { container_path, host_path, ..Mount::default() }];
-    world.run(&world.sandbox(), &config);
+    fixture.run(&fixture.sandbox(), &config);
     for dir in path.ancestors().take(2) {
         assert_eq!(fs::metadata(dir).unwrap().mode() & 0o7777, 0o755, "{}", dir.display());
     }
-    world.finish();
+    fixture.finish();
 }

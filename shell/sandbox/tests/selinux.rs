@@ -6,7 +6,7 @@ use std::fs;
 use knarr_oci_core::cri::{Mount, SeLinuxOption};
 use rustix::mount::MountFlags;
 
-use crate::support::{World, probe};
+use crate::support::{Fixture, probe};
 
 const PROCESS: &str = "system_u:system_r:container_t:";
 const FILE: &str = "system_u:object_r:container_file_t:";
@@ -23,16 +23,16 @@ fn enforce() {
 #[ignore = "needs a kernel with SELinux, and a policy"]
 fn pods_are_isolated_by_selinux_categories() {
     enforce();
-    let mut world = World::new();
-    world.selinux = true;
-    world.open();
-    let sandboxes = [world.sandbox(), world.sandbox()];
+    let mut fixture = Fixture::new();
+    fixture.selinux = true;
+    fixture.open();
+    let sandboxes = [fixture.sandbox(), fixture.sandbox()];
     let context = ["cat", "/proc/self/attr/current"];
-    let own = sandboxes.each_ref().map(|sandbox| world.run(sandbox, &probe(&context)).1);
+    let own = sandboxes.each_ref().map(|sandbox| fixture.run(sandbox, &probe(&context)).1);
     let levels = own.each_ref().map(|own| own.trim_end_matches(['\0', '\n']).strip_prefix(PROCESS));
     assert!(levels[0].unwrap().starts_with("s0:c") && levels[0] != levels[1], "{own:?}");
 
-    let volume = world.dir.path().join("volume");
+    let volume = fixture.dir.path().join("volume");
     fs::create_dir(&volume).unwrap();
     fs::write(volume.join("file"), "word\n").unwrap();
     let read = |sandbox: &str, selinux_relabel: bool| {
@@ -43,7 +43,7 @@ fn pods_are_isolated_by_selinux_categories() {
             selinux_relabel,
             ..Mount::default()
         });
-        world.run(sandbox, &config).1
+        fixture.run(sandbox, &config).1
     };
     assert_eq!(read(&sandboxes[0], true), "word\n");
     let mut label = [0; 256];
@@ -57,9 +57,9 @@ fn pods_are_isolated_by_selinux_categories() {
     let level = "s0:c7,c9".into();
     asks.linux.security_context.selinux_options =
         Some(SeLinuxOption { level, ..Default::default() });
-    assert!(world.run(&sandboxes[0], &asks).1.starts_with(&format!("{PROCESS}s0:c7,c9")));
+    assert!(fixture.run(&sandboxes[0], &asks).1.starts_with(&format!("{PROCESS}s0:c7,c9")));
     let mut free = probe(&context);
     free.linux.security_context.privileged = true;
-    assert!(world.run(&sandboxes[0], &free).1.starts_with("system_u:system_r:host_t:"));
-    world.finish();
+    assert!(fixture.run(&sandboxes[0], &free).1.starts_with("system_u:system_r:host_t:"));
+    fixture.finish();
 }

@@ -156,7 +156,7 @@ impl Engine {
     /// Pins the history that is not archived yet.
     fn pin_history(&mut self) {
         let archived = self.archive.as_ref().map_or(Revision(u64::MAX), |archive| archive.end());
-        write_lock(&self.keyspace).hold(archived);
+        write_lock(&self.keyspace).retain_history_above(archived);
     }
 
     /// Discards one batch of the history that is due for removal; returns whether more remains.

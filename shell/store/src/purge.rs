@@ -53,7 +53,7 @@ pub fn purge_history(
 
 /// `compacted` stays: it decides the outcome of commands, and so is the same on all members.
 fn without_history(mut keyspace: Keyspace, index: u64) -> Keyspace {
-    keyspace.hold(Revision(u64::MAX));
+    keyspace.retain_history_above(Revision(u64::MAX));
     keyspace.trim(0);
     let mut state = Restore::new();
     let pushed = keyspace.snapshot().try_for_each(|item| match item {

@@ -90,7 +90,9 @@ pub(crate) fn read(
     let segments = &files.segments[needed.saturating_sub(1)..];
     let identity = replay.records.identify(&**disk, segments[0])?;
     let archive = open_archive(disk, identity, config, replay.keyspace.floor(), access)?;
-    replay.keyspace.hold(archive.as_ref().map_or(Revision(u64::MAX), |archive| archive.end()));
+    replay
+        .keyspace
+        .retain_history_above(archive.as_ref().map_or(Revision(u64::MAX), |archive| archive.end()));
     let Replay { mut records, mut keyspace } = replay;
     let end = records.read(disk, segments, |record| {
         // An empty record is only a marker.

@@ -123,19 +123,19 @@ impl Run {
                     let index = self.reference.index() + 1;
                     assert_eq!(self.reference.apply(index, command), outcome);
                 }
-                self.look();
+                self.check_visible_state();
             }
             Err(StoreError::Full(_)) => panic!("full with room"),
             Err(_) => {
                 self.in_doubt = commands;
-                self.look();
+                self.check_visible_state();
                 self.cut();
             }
         }
     }
 
     /// Checks that readers see only acknowledged writes, and records what they saw.
-    fn look(&mut self) {
+    fn check_visible_state(&mut self) {
         let revision = self.engine.keyspace().read().unwrap().revision();
         assert_eq!(revision, self.reference.revision(), "shown before it was durable");
         self.shown = self.shown.max(revision);
@@ -226,7 +226,7 @@ impl Run {
                 Err(StoreError::Full(_)) => {
                     self.seen.full += 1;
                     self.given_up = true;
-                    self.look();
+                    self.check_visible_state();
                     self.archive();
                     break;
                 }
@@ -250,7 +250,7 @@ impl Run {
         assert!(matches!(self.engine.commit(&entry), Err(StoreError::Failed(_))));
         self.seen.sync_failures += 1;
         self.in_doubt = vec![command];
-        self.look();
+        self.check_visible_state();
         self.cut();
     }
 

@@ -40,7 +40,7 @@ struct Replay {
     sets: BTreeMap<String, ReplicaSet>,
     /// The ReplicaSet of each available Pod.
     pods: BTreeMap<String, String>,
-    /// The Deployments that lost an available Pod that their ReplicaSet was not scaling down.
+    /// The Deployments that lost an available Pod for a reason other than a scale-down.
     disrupted: BTreeSet<String>,
     checked: usize,
 }

@@ -8,7 +8,7 @@ use jiff::{SignedDuration, Timestamp};
 const MAX_AGE: SignedDuration = SignedDuration::from_hours(24);
 /// No token is refreshed before this age, even if clock skew makes it look expired.
 const MIN_AGE: SignedDuration = SignedDuration::from_mins(1);
-/// The jitter that keeps Pods that started together from refreshing at the same time.
+/// The maximum jitter, which spreads out the token refreshes of Pods started together.
 const MAX_JITTER_SECONDS: u64 = 10;
 
 /// A token that was granted.

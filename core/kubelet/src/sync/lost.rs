@@ -60,7 +60,7 @@ impl PodView<'_> {
         exited.map(|run| run.exit_code).or_else(|| self.lost_exit_code(&container.name))
     }
 
-    /// The exit code of a container that has exited and that its restart policy does not restart.
+    /// A container's exit code, if it has exited and its restart policy does not restart it.
     pub(crate) fn final_exit_code(&self, container: &Container) -> Option<i32> {
         self.exit_code(container).filter(|code| match self.newest(&container.name) {
             Some(run) => !self.restarts(container, run),

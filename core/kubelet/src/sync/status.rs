@@ -265,7 +265,7 @@ fn default_wait(view: &PodView<'_>, container: &Container) -> &'static str {
     "PodInitializing"
 }
 
-/// The status of a container that the runtime does not have and that will not run again.
+/// The final status of a container that is gone from the runtime and will not restart.
 fn final_reported_status(view: &PodView<'_>, container: &Container) -> Option<Value> {
     let mut status = serde_json::to_value(view.reported(&container.name)?).ok()?;
     let is_lost = view.lost_exit_code(&container.name).is_some();

@@ -170,7 +170,7 @@ const MAX_RESTART: u16 = 0x0FFF;
 /// The End-of-RIB markers of both families.
 pub(super) fn end_of_routes() -> Vec<u8> {
     let v4 = Attributes::default().update(&[], &[]);
-    let v6 = Attributes::default().put(OPTIONAL, 15, &[0, 2, 1]).update(&[], &[]);
+    let v6 = Attributes::default().put(OPTIONAL, MP_UNREACH_NLRI, &[0, 2, 1]).update(&[], &[]);
     [v4, v6].concat()
 }
 
@@ -225,6 +225,17 @@ fn routes(prefixes: &[Cidr]) -> Vec<u8> {
 #[derive(Default)]
 struct Attributes(Vec<u8>);
 
+// Path attribute type codes, and the type of an ordered path segment.
+const ORIGIN: u8 = 1;
+const AS_PATH: u8 = 2;
+const NEXT_HOP: u8 = 3;
+const LOCAL_PREF: u8 = 5;
+const COMMUNITIES: u8 = 8;
+const MP_REACH_NLRI: u8 = 14;
+const MP_UNREACH_NLRI: u8 = 15;
+const AS4_PATH: u8 = 17;
+const AS_SEQUENCE: u8 = 2;
+
 /// Attribute flags: well-known, optional, transitive, and extended length.
 const WELL_KNOWN: u8 = 0x40;
 const OPTIONAL: u8 = 0x80;
@@ -256,7 +267,7 @@ pub(super) fn withdraw(prefixes: &[Cidr]) -> Vec<Vec<u8>> {
         }
         _ => {
             let value = [&[0, 2, 1][..], &routes(prefixes)].concat();
-            Attributes::default().put(OPTIONAL, 15, &value).update(&[], &[])
+            Attributes::default().put(OPTIONAL, MP_UNREACH_NLRI, &value).update(&[], &[])
         }
     };
     prefixes.chunks(MAX_ROUTES).map(message).collect()
@@ -297,27 +308,32 @@ impl PathEncoding<'_> {
         // An AS_SEQUENCE with our AS number. For iBGP the path is empty.
         let as_path = match (self.internal, self.four_octets) {
             (true, _) => Vec::new(),
-            (false, true) => [&[2, 1][..], &asn.to_be_bytes()].concat(),
-            (false, false) => [&[2, 1][..], &short].concat(),
+            (false, true) => [&[AS_SEQUENCE, 1][..], &asn.to_be_bytes()].concat(),
+            (false, false) => [&[AS_SEQUENCE, 1][..], &short].concat(),
         };
-        let mut all = Attributes::default().put(WELL_KNOWN, 1, &[0]).put(WELL_KNOWN, 2, &as_path);
+        let mut all =
+            Attributes::default().put(WELL_KNOWN, ORIGIN, &[0]).put(WELL_KNOWN, AS_PATH, &as_path);
         if let Some(next_hop) = v4 {
-            all = all.put(WELL_KNOWN, 3, &next_hop.octets());
+            all = all.put(WELL_KNOWN, NEXT_HOP, &next_hop.octets());
         }
         if self.internal {
-            all = all.put(WELL_KNOWN, 5, &path.local_preference.to_be_bytes());
+            all = all.put(WELL_KNOWN, LOCAL_PREF, &path.local_preference.to_be_bytes());
         }
         if !path.communities.is_empty() {
             let value: Vec<u8> =
                 path.communities.iter().flat_map(|community| community.to_be_bytes()).collect();
-            all = all.put(OPTIONAL | TRANSITIVE, 8, &value);
+            all = all.put(OPTIONAL | TRANSITIVE, COMMUNITIES, &value);
         }
         if let Some((next_hop, prefixes)) = v6 {
             let head = [&[0, 2, 1, 16][..], &next_hop.octets(), &[0]].concat();
-            all = all.put(OPTIONAL, 14, &[head, routes(prefixes)].concat());
+            all = all.put(OPTIONAL, MP_REACH_NLRI, &[head, routes(prefixes)].concat());
         }
         if !self.internal && !self.four_octets && asn > u32::from(u16::MAX) {
-            all = all.put(OPTIONAL | TRANSITIVE, 17, &[&[2, 1][..], &asn.to_be_bytes()].concat());
+            all = all.put(
+                OPTIONAL | TRANSITIVE,
+                AS4_PATH,
+                &[&[AS_SEQUENCE, 1][..], &asn.to_be_bytes()].concat(),
+            );
         }
         all
     }

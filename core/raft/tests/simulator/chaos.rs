@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use knarr_raft_core::{Loss, Member, MemberId, Members, Raft, ReadMode, Role, State};
 use knarr_random_core::Random;
 
-use super::world::{ELECTION, Event, Trace, World, members};
+use super::world::{ELECTION, Event, Simulator, Trace, members};
 
 /// The duration of fault injection.
 const TROUBLE: u64 = 30 * ELECTION;
@@ -50,7 +50,7 @@ pub fn run(seed: u64, trace: Option<Trace>) -> Summary {
         promoted: if seed.is_multiple_of(3) { Role::Voter } else { Role::Learner },
         every: random.between(10, 80),
     };
-    let mut world = World::new(seed, &first, reads, trace);
+    let mut world = Simulator::new(seed, &first, reads, trace);
     world.note(|| format!("members {first:?}, {reads:?}"));
     world.run_until(3 * ELECTION);
     while world.now < TROUBLE {
@@ -82,7 +82,7 @@ fn first_members(random: &mut Random) -> Members {
 }
 
 /// Sends a client request to a random member.
-fn client(world: &mut World, random: &mut Random) {
+fn client(world: &mut Simulator, random: &mut Random) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let any = random.pick(&ids);
     // Prefer members that believe they lead, including stale leaders.
@@ -101,7 +101,7 @@ fn client(world: &mut World, random: &mut Random) {
     }
 }
 
-fn trouble(world: &mut World, random: &mut Random, faults: &Faults) {
+fn trouble(world: &mut Simulator, random: &mut Random, faults: &Faults) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let (one, other) = (random.pick(&ids), random.pick(&ids));
     match random.below(20) {
@@ -135,7 +135,7 @@ fn trouble(world: &mut World, random: &mut Random, faults: &Faults) {
     }
 }
 
-fn cut(world: &mut World, random: &mut Random, one: MemberId, other: MemberId) {
+fn cut(world: &mut Simulator, random: &mut Random, one: MemberId, other: MemberId) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let mut links = BTreeSet::new();
     match random.below(4) {
@@ -164,12 +164,12 @@ fn cut(world: &mut World, random: &mut Random, one: MemberId, other: MemberId) {
     world.network.cut.extend(links);
 }
 
-fn heal(world: &mut World) {
+fn heal(world: &mut Simulator) {
     world.note(|| "the network is whole".into());
     world.network.cut.clear();
 }
 
-fn crash(world: &mut World, random: &mut Random, id: MemberId) {
+fn crash(world: &mut Simulator, random: &mut Random, id: MemberId) {
     if world.members[&id].running.is_some() {
         world.crash(id);
         let at = world.now + random.between(1, 4 * ELECTION);
@@ -177,12 +177,12 @@ fn crash(world: &mut World, random: &mut Random, id: MemberId) {
     }
 }
 
-pub fn leader(world: &mut World) -> Option<(&mut Raft, u64)> {
+pub fn leader(world: &mut Simulator) -> Option<(&mut Raft, u64)> {
     let (now, leader) = (world.now, world.leader()?);
     world.members.get_mut(&leader)?.raft_mut(now)
 }
 
-pub fn hand_over(world: &mut World, to: MemberId) {
+pub fn hand_over(world: &mut Simulator, to: MemberId) {
     if let Some((raft, now)) = leader(world) {
         let id = raft.id();
         if raft.transfer_leader(now, to) {
@@ -193,7 +193,7 @@ pub fn hand_over(world: &mut World, to: MemberId) {
 }
 
 /// Proposes a random membership change.
-fn change(world: &mut World, random: &mut Random) {
+fn change(world: &mut Simulator, random: &mut Random) {
     let lost: Vec<_> = world.members.values().filter(|member| member.is_lost).collect();
     let lost: Vec<MemberId> = lost.iter().map(|member| member.id).collect();
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
@@ -227,7 +227,7 @@ fn change(world: &mut World, random: &mut Random) {
 
 /// Whether a leader is the only one and has detected the latest member loss. Its view of member
 /// health may be an election timeout old.
-fn is_settled(world: &World, leader: &Raft) -> bool {
+fn is_settled(world: &Simulator, leader: &Raft) -> bool {
     if world.now < world.lost_at + 2 * ELECTION {
         return false;
     }
@@ -241,7 +241,7 @@ fn is_settled(world: &World, leader: &Raft) -> bool {
 }
 
 /// Destroys a member and its disk, if the leader reports that the group tolerates that.
-fn destroy(world: &mut World, id: MemberId) {
+fn destroy(world: &mut Simulator, id: MemberId) {
     let Some(leader) = world.leader() else { return };
     let raft = world.members[&leader].raft().expect("it leads");
     if is_settled(world, raft)
@@ -253,7 +253,7 @@ fn destroy(world: &mut World, id: MemberId) {
 }
 
 /// Destroys a member and its disk.
-pub fn lose(world: &mut World, id: MemberId) {
+pub fn lose(world: &mut Simulator, id: MemberId) {
     world.note(|| format!("{id} is lost for good"));
     let member = world.members.get_mut(&id).expect("it exists");
     (member.running, member.is_lost) = (None, true);
@@ -262,7 +262,7 @@ pub fn lose(world: &mut World, id: MemberId) {
 }
 
 /// Isolates a member and promotes it, as an operator would.
-fn promote(world: &mut World, random: &mut Random, promoted: Role) {
+fn promote(world: &mut Simulator, random: &mut Random, promoted: Role) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let role = |raft: &Raft| raft.membership().role(raft.id());
     let rafts = || world.members.values().filter_map(|member| member.raft());
@@ -275,7 +275,7 @@ fn promote(world: &mut World, random: &mut Random, promoted: Role) {
     begin_epoch(world, id);
 }
 
-pub fn begin_epoch(world: &mut World, id: MemberId) {
+pub fn begin_epoch(world: &mut Simulator, id: MemberId) {
     let now = world.now;
     let member = world.members.get_mut(&id).expect("it exists");
     let Some((raft, now)) = member.raft_mut(now) else { return };
@@ -292,7 +292,7 @@ pub fn begin_epoch(world: &mut World, id: MemberId) {
 }
 
 /// Repeats a promotion that a crash interrupted, which leaves an epoch without a possible leader.
-fn promote_again(world: &mut World) {
+fn promote_again(world: &mut Simulator) {
     let rafts = world.members.values().filter_map(|member| member.raft());
     let newest = rafts.max_by_key(|raft| (raft.epoch(), raft.last()));
     let begun = |raft: &Raft| raft.membership().epochs.last().map_or(0, |start| start.term.epoch());
@@ -303,7 +303,7 @@ fn promote_again(world: &mut World) {
 }
 
 /// Heals all faults and checks that the group recovers.
-fn recover(world: &mut World, random: &mut Random) {
+fn recover(world: &mut Simulator, random: &mut Random) {
     heal(world);
     (world.network.loss_percent, world.network.repeat_percent) = (0, 0);
     world.network.delay = (1, 3);
@@ -323,9 +323,9 @@ fn recover(world: &mut World, random: &mut Random) {
 }
 
 /// Waits until a write succeeds.
-fn await_write(world: &mut World, random: &mut Random) {
-    let newest = |world: &World| world.check.histories.keys().max().copied().unwrap_or(0);
-    let written = |world: &World| world.check.histories[&newest(world)].written;
+fn await_write(world: &mut Simulator, random: &mut Random) {
+    let newest = |world: &Simulator| world.check.histories.keys().max().copied().unwrap_or(0);
+    let written = |world: &Simulator| world.check.histories[&newest(world)].written;
     let (start, before) = (world.now, written(world));
     while written(world) == before {
         assert!(world.now < start + RECOVERY, "nothing is written though it could be");
@@ -336,7 +336,7 @@ fn await_write(world: &mut World, random: &mut Random) {
 }
 
 /// Checks that writes continue after losing members that the group reports it can tolerate.
-fn stand_loss(world: &mut World, random: &mut Random) {
+fn stand_loss(world: &mut Simulator, random: &mut Random) {
     world.run_until(world.now + 3 * ELECTION);
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let lost: Vec<MemberId> = ids.iter().copied().filter(|_| random.percent(30)).collect();
@@ -353,7 +353,7 @@ fn stand_loss(world: &mut World, random: &mut Random) {
 }
 
 /// Adds all surviving members to the group.
-fn invite_all(world: &mut World) {
+fn invite_all(world: &mut Simulator) {
     let exists = |id: &MemberId| !world.members[id].is_lost;
     let all: Vec<MemberId> = world.members.keys().copied().filter(exists).collect();
     let Some((raft, now)) = leader(world) else { return };
@@ -369,7 +369,7 @@ fn invite_all(world: &mut World) {
 }
 
 /// Whether there is a leader, and all members have applied the same entries in the same epoch.
-fn has_converged(world: &World) -> bool {
+fn has_converged(world: &Simulator) -> bool {
     let machines = world.members.values().filter(|member| member.id < 8 && !member.is_lost);
     let states: BTreeSet<_> = machines
         .filter_map(|member| {

@@ -94,7 +94,7 @@ impl Stored {
         self.snapshots.last().cloned().unwrap_or_default()
     }
 
-    fn take(&mut self, part: Part) {
+    fn apply_part(&mut self, part: Part) {
         match part {
             Part::HardState(hard_state) => self.hard_state = hard_state,
             Part::Witness(witness) => self.witness = witness,
@@ -147,14 +147,14 @@ impl Disk {
     pub fn newest_snapshot(&self) -> Machine {
         let mut stored = self.stored.clone();
         let parts = self.pending.iter().flat_map(|write| write.parts.iter().cloned());
-        parts.for_each(|part| stored.take(part));
+        parts.for_each(|part| stored.apply_part(part));
         stored.snapshot().1
     }
 
     /// Completes the oldest pending write.
     pub fn finish(&mut self) -> Option<Write> {
         let write = self.pending.pop_front()?;
-        write.parts.iter().cloned().for_each(|part| self.stored.take(part));
+        write.parts.iter().cloned().for_each(|part| self.stored.apply_part(part));
         Some(write)
     }
 
@@ -162,13 +162,13 @@ impl Disk {
     pub fn crash(&mut self, random: &mut Random) {
         let parts = self.pending.drain(..).flat_map(|write| write.parts).collect::<Vec<_>>();
         let kept = random.below(parts.len() as u64 + 1) as usize;
-        parts.into_iter().take(kept).for_each(|part| self.stored.take(part));
+        parts.into_iter().take(kept).for_each(|part| self.stored.apply_part(part));
     }
 
     /// A torn write: only the first pending record is persisted.
     pub fn tear(&mut self) {
         let first = self.pending.drain(..).flat_map(|write| write.parts).next();
-        first.into_iter().for_each(|part| self.stored.take(part));
+        first.into_iter().for_each(|part| self.stored.apply_part(part));
     }
 
     /// The rest of a snapshot from an offset.

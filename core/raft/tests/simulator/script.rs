@@ -24,7 +24,7 @@ use knarr_raft_core::{Member, MemberId, Members, ReadMode, Role, State};
 use knarr_test_runner::{golden, test_path};
 
 use super::chaos;
-use super::world::{Held, Trace, World};
+use super::world::{Held, Simulator, Trace};
 
 /// Runs a script and returns it with its output.
 pub fn run(script: &str) -> String {
@@ -38,7 +38,7 @@ pub fn run(script: &str) -> String {
             (Some("lease"), _) => reads = ReadMode::Lease { drift_percent: 0 },
             (Some("group"), _) => {
                 let trace = Trace::default();
-                let mut begun = World::new(7, &members(words), reads, Some(trace.clone()));
+                let mut begun = Simulator::new(7, &members(words), reads, Some(trace.clone()));
                 (begun.network.delay, begun.is_scripted) = ((2, 2), true);
                 world = Some((begun, trace));
             }
@@ -82,7 +82,7 @@ fn links(words: &[&str]) -> Vec<(MemberId, MemberId)> {
     words.iter().flat_map(link).collect()
 }
 
-fn act(world: &mut World, command: &str, words: &[&str]) -> String {
+fn act(world: &mut Simulator, command: &str, words: &[&str]) -> String {
     let number = || words[0].parse::<u64>().expect("a number");
     match command {
         "run" => world.run_until(world.now + number()),
@@ -144,7 +144,7 @@ fn act(world: &mut World, command: &str, words: &[&str]) -> String {
     String::new()
 }
 
-fn change(world: &mut World, members: Members) -> String {
+fn change(world: &mut Simulator, members: Members) -> String {
     let Some((raft, now)) = chaos::leader(world) else { return "no leader\n".into() };
     let id = raft.id();
     let result = raft.change_membership(now, members);
@@ -152,7 +152,7 @@ fn change(world: &mut World, members: Members) -> String {
     result.map_or_else(|error| format!("{error}\n"), |position| format!("in {position}\n"))
 }
 
-fn show(world: &World) -> String {
+fn show(world: &Simulator) -> String {
     let mut out = String::new();
     for (id, member) in &world.members {
         if let Some(raft) = member.raft().filter(|raft| !raft.membership().members.is_empty()) {

@@ -61,7 +61,7 @@ impl Held {
 pub type Trace = Rc<RefCell<String>>;
 
 #[derive(Debug)]
-pub struct World {
+pub struct Simulator {
     pub now: u64,
     queue: BTreeMap<(u64, u64), Event>,
     events: u64,
@@ -83,7 +83,7 @@ pub fn members(roles: &[(MemberId, Role)]) -> Members {
     roles.iter().map(|(id, role)| (*id, Role_ { role: *role, priority: 0 })).collect()
 }
 
-impl World {
+impl Simulator {
     /// A group with the initial members `first`. Ids 1 to 7 hold data; 8 and 9 are witnesses.
     pub fn new(seed: u64, first: &Members, reads: ReadMode, trace: Option<Trace>) -> Self {
         let mut random = Random(seed);

@@ -288,8 +288,8 @@ pub(crate) fn progress(
     progress
 }
 
-/// The requests that deallocate the claims that are not ready and that no other Pod has reserved,
-/// so that other devices are tried, and that remove the `new` claim.
+/// Builds requests to remove the `new` claim and to deallocate unready claims, so that other
+/// devices are tried. Claims reserved by another Pod stay allocated.
 pub(crate) fn deallocate_unready(
     devices: &DraManager,
     (pod, uid): (&PodInfo, &str),

@@ -45,8 +45,8 @@ pub(crate) fn insufficient_resources(pod: &PodInfo, node: &NodeInfo) -> Vec<Insu
     lacking.collect()
 }
 
-/// The insufficient resources, except those that the profile ignores and those that a DeviceClass
-/// provides on a node that does not advertise them.
+/// The insufficient resources. Skips a resource if the profile ignores it, or if a DeviceClass
+/// provides it and the node does not advertise it.
 pub(crate) fn lacking(state: &CycleState<'_>, node: &NodeInfo) -> Vec<InsufficientResource> {
     let mut lacking = insufficient_resources(state.pod, node);
     let (devices, names) = (&state.cache.listers.devices, &state.cache.resources);

@@ -19,29 +19,29 @@ pub(super) async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
 
 #[tokio::test]
 async fn container_log_link_lives_as_long_as_its_container() {
-    let mut world = World::new().await;
-    world.create("p", "Never").await;
-    let pod = world.wait_for_phase("p", "Running").await;
-    let links = world.config.system_logs_dir.join("containers");
+    let mut fixture = Fixture::new().await;
+    fixture.create("p", "Never").await;
+    let pod = fixture.wait_for_phase("p", "Running").await;
+    let links = fixture.config.system_logs_dir.join("containers");
     let link = links.join("p_default_c-c-0.log");
     let uid = pod["metadata"]["uid"].as_str().unwrap();
-    let log = world.config.logs_dir.join(format!("default_p_{uid}/c/0.log"));
+    let log = fixture.config.logs_dir.join(format!("default_p_{uid}/c/0.log"));
     assert_eq!(fs::read_link(&link).unwrap(), log);
 
     // As after an upgrade from a release without links.
     fs::remove_file(&link).unwrap();
     let (dead, foreign) = (links.join("dead.log"), links.join("foreign.log"));
-    symlink(world.config.logs_dir.join("gone/0.log"), &dead).unwrap();
-    symlink(world.dir.path().join("other/0.log"), &foreign).unwrap();
-    world.replace_agent();
+    symlink(fixture.config.logs_dir.join("gone/0.log"), &dead).unwrap();
+    symlink(fixture.dir.path().join("other/0.log"), &foreign).unwrap();
+    fixture.replace_agent();
     eventually(async || link.exists() && !dead.is_symlink()).await;
 
-    world.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
-    world.wait("p", |pod| pod.is_none()).await;
+    fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
+    fixture.wait("p", |pod| pod.is_none()).await;
     assert!(!link.is_symlink() && foreign.is_symlink());
 }
 
-impl World {
+impl Fixture {
     /// Creates the Pod `p` with these fields in its spec and in its container.
     async fn create_spec(&self, mut spec: Value, mut container: Value) {
         (container["name"], container["image"]) = ("c".into(), "registry/i:1".into());
@@ -60,12 +60,12 @@ async fn recursive_read_only_mount_depends_on_the_runtime_handler() {
         ("IfPossible", "/containerID", "fake://c-0"),
         ("Enabled", "/state/waiting/message", refusal),
     ] {
-        let world = World::new().await;
+        let fixture = Fixture::new().await;
         let mount = json!({"name": "v", "mountPath": "/v", "readOnly": true,
             "recursiveReadOnly": mode});
         let spec = json!({"volumes": [{"name": "v", "emptyDir": {}}]});
-        world.create_spec(spec, json!({"volumeMounts": [mount]})).await;
-        let status = world.wait_for_container(pointer, expected).await;
+        fixture.create_spec(spec, json!({"volumeMounts": [mount]})).await;
+        let status = fixture.wait_for_container(pointer, expected).await;
         let mount = &status["containerStatuses"][0]["volumeMounts"][0];
         assert_eq!(mount["recursiveReadOnly"], "Disabled");
     }
@@ -85,7 +85,7 @@ async fn get(mut stream: impl AsyncRead + AsyncWrite + Unpin, path: &str) -> (u1
     (answer[9..12].parse().unwrap(), answer.split_once("\r\n\r\n").unwrap().1.to_owned())
 }
 
-impl World {
+impl Fixture {
     /// A node whose kubelet serves on a known port.
     async fn serving() -> Self {
         Self::configured(|config| config.port = free_port()).await
@@ -107,21 +107,21 @@ impl World {
 
 #[tokio::test]
 async fn missing_container_log_is_not_an_internal_error() {
-    let world = World::serving().await;
-    world.create("p", "Never").await;
-    world.wait_for_phase("p", "Running").await;
-    world.runtime.exit_unheard("c-0", 1);
-    world.wait_for_phase("p", "Failed").await;
+    let fixture = Fixture::serving().await;
+    fixture.create("p", "Never").await;
+    fixture.wait_for_phase("p", "Running").await;
+    fixture.runtime.exit_unheard("c-0", 1);
+    fixture.wait_for_phase("p", "Failed").await;
     let path = "/containerLogs/default/p/c";
-    assert_eq!(world.get(path).await, (200, String::new()));
+    assert_eq!(fixture.get(path).await, (200, String::new()));
     let missing = (400, "unable to retrieve container logs for fake://c-0".to_owned());
-    fs::remove_dir_all(&world.config.logs_dir).unwrap();
-    assert_eq!(world.get(path).await, missing);
+    fs::remove_dir_all(&fixture.config.logs_dir).unwrap();
+    assert_eq!(fixture.get(path).await, missing);
     let (key, evicted) = (ObjectKey::new("default", "p"), json!({"status": {"reason": "Evicted"}}));
-    world.client.patch(PODS, &key, "status", PatchType::Merge, &evicted).await.unwrap();
-    eventually(async || world.runtime.state().containers.is_empty()).await;
+    fixture.client.patch(PODS, &key, "status", PatchType::Merge, &evicted).await.unwrap();
+    eventually(async || fixture.runtime.state().containers.is_empty()).await;
     let terminated = "container \"c\" in pod \"p\" is terminated".to_owned();
-    assert_eq!(world.get(path).await, (400, terminated));
+    assert_eq!(fixture.get(path).await, (400, terminated));
 }
 
 #[tokio::test]
@@ -131,15 +131,15 @@ async fn etc_hostname_is_the_kernel_hostname() {
         (json!({"hostNetwork": true}), &*node),
         (json!({"subdomain": "s", "setHostnameAsFQDN": true}), "p.s.default.svc.\n"),
     ] {
-        let world = World::new().await;
-        world.create_spec(spec, json!({})).await;
-        let pod = world.wait_for_phase("p", "Running").await;
+        let fixture = Fixture::new().await;
+        fixture.create_spec(spec, json!({})).await;
+        let pod = fixture.wait_for_phase("p", "Running").await;
         let file = format!("pods/{}/hostname", pod["metadata"]["uid"].as_str().unwrap());
-        assert_eq!(fs::read_to_string(world.config.pods_dir.join(file)).unwrap(), expected);
+        assert_eq!(fs::read_to_string(fixture.config.pods_dir.join(file)).unwrap(), expected);
     }
 }
 
-impl World {
+impl Fixture {
     /// Waits for an Event with this reason whose message contains `text`.
     async fn wait_for_event(&self, reason: &str, text: &str) {
         let matches = |event: &Value| {
@@ -155,56 +155,56 @@ impl World {
 
 #[tokio::test]
 async fn each_volume_that_fails_has_a_failed_mount_event() {
-    let world = World::new().await;
-    let missing = json!({"path": world.dir.path().join("missing"), "type": "Directory"});
+    let fixture = Fixture::new().await;
+    let missing = json!({"path": fixture.dir.path().join("missing"), "type": "Directory"});
     let volumes = json!([{"name": "a", "configMap": {"name": "missing"}},
         {"name": "b", "secret": {"secretName": "missing"}},
         {"name": "c", "hostPath": missing}, {"name": "d", "hostPath": missing}]);
     let names = ["a", "b", "c", "d"];
     let mounts = names.map(|name| json!({"name": name, "mountPath": name}));
-    world.create_spec(json!({"volumes": volumes}), json!({"volumeMounts": mounts})).await;
+    fixture.create_spec(json!({"volumes": volumes}), json!({"volumeMounts": mounts})).await;
     for name in names {
-        world.wait_for_event("FailedMount", &format!("failed for volume {name:?}")).await;
+        fixture.wait_for_event("FailedMount", &format!("failed for volume {name:?}")).await;
     }
 }
 
 #[tokio::test]
 async fn omitted_name_server_is_reported_and_the_sandbox_gets_the_others() {
-    let world = World::configured(|it| it.cluster_dns.servers = vec!["192.0.2.1".into()]).await;
+    let fixture = Fixture::configured(|it| it.cluster_dns.servers = vec!["192.0.2.1".into()]).await;
     let more = json!({"nameservers": ["192.0.2.2", "192.0.2.3", "192.0.2.4"]});
-    world.create_spec(json!({"dnsConfig": more}), json!({})).await;
+    fixture.create_spec(json!({"dnsConfig": more}), json!({})).await;
     let message = "Nameserver limits were exceeded, some nameservers have been omitted, the \
                    applied nameserver line is: 192.0.2.1 192.0.2.2 192.0.2.3";
-    world.wait_for_event("DNSConfigForming", message).await;
-    world.wait_for_phase("p", "Running").await;
-    let dns = world.runtime.state().last_sandbox.dns_config.clone().unwrap();
+    fixture.wait_for_event("DNSConfigForming", message).await;
+    fixture.wait_for_phase("p", "Running").await;
+    let dns = fixture.runtime.state().last_sandbox.dns_config.clone().unwrap();
     assert_eq!(dns.servers, ["192.0.2.1", "192.0.2.2", "192.0.2.3"]);
     assert_eq!(dns.options, ["ndots:5"]);
 }
 
 #[tokio::test]
 async fn resource_manager_checkpoints_are_private() {
-    let world = World::new().await;
-    world.cpus().await;
+    let fixture = Fixture::new().await;
+    fixture.cpus().await;
     for name in ["cpu_manager_state", "memory_manager_state"] {
-        let file = fs::metadata(world.config.pods_dir.join(name)).unwrap();
+        let file = fs::metadata(fixture.config.pods_dir.join(name)).unwrap();
         assert_eq!(file.mode() & 0o777, 0o600, "{name}");
     }
 }
 
 #[tokio::test]
 async fn summary_has_the_current_usage_of_a_volume() {
-    let world = World::serving().await;
+    let fixture = Fixture::serving().await;
     let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
-    world.create_spec(json!({"volumes": [{"name": "v", "emptyDir": {}}]}), mounts).await;
-    let pod = world.wait_for_phase("p", "Running").await;
+    fixture.create_spec(json!({"volumes": [{"name": "v", "emptyDir": {}}]}), mounts).await;
+    let pod = fixture.wait_for_phase("p", "Running").await;
     let uid = pod["metadata"]["uid"].as_str().unwrap();
     let volume = format!("pods/{uid}/volumes/kubernetes.io~empty-dir/v");
     for (file, mebibytes) in [("a", 1), ("b", 2)] {
-        fs::write(world.config.pods_dir.join(&volume).join(file), vec![1; 1 << 20]).unwrap();
+        fs::write(fixture.config.pods_dir.join(&volume).join(file), vec![1; 1 << 20]).unwrap();
         eventually(async || {
             let summary: Value =
-                serde_json::from_str(&world.get("/stats/summary").await.1).unwrap();
+                serde_json::from_str(&fixture.get("/stats/summary").await.1).unwrap();
             summary["pods"][0]["volume"][0]["usedBytes"].as_u64() >= Some(mebibytes << 20)
         })
         .await;
@@ -215,18 +215,18 @@ async fn summary_has_the_current_usage_of_a_volume() {
 async fn kubelet_also_listens_on_loopback_if_the_ports_are_free() {
     let ports = (free_port(), free_port());
     let node = |host| {
-        World::configured(move |config| {
+        Fixture::configured(move |config| {
             config.address = [127, 0, 0, host].into();
             (config.port, config.healthz_port) = ports;
         })
     };
-    let world = node(2).await;
+    let fixture = node(2).await;
     let connect = |port| TcpStream::connect(("127.0.0.1", port));
-    eventually(async || connect(world.config.healthz_port).await.is_ok()).await;
+    eventually(async || connect(fixture.config.healthz_port).await.is_ok()).await;
     let healthy = (200, "ok".to_owned());
-    assert_eq!(get(connect(world.config.healthz_port).await.unwrap(), "/healthz").await, healthy);
-    assert_eq!(world.get("/healthz/syncloop").await, healthy);
-    assert!(world.get("/configz").await.1.contains(r#""cgroupDriver":"cgroupfs""#));
+    assert_eq!(get(connect(fixture.config.healthz_port).await.unwrap(), "/healthz").await, healthy);
+    assert_eq!(fixture.get("/healthz/syncloop").await, healthy);
+    assert!(fixture.get("/configz").await.1.contains(r#""cgroupDriver":"cgroupfs""#));
 
     let second = node(3).await;
     second.create("p", "Never").await;
@@ -235,15 +235,15 @@ async fn kubelet_also_listens_on_loopback_if_the_ports_are_free() {
 
 #[tokio::test]
 async fn metrics_cover_the_node_and_container_starts_and_limits() {
-    let world = World::serving().await;
+    let fixture = Fixture::serving().await;
     let limits = |cpu: &str| json!({"name": "c", "resources": {"limits": {"cpu": cpu}}});
-    world.create_with("large", "Never", limits("100000")).await;
-    world.wait_for_phase("large", "Failed").await;
-    world.create_with("p", "Never", limits("250m")).await;
-    world.wait_for_phase("p", "Running").await;
+    fixture.create_with("large", "Never", limits("100000")).await;
+    fixture.wait_for_phase("large", "Failed").await;
+    fixture.create_with("p", "Never", limits("250m")).await;
+    fixture.wait_for_phase("p", "Running").await;
     let mut pages = String::new();
     for path in ["/metrics", "/metrics/cadvisor", "/metrics/resource"] {
-        pages += &world.get(path).await.1;
+        pages += &fixture.get(path).await.1;
     }
     for (metric, part) in [
         ("cadvisor_version_info{", "kernelVersion="),
@@ -269,45 +269,47 @@ async fn metrics_cover_the_node_and_container_starts_and_limits() {
         let found = pages.lines().any(|line| line.starts_with(metric) && line.contains(part));
         assert!(found, "{metric} {part}:\n{pages}");
     }
-    assert!(world.get("/pods").await.1.contains(r#""kubernetes.io/config.source":"api""#));
+    assert!(fixture.get("/pods").await.1.contains(r#""kubernetes.io/config.source":"api""#));
 }
 
 #[tokio::test]
 async fn image_is_removed_after_the_maximum_age_unless_it_is_used_or_pinned() {
-    let mut world = World::new().await;
-    world.create("p", "Never").await;
-    world.wait_for_phase("p", "Running").await;
+    let mut fixture = Fixture::new().await;
+    fixture.create("p", "Never").await;
+    fixture.wait_for_phase("p", "Running").await;
     for (id, pinned) in [("sandbox", true), ("unused", false)] {
         let image = knarr_oci_core::cri::Image { id: id.into(), pinned, ..Default::default() };
-        world.runtime.state().images.insert(id.into(), image);
+        fixture.runtime.state().images.insert(id.into(), image);
     }
     // No disk usage reaches this threshold.
     let policy = knarr_kubelet::ImageGcPolicy::new(101, 80, 0);
-    world.config.images.gc = policy.with_max_age(Duration::from_millis(1)).unwrap();
-    world.replace_agent();
-    eventually(async || !world.runtime.state().images.contains_key("unused")).await;
-    assert!(world.runtime.state().images.keys().eq(["id-of-registry/i:1", "sandbox"]));
+    fixture.config.images.gc = policy.with_max_age(Duration::from_millis(1)).unwrap();
+    fixture.replace_agent();
+    eventually(async || !fixture.runtime.state().images.contains_key("unused")).await;
+    assert!(fixture.runtime.state().images.keys().eq(["id-of-registry/i:1", "sandbox"]));
 }
 
 #[tokio::test]
 async fn pod_fails_if_its_attachment_exceeds_a_mutable_volume_limit() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let storage = |plural| Resource::new("storage.k8s.io/v1", plural);
     let driver = json!({"metadata": {"name": "d"},
         "spec": {"nodeAllocatableUpdatePeriodSeconds": 10}});
-    world.client.create(storage("csidrivers"), "", &driver).await.unwrap();
-    world.create_volume().await;
+    fixture.client.create(storage("csidrivers"), "", &driver).await.unwrap();
+    fixture.create_volume().await;
     let (attachments, name) =
         (storage("volumeattachments"), knarr_csi_core::attachment_name("d", "h", "node"));
     let attachment = json!({"metadata": {"name": name},
         "spec": {"attacher": "d", "nodeName": "node", "source": {"persistentVolumeName": "pv"}}});
-    world.client.create(attachments, "", &attachment).await.unwrap();
+    fixture.client.create(attachments, "", &attachment).await.unwrap();
     let (key, full) =
         (ObjectKey::new("", name), json!({"status": {"attachError": {"errorCode": 8}}}));
-    world.client.patch(attachments, &key, "status", PatchType::Merge, &full).await.unwrap();
+    fixture.client.patch(attachments, &key, "status", PatchType::Merge, &full).await.unwrap();
     let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
-    world.create_spec(json!({"volumes": volumes}), json!({"volumeMounts": mounts(&volumes)})).await;
-    let pod = world.wait_for_phase("p", "Failed").await;
+    fixture
+        .create_spec(json!({"volumes": volumes}), json!({"volumeMounts": mounts(&volumes)}))
+        .await;
+    let pod = fixture.wait_for_phase("p", "Failed").await;
     assert_eq!(pod["status"]["reason"], "VolumeAttachmentLimitExceeded");
-    world.node_says(|status| status["volumesInUse"][0].is_null().then_some(())).await;
+    fixture.node_says(|status| status["volumesInUse"][0].is_null().then_some(())).await;
 }

@@ -21,7 +21,7 @@ fn entries(dir: &Path) -> Vec<String> {
     names
 }
 
-impl World {
+impl Fixture {
     /// Creates the Pod `p` with four volumes while no agent runs. Returns its directory and that of
     /// its local volume, which has a file `note`.
     async fn create_unseen(&mut self, restart_policy: &str) -> (PathBuf, PathBuf) {
@@ -58,102 +58,106 @@ impl World {
 
 #[tokio::test]
 async fn new_pod_has_upstream_layout_and_releases_its_local_volume_when_it_ends() {
-    let mut world = World::new().await;
-    let (pod, local) = world.create_unseen("Never").await;
-    world.start_agent_and_pod().await;
+    let mut fixture = Fixture::new().await;
+    let (pod, local) = fixture.create_unseen("Never").await;
+    fixture.start_agent_and_pod().await;
     for (inside, outside) in [
         ("/map", "volumes/kubernetes.io~configmap/map"),
         ("/scratch", "volumes/kubernetes.io~empty-dir/scratch"),
         ("/token", "volumes/kubernetes.io~projected/token"),
         ("/etc/hosts", "etc-hosts"),
     ] {
-        assert_eq!(world.host_path(inside), pod.join(outside));
+        assert_eq!(fixture.host_path(inside), pod.join(outside));
         assert!(pod.join(outside).exists(), "{outside}");
     }
     assert_eq!(read(pod.join(LOCAL).join("note")), "kept");
-    world.runtime.exit_unheard("c-0", 0);
+    fixture.runtime.exit_unheard("c-0", 0);
     eventually(async || !pod.join(LOCAL).exists()).await;
     assert_eq!(read(local.join("note")), "kept");
 }
 
 #[tokio::test]
 async fn local_volume_is_bound_again_after_a_reboot_and_survives_orphan_cleanup() {
-    let mut world = World::new().await;
-    let (pod, local) = world.create_unseen("Always").await;
+    let mut fixture = Fixture::new().await;
+    let (pod, local) = fixture.create_unseen("Always").await;
     // A reboot leaves the mount point.
     fs::create_dir_all(pod.join(LOCAL)).unwrap();
-    world.start_agent_and_pod().await;
+    fixture.start_agent_and_pod().await;
     assert_eq!(read(pod.join(LOCAL).join("note")), "kept");
 
-    world.agent = Agent(None);
+    fixture.agent = Agent(None);
     let at_once = json!({"gracePeriodSeconds": 0});
-    world.client.delete(PODS, &ObjectKey::new("default", "p"), &at_once).await.unwrap();
-    world.runtime = Arc::default();
-    world.replace_agent();
+    fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &at_once).await.unwrap();
+    fixture.runtime = Arc::default();
+    fixture.replace_agent();
     eventually(async || !pod.exists()).await;
     assert_eq!(read(local.join("note")), "kept");
 }
 
 #[tokio::test]
 async fn pod_of_state_format_3_keeps_its_layout_and_its_volumes_are_refreshed() {
-    let mut world = World::new().await;
-    let (pod, local) = world.create_unseen("Always").await;
+    let mut fixture = Fixture::new().await;
+    let (pod, local) = fixture.create_unseen("Always").await;
     let volumes = pod.join("volumes");
     for name in ["map", "scratch", "token"] {
         fs::create_dir_all(volumes.join(name)).unwrap();
     }
     fs::write(volumes.join("scratch/file"), "kept").unwrap();
     fs::write(pod.join("hosts"), "").unwrap();
-    world.start_agent_and_pod().await;
+    fixture.start_agent_and_pod().await;
     for name in ["map", "scratch", "token"] {
-        assert_eq!(world.host_path(&format!("/{name}")), volumes.join(name));
+        assert_eq!(fixture.host_path(&format!("/{name}")), volumes.join(name));
     }
-    assert_eq!(world.host_path("/etc/hosts"), pod.join("hosts"));
-    assert_eq!(world.host_path("/data"), local);
+    assert_eq!(fixture.host_path("/etc/hosts"), pod.join("hosts"));
+    assert_eq!(fixture.host_path("/data"), local);
     assert_eq!(read(volumes.join("scratch/file")), "kept");
 
     let (key, two) = (ObjectKey::new("default", "map"), json!({"data": {"key": "two"}}));
-    world.client.patch(CONFIG_MAPS, &key, "", PatchType::Merge, &two).await.unwrap();
+    fixture.client.patch(CONFIG_MAPS, &key, "", PatchType::Merge, &two).await.unwrap();
     eventually(async || read(volumes.join("map/key")) == "two").await;
     // A new agent requests a new token.
     let first = read(volumes.join("token/token"));
-    world.replace_agent();
+    fixture.replace_agent();
     eventually(async || !["", &*first].contains(&&*read(volumes.join("token/token")))).await;
     assert_eq!(entries(&volumes), ["map", "scratch", "token"]);
 
-    world.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
-    world.wait("p", |pod| pod.is_none()).await;
+    fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
+    fixture.wait("p", |pod| pod.is_none()).await;
     assert!(!pod.exists());
     assert_eq!(read(local.join("note")), "kept");
 }
 
 #[tokio::test]
 async fn unused_volume_is_set_up_only_when_an_ephemeral_container_mounts_it() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let volumes = json!([{"name": "map", "configMap": {"name": "map"}},
         {"name": "unused", "secret": {"secretName": "missing"}}]);
     let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "node", "volumes": volumes,
         "automountServiceAccountToken": false,
         "containers": [{"name": "c", "image": "registry/i:1"}]}});
-    let pod = world.client.create(PODS, "default", &pod).await.unwrap();
-    let pod = world.config.pods_dir.join("pods").join(pod["metadata"]["uid"].as_str().unwrap());
-    world.wait_for_phase("p", "Running").await;
+    let pod = fixture.client.create(PODS, "default", &pod).await.unwrap();
+    let pod = fixture.config.pods_dir.join("pods").join(pod["metadata"]["uid"].as_str().unwrap());
+    fixture.wait_for_phase("p", "Running").await;
     assert!(!pod.join("volumes").exists());
 
     let map = json!({"metadata": {"name": "map"}, "data": {"key": "one"}});
-    world.client.create(CONFIG_MAPS, "default", &map).await.unwrap();
+    fixture.client.create(CONFIG_MAPS, "default", &map).await.unwrap();
     let debug = json!({"spec": {"ephemeralContainers": [{"name": "debug", "image": "registry/i:1",
         "volumeMounts": [{"name": "map", "mountPath": "/map"}]}]}});
     let key = ObjectKey::new("default", "p");
-    world.client.patch(PODS, &key, "ephemeralcontainers", PatchType::Merge, &debug).await.unwrap();
+    fixture
+        .client
+        .patch(PODS, &key, "ephemeralcontainers", PatchType::Merge, &debug)
+        .await
+        .unwrap();
     let is_mounted =
-        || world.runtime.state().last_mounts.iter().any(|it| it.container_path == "/map");
+        || fixture.runtime.state().last_mounts.iter().any(|it| it.container_path == "/map");
     eventually(async || is_mounted()).await;
-    assert_eq!(read(world.host_path("/map").join("key")), "one");
+    assert_eq!(read(fixture.host_path("/map").join("key")), "one");
 
     // As if an earlier release had set up the other volume.
     fs::create_dir_all(pod.join("volumes/kubernetes.io~secret/unused")).unwrap();
     let at_once = json!({"gracePeriodSeconds": 0});
-    world.client.delete(PODS, &key, &at_once).await.unwrap();
+    fixture.client.delete(PODS, &key, &at_once).await.unwrap();
     eventually(async || !pod.exists()).await;
 }

@@ -250,7 +250,7 @@ pub(crate) async fn exit_code(control: OwnedFd) -> Result<i32, Error> {
     let control = UnixStream::from_std(control.into()).map_err(failed)?;
     loop {
         control.readable().await.map_err(failed)?;
-        let hear = || would_block(Session::hear_exit(control.as_fd()));
+        let hear = || would_block(Session::read_exit_code(control.as_fd()));
         if let Ok(exit) = control.try_io(Interest::READABLE, hear) {
             return exit;
         }

@@ -38,7 +38,7 @@ impl Folder {
 }
 
 /// A test instance. Everything that it creates carries its directory's name.
-pub(crate) struct World {
+pub(crate) struct Fixture {
     pub(crate) dir: Folder,
     pub(crate) runtime: Option<Runtime>,
     pub(crate) events: Option<Events>,
@@ -48,31 +48,31 @@ pub(crate) struct World {
     state: PathBuf,
 }
 
-impl World {
-    pub(crate) fn new() -> World {
-        World::with_state("state".into())
+impl Fixture {
+    pub(crate) fn new() -> Fixture {
+        Fixture::with_state("state".into())
     }
 
     /// An instance whose state directory has a path of more than 600 bytes.
-    pub(crate) fn with_long_path() -> World {
-        World::with_state(format!("{0}/{0}/{0}/state", "long".repeat(50)).into())
+    pub(crate) fn with_long_path() -> Fixture {
+        Fixture::with_state(format!("{0}/{0}/{0}/state", "long".repeat(50)).into())
     }
 
-    fn with_state(state: PathBuf) -> World {
+    fn with_state(state: PathBuf) -> Fixture {
         assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let dir = tempfile::Builder::new().prefix("knarr-sandbox-").tempdir().unwrap();
-        let mut world = World::at(Folder::Own(dir));
-        world.state = state;
-        build_rootfs(&world.layer());
-        world.opened()
+        let mut fixture = Fixture::at(Folder::Own(dir));
+        fixture.state = state;
+        build_rootfs(&fixture.layer());
+        fixture.opened()
     }
 
-    pub(crate) fn at(dir: Folder) -> World {
+    pub(crate) fn at(dir: Folder) -> Fixture {
         let name = dir.path().file_name().unwrap().to_str().unwrap().to_string();
-        World { dir, runtime: None, events: None, name, selinux: false, state: "state".into() }
+        Fixture { dir, runtime: None, events: None, name, selinux: false, state: "state".into() }
     }
 
-    fn opened(mut self) -> World {
+    fn opened(mut self) -> Fixture {
         self.open();
         self
     }
@@ -293,7 +293,7 @@ impl ExecSync for Runtime {
         let session = self.exec(id, command, streams, timeout)?;
         let mut answer = ExecSyncResponse::default();
         loop {
-            let exit = Session::hear_exit(session.control())?;
+            let exit = Session::read_exit_code(session.control())?;
             read(&session.output, &mut answer.stdout);
             read(&session.error, &mut answer.stderr);
             if let Some(exit_code) = exit {
@@ -313,7 +313,7 @@ fn read(stream: &Option<std::os::fd::OwnedFd>, into: &mut Vec<u8>) {
     }
 }
 
-impl Drop for World {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.close();
         // Only a failed test leaves anything to clean up.

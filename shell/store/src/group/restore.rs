@@ -186,7 +186,8 @@ pub(crate) fn read(
     let (identity, restored) = journal(disk)?;
     let mut keyspace = state(&**disk, &restored, config)?;
     let archive = open_archive(disk, identity, config, keyspace.floor(), Access::Reader)?;
-    keyspace.hold(archive.as_ref().map_or(Revision(u64::MAX), |archive| archive.end()));
+    keyspace
+        .retain_history_above(archive.as_ref().map_or(Revision(u64::MAX), |archive| archive.end()));
     replay(&mut keyspace, &restored.entries)?;
     Ok((keyspace, archive))
 }

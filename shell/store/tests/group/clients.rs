@@ -100,7 +100,7 @@ impl Clients {
     pub fn call(&mut self, world: &mut Simulation, store: Store) {
         let at = world.rng.below(CLIENTS as u64) as usize;
         if self.clients[at].is_some() {
-            return self.look(at);
+            return self.poll_client(at);
         }
         // Many commands with an unknown outcome would make the checker's search too large.
         if store.group().unwrap().borrow().leader.is_none() && !world.rng.one_in(8) {
@@ -128,10 +128,10 @@ impl Clients {
             let call = self.begin(command.clone());
             Client::Writes(call, Box::pin(async move { store.command(command).await }))
         });
-        self.look(at);
+        self.poll_client(at);
     }
 
-    fn look(&mut self, at: usize) {
+    fn poll_client(&mut self, at: usize) {
         let Some(mut client) = self.clients[at].take() else { return };
         match &mut client {
             Client::Reads(called, query, reading) => match poll(reading.as_mut()) {
@@ -247,7 +247,7 @@ impl Clients {
 
     /// Collects the available responses, checks the history, and returns its latest revision.
     pub fn check(&mut self) -> Revision {
-        (0..CLIENTS).for_each(|at| self.look(at));
+        (0..CLIENTS).for_each(|at| self.poll_client(at));
         (0..self.watchers.len()).for_each(|at| _ = self.drain(at));
         self.look_at_renewals();
         for (id, Held { promised, ended, .. }) in &self.held {

@@ -205,7 +205,11 @@ mod tests {
                 1 => [PolicyOption::DistributeAcrossNuma].into(),
                 _ => [PolicyOption::DistributeAcrossNuma, PolicyOption::FullPcpusOnly].into(),
             };
-            let taken = machine(name).take(&parse_cpus(available).expect("CPUs"), count, &options);
+            let taken = machine(name).take_by_topology(
+                &parse_cpus(available).expect("CPUs"),
+                count,
+                &options,
+            );
             let taken = taken.map(|cpus| cpu_list(&cpus));
             assert_eq!(taken, Ok(expected.into()), "{count} of {available} of {name}, {group}");
         }

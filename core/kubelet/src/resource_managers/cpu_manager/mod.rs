@@ -139,7 +139,7 @@ impl CpuManager {
                         .to_owned(),
                 );
             }
-            _ => topology.take(&all, count, &options)?,
+            _ => topology.take_by_topology(&all, count, &options)?,
         };
         let (policy, exclusive) = (config.policy, Assignments::new());
         let mut this = Self { policy, options, topology, reserved, shared: all, exclusive };
@@ -251,9 +251,10 @@ impl CpuManager {
                 }
             });
             let near = free & &near;
-            cpus = self.topology.take(&near, count.min(near.len()), &self.options)?;
+            cpus = self.topology.take_by_topology(&near, count.min(near.len()), &self.options)?;
         }
-        let rest = self.topology.take(&(free - &cpus), count - cpus.len(), &self.options)?;
+        let rest =
+            self.topology.take_by_topology(&(free - &cpus), count - cpus.len(), &self.options)?;
         cpus.extend(rest);
         Ok(cpus)
     }

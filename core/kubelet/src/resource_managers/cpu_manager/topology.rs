@@ -114,7 +114,7 @@ impl CpuTopology {
     ///
     /// # Errors
     /// Too few are available, with upstream's message.
-    pub(super) fn take(
+    pub(super) fn take_by_topology(
         &self,
         available: &CpuSet,
         count: usize,
@@ -345,12 +345,13 @@ pub(super) mod tests {
             ("DualSocketMultiNumaPerSocketHT", "10-20,30-39,50-60,70-79", 1, "10"),
         ] {
             let available_cpus = parse_cpus(available).expect("CPUs");
-            let taken = machine(name).take(&available_cpus, count, &PolicyOptions::default());
+            let taken =
+                machine(name).take_by_topology(&available_cpus, count, &PolicyOptions::default());
             let taken = taken.map(|cpus| cpu_list(&cpus));
             assert_eq!(taken, Ok(expected.into()), "{count} of {available} of {name}");
         }
         let few = parse_cpus("0,2,4,6").expect("CPUs");
-        let few = machine("SingleSocketHT").take(&few, 5, &PolicyOptions::default());
+        let few = machine("SingleSocketHT").take_by_topology(&few, 5, &PolicyOptions::default());
         let why = "not enough cpus available to satisfy request: requested=5, available=4";
         assert_eq!(few, Err(why.into()));
     }
@@ -377,7 +378,7 @@ pub(super) mod tests {
     fn no_cpu_is_assigned_twice_on_heterogeneous_cores() {
         let machine = topology(8, |cpu| (0, 0, if cpu < 4 { cpu / 2 * 2 } else { cpu }));
         let free = parse_cpus("1,2,4-7").expect("CPUs");
-        let taken = machine.take(&free, 6, &PolicyOptions::default());
+        let taken = machine.take_by_topology(&free, 6, &PolicyOptions::default());
         assert_eq!(taken.map(|cpus| cpu_list(&cpus)), Ok("1-2,4-7".into()));
     }
 
@@ -403,7 +404,7 @@ pub(super) mod tests {
             (DistributeAcrossCores, "DualSocketMultiNumaPerSocketHT", "0-79", 8, "0-7"),
         ] {
             let free = parse_cpus(available).expect("CPUs");
-            let taken = machine(name).take(&free, count, &[option].into());
+            let taken = machine(name).take_by_topology(&free, count, &[option].into());
             let taken = taken.map(|cpus| cpu_list(&cpus));
             assert_eq!(taken, Ok(expected.into()), "{option:?}: {count} of {available} of {name}");
         }

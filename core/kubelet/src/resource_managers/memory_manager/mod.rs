@@ -26,7 +26,7 @@ use crate::resource_managers::topology_manager::{
 
 pub use checkpoint::MemoryCheckpoint;
 pub use state::Block;
-use state::{MachineState, is_same, release_block, take, unused};
+use state::{MachineState, is_same, release_block, reserve_memory, unused};
 
 const MEMORY: &str = "memory";
 const HUGE_PAGES: &str = "hugepages-";
@@ -156,7 +156,8 @@ impl MemoryManager {
             for (name, block) in
                 own.iter().flat_map(|(name, blocks)| blocks.iter().map(move |own| (name, own)))
             {
-                let taken = take(&mut expected, &block.numa_affinity, &block.kind, block.size);
+                let taken =
+                    reserve_memory(&mut expected, &block.numa_affinity, &block.kind, block.size);
                 taken.map_err(|what| {
                     format!(
                         "[memorymanager] (pod: {pod}, container: {name}) the memory assignment \
@@ -312,7 +313,7 @@ impl HintProvider for MemoryManager {
         let mut own = Vec::new();
         for (kind, size) in wanted {
             let missing = size.saturating_sub(self.reuse(pod, container, nodes, &kind, size));
-            let taken = take(&mut self.machine, &numa_affinity, &kind, missing);
+            let taken = reserve_memory(&mut self.machine, &numa_affinity, &kind, missing);
             taken.map_err(|what| unexpected(&format!("[memorymanager] the Pod needs {what}")))?;
             own.push(Block { numa_affinity: numa_affinity.clone(), kind, size });
         }

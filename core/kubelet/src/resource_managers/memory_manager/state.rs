@@ -87,7 +87,7 @@ pub(super) fn unused(
 ///
 /// # Errors
 /// A NUMA node does not exist, or lacks this kind of memory.
-pub(super) fn take(
+pub(super) fn reserve_memory(
     machine: &mut MachineState,
     nodes: &[u32],
     kind: &str,
