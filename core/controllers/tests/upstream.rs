@@ -167,7 +167,7 @@ fn owner_in_another_namespace_is_reported() {
 }
 
 #[test]
-fn only_new_nodes_are_reported_as_registered_and_all_as_removed() {
+fn existing_node_gets_a_removing_node_event_but_no_registered_node_event() {
     let mut old = object("v1", "Node", "old", json!({}));
     old["metadata"]["creationTimestamp"] = "2025-01-01T00:00:00Z".into();
     let nodes = [old, object("v1", "Node", "new", json!({"unschedulable": true}))];

@@ -147,7 +147,7 @@ fn with(file: &[u8], bucket: &str, key: &str, value: Bytes) -> Vec<u8> {
     Writer::new(buckets).flatten().collect()
 }
 
-/// Each bucket is valid by itself.
+/// Two buckets share a root page. Each parses, so only the check for pages read twice fails.
 #[test]
 fn buckets_that_share_a_page_are_rejected() {
     let change = Change { expect: 0, entries: vec![("authUsers/a".into(), Some("x".into()))] };

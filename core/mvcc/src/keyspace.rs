@@ -399,7 +399,7 @@ pub(crate) fn weight(version: &Version) -> usize {
     FRAME + version.weight()
 }
 
-/// As [`weight`], from the lengths of the key and the value.
+/// The memory cost of a key ([`weight`]), computed from the lengths of the key and the value.
 pub(crate) fn weight_of(key: usize, value: usize) -> usize {
     FRAME + version::weight(key, value)
 }

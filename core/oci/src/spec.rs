@@ -242,7 +242,7 @@ pub enum MountFlag {
     ReadOnly,
     /// Set-user-id bits are ignored.
     NoSuid,
-    /// Device nodes do not open.
+    /// Device files cannot be opened (`nodev`).
     NoDev,
     /// No program starts.
     NoExec,

@@ -250,7 +250,7 @@ fn parse(manifest: &[u8]) -> io::Result<Manifest> {
     Ok(manifest)
 }
 
-/// Whether a path is allowed in a backup. The file's author must not be able to write elsewhere.
+/// Whether a path is allowed in a backup. Prevents path traversal on restore.
 fn is_allowed_path(name: &Path) -> bool {
     let configuration = CONFIGURATION.map(|path| path.trim_start_matches('/'));
     let others = [STATE, HISTORY, FILES, VOLUMES, MANIFEST];

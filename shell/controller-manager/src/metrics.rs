@@ -147,7 +147,7 @@ mod tests {
         timer.update(&stats(4, 3), now);
         let page = knarr_metrics::recorded(controllers::ALL);
         assert!(page.contains("workqueue_adds_total{name=\"b\"} 4\n"), "{page}");
-        assert!(page.contains("_bucket{le=\"10\",name=\"b\"} 1\n"), "{page}");
+        assert!(page.contains("_bucket{name=\"b\",le=\"10\"} 1\n"), "{page}");
         assert!(page.contains("_count{name=\"b\"} 3\n"), "{page}");
     }
 }

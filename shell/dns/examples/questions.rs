@@ -18,7 +18,7 @@ use knarr_reconcile_core::Change;
 use nix::sys::socket::{MsgFlags, MultiHeaders, recvmmsg};
 use rustix::net::{MMsgHdr, SendAncillaryBuffer, SendFlags, sendmmsg};
 
-/// As in the server.
+/// The same allocator as the server.
 #[global_allocator]
 static ALLOCATOR: knarr_allocator::ByRole = knarr_allocator::ByRole("pod-shim");
 

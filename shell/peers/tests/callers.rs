@@ -80,7 +80,7 @@ async fn leaderless_member_accepts_an_unknown_peer() {
         tokio::task::yield_now().await;
     }
     assert_eq!(answers.recv().await.unwrap(), (1, "taken".into()));
-    // Once the log has the leader's membership, it is no longer a guest.
+    // Once the leader is a member, `guests()` (connected non-members) no longer lists it.
     behind.set(BTreeMap::from([(2, vec![its_address])]), []);
     assert!(behind.guests().is_empty());
     assert!(behind.send(2, "more".into()), "the connection stays");

@@ -288,7 +288,7 @@ fn corrupt_renewals_are_an_error_and_missing_ones_count_as_expired() {
 }
 
 #[tokio::test]
-async fn first_renewals_file_continues_the_existing_history_without_a_gap() {
+async fn history_has_no_gap_after_a_restart_without_renewals_files() {
     // Without a checkpoint, every start replays the whole log.
     let config = StoreConfig { checkpoint_bytes: 64 << 20, ..config() };
     let mut rig = Rig::new(StoreConfig { archive: ArchiveConfig::default(), ..config.clone() });

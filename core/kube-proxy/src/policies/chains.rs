@@ -136,7 +136,7 @@ fn tier(
     ]
 }
 
-/// The chains for isolated Pods, which map the Pod to its port list, and the port to its peer list.
+/// The two chains that filter an isolated Pod's traffic: by port, then by the port's peers.
 fn allowed(name: &str, direction: Direction, family: Family) -> [Chain; 2] {
     let [_, ports] = direction.roles().map(|role| Set { role, family });
     let [pod, other] = direction.sides().map(|side| Load::Address(family, side));

@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resize_stream_is_awaited_with_a_terminal_from_version_3_on() {
+    fn resize_stream_is_expected_only_with_a_tty_and_protocol_v3_or_later() {
         let awaits_resize = |tty| {
             let options = StreamOptions { stdin: true, stdout: true, stderr: false, tty };
             COMMANDS.map(|(_, protocol)| wanted(options, protocol.can_resize).contains(&RESIZE))

@@ -179,7 +179,7 @@ impl ClusterPolicies {
         }
     }
 
-    /// Activates the pending policies whose peers are all published.
+    /// Activates each pending policy once a `PeerSlice` has arrived for every one of its peers.
     fn adopt(&mut self) {
         if self.pending.is_empty() {
             return;
