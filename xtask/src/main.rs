@@ -38,7 +38,7 @@ const CHORES: &[Chore] = &[
     }),
     (
         "upstream",
-        "regenerate kinds, types and feature gates, and print changes: DIR",
+        "regenerate kinds, types and feature gates, and print changes: DIR [OLD_DIR]",
         upstream::run,
     ),
 ];

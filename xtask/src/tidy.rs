@@ -222,6 +222,10 @@ pub(crate) fn children(dir: &Path) -> Vec<PathBuf> {
 }
 
 pub(crate) fn rust_files(dir: &Path) -> Vec<PathBuf> {
+    files_with_extension(dir, "rs")
+}
+
+pub(crate) fn files_with_extension(dir: &Path, extension: &str) -> Vec<PathBuf> {
     if dir.is_file() {
         return vec![dir.to_owned()];
     }
@@ -231,8 +235,8 @@ pub(crate) fn rust_files(dir: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for path in children(dir).into_iter().filter(|path| !skipped(path)) {
         if path.is_dir() {
-            files.extend(rust_files(&path));
-        } else if path.extension().is_some_and(|ending| ending == "rs") {
+            files.extend(files_with_extension(&path, extension));
+        } else if path.extension().is_some_and(|ending| ending == extension) {
             files.push(path);
         }
     }

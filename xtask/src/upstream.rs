@@ -1,5 +1,8 @@
-//! `cargo xtask upstream DIR`: regenerates the tables of kinds, fields and feature gates from a
-//! tree of Kubernetes, and prints what changed. That is the work list of a move to its version.
+//! `cargo xtask upstream DIR [OLD_DIR]`: regenerates the tables of kinds, fields and feature gates
+//! from a tree of Kubernetes, and prints what changed. With the tree of the current version, it
+//! also compares RBAC, flags and conformance tests. That is the work list of a move to the version.
+
+mod trees;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,15 +24,28 @@ const TABLES: [Table; 3] = [
 
 /// Runs the chore.
 pub fn run(args: &[String]) -> Result<(), String> {
-    let [tree] = args else { return Err("name the root of a Kubernetes source tree".to_owned()) };
+    let ([tree] | [tree, _]) = args else {
+        return Err("name the root of a Kubernetes source tree".to_owned());
+    };
     let before: Vec<Rows> = TABLES.iter().map(read).collect::<Result<_, _>>()?;
     generate(tree)?;
     for (table, before) in TABLES.iter().zip(before) {
-        let changes = differences(&before, &read(table)?);
-        println!("{}: {} differences", table.0, changes.len());
-        changes.iter().for_each(|change| println!("  {change}"));
+        report(table.0, &before, &read(table)?);
+    }
+    let Some(old) = args.get(1) else {
+        println!("RBAC, flags and conformance tests are not compared: name the old tree too");
+        return Ok(());
+    };
+    for part in &trees::PARTS {
+        report(part.0, &trees::read(Path::new(old), part)?, &trees::read(Path::new(tree), part)?);
     }
     Ok(())
+}
+
+fn report(title: &str, before: &Rows, after: &Rows) {
+    let changes = differences(before, after);
+    println!("{title}: {} differences in {} rows", changes.len(), after.len());
+    changes.iter().for_each(|change| println!("  {}", change.trim_end()));
 }
 
 fn read((_, file, parse): &Table) -> Result<Rows, String> {

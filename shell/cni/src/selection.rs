@@ -27,8 +27,8 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    /// Replaces the previous selection, and logs newly skipped files and a change of the chosen
-    /// one.
+    /// Replaces the previous selection, and logs newly skipped files and a change of the active
+    /// file.
     pub(crate) fn replace(self, previous: &mut Self) {
         for (file, engine) in self.skipped.iter().filter(|it| !previous.skipped.contains(it)) {
             warn!(file = %file.display(), "ignoring {engine}'s CNI network for Pods");
