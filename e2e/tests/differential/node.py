@@ -263,6 +263,10 @@ class Recording(Run):
             wait_until(
                 f"a status has {at}", lambda: at in json.dumps(self.node.statuses[self.name])
             )
+        if self.name in CLAIMS:
+            # Upstream can wait a minute for a claim, with a status that looks settled.
+            statuses = self.node.statuses[self.name]
+            wait_until("the Pod runs", lambda: any(s["phase"] == "Running" for s in statuses))
         # A container has started, and its probes and its deadline have had their time.
         time.sleep(20 * SLOWDOWN if name == "settled" else 0)
         state = self.node.state(observe())
