@@ -24,7 +24,10 @@ END
 version = 3
 plugins.'io.containerd.cri.v1.images'.pinned_images.sandbox = 'registry.k8s.io/pause:3.10'
 END
-    systemd-run -u runtime -p Type=notify -p Delegate=yes containerd -c /containerd.toml
+    # Containers inherit this setting, and these limits, which are those of knarr's unit.
+    sysctl net.ipv4.ip_forward=1
+    systemd-run -u runtime -p Type=notify -p Delegate=yes -p LimitNOFILE=1048576 \
+        -p LimitNPROC=infinity -p LimitCORE=infinity containerd -c /containerd.toml
     for image in /mnt/in/{pause,busybox}*; do ctr -n k8s.io images import $image; done
     cat >/kubelet.yaml <<END
 apiVersion: kubelet.config.k8s.io/v1beta1
