@@ -36,7 +36,8 @@ impl CredentialProviderFlags {
         };
         let bad = |why: String| Fatal(format!("--image-credential-provider-config: {why}"));
         let files = files(config).and_then(|files| files.iter().map(|file| read(file)).collect());
-        let providers = files.and_then(credential_provider::merge).map_err(bad)?;
+        let providers =
+            credential_provider::merge(files.map_err(bad)?).map_err(|why| bad(why.message))?;
         for provider in &providers {
             let program = bin_dir.join(&provider.name);
             let found = fs::metadata(&program);
@@ -90,8 +91,9 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, String> {
 }
 
 fn read(file: &Path) -> Result<(String, Vec<CredentialProvider>), String> {
-    let read =
-        yaml_file(file).and_then(|it| it.decode_with(|tree| credential_provider::read(tree)));
+    let read = yaml_file(file).and_then(|it| {
+        it.decode_with(|tree| credential_provider::read(tree).map_err(|error| error.message))
+    });
     let name = file.display().to_string();
     read.map_err(|why| format!("{name}: {why}")).map(|providers| (name, providers))
 }

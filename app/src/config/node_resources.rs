@@ -59,7 +59,7 @@ impl FromStr for CpuList {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        parse_cpus(text).map(Self)
+        parse_cpus(text).map(Self).map_err(|error| error.message)
     }
 }
 

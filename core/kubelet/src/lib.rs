@@ -5,12 +5,13 @@
 //! therefore idempotent, and a kubelet restart is just another sync.
 //!
 //! The modules are layers, and each imports only those after it: `stats`, `sync`, `container`,
-//! `storage`, `resource_managers`, `node`, `images`, `pod`. `tests/layers.rs` checks that.
+//! `storage`, `resource_managers`, `node`, `images`, `pod`, `error`. `tests/layers.rs` checks that.
 #![no_std]
 
 extern crate alloc;
 
 mod container;
+mod error;
 mod images;
 mod node;
 mod pod;
@@ -23,6 +24,7 @@ pub use container::{
     apparmor, config, dns_config, handlers, log_rotation, logs, mounts, running_pods, swap,
     sysctls, termination,
 };
+pub use error::{ConfigError, DeviceError, SpecError};
 pub use images::{credential_provider, image_archives, image_gc, image_peers};
 pub use node::{cloud_provider, eviction, node_shutdown, platform};
 pub use pod::{

@@ -13,7 +13,11 @@ fn files(source: &Value, sources: &Sources) -> Result<Vec<File>, String> {
     let pod = json!({"spec": {"containers": [container], "volumes": [volume],
         "securityContext": {"runAsUser": 7}}});
     let pod = serde_json::from_value(pod).unwrap();
-    match contents(&pod, sources, &DownwardContext::default())?.remove(0).1 {
+    match contents(&pod, sources, &DownwardContext::default())
+        .map_err(|error| error.message)?
+        .remove(0)
+        .1
+    {
         Content::Files(Medium::Memory(_), files, _) => Ok(files),
         other => panic!("{other:?}"),
     }

@@ -48,7 +48,7 @@ fn config(head: &Value) -> Result<Config, String> {
         minimum_reclaim: texts(&head["minimumReclaim"]),
     };
     Ok(Config {
-        thresholds: thresholds.thresholds()?,
+        thresholds: thresholds.thresholds().map_err(|error| error.message)?,
         pressure_transition_period: SignedDuration::from_mins(5),
         max_pod_grace_seconds: head["maxPodGraceSeconds"].as_u64().unwrap_or(0),
     })

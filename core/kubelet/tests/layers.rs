@@ -3,8 +3,17 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const LAYERS: [&str; 8] =
-    ["stats", "sync", "container", "storage", "resource_managers", "node", "images", "pod"];
+const LAYERS: [&str; 9] = [
+    "stats",
+    "sync",
+    "container",
+    "storage",
+    "resource_managers",
+    "node",
+    "images",
+    "pod",
+    "error",
+];
 
 fn files_below(path: PathBuf) -> Vec<PathBuf> {
     if path.is_file() {
@@ -17,7 +26,9 @@ fn files_below(path: PathBuf) -> Vec<PathBuf> {
 fn layer_imports_only_itself_and_later_layers() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     for (at, layer) in LAYERS.iter().enumerate() {
-        for file in files_below(src.join(layer)) {
+        let module = src.join(layer);
+        let module = if module.is_dir() { module } else { module.with_extension("rs") };
+        for file in files_below(module) {
             let text = fs::read_to_string(&file).unwrap();
             let product = text.split("#[cfg(test)]").next().unwrap();
             for path in product.split("crate::").skip(1) {

@@ -29,8 +29,12 @@ fn error_of(mut own: Value, copies: usize) -> Option<String> {
     let configure = |envs| {
         let volumes = [("v".to_owned(), "/v".to_owned())].into();
         container(&pod, own, 0, &RunContainerOptions { envs, volumes, ..Default::default() })
+            .map_err(|error| error.message)
     };
-    environment(&pod, own, &sources(), &DownwardContext::default()).and_then(configure).err()
+    environment(&pod, own, &sources(), &DownwardContext::default())
+        .map_err(|error| error.message)
+        .and_then(configure)
+        .err()
 }
 
 #[test]
@@ -73,7 +77,8 @@ fn probe_command_is_limited() {
     let pod = pod(&json!({"containers": [{"name": "c",
         "env": [{"name": "k", "value": "x".repeat(100 * KIB)}],
         "livenessProbe": {"exec": {"command": ["$(k)$(k)"]}}}]}));
-    let error = probes::check(&pod, "c", ProbeKind::Liveness, &[]).err();
+    let error =
+        probes::check(&pod, "c", ProbeKind::Liveness, &[]).map_err(|error| error.message).err();
     assert_eq!(error.unwrap(), "failed to expand command: $(k) makes it longer than 131072 bytes");
 }
 
@@ -83,7 +88,7 @@ fn files_of_all_volumes_share_one_limit() {
         let volume = |n| json!({"name": format!("v{n}"), "configMap": {"name": "big"}});
         let volumes = Vec::from_iter((0..count).map(volume));
         let pod = pod(&json!({"containers": [], "volumes": volumes}));
-        contents(&pod, &sources(), &DownwardContext::default()).err()
+        contents(&pod, &sources(), &DownwardContext::default()).map_err(|error| error.message).err()
     };
     assert_eq!(error(650), None);
     assert!(error(660).unwrap().ends_with("volumes exceed 64 MiB"));
@@ -98,7 +103,7 @@ fn empty_files_count_towards_the_volume_limit() {
         let volume = |n| json!({"name": format!("v{n}"), "configMap": {"name": "keys"}});
         let volumes = Vec::from_iter((0..count).map(volume));
         let pod = pod(&json!({"containers": [], "volumes": volumes}));
-        contents(&pod, &sources, &DownwardContext::default()).err()
+        contents(&pod, &sources, &DownwardContext::default()).map_err(|error| error.message).err()
     };
     assert_eq!(error(163), None);
     assert!(error(164).unwrap().ends_with("volumes exceed 64 MiB"));
@@ -110,7 +115,9 @@ fn mount_points_count_towards_the_volume_limit() {
     let inner = (0..700).map(|n| json!({"name": "inner", "mountPath": format!("/a/{n}")}));
     let pod = pod(&json!({"volumes": [{"name": "outer", "configMap": {"name": "big"}}],
         "containers": [{"name": "c", "volumeMounts": Vec::from_iter(inner.chain([outer]))}]}));
-    let error = contents(&pod, &sources(), &DownwardContext::default()).err();
+    let error = contents(&pod, &sources(), &DownwardContext::default())
+        .map_err(|error| error.message)
+        .err();
     assert!(error.unwrap().ends_with("volumes exceed 64 MiB"));
 }
 
@@ -121,7 +128,7 @@ fn service_variables_are_limited_per_container() {
     let error = |containers: usize| {
         let pod = pod(&json!({"containers": vec![json!({"name": "c"}); containers]}));
         let own = &pod.spec.as_ref().unwrap().containers[0];
-        environment(&pod, own, &sources(), &downward).err()
+        environment(&pod, own, &sources(), &downward).map_err(|error| error.message).err()
     };
     assert_eq!(error(4), None);
     assert!(error(8).unwrap().ends_with("set enableServiceLinks to false"));

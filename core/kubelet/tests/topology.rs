@@ -168,7 +168,7 @@ fn memory_assignments_are_restored_from_the_checkpoint() {
     assert_eq!(next.checkpoint(), machine.memory.checkpoint());
     let mut other = memory("0:memory=1Gi");
     let why = "[memorymanager] the expected machine state is different from the real one";
-    assert_eq!(other.restore(&file), Err(why.to_owned()));
+    assert_eq!(other.restore(&file), Err(why.into()));
     assert!(next.retain(|_| false));
     assert_eq!(next.checkpoint(), memory("0:memory=512Mi;1:memory=512Mi").checkpoint());
 }
@@ -223,6 +223,6 @@ fn reserved_memory_must_match_the_node_reservations() {
         ("0:memory=1Gi;0:memory=1Gi", "2Gi", "\"memory\" of NUMA node 0 has a duplicate value"),
     ] {
         let refused = new(text, kept).unwrap_err();
-        assert!(refused.starts_with(why), "{text}: {refused}");
+        assert!(refused.message.starts_with(why), "{text}: {refused}");
     }
 }

@@ -138,7 +138,7 @@ fn volume(volume: Value) -> String {
     let mut volume = volume;
     volume["name"] = json!("v");
     let pod = pod(json!({"containers": [], "volumes": [volume]}), "BestEffort");
-    match contents(&pod, &sources(), &downward()) {
+    match contents(&pod, &sources(), &downward()).map_err(|error| error.message) {
         Ok(made) => match &made[0].1 {
             Content::Files(_, files, _) => {
                 let line = |file: &knarr_kubelet_core::volumes::File| {
@@ -196,7 +196,9 @@ fn memory_empty_dir_size_is_the_smallest_applicable_limit() {
         let limits = memory.map(|memory| json!({"memory": memory}));
         let container = json!({"name": "c", "resources": {"limits": limits}});
         let spec = json!({"containers": [container.clone(), container], "volumes": [volume]});
-        match contents(&pod(spec, "Burstable"), &sources(), &downward()) {
+        match contents(&pod(spec, "Burstable"), &sources(), &downward())
+            .map_err(|error| error.message)
+        {
             Ok(made) => format!("{:?}", made[0].1),
             Err(why) => why,
         }
@@ -226,6 +228,7 @@ fn downward_api_volume_projects_container_resources() {
             json!({"name": "c", "resources": {"limits": {"memory": "3Mi", "cpu": "1500m"}}});
         let spec = json!({"containers": [container], "volumes": [volume]});
         match contents(&pod(spec, "BestEffort"), &sources(), &downward())
+            .map_err(|error| error.message)
             .map(|mut made| made.remove(0).1)
         {
             Ok(Content::Files(_, files, _)) => String::from_utf8(files[0].bytes.clone()).unwrap(),
@@ -270,7 +273,7 @@ fn unsynced_optional_config_map_is_not_treated_as_missing() {
     unseen.unknown.insert(Need::ConfigMap("map".to_owned()), why.to_owned());
     let volume = json!({"name": "v", "configMap": {"name": "map", "optional": true}});
     let pod = pod(json!({"containers": [], "volumes": [volume]}), "BestEffort");
-    let refused = contents(&pod, &unseen, &downward()).unwrap_err();
+    let refused = contents(&pod, &unseen, &downward()).map_err(|error| error.message).unwrap_err();
     assert_eq!(refused, format!("MountVolume.SetUp failed for volume \"v\" : {why}"));
 }
 
@@ -280,7 +283,7 @@ fn unsupported_volume_type_or_missing_claim_is_an_error() {
         let mut volume = source;
         volume["name"] = json!("data");
         let pod = pod(json!({"containers": [], "volumes": [volume]}), "BestEffort");
-        contents(&pod, &sources(), &downward()).unwrap_err()
+        contents(&pod, &sources(), &downward()).map_err(|error| error.message).unwrap_err()
     };
     assert_eq!(
         refused(json!({"iscsi": {"targetPortal": "s", "iqn": "i", "lun": 0}})),
@@ -469,7 +472,10 @@ fn unknown_volume_or_escaping_sub_path_is_rejected() {
         let pod = pod(spec, "BestEffort");
         let volumes = [("v".to_owned(), "/v".to_owned())].into();
         let options = RunContainerOptions { volumes, ..RunContainerOptions::default() };
-        assert_eq!(container(&pod, &only(&pod), 0, &options).unwrap_err(), error);
+        assert_eq!(
+            container(&pod, &only(&pod), 0, &options).map_err(|error| error.message).unwrap_err(),
+            error
+        );
     }
 }
 
@@ -483,7 +489,9 @@ fn mounted(volume: Value, mount: Value) -> Result<cri::Mount, String> {
     let volumes = [("v".to_owned(), "/v".to_owned())].into();
     let options =
         RunContainerOptions { volumes, envs: envs.to_vec(), ..RunContainerOptions::default() };
-    container(&pod, &only(&pod), 0, &options).map(|mut made| made.mounts.remove(0))
+    container(&pod, &only(&pod), 0, &options)
+        .map_err(|error| error.message)
+        .map(|mut made| made.mounts.remove(0))
 }
 
 #[test]
@@ -733,7 +741,7 @@ fn probes_and_hooks_resolve_named_ports_and_defaults() {
     let grpc = Check::Grpc { host, port: 9, service };
     assert_eq!(probe(json!({"grpc": {"port": 9, "service": "s"}})), Ok((grpc, 1)));
     let missing = probe(json!({"tcpSocket": {"port": "none"}})).unwrap_err();
-    assert_eq!(missing, "couldn't find port: \"none\"");
+    assert_eq!(missing.message, "couldn't find port: \"none\"");
     let hooked = of(json!({"lifecycle": {"postStart": {"sleep": {"seconds": 3}},
         "preStop": {"httpGet": {"port": "web"}}}}));
     let start = hook(&hooked, "c", Hook::PostStart, &addresses);

@@ -49,7 +49,8 @@ fn unused_volumes_are_not_set_up_even_for_a_file_key_ref() {
     let (sources, downward) = (Sources::default(), DownwardContext::default());
     assert_eq!(contents(&pod, &sources, &downward), Ok(Vec::new()));
     assert!(csi_volumes(&pod, &sources).is_empty());
-    let error = environment(&pod, &containers(&pod).next().unwrap(), &sources, &downward);
+    let error = environment(&pod, &containers(&pod).next().unwrap(), &sources, &downward)
+        .map_err(|error| error.message);
     assert_eq!(error.unwrap_err(), "cannot find the volume \"env\" referenced by FileKeyRef");
 }
 

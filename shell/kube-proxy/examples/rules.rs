@@ -53,9 +53,9 @@ async fn loaded(changes: &[(knarr_api_core::Resource, Change)]) -> (Proxy, Durat
     })
     .expect("netfilter; run as root");
     let began = Instant::now();
-    changes.iter().for_each(|(resource, change)| proxy.take(*resource, change));
+    changes.iter().for_each(|(resource, change)| proxy.apply_change(*resource, change));
     for resource in [Services::SERVICES, Services::SLICES, NodeTable::NODES] {
-        proxy.take(resource, &Change::Synced(1));
+        proxy.apply_change(resource, &Change::Synced(1));
     }
     proxy.commit().await;
     (proxy, began.elapsed())
@@ -128,7 +128,7 @@ async fn main() {
             loads.push(took);
             for change in 0..CHANGES / runs {
                 let began = Instant::now();
-                proxy.take(Services::SLICES, &slice(count / 2, 100 + change % 100));
+                proxy.apply_change(Services::SLICES, &slice(count / 2, 100 + change % 100));
                 proxy.commit().await;
                 changes.push(began.elapsed());
             }

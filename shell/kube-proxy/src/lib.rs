@@ -156,9 +156,9 @@ async fn run_with(
         };
         tokio::select! {
             Some((resource, change)) = items.recv() => {
-                proxy.take(resource, &change);
+                proxy.apply_change(resource, &change);
                 while let Ok((resource, change)) = items.try_recv() {
-                    proxy.take(resource, &change);
+                    proxy.apply_change(resource, &change);
                 }
                 proxy.commit().await;
             }

@@ -122,7 +122,7 @@ impl Proxy {
     }
 
     /// Applies a watch event to the cached state.
-    pub fn take(&mut self, resource: Resource, change: &Change) {
+    pub fn apply_change(&mut self, resource: Resource, change: &Change) {
         let taken = match resource {
             NodeTable::NODES => self.nodes.apply(change).map(|any| self.nodes_changed |= any),
             _ => {

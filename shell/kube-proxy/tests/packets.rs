@@ -65,14 +65,14 @@ impl Fixture {
                 {"type":"Hostname","address":"n1"}]}}"#,
         );
         for resource in [Services::SERVICES, Services::SLICES, NodeTable::NODES] {
-            fixture.proxy.take(resource, &Change::Synced(1));
+            fixture.proxy.apply_change(resource, &Change::Synced(1));
         }
         fixture.commit();
         fixture
     }
 
     fn put(&mut self, resource: Resource, text: &str) {
-        self.proxy.take(resource, &Change::Put(Bytes::copy_from_slice(text.as_bytes()), 1));
+        self.proxy.apply_change(resource, &Change::Put(Bytes::copy_from_slice(text.as_bytes()), 1));
     }
 
     fn commit(&mut self) {
@@ -347,15 +347,15 @@ fn health_check_node_port_counts_local_endpoints_per_ip_family() {
         Change::Put(text.into(), 1)
     };
     let checks = async move {
-        proxy.take(Services::SERVICES, &service("web", 31000));
+        proxy.apply_change(Services::SERVICES, &service("web", 31000));
         proxy.commit().await;
         assert_eq!(health("192.0.2.1").await.as_deref(), Some("200 2"));
         assert_eq!(health("::1").await.as_deref(), Some("200 1"));
-        proxy.take(Services::SERVICES, &service("web", 0));
-        proxy.take(Services::SERVICES, &service("next", 31000));
+        proxy.apply_change(Services::SERVICES, &service("web", 0));
+        proxy.apply_change(Services::SERVICES, &service("next", 31000));
         proxy.commit().await;
         assert_eq!(health("192.0.2.1").await.as_deref(), Some("503 0"), "another has the port");
-        proxy.take(Services::SERVICES, &service("next", 0));
+        proxy.apply_change(Services::SERVICES, &service("next", 0));
         proxy.commit().await;
         assert_eq!(health("192.0.2.1").await, None);
     };

@@ -11,6 +11,7 @@ use std::time::Duration;
 use knarr_client::{Backoff, Client, ClientError};
 use knarr_cri::{CgroupManager, CriError, ImageService, RuntimeService};
 use knarr_informer::{Informers, Scope};
+use knarr_kubelet_core::ConfigError;
 use knarr_kubelet_core::PodEndpoints;
 use knarr_kubelet_core::cloud_provider::CloudConfig;
 use knarr_kubelet_core::config::Paths;
@@ -189,11 +190,11 @@ pub enum AgentError {
     /// The container runtime does not answer.
     Runtime(CriError),
     /// The reservations exceed the node's capacity.
-    Allocatable(String),
+    Allocatable(ConfigError),
     /// The limits of a reserved cgroup cannot be enforced.
     Reserved(String, std::io::Error),
     /// The node's CPUs or memory cannot be allocated as configured.
-    Containers(String),
+    Containers(ConfigError),
     /// The Node is bound to another machine.
     Api(ClientError),
     /// The node's own server cannot listen.
@@ -213,7 +214,7 @@ impl fmt::Display for AgentError {
             Self::Reserved(group, error) => {
                 write!(f, "failed to set the limits of cgroup {group}: {error}")
             }
-            Self::Containers(why) => f.write_str(why),
+            Self::Containers(why) => f.write_str(&why.message),
             Self::Api(error) => write!(f, "failed to register the node: {error}"),
             Self::Listen(port, error) if error.kind() == std::io::ErrorKind::AddrInUse => write!(
                 f,

@@ -12,6 +12,7 @@ use knarr_cri::CriError;
 use knarr_kubelet_core::FailureReason::{
     CreateContainerError, FailedKillPod, PostStartHookError, RunContainerError,
 };
+use knarr_kubelet_core::SpecError;
 use knarr_kubelet_core::handlers::{self, Check, Hook};
 use knarr_kubelet_core::termination::{self, MAX_MESSAGE};
 use knarr_kubelet_core::{OrFail, PodEvent, StepError};
@@ -120,8 +121,8 @@ impl ContainerLifecycle {
         Err(PostStartHookError.because(why))
     }
 
-    async fn run_hook(&self, hook: Result<Check, String>, id: &str) -> Result<(), String> {
-        prober::hook(&self.node, id, &hook?).await
+    async fn run_hook(&self, hook: Result<Check, SpecError>, id: &str) -> Result<(), String> {
+        prober::hook(&self.node, id, &hook.map_err(|error| error.message)?).await
     }
 
     /// Stops a container within the grace period: the `preStop` hook, then the signal once the

@@ -9,6 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
+use knarr_kubelet_core::ConfigError;
 use knarr_kubelet_core::Rejection;
 use knarr_kubelet_core::cpu_manager::{CpuCheckpoint, CpuManager};
 use knarr_kubelet_core::eviction::Threshold;
@@ -67,13 +68,13 @@ fn write(file: &Path, checkpoint: &impl Serialize) -> io::Result<()> {
 fn restore<C: DeserializeOwned>(
     name: &str,
     file: &Path,
-    take: impl FnOnce(&C) -> Result<(), String>,
-) -> Result<(), String> {
+    take: impl FnOnce(&C) -> Result<(), ConfigError>,
+) -> Result<(), ConfigError> {
     let failed = |why: &dyn std::fmt::Display| {
-        format!(
+        ConfigError::from(format!(
             "could not restore state from checkpoint: {why}, please drain this node and delete the \
              {name} checkpoint file {file:?} before restarting"
-        )
+        ))
     };
     let bytes = match fs::read(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -95,7 +96,7 @@ fn checkpointed<M, C: Serialize>(
     manager: M,
     file: PathBuf,
     checkpoint: fn(&M) -> C,
-) -> Result<Checkpointed<M>, String> {
+) -> Result<Checkpointed<M>, ConfigError> {
     write(&file, &checkpoint(&manager)).map_err(|error| format!("{}: {error}", file.display()))?;
     Ok(Checkpointed { manager: Mutex::new(manager), file: AsyncMutex::new(file) })
 }
@@ -116,10 +117,10 @@ impl ContainerManager {
     ///
     /// # Errors
     /// The machine or a checkpoint contradicts the configuration.
-    pub(crate) fn open(config: &NodeConfig, capacity: &ResourceList) -> Result<Self, String> {
+    pub(crate) fn open(config: &NodeConfig, capacity: &ResourceList) -> Result<Self, ConfigError> {
         let nodes = machine::numa_nodes(Path::new("/sys/devices/system/node"));
         let nodes = nodes.map_err(|error| format!("failed to read the NUMA topology: {error}"))?;
-        let named = |name: &'static str| move |why: String| format!("the {name}: {why}");
+        let named = |name: &'static str| move |why: ConfigError| format!("the {name}: {why}");
         let topology = TopologyManager::new(&config.topology_manager, &nodes);
         Ok(Self {
             topology: topology.map_err(named("topology manager"))?,
@@ -132,7 +133,7 @@ impl ContainerManager {
     }
 }
 
-fn open_cpus(config: &NodeConfig) -> Result<Checkpointed<CpuManager>, String> {
+fn open_cpus(config: &NodeConfig) -> Result<Checkpointed<CpuManager>, ConfigError> {
     let topology = machine::cpu_topology(Path::new("/sys/devices/system/cpu"));
     let topology = topology.map_err(|error| format!("the machine's CPUs: {error}"))?;
     let mut manager = CpuManager::new(&config.cpu_manager, topology, &config.reservations)?;
@@ -148,7 +149,7 @@ fn open_memory(
     nodes: &[NumaNode],
     capacity: &ResourceList,
     thresholds: &[Threshold],
-) -> Result<Checkpointed<MemoryManager>, String> {
+) -> Result<Checkpointed<MemoryManager>, ConfigError> {
     let kept = config.reservations.non_allocatable("memory", &capacity["memory"], thresholds);
     let mut manager = MemoryManager::new(&config.memory_manager, nodes, &kept)?;
     let file = config.pods_dir.join("memory_manager_state");

@@ -114,7 +114,7 @@ async fn delete_unused(node: &Node, ended: &[LocalPod]) {
         }
     }
     if let Err(error) = image_gc::delete_unused(node).await {
-        warn!(error, "failed to remove unused images");
+        warn!(error = error.to_string(), "failed to remove unused images");
     }
 }
 

@@ -10,6 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Once;
 
+use knarr_kubelet_core::FailureReason::{CreateContainerConfigError, FailedMount};
+use knarr_kubelet_core::OrFail;
+use knarr_kubelet_core::StepError;
 use knarr_kubelet_core::allocation::Allocation;
 use knarr_kubelet_core::config::Paths;
 use knarr_kubelet_core::mounts::{SubPathStep, sub_path_failed};
@@ -51,7 +54,7 @@ pub(crate) fn prepare_pod(
     let folders =
         dir(Path::new(&paths.pod), 0o750).and_then(|()| dir(Path::new(&paths.logs), 0o755));
     folders.map_err(|error| vec![error.to_string()])?;
-    let dirs = volume_dirs::resolve(paths, directories).map_err(|why| vec![why])?;
+    let dirs = volume_dirs::resolve(paths, directories).map_err(|why| vec![why.to_string()])?;
     let (mut made, mut errors) = (BTreeMap::new(), Vec::new());
     for (name, content) in contents {
         match volume(dirs.get(name).map(PathBuf::as_path), content, group) {
@@ -71,13 +74,17 @@ pub(crate) fn rewrite(
     directories: Directories,
     contents: &[(String, Content)],
     group: Option<u32>,
-) -> Result<Vec<String>, String> {
-    let (dirs, mut changed) = (volume_dirs::resolve(paths, directories)?, Vec::new());
+) -> Result<Vec<String>, StepError> {
+    let (dirs, mut changed) =
+        (volume_dirs::resolve(paths, directories).or_fail(FailedMount)?, Vec::new());
     for (name, content) in contents {
         let Content::Files(_, files, _) = content else { continue };
-        let own = dirs.get(name).ok_or_else(|| failed(name)(NO_PLUGIN.to_owned()))?;
+        let own = dirs
+            .get(name)
+            .ok_or_else(|| failed(name)(NO_PLUGIN.to_owned()))
+            .or_fail(FailedMount)?;
         let written = atomic::replace(own, files, group, crate::now());
-        if written.map_err(|error| failed(name)(error.to_string()))? {
+        if written.map_err(|error| failed(name)(error.to_string())).or_fail(FailedMount)? {
             changed.push(name.clone());
         }
     }
@@ -270,7 +277,7 @@ fn host_path(path: &Path, kind: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// One cannot be created or opened. The message reveals nothing about the node.
-pub(crate) fn prepare_sub_paths(container: &Container, mounts: &[Mount]) -> Result<(), String> {
+pub(crate) fn prepare_sub_paths(container: &Container, mounts: &[Mount]) -> Result<(), StepError> {
     let of_volumes = mounts.iter().filter(|mount| mount.image.is_none());
     for mount in of_volumes.filter(|mount| !mount.sub_path.is_empty()) {
         let (volume, sub_path) = (Path::new(&mount.host_path), &mount.sub_path);
@@ -287,7 +294,7 @@ pub(crate) fn prepare_sub_paths(container: &Container, mounts: &[Mount]) -> Resu
                 %error,
                 "failed to prepare a volume subPath"
             );
-            sub_path_failed(container, mount, step)
+            CreateContainerConfigError.because(sub_path_failed(container, mount, step))
         })?;
     }
     Ok(())

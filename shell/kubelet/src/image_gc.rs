@@ -30,17 +30,16 @@ pub(crate) async fn collect(node: Arc<Node>) {
 }
 
 /// Removes all unused images.
-pub(crate) async fn delete_unused(node: &Node) -> Result<(), String> {
+pub(crate) async fn delete_unused(node: &Node) -> Result<(), CriError> {
     let mut history = node.image_history.lock().await;
-    let images = images(node).await.map_err(|error| error.to_string())?;
+    let images = images(node).await?;
     history.note(&images, now());
     remove(node, &history.unused(&images, node.config.images.gc, now()), "space").await
 }
 
-async fn remove(node: &Node, ids: &[String], reason: &str) -> Result<(), String> {
+async fn remove(node: &Node, ids: &[String], reason: &str) -> Result<(), CriError> {
     for id in ids {
-        let removed = node.images.remove_image(&ImageSpec::from(id.as_str())).await;
-        removed.map_err(|error| error.to_string())?;
+        node.images.remove_image(&ImageSpec::from(id.as_str())).await?;
         info!(id, reason, "removed an unused image");
     }
     Ok(())
@@ -56,14 +55,16 @@ async fn collect_garbage(node: &Node) -> Result<(), String> {
     // A failed removal does not stop the collection.
     let mut by_age = Ok(());
     for id in &expired {
-        by_age = by_age.and(remove(node, std::slice::from_ref(id), "age").await);
+        by_age = by_age.and(
+            remove(node, std::slice::from_ref(id), "age").await.map_err(|error| error.to_string()),
+        );
     }
     images.retain(|image| !expired.contains(&image.id));
     // An image that is pulled again starts with a new age.
     history.note(&images, now());
     let disk = disk(node).await?;
     let removal = history.decide(&images, disk, node.config.images.gc, now());
-    remove(node, &removal.images, "space").await?;
+    remove(node, &removal.images, "space").await.map_err(|error| error.to_string())?;
     match removal.shortage {
         Some(why) => {
             node_status::node_event(node, true, "FreeDiskSpaceFailed", &why);

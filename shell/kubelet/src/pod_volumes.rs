@@ -225,12 +225,12 @@ impl PodVolumes {
     /// The message of a FailedMount Event for each volume that failed.
     async fn set_up(&mut self, node: &Arc<Node>, pod: &Pod) -> Result<bool, Vec<String>> {
         self.gather(node, pod).await;
-        check_modes(pod, &self.sources).map_err(|why| vec![why])?;
+        check_modes(pod, &self.sources).map_err(|why| vec![why.message])?;
         let mut errors = Vec::new();
         let downward = downward_context(node, Vec::new());
         let each = each_content(pod, &self.sources, &downward).into_iter();
         let mut contents: Vec<_> =
-            each.filter_map(|it| it.map_err(|why| errors.push(why)).ok()).collect();
+            each.filter_map(|it| it.map_err(|why| errors.push(why.message)).ok()).collect();
         let (paths, group) = (node.paths(pod), fs_group(pod));
         let (own, mut single) = (node.clone(), single_pod_volumes(pod, &self.sources));
         let mut devices = local_devices(pod, &self.sources);
@@ -245,7 +245,7 @@ impl PodVolumes {
         let made = blocking(move || {
             own.single_pod_volumes
                 .acquire(Path::new(&paths.pod), &single)
-                .map_err(|why| vec![why])?;
+                .map_err(|why| vec![why.message])?;
             let made = files::prepare_pod(&paths, dirs, &contents, group)?;
             let linked = volume_dirs::link_local_devices(Path::new(&paths.pod), &devices);
             linked.map(|()| made).map_err(|error| vec![format!("failed to link a device: {error}")])
@@ -283,7 +283,7 @@ impl PodVolumes {
         let downward = downward_context(node, Vec::new());
         let each = each_content(pod, &self.sources, &downward).into_iter();
         let mut contents: Vec<_> =
-            each.filter_map(|it| it.map_err(|why| errors.push(why)).ok()).collect();
+            each.filter_map(|it| it.map_err(|why| errors.push(why.message)).ok()).collect();
         // A volume that is not set up yet has no tmpfs to write to.
         contents.retain(|(name, _)| self.paths.contains_key(name));
         let (paths, group) = (node.paths(pod), fs_group(pod));
@@ -292,7 +292,7 @@ impl PodVolumes {
         match written {
             Ok(changed) if changed.is_empty() => {}
             Ok(changed) => info!(pod = %crate::key(pod), ?changed, "updated volume contents"),
-            Err(error) => errors.push(error),
+            Err(error) => errors.push(error.message),
         }
         for why in errors.iter().filter(|why| !self.last_errors.contains(why)) {
             node_status::event(node, pod, true, "FailedMount", why);

@@ -383,7 +383,10 @@ impl PodWorkers {
                     self.update(pod, rejection);
                     self.node.pods_changed.notify_one();
                 }
-                Err(why) => warn!(pod = %mirror["metadata"]["name"], why, "invalid static Pod"),
+                Err(why) => {
+                    let why = why.message;
+                    warn!(pod = %mirror["metadata"]["name"], why, "invalid static Pod");
+                }
             }
         }
     }

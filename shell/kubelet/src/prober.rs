@@ -192,7 +192,10 @@ async fn send(get: &HttpGet) -> Result<Response<Incoming>, String> {
     let socket = connect(&get.host, get.port).await?;
     match get.scheme {
         Scheme::Http => send_on(socket, request).await,
-        Scheme::Https => send_on(probe_tls::connect(&get.host, socket).await?, request).await,
+        Scheme::Https => {
+            let socket = probe_tls::connect(&get.host, socket).await;
+            send_on(socket.map_err(|error| error.to_string())?, request).await
+        }
     }
 }
 

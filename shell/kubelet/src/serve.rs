@@ -293,7 +293,9 @@ async fn container_logs(
         Err(error) => return answer(404, format!("pod {:?} not found: {error}", pod.name)),
     };
     let found = found.map_err(|error| error.to_string());
-    let (full_id, pod) = match found.and_then(|pod| Ok((log_of(&pod, container, run)?, pod))) {
+    let (full_id, pod) = match found
+        .and_then(|pod| Ok((log_of(&pod, container, run).map_err(|error| error.message)?, pod)))
+    {
         Ok(found) => found,
         Err(why) => return answer(400, why),
     };

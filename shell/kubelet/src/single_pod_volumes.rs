@@ -11,6 +11,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use knarr_kubelet_core::FailureReason::FailedMount;
+use knarr_kubelet_core::OrFail;
+use knarr_kubelet_core::StepError;
 use knarr_mount::remove_dir_all;
 use knarr_sync::lock;
 
@@ -37,14 +40,18 @@ impl SinglePodVolumes {
     ///
     /// # Errors
     /// Another Pod holds one of them; the message is upstream's.
-    pub(crate) fn acquire(&self, pod_dir: &Path, volumes: &BTreeSet<String>) -> Result<(), String> {
+    pub(crate) fn acquire(
+        &self,
+        pod_dir: &Path,
+        volumes: &BTreeSet<String>,
+    ) -> Result<(), StepError> {
         if volumes.is_empty() {
             return Ok(());
         }
-        files::dir(pod_dir, 0o750).map_err(|error| error.to_string())?;
+        files::dir(pod_dir, 0o750).or_fail(FailedMount)?;
         let _acquiring = lock(&self.acquiring);
         let failed = |name: &str, why: &dyn std::fmt::Display| {
-            format!("MountVolume.SetUp failed for volume {name:?} : {why}")
+            FailedMount.because(format!("MountVolume.SetUp failed for volume {name:?} : {why}"))
         };
         for name in volumes {
             if self.is_used_elsewhere(pod_dir, name).map_err(|error| failed(name, &error))? {
@@ -90,7 +97,7 @@ mod tests {
         let why = volumes.acquire(&pod("b"), &names(&["another", "one"])).expect_err("a has one");
         let expected = "MountVolume.SetUp failed for volume \"one\" : volume uses the \
                         ReadWriteOncePod access mode and is already in use by another pod";
-        assert_eq!(why, expected);
+        assert_eq!(why.message, expected);
         // A restarted agent still knows the holder, and a waiting Pod holds none of its volumes.
         let volumes = SinglePodVolumes::new(dir.path());
         volumes.acquire(&pod("b"), &names(&["one"])).expect_err("a has it still");

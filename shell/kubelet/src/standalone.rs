@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use knarr_kubelet_core::SpecError;
 use knarr_kubelet_core::static_pods::{qos_class, static_pod};
 use knarr_schema_core::Schema;
 use knarr_typed_core::{Pod, Typed};
@@ -47,12 +48,14 @@ pub(crate) async fn register(node: Arc<Node>) {
 }
 
 /// Builds the static Pod from a mirror Pod that no API server has defaulted.
-pub(crate) fn local_pod(mirror: &Value) -> Result<Pod, String> {
+pub(crate) fn local_pod(mirror: &Value) -> Result<Pod, SpecError> {
     let schema = Schema::builtin();
     let id = schema.kind_type("", "v1", "Pod").expect("Pod is built in");
     let mut tree = schema.decode_value(id, mirror).map_err(|error| error.to_string())?.tree;
     schema.default(id, &mut tree);
     // A start time skips admission against the Node, which may not exist yet.
     tree["status"] = json!({"qosClass": qos_class(&tree["spec"]), "startTime": stamp(now())});
-    Pod::decode(tree.to_string().as_bytes()).map(static_pod).map_err(|error| error.to_string())
+    Pod::decode(tree.to_string().as_bytes())
+        .map(static_pod)
+        .map_err(|error| error.to_string().into())
 }

@@ -162,7 +162,7 @@ fn changed_at(path: &str) -> io::Result<i64> {
 }
 
 fn mirror(path: &str, pod: &Value, owner: Owner<'_>) -> Result<(String, Value), String> {
-    static_pods::mirror_pod(pod.clone(), path, owner, now())
+    static_pods::mirror_pod(pod.clone(), path, owner, now()).map_err(|error| error.message)
 }
 
 /// A directory's manifests, by path. A manifest that cannot be read keeps its last valid Pod,

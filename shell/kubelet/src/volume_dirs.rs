@@ -29,12 +29,13 @@ const SUBPATHS: &str = "volume-subpaths";
 pub(crate) fn resolve(
     paths: &Paths,
     directories: Directories,
-) -> Result<BTreeMap<String, PathBuf>, String> {
+) -> io::Result<BTreeMap<String, PathBuf>> {
     let pod = Path::new(&paths.pod);
     let volumes = pod.join(VOLUMES);
     let existing = entry_names(&volumes).or_else(|error| files::absent(error).map(|()| Vec::new()));
-    let existing =
-        existing.map_err(|error| format!("failed to list {}: {error}", volumes.display()))?;
+    let existing = existing.map_err(|error| {
+        io::Error::new(error.kind(), format!("failed to list {}: {error}", volumes.display()))
+    })?;
     let all = with_existing(directories, &existing).into_iter();
     Ok(all.map(|(name, directory)| (name, pod.join(directory))).collect())
 }

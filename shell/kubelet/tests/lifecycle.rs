@@ -19,6 +19,7 @@ use knarr_network_policy::{NewPod, SandboxEvent};
 use knarr_pki::{Authority, Usage};
 use knarr_store::sim::{SimClock, SimDisk};
 use knarr_store::{Store, StoreConfig};
+use knarr_test_runner::eventually;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 
@@ -618,13 +619,11 @@ async fn qos_cgroup_shares_follow_allocatable_and_pod_requests() {
         let groups = &fixture.runtime.state().groups;
         groups.get(&format!("/knarr-test/kubepods{group}")).map(|limits| limits.cpu_shares)
     };
-    let shared = async {
-        // The two QoS cgroups are updated one after the other.
-        while (shares("/burstable"), shares("/besteffort")) != (Some(102), Some(2)) {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, shared).await.unwrap();
+    // The two QoS cgroups are updated one after the other.
+    eventually!(
+        "the QoS cgroups have their shares",
+        (shares("/burstable"), shares("/besteffort")) == (Some(102), Some(2))
+    );
     let (cpus, memory) =
         (fixture.cpus().await, |status: &Value| status["capacity"]["memory"].clone());
     assert_eq!(shares(""), Some(cpus * 1024));

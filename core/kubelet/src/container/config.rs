@@ -17,6 +17,7 @@ use knarr_typed_core::{Container, Pod, PodSpec};
 use crate::container::mounts::{RecursiveReadOnly, devices, mounts};
 use crate::container::swap::SWAP_MAX;
 use crate::container::{apparmor, container_hash, oom};
+use crate::error::SpecError;
 use crate::pod::expansion::{Budget, Variables};
 use crate::pod::resources::{amount, cgroup_limits};
 use crate::pod::{huge_pages, qos_class, resources};
@@ -181,12 +182,12 @@ pub fn sandbox(pod: &Pod, paths: &Paths, attempt: u32) -> cri::PodSandboxConfig 
 ///
 /// # Errors
 /// If the Pod needs such a feature; the message is user-facing.
-pub fn check_runtime(pod: &Pod, runtime: &str) -> Result<(), String> {
+pub fn check_runtime(pod: &Pod, runtime: &str) -> Result<(), SpecError> {
     let annotations = pod.metadata.annotations.as_ref();
     let has = |name: &&str| annotations.is_some_and(|own| own.contains_key(*name));
     match TIME_OFFSETS.into_iter().find(has) {
         Some(name) if runtime != EMBEDDED_RUNTIME => {
-            Err(format!("annotation {name}: {runtime} does not give Pods a time namespace"))
+            Err(format!("annotation {name}: {runtime} does not give Pods a time namespace").into())
         }
         _ => Ok(()),
     }
@@ -267,9 +268,6 @@ pub struct Seccomp {
     pub default: cri::SecurityProfile,
 }
 
-/// Why a container cannot be configured: `CreateContainerConfigError`.
-pub type ConfigError = String;
-
 /// A container of a Pod.
 ///
 /// # Errors
@@ -279,7 +277,7 @@ pub fn container(
     container: &Container,
     attempt: u32,
     options: &RunContainerOptions,
-) -> Result<cri::ContainerConfig, ConfigError> {
+) -> Result<cri::ContainerConfig, SpecError> {
     let spec = spec(pod);
     check_non_root(pod, &spec, container, &options.image)?;
     let mut security_context = security(&spec, container, options);
@@ -344,7 +342,7 @@ fn check_non_root(
     spec: &PodSpec,
     container: &Container,
     image: &cri::Image,
-) -> Result<(), ConfigError> {
+) -> Result<(), SpecError> {
     let (own, whole) = (container.security_context.as_ref(), spec.security_context.as_ref());
     let wanted = own.and_then(|own| own.run_as_non_root);
     if !wanted.or(whole.and_then(|whole| whole.run_as_non_root)).unwrap_or(false) {
@@ -370,7 +368,7 @@ fn check_non_root(
     let (name, namespace) = (word(&pod.metadata.name), word(&pod.metadata.namespace));
     let uid = word(&pod.metadata.uid);
     let whose = format!("{name}_{namespace}({uid})");
-    Err(format!("{why} (pod: {whose:?}, container: {})", container.name))
+    Err(format!("{why} (pod: {whose:?}, container: {})", container.name).into())
 }
 
 /// A container's cgroup limits. Missing ones are the Pod-level limits (upstream's

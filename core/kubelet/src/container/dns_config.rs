@@ -11,6 +11,7 @@ use knarr_oci_core::cri::DnsConfig;
 use knarr_typed_core::Pod;
 
 use crate::container::config::{host_network, hostname};
+use crate::error::SpecError;
 use crate::pod::PodEvent;
 
 /// The resolver's limit on name servers (MAXNS).
@@ -231,7 +232,7 @@ fn entry(out: &mut String, address: &str, names: &[String]) {
 ///
 /// # Errors
 /// When it is longer than the kernel takes; upstream's text.
-pub fn kernel_hostname(pod: &Pod, cluster: &ClusterDns) -> Result<String, String> {
+pub fn kernel_hostname(pod: &Pod, cluster: &ClusterDns) -> Result<String, SpecError> {
     const MAX: usize = 64;
     let wanted = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn).unwrap_or(false);
     let names = own_names(pod, cluster);
@@ -242,7 +243,8 @@ pub fn kernel_hostname(pod: &Pod, cluster: &ClusterDns) -> Result<String, String
             "failed to construct FQDN from pod hostname and cluster domain, FQDN {name} is too \
              long ({MAX} characters is the max, {} characters requested)",
             name.len()
-        ));
+        )
+        .into());
     }
     Ok(name)
 }
@@ -362,7 +364,10 @@ mod tests {
         assert_eq!(kernel_hostname(&other, &cluster()), Ok("other.example".to_owned()));
         assert_eq!(named(false, &"h".repeat(60)), Ok("h".repeat(60)));
         let long = named(true, &"h".repeat(60)).expect_err("too long");
-        assert!(long.ends_with("(64 characters is the max, 82 characters requested)"), "{long}");
+        assert!(
+            long.message.ends_with("(64 characters is the max, 82 characters requested)"),
+            "{long}"
+        );
     }
 
     #[test]

@@ -14,6 +14,7 @@ use knarr_typed_core::k8s_openapi::api::core::v1::{
 use knarr_typed_core::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use knarr_typed_core::{Container, Pod};
 
+use crate::error::SpecError;
 use crate::pod::expansion::Budget;
 
 /// The default `User-Agent` of HTTP and gRPC probes.
@@ -180,7 +181,7 @@ pub(crate) fn of_probe(
     container: &Container,
     probe: &Probe,
     address: &str,
-) -> Result<Check, String> {
+) -> Result<Check, SpecError> {
     let target = Target { container, address, purpose: Purpose::Probe };
     if let Some(exec) = &probe.exec {
         let variables = container.env.iter().flatten();
@@ -189,18 +190,21 @@ pub(crate) fn of_probe(
         let mut budget = Budget::of(pod);
         let expand = |word: &String| budget.expand(word, |name| *variables.get(name)?);
         let command: Result<_, _> = exec.command.iter().flatten().map(expand).collect();
-        return command.map(Check::Exec).map_err(|why| format!("failed to expand command: {why}"));
+        let command = command.map_err(|why| format!("failed to expand command: {why}"))?;
+        return Ok(Check::Exec(command));
     }
     if let Some(get) = &probe.http_get {
-        return target.http(get);
+        return Ok(target.http(get)?);
     }
     if let Some(socket) = &probe.tcp_socket {
-        return target.tcp(socket);
+        return Ok(target.tcp(socket)?);
     }
     let Some(grpc) = &probe.grpc else {
         let name = |word: &Option<String>| word.clone().unwrap_or_default();
         let (pod, namespace) = (name(&pod.metadata.name), name(&pod.metadata.namespace));
-        return Err(format!("missing probe handler for {pod}_{namespace}:{}", container.name));
+        return Err(
+            format!("missing probe handler for {pod}_{namespace}:{}", container.name).into()
+        );
     };
     let port = target.port(&IntOrString::Int(grpc.port))?;
     let service = grpc.service.clone().unwrap_or_default();
@@ -240,7 +244,7 @@ pub fn hook(
     container: &str,
     moment: Hook,
     addresses: &[String],
-) -> Option<Result<Check, String>> {
+) -> Option<Result<Check, SpecError>> {
     let container = find(pod, container)?;
     let lifecycle = container.lifecycle.as_ref()?;
     let hook = match moment {
@@ -248,7 +252,7 @@ pub fn hook(
         Hook::PreStop => lifecycle.pre_stop.as_ref()?,
     };
     let address = addresses.first().map(String::as_str).unwrap_or_default();
-    Some(of_hook(container, hook, address))
+    Some(of_hook(container, hook, address).map_err(SpecError::from))
 }
 
 pub(crate) fn find<'a>(pod: &'a Pod, name: &str) -> Option<&'a Container> {

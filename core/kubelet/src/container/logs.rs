@@ -9,6 +9,7 @@ use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::{ContainerState, ContainerStateTerminated};
 
 use crate::container::config::{CONTAINER_NAME_LABEL, POD_NAME_LABEL, POD_NAMESPACE_LABEL};
+use crate::error::SpecError;
 
 /// The name of a container's link in `/var/log/containers`, cut to the length of a file name.
 /// `None` if its labels, which any CRI client may set, do not make one.
@@ -33,7 +34,7 @@ pub enum Run {
 ///
 /// # Errors
 /// If there is no such instance, with upstream's message.
-pub fn log_of(pod: &Pod, container: &str, run: Run) -> Result<String, String> {
+pub fn log_of(pod: &Pod, container: &str, run: Run) -> Result<String, SpecError> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let what = format!("{container:?} in pod {name:?}");
     let status = pod.status.as_ref();
@@ -48,11 +49,11 @@ pub fn log_of(pod: &Pod, container: &str, run: Run) -> Result<String, String> {
     let found = found.ok_or_else(|| format!("container {what} is not available"))?;
     let state = found.state.clone().unwrap_or_default();
     let before = found.last_state.as_ref().and_then(|last| last.terminated.as_ref());
-    let terminated = || format!("container {what} is terminated");
+    let terminated = || SpecError::from(format!("container {what} is terminated"));
     match (run, state, before) {
         (Run::Previous, _, before) => before
             .and_then(id_of)
-            .ok_or_else(|| format!("previous terminated container {what} not found")),
+            .ok_or_else(|| format!("previous terminated container {what} not found").into()),
         (_, ContainerState { running: Some(_), .. }, _) => {
             Ok(found.container_id.clone().unwrap_or_default())
         }
@@ -66,9 +67,9 @@ pub fn log_of(pod: &Pod, container: &str, run: Run) -> Result<String, String> {
                 "ImagePullBackOff" => "trying and failing to pull image",
                 reason => reason,
             };
-            Err(format!("container {what} is waiting to start: {why}"))
+            Err(format!("container {what} is waiting to start: {why}").into())
         }
-        _ => Err(format!("container {what} is waiting to start - no logs yet")),
+        _ => Err(format!("container {what} is waiting to start - no logs yet").into()),
     }
 }
 
@@ -102,7 +103,7 @@ mod tests {
         status["restartCount"] = 0.into();
         let pod = json!({"metadata": {"name": "p"}, "status": {"containerStatuses": [status]}});
         let pod = Pod::decode(&serde_json::to_vec(&pod).expect("JSON")).expect("a Pod");
-        log_of(&pod, "main", run).unwrap_or_else(|why| why)
+        log_of(&pod, "main", run).unwrap_or_else(|why| why.message)
     }
 
     #[test]

@@ -11,7 +11,8 @@ use knarr_typed_core::k8s_openapi::api::core::v1::{VolumeDevice, VolumeMount};
 use knarr_typed_core::{Container, Pod};
 use serde_json::{Value, json};
 
-use crate::container::config::{ConfigError, RunContainerOptions};
+use crate::container::config::RunContainerOptions;
+use crate::error::SpecError;
 use crate::pod::expansion::{Budget, Variables};
 use crate::storage::volumes::is_read_only;
 
@@ -68,7 +69,7 @@ pub(crate) fn mounts(
     pod: &Pod,
     container: &Container,
     options: &RunContainerOptions,
-) -> Result<Vec<cri::Mount>, ConfigError> {
+) -> Result<Vec<cri::Mount>, SpecError> {
     let own = container.volume_mounts.as_deref().unwrap_or_default();
     let taken = |inside: &str| own.iter().any(|mount| container_path(mount) == inside);
     let files = options.files.iter().filter(|(inside, _)| !taken(inside));
@@ -95,11 +96,11 @@ pub(crate) fn devices(
     pod: &Pod,
     container: &Container,
     options: &RunContainerOptions,
-) -> Result<Vec<cri::Device>, ConfigError> {
+) -> Result<Vec<cri::Device>, SpecError> {
     let device = |own: &VolumeDevice| {
         let VolumeDevice { device_path, name } = own;
         if !device_path.starts_with('/') {
-            return Err(format!("error DevicePath `{device_path}` must be an absolute path"));
+            return Err(format!("error DevicePath `{device_path}` must be an absolute path").into());
         }
         let host_path = options.volumes.get(name).ok_or_else(|| {
             let container = &container.name;
@@ -120,7 +121,7 @@ fn volume_mount(
     container: &Container,
     mount: &VolumeMount,
     options: &RunContainerOptions,
-) -> Result<cri::Mount, ConfigError> {
+) -> Result<cri::Mount, String> {
     let image = options.image_volumes.get(&mount.name);
     let volume = options.volumes.get(&mount.name);
     if image.is_none() && volume.is_none() {
@@ -164,7 +165,7 @@ fn sub_path(
     mount: &VolumeMount,
     variables: &Variables<'_>,
     budget: &mut Budget,
-) -> Result<String, ConfigError> {
+) -> Result<String, String> {
     let mut path = mount.sub_path.clone().unwrap_or_default();
     if let Some(expr) = mount.sub_path_expr.as_ref().filter(|expr| !expr.is_empty()) {
         path = expanded(expr, variables, budget)?;
@@ -178,11 +179,7 @@ fn sub_path(
     Ok(path)
 }
 
-fn expanded(
-    expr: &str,
-    variables: &Variables<'_>,
-    budget: &mut Budget,
-) -> Result<String, ConfigError> {
+fn expanded(expr: &str, variables: &Variables<'_>, budget: &mut Budget) -> Result<String, String> {
     let mut missing = BTreeSet::new();
     let path = budget.expand(expr, |name| {
         let value = variables.get(name).copied();
@@ -199,10 +196,7 @@ fn expanded(
     Err(format!("missing value for {}", missing.join(", ")))
 }
 
-fn recursive_read_only(
-    mount: &VolumeMount,
-    support: RecursiveReadOnly,
-) -> Result<bool, ConfigError> {
+fn recursive_read_only(mount: &VolumeMount, support: RecursiveReadOnly) -> Result<bool, String> {
     let name = &mount.name;
     let asked = mount.recursive_read_only.as_deref().unwrap_or("Disabled");
     if asked == "Disabled" {

@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use knarr_pod_api_core::sysctl::{self, Namespace};
 use knarr_typed_core::Pod;
 
+use crate::error::ConfigError;
 use crate::pod::Rejection;
 
 /// The sysctls that a node allows, by name or prefix (`net.ipv4.*`).
@@ -47,7 +48,7 @@ impl Allowlist {
     ///
     /// # Errors
     /// If a pattern is invalid or names a sysctl that is not namespaced.
-    pub fn with(unsafe_ones: &[String]) -> Result<Self, String> {
+    pub fn with(unsafe_ones: &[String]) -> Result<Self, ConfigError> {
         let mut list = Self::default();
         for pattern in unsafe_ones {
             list.0.push(allowed(pattern)?);

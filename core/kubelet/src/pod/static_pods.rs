@@ -16,6 +16,8 @@ use knarr_typed_core::{Pod, Typed};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use crate::error::SpecError;
+
 /// The annotation of a mirror Pod: the uid of the file's Pod.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
 const HASH: &str = "kubernetes.io/config.hash";
@@ -55,16 +57,16 @@ pub fn mirror_pod(
     path: &str,
     owner: Owner<'_>,
     now: Timestamp,
-) -> Result<(String, Value), String> {
+) -> Result<(String, Value), SpecError> {
     let name = pod["metadata"]["name"].as_str().unwrap_or_default();
     let is_pod = pod["kind"] == "Pod" && pod["apiVersion"] == "v1" && pod["spec"].is_object();
     if !is_pod || name.is_empty() {
-        return Err("not a v1 Pod with a name and a spec".to_owned());
+        return Err("not a v1 Pod with a name and a spec".into());
     }
     let is_container = |it: &Value| it["name"].is_string() && it["image"].is_string();
     let containers = pod["spec"]["containers"].as_array();
     if !containers.is_some_and(|all| !all.is_empty() && all.iter().all(is_container)) {
-        return Err("spec.containers must list containers with a name and an image".to_owned());
+        return Err("spec.containers must list containers with a name and an image".into());
     }
     let name = format!("{name}-{}", owner.name.to_ascii_lowercase());
     let given = pod["metadata"]["uid"].as_str().map(str::to_owned);

@@ -17,6 +17,7 @@ use knarr_typed_core::{Container, Pod};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::error::DeviceError;
 use crate::pod::Rejection;
 use crate::resource_managers::topology_manager::{
     HintProvider, Hints, NumaNodes, TopologyHint, containers, pod_request, unexpected,
@@ -242,7 +243,11 @@ impl DeviceManager {
     ///
     /// # Errors
     /// If the devices are no longer available, with upstream's message.
-    pub fn pending(&self, pod: &Pod, container: &Container) -> Result<Vec<DeviceRequest>, String> {
+    pub fn pending(
+        &self,
+        pod: &Pod,
+        container: &Container,
+    ) -> Result<Vec<DeviceRequest>, DeviceError> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let own = self.pods.get(uid).and_then(|pod| pod.get(&container.name));
         let pending = own.into_iter().flatten().filter(|(_, own)| own.options.is_none());
@@ -262,7 +267,7 @@ impl DeviceManager {
         container: &Container,
         resource: &str,
         preferred: &BTreeSet<String>,
-    ) -> Result<BTreeSet<String>, String> {
+    ) -> Result<BTreeSet<String>, DeviceError> {
         let pending = self.pending(pod, container)?;
         let request = pending.iter().find(|own| own.resource == resource);
         let request = request.ok_or_else(|| format!("{resource} is no longer requested"))?;
@@ -277,7 +282,7 @@ impl DeviceManager {
         container: &Container,
         resource: &str,
         (count, affinity): (usize, Option<NumaNodes>),
-    ) -> Result<DeviceRequest, String> {
+    ) -> Result<DeviceRequest, DeviceError> {
         let known = self.resources.get(resource);
         let known =
             known.ok_or_else(|| format!("cannot allocate unregistered device {resource}"))?;
@@ -285,7 +290,8 @@ impl DeviceManager {
         if healthy.is_empty() {
             return Err(format!(
                 "no healthy devices present; cannot allocate unhealthy devices {resource}"
-            ));
+            )
+            .into());
         }
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let own = self.allocation(uid, &container.name, resource).map(|own| &own.devices);
@@ -303,7 +309,8 @@ impl DeviceManager {
                 "requested number of devices unavailable for {resource}. Requested: {needed}, \
                  Available: {}",
                 free.len()
-            ));
+            )
+            .into());
         }
         let [near, far, anywhere] = by_affinity(&known.devices, free, affinity);
         let (mut must_include, mut order) = (reusable, near);

@@ -12,6 +12,7 @@ use knarr_api_core::quantity::Quantity;
 use knarr_oci_core::cri::LinuxContainerResources;
 use knarr_typed_core::Pod;
 
+use crate::error::ConfigError;
 use crate::node::eviction::{Signal, Threshold};
 use crate::pod::resources;
 
@@ -64,15 +65,15 @@ pub struct ReservedCgroups<'a> {
 ///
 /// # Errors
 /// If the input is invalid; the message is user-facing.
-pub fn reserved(config: &BTreeMap<String, String>) -> Result<ResourceList, String> {
+pub fn reserved(config: &BTreeMap<String, String>) -> Result<ResourceList, ConfigError> {
     let amount = |(name, text): (&String, &String)| {
         if !RESERVABLE.contains(&name.as_str()) {
             let known = RESERVABLE.join(", ");
-            return Err(format!("cannot reserve {name:?} resource: only {known}"));
+            return Err(format!("cannot reserve {name:?} resource: only {known}").into());
         }
         let amount: Quantity = text.parse().map_err(|why| format!("{name}: {text:?}: {why}"))?;
         match amount.signum() {
-            -1 => Err(format!("{name}: {text:?}: the amount must not be negative")),
+            -1 => Err(format!("{name}: {text:?}: the amount must not be negative").into()),
             _ => Ok((name.clone(), amount)),
         }
     };
@@ -88,7 +89,7 @@ impl Reservations {
         &self,
         keys: &[String],
         cgroups: ReservedCgroups<'_>,
-    ) -> Result<Enforcement, String> {
+    ) -> Result<Enforcement, ConfigError> {
         let mut enforcement = Enforcement { pods: false, ..Enforcement::default() };
         for key in keys {
             let (group, reserved, needed) = match key.trim_end_matches("-compressible") {
@@ -103,11 +104,12 @@ impl Reservations {
                     return Err(format!(
                         "{key:?}: expected pods, system-reserved or kube-reserved (the last two \
                          optionally with -compressible), each at most once, or only none"
-                    ));
+                    )
+                    .into());
                 }
             };
             if group.is_empty() {
-                return Err(format!("{key:?} needs --{needed}"));
+                return Err(format!("{key:?} needs --{needed}").into());
             }
             let mut reserved = reserved.clone();
             if key.ends_with("-compressible") {
@@ -115,7 +117,7 @@ impl Reservations {
             }
             let limits = limits(&reserved);
             if enforcement.groups.insert(group.to_owned(), limits).is_some() {
-                return Err(format!("{key:?}: the cgroup {group} already has limits"));
+                return Err(format!("{key:?}: the cgroup {group} already has limits").into());
             }
         }
         Ok(enforcement)
@@ -154,7 +156,7 @@ impl Reservations {
         &self,
         capacity: &ResourceList,
         thresholds: &[Threshold],
-    ) -> Result<ResourceList, String> {
+    ) -> Result<ResourceList, ConfigError> {
         let rest = |(name, all): (&String, &Quantity)| match self
             .non_allocatable(name, all, thresholds)
         {
@@ -273,7 +275,7 @@ mod tests {
         capacity.extend(list(&[("memory", "3Gi")]));
         let why = reservations.allocatable(&capacity, &thresholds).expect_err("too little");
         assert!(
-            why.starts_with("memory: reservations and eviction thresholds total 3572Mi"),
+            why.message.starts_with("memory: reservations and eviction thresholds total 3572Mi"),
             "{why}"
         );
         for wrong in [("gpu", "1"), ("memory", "-1Gi"), ("memory", "much")] {

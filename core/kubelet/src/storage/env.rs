@@ -11,6 +11,7 @@ use knarr_typed_core::k8s_openapi::api::core::v1::{EnvVarSource, ResourceFieldSe
 use knarr_typed_core::k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use knarr_typed_core::{Container, Pod};
 
+use crate::error::SpecError;
 use crate::pod::expansion::Budget;
 use crate::pod::used_volumes;
 use crate::storage::env_file::{self, EnvFiles};
@@ -45,7 +46,7 @@ pub fn environment(
     container: &Container,
     sources: &Sources,
     downward: &DownwardContext,
-) -> Result<Vec<(String, String)>, String> {
+) -> Result<Vec<(String, String)>, SpecError> {
     let mut budget = Budget::of(pod);
     let mut envs = imported(container, sources, &mut budget)?;
     let mut positions: BTreeMap<String, usize> =
@@ -126,7 +127,7 @@ fn referred(
     source: &EnvVarSource,
     sources: &Sources,
     downward: &DownwardContext,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, SpecError> {
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
     if let Some(field) = &source.field_ref {
         return pod_field(pod, &field.field_path, downward).map(Some);
@@ -134,7 +135,7 @@ fn referred(
     if let Some(key) = &source.file_key_ref {
         let name = &key.volume_name;
         if !used_volumes(pod).any(|volume| volume.name == *name) {
-            return Err(format!("cannot find the volume {name:?} referenced by FileKeyRef"));
+            return Err(format!("cannot find the volume {name:?} referenced by FileKeyRef").into());
         }
         return env_file::value(key, &downward.env_files);
     }
@@ -157,11 +158,11 @@ fn referred(
     match found {
         Some(bytes) => Ok(Some(text(bytes))),
         None if optional.unwrap_or(false) => Ok(None),
-        None if !exists => Err(format!("{what} {name:?} not found")),
+        None if !exists => Err(format!("{what} {name:?} not found").into()),
         None if what == "secret" => {
-            Err(format!("couldn't find key {key} in Secret {namespace}/{name}"))
+            Err(format!("couldn't find key {key} in Secret {namespace}/{name}").into())
         }
-        None => Err(format!("couldn't find key {key} in ConfigMap {namespace}/{name}")),
+        None => Err(format!("couldn't find key {key} in ConfigMap {namespace}/{name}").into()),
     }
 }
 
@@ -169,7 +170,7 @@ fn referred(
 ///
 /// # Errors
 /// When the path is not one of those.
-pub fn pod_field(pod: &Pod, path: &str, downward: &DownwardContext) -> Result<String, String> {
+pub fn pod_field(pod: &Pod, path: &str, downward: &DownwardContext) -> Result<String, SpecError> {
     let metadata = &pod.metadata;
     let spec = pod.spec.as_ref();
     let map = |map: &Option<BTreeMap<String, String>>| {
@@ -198,7 +199,7 @@ pub fn pod_field(pod: &Pod, path: &str, downward: &DownwardContext) -> Result<St
             let found = label
                 .and_then(|rest| keyed(&metadata.labels, rest))
                 .or(annotation.and_then(|rest| keyed(&metadata.annotations, rest)));
-            return found.ok_or_else(|| format!("unsupported fieldPath: {path}"));
+            return found.ok_or_else(|| format!("unsupported fieldPath: {path}").into());
         }
     };
     Ok(found.unwrap_or_default())
@@ -211,14 +212,14 @@ pub(crate) fn resource_field(
     container: &Container,
     field: &ResourceFieldSelector,
     downward: &DownwardContext,
-) -> Result<String, String> {
+) -> Result<String, SpecError> {
     let resource = field.resource.as_str();
     let (list, name) = resource.split_once('.').unwrap_or(("", resource));
     let asked = container.resources.as_ref();
     let list = match list {
         "limits" => asked.and_then(|r| r.limits.as_ref()),
         "requests" => asked.and_then(|r| r.requests.as_ref()),
-        _ => return Err(format!("unsupported container resource : {resource}")),
+        _ => return Err(format!("unsupported container resource : {resource}").into()),
     };
     let milli = name == "cpu";
     let read = |text: &str| {

@@ -8,6 +8,8 @@ use alloc::string::String;
 use knarr_typed_core::Container;
 use knarr_typed_core::k8s_openapi::api::core::v1::FileKeySelector;
 
+use crate::error::SpecError;
+
 /// Env files by volume and path: their content, or the read error.
 pub type EnvFiles = BTreeMap<(String, String), Result<String, String>>;
 
@@ -19,7 +21,7 @@ pub fn files(container: &Container) -> impl Iterator<Item = (String, String)> {
 }
 
 /// The value of a variable; `None` leaves it out.
-pub(crate) fn value(key: &FileKeySelector, files: &EnvFiles) -> Result<Option<String>, String> {
+pub(crate) fn value(key: &FileKeySelector, files: &EnvFiles) -> Result<Option<String>, SpecError> {
     let place = (key.volume_name.clone(), key.path.clone());
     let text = files.get(&place).and_then(|file| file.as_ref().ok());
     let found = text.and_then(|text| parse(text, &key.key).ok());
@@ -27,7 +29,8 @@ pub(crate) fn value(key: &FileKeySelector, files: &EnvFiles) -> Result<Option<St
         value if !value.is_empty() => Ok(Some(value)),
         _ if key.optional.unwrap_or(false) => Ok(None),
         _ => {
-            Err(format!("environment variable key {:?} not found in file {:?}", key.key, key.path))
+            Err(format!("environment variable key {:?} not found in file {:?}", key.key, key.path)
+                .into())
         }
     }
 }

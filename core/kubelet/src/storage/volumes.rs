@@ -17,6 +17,7 @@ use knarr_typed_core::k8s_openapi::api::core::v1::{
 use knarr_typed_core::{Container, Pod};
 use serde_json::{Value, json};
 
+use crate::error::SpecError;
 use crate::pod::used_volumes;
 use crate::pod::{containers, huge_pages, resources, volumes};
 use crate::storage::env::{DownwardContext, Sources, pod_field, resource_field};
@@ -232,7 +233,7 @@ fn is_claimed_read_only(volume: &Volume) -> bool {
 ///
 /// # Errors
 /// A volume is used in the wrong mode; the message is upstream's.
-pub fn check_modes(pod: &Pod, sources: &Sources) -> Result<(), String> {
+pub fn check_modes(pod: &Pod, sources: &Sources) -> Result<(), SpecError> {
     for volume in volumes(pod) {
         let claimed = claim_name(pod, volume).and_then(|claim| sources.volumes.get(&claim));
         let Some(mode) = claimed.map(|own| own["spec"]["volumeMode"].as_str()) else { continue };
@@ -244,7 +245,9 @@ pub fn check_modes(pod: &Pod, sources: &Sources) -> Result<(), String> {
         if containers(pod).any(|container| is_used(&container)) {
             let list = if mode == "Block" { "volumeMounts" } else { "volumeDevices" };
             let name = &volume.name;
-            return Err(format!("volume {name} has volumeMode {mode}, but is specified in {list}"));
+            return Err(
+                format!("volume {name} has volumeMode {mode}, but is specified in {list}").into()
+            );
         }
     }
     Ok(())
@@ -273,7 +276,7 @@ pub fn contents(
     pod: &Pod,
     sources: &Sources,
     downward: &DownwardContext,
-) -> Result<Vec<(String, Content)>, String> {
+) -> Result<Vec<(String, Content)>, SpecError> {
     check_modes(pod, sources)?;
     each_content(pod, sources, downward).into_iter().collect()
 }
@@ -284,7 +287,7 @@ pub fn each_content(
     pod: &Pod,
     sources: &Sources,
     downward: &DownwardContext,
-) -> Vec<Result<(String, Content), String>> {
+) -> Vec<Result<(String, Content), SpecError>> {
     let context = VolumeContext { pod, sources, downward };
     let mut used = 0;
     let content = |volume: &Volume| {
@@ -293,11 +296,12 @@ pub fn each_content(
             return Err(format!(
                 "Unable to attach or mount volumes: unmounted volumes=[{name}], unattached \
                  volumes=[], failed to process volumes=[{name}]: {kind} volumes are not supported"
-            ));
+            )
+            .into());
         }
         let made = context.content(volume, &mut used);
         let failed = |why| format!("MountVolume.SetUp failed for volume {:?} : {why}", volume.name);
-        made.map(|content| (volume.name.clone(), content)).map_err(failed)
+        Ok((volume.name.clone(), made.map_err(failed)?))
     };
     let is_ours =
         |volume: &&Volume| volume.image.is_none() && csi_volume(pod, volume, sources).is_none();
@@ -546,13 +550,15 @@ impl VolumeContext<'_> {
     ) -> Result<(), String> {
         for item in items.unwrap_or_default() {
             let text = match (&item.field_ref, &item.resource_field_ref) {
-                (Some(field), _) => pod_field(self.pod, &field.field_path, self.downward)?,
+                (Some(field), _) => pod_field(self.pod, &field.field_path, self.downward)
+                    .map_err(|error| error.message)?,
                 (None, Some(field)) => {
                     let name = field.container_name.as_deref().unwrap_or_default();
                     let container = containers(self.pod).find(|c| c.name == name);
                     let container =
                         container.ok_or_else(|| format!("container {name} not found"))?;
-                    resource_field(self.pod, &container, field, self.downward)?
+                    resource_field(self.pod, &container, field, self.downward)
+                        .map_err(|error| error.message)?
                 }
                 (None, None) => String::new(),
             };

@@ -10,6 +10,7 @@ use knarr_oci_core::cri::{ContainerState, ContainerStatus, PodSandboxState, PodS
 use knarr_typed_core::k8s_openapi::api::core::v1::ContainerStatus as ApiContainerStatus;
 use knarr_typed_core::{Container, Pod, PodSpec};
 
+use crate::error::SpecError;
 use crate::node::eviction::{self, Cause, Eviction};
 use crate::pod::{Rejection, is_sidecar};
 use crate::sync::probes::{self, ProbeKind, Probes};
@@ -319,7 +320,7 @@ pub fn grace(pod: &Pod) -> u64 {
 ///
 /// # Errors
 /// If the target has never run, with upstream's message.
-pub fn target_id(pod: &Pod, name: &str, observed: &Observed) -> Result<String, String> {
+pub fn target_id(pod: &Pod, name: &str, observed: &Observed) -> Result<String, SpecError> {
     let mut ephemeral = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
     let own = ephemeral.find(|own| own.name == name);
     let target = own.and_then(|own| own.target_container_name.as_deref()).unwrap_or_default();
@@ -330,5 +331,5 @@ pub fn target_id(pod: &Pod, name: &str, observed: &Observed) -> Result<String, S
     let newest = runs.max_by_key(|run| run.metadata.attempt);
     newest
         .map(|run| run.id.clone())
-        .ok_or_else(|| format!("unable to find target container {target}"))
+        .ok_or_else(|| format!("unable to find target container {target}").into())
 }

@@ -16,6 +16,7 @@ use knarr_typed_core::k8s_openapi::api::core::v1::{ContainerStatus as ReportedSt
 use knarr_typed_core::{Container, Pod};
 
 use crate::container::handlers::{self, Check};
+use crate::error::SpecError;
 use crate::pod::{PodEvent, is_sidecar};
 use crate::sync::{Action, Observed};
 
@@ -105,10 +106,10 @@ pub fn check(
     container: &str,
     kind: ProbeKind,
     addresses: &[String],
-) -> Result<(Check, u64), String> {
+) -> Result<(Check, u64), SpecError> {
     let found = handlers::find(pod, container);
     let found = found.and_then(|container| Some((container, of(container, kind)?)));
-    let Some((container, probe)) = found else { return Err("no such probe".to_owned()) };
+    let Some((container, probe)) = found else { return Err("no such probe".into()) };
     let address = addresses.first().map(String::as_str).unwrap_or_default();
     let timeout = seconds(probe.timeout_seconds, 1).as_secs().unsigned_abs();
     Ok((handlers::of_probe(pod, container, probe, address)?, timeout))

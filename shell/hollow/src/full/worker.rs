@@ -278,7 +278,8 @@ impl Worker {
 
     async fn prepare(&mut self, pod: &Pod) -> Result<(), String> {
         self.sources.gather(&self.node, pod).await;
-        contents(pod, &self.sources.current(), &self.downward_context())?;
+        contents(pod, &self.sources.current(), &self.downward_context())
+            .map_err(|error| error.message)?;
         self.runtime.observed.prepared = true;
         self.runtime.observed.failures.remove("");
         Ok(())
@@ -312,14 +313,15 @@ impl Worker {
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let downward = self.downward_context();
         let options = RunContainerOptions {
-            envs: env::environment(pod, container, &self.sources.current(), &downward)?,
+            envs: env::environment(pod, container, &self.sources.current(), &downward)
+                .map_err(|error| error.message)?,
             volumes: volumes.map(|it| (it.name.clone(), format!("/{}", it.name))).collect(),
             image: image(container.image.as_deref().unwrap_or_default()),
             image_volumes: image_volumes(pod).map(|(name, it)| (name.into(), it.into())).collect(),
             node_memory: MEMORY_BYTES,
             ..RunContainerOptions::default()
         };
-        config::container(pod, container, attempt, &options)
+        config::container(pod, container, attempt, &options).map_err(|error| error.message)
     }
 
     fn downward_context(&self) -> DownwardContext {

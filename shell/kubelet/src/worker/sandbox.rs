@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use knarr_kubelet_core::SpecError;
 use knarr_kubelet_core::config;
 use knarr_kubelet_core::{FailureReason, OrFail, StepError, dns_config};
 use knarr_network_policy::{NewPod, SandboxEvent};
@@ -76,7 +77,7 @@ pub(super) fn sandbox_config(
     node: &Node,
     pod: &Pod,
     attempt: u32,
-) -> Result<PodSandboxConfig, String> {
+) -> Result<PodSandboxConfig, SpecError> {
     let mut wanted = config::sandbox(pod, &node.paths(pod), attempt);
     wanted.dns_config = Some(etc_files::sandbox_dns(&node.config, pod));
     wanted.linux.resources = wanted.linux.resources.map(|it| node.config.swap.of_pod(it));

@@ -76,7 +76,7 @@ impl StartContext<'_> {
             node_status::pod_event(node, pod, &warning);
         }
         let mut config = self.container_config(container, attempt, &downward, options)?;
-        files::prepare_sub_paths(container, &config.mounts).or_fail(CreateContainerConfigError)?;
+        files::prepare_sub_paths(container, &config.mounts)?;
         config.annotations.extend(message.iter().flat_map(|m| m.annotations.clone()));
         let status = observed.sandboxes.iter().find(|status| status.id == sandbox);
         let sandbox_config = sandbox_config(node, pod, status.map_or(0, |it| it.metadata.attempt));

@@ -89,7 +89,7 @@ impl ContainerTasks {
                     }
                     outcome
                 }
-                Err(why) => Outcome::Error(why),
+                Err(why) => Outcome::Error(why.message),
             };
             sender.send(TaskResult::Probed(target, outcome, began.elapsed())).await.ok();
         });

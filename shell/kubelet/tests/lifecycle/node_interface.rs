@@ -8,15 +8,6 @@ use tokio::net::TcpStream;
 
 use super::*;
 
-pub(super) async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
-    let waiting = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, waiting).await.unwrap();
-}
-
 #[tokio::test]
 async fn container_log_link_lives_as_long_as_its_container() {
     let mut fixture = Fixture::new().await;
@@ -34,7 +25,7 @@ async fn container_log_link_lives_as_long_as_its_container() {
     symlink(fixture.config.logs_dir.join("gone/0.log"), &dead).unwrap();
     symlink(fixture.dir.path().join("other/0.log"), &foreign).unwrap();
     fixture.replace_agent();
-    eventually(async || link.exists() && !dead.is_symlink()).await;
+    eventually!("only the live log link exists", link.exists() && !dead.is_symlink());
 
     fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
     fixture.wait("p", |pod| pod.is_none()).await;
@@ -119,7 +110,7 @@ async fn missing_container_log_is_not_an_internal_error() {
     assert_eq!(fixture.get(path).await, missing);
     let (key, evicted) = (ObjectKey::new("default", "p"), json!({"status": {"reason": "Evicted"}}));
     fixture.client.patch(PODS, &key, "status", PatchType::Merge, &evicted).await.unwrap();
-    eventually(async || fixture.runtime.state().containers.is_empty()).await;
+    eventually!("the containers are removed", fixture.runtime.state().containers.is_empty());
     let terminated = "container \"c\" in pod \"p\" is terminated".to_owned();
     assert_eq!(fixture.get(path).await, (400, terminated));
 }
@@ -145,11 +136,10 @@ impl Fixture {
         let matches = |event: &Value| {
             event["reason"] == reason && event["message"].as_str().unwrap().contains(text)
         };
-        eventually(async || {
+        eventually!("the Event is recorded", {
             let events = self.client.list(EVENTS, "default", "").await.unwrap();
             events["items"].as_array().unwrap().iter().any(matches)
-        })
-        .await;
+        });
     }
 }
 
@@ -202,12 +192,11 @@ async fn summary_has_the_current_usage_of_a_volume() {
     let volume = format!("pods/{uid}/volumes/kubernetes.io~empty-dir/v");
     for (file, mebibytes) in [("a", 1), ("b", 2)] {
         fs::write(fixture.config.pods_dir.join(&volume).join(file), vec![1; 1 << 20]).unwrap();
-        eventually(async || {
+        eventually!("the volume usage is reported", {
             let summary: Value =
                 serde_json::from_str(&fixture.get("/stats/summary").await.1).unwrap();
             summary["pods"][0]["volume"][0]["usedBytes"].as_u64() >= Some(mebibytes << 20)
-        })
-        .await;
+        });
     }
 }
 
@@ -222,7 +211,7 @@ async fn kubelet_also_listens_on_loopback_if_the_ports_are_free() {
     };
     let fixture = node(2).await;
     let connect = |port| TcpStream::connect(("127.0.0.1", port));
-    eventually(async || connect(fixture.config.healthz_port).await.is_ok()).await;
+    eventually!("the healthz port is open", connect(fixture.config.healthz_port).await.is_ok());
     let healthy = (200, "ok".to_owned());
     assert_eq!(get(connect(fixture.config.healthz_port).await.unwrap(), "/healthz").await, healthy);
     assert_eq!(fixture.get("/healthz/syncloop").await, healthy);
@@ -285,7 +274,10 @@ async fn image_is_removed_after_the_maximum_age_unless_it_is_used_or_pinned() {
     let policy = knarr_kubelet::ImageGcPolicy::new(101, 80, 0);
     fixture.config.images.gc = policy.with_max_age(Duration::from_millis(1)).unwrap();
     fixture.replace_agent();
-    eventually(async || !fixture.runtime.state().images.contains_key("unused")).await;
+    eventually!(
+        "the unused image is removed",
+        !fixture.runtime.state().images.contains_key("unused")
+    );
     assert!(fixture.runtime.state().images.keys().eq(["id-of-registry/i:1", "sandbox"]));
 }
 

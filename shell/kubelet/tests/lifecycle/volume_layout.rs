@@ -4,7 +4,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::node_interface::eventually;
 use super::*;
 
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
@@ -72,7 +71,7 @@ async fn new_pod_has_upstream_layout_and_releases_its_local_volume_when_it_ends(
     }
     assert_eq!(read(pod.join(LOCAL).join("note")), "kept");
     fixture.runtime.exit_unheard("c-0", 0);
-    eventually(async || !pod.join(LOCAL).exists()).await;
+    eventually!("the local volume is removed", !pod.join(LOCAL).exists());
     assert_eq!(read(local.join("note")), "kept");
 }
 
@@ -90,7 +89,7 @@ async fn local_volume_is_bound_again_after_a_reboot_and_survives_orphan_cleanup(
     fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &at_once).await.unwrap();
     fixture.runtime = Arc::default();
     fixture.replace_agent();
-    eventually(async || !pod.exists()).await;
+    eventually!("the Pod's directory is removed", !pod.exists());
     assert_eq!(read(local.join("note")), "kept");
 }
 
@@ -114,11 +113,14 @@ async fn pod_of_state_format_3_keeps_its_layout_and_its_volumes_are_refreshed() 
 
     let (key, two) = (ObjectKey::new("default", "map"), json!({"data": {"key": "two"}}));
     fixture.client.patch(CONFIG_MAPS, &key, "", PatchType::Merge, &two).await.unwrap();
-    eventually(async || read(volumes.join("map/key")) == "two").await;
+    eventually!("the ConfigMap volume is updated", read(volumes.join("map/key")) == "two");
     // A new agent requests a new token.
     let first = read(volumes.join("token/token"));
     fixture.replace_agent();
-    eventually(async || !["", &*first].contains(&&*read(volumes.join("token/token")))).await;
+    eventually!(
+        "the token is renewed",
+        !["", &*first].contains(&&*read(volumes.join("token/token")))
+    );
     assert_eq!(entries(&volumes), ["map", "scratch", "token"]);
 
     fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
@@ -152,12 +154,12 @@ async fn unused_volume_is_set_up_only_when_an_ephemeral_container_mounts_it() {
         .unwrap();
     let is_mounted =
         || fixture.runtime.state().last_mounts.iter().any(|it| it.container_path == "/map");
-    eventually(async || is_mounted()).await;
+    eventually!("the volume is mounted", is_mounted());
     assert_eq!(read(fixture.host_path("/map").join("key")), "one");
 
     // As if an earlier release had set up the other volume.
     fs::create_dir_all(pod.join("volumes/kubernetes.io~secret/unused")).unwrap();
     let at_once = json!({"gracePeriodSeconds": 0});
     fixture.client.delete(PODS, &key, &at_once).await.unwrap();
-    eventually(async || !pod.exists()).await;
+    eventually!("the Pod's directory is removed", !pod.exists());
 }

@@ -12,6 +12,8 @@ use knarr_gostd_core::duration::parse_lenient;
 use knarr_gostd_core::percent;
 use serde::{Deserialize, Deserializer};
 
+use crate::error::ConfigError;
+
 const V1: &str = "kubelet.config.k8s.io/v1";
 const VERSIONS: [&str; 3] = [V1, "kubelet.config.k8s.io/v1beta1", "kubelet.config.k8s.io/v1alpha1"];
 const PROTOCOL_V1: &str = "credentialprovider.kubelet.k8s.io/v1";
@@ -102,13 +104,15 @@ pub(super) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<SignedDurat
 /// If a name is repeated, or there is no plugin.
 pub fn merge(
     files: Vec<(String, Vec<CredentialProvider>)>,
-) -> Result<Vec<CredentialProvider>, String> {
+) -> Result<Vec<CredentialProvider>, ConfigError> {
     let (mut providers, mut names) = (Vec::new(), BTreeSet::new());
     for (file, own) in files {
         for (at, provider) in own.into_iter().enumerate() {
             if !names.insert(provider.name.clone()) {
                 let name = &provider.name;
-                return Err(format!("{file}: providers[{at}].name: Duplicate value: {name:?}"));
+                return Err(
+                    format!("{file}: providers[{at}].name: Duplicate value: {name:?}").into()
+                );
             }
             providers.push(provider);
         }
@@ -123,17 +127,20 @@ pub fn merge(
 ///
 /// # Errors
 /// If the file or a plugin is invalid.
-pub fn read<'de>(tree: impl Deserializer<'de>) -> Result<Vec<CredentialProvider>, String> {
+pub fn read<'de>(tree: impl Deserializer<'de>) -> Result<Vec<CredentialProvider>, ConfigError> {
     let file = File::deserialize(tree).map_err(|error| error.to_string())?;
     if file.kind != "CredentialProviderConfig" || !VERSIONS.contains(&&*file.api_version) {
         let File { kind, api_version, .. } = file;
         return Err(format!(
             "{kind} of {api_version:?} is not a CredentialProviderConfig of {V1:?}"
-        ));
+        )
+        .into());
     }
     for (at, provider) in file.providers.iter().enumerate() {
         if file.api_version != V1 && provider.token_attributes.is_some() {
-            return Err(format!("providers[{at}]: unknown field `tokenAttributes` before {V1}"));
+            return Err(
+                format!("providers[{at}]: unknown field `tokenAttributes` before {V1}").into()
+            );
         }
         provider.check().map_err(|why| format!("providers[{at}].{why}"))?;
     }
@@ -245,9 +252,9 @@ mod tests {
     const ATTRIBUTES: &str = "tokenAttributes: {serviceAccountTokenAudience: registry,
         cacheType: Token, requireServiceAccount: true, KEYS}";
 
-    fn read(files: &[(String, Value)]) -> Result<Vec<CredentialProvider>, String> {
+    fn read(files: &[(String, Value)]) -> Result<Vec<CredentialProvider>, ConfigError> {
         let read = |(name, tree): &(String, Value)| Ok((name.clone(), super::read(tree)?));
-        merge(files.iter().map(read).collect::<Result<_, String>>()?)
+        merge(files.iter().map(read).collect::<Result<_, ConfigError>>()?)
     }
 
     fn file(version: &str, providers: &str) -> (String, Value) {
@@ -321,12 +328,12 @@ mod tests {
             ),
         ] {
             let refused = read(&[file("v1", &providers)]).expect_err(&providers);
-            assert!(refused.contains(why), "{providers}: {refused}");
+            assert!(refused.message.contains(why), "{providers}: {refused}");
         }
         assert!(read(&[file("v1", &token("optionalServiceAccountAnnotationKeys: [A/B]"))]).is_ok());
         let old = read(&[file("v1beta1", &token(""))]).expect_err("v1beta1 has no such field");
-        assert!(old.contains("unknown field `tokenAttributes`"), "{old}");
+        assert!(old.message.contains("unknown field `tokenAttributes`"), "{old}");
         let unknown = read(&[file("v2", &with(""))]).expect_err("there is no v2");
-        assert!(unknown.contains("is not a CredentialProviderConfig"), "{unknown}");
+        assert!(unknown.message.contains("is not a CredentialProviderConfig"), "{unknown}");
     }
 }

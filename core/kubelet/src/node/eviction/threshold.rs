@@ -10,6 +10,7 @@ use jiff::SignedDuration;
 use knarr_api_core::quantity::Quantity;
 
 use super::NodeConditionType;
+use crate::error::ConfigError;
 
 /// An eviction signal, with upstream's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -178,7 +179,7 @@ impl ThresholdConfig {
     ///
     /// # Errors
     /// If the input is invalid; the message is user-facing.
-    pub fn thresholds(&self) -> Result<Vec<Threshold>, String> {
+    pub fn thresholds(&self) -> Result<Vec<Threshold>, ConfigError> {
         let mut all = thresholds(&self.hard)?;
         for signal in self.soft_grace_period.keys().chain(self.minimum_reclaim.keys()) {
             Signal::parse(signal)?;

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Assignments;
 use super::cpu_set::{CpuSet, cpu_list, parse_cpus};
+use crate::error::ConfigError;
 
 /// The file's content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,16 +44,17 @@ impl CpuCheckpoint {
     ///
     /// # Errors
     /// The checkpoint is corrupt or from another policy, with upstream's message.
-    pub(super) fn read(&self, policy: &str) -> Result<(CpuSet, Assignments), String> {
+    pub(super) fn read(&self, policy: &str) -> Result<(CpuSet, Assignments), ConfigError> {
         // Old checkpoints have no checksum.
         if self.checksum != 0 && self.checksum != self.sum() {
-            return Err("checkpoint is corrupted".to_owned());
+            return Err("checkpoint is corrupted".into());
         }
         if self.policy_name != policy {
             return Err(format!(
                 "configured policy {policy:?} differs from state checkpoint policy {:?}",
                 self.policy_name
-            ));
+            )
+            .into());
         }
         let text = &self.default_cpu_set;
         let shared = parse_cpus(text)
@@ -117,7 +119,7 @@ mod tests {
             let read = serde_json::from_str::<CpuCheckpoint>(&text).expect("JSON").read("none");
             match (read, expected) {
                 (Ok((shared, _)), Ok(expected)) => assert_eq!(cpu_list(&shared), expected),
-                (Err(why), Err(expected)) => assert!(why.starts_with(expected), "{why}"),
+                (Err(why), Err(expected)) => assert!(why.message.starts_with(expected), "{why}"),
                 (read, _) => panic!("{text}: {read:?}"),
             }
         }

@@ -5,6 +5,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use crate::error::ConfigError;
+
 /// CPUs by the kernel's numbers.
 pub type CpuSet = BTreeSet<u32>;
 
@@ -15,14 +17,14 @@ const MAX_CPUS: u32 = 1 << 16;
 ///
 /// # Errors
 /// If the input is invalid; the message is user-facing.
-pub fn parse_cpus(text: &str) -> Result<CpuSet, String> {
+pub fn parse_cpus(text: &str) -> Result<CpuSet, ConfigError> {
     let mut cpus = CpuSet::new();
     for range in text.split(',').filter(|_| !text.is_empty()) {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let number = |text: &str| text.parse::<u32>().ok().filter(|cpu| *cpu < MAX_CPUS);
         match number(first).zip(number(last)) {
             Some((first, last)) if first <= last => cpus.extend(first..=last),
-            _ => return Err(format!("{range:?} is not a CPU number or range")),
+            _ => return Err(format!("{range:?} is not a CPU number or range").into()),
         }
     }
     Ok(cpus)

@@ -21,6 +21,7 @@ use knarr_api_core::quantity::Quantity;
 use knarr_oci_core::cri::LinuxContainerResources;
 use knarr_typed_core::{Container, Pod};
 
+use crate::error::ConfigError;
 use crate::pod::allocation::Allocation;
 use crate::pod::{Rejection, is_sidecar, qos_class, resources};
 use crate::resource_managers::node_resources::Reservations;
@@ -118,11 +119,13 @@ impl CpuManager {
         config: &CpuManagerConfig,
         topology: CpuTopology,
         reservations: &Reservations,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ConfigError> {
         let all = topology.cpus();
         if !config.reserved.is_subset(&all) {
             let (reserved, all) = (cpu_list(&config.reserved), cpu_list(&all));
-            return Err(format!("reserved-cpus: {reserved} is not a subset of online-cpus: {all}"));
+            return Err(
+                format!("reserved-cpus: {reserved} is not a subset of online-cpus: {all}").into()
+            );
         }
         let options = PolicyOptions::read(&config.options)?;
         if config.policy == CpuManagerPolicy::None {
@@ -136,7 +139,7 @@ impl CpuManager {
                 return Err(
                     "the static policy requires reserved CPUs: set --reserved-cpus, or cpu \
                     in --system-reserved or --kube-reserved"
-                        .to_owned(),
+                        .into(),
                 );
             }
             _ => topology.take_by_topology(&all, count, &options)?,
@@ -159,14 +162,14 @@ impl CpuManager {
     ///
     /// # Errors
     /// If the checkpoint does not fit this node, with upstream's message.
-    pub fn restore(&mut self, checkpoint: &CpuCheckpoint) -> Result<(), String> {
+    pub fn restore(&mut self, checkpoint: &CpuCheckpoint) -> Result<(), ConfigError> {
         let (shared, exclusive) = checkpoint.read(self.policy.name())?;
         if self.policy == CpuManagerPolicy::None || shared.is_empty() && exclusive.is_empty() {
             return Ok(());
         }
         let text = cpu_list(&shared);
         if shared.is_empty() {
-            return Err("default cpuset cannot be empty".to_owned());
+            return Err("default cpuset cannot be empty".into());
         }
         if self.options.has(PolicyOption::StrictReservation) {
             let kept = &self.reserved & &shared;
@@ -174,13 +177,15 @@ impl CpuManager {
                 return Err(format!(
                     "some of strictly reserved cpus: {:?} are present in defaultCpuSet: {text:?}",
                     cpu_list(&kept)
-                ));
+                )
+                .into());
             }
         } else if !self.reserved.is_subset(&shared) {
             let reserved = cpu_list(&self.reserved);
             return Err(format!(
                 "not all reserved cpus: {reserved:?} are present in defaultCpuSet: {text:?}"
-            ));
+            )
+            .into());
         }
         let mut known = shared.clone();
         for (pod, own) in &exclusive {
@@ -190,7 +195,8 @@ impl CpuManager {
                         "pod: {pod}, container: {name} cpuset: {:?} overlaps with default cpuset \
                          {text:?}",
                         cpu_list(cpus)
-                    ));
+                    )
+                    .into());
                 }
                 known.extend(cpus);
             }
@@ -200,7 +206,8 @@ impl CpuManager {
             let (all, known) = (cpu_list(&all), cpu_list(&known));
             return Err(format!(
                 "current set of available CPUs {all:?} doesn't match with CPUs in state {known:?}"
-            ));
+            )
+            .into());
         }
         (self.shared, self.exclusive) = (shared, exclusive);
         Ok(())
@@ -545,7 +552,7 @@ mod tests {
                 "checksum": 0});
             let restored = node.restore(&serde_json::from_value(file).expect("a checkpoint"));
             let restored = restored.map(|()| cpu_list(&node.shared));
-            assert_eq!(restored, expected.map(ToString::to_string).map_err(ToString::to_string));
+            assert_eq!(restored, expected.map(ToString::to_string).map_err(ConfigError::from));
         }
     }
 
@@ -562,7 +569,7 @@ mod tests {
             CpuManager::new(&Default::default(), machine("DualSocketHT"), &Default::default());
         let refused = none.expect("no policy").restore(&node.checkpoint());
         let why = "configured policy \"none\" differs from state checkpoint policy \"static\"";
-        assert_eq!(refused, Err(why.to_owned()));
+        assert_eq!(refused, Err(why.into()));
     }
 
     #[test]

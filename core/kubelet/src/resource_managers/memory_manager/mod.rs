@@ -18,6 +18,7 @@ use knarr_api_core::quantity::Quantity;
 use knarr_typed_core::k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use knarr_typed_core::{Container, Pod};
 
+use crate::error::ConfigError;
 use crate::pod::allocation::Allocation;
 use crate::pod::{Rejection, is_sidecar, qos_class, resources};
 use crate::resource_managers::topology_manager::{
@@ -83,7 +84,7 @@ pub struct MemoryManagerConfig {
 ///
 /// # Errors
 /// If the input is invalid; the message is user-facing.
-pub fn reserved_memory(text: &str) -> Result<ReservedMemory, String> {
+pub fn reserved_memory(text: &str) -> Result<ReservedMemory, ConfigError> {
     let mut all = ReservedMemory::new();
     for node in text.split(';').filter(|_| !text.is_empty()) {
         let wrong = || {
@@ -97,14 +98,14 @@ pub fn reserved_memory(text: &str) -> Result<ReservedMemory, String> {
         for amount in amounts.split(',') {
             let (kind, amount) = amount.split_once('=').ok_or_else(wrong)?;
             if kind != MEMORY && !kind.starts_with(HUGE_PAGES) {
-                return Err(format!("memory type conversion error, unknown type: {kind:?}"));
+                return Err(format!("memory type conversion error, unknown type: {kind:?}").into());
             }
             let amount: Quantity = amount.parse().map_err(|_| wrong())?;
             if amount.signum() <= 0 {
-                return Err(format!("reserved memory may not be zero for {kind:?} of {id}"));
+                return Err(format!("reserved memory may not be zero for {kind:?} of {id}").into());
             }
             if own.insert(kind.to_owned(), amount).is_some() {
-                return Err(format!("{kind:?} of NUMA node {id} has a duplicate value"));
+                return Err(format!("{kind:?} of NUMA node {id} has a duplicate value").into());
             }
         }
     }
@@ -129,12 +130,14 @@ impl MemoryManager {
         config: &MemoryManagerConfig,
         nodes: &[NumaNode],
         kept: &Quantity,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ConfigError> {
         if config.policy == MemoryManagerPolicy::None {
             return Ok(Self::default());
         }
         if nodes.len() > MAX_NODES {
-            return Err(format!("unsupported on machines with more than {MAX_NODES} NUMA Nodes"));
+            return Err(
+                format!("unsupported on machines with more than {MAX_NODES} NUMA Nodes").into()
+            );
         }
         check_reserved(&config.reserved, nodes, kept)?;
         let machine = unused(nodes, &config.reserved)?;
@@ -145,7 +148,7 @@ impl MemoryManager {
     ///
     /// # Errors
     /// If the checkpoint does not fit this node, with upstream's message.
-    pub fn restore(&mut self, checkpoint: &MemoryCheckpoint) -> Result<(), String> {
+    pub fn restore(&mut self, checkpoint: &MemoryCheckpoint) -> Result<(), ConfigError> {
         let (machine, assignments) = checkpoint.read(self.policy.name())?;
         if self.policy == MemoryManagerPolicy::None || machine.is_empty() && assignments.is_empty()
         {
@@ -168,7 +171,7 @@ impl MemoryManager {
         }
         if !is_same(machine, &expected) {
             let why = "[memorymanager] the expected machine state is different from the real one";
-            return Err(why.to_owned());
+            return Err(why.into());
         }
         (self.machine, self.assignments) = (machine.clone(), assignments.clone());
         Ok(())

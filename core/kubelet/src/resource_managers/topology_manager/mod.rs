@@ -15,6 +15,7 @@ use core::str::FromStr;
 
 use knarr_typed_core::{Container, Pod};
 
+use crate::error::ConfigError;
 use crate::pod::{Rejection, is_sidecar};
 
 pub(crate) use numa::{MAX_ID, combinations};
@@ -161,24 +162,26 @@ impl TopologyManager {
     /// # Errors
     /// If the options are invalid or the policy does not suit this machine, with upstream's
     /// message.
-    pub fn new(config: &TopologyManagerConfig, nodes: &[NumaNode]) -> Result<Self, String> {
+    pub fn new(config: &TopologyManagerConfig, nodes: &[NumaNode]) -> Result<Self, ConfigError> {
         let TopologyManagerConfig { policy, scope, options } = config;
         let (mut prefer_closest, mut max_nodes) = (false, DEFAULT_MAX_NODES);
         for (name, value) in options {
             match &**name {
                 "prefer-closest-numa-nodes" => prefer_closest = switch(name, value)?,
                 "max-allowable-numa-nodes" => max_nodes = max_allowable(name, value)?,
-                _ => return Err(format!("unknown Topology Manager Policy option: {name:?}")),
+                _ => return Err(format!("unknown Topology Manager Policy option: {name:?}").into()),
             }
         }
         if *policy == TopologyManagerPolicy::None {
             return Ok(Self::default());
         }
         if nodes.len() > max_nodes || nodes.iter().any(|node| node.id > MAX_ID) {
-            return Err(format!("unsupported on machines with more than {max_nodes} NUMA Nodes"));
+            return Err(
+                format!("unsupported on machines with more than {max_nodes} NUMA Nodes").into()
+            );
         }
         if prefer_closest && nodes.iter().any(|node| node.distances.is_empty()) {
-            return Err("cannot discover NUMA topology: error getting NUMA distances".to_owned());
+            return Err("cannot discover NUMA topology: error getting NUMA distances".into());
         }
         let distances = nodes.iter().map(|node| (node.id, node.distances.clone())).collect();
         Ok(Self { policy: *policy, scope: *scope, prefer_closest, distances })
