@@ -256,6 +256,11 @@ class Recording(Run):
         super().play()
         records.write(self.record_path, self.steps)
 
+    def has_run(self):
+        time.sleep(1)
+        has_ended = any(status["phase"] == "Failed" for status in self.node.statuses[self.name])
+        return has_ended or ("out", "done", "yes") in self.logs()
+
     def step(self, name, observe):
         if at := self.case["changed_at" if name == "changed" else "at"]:
             # Upstream measures volumes only every one to two minutes.
@@ -263,10 +268,9 @@ class Recording(Run):
             wait_until(
                 f"a status has {at}", lambda: at in json.dumps(self.node.statuses[self.name])
             )
-        if self.name in CLAIMS:
-            # Upstream can wait a minute for a claim, with a status that looks settled.
-            statuses = self.node.statuses[self.name]
-            wait_until("the Pod runs", lambda: any(s["phase"] == "Running" for s in statuses))
+        if name == "settled" and (self.name in CLAIMS or SLOWDOWN > 1):
+            # A status also looks settled while upstream waits for a claim, or for a slow node.
+            wait_until("the container has run its script", self.has_run)
         # A container has started, and its probes and its deadline have had their time.
         time.sleep(20 * SLOWDOWN if name == "settled" else 0)
         state = self.node.state(observe())
