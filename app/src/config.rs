@@ -1,6 +1,7 @@
 //! Flag groups shared by several commands, their validation and conversion to typed configuration,
 //! and the merging of files and environment variables.
 
+pub(crate) mod acme;
 pub(crate) mod add_ons;
 pub(crate) mod admission;
 pub(crate) mod allocations;

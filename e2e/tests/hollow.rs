@@ -184,7 +184,8 @@ spec:
 ";
 
 /// The watches of an agent without Pods.
-const AGENT_WATCHES: [&str; 10] = [
+const AGENT_WATCHES: [&str; 11] = [
+    "configmaps/coredns-custom",
     "bgppeers",
     "clusternetworkpolicies",
     "endpointslices",

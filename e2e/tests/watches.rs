@@ -15,9 +15,10 @@ rules:
 ";
 
 /// The watches that the agent keeps open on a node without Pods, sorted.
-const EXPECTED: [&str; 11] = [
+const EXPECTED: [&str; 12] = [
     "bgppeers",
     "clusternetworkpolicies",
+    "configmaps fieldSelector=metadata.name%3Dcoredns-custom",
     "csidrivers",
     "endpointslices",
     "ippools",

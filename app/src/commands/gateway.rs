@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use tokio::sync::watch;
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
@@ -26,6 +27,11 @@ pub(crate) async fn run(flags: GatewayRoleFlags, shutdown: ShutdownSignal) -> Re
         knarr_gateway::serve_classes(&client, &flags.gateway.ingress_classes).await;
     }
     let balancers = flags.gateway.gateway_proxy_protocol.clone();
-    knarr_gateway::run(flags.gateway.config(&[]), balancers, client, shutdown).await;
+    let (demand, wanted) = watch::channel(Default::default());
+    // Without the flag, the certificates and the Events about them are left to the servers.
+    if let Some(acme) = flags.gateway.acme.config()? {
+        tokio::spawn(knarr_acme::run(Some(acme), client.clone(), wanted));
+    }
+    knarr_gateway::run(flags.gateway.config(&[]), balancers, client, demand, shutdown).await;
     Ok(())
 }

@@ -125,7 +125,7 @@ async fn start_control_plane(
     let Some(mut plane) = plane else { return Ok(None) };
     started::when_serving(flags);
     plane.start_controllers(server.controllers(), shutdown).await?;
-    plane.start_gateway(server.gateway.settings(&flags.node.node_ip), shutdown);
+    plane.start_gateway(server.gateway.settings(&flags.node.node_ip)?, shutdown);
     plane.start_host_tasks(tasks, shutdown);
     host_access::announce(&bootstrap_client(plane.server.clone()), flags.registry.port()).await;
     Ok(Some(plane))

@@ -292,18 +292,25 @@ impl ControlPlane {
     /// Starts the gateway in this process, unless it is disabled.
     pub(crate) fn start_gateway(&mut self, settings: GatewaySettings, shutdown: &ShutdownSignal) {
         if self.disabled.contains(&AddOn::Gateway) {
+            if settings.acme.is_some() {
+                warn!("--acme-email has no effect with --disable gateway");
+            }
             return;
         }
         let client = self.server.clone().client(connection::user(gateway::USER));
         let client = client.named("knarr-gateway");
-        let GatewaySettings { config, balancers, host_addresses, classes } = settings;
+        let GatewaySettings { config, balancers, host_addresses, classes, acme } = settings;
         let advertised =
             self.url.trim_start_matches("https://").parse().map(|at: SocketAddr| at.ip());
         let candidates: Vec<IpAddr> = host_addresses.into_iter().chain(advertised).collect();
         let sources = gateway::sources(&self.cluster_cidrs, &candidates);
         let config = knarr_gateway::Config { sources, ..config };
-        let run = knarr_gateway::run(config, balancers, client, shutdown.clone());
-        self.tasks.spawn(run);
+        let (demand, wanted) = watch::channel(Default::default());
+        self.tasks.spawn(knarr_gateway::run(config, balancers, client, demand, shutdown.clone()));
+        let issuer = self.server.clone().client(connection::user(gateway::ACME_USER));
+        let issuer = knarr_acme::run(acme, issuer.named("knarr-acme"), wanted);
+        let issuer = process::unless_shutdown(shutdown.clone(), issuer);
+        self.tasks.spawn(async { issuer.await.unwrap_or_default() });
         let (server, mut restored) = (Arc::downgrade(&self.server), self.restored.clone());
         tokio::spawn(async move {
             while let Some(server) = server.upgrade() {

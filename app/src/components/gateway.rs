@@ -9,6 +9,8 @@ use crate::base::address::default_source;
 
 /// The gateway's RBAC identity.
 pub(crate) const USER: &str = "system:serviceaccount:kube-system:gateway";
+/// The identity that stores automatic certificates. The gateway's own cannot write Secrets.
+pub(crate) const ACME_USER: &str = "system:serviceaccount:kube-system:acme";
 
 /// For each Pod CIDR, the first of the machine's `own` addresses in its family, or else that of the
 /// default route: the address that a node on this machine has.

@@ -18,13 +18,13 @@ pub(crate) struct AddOnFlags {
     /// Built-in add-ons to switch off in the whole cluster; the same on all servers.
     ///
     /// gateway (or traefik), load-balancer (servicelb), local-storage, metrics (metrics-server),
-    /// dns (coredns), network-policy, kube-proxy, pod-network (flannel).
+    /// dns (coredns), network-policy, kube-proxy, pod-network (flannel), helm-controller.
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', value_parser = add_on)]
     disable: Vec<Named>,
     /// Directory of manifests to apply at start and on change [default: ROOT/etc/knarr/manifests].
     ///
-    /// `knarr server` has a default only with the default --data-dir. Whoever can write the
-    /// directory controls the cluster.
+    /// `knarr server` has a default only with the default --data-dir. Write access to the
+    /// directory gives control of the cluster.
     #[arg(long, value_name = "DIR")]
     manifests_dir: Option<PathBuf>,
 }
@@ -55,6 +55,7 @@ impl AddOnFlags {
     pub(crate) fn controllers(&self) -> impl Iterator<Item = String> {
         let names = self.disabled().into_iter().flat_map(|add_on| match add_on {
             AddOn::LoadBalancer => &["service-lb-controller"][..],
+            AddOn::Helm => &["helm-controller"],
             AddOn::LocalStorage => &["local-path-provisioner"],
             AddOn::NetworkPolicy => {
                 &["network-policy-controller", "cluster-network-policy-controller"]

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use knarr_api_core::Features;
 use knarr_api_core::ip::Cidr;
+use knarr_api_core::{Features, names};
+use knarr_controllers_core::helm;
 use knarr_controllers_core::selection::{self, Origin};
 use knarr_pki::{Authority, Signer};
-use knarr_reconcile_core::Config;
+use knarr_reconcile_core::{Config, HelmConfig};
 use tracing::warn;
 
 use crate::base::fatal::Fatal;
@@ -39,6 +40,16 @@ pub(crate) struct ControllerFlags {
     /// Number of terminated Pods to keep; 0 keeps all.
     #[arg(long, default_value_t = 12500, value_name = "COUNT", allow_negative_numbers = true)]
     terminated_pod_gc_threshold: i32,
+    /// Namespaces whose HelmChart objects are installed; `*` for all.
+    ///
+    /// Helm runs as cluster-admin, so a user who can create HelmCharts or Pods in one of them
+    /// controls the cluster.
+    #[arg(long, default_value = helm::DEFAULT_NAMESPACE, value_name = "NAMES")]
+    #[arg(value_delimiter = ',', value_parser = helm_namespace)]
+    helm_namespaces: Vec<String>,
+    /// Image of the Jobs that install HelmChart objects; it needs sh, cat, sed and helm.
+    #[arg(long, default_value = helm::DEFAULT_IMAGE, value_name = "IMAGE")]
+    helm_job_image: String,
 }
 
 impl ControllerFlags {
@@ -55,9 +66,26 @@ impl ControllerFlags {
                 .ok()
                 .filter(|it| *it > 0),
             features,
+            helm: HelmConfig {
+                namespaces: self.helm_namespaces.clone(),
+                image: self.helm_job_image.clone(),
+                proxy_variables: proxy_variables(),
+            },
             ..Config::default()
         }
     }
+}
+
+fn helm_namespace(name: &str) -> Result<String, &'static str> {
+    let is_valid = name == "*" || names::dns1123_label(name).is_ok();
+    is_valid.then(|| name.to_owned()).ok_or("must be the name of a namespace, or *")
+}
+
+/// This process's proxy variables, each as `NAME=VALUE`.
+fn proxy_variables() -> Vec<String> {
+    let names = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"].into_iter();
+    let names = names.flat_map(|name| [name.to_owned(), name.to_lowercase()]);
+    names.filter_map(|name| Some(format!("{name}={}", std::env::var(&name).ok()?))).collect()
 }
 
 /// Validates an entry of `--controllers`.

@@ -7,6 +7,8 @@ use knarr_api_core::ip::Cidr;
 use knarr_gateway::Config;
 
 use crate::base::address::own_address;
+use crate::base::fatal::Fatal;
+use crate::config::acme::AcmeFlags;
 
 /// Ingress and Gateway API flags.
 #[derive(Clone, Debug, Args)]
@@ -44,6 +46,8 @@ pub(crate) struct GatewayFlags {
     /// IngressClasses of other controllers to serve too, such as nginx,traefik.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub(crate) ingress_classes: Vec<String>,
+    #[command(flatten)]
+    pub(crate) acme: AcmeFlags,
 }
 
 /// The configuration of a gateway that runs in a control plane's process.
@@ -55,17 +59,20 @@ pub(crate) struct GatewaySettings {
     pub(crate) host_addresses: Vec<IpAddr>,
     /// The IngressClasses to serve besides `knarr`.
     pub(crate) classes: Vec<String>,
+    /// `None` if automatic certificates are off.
+    pub(crate) acme: Option<knarr_acme::Config>,
 }
 
 impl GatewayFlags {
     /// Converts the flags for a control plane. `own` are known addresses of this machine.
-    pub(crate) fn settings(&self, own: &[IpAddr]) -> GatewaySettings {
-        GatewaySettings {
+    pub(crate) fn settings(&self, own: &[IpAddr]) -> Result<GatewaySettings, Fatal> {
+        Ok(GatewaySettings {
             config: self.config(own),
             balancers: self.gateway_proxy_protocol.clone(),
             host_addresses: own.to_vec(),
             classes: self.ingress_classes.clone(),
-        }
+            acme: self.acme.config()?,
+        })
     }
 
     /// Converts the flags to the gateway's configuration. `own` are known addresses of this

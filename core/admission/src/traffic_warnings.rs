@@ -11,6 +11,7 @@ use knarr_apiserver_context_core::lookup::reserved_ports;
 use knarr_apiserver_context_core::references::items;
 use knarr_apiserver_context_core::workloads::pod_template;
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use knarr_corefile_core as corefile;
 use knarr_ingress_annotations_core::{Review, class, is_served, missing_class};
 use serde_json::Value;
 
@@ -23,7 +24,7 @@ pub(crate) fn warn(ctx: &Context, attributes: &Attributes<'_>, object: &Value) {
     let warnings = match (attributes.target(), pod_template(attributes, object)) {
         ((NETWORKING, "ingresses", ""), _) => ingress(ctx, object),
         (("", "services", ""), _) => service(ctx, object),
-        (("", "configmaps", ""), _) => coredns_custom(ctx, attributes),
+        (("", "configmaps", ""), _) => coredns_custom(ctx, attributes, object),
         (("", "pods", ""), _) => host_ports(ctx, &object["spec"]),
         (_, Some((_, template))) => host_ports(ctx, &template["spec"]),
         _ => return,
@@ -60,13 +61,11 @@ fn service(ctx: &Context, service: &Value) -> Vec<String> {
     warnings
 }
 
-fn coredns_custom(ctx: &Context, attributes: &Attributes<'_>) -> Vec<String> {
-    let is_ignored = (attributes.namespace, attributes.name) == ("kube-system", "coredns-custom")
+fn coredns_custom(ctx: &Context, attributes: &Attributes<'_>, object: &Value) -> Vec<String> {
+    let is_read = (attributes.namespace, attributes.name) == (corefile::NAMESPACE, corefile::NAME)
         && ctx.config.bootstrap == Scope::All
         && !ctx.config.disabled.contains(&AddOn::Dns);
-    let warning = "knarr's DNS does not read coredns-custom: use --stub-domain, or --disable dns \
-                   and install CoreDNS";
-    is_ignored.then(|| String::from(warning)).into_iter().collect()
+    if is_read { corefile::unsupported(object) } else { Vec::new() }
 }
 
 fn host_ports(ctx: &Context, spec: &Value) -> Vec<String> {

@@ -32,11 +32,13 @@ pub enum AddOn {
     KubeProxy,
     /// The Pod network.
     PodNetwork,
+    /// The controller of HelmChart objects.
+    Helm,
 }
 
 impl AddOn {
     /// Each add-on with its name, and its name in k3s.
-    pub const NAMES: [(Self, &str, &str); 8] = [
+    pub const NAMES: [(Self, &str, &str); 9] = [
         (Self::Gateway, "gateway", "traefik"),
         (Self::LoadBalancer, "load-balancer", "servicelb"),
         (Self::LocalStorage, "local-storage", "local-storage"),
@@ -45,6 +47,7 @@ impl AddOn {
         (Self::NetworkPolicy, "network-policy", "network-policy"),
         (Self::KubeProxy, "kube-proxy", "kube-proxy"),
         (Self::PodNetwork, "pod-network", "flannel"),
+        (Self::Helm, "helm-controller", "helm-controller"),
     ];
 
     /// Finds an add-on by either name.
@@ -72,6 +75,7 @@ impl AddOn {
                 let proxy = &metadata["labels"]["service.kubernetes.io/service-proxy-name"];
                 kind == "Service" && proxy == "knarr"
             }
+            Self::Helm => object["spec"]["group"] == "helm.cattle.io",
             _ => false,
         }
     }

@@ -22,6 +22,8 @@ pub use knarr_apiserver_context_core::add_on::{AddOn, Scope};
 
 /// The CRDs of IPPools and BGPPeers, as an array. `knarr_network_api_core` reads the objects.
 const ANNOUNCEMENTS: &str = include_str!("../data/announcements.json");
+/// The CRDs of HelmCharts and HelmChartConfigs, as an array, compatible with k3s.
+const HELM_CHARTS: &str = include_str!("../data/helm-charts.json");
 /// The NetworkAttachmentDefinition CRD, compatible with Multus.
 const NETWORKS: &str = include_str!("../data/network-attachments.json");
 /// The definition of ClusterNetworkPolicies: the standard channel of the network policy API,
@@ -33,12 +35,14 @@ const DNS_OFFSET: u128 = 10;
 const DEFAULT_SECURE_PORT: u16 = 6443;
 
 /// The roles of knarr's own controllers, without the prefix `system:controller:`.
-const ADD_ON_ROLES: [&str; 10] = [
+const ADD_ON_ROLES: [&str; 12] = [
+    "acme",
     "cluster-network-policy-controller",
     "csi-attacher-controller",
     "csi-provisioner-controller",
     "csi-resizer-controller",
     "gateway",
+    "helm-controller",
     "ingress-annotations-controller",
     "local-path-provisioner",
     "network-policy-controller",
@@ -67,7 +71,9 @@ pub fn objects(config: &Config) -> Vec<Value> {
     }
     objects.push(storage_class());
     objects.push(ingress_class());
-    objects.extend(serde_json::from_str::<Vec<Value>>(ANNOUNCEMENTS).expect("it is an array"));
+    for definitions in [ANNOUNCEMENTS, HELM_CHARTS] {
+        objects.extend(serde_json::from_str::<Vec<Value>>(definitions).expect("it is an array"));
+    }
     for definition in [NETWORKS, CLUSTER_NETWORK_POLICIES] {
         objects.push(serde_json::from_str(definition).expect("it is an object"));
     }

@@ -23,6 +23,11 @@ pub fn updated(live: &Value, wanted: &Value) -> Option<Value> {
             let schema = "/spec/versions/0/schema";
             add_fields(new.pointer_mut(schema)?, wanted.pointer(schema)?);
         }
+        // Older versions of k3s define no status subresource.
+        "CustomResourceDefinition" if wanted["spec"]["group"] == "helm.cattle.io" => {
+            let version = "/spec/versions/0";
+            add_fields(new.pointer_mut(version)?, wanted.pointer(version)?);
+        }
         _ => {}
     }
     (new != *live).then_some(new)

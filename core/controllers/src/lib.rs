@@ -28,6 +28,7 @@ pub mod event_ttl;
 mod facts;
 mod fields;
 pub mod garbage_collector;
+pub mod helm;
 mod history;
 pub mod horizontal_pod_autoscaler;
 pub mod ingress_annotations;
@@ -102,6 +103,7 @@ pub fn all(config: &Config) -> Vec<Controller> {
         ephemeral_volume::controller(),
         event_ttl::controller(),
         garbage_collector::controller(&every),
+        helm::controller(),
         horizontal_pod_autoscaler::controller(),
         ingress_annotations::controller(),
         job::controller(),

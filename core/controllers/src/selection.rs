@@ -16,8 +16,9 @@ pub enum Origin {
 const OF_API_SERVER: &str =
     "custom-resource-definition-controller event-ttl-controller service-ip-repair";
 const ADD_ONS: &str = "cluster-network-policy-controller csi-attacher csi-capacity csi-modifier \
-    csi-provisioner csi-resizer ingress-annotations-controller kubelet-serving-approver \
-    local-path-provisioner network-policy-controller service-lb-controller";
+    csi-provisioner csi-resizer helm-controller ingress-annotations-controller \
+    kubelet-serving-approver local-path-provisioner network-policy-controller \
+    service-lb-controller";
 
 /// Each line has a controller's name, followed by upstream's and its former names.
 const ALIASES: &str = "\

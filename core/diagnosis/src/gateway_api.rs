@@ -30,7 +30,10 @@ pub(crate) fn gateway(gateway: &Object<'_>, cluster: &Snapshot) -> Option<Findin
         })
     });
     let finding = gateway.finding("is not ready").because(class).because(certificates);
-    finding.because(conditions::unmet(gateway)).if_caused()
+    finding
+        .because(crate::acme::problem(gateway, cluster))
+        .because(conditions::unmet(gateway))
+        .if_caused()
 }
 
 pub(crate) fn route(route: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {

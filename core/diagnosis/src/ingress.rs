@@ -18,7 +18,8 @@ use crate::{
 };
 
 /// The reasons of Events whose causes are checked directly.
-const CHECKED: &[&str] = &["IngressClassNotFound", "NotServed", "AnnotationsIgnored"];
+const CHECKED: &[&str] =
+    &["IngressClassNotFound", "NotServed", "AnnotationsIgnored", knarr_acme_core::NOT_ISSUED];
 /// How many backends and paths of an Ingress are checked.
 const MAX_ROUTES: usize = 200;
 const NGINX: &str = "nginx.ingress.kubernetes.io";
@@ -44,6 +45,7 @@ pub(crate) fn explain(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Findin
             Some(finding.because(refusal.map(Finding::new)).because(causes))
         }
         Controller::Knarr => {
+            causes.extend(crate::acme::problem(ingress, cluster));
             causes.extend(taken_hosts(ingress, cluster));
             causes.extend(paths(ingress, cluster));
             causes.extend(events::current_warnings(ingress, CHECKED, cluster));

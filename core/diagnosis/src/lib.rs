@@ -12,6 +12,7 @@
 
 extern crate alloc;
 
+mod acme;
 mod admission;
 mod autoscaling;
 mod change;
@@ -27,6 +28,7 @@ mod disruption;
 mod events;
 mod finding;
 mod gateway_api;
+mod helm;
 mod hosts;
 mod image;
 mod ingress;
@@ -116,6 +118,7 @@ const EXPLAINERS: &[(&str, Explainer, &str)] = &[
     ("daemonsets.apps", workloads::daemon_set, ""),
     ("jobs.batch", jobs::job_problem, "whether a Job that is still running will complete"),
     ("cronjobs.batch", jobs::cron_job, ""),
+    ("helmcharts.helm.cattle.io", helm::chart, "the objects of its release"),
     ("horizontalpodautoscalers.autoscaling", autoscaling::explain, ""),
     ("poddisruptionbudgets.policy", disruption::explain, ""),
     ("services", traffic::service, LISTENS),

@@ -40,10 +40,13 @@ pub fn host_reply(query: &Query, upstream: Option<Vec<u8>>, addresses: &[IpAddr]
         reply.get(3).is_some_and(|flags| flags & 15 == Code::NoError as u8)
             && addresses_in(reply).into_iter().all(is_host_address)
     };
-    upstream.filter(is_usable).unwrap_or_else(|| {
-        let mut reply = Reply::new(query, Code::NoError, query.udp_limit);
-        let records = addresses.iter().copied().map(Record::Address);
-        records.filter(|it| it.is_wanted(query.kind)).for_each(|it| reply.answer(None, &it, TTL));
-        reply.finish()
-    })
+    upstream.filter(is_usable).unwrap_or_else(|| address_reply(query, addresses))
+}
+
+/// The response for a name that has only these addresses.
+pub fn address_reply(query: &Query, addresses: &[IpAddr]) -> Vec<u8> {
+    let mut reply = Reply::new(query, Code::NoError, query.udp_limit);
+    let records = addresses.iter().copied().map(Record::Address);
+    records.filter(|it| it.is_wanted(query.kind)).for_each(|it| reply.answer(None, &it, TTL));
+    reply.finish()
 }

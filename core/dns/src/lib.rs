@@ -11,15 +11,18 @@ mod clients;
 mod host_names;
 mod lookup;
 mod namespaces;
+mod node_names;
 mod search;
 mod wire;
 mod zone;
 
 pub use clients::Clients;
-pub use host_names::{HostName, host_reply, is_host_address};
+pub use host_names::{HostName, address_reply, host_reply, is_host_address};
+pub use knarr_corefile_core as custom;
 pub use lookup::{Found, Record};
+pub use node_names::NodeName;
 pub use search::search_path;
-pub use wire::{Code, Malformed, Query, Reply, addresses_in, least_ttl, set_ttls};
+pub use wire::{Code, Malformed, Query, Reply, addresses_in, least_ttl, renamed, set_ttls};
 pub use zone::Zone;
 
 /// Record types that the zone knows.
@@ -34,6 +37,8 @@ pub mod kind {
     pub const SOA: u16 = 6;
     /// A reverse lookup record.
     pub const PTR: u16 = 12;
+    /// Mail exchanger.
+    pub const MX: u16 = 15;
     /// Text.
     pub const TXT: u16 = 16;
     /// IPv6 address.

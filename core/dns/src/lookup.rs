@@ -38,6 +38,8 @@ pub enum Record {
         /// The negative caching TTL, in seconds.
         least: u32,
     },
+    /// Any type, with its data in wire format and without compression.
+    Raw(u16, Vec<u8>),
 }
 
 impl Record {
@@ -52,6 +54,7 @@ impl Record {
             Self::Text(_) => kind::TXT,
             Self::Service { .. } => kind::SRV,
             Self::Authority { .. } => kind::SOA,
+            Self::Raw(kind, _) => *kind,
         }
     }
 
@@ -74,6 +77,7 @@ impl fmt::Display for Record {
                 write!(f, "SRV 0 {weight} {port} {target}")
             }
             Self::Authority { domain, least, .. } => write!(f, "SOA {domain} {least}"),
+            Self::Raw(kind, data) => write!(f, "TYPE{kind} {data:02x?}"),
         }
     }
 }

@@ -323,6 +323,7 @@ fn put_data(out: &mut Vec<u8>, record: &Record) {
         Record::Alias(name) | Record::Pointer(name) | Record::NameServer(name) => {
             put_name(out, name);
         }
+        Record::Raw(_, data) => out.extend_from_slice(data),
         Record::Text(text) => {
             let text = &text.as_bytes()[..text.len().min(255)];
             out.push(text.len() as u8);
@@ -393,6 +394,56 @@ pub fn addresses_in(message: &[u8]) -> Vec<IpAddr> {
         }
     });
     found.collect()
+}
+
+/// The response to `query` from the response for a rewritten name: its records of the query's
+/// type, with the query's name as their owner.
+pub fn renamed(query: &Query, message: &[u8], limit: usize) -> Vec<u8> {
+    let codes = [Code::NoError, Code::NxDomain, Code::Refused];
+    let code = codes.into_iter().find(|code| message[3] & 15 == *code as u8);
+    let mut reply = Reply::new(query, code.unwrap_or(Code::ServFail), limit);
+    let answers = records(message).take(usize::from(u16_at(message, 6).unwrap_or(0)));
+    for place in answers.filter(|place| place.kind == query.kind || query.kind == kind::ANY) {
+        if let Some(data) = uncompressed(message, &place) {
+            reply.answer(None, &Record::Raw(place.kind, data), ttl_of(message, &place));
+        }
+    }
+    reply.finish()
+}
+
+/// A record's data with whole names. Only these types can have compressed ones (RFC 3597).
+fn uncompressed(message: &[u8], place: &Place) -> Option<Vec<u8>> {
+    let (before, names) = match place.kind {
+        kind::NS | kind::CNAME | kind::PTR => (0, 1),
+        kind::SOA => (0, 2),
+        kind::MX => (2, 1),
+        kind::SRV => (6, 1),
+        _ => (0, 0),
+    };
+    let mut at = place.data.start + before;
+    let mut data = message.get(place.data.start..at)?.to_vec();
+    for _ in 0..names {
+        data.extend(uncompressed_name(message, at)?);
+        at = skip_name(message, at)?;
+    }
+    data.extend(message.get(at..place.data.end)?);
+    Some(data)
+}
+
+fn uncompressed_name(message: &[u8], mut at: usize) -> Option<Vec<u8>> {
+    let mut name = Vec::new();
+    // Each step reads a label or a pointer, so a loop of pointers ends too.
+    for _ in 0..MAX_NAME {
+        match usize::from(*message.get(at)?) {
+            0 => return (name.len() < MAX_NAME).then(|| [name, [0].into()].concat()),
+            0xc0.. => at = usize::from(u16_at(message, at)? & 0x3fff),
+            length => {
+                name.extend(message.get(at..=at + length)?);
+                at += 1 + length;
+            }
+        }
+    }
+    None
 }
 
 fn ttl_of(message: &[u8], place: &Place) -> u32 {

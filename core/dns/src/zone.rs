@@ -9,6 +9,7 @@ use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use knarr_api_core::Resource;
 use knarr_api_core::ip::Cidr;
+use knarr_corefile_core::reverse_address;
 use knarr_kube_proxy_core::{Endpoint, Key, Service, ServiceType, Services};
 use knarr_reconcile_core::Change;
 
@@ -149,7 +150,7 @@ impl Zone {
 
     /// Looks up a name, given in lower case without the trailing dot.
     pub fn find(&self, name: &str) -> Found {
-        if let Some(address) = reversed(name) {
+        if let Some(address) = reverse_address(name) {
             return self.pointer(address);
         }
         let inner = match name.strip_suffix(self.domain.as_str()) {
@@ -359,22 +360,4 @@ fn host_of(endpoint: &Endpoint) -> String {
 fn undashed(label: &str) -> Option<IpAddr> {
     let v4 = label.replace('-', ".").parse::<Ipv4Addr>().map(IpAddr::V4);
     v4.or_else(|_| label.replace('-', ":").parse::<Ipv6Addr>().map(IpAddr::V6)).ok()
-}
-
-/// Parses a reverse lookup name into its address.
-fn reversed(name: &str) -> Option<IpAddr> {
-    if let Some(octets) = name.strip_suffix(".in-addr.arpa") {
-        let mut octets: Vec<&str> = octets.split('.').collect();
-        octets.reverse();
-        return octets.join(".").parse::<Ipv4Addr>().ok().map(IpAddr::V4);
-    }
-    let nibbles = name.strip_suffix(".ip6.arpa")?;
-    let mut number = 0_u128;
-    let mut count = 0;
-    for nibble in nibbles.split('.').rev() {
-        let digit = u8::from_str_radix(nibble, 16).ok().filter(|_| nibble.len() == 1)?;
-        number = number << 4 | u128::from(digit);
-        count += 1;
-    }
-    (count == 32).then(|| IpAddr::V6(number.into()))
 }

@@ -219,6 +219,9 @@ proptest! {
         }
         addresses_in(&message);
         least_ttl(&message);
+        if message.len() >= 12 {
+            knarr_dns_core::renamed(&Query::new(1, "a", kind::ANY), &message, 512);
+        }
         set_ttls(&mut message, 1);
     }
 

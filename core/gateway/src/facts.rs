@@ -1,6 +1,7 @@
 //! The fields of Gateway API objects that the gateway reads. All route kinds share one type.
 
 use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -172,6 +173,8 @@ pub(crate) struct ListenerTls {
     pub(crate) mode: Option<String>,
     #[serde(deserialize_with = "or_default")]
     pub(crate) certificate_refs: Vec<ObjectReference>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) options: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]

@@ -12,6 +12,7 @@
 extern crate alloc;
 
 mod access;
+mod acme;
 mod auth_target;
 mod canary;
 mod checks;
@@ -46,6 +47,7 @@ mod steps;
 mod table;
 
 pub use access::{Access, Denial};
+pub use acme::Challenges;
 pub use canary::Canary;
 pub use checks::{
     BasicAuth, Check, ClientAuth, ExternalAuth, PasswordHash, Rate, RateLimit, Redacted,

@@ -8,6 +8,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 
+use knarr_acme_core::Demand;
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{ApiRequest, ObjectKey};
 use knarr_kube_proxy_core::{Key, Protocol as Transport, Services};
@@ -27,7 +28,7 @@ use crate::rule::{Entry, Origin};
 use crate::secret::{HasCertificate, ReadKeyPair};
 use crate::status::{StatusUpdate, conditions};
 use crate::table::Terms;
-use crate::{classes, clients, expressions, ingress, listeners, merge, policies};
+use crate::{acme, classes, clients, expressions, ingress, listeners, merge, policies};
 
 /// The gateway's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -153,6 +154,8 @@ pub struct Model<C> {
     referenced: BTreeSet<Kind>,
     /// The Ingresses that have an `auth-url`, with what their statuses report about it.
     auth_problems: BTreeMap<Key, Option<AuthProblem>>,
+    /// The objects that opt in to automatic certificates.
+    acme: BTreeSet<Id>,
     /// The statuses to write.
     statuses: BTreeMap<Id, Value>,
     router: Router<C>,
@@ -187,6 +190,7 @@ impl<C: Clone + PartialEq> Model<C> {
             regrouped,
             referenced: BTreeSet::new(),
             auth_problems: BTreeMap::new(),
+            acme: BTreeSet::new(),
             statuses,
             router,
         }
@@ -220,6 +224,10 @@ impl<C: Clone + PartialEq> Model<C> {
 
     /// Records the regular expressions of an object, and the kinds that it needs watched.
     fn note_needs(&mut self, id: &Id) {
+        match acme::wanted(&self.cluster, id) {
+            Some(_) => self.acme.insert(id.clone()),
+            None => self.acme.remove(id),
+        };
         let (kind, key) = id;
         let texts = match kind {
             Kind::HttpRoute | Kind::GrpcRoute => {
@@ -252,6 +260,16 @@ impl<C: Clone + PartialEq> Model<C> {
     /// The request that records the claims to hostnames as of the last [`Model::router`].
     pub fn record(&mut self) -> Option<ApiRequest> {
         self.owners.request()
+    }
+
+    /// The requests for automatic certificates as of the last [`Model::router`]. The next router
+    /// answers their challenges with `thumbprint`.
+    pub fn acme_demand(&mut self, thumbprint: &str) -> Demand {
+        let owners = (&self.owners, &self.router.owners);
+        let requests = self.acme.iter().flat_map(|id| acme::requests(&self.cluster, id, owners));
+        let demand = Demand { thumbprint: thumbprint.into(), requests: requests.collect() };
+        self.router.challenges = Arc::new(acme::Challenges::new(&demand));
+        demand
     }
 
     /// The kinds to watch now.

@@ -18,6 +18,7 @@ use crate::rule::{Origin, RouteName};
 pub(crate) struct Metadata {
     pub(crate) namespace: String,
     pub(crate) name: String,
+    pub(crate) uid: String,
     pub(crate) creation_timestamp: String,
     pub(crate) generation: i64,
     #[serde(deserialize_with = "or_default")]

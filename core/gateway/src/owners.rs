@@ -66,7 +66,7 @@ impl Claimant {
 /// The owner of a hostname.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Owner {
-    namespace: Box<str>,
+    pub(crate) namespace: Box<str>,
     /// The Gateways through which the owner claims the name. Conflicts within one Gateway and its
     /// ListenerSets follow the Gateway API's rules.
     gateways: BTreeSet<Key>,
@@ -168,6 +168,11 @@ impl Owners {
         claims.counts.entry(gateway.clone()).and_modify(|count| *count -= 1);
         claims.counts.retain(|_, count| *count > 0);
         self.changed.insert(name.clone());
+    }
+
+    /// Whether the record has a namespace's claim to a name.
+    pub(crate) fn is_recorded(&self, name: &str, namespace: &str) -> bool {
+        line(&self.lines, name, namespace) != usize::MAX
     }
 
     pub(crate) fn seniority(&self, claimant: &Claimant) -> Option<&Seniority> {

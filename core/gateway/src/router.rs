@@ -10,6 +10,7 @@ use core::net::{IpAddr, SocketAddr};
 use knarr_api_core::ip::{Cidr, Class};
 
 use crate::access::Denial;
+use crate::acme::Challenges;
 use crate::auth_target::Conflict;
 use crate::checks::{Check, ExternalAuth};
 use crate::clients::ClientTls;
@@ -51,6 +52,8 @@ pub struct Router<C> {
     pub(crate) ingress_ports: (u16, u16),
     /// Whether requests are logged.
     pub has_access_log: bool,
+    /// The responses to ACME challenges.
+    pub challenges: Arc<Challenges>,
 }
 
 impl<C> Clone for Router<C> {
@@ -61,14 +64,15 @@ impl<C> Clone for Router<C> {
             owners: self.owners.clone(),
             ingress_ports: self.ingress_ports,
             has_access_log: self.has_access_log,
+            challenges: self.challenges.clone(),
         }
     }
 }
 
 impl<C> Default for Router<C> {
     fn default() -> Self {
-        let (ports, backends, owners, ingress_ports) = Default::default();
-        Self { ports, backends, owners, ingress_ports, has_access_log: false }
+        let (ports, backends, owners, ingress_ports, challenges) = Default::default();
+        Self { ports, backends, owners, ingress_ports, has_access_log: false, challenges }
     }
 }
 
@@ -154,7 +158,10 @@ impl<C> Router<C> {
             Protocol::Udp => (*address, *port),
             _ => (None, *port),
         };
-        self.ports.keys().map(place).collect()
+        let (http, _) = self.ingress_ports;
+        let for_challenges = self.challenges.are_expected() && http != 0;
+        let for_challenges = for_challenges.then_some((None, (http, Protocol::Http)));
+        self.ports.keys().map(place).chain(for_challenges).collect()
     }
 
     /// The routing table of the most specific hostname that matches `host` at a port. If the host's

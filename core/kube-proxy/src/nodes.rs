@@ -142,6 +142,11 @@ impl NodeTable {
         })
     }
 
+    /// A Node's InternalIPs; empty if the Node is unknown.
+    pub fn internal_addresses(&self, name: &str) -> &[IpAddr] {
+        self.nodes.get(name).map_or(&[], |node| &node.internal)
+    }
+
     /// Whether the initial lists have been received.
     pub fn is_synced(&self) -> bool {
         self.synced

@@ -25,9 +25,14 @@ pub const FIELD_MANAGER: &str = "knarr-manifests";
 pub const LABEL: &str = "knarr.io/manifest";
 /// The namespace of the status ConfigMaps.
 pub const NAMESPACE: &str = "kube-system";
-/// Deleting one of these destroys data.
-const NEVER_PRUNED: [&str; 4] =
-    ["CustomResourceDefinition", "Namespace", "PersistentVolume", "PersistentVolumeClaim"];
+/// Deleting one of these destroys data. A HelmChart's release may have claims.
+const NEVER_PRUNED: [&str; 5] = [
+    "CustomResourceDefinition",
+    "HelmChart",
+    "Namespace",
+    "PersistentVolume",
+    "PersistentVolumeClaim",
+];
 
 /// Identifies an object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -286,7 +291,8 @@ mod tests {
         assert!(is_prunable(&applied, &live));
         assert!(!is_prunable(&Reference { uid: "2".into(), ..applied.clone() }, &live));
         assert!(!is_prunable(&applied, &json!({"kind": "Secret", "metadata": {"uid": "1"}})));
-        for kind in ["Namespace", "PersistentVolumeClaim", "CustomResourceDefinition"] {
+        for kind in ["Namespace", "PersistentVolumeClaim", "CustomResourceDefinition", "HelmChart"]
+        {
             assert!(!is_prunable(&applied, &object("v1", kind, "")));
         }
     }

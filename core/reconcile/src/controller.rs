@@ -156,6 +156,19 @@ pub struct Config {
     pub terminated_pod_threshold: Option<usize>,
     /// The optional features, which add controllers.
     pub features: Features,
+    /// The Helm controller's settings.
+    pub helm: HelmConfig,
+}
+
+/// The Helm controller's settings.
+#[derive(Clone, Debug, Default)]
+pub struct HelmConfig {
+    /// The namespaces whose HelmCharts are installed, or `*`; empty for the default.
+    pub namespaces: Vec<String>,
+    /// The image of the Jobs; empty for the default.
+    pub image: String,
+    /// The proxy variables of the Jobs, each as `NAME=VALUE`.
+    pub proxy_variables: Vec<String>,
 }
 
 impl Config {

@@ -31,7 +31,7 @@ mod shared_cache;
 mod view;
 
 pub use aggregated::{API_SERVICES, aggregated_version, resources_with};
-pub use controller::{Config, Controller, Ctx, Key, KindRow, Wake, Watch};
+pub use controller::{Config, Controller, Ctx, HelmConfig, Key, KindRow, Wake, Watch};
 pub use correlator::{EventCorrelator, EventSource, Recording};
 pub use cursor::{Cursor, WatchItem};
 pub use definitions::{CUSTOM_KINDS, DEFINITIONS};

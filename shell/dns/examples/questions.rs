@@ -11,7 +11,7 @@ use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
 use knarr_dns::{Answerer, DnsConfig, Forwarder, Known, Resolvers, Threads};
-use knarr_dns_core::{Clients, Query, Zone, addresses_in, kind};
+use knarr_dns_core::{Query, Zone, addresses_in, kind};
 use knarr_kube_proxy_core::Services;
 use knarr_pki::Trust;
 use knarr_reconcile_core::Change;
@@ -51,7 +51,7 @@ fn ours(threads: &Threads) {
         let change = Change::Put(service.into(), 1);
         zone.apply(Services::SERVICES, &change).expect("a Service");
     }
-    let known = Arc::new(RwLock::new(Known { zone, clients: Clients::default() }));
+    let known = Arc::new(RwLock::new(Known::new(zone)));
     let resolvers = Resolvers::new(&DnsConfig {
         addresses: Vec::new(),
         port: 0,

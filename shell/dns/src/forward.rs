@@ -4,9 +4,10 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use knarr_dns_core::custom::Upstream;
 use knarr_dns_core::{Query, least_ttl, set_ttls};
 use knarr_pki::{PkiError, Trust, client_config};
 use knarr_sync::lock;
@@ -44,7 +45,8 @@ const TRUNCATED: u8 = 0x02;
 const SERVFAIL: u8 = 2;
 const REFUSED: u8 = 5;
 
-type QuestionKey = (String, u16, u16);
+/// [`Query::key`], and the servers if `coredns-custom` has chosen them.
+type QuestionKey = (String, u16, u16, Option<Arc<[Upstream]>>);
 type Message = Arc<Vec<u8>>;
 
 #[derive(Clone)]
@@ -137,8 +139,8 @@ fn is_failure(message: &[u8]) -> bool {
 /// Forwards queries to upstream servers and caches the answers.
 pub struct Forwarder {
     pub(crate) resolvers: Resolvers,
-    /// `None` if no server uses TLS.
-    tls: Option<TlsServers>,
+    /// Set once a server uses TLS; `None` if there are no trusted roots.
+    tls: OnceLock<Option<TlsServers>>,
     cache: Mutex<Cache>,
     asking: Mutex<HashMap<QuestionKey, Arc<OnceCell<Option<Message>>>>>,
     slots: Semaphore,
@@ -151,8 +153,8 @@ impl Forwarder {
     /// There are no trusted roots.
     pub fn new(resolvers: Resolvers, trust: Trust<'_>) -> Result<Self, PkiError> {
         let tls = match resolvers.use_tls() {
-            true => Some(TlsServers::new(client_config(trust, None)?)),
-            false => None,
+            true => Some(TlsServers::new(client_config(trust, None)?)).into(),
+            false => OnceLock::new(),
         };
         Ok(Self {
             resolvers,
@@ -165,8 +167,17 @@ impl Forwarder {
 
     /// The response to a query, addressed to its sender; `None` if no server has one.
     pub async fn ask(self: &Arc<Self>, query: &Query) -> Option<Vec<u8>> {
+        self.ask_servers(query, None).await
+    }
+
+    /// As [`Self::ask`]. `servers` replace the node's resolvers and stub domains.
+    pub(crate) async fn ask_servers(
+        self: &Arc<Self>,
+        query: &Query,
+        servers: Option<Arc<[Upstream]>>,
+    ) -> Option<Vec<u8>> {
         let (name, kind, flags) = query.key();
-        let key = (name.to_owned(), kind, flags);
+        let key = (name.to_owned(), kind, flags, servers);
         let known = lock(&self.cache).get(&key, Instant::now());
         if let Some(Known { message, age, is_due }) = known {
             let mut message = query.adopt(&message);
@@ -192,7 +203,10 @@ impl Forwarder {
     /// Queries upstream, and falls back to the stale answer.
     async fn renew(&self, query: &Query, key: &QuestionKey) -> Option<Message> {
         let old = lock(&self.cache).stale(key, Instant::now());
-        let servers = self.resolvers.servers_for(&query.name);
+        let servers = match &key.3 {
+            Some(servers) => servers.iter().filter_map(Server::of).collect(),
+            None => self.resolvers.servers_for(&query.name),
+        };
         let Some(mut old) = old else {
             let asked = servers.iter().cycle().take(servers.len() * ROUNDS);
             return self.fetch(query, key, asked, PATIENCE).await;
@@ -255,12 +269,18 @@ impl Forwarder {
         own.id = u16::from_ne_bytes(id);
         match &server.tls {
             Some(name) => {
-                let answer = self.tls.as_ref()?.exchange(&own, server, name);
+                let answer =
+                    self.tls.get_or_init(system_tls).as_ref()?.exchange(&own, server, name);
                 timeout(patience, answer).await.ok()?.ok()
             }
             None => in_the_clear(&own, server.address, patience).await,
         }
     }
+}
+
+fn system_tls() -> Option<TlsServers> {
+    let failed = |error: &_| tracing::warn!(%error, "failed to set up DNS over TLS");
+    client_config(Trust::System, None).inspect_err(failed).ok().map(TlsServers::new)
 }
 
 /// Queries over UDP from a new port each time, and over TCP if the answer is truncated.
@@ -332,7 +352,7 @@ mod tests {
             let asked = Frequency { times: 0, last: at };
             let message = Arc::new(answer(query, old));
             let cached = Cached { message, said: at, at, life: 6_000, asked, is_renewed: false };
-            lock(&forwarder.cache).put((name.to_owned(), kind, flags), cached);
+            lock(&forwarder.cache).put((name.to_owned(), kind, flags, None), cached);
             for _ in 0..queries {
                 assert_eq!(addresses_in(&forwarder.ask(query).await.unwrap()), [old]);
             }

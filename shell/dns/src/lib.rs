@@ -4,6 +4,7 @@
 //! Every node serves the cluster DNS address as a local address, so queries need no NAT, and a
 //! query for a cluster name never leaves the node.
 
+mod answerer;
 mod batch;
 mod forward;
 mod port_rewrite;
@@ -19,32 +20,36 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use knarr_api_core::Resource;
 use knarr_api_core::ip::Cidr;
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_dns_core::custom::{self, Custom};
 use knarr_dns_core::{Clients, Zone};
 use knarr_informer::{Informers, Scope};
-use knarr_kube_proxy_core::Services;
+use knarr_kube_proxy_core::{NodeTable, Services};
 use knarr_net::{NetError, NetfilterError, Network};
 use knarr_pki::{PkiError, Trust};
 use knarr_reconcile_core::Change;
 use rustix::io::Errno;
+use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use crate::port_rewrite::PortRewrite;
 
+pub use answerer::{Answerer, Counters};
 pub use forward::Forwarder;
 pub use knarr_dns_core::is_host_address;
 pub use resolved::reachable_resolv_conf;
 pub use resolvers::{Resolvers, Server, StubDomain};
-pub use server::{Answerer, Counters, Ports, Threads};
+pub use server::{Ports, Threads};
 
 /// The capacity of the queue of watch events.
 const MAX_ITEMS: usize = 1024;
 /// The DNS port, which a resolver on the host may also want to bind.
 const STANDARD_PORT: u16 = 53;
 const PODS: Resource = Resource::new("v1", "pods");
+const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
 
 /// The configuration of a node's cluster DNS.
 #[derive(Clone, Debug)]
@@ -107,6 +112,18 @@ pub struct Known {
     pub zone: Zone,
     /// This node's Pods.
     pub clients: Clients,
+    /// All nodes, whose names resolve.
+    pub nodes: NodeTable,
+    /// The cluster's own records, rewrites and forwarding.
+    pub custom: Custom,
+}
+
+impl Known {
+    /// The state before any watch event but those of `zone`.
+    pub fn new(zone: Zone) -> Self {
+        let (clients, nodes, custom) = Default::default();
+        Self { zone, clients, nodes, custom }
+    }
 }
 
 /// Runs a node's DNS until `drain` is signalled.
@@ -119,21 +136,31 @@ pub async fn run(
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), DnsError> {
     let zone = Zone::new(&config.domain, config.ranges.clone());
-    let known = Arc::new(RwLock::new(Known { zone, clients: Clients::default() }));
+    let known = Arc::new(RwLock::new(Known::new(zone)));
     let (send, items) = mpsc::channel(MAX_ITEMS);
     let mut tasks = JoinSet::new();
     for resource in [Services::SERVICES, Services::SLICES, Zone::NAMESPACES] {
         tasks.spawn(informers.subscribe(Scope::all(resource), send.clone()));
     }
+    tasks.spawn(informers.subscribe(Scope::network_of_nodes(), send.clone()));
     if !config.node.is_empty() {
         let scope = Scope::with_field(PODS, "spec.nodeName", &config.node);
         tasks.spawn(informers.subscribe(scope, send));
     }
     let (synced, mut ready) = watch::channel(false);
     tasks.spawn(learn(known.clone(), items, synced));
+    let initial_sync = async {
+        // A read, because the watch never syncs if it is forbidden, as by an older server.
+        let key = ObjectKey::new(custom::NAMESPACE, custom::NAME);
+        if let Ok(config_map) = informers.client().get_with_retry(CONFIG_MAPS, &key).await {
+            set_custom(&known, &config_map);
+        }
+        tasks.spawn(follow_custom(known.clone(), informers.clone()));
+        ready.wait_for(|ready| *ready).await.ok();
+    };
     tokio::select! {
         // Serve only after the initial sync, so that no existing name gets NXDOMAIN.
-        _ = ready.wait_for(|ready| *ready) => {}
+        () = initial_sync => {}
         _ = drain.wait_for(|drain| *drain) => return Ok(()),
     }
     if let Some(link) = &config.link {
@@ -189,6 +216,7 @@ async fn learn(
         let mut known = known.write().unwrap_or_else(PoisonError::into_inner);
         let applied = match resource {
             PODS => known.clients.apply(&change),
+            NodeTable::NODES => known.nodes.apply(&change).map(drop),
             resource => known.zone.apply(resource, &change),
         };
         if let Err(error) = applied {
@@ -198,4 +226,33 @@ async fn learn(
             synced.send_replace(true);
         }
     }
+}
+
+/// Applies each change of `coredns-custom`.
+async fn follow_custom(known: Arc<RwLock<Known>>, informers: Informers) {
+    let (send, mut changes) = mpsc::channel(1);
+    let mut watch = JoinSet::new();
+    let scope = Scope::object(CONFIG_MAPS, custom::NAMESPACE, custom::NAME);
+    watch.spawn(informers.subscribe(scope, send));
+    let mut is_listed = false;
+    while let Some((_, change)) = changes.recv().await {
+        match change {
+            Change::Restarted(_) => is_listed = false,
+            Change::Put(bytes, _) => {
+                is_listed = true;
+                set_custom(&known, &serde_json::from_slice(&bytes).unwrap_or_default());
+            }
+            Change::Synced(_) if is_listed => {}
+            Change::Synced(_) | Change::Deleted(..) => set_custom(&known, &Value::Null),
+        }
+    }
+}
+
+fn set_custom(known: &RwLock<Known>, config_map: &Value) {
+    let new = Custom::new(config_map);
+    let mut known = known.write().unwrap_or_else(PoisonError::into_inner);
+    if new.problems != known.custom.problems {
+        new.problems.iter().for_each(|problem| warn!("{}: {problem}", custom::NAME));
+    }
+    known.custom = new;
 }

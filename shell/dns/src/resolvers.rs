@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::SystemTime;
 
+use knarr_dns_core::custom::Upstream;
 use knarr_sync::lock;
 use rustls_pki_types::ServerName;
 
@@ -22,6 +23,14 @@ pub struct Server {
     pub address: SocketAddr,
     /// The name to verify in its certificate; `None` for plain DNS.
     pub tls: Option<ServerName<'static>>,
+}
+
+impl Server {
+    /// `None` if its TLS name is invalid.
+    pub(crate) fn of(upstream: &Upstream) -> Option<Self> {
+        let tls = upstream.tls_name.clone().map(ServerName::try_from).transpose().ok()?;
+        Some(Self { address: upstream.address, tls })
+    }
 }
 
 impl From<SocketAddr> for Server {

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::server::Answerer;
+use crate::answerer::Answerer;
 
 /// The idle timeout of a client connection.
 const IDLE: Duration = Duration::from_secs(10);

@@ -114,7 +114,7 @@ impl Served {
         let pod =
             r#"{"metadata":{"uid":"1","namespace":"a"},"status":{"podIPs":[{"ip":"127.0.0.1"}]}}"#;
         clients.apply(&Change::Put(pod.into(), 1)).unwrap();
-        let known = Arc::new(RwLock::new(Known { zone, clients }));
+        let known = Arc::new(RwLock::new(Known { clients, ..Known::new(zone) }));
         let stub = StubDomain { domain: "example.com".into(), servers };
         let config = DnsConfig {
             addresses: vec![],

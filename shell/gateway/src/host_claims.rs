@@ -32,10 +32,7 @@ pub(crate) struct Recorder {
 impl Recorder {
     pub(crate) fn new(client: Client) -> Self {
         let (send, items) = mpsc::channel(1);
-        let (namespace, name) = RECORD;
-        let selector =
-            format!("fieldSelector=metadata.namespace%3D{namespace}%2Cmetadata.name%3D{name}");
-        let scope = Scope { selector, ..Scope::all(Kind::ConfigMap.resource()) };
+        let scope = Scope::object(Kind::ConfigMap.resource(), RECORD.0, RECORD.1);
         let mut reflector = JoinSet::new();
         reflector.spawn(reflect(client.clone(), scope, Arc::default(), send));
         Self { client, items, _reflector: reflector, writes: JoinSet::new(), due: None }

@@ -5,6 +5,7 @@
 //! needs no reload and closes no connection.
 
 mod access_log;
+mod acme;
 mod backend_tls;
 mod body;
 mod checks;
@@ -38,6 +39,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use knarr_acme_core::Demand;
 use knarr_api_core::ip::Cidr;
 use knarr_client::Client;
 use knarr_gateway_core::{Kind, Router};
@@ -98,11 +100,13 @@ impl Watches {
 
 /// Runs a gateway until `drain` is signalled; requests in flight are finished.
 ///
-/// Connections from `balancers` begin with the PROXY protocol.
+/// Connections from `balancers` begin with the PROXY protocol. `demand` gets the requests for
+/// automatic certificates, once their challenges are answered.
 pub async fn run(
     config: Config,
     balancers: Vec<Cidr>,
     client: Client,
+    demand: watch::Sender<Demand>,
     mut drain: watch::Receiver<bool>,
 ) {
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
@@ -112,6 +116,8 @@ pub async fn run(
     let (host_ports, kept) = watch::channel(None);
     let mut keeper = JoinSet::new();
     keeper.spawn(host_ports::sync_service(client.clone(), config.addresses.clone(), kept));
+    let (new_thumbprint, mut thumbprint) = watch::channel(String::new());
+    keeper.spawn(acme::follow_thumbprint(client.clone(), new_thumbprint));
     let web_ports = (config.http_port, config.https_port);
     let mut model = Model::new(config, read_key_pair, has_certificate);
     let current = Current::default();
@@ -132,22 +138,27 @@ pub async fn run(
             () = sockets.retry() => {}
             () = statuses.next() => continue,
             () = recorder.next(&mut model) => {}
+            Ok(()) = thumbprint.changed() => {}
             () = drained(&mut drain) => break,
         }
         if model.is_synced() {
+            // The demand depends on the owners of hostnames, which the first call settles.
+            model.router();
+            let wanted = model.acme_demand(&thumbprint.borrow());
             current.store(Arc::new(model.router()));
             let taken = sockets.follow().await;
             if model.set_taken_ports(taken.clone()) {
                 current.store(Arc::new(model.router()));
             }
             let ports = Some(host_ports::of(&current.load().ports(), &taken, web_ports));
-            host_ports.send_if_modified(|known| {
-                let is_news = *known != ports;
-                *known = ports;
-                is_news
-            });
+            send_if_new(&host_ports, ports);
+            send_if_new(&demand, wanted);
             statuses.write(model.statuses());
         }
     }
     sockets.drain().await;
+}
+
+fn send_if_new<T: PartialEq>(sender: &watch::Sender<T>, new: T) {
+    sender.send_if_modified(|known| std::mem::replace(known, new) != *known);
 }

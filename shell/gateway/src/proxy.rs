@@ -36,8 +36,8 @@ use crate::exchange::Exchange;
 use crate::headers::{Forwarded, edit, put_all, remove_hop_by_hop};
 use crate::keys::KeyPair;
 use crate::pool::{Answer, Pool};
-use crate::sessions;
 use crate::upload::Upload;
+use crate::{acme, sessions};
 
 /// A response body: an endpoint's, or the gateway's own.
 pub(crate) type ResponseBody = Either<Answer, Full<Bytes>>;
@@ -159,9 +159,12 @@ impl Proxy {
         let observation = Observation::begin(&request, self.current.load().has_access_log);
         let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let verdict = normalise(request.uri_mut()).and_then(|()| self.route_request(&request));
-        let mut response = match &verdict {
-            Ok(verdict) => self.respond(verdict, request).await,
-            Err((code, why)) => answer(*code, why),
+        let rule = verdict.as_ref().ok().map(Verdict::rule);
+        let challenge = acme::respond(&self.current, request.uri().path(), || host(&request), rule);
+        let mut response = match (challenge, &verdict) {
+            (Some(response), _) => response,
+            (None, Ok(verdict)) => self.respond(verdict, request).await,
+            (None, Err((code, why))) => answer(*code, why),
         };
         // hyper drops the body in HTTP/1 only; in HTTP/2 it is a protocol error.
         if is_head && let Either::Right(own) = response.body_mut() {

@@ -113,7 +113,7 @@ impl Watcher {
         if !self.scope.selector.is_empty() {
             query = format!("{query}&{}", self.scope.selector);
         }
-        let namespace = self.volume_namespace.as_deref().unwrap_or_default();
+        let namespace = self.volume_namespace.as_deref().unwrap_or(self.scope.namespace);
         let opened = self.node.api.client.watch(self.scope.resource, namespace, &query).await;
         self.stream = Some(opened.inspect_err(|error| self.handle_refusal(error))?);
         let stats = &self.node.api.stats;

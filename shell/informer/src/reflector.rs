@@ -20,8 +20,10 @@ pub(crate) type Sender = mpsc::Sender<(Resource, Change)>;
 /// The resource and selector of a watch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Scope {
-    /// The resource, in all namespaces.
+    /// The resource.
     pub resource: Resource,
+    /// The namespace; empty for all.
+    pub namespace: &'static str,
     /// An encoded query with selectors or a projection; empty for all objects.
     pub selector: String,
     /// Whether the resource may be undefined, which is treated as having no objects.
@@ -31,7 +33,7 @@ pub struct Scope {
 impl Scope {
     /// Every object of a resource.
     pub fn all(resource: Resource) -> Self {
-        Self { resource, selector: String::new(), is_custom: false }
+        Self { resource, namespace: "", selector: String::new(), is_custom: false }
     }
 
     /// Every object of a custom resource, whose CRD may not exist.
@@ -43,6 +45,11 @@ impl Scope {
     pub fn with_field(resource: Resource, field: &str, value: &str) -> Self {
         let selector = format!("fieldSelector={field}%3D{}", encoded(value));
         Self { selector, ..Self::all(resource) }
+    }
+
+    /// One object. A Role with its name in `resourceNames` allows the watch.
+    pub fn object(resource: Resource, namespace: &'static str, name: &str) -> Self {
+        Self { namespace, ..Self::with_field(resource, "metadata.name", name) }
     }
 
     /// Every Node, reduced to the fields that node networking reads: name, labels, Pod CIDRs,
@@ -88,7 +95,7 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
     let (mut backoff, mut reopening) = (first.clone(), first.clone());
     while !send.is_closed() {
         let (query, begins) = cursor.begin(restart.asked());
-        match client.watch(resource, "", &format!("{query}{selector}")).await {
+        match client.watch(resource, scope.namespace, &format!("{query}{selector}")).await {
             Ok(stream) => {
                 backoff = first.clone();
                 if let Some(change) = begins

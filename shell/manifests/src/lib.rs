@@ -214,10 +214,7 @@ impl Applier {
 
     async fn apply(&mut self, own: &Reference, object: &Value) -> Result<Value, String> {
         let path = self.path(own).await.map_err(|error| error.to_string())?;
-        let path = path.ok_or_else(|| match &*own.api_version {
-            "helm.cattle.io/v1" => "there is no Helm controller; use `helm install`".to_owned(),
-            version => format!("{version} has no such kind"),
-        })?;
+        let path = path.ok_or_else(|| format!("{} has no such kind", own.api_version))?;
         let target =
             format!("{path}?fieldManager={FIELD_MANAGER}&force=true&fieldValidation=Strict");
         let applied = discovery::send(&self.client, Method::Patch, &target, APPLY, object).await;

@@ -1,5 +1,6 @@
 //! Translates an Ingress into routing rules for the HTTP and the HTTPS port.
 
+mod acme;
 mod checks;
 mod references;
 mod rules;

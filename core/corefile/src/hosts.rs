@@ -1,0 +1,92 @@
+//! CoreDNS's `hosts` plugin.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use crate::block::Reader;
+use crate::record::{DEFAULT_TTL, PTR, Record};
+use crate::syntax::Directive;
+use crate::{Action, Question, Rcode, names};
+
+/// Files of CoreDNS's container. The built-in DNS answers node names without them.
+const BUILT_IN_FILES: [&str; 2] = ["/etc/hosts", "/etc/coredns/NodeHosts"];
+
+#[derive(Debug, Default)]
+pub(crate) struct Hosts {
+    zones: Vec<String>,
+    addresses: BTreeMap<String, Vec<IpAddr>>,
+    /// Empty with `no_reverse`.
+    names: BTreeMap<IpAddr, Vec<String>>,
+    ttl: u32,
+    pub(crate) fallthrough: Vec<String>,
+}
+
+impl Hosts {
+    pub(crate) fn parse(
+        directive: &Directive,
+        zones: &[String],
+        reader: &mut Reader<'_>,
+    ) -> Result<Self, String> {
+        let arguments = directive.arguments();
+        let zones = names::zones(arguments.get(1..).unwrap_or_default(), zones)?;
+        let mut hosts = Self { zones, ttl: DEFAULT_TTL, ..Self::default() };
+        // CoreDNS accepts a missing file, and examples name one as a placeholder.
+        let file = arguments.first().filter(|path| !BUILT_IN_FILES.contains(path));
+        let text = file.map_or(Ok(""), |path| reader.file(path));
+        for line in
+            text.or_else(|why| if directive.body.is_empty() { Err(why) } else { Ok("") })?.lines()
+        {
+            let words = Vec::from_iter(line.split('#').take(1).flat_map(str::split_whitespace));
+            if let [address, names @ ..] = &words[..] {
+                hosts.add(address, names)?;
+            }
+        }
+        for option in &directive.body {
+            match (option.name(), &option.arguments()[..]) {
+                ("fallthrough", zones) => hosts.fallthrough = names::fallthrough(zones)?,
+                ("ttl", [ttl]) => hosts.ttl = ttl.parse().map_err(|_| "invalid ttl")?,
+                ("no_reverse" | "reload", _) => {}
+                (address, names) => hosts.add(address, names)?,
+            }
+        }
+        if directive.body.iter().any(|option| option.name() == "no_reverse") {
+            hosts.names.clear();
+        }
+        Ok(hosts)
+    }
+
+    fn add(&mut self, address: &str, names: &[&str]) -> Result<(), String> {
+        let address = address.parse().map_err(|_| format!("{address:?} is not an IP address"))?;
+        for name in names {
+            let name = names::name(name)?;
+            if names::is_in(&name, &self.zones) {
+                self.names.entry(address).or_default().push(name.clone());
+                self.addresses.entry(name).or_default().push(address);
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` passes the query to the next plugin.
+    pub(crate) fn answer(&self, Question { name, kind, .. }: Question<'_>) -> Option<Action> {
+        let records: Vec<Record> = match self.addresses.get(name) {
+            _ if kind == PTR => {
+                let names = self.names.get(&names::reverse_address(name)?)?;
+                names.iter().map(|name| Record::pointer(name, self.ttl)).collect()
+            }
+            Some(addresses) => {
+                let records = addresses.iter().map(|address| Record::address(*address, self.ttl));
+                records.filter(|record| record.kind == kind).collect()
+            }
+            None => {
+                let fails =
+                    names::is_in(name, &self.zones) && !names::is_in(name, &self.fallthrough);
+                return fails.then(|| Action::empty(Rcode::ServFail));
+            }
+        };
+        Some(Action::Answer(Rcode::NoError, records))
+    }
+}

@@ -1,0 +1,25 @@
+//! Explains a HelmChart through its conditions and its Job.
+
+use knarr_api_core::Resource;
+
+use crate::jobs::job_problem;
+use crate::{Finding, Object, Snapshot, events};
+
+const JOBS: Resource = Resource::new("batch/v1", "jobs");
+
+pub(crate) fn chart(chart: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let job = cluster.find(JOBS, chart.namespace(), chart.text("/status/jobName"));
+    let of_job = job.and_then(|job| job_problem(&job, cluster));
+    let failure = chart.condition_is("Failed", "True").filter(|_| of_job.is_none());
+    let finding =
+        chart.finding("is not applied").because(failure.map(Finding::new)).because(of_job);
+    if chart.condition_is("JobCreated", "True").is_some() {
+        return finding.if_caused();
+    }
+    let finding = finding.because(events::current_warnings(chart, &[], cluster));
+    finding.if_caused().or_else(|| {
+        let cause = Finding::new("no Job has been created for it");
+        let remedy = "check that the servers do not have --disable helm-controller";
+        Some(chart.finding("is not applied").because([cause.remedy(remedy)]))
+    })
+}

@@ -1,0 +1,130 @@
+//! Automatic certificates: finds the objects that opt in, and answers HTTP-01 challenges.
+//!
+//! The response to a challenge is its token and the thumbprint of the account key. So every gateway
+//! can answer without knowing the order, and the response is of no use to another account.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_acme_core::{Demand, OPT_IN, Ownership, Request, Requester};
+use knarr_api_core::ObjectKey;
+use knarr_kube_proxy_core::Key;
+
+use crate::cluster::{Cluster, Id, Kind};
+use crate::facts::ListenerSpec;
+use crate::host::candidates;
+use crate::objects::Metadata;
+use crate::owners::{Owner, Owners};
+use crate::shards::Shards;
+
+const PATH: &str = "/.well-known/acme-challenge/";
+const MAX_TOKEN: usize = 128;
+
+/// A Secret's name and the hosts of its certificate.
+pub(crate) type Wanted<'a> = (&'a str, Vec<&'a str>);
+
+/// The responses to challenges.
+#[derive(Debug, Default, PartialEq)]
+pub struct Challenges {
+    thumbprint: String,
+    /// The hosts whose owners have opted in.
+    hosts: BTreeSet<String>,
+}
+
+impl Challenges {
+    pub(crate) fn new(demand: &Demand) -> Self {
+        let hosts = demand.requests.iter().flat_map(|request| &request.hosts);
+        let owned = hosts.filter(|(_, ownership)| *ownership == Ownership::Owned);
+        let hosts = owned.map(|(host, _)| host.clone()).collect();
+        Self { thumbprint: demand.thumbprint.clone(), hosts }
+    }
+
+    /// Whether the HTTP port is needed.
+    pub(crate) fn are_expected(&self) -> bool {
+        !self.hosts.is_empty() && !self.thumbprint.is_empty()
+    }
+
+    /// The token in a challenge's path.
+    pub fn token(path: &str) -> Option<&str> {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+        let token = path.strip_prefix(PATH)?;
+        ((1..=MAX_TOKEN).contains(&token.len()) && token.bytes().all(is_allowed)).then_some(token)
+    }
+
+    /// The key authorization; `None` if knarr orders no certificate for the host.
+    pub fn response(&self, host: &str, token: &str) -> Option<String> {
+        let is_own = self.are_expected() && self.hosts.contains(host);
+        is_own.then(|| format!("{token}.{}", self.thumbprint))
+    }
+}
+
+/// The certificates that an object asks for; `None` unless it opts in.
+pub(crate) fn wanted<'a, C>(
+    cluster: &'a Cluster<C>,
+    (kind, key): &Id,
+) -> Option<(&'a Metadata, Vec<Wanted<'a>>)> {
+    let (metadata, listeners) = match kind {
+        Kind::Ingress => {
+            let ingress = cluster.ingresses.get(key)?;
+            ingress.metadata.annotations.get(OPT_IN).filter(|value| *value == "true")?;
+            return Some((&ingress.metadata, ingress.certificates()));
+        }
+        Kind::Gateway => cluster.gateways.get(key).map(|it| (&it.metadata, &it.spec.listeners))?,
+        Kind::ListenerSet => {
+            cluster.listener_sets.get(key).map(|it| (&it.metadata, &it.spec.listeners))?
+        }
+        _ => return None,
+    };
+    let all = Vec::from_iter(listeners.iter().filter_map(|it| of_listener(it, &key.namespace)));
+    (!all.is_empty()).then_some((metadata, all))
+}
+
+fn of_listener<'a>(listener: &'a ListenerSpec, namespace: &str) -> Option<Wanted<'a>> {
+    let tls = listener.tls.as_ref()?;
+    tls.options.get(OPT_IN).filter(|value| *value == "true")?;
+    let secret = tls.certificate_refs.first().filter(|reference| {
+        reference.is(("", "Secret"), ("", "Secret"))
+            && reference.key(namespace).namespace == namespace
+    });
+    Some((secret.map_or("", |it| &it.name), listener.hostname.as_deref().into_iter().collect()))
+}
+
+/// The requests of an object that this gateway serves.
+pub(crate) fn requests<C: Clone + PartialEq>(
+    cluster: &Cluster<C>,
+    id: &Id,
+    (claims, owners): (&Owners, &Shards<Owner>),
+) -> Vec<Request> {
+    let (kind, key) = id;
+    let is_served = match cluster.ingresses.get(key).filter(|_| *kind == Kind::Ingress) {
+        Some(ingress) => cluster.is_own_class(Kind::IngressClass, ingress.class()),
+        None => cluster.listeners.contains_key(id),
+    };
+    let Some((metadata, all)) = wanted(cluster, id).filter(|_| is_served) else {
+        return Vec::new();
+    };
+    let requester = Requester {
+        api_version: kind.resource().api_version,
+        kind: if *kind == Kind::Ingress { "Ingress" } else { kind.name() },
+        key: ObjectKey::new(&*key.namespace, &*key.name),
+        uid: metadata.uid.clone(),
+    };
+    let ownership = |host: &str| match candidates(host).find_map(|it| Some((it, owners.get(it)?))) {
+        None => Ownership::Unclaimed,
+        Some((_, owner)) if *owner.namespace != *key.namespace => Ownership::Foreign,
+        Some((name, _)) if claims.is_recorded(name, &key.namespace) => Ownership::Owned,
+        Some(_) => Ownership::Pending,
+    };
+    let request = |(secret, hosts): Wanted<'_>| {
+        let found = cluster.secrets.get(&Key::new(&key.namespace, secret));
+        Request {
+            requester: requester.clone(),
+            secret: secret.into(),
+            has_key_pair: found.is_some_and(|secret| secret.key_pair().is_ok()),
+            hosts: hosts.into_iter().map(|host| (host.into(), ownership(host))).collect(),
+        }
+    };
+    all.into_iter().map(request).collect()
+}

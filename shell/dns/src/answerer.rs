@@ -1,0 +1,320 @@
+//! Answers queries: from the cluster zone immediately, and others once the forwarder has a
+//! response.
+
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+
+use knarr_dns_core::custom::{self, Action, Decision, Question, Rcode};
+use knarr_dns_core::{
+    Code, Found, HostName, Malformed, NodeName, Query, Record, Reply, address_reply, addresses_in,
+    host_reply, kind, renamed, search_path,
+};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use crate::Known;
+use crate::forward::Forwarder;
+
+/// The maximum length of a chain of CNAMEs and rewrites.
+const MAX_ALIASES: usize = 8;
+/// The maximum number of pending forwarded queries. More are dropped, and the client retries.
+const MAX_WAITING: usize = 4_096;
+/// How long upstream may take to claim an alias of the host, which must resolve offline too.
+const HOST_ALIAS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest TTL of the addresses behind a custom CNAME, in seconds.
+const ALIAS_TTL: u32 = 30;
+/// The size limit of a response that is read again here, and not sent.
+const UNLIMITED: usize = 65_535;
+
+/// Query counters.
+#[derive(Debug, Default)]
+pub struct Counters {
+    /// All queries.
+    pub requests: AtomicU64,
+    /// Forwarded queries.
+    pub forwarded: AtomicU64,
+}
+
+/// Answers DNS queries.
+pub struct Answerer {
+    known: Arc<RwLock<Known>>,
+    forwarder: Arc<Forwarder>,
+    turn: AtomicUsize,
+    pub(crate) waiting: Arc<Semaphore>,
+    /// For metrics.
+    pub counters: Counters,
+}
+
+/// The result of looking up a query in the zone.
+pub(crate) enum First {
+    Reply(Vec<u8>),
+    /// The query must be forwarded.
+    Forward,
+    /// The name is a CNAME for an external one.
+    Alias(String),
+    /// The name does not exist; try these from the search path.
+    Path(Vec<String>),
+    /// `coredns-custom` applies to the query.
+    Custom(Decision),
+}
+
+/// The client of a query, and the number of aliases that led to it.
+#[derive(Clone, Copy)]
+pub(crate) struct Origin {
+    client: IpAddr,
+    aliases: usize,
+}
+
+impl Origin {
+    pub(crate) fn new(client: IpAddr) -> Self {
+        Self { client, aliases: 0 }
+    }
+}
+
+impl Answerer {
+    /// Answers from `known`, and forwards other queries.
+    pub fn new(known: Arc<RwLock<Known>>, forwarder: Forwarder) -> Self {
+        Self {
+            known,
+            forwarder: Arc::new(forwarder),
+            turn: AtomicUsize::new(0),
+            waiting: Arc::new(Semaphore::new(MAX_WAITING)),
+            counters: Counters::default(),
+        }
+    }
+
+    fn known<R>(&self, read: impl FnOnce(&Known) -> R) -> R {
+        read(&self.known.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Answers a message; `limit` is the response size in bytes if the client advertises none.
+    /// `None` means no response.
+    pub async fn answer(
+        &self,
+        message: &[u8],
+        client: IpAddr,
+        limit: Option<usize>,
+    ) -> Option<Vec<u8>> {
+        let query = match self.read(message) {
+            Ok(query) => query,
+            Err(why) => return Reply::refusal(message, why),
+        };
+        let limit = limit.unwrap_or(query.udp_limit);
+        match self.first(&query, client, limit) {
+            First::Reply(reply) => Some(reply),
+            rest => Some(self.finish(&query, rest, Origin::new(client), limit).await),
+        }
+    }
+
+    pub(crate) fn read(&self, message: &[u8]) -> Result<Query, Malformed> {
+        self.counters.requests.fetch_add(1, Ordering::Relaxed);
+        Query::parse(message)
+    }
+
+    /// Answers a query as far as possible without forwarding.
+    pub(crate) fn first(&self, query: &Query, client: IpAddr, limit: usize) -> First {
+        self.known(|known| match decide(known, query, client) {
+            Some(decision) => First::Custom(decision),
+            None => self.in_zone(known, query, Some(client), limit),
+        })
+    }
+
+    /// Looks a query up in the cluster zone. Without a client, no search path is followed.
+    fn in_zone(&self, known: &Known, query: &Query, client: Option<IpAddr>, limit: usize) -> First {
+        let found = known.zone.find(&query.name);
+        let for_addresses = matches!(query.kind, kind::A | kind::AAAA);
+        match &found {
+            Found::Elsewhere => return First::Forward,
+            Found::Name { records, .. } if for_addresses => {
+                if let Some(Record::Alias(target)) = records.first() {
+                    return First::Alias(target.clone());
+                }
+            }
+            Found::Nothing if for_addresses => {
+                if let Some(path) = client.and_then(|client| self.path(known, query, client)) {
+                    return First::Path(path);
+                }
+            }
+            _ => {}
+        }
+        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
+        First::Reply(known.zone.reply(query, &found, limit, turn))
+    }
+
+    fn path(&self, known: &Known, query: &Query, client: IpAddr) -> Option<Vec<String>> {
+        let namespace = known.clients.namespace_of(client)?;
+        let outer = self.forwarder.resolvers.search();
+        search_path(&query.name, namespace, known.zone.domain(), &outer)
+    }
+
+    /// Completes a query that needs upstream servers or further lookups.
+    pub(crate) async fn finish(
+        &self,
+        query: &Query,
+        first: First,
+        origin: Origin,
+        limit: usize,
+    ) -> Vec<u8> {
+        let reply = match first {
+            First::Reply(reply) => Some(reply),
+            First::Forward => self.forward(query).await.map(|reply| fit(query, reply, limit)),
+            First::Alias(target) => {
+                let found = self.addresses(&target, query.kind, origin).await;
+                found.map(|found| self.alias(query, &target, found.as_deref(), limit))
+            }
+            First::Path(names) => {
+                for name in names {
+                    if let Some(Some(found)) = self.addresses(&name, query.kind, origin).await {
+                        return self.alias(query, &name, Some(&found), limit);
+                    }
+                }
+                Some(self.known(|known| known.zone.reply(query, &Found::Nothing, limit, 0)))
+            }
+            First::Custom(Decision { rewritten: None, action }) => {
+                self.act(query, action, origin).await.map(|reply| fit(query, reply, limit))
+            }
+            First::Custom(Decision { rewritten: Some(name), action }) => {
+                let reply = self.act(&Query::new(0, &name, query.kind), action, origin).await;
+                reply.map(|reply| renamed(query, &reply, limit))
+            }
+        };
+        reply.unwrap_or_else(|| Reply::new(query, Code::ServFail, limit).finish())
+    }
+
+    /// [`Self::finish`] for a further lookup; `None` at the end of a chain that is too long.
+    fn follow<'a>(
+        &'a self,
+        query: &'a Query,
+        first: First,
+        origin: Origin,
+    ) -> Pin<Box<dyn Future<Output = Option<Vec<u8>>> + Send + 'a>> {
+        let origin = Origin { aliases: origin.aliases + 1, ..origin };
+        Box::pin(async move {
+            match origin.aliases > MAX_ALIASES {
+                true => None,
+                false => Some(self.finish(query, first, origin, UNLIMITED).await),
+            }
+        })
+    }
+
+    /// Answers a query as `coredns-custom` has decided.
+    async fn act(&self, query: &Query, action: Action, origin: Origin) -> Option<Vec<u8>> {
+        match action {
+            Action::Default => {
+                let first = self.known(|known| self.in_zone(known, query, None, UNLIMITED));
+                self.follow(query, first, origin).await
+            }
+            Action::Forward(servers) => {
+                self.counters.forwarded.fetch_add(1, Ordering::Relaxed);
+                self.forwarder.ask_servers(query, Some(servers)).await
+            }
+            Action::Answer(code, records) => Some(self.records(query, code, records, origin).await),
+        }
+    }
+
+    /// A response with custom records, and with the addresses of a CNAME's target.
+    async fn records(
+        &self,
+        query: &Query,
+        code: Rcode,
+        records: Vec<custom::Record>,
+        origin: Origin,
+    ) -> Vec<u8> {
+        let code = match code {
+            Rcode::NoError => Code::NoError,
+            Rcode::ServFail => Code::ServFail,
+            Rcode::NxDomain => Code::NxDomain,
+            Rcode::Refused => Code::Refused,
+        };
+        let mut reply = Reply::new(query, code, UNLIMITED);
+        let alias = records.iter().find_map(|record| Some((record.alias.clone()?, record.ttl)));
+        for custom::Record { kind, ttl, data, .. } in records {
+            reply.answer(None, &Record::Raw(kind, data), ttl);
+        }
+        if let Some((target, ttl)) = alias.filter(|_| matches!(query.kind, kind::A | kind::AAAA)) {
+            let found = self.addresses(&target, query.kind, origin).await.flatten();
+            for address in found.unwrap_or_default() {
+                reply.answer(Some(&target), &Record::Address(address), ttl.min(ALIAS_TTL));
+            }
+        }
+        reply.finish()
+    }
+
+    fn alias(&self, query: &Query, to: &str, found: Option<&[IpAddr]>, limit: usize) -> Vec<u8> {
+        let found = found.unwrap_or_default();
+        self.known(|known| known.zone.alias(query, to, found, limit))
+    }
+
+    /// Answers a query for a name outside the zone.
+    async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
+        let host = &self.forwarder.resolvers.host_addresses;
+        let upstream = match HostName::of(&query.name).filter(|_| !host.is_empty()) {
+            None => return self.node_or_upstream(query).await,
+            Some(HostName::Own) => None,
+            Some(HostName::Alias) => {
+                // In a task, so that a late answer still reaches the cache.
+                let (forwarder, query) = (self.forwarder.clone(), query.clone());
+                let asked = tokio::spawn(async move { forwarder.ask(&query).await });
+                timeout(HOST_ALIAS_TIMEOUT, asked).await.ok().and_then(Result::ok).flatten()
+            }
+        };
+        Some(host_reply(query, upstream, host))
+    }
+
+    async fn node_or_upstream(&self, query: &Query) -> Option<Vec<u8>> {
+        let node = self.known(|known| known.nodes.internal_addresses(&query.name).to_vec());
+        let name = || NodeName::of(&query.name, &self.forwarder.resolvers.search());
+        let is_unknown = |reply: &Vec<u8>| reply[3] & 15 == Code::NxDomain as u8;
+        match (!node.is_empty()).then(name).flatten() {
+            None => self.ask_upstream(query).await,
+            Some(NodeName::Local) => Some(address_reply(query, &node)),
+            Some(NodeName::Fallback) => match self.ask_upstream(query).await? {
+                reply if is_unknown(&reply) => Some(address_reply(query, &node)),
+                reply => Some(reply),
+            },
+        }
+    }
+
+    async fn ask_upstream(&self, query: &Query) -> Option<Vec<u8>> {
+        self.counters.forwarded.fetch_add(1, Ordering::Relaxed);
+        self.forwarder.ask(query).await
+    }
+
+    /// Resolves a further name. `None` is a failure, and `Some(None)` is NXDOMAIN.
+    async fn addresses(
+        &self,
+        name: &str,
+        kind: u16,
+        origin: Origin,
+    ) -> Option<Option<Vec<IpAddr>>> {
+        let query = Query::new(0, name, kind);
+        let first = self.known(|known| match decide(known, &query, origin.client) {
+            Some(decision) => First::Custom(decision),
+            None => self.in_zone(known, &query, None, UNLIMITED),
+        });
+        let reply = self.follow(&query, first, origin).await?;
+        match reply[3] & 15 {
+            code if code == Code::NoError as u8 => Some(Some(addresses_in(&reply))),
+            code => (code == Code::NxDomain as u8).then_some(None),
+        }
+    }
+}
+
+fn decide(known: &Known, query: &Query, client: IpAddr) -> Option<Decision> {
+    let question = Question { name: &query.name, kind: query.kind, client };
+    known.custom.decide(question, &|name| known.zone.find(name) != Found::Elsewhere)
+}
+
+/// Replaces a reply that is too long for this client with a truncated one, so that it retries over
+/// TCP.
+fn fit(query: &Query, reply: Vec<u8>, limit: usize) -> Vec<u8> {
+    if reply.len() <= limit {
+        return reply;
+    }
+    let mut cut = Reply::new(query, Code::NoError, limit).finish();
+    cut[2] |= 0x02;
+    cut
+}
