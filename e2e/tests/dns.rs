@@ -1,12 +1,13 @@
-//! Cluster DNS alongside a host's resolvers: one bound to `*:53`, and systemd-resolved.
+//! Cluster DNS: custom records, and a host's resolvers, one bound to `*:53` and systemd-resolved.
 
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 
-use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;
+use serde_json::json;
 
 use crate::manifests::busybox;
 
@@ -137,5 +138,27 @@ fn pods_and_the_forwarder_handle_the_systemd_resolved_stub() {
         drop(stub);
         let _running = up(machine, &format!("--resolv-conf {stub_file}"));
         assert!(is_forwarded_to(&uplink));
+    });
+}
+
+#[test]
+fn custom_records_and_node_names_resolve_without_a_restart() {
+    alone(|machine| {
+        let _running = up(machine, "");
+        let has = |name: &str, address: [u8; 4]| {
+            receive(&send(ADDRESSES[0], name)).windows(4).any(|bytes| bytes == address)
+        };
+        eventually(PATIENCE, "the node's name", || has("node-1", [198, 51, 100, 10]));
+        for last in [1, 2] {
+            let text = format!("hosts {{\n192.0.2.{last} nas.lan\n}}\nrewrite name api.lan {API}");
+            let config_map = json!({"apiVersion": "v1", "kind": "ConfigMap",
+                "metadata": {"name": "coredns-custom", "namespace": "kube-system"},
+                "data": {"lan.override": text}});
+            machine.apply(&config_map.to_string());
+            eventually(PATIENCE, "the record", || has("nas.lan", [192, 0, 2, last]));
+        }
+        assert!(has("api.lan", [10, 43, 0, 1]));
+        machine.kubectl("delete configmap coredns-custom -n kube-system");
+        eventually(PATIENCE, "the record is gone", || !has("nas.lan", [192, 0, 2, 2]));
     });
 }

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod access;
+mod acme;
 mod add_ons;
 mod address_classes;
 mod aggregation;
@@ -35,6 +36,7 @@ mod external_etcd;
 mod gateway;
 mod groups;
 mod guestbook;
+mod helm;
 mod hollow;
 mod home;
 mod host_network;

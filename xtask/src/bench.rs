@@ -10,6 +10,7 @@ mod containers;
 mod etcd;
 mod failover;
 mod group;
+mod idle_writes;
 mod ingress;
 mod kubectl;
 mod local_cluster;
@@ -76,6 +77,7 @@ type Long = (&'static str, &'static str, usize, fn(&Site, usize) -> Outcome<Vec<
 
 const LONG: &[Long] = &[
     ("containers", "real containers on several nodes", 10_000, containers::containers),
+    ("idle-writes", "disk writes of an idle cluster, over seconds", 600, idle_writes::idle_writes),
     ("ingress", "requests through an Ingress during rollouts", 100_000_000, ingress::ingress),
 ];
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use knarr_apiserver_core::PLATFORM;
 use knarr_metrics::{component, set};
 use rustix::process::{Pid, Resource, Rlimit, WaitOptions, getrlimit, setrlimit, waitpid};
 use tokio::signal::unix::{SignalKind, signal};
@@ -118,7 +119,8 @@ pub(crate) fn run<F: Future<Output = Result<(), Fatal>>>(
 ) -> Result<(), Fatal> {
     raise_open_files_limit();
     let minor = knarr_api_core::kubernetes_version!(minor).to_string();
-    set(component::kubernetes_build_info, &[super::version::VERSION, "1", &minor], 1.0);
+    let build = [super::version::VERSION, "1", &minor, "", "rustc", "", "clean", "", PLATFORM];
+    set(component::kubernetes_build_info, &build, 1.0);
     let mut children = inherited_children();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let result = runtime.block_on(async {

@@ -27,6 +27,7 @@ pub(crate) use crate::commands::images::sources::Sources;
 use crate::commands::images::stores::Stores;
 use crate::config::container_runtime::default_registries_file;
 use crate::config::credential_providers;
+use crate::local::imported_images;
 
 /// Stands for the name of an image that has none, as in Docker.
 const UNNAMED: &str = "<none>";
@@ -151,6 +152,7 @@ fn tag(stores: &Stores, image: &str, name: &str) -> Result<(), Fatal> {
 fn remove(stores: &Stores, image: &str) -> Result<(), Fatal> {
     for (node, reference) in stores.with_image(image)? {
         node.store.remove(&reference, &node.in_use()?)?;
+        imported_images::forget_removed(&node.paths, &node.store);
     }
     println!("{image} removed");
     Ok(())
@@ -239,6 +241,7 @@ fn prune(stores: &Stores) -> Result<(), Fatal> {
             *removed.entry(image.id).or_default() += image.size;
         }
         store.forget_broken_off()?;
+        imported_images::forget_removed(&node.paths, store);
     }
     println!("{} images removed, {}", removed.len(), megabytes(removed.values().sum()));
     Ok(())

@@ -10,7 +10,7 @@ use knarr_apiserver_core::User;
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_backup::in_place::RestoreTarget;
 use knarr_client::Client;
-use knarr_controller_manager::{Gauges, Lease};
+use knarr_controller_manager::{Gauges, Lease, Peers, SERVER_PREFIX};
 use knarr_membership::group::OpenStore;
 use knarr_membership::socket;
 use knarr_pki::Authority;
@@ -232,14 +232,19 @@ impl ControlPlane {
         shutdown: &ShutdownSignal,
     ) -> Result<(), Fatal> {
         let identity = self.server.store().identity();
-        let holder = format!("knarr_{:016x}_{:x}", identity.cluster, identity.member);
+        let holder = format!("{SERVER_PREFIX}{:016x}_{:x}", identity.cluster, identity.member);
+        let peers = match (self.server.store().is_shared(), self.server.store().group()) {
+            (false, _) => Peers::None,
+            (true, Some(_)) => Peers::Group,
+            (true, None) => Peers::Unknown,
+        };
         let config = controller_manager::config(
             &self.authority().bundle(),
             &self.cluster_cidrs,
             controllers,
         );
         let (server, signer) = (self.server.clone(), self.authority().signer());
-        let lease = Some(Lease::new(controller_manager::LEASE, holder.clone()));
+        let lease = Some(Lease { peers, ..Lease::new(controller_manager::LEASE, holder.clone()) });
         let client = server.clone().client(connection::user(controller_manager::USER));
         let client = client.named(controller_manager::LEASE);
         let address = addresses.controller_manager;
@@ -253,7 +258,7 @@ impl ControlPlane {
             storage::until_voter(&store, end.clone()).await;
             controller_manager::run_leading(client, lease, end, manager).await;
         });
-        let lease = Some(Lease::new(scheduler::LEASE, holder));
+        let lease = Some(Lease { peers, ..Lease::new(scheduler::LEASE, holder) });
         let client = self.server.clone().client(connection::user(scheduler::USER));
         let client = client.named(scheduler::LEASE);
         let address = addresses.scheduler;

@@ -24,6 +24,16 @@ pub(crate) fn mark(node: &NodePaths, image: &Image) -> io::Result<()> {
     fs::write(marks(node).join(&image.id), "")
 }
 
+/// Deletes the records of images that are gone. A failure leaves only an empty file.
+pub(crate) fn forget_removed(node: &NodePaths, store: &Store) {
+    // The marks are listed first, because an import marks its image after it has stored it.
+    let marks = Vec::from_iter(fs::read_dir(marks(node)).into_iter().flatten().flatten());
+    let Ok(images) = store.list() else { return };
+    for mark in marks.iter().filter(|mark| images.iter().all(|it| mark.file_name() != *it.id)) {
+        fs::remove_file(mark.path()).ok();
+    }
+}
+
 /// Copies the imported images whose names `to` lacks. A failure is only logged.
 pub(super) fn copy(from: &NodePaths, to: &NodePaths) {
     if marks(from).exists()

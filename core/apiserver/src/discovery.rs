@@ -91,13 +91,17 @@ fn own_page(info: &RequestInfo) -> Response {
     response
 }
 
+/// The `platform` of `/version`.
+pub const PLATFORM: &str =
+    if cfg!(target_arch = "aarch64") { "linux/arm64" } else { "linux/amd64" };
+
 fn version(ctx: &Context) -> Value {
     let version = &ctx.config.version;
     let [minor, previous] = [0, 1].map(|back| (kubernetes_version!(minor) - back).to_string());
     json!({"major": "1", "minor": minor, "emulationMajor": "1", "emulationMinor": minor,
         "minCompatibilityMajor": "1", "minCompatibilityMinor": previous, "gitVersion": version,
         "gitCommit": "", "gitTreeState": "clean", "buildDate": "", "goVersion": "",
-        "compiler": "rustc", "platform": "linux/amd64"})
+        "compiler": "rustc", "platform": PLATFORM})
 }
 
 fn group_version(group: &str, version: &str) -> String {

@@ -35,7 +35,7 @@ pub fn lease(host: &str, process: u128, now: Timestamp) -> Value {
 }
 
 /// Upstream's name: 128 bits of a hash of the host name and the component, in base32.
-fn name(host: &str) -> String {
+pub fn name(host: &str) -> String {
     const BASE32: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
     let mut hash = Sha256::new();
     for part in [host, COMPONENT] {

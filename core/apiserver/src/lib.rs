@@ -49,6 +49,7 @@ mod watch;
 mod write;
 
 pub use aggregation::{Availability, availability, discovery_check, is_proxied, openapi_request};
+pub use discovery::PLATFORM;
 pub use discovery::{OPENAPI_V2_PROTOBUF, openapi_document};
 pub use driver::{Call, Step};
 pub use flow::{FlowUpkeep, flow_upkeep};

@@ -24,6 +24,8 @@ const FINALIZER: &str = "kubernetes";
 /// Upstream's delay before a namespace is emptied. `kubectl delete -f` of a file that begins with
 /// its Namespace relies on it to find the other objects.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// From this many objects of a resource, they are deleted as a collection.
+const MIN_COLLECTION: usize = 32;
 /// The first pause before aggregated APIs are asked again.
 const POLL: Duration = Duration::from_secs(1);
 
@@ -93,6 +95,9 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let turn = |resource: Resource| !pods_left || resource == PODS;
     let doomed = left.iter().filter(|(resource, row)| turn(*resource) && !row.meta.deleting());
     let writes: Vec<Write> = doomed.map(|(resource, row)| Write::delete(*resource, row)).collect();
+    if let Some(plan) = delete_collections(&writes, name, ctx) {
+        return plan;
+    }
     let aggregated = match pods_left || !writes.is_empty() {
         true => Content::default(),
         false => match delete_content(&remote, name, ctx) {
@@ -110,6 +115,19 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         (true, _) => plan,
         (false, true) => plan.again_after(POLL),
         (false, false) => plan.back_off(POLL),
+    }
+}
+
+/// Deletes each resource with many objects in one request. `None` if there is none, or if the
+/// server refuses, so that the objects are deleted one by one.
+fn delete_collections(deletes: &[Write], namespace: &str, ctx: &Ctx<'_>) -> Option<Plan> {
+    let groups = deletes.chunk_by(|one, next| one.resource() == next.resource());
+    let large = groups.filter(|group| group.len() >= MIN_COLLECTION);
+    let asks = Vec::from_iter(large.map(|group| Ask::Delete(group[0].resource().path(namespace))));
+    let is_deleted = |answer: &&Value| answer["status"] != "Failure";
+    match ctx.answers_to(&asks) {
+        None => Some(Plan::ask(asks)),
+        Some(answers) => answers.iter().any(is_deleted).then(Plan::view_is_behind),
     }
 }
 

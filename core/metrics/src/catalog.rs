@@ -44,6 +44,18 @@ macro_rules! catalog {
     };
 }
 
+const BUILD: &[&str] = &[
+    "git_version",
+    "major",
+    "minor",
+    "build_date",
+    "compiler",
+    "git_commit",
+    "git_tree_state",
+    "go_version",
+    "platform",
+];
+const STORAGE: &[&str] = &["volume_plugin", "operation_name", "status", "migrated"];
 const FLOW: &[&str] = &["priority_level", "flow_schema"];
 const REJECTION: &[&str] = &["priority_level", "flow_schema", "reason"];
 const REQUEST_SLI: &[&str] =
@@ -95,8 +107,8 @@ catalog! {
         "`/metrics` of every component except the etcd API. Components that share a process \
          report the same values."
     {
-        Gauge kubernetes_build_info(&["git_version", "major", "minor"])
-            "Always 1; the labels are the Kubernetes version.";
+        Gauge kubernetes_build_info(BUILD)
+            "Always 1; the labels are the fields of `/version`.";
         Gauge kubernetes_feature_enabled(&["name", "stage"])
             "Whether knarr implements a feature gate, and it is enabled.";
         Histogram rest_client_request_duration_seconds(&["host", "verb"]) [CLIENT]
@@ -122,7 +134,7 @@ catalog! {
             "Times that an APIService became unavailable.";
         Counter apiserver_audit_error_total(&["plugin"]) "Audit events lost, by backend.";
         Counter apiserver_audit_event_total "Audit events generated.";
-        Gauge apiserver_encryption_config_controller_last_config_info(&["hash"])
+        Gauge apiserver_encryption_config_controller_last_config_info(&["hash", "apiserver_id_hash"])
             "1 for the SHA-256 of the encryption configuration in use.";
         Histogram apiserver_client_certificate_expiration_seconds [EXPIRATION]
             "Remaining lifetime of the client certificates of requests.";
@@ -146,6 +158,9 @@ catalog! {
             "Requests that the server ended because of overload or a timeout.";
         Counter apiserver_request_total(REQUEST_CODE)
             "Requests, by verb, resource and status code.";
+        Gauge apiserver_resource_objects(&["group", "resource"]) "Stored objects, by resource.";
+        Gauge apiserver_storage_objects(&["resource"])
+            "The same under its earlier name, with the group in the resource.";
         Counter knarr_backup_failures_total "Scheduled backups that failed.";
         Gauge knarr_backup_last_success_timestamp_seconds
             "Time of the last good scheduled backup, in seconds since the Unix epoch; 0 if none.";
@@ -248,6 +263,7 @@ catalog! {
             "Revision of the last state hash of the corruption check.";
         Gauge knarr_group_corrupt "Whether this member's state hash differs from the majority's.";
         Gauge knarr_group_corrupt_alarms "Members with a corruption alarm.";
+        Gauge knarr_group_log_bytes "Memory used by the Raft log.";
         Gauge knarr_group_lag_seconds
             "Seconds since this member was last in sync with the leader; absent until then.";
     }
@@ -338,8 +354,8 @@ catalog! {
         Gauge kubelet_volume_stats_used_bytes(CLAIM) "Space used by the volume.";
         Gauge kubelet_working_pods(&["config", "lifecycle", "static"])
             "Pods that are assigned to the node, by the state of their worker.";
-        Histogram storage_operation_duration_seconds(&["volume_plugin", "operation_name", "status"])
-            [STORAGE] "Latency of mounting a CSI volume, or all other volumes of a Pod (`N/A`).";
+        Histogram storage_operation_duration_seconds(STORAGE) [STORAGE]
+            "Latency of mounting a CSI volume, or all other volumes of a Pod (`N/A`).";
         Gauge volume_manager_total_volumes(&["plugin_name", "state"])
             "Volumes that Pods want, and those that are ready. The plugin of a claim is `N/A`.";
     }
@@ -449,10 +465,11 @@ catalog! {
     mod kube_proxy "kube-proxy"
         "`/metrics` on port 10249."
     {
-        Histogram kubeproxy_network_programming_duration_seconds [NETWORK_PROGRAMMING]
+        Histogram kubeproxy_network_programming_duration_seconds(&["ip_family"])
+            [NETWORK_PROGRAMMING]
             "Time from the last-change-trigger-time of an EndpointSlice until its rules applied.";
-        Histogram kubeproxy_sync_proxy_rules_duration_seconds [MILLISECONDS]
-            "Latency of successful rule updates.";
+        Histogram kubeproxy_sync_proxy_rules_duration_seconds(&["ip_family"]) [MILLISECONDS]
+            "Latency of successful rule updates. One update serves both IP families.";
         Counter kubeproxy_sync_proxy_rules_endpoint_changes_total "EndpointSlice changes received.";
         Gauge kubeproxy_sync_proxy_rules_last_timestamp_seconds
             "Time of the last successful rule update, in seconds since the Unix epoch.";

@@ -39,6 +39,9 @@ pub struct Config {
     pub inflight_bytes: usize,
     /// The maximum uncommitted bytes. Further proposals are rejected.
     pub uncommitted_bytes: usize,
+    /// The memory for the log, which is exceeded only for entries that this member has not applied,
+    /// or that a live follower lacks.
+    pub log_bytes: usize,
     /// A learner that is further behind is reported as late.
     pub learner_lag: Millis,
 }
@@ -58,6 +61,7 @@ impl Config {
             message_bytes: 1 << 20,
             inflight_messages: 256,
             inflight_bytes: 16 << 20,
+            log_bytes: 16 << 20,
             uncommitted_bytes: 64 << 20,
             learner_lag: Self::LEARNER_LAG,
         }

@@ -82,7 +82,8 @@ impl Raft {
             && (progress.next_index <= last || even_none)
         {
             even_none = false;
-            let Some(prev) = self.log.position(progress.next_index - 1) else {
+            let prev = self.log.position(progress.next_index - 1);
+            let Some(prev) = prev.filter(|prev| prev.index >= self.log.trimmed()) else {
                 return self.begin_snapshot(to);
             };
             let entries = self.log.slice(prev.index + 1, last, self.config.message_bytes);
@@ -113,6 +114,10 @@ impl Raft {
     }
 
     fn begin_snapshot(&mut self, to: MemberId) {
+        // The member's next response to a heartbeat leads here again.
+        if self.is_snapshot_stale() {
+            return;
+        }
         let snapshot = self.snapshot.clone();
         if let Some(progress) = self.lead.progress.get_mut(&to) {
             progress.send_snapshot(snapshot);

@@ -12,7 +12,12 @@ use crate::term::{Position, Term};
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
     before: Position,
+    /// The last position of each term among the entries after `before` that were trimmed.
+    trimmed: VecDeque<Position>,
+    /// The entries after the trimmed ones.
     entries: VecDeque<Entry>,
+    /// The sum of [`size`] over `entries`.
+    bytes: usize,
     /// The last index that was handed out for persisting.
     saved: u64,
     /// The last index that is durable.
@@ -23,12 +28,19 @@ pub(crate) struct Log {
     memberships: Vec<(u64, Membership)>,
 }
 
+/// The memory that an entry uses.
+fn size(entry: &Entry) -> usize {
+    size_of::<Entry>() + entry.payload.len()
+}
+
 impl Log {
     /// Restores the log from persisted state.
     pub(crate) fn restore(snapshot: Snapshot, entries: Vec<Entry>) -> Self {
         let mut log = Self {
             before: snapshot.position,
+            trimmed: VecDeque::new(),
             entries: VecDeque::new(),
+            bytes: 0,
             saved: 0,
             durable: 0,
             truncations: 0,
@@ -47,7 +59,21 @@ impl Log {
     }
 
     pub(crate) fn last(&self) -> Position {
-        self.entries.back().map_or(self.before, |entry| entry.position)
+        self.entries.back().map_or(self.start(), |entry| entry.position)
+    }
+
+    /// The position before the first entry in memory.
+    fn start(&self) -> Position {
+        self.trimmed.back().copied().unwrap_or(self.before)
+    }
+
+    /// The last index whose entry is not in memory.
+    pub(crate) fn trimmed(&self) -> u64 {
+        self.start().index
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// The term at an index, including that of `before`.
@@ -55,7 +81,9 @@ impl Log {
         if index == self.before.index {
             return Some(self.before.term);
         }
-        self.get(index).map(|entry| entry.position.term)
+        let trimmed = self.trimmed.iter().filter(|_| index > self.before.index);
+        let trimmed = || trimmed.copied().find(|last| last.index >= index);
+        self.get(index).map(|entry| entry.position).or_else(trimmed).map(|position| position.term)
     }
 
     pub(crate) fn position(&self, index: u64) -> Option<Position> {
@@ -67,7 +95,7 @@ impl Log {
     }
 
     fn get(&self, index: u64) -> Option<&Entry> {
-        let at = index.checked_sub(self.before.index + 1)?;
+        let at = index.checked_sub(self.trimmed() + 1)?;
         self.entries.get(usize::try_from(at).ok()?)
     }
 
@@ -87,6 +115,7 @@ impl Log {
         if let Payload::Membership(membership) = &entry.payload {
             self.memberships.push((entry.position.index, membership.clone()));
         }
+        self.bytes += size(&entry);
         self.entries.push_back(entry);
     }
 
@@ -105,7 +134,8 @@ impl Log {
     }
 
     fn truncate(&mut self, from: u64) {
-        self.entries.truncate((from - self.before.index - 1) as usize);
+        let kept = (from - self.trimmed() - 1) as usize;
+        self.bytes -= self.entries.drain(kept..).map(|entry| size(&entry)).sum::<usize>();
         self.memberships.retain(|(index, _)| *index < from);
         self.saved = self.saved.min(from - 1);
         self.durable = self.durable.min(from - 1);
@@ -127,11 +157,22 @@ impl Log {
     /// Discards the entries up to an index.
     pub(crate) fn compact(&mut self, to: u64) {
         let Some(before) = self.position(to) else { return };
-        let gone = (to - self.before.index) as usize;
-        self.entries.drain(..gone);
+        self.trim(to, 0);
+        self.trimmed.retain(|last| last.index > to);
         self.before = before;
         let newer = self.memberships.partition_point(|(index, _)| *index <= to);
         self.memberships.drain(..newer.saturating_sub(1));
+    }
+
+    /// Drops entries up to an index until at most `bytes` are left. Their terms stay known.
+    pub(crate) fn trim(&mut self, to: u64, bytes: usize) {
+        while self.bytes > bytes
+            && let Some(entry) = self.entries.pop_front_if(|entry| entry.position.index <= to)
+        {
+            self.bytes -= size(&entry);
+            self.trimmed.pop_back_if(|last| last.term == entry.position.term);
+            self.trimmed.push_back(entry.position);
+        }
     }
 
     /// The latest membership, which is in force even if uncommitted, and its log index.

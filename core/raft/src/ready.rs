@@ -159,6 +159,7 @@ impl Raft {
         ready.reads = mem::take(&mut self.outbox.reads);
         ready.fence = self.outbox.fence.take();
         ready.amnesia = self.outbox.amnesia.take();
+        self.trim();
         ready.committed = self.take_committed();
         ready
     }

@@ -49,8 +49,8 @@ pub enum Ask {
     },
     /// A GET of this path. An error is returned as its Status.
     Path(String),
-    /// A DELETE of this path of an aggregated API, whose objects need not be in the cache. An error
-    /// is returned as its Status.
+    /// A DELETE of a collection, or of an aggregated API's object, which need not be in the cache.
+    /// An error is returned as its Status.
     Delete(String),
     /// A POST that the API server proxies and that changes no cluster state. An error is returned
     /// as its Status. It may be slow, and is repeated after a restart.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_api_core::Feature;
-use knarr_apiserver_core::identity_lease::{PATH, QUERY, expired, lease};
+use knarr_apiserver_core::identity_lease::{PATH, QUERY, expired, lease, name};
 use knarr_apiserver_core::{Method, Request, Response};
 use serde_json::Value;
 use tokio::sync::watch;
@@ -16,6 +16,8 @@ use crate::server::{Server, now, random};
 
 /// The intervals of the identity Lease, as upstream's.
 const RENEW: Duration = Duration::from_secs(10);
+/// A lone server has no peer that reads its Lease, and spares the disk.
+const RENEW_ALONE: Duration = Duration::from_secs(600);
 const COLLECT: Duration = Duration::from_secs(3600);
 
 impl Server {
@@ -28,11 +30,12 @@ impl Server {
         if !self.pipeline().features.has(Feature::ApiServerIdentity) {
             return;
         }
+        self.id.get_or_init(|| name(&host));
         let process = random();
         let renew = async {
             loop {
                 self.renew_identity(&lease(&host, process, now())).await;
-                sleep(RENEW).await;
+                sleep(if self.store().is_shared() { RENEW } else { RENEW_ALONE }).await;
             }
         };
         let collect = async {

@@ -1,18 +1,34 @@
 //! Metrics of the API server, under upstream's names.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use knarr_api_core::Catalog;
 use knarr_apiserver_core::{Body, Response};
-use knarr_metrics::{Page, apiserver, component_page, count, observe, replication};
+use knarr_metrics::{Page, apiserver, component_page, count, observe, replication, retain};
+use knarr_mvcc_core::KeyRange;
 use knarr_store::Store;
 
+use crate::encryption::encryption_config_hash;
 use crate::server::Server;
 
 impl Server {
     pub(crate) fn metrics_page(&self) -> String {
         let mut page = Page::default();
         write_store_gauges(self.store(), &mut page);
+        let catalog = self.views().catalog.clone();
+        write_object_counts(self.store(), &catalog, &mut page);
+        forget_deleted_resources(&catalog);
+        if let Some(encryption) = &self.encryption {
+            let id = self.id.get().map(|id| encryption_config_hash(id.as_bytes()));
+            let labels = [&*encryption.config_hash(), id.as_deref().unwrap_or_default()];
+            page.sample(
+                apiserver::apiserver_encryption_config_controller_last_config_info,
+                &labels,
+                1,
+            );
+        }
         self.flow_control.write_metrics(&self.views().flow, &mut page);
         let events = self.audit_counts.events.load(Ordering::Relaxed);
         page.sample(apiserver::apiserver_audit_event_total, &[], events);
@@ -61,6 +77,42 @@ impl RequestTimer {
     }
 }
 
+fn write_object_counts(store: &Store, catalog: &Catalog, page: &mut Page) {
+    let mut counts = BTreeMap::new();
+    // Events are stored once and served under two groups.
+    for kind in catalog.kinds().filter(|kind| kind.serves("watch") && kind.group != "events.k8s.io")
+    {
+        counts.entry(kind.group_resource().to_string()).or_insert_with(|| {
+            let range = KeyRange::prefix(kind.prefix());
+            (kind, store.read(|keyspace, at| keyspace.count(&range, at).unwrap_or_default()))
+        });
+    }
+    for (kind, count) in counts.values() {
+        page.sample(apiserver::apiserver_resource_objects, &[&kind.group, &kind.plural], count);
+    }
+    for (name, (_, count)) in &counts {
+        page.sample(apiserver::apiserver_storage_objects, &[name], count);
+    }
+}
+
+/// Removes the request series of resources whose CRD is gone.
+fn forget_deleted_resources(catalog: &Catalog) {
+    let is_served = |labels: &[&str]| match labels {
+        [_, _, group, version, resource, ..] if !resource.is_empty() => {
+            catalog.resource(group, version, resource).is_some()
+        }
+        _ => true,
+    };
+    for metric in [
+        apiserver::apiserver_request_total,
+        apiserver::apiserver_request_duration_seconds,
+        apiserver::apiserver_request_sli_duration_seconds,
+        apiserver::apiserver_request_terminations_total,
+    ] {
+        retain(metric, is_served);
+    }
+}
+
 /// Adds the gauges that are read from the store at each scrape.
 fn write_store_gauges(store: &Store, page: &mut Page) {
     let weights = store.weights();
@@ -77,7 +129,7 @@ fn write_store_gauges(store: &Store, page: &mut Page) {
     if let Some(millis) = store.group().and_then(|group| group.borrow().behind_since(store.now())) {
         page.sample(replication::knarr_group_lag_seconds, &[], millis as f64 / 1000.0);
     }
-    for (metric, value) in store.corruption_gauges() {
+    for (metric, value) in store.group_gauges() {
         page.sample(metric, &[], value);
     }
 }

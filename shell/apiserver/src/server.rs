@@ -131,7 +131,9 @@ pub struct Server {
     webhooks: Webhooks,
     meter: Meter,
     pub(crate) audit: Option<Audit>,
-    encryption: Option<Arc<Encryption>>,
+    pub(crate) encryption: Option<Arc<Encryption>>,
+    /// The name of the identity Lease.
+    pub(crate) id: std::sync::OnceLock<String>,
     pub(crate) flow_control: Arc<FlowControl>,
     pub(crate) cbor: bool,
     pub(crate) response_compression: bool,
@@ -204,6 +206,7 @@ impl Server {
             meter: Meter::default(),
             audit: audit.transpose().map_err(StartError::Pki)?,
             encryption,
+            id: Default::default(),
             flow_control,
             cbor: config.cbor,
             response_compression: config.response_compression,

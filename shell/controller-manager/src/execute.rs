@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{FutureExt, join_all};
-use knarr_api_core::{ObjectKey, Status};
+use knarr_api_core::{ObjectKey, Reason, Status};
 use knarr_client::{Client, ClientError};
 use knarr_pki::Signer;
 use knarr_reconcile_core::{
@@ -100,6 +100,9 @@ impl PlanExecutor {
                         %error,
                         "write conflicted with a newer change"
                     );
+                }
+                Verdict::Refused if error.is(Reason::TooManyRequests) => {
+                    debug!(controller, %key, %resource, %error, "write throttled");
                 }
                 Verdict::Refused => warn!(controller, %key, %resource, %error, "write refused"),
                 Verdict::Unknown => {

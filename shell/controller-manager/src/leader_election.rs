@@ -2,6 +2,9 @@
 //!
 //! The holder of the lease runs; the others wait. A holder that cannot renew in time stops before
 //! another may start, because the renew deadline is shorter than the lease duration.
+//!
+//! A lone server seldom has a rival, so it takes a long lease and writes it rarely. It still reads
+//! it at every retry period. Candidates, upstream's too, wait for the duration in the Lease.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
@@ -16,6 +19,11 @@ use tracing::{info, warn};
 use crate::{drained, now};
 
 const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
+/// The start of the identity of a candidate in a server's process.
+pub const SERVER_PREFIX: &str = "knarr_";
+/// The duration of a lone server's lease, and the interval of its writes.
+const LONE_DURATION: Duration = Duration::from_secs(300);
+const LONE_RENEWAL: Duration = Duration::from_secs(120);
 
 /// A leader election lease.
 #[derive(Clone, Debug)]
@@ -26,6 +34,19 @@ pub struct Lease {
     pub holder: String,
     /// This candidate's timing.
     pub timing: LeaseTiming,
+    /// The servers that share the candidate's store.
+    pub peers: Peers,
+}
+
+/// A candidate's knowledge of the servers that share its store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Peers {
+    /// The candidate runs in the only server.
+    None,
+    /// It runs in a member of a group.
+    Group,
+    /// It is a separate process, or the store is external.
+    Unknown,
 }
 
 /// The timing of leader election. Each duration must be shorter than the previous one.
@@ -44,7 +65,19 @@ impl Lease {
     pub fn new(name: &str, holder: String) -> Self {
         let [duration, renew_deadline, retry_period] = [15, 10, 2].map(Duration::from_secs);
         let timing = LeaseTiming { duration, renew_deadline, retry_period };
-        Self { key: ObjectKey::new("kube-system", name), holder, timing }
+        Self { key: ObjectKey::new("kube-system", name), holder, timing, peers: Peers::Unknown }
+    }
+
+    fn duration(&self) -> Duration {
+        if self.peers == Peers::None { LONE_DURATION } else { self.timing.duration }
+    }
+
+    /// Whether a foreign lease is that of a lone server which no longer has this store, as after a
+    /// restore from its backup.
+    fn is_abandoned(&self, holder: &str, duration: Duration) -> bool {
+        self.peers != Peers::Unknown
+            && holder.starts_with(SERVER_PREFIX)
+            && duration == LONE_DURATION
     }
 }
 
@@ -89,11 +122,18 @@ pub async fn lead<F: Future<Output = ()>>(
 
 /// Renews the lease until a renewal misses its deadline, or another holder has it.
 async fn renew_loop(client: Client, lease: Lease) {
-    let mut renewed = Instant::now();
+    let (mut renewed, mut written) = (Instant::now(), Instant::now());
     loop {
         tokio::time::sleep(lease.timing.retry_period).await;
         let left = lease.timing.renew_deadline.saturating_sub(renewed.elapsed());
-        match tokio::time::timeout(left, acquire(&client, &lease, &mut None)).await {
+        let renew = async {
+            let is_fresh = lease.peers == Peers::None && written.elapsed() < LONE_RENEWAL;
+            if is_fresh && is_held(&client, &lease).await? {
+                return Ok(true);
+            }
+            acquire(&client, &lease, &mut None).await.inspect(|_| written = Instant::now())
+        };
+        match tokio::time::timeout(left, renew).await {
             Ok(Ok(true)) => renewed = Instant::now(),
             Ok(Ok(false)) => {
                 return warn!(lease = lease.key.name, "lost the leader lease to another holder");
@@ -106,6 +146,16 @@ async fn renew_loop(client: Client, lease: Lease) {
         if renewed.elapsed() >= lease.timing.renew_deadline {
             return warn!(lease = lease.key.name, "leader lease expired");
         }
+    }
+}
+
+/// Whether the live Lease has this candidate's identity and duration.
+async fn is_held(client: &Client, lease: &Lease) -> Result<bool, ClientError> {
+    match client.get(LEASES, &lease.key).await {
+        Ok(live) => Ok(live["spec"]["holderIdentity"] == lease.holder.as_str()
+            && live["spec"]["leaseDurationSeconds"] == lease.duration().as_secs()),
+        Err(error) if error.is(Reason::NotFound) => Ok(false),
+        Err(error) => Err(error),
     }
 }
 
@@ -137,6 +187,7 @@ async fn acquire(
         let seconds = live["spec"]["leaseDurationSeconds"].as_u64();
         let duration = seconds.map_or(lease.timing.duration, Duration::from_secs);
         match observed {
+            _ if lease.is_abandoned(holder, duration) => {}
             Some((seen, since)) if *seen == renewed => {
                 if since.elapsed() < duration {
                     return Ok(false);
@@ -156,7 +207,7 @@ async fn acquire(
 }
 
 fn spec(lease: &Lease, acquired: &str, renewed: &str, changes: i64) -> Value {
-    json!({"holderIdentity": lease.holder, "leaseDurationSeconds": lease.timing.duration.as_secs(),
+    json!({"holderIdentity": lease.holder, "leaseDurationSeconds": lease.duration().as_secs(),
         "acquireTime": acquired, "renewTime": renewed, "leaseTransitions": changes})
 }
 

@@ -32,7 +32,7 @@ use call_limits::Callees;
 use execute::PlanExecutor;
 use metrics::QueueTimer;
 
-pub use leader_election::{Lease, LeaseTiming, lead};
+pub use leader_election::{Lease, LeaseTiming, Peers, SERVER_PREFIX, lead};
 pub use metrics::{Figures, Gauges};
 pub use scheduler::run_scheduler;
 

@@ -1,5 +1,7 @@
 //! DNS queries over real sockets, with a fake upstream server.
 
+mod custom;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -99,6 +101,10 @@ impl Served {
     }
 
     async fn trusting(servers: Vec<Server>, trust: Trust<'_>) -> Self {
+        Self::with_stub("example.com", servers, trust).await
+    }
+
+    async fn with_stub(domain: &str, servers: Vec<Server>, trust: Trust<'_>) -> Self {
         let mut zone = Zone::new("cluster.local", vec!["10.0.0.0/8".parse().unwrap()]);
         for (name, spec) in [
             ("web", r#"{"clusterIP":"10.43.0.5","clusterIPs":["10.43.0.5"],"ports":[]}"#),
@@ -115,7 +121,7 @@ impl Served {
             r#"{"metadata":{"uid":"1","namespace":"a"},"status":{"podIPs":[{"ip":"127.0.0.1"}]}}"#;
         clients.apply(&Change::Put(pod.into(), 1)).unwrap();
         let known = Arc::new(RwLock::new(Known { clients, ..Known::new(zone) }));
-        let stub = StubDomain { domain: "example.com".into(), servers };
+        let stub = StubDomain { domain: domain.into(), servers };
         let config = DnsConfig {
             addresses: vec![],
             port: 0,

@@ -225,7 +225,7 @@ impl EtcdServer {
                 page.sample(replication::knarr_group_lag_seconds, &[], seconds(millis));
             }
         }
-        for (metric, value) in self.store.corruption_gauges() {
+        for (metric, value) in self.store.group_gauges() {
             page.sample(metric, &[], value);
         }
         let measures = self.store.measures();

@@ -37,8 +37,9 @@ pub(crate) struct ProxyStatus {
 
 impl ProxyStatus {
     /// Records a successful sync.
-    pub(crate) fn synced(&self, took: Duration) {
-        observe(kube_proxy::kubeproxy_sync_proxy_rules_duration_seconds, &[], took.as_secs_f64());
+    pub(crate) fn synced(&self, took: Duration, families: &[Family]) {
+        let metric = kube_proxy::kubeproxy_sync_proxy_rules_duration_seconds;
+        families.iter().for_each(|family| observe(metric, &[family.word()], took.as_secs_f64()));
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.last.store(now.as_secs(), Ordering::Relaxed);
         self.healthy.store(true, Ordering::Relaxed);
@@ -189,15 +190,15 @@ mod tests {
         let told = Arc::new(ProxyStatus::default());
         let healthz = Subject::Proxy(HEALTHZ, told.clone());
         assert_eq!(page(&healthz, HEALTHZ, Family::V4).0, 503, "nothing is loaded yet");
-        told.synced(Duration::from_millis(3));
+        told.synced(Duration::from_millis(3), &[Family::V4]);
         told.count_change(true);
         assert_eq!(page(&healthz, HEALTHZ, Family::V4).0, 200);
         let (_, _, text) = page(&Subject::Proxy(METRICS, told.clone()), METRICS, Family::V4);
         let prefix = "kubeproxy_sync_proxy_rules";
         for line in [
-            "duration_seconds_bucket{le=\"0.002\"} 0",
-            "duration_seconds_bucket{le=\"0.004\"} 1",
-            "duration_seconds_bucket{le=\"+Inf\"} 1",
+            "duration_seconds_bucket{ip_family=\"IPv4\",le=\"0.002\"} 0",
+            "duration_seconds_bucket{ip_family=\"IPv4\",le=\"0.004\"} 1",
+            "duration_seconds_bucket{ip_family=\"IPv4\",le=\"+Inf\"} 1",
             "service_changes_total 1",
         ] {
             assert!(text.contains(&format!("{prefix}_{line}\n")), "{line} in {text}");
@@ -212,7 +213,7 @@ mod tests {
         let local = LocalEndpoints { service: Key::new("a", "web"), counts: [2, 0] };
         let told = Arc::new(ProxyStatus::default());
         let subject = Subject::Service(watch::channel(local).1, told.clone());
-        told.synced(Duration::ZERO);
+        told.synced(Duration::ZERO, &[]);
         assert_eq!(page(&subject, "/", Family::V4).0, 200);
         told.failed();
         let (status, _, body) = page(&subject, "/", Family::V4);

@@ -1,6 +1,7 @@
 //! Network programming latency: from the change of an EndpointSlice until its rules apply.
 
 use jiff::Timestamp;
+use knarr_api_core::ip::Family;
 use knarr_metrics::{kube_proxy, observe};
 use knarr_reconcile_core::Change;
 
@@ -12,7 +13,7 @@ const MAX_PENDING: usize = 4096;
 /// The trigger times of changes that are not committed yet.
 #[derive(Default)]
 pub(crate) struct TriggerTimes {
-    pending: Vec<Timestamp>,
+    pending: Vec<(Timestamp, Family)>,
     /// Whether the initial list is complete. Its slices changed at unknown times, and are not
     /// measured.
     is_synced: bool,
@@ -25,7 +26,9 @@ impl TriggerTimes {
             Change::Restarted(_) => self.is_synced = false,
             Change::Synced(_) => self.is_synced = true,
             Change::Put(slice, _) if self.is_synced && self.pending.len() < MAX_PENDING => {
-                self.pending.extend(trigger_time(slice));
+                let is_v6 = memchr::memmem::find(slice, br#""addressType":"IPv6""#).is_some();
+                let family = if is_v6 { Family::V6 } else { Family::V4 };
+                self.pending.extend(trigger_time(slice).map(|time| (time, family)));
             }
             Change::Put(..) | Change::Deleted(..) => {}
         }
@@ -33,9 +36,13 @@ impl TriggerTimes {
 
     /// Records the latency of all pending changes, whose rules are now in the kernel.
     pub(crate) fn committed(&mut self) {
-        for time in self.pending.drain(..) {
+        for (time, family) in self.pending.drain(..) {
             let seconds = knarr_informer::now().duration_since(time).as_secs_f64().max(0.0);
-            observe(kube_proxy::kubeproxy_network_programming_duration_seconds, &[], seconds);
+            observe(
+                kube_proxy::kubeproxy_network_programming_duration_seconds,
+                &[family.word()],
+                seconds,
+            );
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use knarr_api_core::Resource;
+use knarr_api_core::ip::Family;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{
     Config, Key, LocalEndpoints, NodeTable, Protocol, Rules, Services, captured, stale,
@@ -55,6 +56,8 @@ pub struct Proxy {
     health: BTreeMap<u16, HealthPort>,
     health_ports: BTreeMap<Key, u16>,
     told: Arc<ProxyStatus>,
+    /// The cluster's IP families, for metrics.
+    families: Vec<Family>,
     trigger_times: TriggerTimes,
     too_large: BTreeSet<Key>,
 }
@@ -84,6 +87,10 @@ impl Proxy {
             health: BTreeMap::new(),
             health_ports: BTreeMap::new(),
             told: Arc::default(),
+            families: match &config.cluster_cidrs[..] {
+                [] => vec![Family::V4],
+                ranges => ranges.iter().map(|range| range.family()).collect(),
+            },
             trigger_times: TriggerTimes::default(),
             too_large: BTreeSet::new(),
         })
@@ -148,7 +155,7 @@ impl Proxy {
         match self.sync() {
             Ok(false) => self.trigger_times.committed(),
             Ok(true) => {
-                self.told.synced(began.elapsed());
+                self.told.synced(began.elapsed(), &self.families);
                 self.trigger_times.committed();
                 let changed = std::mem::take(&mut self.changed);
                 let too_large = changed.iter().filter(|key| self.services.is_too_large(key));

@@ -87,7 +87,7 @@ fn plugin(volume: &Volume) -> &'static str {
 
 /// Records the mounting of a volume.
 pub(crate) fn mounted(plugin: &str, began: Instant, is_ok: bool) {
-    let labels = [plugin, "volume_mount", if is_ok { "success" } else { "fail-unknown" }];
+    let labels = [plugin, "volume_mount", if is_ok { "success" } else { "fail-unknown" }, "false"];
     observe(kubelet::storage_operation_duration_seconds, &labels, began.elapsed().as_secs_f64());
 }
 

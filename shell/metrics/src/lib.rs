@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use knarr_metrics_core::zpages::{Component, Process, ZPage};
 pub use knarr_metrics_core::*;
 pub use process_stats::{open_files, process_page};
-pub use recorder::{Family, add, count, observe, recorded, remove, set};
+pub use recorder::{Family, add, count, observe, recorded, remove, retain, set};
 
 /// The `Content-Type` of a page.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";

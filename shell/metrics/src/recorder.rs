@@ -97,6 +97,12 @@ pub fn remove(metric: &Metric, labels: &[&str]) {
     all.write().unwrap_or_else(PoisonError::into_inner).remove(&labels.join("\n"));
 }
 
+/// Removes the series whose label values are not wanted.
+pub fn retain(metric: &Metric, is_wanted: impl Fn(&[&str]) -> bool) {
+    let mut all = FAMILIES[metric.name].series.write().unwrap_or_else(PoisonError::into_inner);
+    all.retain(|key, _| is_wanted(&Vec::from_iter(key.split('\n'))));
+}
+
 /// Adds a value, usually seconds, to a histogram.
 pub fn observe(metric: &Metric, labels: &[&str], value: f64) {
     FAMILIES[metric.name].update(Kind::Histogram, labels, |series| {

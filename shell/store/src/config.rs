@@ -29,6 +29,8 @@ pub struct StoreConfig {
     /// The minimum log size before a checkpoint, as a percentage of the state's size, since a
     /// larger state costs more to write.
     pub checkpoint_percent: u64,
+    /// The memory for the Raft log of a group's member.
+    pub raft_log_bytes: usize,
     /// Recent history kept in memory for watchers and reads of older revisions.
     pub history_bytes: usize,
     /// Additional history that a large store keeps in memory.
@@ -127,6 +129,7 @@ impl Default for StoreConfig {
             segment_bytes: 4 << 20,
             checkpoint_bytes: 64 << 20,
             checkpoint_percent: 25,
+            raft_log_bytes: 16 << 20,
             history_bytes: 4 << 20,
             history_cache: HistoryCache::OFF,
             queue_bytes: 32 << 20,

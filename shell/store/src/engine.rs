@@ -68,6 +68,8 @@ pub struct Engine {
     shed_at: Option<u64>,
     /// Whether a checkpoint is needed to free disk space.
     starved: bool,
+    /// Whether a follower waits for a checkpoint.
+    is_checkpoint_requested: bool,
     failed: Failure,
     /// The index of a member's finished checkpoint that Raft has not been told of yet.
     saved: Option<u64>,
@@ -132,6 +134,7 @@ impl Engine {
             refused: 0,
             shed_at: None,
             starved: false,
+            is_checkpoint_requested: false,
             failed: Failure::default(),
             saved: None,
             hashing: Hashing::default(),
@@ -378,7 +381,8 @@ impl Engine {
     /// [`Engine::end_checkpoint`]. On a full disk it is due early, as it frees more than it needs.
     pub fn begin_checkpoint(&mut self) -> Option<CheckpointJob> {
         let starved = std::mem::take(&mut self.starved) && self.log.segments.len() > 1;
-        let due = starved || self.log_is_long();
+        let is_requested = std::mem::take(&mut self.is_checkpoint_requested);
+        let due = starved || is_requested || self.log_is_long();
         if !due || self.checkpoint != Checkpoint::Idle || self.failed.get().is_some() {
             return None;
         }
@@ -388,6 +392,12 @@ impl Engine {
         let job = CheckpointJob::new(disk, log.identity, log.term, items, pace);
         self.checkpoint = Checkpoint::Running(self.log_bytes);
         Some(job)
+    }
+
+    /// Makes a checkpoint due. Returns false if one is in progress.
+    pub(crate) fn request_checkpoint(&mut self) -> bool {
+        self.is_checkpoint_requested = self.checkpoint == Checkpoint::Idle && self.saved.is_none();
+        self.is_checkpoint_requested
     }
 
     /// Whether the log has grown enough for a new checkpoint.

@@ -267,15 +267,17 @@ impl Store {
         status.alarms.get(&self.shared.identity.member) == Some(&Alarm::Corrupt)
     }
 
-    /// The gauges of the corruption check, with their values; empty without a group.
-    pub fn corruption_gauges(&self) -> Vec<(&'static Metric, u64)> {
+    /// The gauges of replication, with their values; empty without a group.
+    pub fn group_gauges(&self) -> Vec<(&'static Metric, u64)> {
         if self.checks().is_none() {
             return Vec::new();
         }
         let CheckStatus { alarms, last_check } = self.check_status();
         let (alarms, checked) = (alarms.len() as u64, last_check.map_or(0, |last| last.0));
         let is_corrupt = self.is_corrupt().into();
+        let log_bytes = self.group().map_or(0, |group| group.borrow().log_bytes);
         vec![
+            (replication::knarr_group_log_bytes, log_bytes as u64),
             (replication::knarr_group_corrupt_alarms, alarms),
             (replication::knarr_group_corrupt, is_corrupt),
             (replication::knarr_group_checked_revision, checked),

@@ -31,6 +31,7 @@ fn import(stores: &Stores, source: Source, name: Option<&str>) -> Result<(), Fat
     stores.0[1..].iter().try_for_each(|node| load(&node.store).map(drop))?;
     for imported in &images {
         imported_images::mark(&first.paths, &imported.image)?;
+        imported_images::forget_removed(&first.paths, &first.store);
         report(imported);
     }
     Ok(())

@@ -154,9 +154,17 @@ impl Member {
         let running = self.running.as_mut().expect("it is ready");
         running.machine.apply(entry);
         let machine = running.machine;
-        let saved = self.disk.stored.snapshot().1.index;
-        if machine.index >= saved + SNAPSHOT_EVERY
-            && !running.is_saving
+        if machine.index >= self.disk.stored.snapshot().1.index + SNAPSHOT_EVERY {
+            self.save();
+        }
+        machine
+    }
+
+    /// Starts writing a snapshot, unless one is being written.
+    pub fn save(&mut self) {
+        let running = self.running.as_mut().expect("it is ready");
+        let machine = running.machine;
+        if !running.is_saving
             && let Core::Raft(raft) = &running.core
             && let Some(snapshot) = raft.snapshot(machine.index)
         {
@@ -164,7 +172,6 @@ impl Member {
             let parts = vec![Part::Snapshot(snapshot, machine)];
             self.disk.pending.push_back(Write { parts, ..Write::default() });
         }
-        machine
     }
 
     /// Completes the oldest write, and returns the messages that waited for it.

@@ -97,6 +97,8 @@ impl Simulator {
                 inflight_messages: 4,
                 inflight_bytes: 160,
                 uncommitted_bytes: 400,
+                // In every second run, entries are dropped long before a snapshot covers them.
+                log_bytes: if seed.is_multiple_of(2) { 16 << 20 } else { 300 },
                 learner_lag: 300,
                 ..Config::new(id, random.draw())
             };
@@ -265,8 +267,12 @@ impl Simulator {
             if ready.is_empty() {
                 break;
             }
+            let needs_snapshot = raft.needs_snapshot();
             member.write(&ready);
             ready.committed.iter().for_each(|entry| self.apply(id, entry));
+            if needs_snapshot {
+                self.members.get_mut(&id).expect("it exists").save();
+            }
             if writes == 0 && !self.members[&id].disk.pending.is_empty() {
                 self.begin_write(id);
             }

@@ -17,7 +17,6 @@ use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use knarr_api_core::Catalog;
 use knarr_encryption_core::{Configuration, Key, Kms, MARK, Provider, StorageKeys};
-use knarr_metrics::apiserver::apiserver_encryption_config_controller_last_config_info as IN_USE;
 use knarr_mvcc_core::{Event, KeyValue, Op, OpResponse, Txn, TxnResponse};
 use knarr_schema_core::Schema;
 use tracing::{info, warn};
@@ -118,13 +117,17 @@ impl Providers {
 type Run = fn(&[u8], &[u8], &[u8]) -> Result<Vec<u8>, ciphers::Unreadable>;
 
 impl Encryption {
+    /// The hash of the configuration in use.
+    pub(crate) fn config_hash(&self) -> String {
+        encryption_config_hash(&self.current.load().text)
+    }
+
     /// Reads the configuration, and watches it if reloading is on.
     pub(crate) async fn start(config: EncryptionConfig) -> Result<Arc<Self>, StartError> {
         let providers = Providers::read(&config.file, &[]).await.map_err(|why| {
             let file = config.file.display();
             StartError::Configuration(format!("--encryption-provider-config {file}: {why}"))
         })?;
-        knarr_metrics::set(IN_USE, &[&encryption_config_hash(&providers.text)], 1.0);
         let encryption = Arc::new(Self {
             keys: StorageKeys::default(),
             current: ArcSwap::from_pointee(providers),
@@ -254,10 +257,7 @@ async fn follow(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
         });
         match usable {
             Ok(providers) => {
-                let hash = encryption_config_hash(&providers.text);
                 encryption.current.store(Arc::new(providers));
-                knarr_metrics::remove(IN_USE, &[&encryption_config_hash(&current.text)]);
-                knarr_metrics::set(IN_USE, &[&hash], 1.0);
                 info!(file = %file.display(), "reloaded the encryption configuration");
             }
             Err(why) if text != refused => {

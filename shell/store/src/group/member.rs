@@ -36,6 +36,8 @@ use corruption::{Checker, is_marker};
 
 /// The maximum bytes of commands per forwarded frame or per append.
 const TOGETHER: usize = 1 << 20;
+/// The least time between two requests for a checkpoint, in milliseconds.
+const CHECKPOINT_RETRY: u64 = 1000;
 /// The back-off after a leader has declined commands, in milliseconds.
 const REST: u64 = 20;
 
@@ -82,6 +84,8 @@ struct Writes {
     written: VecDeque<(u64, u64)>,
     /// The index of the latest checkpoint recorded in the log.
     checkpoint: u64,
+    /// The earliest time to request another checkpoint for a follower.
+    request_at: u64,
 }
 
 #[derive(Debug)]
@@ -146,6 +150,7 @@ impl Member {
             election_timeout,
             heartbeat_interval,
             reads: group.reads,
+            log_bytes: engine.config().raft_log_bytes,
             ..Config::new(id, seed)
         };
         let position = restored.snapshot.position;
@@ -251,6 +256,7 @@ impl Member {
         self.fence_former(now, engine);
         if self.advance(now, engine, &mut done).is_err() || !done.is_partial {
             self.save(now, engine);
+            self.request_checkpoint(now, engine);
             self.fail_waiters(now, engine, &mut done);
             self.promote(now);
         }
@@ -575,8 +581,8 @@ impl Member {
         if let Err(error) = engine.write(records.iter().map(|record| &record[..])) {
             return tracing::warn!(%error, "failed to record the checkpoint in the log");
         }
-        // Keep the entries since the previous checkpoint in memory, for followers that lag
-        // slightly.
+        // The entries since the previous checkpoint stay in memory as far as they fit, for
+        // followers that lag slightly.
         self.raft.compact(snapshot, mem::replace(&mut self.disk.checkpoint, index));
         let first = engine.next_record() - records.len() as u64;
         while self.disk.written.front().is_some_and(|(highest, _)| *highest <= index) {
@@ -584,6 +590,14 @@ impl Member {
         }
         let needed = self.disk.written.front().map_or(first, |(_, record)| *record);
         engine.retire(needed - 1, index, |checkpoint| self.snapshots.is_sent(now, checkpoint));
+    }
+
+    /// Requests a checkpoint for a follower that the log in memory cannot serve.
+    fn request_checkpoint(&mut self, now: u64, engine: &mut Engine) {
+        if now >= self.disk.request_at && self.raft.needs_snapshot() && engine.request_checkpoint()
+        {
+            self.disk.request_at = now + CHECKPOINT_RETRY;
+        }
     }
 
     /// Fails the waiters that have timed out, or all of them if the store has failed or its disk is
@@ -630,6 +644,7 @@ impl Member {
                 known.is_superseded = is_superseded;
             }
             (known.commit, known.applied, known.heard) = (commit, applied, heard);
+            known.log_bytes = raft.log_bytes();
             known.synced_at = synced_at.or(known.synced_at);
             is_news
         });

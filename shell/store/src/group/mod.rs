@@ -94,6 +94,8 @@ pub struct GroupStatus {
     pub commit: u64,
     /// The last one that is applied here.
     pub applied: u64,
+    /// The memory that the Raft log uses.
+    pub log_bytes: usize,
     /// The membership. A learner with a priority is promoted to voter once it has caught up.
     pub members: Members,
     /// The start of each epoch, where the group continued without a majority of its members.

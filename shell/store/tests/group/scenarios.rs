@@ -293,3 +293,20 @@ fn members_are_purged_one_by_one_through_power_cuts() {
         assert!((2..=3).all(|id| world.state(id) == world.state(1)), "seed {seed}");
     }
 }
+
+#[test]
+fn log_in_memory_is_limited_and_an_absent_follower_gets_a_new_checkpoint() {
+    for writes in 20..40 {
+        let (mut world, leader, absent) = three();
+        world.crash(absent);
+        world.settle(11 * ELECTION);
+        for _ in 0..writes {
+            world.write(leader).unwrap();
+            world.settle(1);
+            assert!(world.status(leader).log_bytes <= config(leader).raft_log_bytes);
+        }
+        world.start(absent);
+        world.settle(3 * ELECTION);
+        assert_eq!(world.state(absent), world.state(leader), "after {writes} writes");
+    }
+}

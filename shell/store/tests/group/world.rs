@@ -99,6 +99,7 @@ pub fn config(member: u64) -> StoreConfig {
         identity: Identity { cluster: 7, member },
         segment_bytes: 4096,
         checkpoint_bytes: 1500,
+        raft_log_bytes: 600,
         command_bytes: 4000,
         watch_batch_bytes: 600,
         archive: ArchiveConfig::OFF,

@@ -1,0 +1,135 @@
+//! The life of releases: installation, upgrade, adoption, failure and removal.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, cached, eventually};
+use serde_json::{Value, json};
+
+const REPOSITORY: &str = "http://198.51.100.10:8879";
+
+fn helm_binary() -> PathBuf {
+    cached("").with_file_name("upstream").join("bin/helm")
+}
+
+fn helm(machine: &Machine, args: &str) -> String {
+    let mut helm = Command::new(helm_binary());
+    helm.env("KUBECONFIG", machine.kubeconfig()).env("HOME", machine.path("home"));
+    Outcome::of(helm.args(args.split(' ')).current_dir(machine.path(""))).success()
+}
+
+/// A HelmChart of the repository, with more fields.
+fn chart(name: &str, fields: Value) -> Value {
+    let mut spec = json!({"repo": REPOSITORY, "chart": "greeter", "targetNamespace": "default",
+        "authSecret": {"name": "repository"}});
+    spec.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+    json!({"apiVersion": "helm.cattle.io/v1", "kind": "HelmChart", "spec": spec,
+        "metadata": {"name": name, "namespace": "kube-system"}})
+}
+
+fn wait_for_text(machine: &Machine, name: &str, text: &str) {
+    let get = format!("get configmap {name} -o jsonpath={{.data.text}}");
+    eventually(PATIENCE, text, || machine.try_kubectl(&get).out == text);
+}
+
+fn wait_until_applied(machine: &Machine, name: &str) {
+    eventually(PATIENCE, "the Job has finished and lost its binding", || {
+        let chart = machine.json(&format!("get helmchart {name} -n kube-system"));
+        let applied = chart["metadata"]["annotations"]["knarr.io/helm-applied"].as_str();
+        let binding = format!("get clusterrolebinding knarr:helm:kube-system:{name}");
+        applied.is_some_and(|it| !it.is_empty()) && !machine.try_kubectl(&binding).status.success()
+    });
+}
+
+fn wait_for_cause(machine: &Machine, object: &str, cause: &str) {
+    let why = || machine.knarr(&format!("why helmchart/{object} @kubeconfig")).out;
+    eventually(PATIENCE, cause, || why().contains(cause));
+}
+
+fn manifest_is_installed_upgraded_and_never_pruned(machine: &Machine) {
+    let file = machine.path("root/etc/knarr/manifests/web.yaml");
+    fs::create_dir_all(file.parent().unwrap()).unwrap();
+    let spec = json!({"version": "1.0.0", "valuesContent": "a: content\nb: content\nc: content",
+        "set": {"d": "x,$(NAME)"}});
+    let other = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "other"}});
+    fs::write(&file, format!("{}\n---\n{other}", chart("web", spec))).unwrap();
+    wait_for_text(machine, "web", "1.0.0 content content content x,$(NAME)");
+
+    let values = |text: &str| {
+        let secret = json!({"apiVersion": "v1", "kind": "Secret", "stringData": {"more": text},
+            "metadata": {"name": "values", "namespace": "kube-system"}});
+        machine.apply(&secret.to_string());
+    };
+    values("c: secret");
+    let config = json!({"apiVersion": "helm.cattle.io/v1", "kind": "HelmChartConfig",
+        "metadata": {"name": "web", "namespace": "kube-system"},
+        "spec": {"valuesContent": "b: config", "valuesSecrets": [{"name": "values", "keys": ["more"]}]}});
+    machine.apply(&config.to_string());
+    wait_for_text(machine, "web", "1.0.0 content config secret x,$(NAME)");
+    values("c: changed");
+    wait_for_text(machine, "web", "1.0.0 content config changed x,$(NAME)");
+    wait_until_applied(machine, "web");
+
+    fs::write(&file, "# Nothing.\n").unwrap();
+    eventually(PATIENCE, "pruning", || {
+        !machine.try_kubectl("get configmap other").status.success()
+    });
+    eventually(PATIENCE, "the status", || {
+        machine.knarr("manifests @kubeconfig").out.contains("Applied")
+    });
+    assert_eq!(machine.value("helmchart/web -n kube-system", ".metadata.deletionTimestamp"), "");
+    machine.kubectl("delete helmchart web -n kube-system");
+    machine.try_kubectl("get configmap web").failure();
+}
+
+fn existing_release_keeps_its_objects_and_version(machine: &Machine) {
+    helm(machine, "install old repo/greeter-1.0.0.tgz");
+    let uid = machine.value("configmap/old", ".metadata.uid");
+    machine.apply(&chart("old", json!({"set": {"a": "adopted"}})).to_string());
+    wait_for_text(machine, "old", "1.0.0 adopted chart chart chart");
+    wait_until_applied(machine, "old");
+
+    // The API server refuses this name, which fails the upgrade.
+    machine
+        .apply(&chart("old", json!({"set": {"name": "No_Name"}, "backOffLimit": 2})).to_string());
+    wait_for_cause(machine, "old -n kube-system", "No_Name");
+    machine.wait("helmchart/old -n kube-system", "condition=Failed");
+    machine.apply(&chart("old", json!({})).to_string());
+    wait_for_text(machine, "old", "2.0.0 chart chart chart chart");
+    assert_eq!(machine.value("configmap/old", ".metadata.uid"), uid);
+}
+
+#[test]
+fn helm_charts_are_installed_upgraded_adopted_and_uninstalled() {
+    alone(|machine| {
+        let mut build = Command::new("sh");
+        build.args(["-c", include_str!("build.sh"), "sh"]).arg(helm_binary());
+        Outcome::of(build.current_dir(machine.path(""))).success();
+        let mut httpd = Command::new("busybox");
+        httpd
+            .args(["httpd", "-f", "-p", "8879", "-h", "repo", "-c"])
+            .arg(machine.path("httpd.conf"));
+        let _repository = Running::start("the repository", httpd.current_dir(machine.path("")));
+        let up = machine.start(&format!("{UP} --helm-job-image helm:1"));
+        up.line("Ready", |line| line.starts_with("Ready"));
+        machine.knarr("images import @helm.tar @root").success();
+        machine.kubectl(
+            "create secret generic repository -n kube-system --from-literal username=user \
+             --from-literal password=secret",
+        );
+
+        let archive = fs::read_to_string(machine.path("chart.base64")).unwrap();
+        let inline = json!({"chartContent": archive, "bootstrap": true, "values": {"a": "inline"}});
+        machine.apply(&chart("inline", inline).to_string());
+        wait_for_text(machine, "inline", "1.0.0 inline chart chart chart");
+        let mut tenant = chart("tenant", json!({}));
+        tenant["metadata"]["namespace"] = "default".into();
+        machine.apply(&tenant.to_string());
+        wait_for_cause(machine, "tenant", "default is not in --helm-namespaces");
+
+        manifest_is_installed_upgraded_and_never_pruned(machine);
+        existing_release_keeps_its_objects_and_version(machine);
+        assert_eq!(helm(machine, "list --short"), "inline\nold\n");
+    });
+}

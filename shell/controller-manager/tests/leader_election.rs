@@ -1,0 +1,84 @@
+//! Leader election between a lone server and other candidates.
+
+use std::time::Duration;
+
+use knarr_api_core::{PatchType, Resource};
+use knarr_client::Client;
+use knarr_controller_manager::{Lease, LeaseTiming, Peers, lead};
+use knarr_test_runner::wait::PATIENCE;
+use serde_json::json;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::cluster;
+
+const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
+const DURATION: Duration = Duration::from_secs(1);
+
+/// Stops without releasing its lease when dropped, as in a crash.
+struct Candidate {
+    is_leading: watch::Receiver<bool>,
+    _task: JoinSet<()>,
+}
+
+/// Clears the flag when the leader's work is dropped.
+struct Leading(watch::Sender<bool>);
+
+impl Drop for Leading {
+    fn drop(&mut self) {
+        self.0.send_replace(false);
+    }
+}
+
+fn lease(holder: &str, peers: Peers) -> Lease {
+    let retry_period = Duration::from_millis(20);
+    let timing = LeaseTiming { duration: DURATION, renew_deadline: PATIENCE, retry_period };
+    Lease { timing, peers, ..Lease::new("test", holder.to_owned()) }
+}
+
+impl Candidate {
+    fn start(client: &Client, holder: &str, peers: Peers) -> Self {
+        let ((flag, is_leading), mut task) = (watch::channel(false), JoinSet::new());
+        let (client, lease) = (client.clone(), lease(holder, peers));
+        task.spawn(async move {
+            let (_running, drain) = watch::channel(false);
+            let work = |_| async {
+                let leading = Leading(flag.clone());
+                leading.0.send_replace(true);
+                std::future::pending().await
+            };
+            lead(client, Some(lease), drain, work).await;
+        });
+        Self { is_leading, _task: task }
+    }
+
+    async fn until(&mut self, is_leading: bool) {
+        timeout(PATIENCE, self.is_leading.wait_for(|it| *it == is_leading)).await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn lone_server_keeps_its_lease_without_writes_and_notices_a_takeover() {
+    let (client, key) = (cluster().await, lease("", Peers::None).key);
+    let mut lone = Candidate::start(&client, "knarr_1", Peers::None);
+    lone.until(true).await;
+    let before = client.get(LEASES, &key).await.unwrap();
+    let separate = Candidate::start(&client, "separate", Peers::Unknown);
+    sleep(2 * DURATION).await;
+    assert_eq!(client.get(LEASES, &key).await.unwrap(), before);
+    assert!(*lone.is_leading.borrow() && !*separate.is_leading.borrow());
+
+    let takeover = json!({"spec": {"holderIdentity": "other"}});
+    client.patch(LEASES, &key, "", PatchType::Merge, &takeover).await.unwrap();
+    lone.until(false).await;
+}
+
+#[tokio::test]
+async fn restored_server_takes_the_lease_of_the_lone_server_in_its_backup() {
+    for peers in [Peers::None, Peers::Group] {
+        let client = cluster().await;
+        Candidate::start(&client, "knarr_1", Peers::None).until(true).await;
+        Candidate::start(&client, "knarr_2", peers).until(true).await;
+    }
+}
