@@ -50,7 +50,7 @@ use tracing::warn;
 pub use classes::serve_classes;
 pub use definitions::install;
 pub use keys::{KeyPair, has_certificate, read as read_key_pair};
-pub use knarr_gateway_core::{Config, Model};
+pub use knarr_gateway_core::{Config, Effect, Model, PredictionSettings, Problem, predict};
 pub use sockets::Sockets;
 
 use host_claims::Recorder;

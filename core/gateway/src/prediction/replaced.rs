@@ -1,0 +1,106 @@
+//! Finds the objects and defaults of Traefik and ingress-nginx that the gateway does not honour.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_ingress_annotations_core::{Review, class, unhonoured_settings};
+use serde_json::Value;
+
+use super::{Effect, PredictionSettings, Problem, group, is, items, text};
+use crate::facts::GROUP;
+use crate::host::hostname;
+use crate::model::Model;
+
+const SCHEME: &str = "traefik.ingress.kubernetes.io/service.serversscheme";
+
+/// The problems of an object that only the replaced controller reads.
+pub(super) fn problems<C>(object: &Value, settings: &PredictionSettings<C>) -> Vec<Problem> {
+    let mut found = Vec::from_iter(traefik(object).filter(|_| settings.serves("traefik")));
+    if is(object, "", "ConfigMap") {
+        let has_proxies = !settings.config.trusted_proxies.is_empty();
+        let all = unhonoured_settings(object).into_iter();
+        let all = all.filter(|it| !(has_proxies && it.contains("--trusted-proxies")));
+        found.extend(all.map(|message| match settings.serves("nginx") {
+            true => (Effect::LosesProtection, message),
+            false => (Effect::Warning, format!("with --ingress-classes nginx, {message}")),
+        }));
+    }
+    found.into_iter().map(|(effect, message)| Problem::new(object, effect, message)).collect()
+}
+
+fn traefik(object: &Value) -> Option<(Effect, String)> {
+    let (group, spec) = (group(text(object, "/apiVersion")), &object["spec"]);
+    let (effect, message) = match (group, text(object, "/kind")) {
+        (GROUP, "Gateway") if spec["gatewayClassName"] == "traefik" => {
+            (Effect::NotServed, "its class is Traefik's; set spec.gatewayClassName to knarr")
+        }
+        _ if !["traefik.io", "traefik.containo.us"].contains(&group) => return None,
+        (_, "IngressRoute") => {
+            (Effect::NotServed, "only Traefik serves it; rewrite it as an Ingress or an HTTPRoute")
+        }
+        (_, "IngressRouteTCP" | "IngressRouteUDP") => (
+            Effect::NotServed,
+            "only Traefik serves it; rewrite it as a TLSRoute, a TCPRoute or a UDPRoute",
+        ),
+        (_, "TLSOption")
+            if object["metadata"]["name"] == "default" && spec["clientAuth"].is_object() =>
+        {
+            let remedy = "client certificates will not be required; add the annotation \
+                          nginx.ingress.kubernetes.io/auth-tls-secret to each Ingress";
+            (Effect::LosesProtection, remedy)
+        }
+        _ => return None,
+    };
+    Some((effect, message.into()))
+}
+
+/// The problems of an Ingress that relies on Traefik's choice of certificates or backend schemes.
+pub(super) fn traefik_defaults<C: Clone + PartialEq>(
+    ingress: &Value,
+    objects: &[&Value],
+    model: &Model<C>,
+) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let has_protocol = Review::of(ingress).settings.backend_protocol.is_some();
+    for rule in items(ingress, "/spec/rules").filter(|_| class(ingress) == "traefik") {
+        let host = text(rule, "/host");
+        if let Some(secret) = model.unused_certificate(&hostname(host)) {
+            let message = format!(
+                "Secret {secret} has a certificate for {host}, but the gateway does not share \
+                 certificates as Traefik does; list one in spec.tls, or set \
+                 --default-ssl-certificate"
+            );
+            problems.push(Problem::new(ingress, Effect::SelfSignedCertificate, message));
+        }
+        for backend in items(rule, "/http/paths").map(|path| &path["backend"]["service"]) {
+            let is_named = |it: &&&Value| {
+                it["metadata"]["name"] == backend["name"]
+                    && it["metadata"]["namespace"] == ingress["metadata"]["namespace"]
+                    && is(it, "", "Service")
+            };
+            let service = objects.iter().find(is_named).filter(|_| !has_protocol);
+            let scheme = service.map(|service| scheme(service, &backend["port"]));
+            problems.extend(scheme.filter(|scheme| *scheme != "http").map(|scheme| {
+                let message = format!(
+                    "Traefik connects to Service {} with {scheme}; add the annotation \
+                     nginx.ingress.kubernetes.io/backend-protocol",
+                    text(backend, "/name")
+                );
+                Problem::new(ingress, Effect::PartlyServed, message)
+            }));
+        }
+    }
+    problems
+}
+
+/// The scheme that Traefik uses for a port of a Service.
+fn scheme<'a>(service: &'a Value, wanted: &Value) -> &'a str {
+    let is_tls = items(service, "/spec/ports").any(|port| {
+        let is_wanted = port["port"] == wanted["number"]
+            || wanted["name"].is_string() && port["name"] == wanted["name"];
+        is_wanted && (port["port"] == 443 || text(port, "/name").starts_with("https"))
+    });
+    let usual = if is_tls { "https" } else { "http" };
+    service["metadata"]["annotations"][SCHEME].as_str().unwrap_or(usual)
+}
