@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use clap::Args;
 use knarr_api_core::ip::Cidr;
-use knarr_gateway::Config;
+use knarr_gateway::{Config, Key};
 
 use crate::base::address::own_address;
 
@@ -20,8 +20,8 @@ pub(crate) struct GatewayFlags {
     pub(crate) gateway_http_port: u16,
     /// HTTPS port for Ingresses and Gateways; 0 disables it.
     ///
-    /// It is bound only once an Ingress or Gateway uses TLS. In a rootless cluster, it is bound
-    /// from the start, and the default is the first free port from 8443.
+    /// It is bound only once an Ingress exists or a Gateway uses TLS. In a rootless cluster, it is
+    /// bound from the start, and the default is the first free port from 8443.
     #[arg(long, default_value_t = 443, value_name = "PORT")]
     pub(crate) gateway_https_port: u16,
     /// Addresses to publish in Ingress and Gateway status [default: the host's default IP].
@@ -33,6 +33,17 @@ pub(crate) struct GatewayFlags {
     /// CIDR ranges of load balancers that are trusted to send the PROXY protocol.
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub(crate) gateway_proxy_protocol: Vec<Cidr>,
+    /// CIDR ranges of proxies whose X-Forwarded-For and X-Forwarded-Proto headers are trusted.
+    ///
+    /// Set it behind a CDN or a tunnel, so that redirects, source lists and rate limits see the
+    /// client. Every host in these ranges can claim any client address.
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    pub(crate) trusted_proxies: Vec<Cidr>,
+    /// TLS Secret for hosts without a certificate [default: a self-signed certificate].
+    ///
+    /// Without this flag, the default certificate of Traefik's TLSStore is used if there is one.
+    #[arg(long, value_name = "NAMESPACE/NAME", value_parser = secret_key)]
+    pub(crate) default_ssl_certificate: Option<Key>,
     /// CIDR ranges that Ingresses may reach through ExternalName Services and auth-url.
     ///
     /// Network policies of the Ingress's namespace do not apply to these connections.
@@ -44,6 +55,15 @@ pub(crate) struct GatewayFlags {
     /// IngressClasses of other controllers to serve too, such as nginx,traefik.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub(crate) ingress_classes: Vec<String>,
+}
+
+fn secret_key(text: &str) -> Result<Key, &'static str> {
+    match text.split('/').collect::<Vec<_>>()[..] {
+        [namespace, name] if !namespace.is_empty() && !name.is_empty() => {
+            Ok(Key::new(namespace, name))
+        }
+        _ => Err("expected NAMESPACE/NAME"),
+    }
 }
 
 /// The configuration of a gateway that runs in a control plane's process.
@@ -84,6 +104,8 @@ impl GatewayFlags {
             addresses: shared,
             own_addresses: own,
             external_ranges: self.gateway_external_ranges.as_slice().into(),
+            trusted_proxies: self.trusted_proxies.as_slice().into(),
+            default_certificate: self.default_ssl_certificate.clone(),
             has_access_log: self.gateway_access_log,
             ..Config::default()
         }

@@ -11,7 +11,9 @@ use knarr_apiserver_context_core::lookup::reserved_ports;
 use knarr_apiserver_context_core::references::items;
 use knarr_apiserver_context_core::workloads::pod_template;
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use knarr_ingress_annotations_core::{Review, class, is_served, missing_class};
+use knarr_ingress_annotations_core::{
+    Review, class, is_served, missing_class, unhonoured_settings,
+};
 use serde_json::Value;
 
 const NETWORKING: &str = "networking.k8s.io";
@@ -23,6 +25,9 @@ pub(crate) fn warn(ctx: &Context, attributes: &Attributes<'_>, object: &Value) {
     let warnings = match (attributes.target(), pod_template(attributes, object)) {
         ((NETWORKING, "ingresses", ""), _) => ingress(ctx, object),
         (("", "services", ""), _) => service(ctx, object),
+        (("", "configmaps", ""), _) if !unhonoured_settings(object).is_empty() => {
+            nginx_config_map(ctx, object)
+        }
         (("", "configmaps", ""), _) => coredns_custom(ctx, attributes),
         (("", "pods", ""), _) => host_ports(ctx, &object["spec"]),
         (_, Some((_, template))) => host_ports(ctx, &template["spec"]),
@@ -36,15 +41,23 @@ fn ingress(ctx: &Context, ingress: &Value) -> Vec<String> {
     let refusal = review.refusal().map(|why| format!("the Ingress is not served: {why}"));
     let warnings: Vec<String> = refusal.into_iter().chain(review.warning()).collect();
     let name = class(ingress);
-    let classes = GroupResource { group: NETWORKING, resource: "ingressclasses" };
-    let kind = ctx.catalog().preferred(classes);
-    match kind.and_then(|kind| ctx.snapshot.tree(kind, &ObjectKey::new("", name))) {
+    match ingress_class(ctx, name) {
         Some(class) if is_served(&class) => warnings,
         None if !warnings.is_empty() || !review.applied.is_empty() => {
             [format!("knarr does not serve the Ingress: {}", missing_class(name))].into()
         }
         _ => Vec::new(),
     }
+}
+
+fn ingress_class(ctx: &Context, name: &str) -> Option<Value> {
+    let classes = GroupResource { group: NETWORKING, resource: "ingressclasses" };
+    ctx.snapshot.tree(ctx.catalog().preferred(classes)?, &ObjectKey::new("", name))
+}
+
+fn nginx_config_map(ctx: &Context, config_map: &Value) -> Vec<String> {
+    let is_replaced = ingress_class(ctx, "nginx").is_some_and(|class| is_served(&class));
+    if is_replaced { unhonoured_settings(config_map) } else { Vec::new() }
 }
 
 fn service(ctx: &Context, service: &Value) -> Vec<String> {

@@ -6,7 +6,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_ingress_annotations_core::{CLASS, INGRESS_CLASSES, INGRESSES, Review, class, is_served};
+use knarr_ingress_annotations_core::{
+    CLASS, CONFIG_MAP, INGRESS_CLASSES, INGRESSES, Review, class, is_served, unhonoured_settings,
+};
 use serde_json::Value;
 
 use crate::credentials::{covers, key_pair};
@@ -18,7 +20,8 @@ use crate::{
 };
 
 /// The reasons of Events whose causes are checked directly.
-const CHECKED: &[&str] = &["IngressClassNotFound", "NotServed", "AnnotationsIgnored"];
+const CHECKED: &[&str] =
+    &["IngressClassNotFound", "NotServed", "AnnotationsIgnored", "SelfSignedCertificate"];
 /// How many backends and paths of an Ingress are checked.
 const MAX_ROUTES: usize = 200;
 const NGINX: &str = "nginx.ingress.kubernetes.io";
@@ -47,15 +50,18 @@ pub(crate) fn explain(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Findin
             causes.extend(taken_hosts(ingress, cluster));
             causes.extend(paths(ingress, cluster));
             causes.extend(events::current_warnings(ingress, CHECKED, cluster));
-            let auth_url = refused_auth_url(ingress, cluster).filter(|_| !review.is_refused());
-            causes.extend(auth_url.map(Finding::new));
+            causes.extend(self_signed(ingress, cluster));
+            let refusal = gateway_refusal(ingress, cluster).filter(|_| !review.is_refused());
+            causes.extend(refusal.map(Finding::new));
             if causes.is_empty() && !review.is_refused() && !has_address(ingress) {
                 let remedy =
                     "check that the gateway is enabled, and that ports 80 and 443 are free";
                 causes.push(Finding::new("the gateway has not given it an address").remedy(remedy));
             }
-            let summary = match (review.is_refused() || auth_url.is_some(), causes.is_empty()) {
+            let lost = lost_protections(ingress, cluster);
+            let summary = match (review.is_refused() || refusal.is_some(), causes.is_empty()) {
                 (true, _) => "is not served",
+                (false, true) if !lost.is_empty() => "is served without some protections",
                 (false, true) => "is served without some of its annotations",
                 (false, false) => "does not serve all of its requests",
             };
@@ -64,16 +70,38 @@ pub(crate) fn explain(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Findin
                 .finding(summary)
                 .because(annotations.map(Finding::new))
                 .because(causes)
+                .because(lost)
                 .if_caused()
         }
     }
 }
 
-/// The gateway's Event about a rejected `auth-url`, which only the gateway can detect. The Event
-/// applies until the Ingress gets an address.
-fn refused_auth_url<'a>(ingress: &Object<'_>, cluster: &'a Snapshot) -> Option<&'a str> {
+/// The gateway's Event about a rejected `auth-url` or Middleware, which only the gateway can
+/// detect. The Event applies until the Ingress gets an address.
+fn gateway_refusal<'a>(ingress: &Object<'_>, cluster: &'a Snapshot) -> Option<&'a str> {
     let why = events::newest(ingress, &["NotServed"], cluster)?.strip_prefix("Not served: ")?;
-    (why.starts_with("auth-url: ") && !has_address(ingress)).then_some(why)
+    let is_unchecked = why.starts_with("auth-url: ") || why.starts_with("router.middlewares: ");
+    (is_unchecked && !has_address(ingress)).then_some(why)
+}
+
+/// The gateway's Event about a host for which no Secret is named. Named ones are checked directly.
+fn self_signed(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let message = events::newest(ingress, &["SelfSignedCertificate"], cluster)?;
+    let host = message.strip_prefix("Self-signed certificate: ")?.split(' ').next()?;
+    let is_named = ingress.list("/spec/tls").any(|tls| {
+        let mut hosts = strings(tls, "/hosts").peekable();
+        !text(tls, "/secretName").is_empty()
+            && (hosts.peek().is_none() || hosts.any(|name| covers(name, host)))
+    });
+    (!is_named).then(|| Finding::new(message))
+}
+
+/// The settings in ingress-nginx's ConfigMap that would protect an Ingress of its class.
+fn lost_protections(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let namespaces = ["ingress-nginx", "kube-system"].into_iter();
+    let namespaces = namespaces.filter(|_| class(ingress.tree) == "nginx");
+    let maps = namespaces.filter_map(|namespace| cluster.find(CONFIG_MAPS, namespace, CONFIG_MAP));
+    maps.flat_map(|map| unhonoured_settings(map.tree)).map(Finding::new).collect()
 }
 
 fn has_address(ingress: &Object<'_>) -> bool {

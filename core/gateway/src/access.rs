@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::sync::Arc;
 use core::net::IpAddr;
 
-use knarr_ingress_annotations_core::{Review, SourceFilter};
+use knarr_ingress_annotations_core::SourceFilter;
 
 /// The characters that make a path a regular expression. A dot is far more often meant literally,
 /// as in `/.well-known`.
@@ -32,12 +32,8 @@ pub enum Denial {
 }
 
 impl Access {
-    pub(crate) fn of(review: &Review) -> Self {
-        match review.is_refused() {
-            true => Self::Refused,
-            false if review.sources.is_open() => Self::Open,
-            false => Self::Filtered(Arc::new(review.sources.clone())),
-        }
+    pub(crate) fn of(sources: SourceFilter) -> Self {
+        if sources.is_open() { Self::Open } else { Self::Filtered(Arc::new(sources)) }
     }
 
     /// Checks a client's address.

@@ -31,12 +31,15 @@ pub(crate) enum Conflict {
     /// The target matches, but another namespace has a longer, unserved path. Only a warning:
     /// otherwise any namespace could disable another's authentication service.
     LongerForeignPath,
+    /// The target is outside the cluster, where no address is allowed. The data plane fails the
+    /// authentication request.
+    Unreachable,
 }
 
 impl Conflict {
     /// Whether the router refuses the request.
     pub(crate) fn is_refused(self) -> bool {
-        !matches!(self, Self::Loop | Self::LongerForeignPath)
+        !matches!(self, Self::Loop | Self::LongerForeignPath | Self::Unreachable)
     }
 
     fn cause(self) -> &'static str {
@@ -45,6 +48,9 @@ impl Conflict {
             Self::Application => "its path has no rule of its own, so the application would answer",
             Self::ForeignPath | Self::LongerForeignPath => {
                 "its path is in an Ingress of another namespace, which is not served on that host"
+            }
+            Self::Unreachable => {
+                "this namespace does not serve its host, and --gateway-external-ranges is empty"
             }
             Self::Loop => "the rule for its path needs authentication itself",
         }
@@ -89,7 +95,9 @@ impl<C> Router<C> {
             protected.backends.iter().any(|own| self.is_same_backend(own, target))
         };
         let Some((table, target)) = self.auth_rule(auth, arrival, head) else {
-            return is_own(&auth.backend).then_some(Conflict::OwnBackend);
+            let is_closed = auth.backend.external.as_ref().is_some_and(|it| !it.is_reachable());
+            let own = is_own(&auth.backend).then_some(Conflict::OwnBackend);
+            return own.or(is_closed.then_some(Conflict::Unreachable));
         };
         let authenticates = |it: &Arc<Check>| matches!(**it, Check::Basic(_) | Check::External(_));
         if target.rule.checks.iter().any(authenticates) {
@@ -111,7 +119,8 @@ impl<C> Router<C> {
         let table = self.host(port, host)?;
         let (path, method) = (&*auth.url.path, &*auth.method);
         let header = &|name: &str| (head.header)(name);
-        let request = RequestHead { client: head.client, host, path, query: "", method, header };
+        let (client, is_https) = (head.client, auth.url.is_https);
+        let request = RequestHead { client, is_https, host, path, query: "", method, header };
         Some((table, table.best_match(&request, &Steps::default())?.0))
     }
 
@@ -133,7 +142,8 @@ impl<C> Router<C> {
             let is_wildcard = name.is_empty() || name.starts_with('.');
             let host = &format!("{}{name}", if is_wildcard { "_" } else { "" });
             let (client, header) = ([0; 4].into(), &|_: &str| None);
-            let head = RequestHead { client, host, path: "/", query: "", method: "GET", header };
+            let (is_https, path, query) = (true, "/", "");
+            let head = RequestHead { client, is_https, host, path, query, method: "GET", header };
             for (entry, check) in &table.protected {
                 if entry.rank.origin.object != claim.origin.object {
                     continue;

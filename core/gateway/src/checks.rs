@@ -10,7 +10,7 @@ use core::net::IpAddr;
 use core::time::Duration;
 
 use knarr_api_core::ip::Cidr;
-use knarr_ingress_annotations_core::{AuthUrl, Template, VerifyClient};
+use knarr_ingress_annotations_core::{AuthUrl, SourceFilter, Template, VerifyClient};
 
 use crate::policies::BackendTls;
 use crate::rule::{RouteName, WeightedBackend};
@@ -35,7 +35,7 @@ pub enum Check {
     /// HTTP basic authentication.
     Basic(BasicAuth),
     /// A request to an authentication service.
-    External(ExternalAuth),
+    External(Box<ExternalAuth>),
 }
 
 impl Check {
@@ -117,6 +117,12 @@ pub struct BasicAuth {
     pub challenge: Box<str>,
     /// The users.
     pub users: Arc<Users>,
+    /// Whether the backend gets the `Authorization` header.
+    pub keeps_header: bool,
+    /// The header in which the backend gets the user's name.
+    pub user_header: Option<Box<str>>,
+    /// The clients that need no password (`satisfy: any`).
+    pub exempt: Option<Arc<SourceFilter>>,
 }
 
 /// The format of a password hash.
@@ -168,6 +174,10 @@ pub struct ExternalAuth {
     pub sign_in: Option<Template>,
     /// The headers of its response that the backend gets.
     pub response_headers: Vec<Box<str>>,
+    /// The clients for which the service is not asked (`satisfy: any`).
+    pub exempt: Option<Arc<SourceFilter>>,
+    /// Passwords that are accepted in place of the service's consent (`satisfy: any`).
+    pub alternative: Option<BasicAuth>,
 }
 
 #[cfg(test)]

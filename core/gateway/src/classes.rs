@@ -10,7 +10,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cluster::{Class, Kind};
-use crate::facts::GROUP;
 use crate::features::FEATURES;
 use crate::objects::{Metadata, Objects};
 use crate::status::{Condition, conditions};
@@ -62,12 +61,14 @@ impl Definition {
     }
 }
 
-/// The key of a Gateway API kind's CRD.
+/// The key of a custom kind's CRD.
 pub(crate) fn definition(kind: Kind) -> Key {
-    Key::new("", &format!("{}.{GROUP}", kind.resource().plural))
+    let resource = kind.resource();
+    let group = resource.api_version.split('/').next().unwrap_or_default();
+    Key::new("", &format!("{}.{group}", resource.plural))
 }
 
-/// Whether the API server serves a kind of the Gateway API in the version that is watched.
+/// Whether the API server serves a custom kind in the version that is watched.
 pub(crate) fn is_served(kind: Kind, definitions: &Objects<Definition>) -> bool {
     let version = kind.resource().api_version.rsplit('/').next().unwrap_or_default();
     definitions.get(&definition(kind)).is_some_and(|one| one.served.iter().any(|it| it == version))

@@ -20,6 +20,7 @@ use crate::facts::{Gateway, Grant, ListenerSet, NamespaceSelection, Policy, Rout
 use crate::filters::Headers;
 use crate::ingress::Ingress;
 use crate::listeners::Listener;
+use crate::middlewares::{Middleware, RawTraefik};
 use crate::objects::{Metadata, Objects};
 use crate::route_rules::is_framing;
 use crate::secret::{Credentials, HasCertificate, ReadKeyPair, Secret};
@@ -44,6 +45,14 @@ pub enum Kind {
     ReferenceGrant,
     /// CustomResourceDefinitions, for those of the Gateway API.
     Definition,
+    /// A Middleware of Traefik. Ingresses depend on it by its name in annotations.
+    Middleware,
+    /// A Middleware in the API group of Traefik before version 3.
+    LegacyMiddleware,
+    /// A TLSStore of Traefik.
+    TlsStore,
+    /// A TLSStore in the API group of Traefik before version 3.
+    LegacyTlsStore,
     /// The class of an Ingress.
     IngressClass,
     /// The class of a Gateway.
@@ -71,9 +80,22 @@ pub enum Kind {
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
 
 impl Kind {
-    /// The kind's name in Gateway API references.
+    /// The kind's name in objects and references.
     pub(crate) fn name(self) -> &'static str {
         match self {
+            Self::Service => "Service",
+            Self::EndpointSlice => "EndpointSlice",
+            Self::Secret | Self::Credentials => "Secret",
+            Self::ConfigMap => "ConfigMap",
+            Self::Namespace => "Namespace",
+            Self::ReferenceGrant => "ReferenceGrant",
+            Self::Definition => "CustomResourceDefinition",
+            Self::Middleware | Self::LegacyMiddleware => "Middleware",
+            Self::TlsStore | Self::LegacyTlsStore => "TLSStore",
+            Self::IngressClass => "IngressClass",
+            Self::GatewayClass => "GatewayClass",
+            Self::BackendTlsPolicy => "BackendTLSPolicy",
+            Self::Ingress => "Ingress",
             Self::Gateway => "Gateway",
             Self::ListenerSet => "ListenerSet",
             Self::HttpRoute => "HTTPRoute",
@@ -81,7 +103,6 @@ impl Kind {
             Self::TlsRoute => "TLSRoute",
             Self::TcpRoute => "TCPRoute",
             Self::UdpRoute => "UDPRoute",
-            _ => "",
         }
     }
 
@@ -90,8 +111,12 @@ impl Kind {
         self >= Self::GatewayClass
     }
 
-    fn all() -> impl Iterator<Item = &'static (Self, Resource)> {
-        Self::BUILT_IN.iter().chain(&Self::GATEWAY_API).chain(&Self::ON_DEMAND)
+    pub(crate) fn all() -> impl Iterator<Item = &'static (Self, Resource)> {
+        Self::BUILT_IN
+            .iter()
+            .chain(&Self::GATEWAY_API)
+            .chain(&Self::TRAEFIK)
+            .chain(&Self::ON_DEMAND)
     }
 
     /// The resource to watch.
@@ -104,6 +129,14 @@ impl Kind {
     const ON_DEMAND: [(Self, Resource); 2] = [
         (Self::ConfigMap, Resource::new("v1", "configmaps")),
         (Self::Credentials, Resource::new("v1", "secrets")),
+    ];
+
+    /// Traefik's kinds, which are watched if their CRDs are installed.
+    pub(crate) const TRAEFIK: [(Self, Resource); 4] = [
+        (Self::Middleware, Resource::new("traefik.io/v1alpha1", "middlewares")),
+        (Self::LegacyMiddleware, Resource::new("traefik.containo.us/v1alpha1", "middlewares")),
+        (Self::TlsStore, Resource::new("traefik.io/v1alpha1", "tlsstores")),
+        (Self::LegacyTlsStore, Resource::new("traefik.containo.us/v1alpha1", "tlsstores")),
     ];
 
     /// The built-in kinds and their resources.
@@ -234,6 +267,9 @@ pub(crate) struct Cluster<C> {
     pub(crate) namespaces: Objects<BTreeMap<String, String>>,
     pub(crate) grants: Objects<Grant>,
     pub(crate) definitions: Objects<Definition>,
+    middlewares: BTreeMap<Kind, Objects<Middleware>>,
+    /// The Secret of each TLSStore's default certificate.
+    tls_stores: BTreeMap<Kind, Objects<Option<Key>>>,
     pub(crate) classes: BTreeMap<Kind, Objects<Class>>,
     pub(crate) policies: Objects<Policy>,
     pub(crate) ingresses: Objects<Ingress>,
@@ -261,6 +297,8 @@ impl<C: Clone + PartialEq> Cluster<C> {
             namespaces,
             grants,
             definitions: Objects::default(),
+            middlewares: BTreeMap::new(),
+            tls_stores: BTreeMap::new(),
             classes,
             policies,
             ingresses,
@@ -297,6 +335,14 @@ impl<C: Clone + PartialEq> Cluster<C> {
             }
             Kind::ReferenceGrant => self.grants.apply(change, |grant| grant),
             Kind::Definition => self.definitions.apply(change, Definition::new),
+            Kind::Middleware | Kind::LegacyMiddleware => {
+                self.middlewares.entry(kind).or_default().apply(change, Middleware::new)
+            }
+            Kind::TlsStore | Kind::LegacyTlsStore => self
+                .tls_stores
+                .entry(kind)
+                .or_default()
+                .apply(change, RawTraefik::default_certificate),
             Kind::IngressClass | Kind::GatewayClass => {
                 self.classes.entry(kind).or_default().apply(change, Class::new)
             }
@@ -318,6 +364,12 @@ impl<C: Clone + PartialEq> Cluster<C> {
             Kind::Namespace => self.namespaces.is_synced,
             Kind::ReferenceGrant => self.grants.is_synced,
             Kind::Definition => self.definitions.is_synced,
+            Kind::Middleware | Kind::LegacyMiddleware => {
+                self.middlewares.get(&kind).is_some_and(|all| all.is_synced)
+            }
+            Kind::TlsStore | Kind::LegacyTlsStore => {
+                self.tls_stores.get(&kind).is_some_and(|all| all.is_synced)
+            }
             Kind::IngressClass | Kind::GatewayClass => {
                 self.classes.get(&kind).is_some_and(|classes| classes.is_synced)
             }
@@ -327,6 +379,25 @@ impl<C: Clone + PartialEq> Cluster<C> {
             Kind::ListenerSet => self.listener_sets.is_synced,
             _ => self.routes.get(&kind).is_some_and(|routes| routes.is_synced),
         }
+    }
+
+    /// The Middlewares of a namespace, those of the current API group first.
+    pub(crate) fn middlewares<'a, 'b>(
+        &'a self,
+        namespace: &'b str,
+    ) -> impl Iterator<Item = &'a Middleware> + use<'a, 'b, C> {
+        self.middlewares.values().flat_map(move |all| all.of_namespace(namespace))
+    }
+
+    pub(crate) fn middleware(&self, key: &Key) -> Option<&Middleware> {
+        self.middlewares.values().find_map(|all| all.get(key))
+    }
+
+    /// The Secret of Traefik's default certificate. As in Traefik, it must be unambiguous.
+    pub(crate) fn default_secret(&self) -> Option<&Key> {
+        let stores = self.tls_stores.values().flat_map(Objects::iter);
+        let mut secrets = stores.filter_map(|(_, secret)| secret.as_ref());
+        secrets.next().filter(|first| secrets.all(|other| other == *first))
     }
 
     /// A ConfigMap's CA certificates as PEM, or the reason and message for `ResolvedRefs`.

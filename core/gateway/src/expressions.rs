@@ -19,6 +19,7 @@ use alloc::vec::Vec;
 use regex_automata::dfa::onepass;
 use regex_automata::meta::Regex;
 use regex_automata::nfa::thompson::{NFA, WhichCaptures};
+use regex_automata::util::interpolate;
 use regex_syntax::ast::parse::Parser;
 use regex_syntax::ast::{
     Ast, ClassPerlKind, ClassSet, ClassSetItem, Flag, FlagsItemKind, RepetitionKind,
@@ -83,6 +84,21 @@ impl Expression {
         let mut captures = self.regex.create_captures();
         self.regex.captures(text, &mut captures);
         captures.iter().map(|span| span.map_or("", |span| &text[span.range()])).collect()
+    }
+
+    /// Replaces the first group of a text that [`Self::fits`], with Go's syntax for the groups in it.
+    pub(crate) fn replace(&self, text: &str, replacement: &str) -> Option<String> {
+        let mut captures = self.regex.create_captures();
+        self.regex.captures(text, &mut captures);
+        let (whole, pattern) = (captures.get_group(1)?, captures.pattern()?);
+        let append = |at: usize, to: &mut String| {
+            let span = captures.get_group(at.min(MAX_INGRESS_GROUPS + 1) + 1);
+            to.push_str(span.map_or("", |span| &text[span.range()]));
+        };
+        let index = |name: &str| Some(captures.group_info().to_index(pattern, name)? - 1);
+        let mut replaced = String::from(&text[..whole.start]);
+        interpolate::string(replacement, append, index, &mut replaced);
+        Some(replaced + &text[whole.end..])
     }
 
     fn new(text: &str) -> Result<Self, String> {

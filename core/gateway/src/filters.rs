@@ -62,6 +62,8 @@ pub struct Redirect {
 /// The parts of the request's URL from which a redirect is built.
 #[derive(Clone, Copy, Debug)]
 pub struct Place<'a> {
+    /// The request's method.
+    pub method: &'a str,
     /// `http` or `https`.
     pub scheme: &'a str,
     /// The host, without a port.
@@ -92,6 +94,7 @@ impl<'a> Place<'a> {
             Variable::Path => self.path.into(),
             Variable::Query => self.query.into(),
             Variable::QueryMark => mark.into(),
+            Variable::Method => self.method.into(),
             Variable::Capture(_) => "".into(),
         }
     }
@@ -209,7 +212,7 @@ impl Cors {
 /// Whether an origin (`https://a.example:8443`) matches an allowed one. A leading `*` in the host
 /// matches any prefix.
 fn is_origin(allowed: &str, origin: &str) -> bool {
-    if allowed == "*" {
+    if allowed == "*" || allowed == origin {
         return true;
     }
     let (Some((scheme, host)), Some((its_scheme, its_host))) =
@@ -251,6 +254,7 @@ mod tests {
     #[test]
     fn redirect_omits_the_default_port() {
         let from = Place {
+            method: "GET",
             scheme: "http",
             host: "a",
             authority: "a",

@@ -7,14 +7,17 @@ use crate::canary;
 use crate::model::{Claim, Role};
 use crate::table::{HostTable, Terms};
 
-/// Builds a hostname's routing table, from the namespace of its first primary claim only. `all`
-/// also includes the claims that the hostname's owner does not admit.
+/// Builds a hostname's routing table, from one namespace only: that of its first primary claim, or
+/// else of its first follower. `all` also includes the claims that the owner does not admit.
 pub(crate) fn table<C: Clone>(claims: &[&Claim<C>], all: &[&Claim<C>]) -> Option<HostTable<C>> {
-    let first = claims.iter().find(|claim| claim.role == Role::Primary)?;
+    let first = |role| claims.iter().find(|claim| claim.role == role);
+    let first = first(Role::Primary).or(first(Role::Follower))?;
+    let is_implicit = first.role == Role::Follower;
     let own = claims.iter().copied();
     let own = own.filter(|claim| claim.claimant.namespace == first.claimant.namespace);
     let is_ingress = |claim: &Claim<C>| claim.terms.listener.is_none();
-    let has_ingress = own.clone().any(|claim| claim.role == Role::Primary && is_ingress(claim));
+    let has_ingress =
+        is_implicit || own.clone().any(|claim| claim.role == Role::Primary && is_ingress(claim));
     let (canaries, own): (Vec<_>, Vec<_>) = own
         .filter(|claim| claim.role == Role::Primary || has_ingress)
         .partition(|claim| claim.role == Role::Canary);
@@ -30,13 +33,15 @@ pub(crate) fn table<C: Clone>(claims: &[&Claim<C>], all: &[&Claim<C>]) -> Option
             .min_by_key(|clients| !clients.is_required),
         check: own.iter().find_map(|claim| claim.terms.check.clone()),
         expects_tls: own.iter().any(|claim| claim.terms.expects_tls),
+        alias_of: (first.terms.alias_of.clone())
+            .filter(|_| own.iter().all(|claim| claim.terms.alias_of.is_some())),
         is_passthrough: stream.is_some_and(|terms| terms.is_passthrough),
         stream: stream.and_then(|terms| terms.stream.clone()),
     };
     let mut entries: Vec<_> = own.iter().flat_map(|claim| &claim.entries).cloned().collect();
     let canaries = canary::attach(&mut entries, canaries.iter().flat_map(|claim| &claim.entries));
     let mut table = HostTable::new(entries.into_iter(), terms, first.claimant.clone());
-    table.canaries = canaries;
+    (table.canaries, table.is_implicit) = (canaries, is_implicit);
     let foreign = all.iter().filter(|claim| claim.claimant.namespace != first.claimant.namespace);
     table.foreign = foreign.flat_map(|claim| &claim.entries).cloned().collect();
     Some(table)

@@ -1,6 +1,8 @@
 //! Builds a [`Router`] and statuses from objects, incrementally: a change recomputes only its
 //! dependents, however many objects exist.
 
+mod needs;
+
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
@@ -27,7 +29,7 @@ use crate::rule::{Entry, Origin};
 use crate::secret::{HasCertificate, ReadKeyPair};
 use crate::status::{StatusUpdate, conditions};
 use crate::table::Terms;
-use crate::{classes, clients, expressions, ingress, listeners, merge, policies};
+use crate::{classes, clients, ingress, listeners, merge, policies};
 
 /// The gateway's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,6 +49,10 @@ pub struct Config {
     pub sources: Arc<[(Cidr, IpAddr)]>,
     /// The addresses that Ingresses may reach by a DNS name outside the cluster.
     pub external_ranges: Arc<[Cidr]>,
+    /// The proxies whose `X-Forwarded-For` and `X-Forwarded-Proto` are believed.
+    pub trusted_proxies: Arc<[Cidr]>,
+    /// The Secret with the certificate for hosts without their own.
+    pub default_certificate: Option<Key>,
     /// Whether requests are logged.
     pub has_access_log: bool,
 }
@@ -70,7 +76,7 @@ type Place = (Box<str>, LocalPort);
 pub(crate) enum Role {
     /// The claim causes the hostname to be served.
     Primary,
-    /// An Ingress without TLS at the HTTPS port: served if another Ingress has TLS for the host.
+    /// An Ingress without TLS at the HTTPS port: it yields to the listeners of Gateways.
     Follower,
     /// The claim adds canary backends to the rules of other Ingresses.
     Canary,
@@ -169,8 +175,8 @@ impl<C: Clone + PartialEq> Model<C> {
         let (attached, assigned, changed, regrouped) = Default::default();
         let statuses = BTreeMap::new();
         let ingress_ports = (config.http_port, config.https_port);
-        let router =
-            Router { ingress_ports, has_access_log: config.has_access_log, ..Router::default() };
+        let Config { trusted_proxies, has_access_log, .. } = config.clone();
+        let router = Router { ingress_ports, trusted_proxies, has_access_log, ..Router::default() };
         let cluster = Cluster::new(read_key_pair, has_certificate);
         Self {
             config,
@@ -206,6 +212,7 @@ impl<C: Clone + PartialEq> Model<C> {
                 }
                 // Referrers depend on all grants of a namespace, under an empty name.
                 Kind::ReferenceGrant => self.touch(&(kind, Key::new(&key.namespace, ""))),
+                Kind::Middleware | Kind::LegacyMiddleware => self.note_middleware(key),
                 _ => {
                     self.note_needs(&(kind, key.clone()));
                     self.touch(&(kind, key.clone()));
@@ -216,24 +223,6 @@ impl<C: Clone + PartialEq> Model<C> {
             }
         }
         Ok(())
-    }
-
-    /// Records the regular expressions of an object, and the kinds that it needs watched.
-    fn note_needs(&mut self, id: &Id) {
-        let (kind, key) = id;
-        let texts = match kind {
-            Kind::HttpRoute | Kind::GrpcRoute => {
-                let route = self.cluster.routes.get(kind).and_then(|all| all.get(key));
-                route.map(|route| (&route.metadata, expressions::of_route(route)))
-            }
-            Kind::Ingress => self.cluster.ingresses.get(key).map(|ingress| {
-                let settings = ingress.review().settings;
-                self.referenced.extend(ingress::referenced_kinds(&settings));
-                (&ingress.metadata, ingress.expressions(&settings))
-            }),
-            _ => return,
-        };
-        self.expressions.set(id, texts.map(|(metadata, all)| (&*metadata.creation_timestamp, all)));
     }
 
     /// Applies a watch event for [`crate::RECORD`].
@@ -256,7 +245,7 @@ impl<C: Clone + PartialEq> Model<C> {
 
     /// The kinds to watch now.
     pub fn kinds(&self) -> impl Iterator<Item = Kind> {
-        let custom = Kind::GATEWAY_API.into_iter();
+        let custom = Kind::GATEWAY_API.into_iter().chain(Kind::TRAEFIK);
         let served =
             custom.filter(|(kind, _)| classes::is_served(*kind, &self.cluster.definitions));
         let kinds = Kind::BUILT_IN.into_iter().chain(served).map(|(kind, _)| kind);
@@ -297,7 +286,7 @@ impl<C: Clone + PartialEq> Model<C> {
     /// Processes pending changes and returns the current router.
     pub fn router(&mut self) -> Router<C> {
         let mut places = BTreeSet::new();
-        self.changed.extend(self.expressions.settle());
+        self.settle_expressions();
         // Dependents are of a later kind, so one pass in order is enough.
         while let Some(id) = self.next_changed() {
             let (mut offer, status) = self.offer(&id);
@@ -329,6 +318,7 @@ impl<C: Clone + PartialEq> Model<C> {
             namespaces.extend(self.serving_namespace(port, &host));
         }
         namespaces.iter().for_each(|namespace| self.review_auth_urls(namespace));
+        self.update_defaults();
         self.router.clone()
     }
 

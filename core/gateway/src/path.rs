@@ -63,6 +63,22 @@ fn merge_segments(decoded: &str) -> String {
     format!("/{}{end}", segments.join("/"))
 }
 
+/// The path that nginx matches locations against: decoded, and with slashes merged.
+pub(crate) fn nginx_path(path: &str) -> Cow<'_, str> {
+    if !path.contains('%') && !path.contains("//") {
+        return path.into();
+    }
+    merge_slashes(&percent::decode(path)).into()
+}
+
+/// A path without empty and `.` segments.
+pub(crate) fn merge_slashes(path: &str) -> String {
+    let segments: Vec<&str> = path.split('/').filter(|it| !["", "."].contains(it)).collect();
+    let is_directory = path.ends_with('/') || path.ends_with("/.");
+    let end = if is_directory && !segments.is_empty() { "/" } else { "" };
+    format!("/{}{end}", segments.join("/"))
+}
+
 /// Whether a backend could find `..` in a path. Some treat an encoded slash or a backslash as a
 /// slash, or cut a segment at `;`.
 fn hides_dot_segment(path: &str) -> bool {

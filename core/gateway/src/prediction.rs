@@ -152,13 +152,13 @@ fn model<C: Clone + PartialEq>(
 }
 
 fn is_watched(object: &Value, kind: Kind) -> bool {
-    let name = match kind {
-        Kind::Secret if object["type"] == "kubernetes.io/tls" => "Secret",
-        Kind::Credentials if object["type"] != "helm.sh/release.v1" => "Secret",
-        Kind::Secret | Kind::Credentials | Kind::Definition | Kind::EndpointSlice => return false,
-        _ => kind.name(),
+    let is_selected = match kind {
+        Kind::Secret => object["type"] == "kubernetes.io/tls",
+        Kind::Credentials => object["type"] != "helm.sh/release.v1",
+        Kind::Definition | Kind::EndpointSlice => false,
+        _ => true,
     };
-    is(object, group(kind.resource().api_version), name)
+    is(object, group(kind.resource().api_version), kind.name()) && is_selected
 }
 
 fn of_ingress(ingress: &Value, update: &StatusUpdate) -> Vec<Problem> {

@@ -49,6 +49,12 @@ pub struct Router<C> {
     pub(crate) owners: Shards<Owner>,
     /// The HTTP and the HTTPS port of Ingresses.
     pub(crate) ingress_ports: (u16, u16),
+    /// Whether any Ingress is served.
+    pub(crate) has_ingresses: bool,
+    /// The certificate for hosts without their own.
+    pub(crate) default_certificate: Option<Arc<C>>,
+    /// The proxies whose forwarding headers are believed.
+    pub trusted_proxies: Arc<[Cidr]>,
     /// Whether requests are logged.
     pub has_access_log: bool,
 }
@@ -60,6 +66,9 @@ impl<C> Clone for Router<C> {
             backends: self.backends.clone(),
             owners: self.owners.clone(),
             ingress_ports: self.ingress_ports,
+            has_ingresses: self.has_ingresses,
+            default_certificate: self.default_certificate.clone(),
+            trusted_proxies: self.trusted_proxies.clone(),
             has_access_log: self.has_access_log,
         }
     }
@@ -68,7 +77,18 @@ impl<C> Clone for Router<C> {
 impl<C> Default for Router<C> {
     fn default() -> Self {
         let (ports, backends, owners, ingress_ports) = Default::default();
-        Self { ports, backends, owners, ingress_ports, has_access_log: false }
+        let (has_ingresses, default_certificate, trusted_proxies, has_access_log) =
+            Default::default();
+        Self {
+            ports,
+            backends,
+            owners,
+            ingress_ports,
+            has_ingresses,
+            default_certificate,
+            trusted_proxies,
+            has_access_log,
+        }
     }
 }
 
@@ -154,18 +174,31 @@ impl<C> Router<C> {
             Protocol::Udp => (*address, *port),
             _ => (None, *port),
         };
-        self.ports.keys().map(place).collect()
+        let mut ports: BTreeSet<LocalPort> = self.ports.keys().map(place).collect();
+        // Ingresses without TLS leave the HTTPS port to a listener with another protocol.
+        let at = |protocol| (None, (self.ingress_ports.1, protocol));
+        if ports.contains(&at(Protocol::Tcp)) || ports.contains(&at(Protocol::Http)) {
+            let secure = self.ports.iter().filter(|(port, _)| place(port) == at(Protocol::Tls));
+            if secure.flat_map(|(_, hosts)| hosts.values()).all(|table| table.is_implicit) {
+                ports.remove(&at(Protocol::Tls));
+            }
+        }
+        ports
     }
 
-    /// The routing table of the most specific hostname that matches `host` at a port. If the host's
-    /// owner does not serve that port, there is no fallback to another namespace's wildcard or
-    /// default, except on a Gateway's dedicated address.
-    pub(crate) fn host(&self, port: LocalPort, host: &str) -> Option<&HostTable<C>> {
+    /// The routing tables of the hostnames that match `host` at a port, the most specific first. If
+    /// the host's owner does not serve that port, there is no fallback to another namespace's
+    /// wildcard or default, except on a Gateway's dedicated address.
+    fn tables<'a, 'b>(
+        &'a self,
+        port: LocalPort,
+        host: &'b str,
+    ) -> impl Iterator<Item = &'a HostTable<C>> + use<'a, 'b, C> {
         let own = self.ports.get(&port).filter(|_| port.0.is_some());
-        let hosts = own.or_else(|| self.ports.get(&(None, port.1)))?;
-        let owner = || host::candidates(host).find_map(|name| self.owners.get(name));
-        host::candidates(host).find_map(|name| {
-            let table = hosts.get(name)?;
+        let hosts = own.or_else(|| self.ports.get(&(None, port.1)));
+        let owner = move || host::candidates(host).find_map(|name| self.owners.get(name));
+        host::candidates(host).filter_map(move |name| {
+            let table = hosts?.get(name)?;
             let labels = || host[..host.len() - name.len()].contains('.');
             let too_deep = table.terms.listener.is_none() && name.starts_with('.') && labels();
             let is_admitted = name == host
@@ -173,6 +206,18 @@ impl<C> Router<C> {
                 || owner().is_none_or(|it| it.admits(&table.claimant));
             (is_admitted && !too_deep).then_some(&**table)
         })
+    }
+
+    /// The routing table for a host at a port. A Gateway's HTTPS listener precedes Ingresses that
+    /// do not ask for TLS.
+    pub(crate) fn host(&self, port: LocalPort, host: &str) -> Option<&HostTable<C>> {
+        let mut tables = self.tables(port, host);
+        let first = tables.next()?;
+        let explicit = first.is_implicit.then(|| tables.find(|it| !it.is_implicit)).flatten();
+        let table = explicit.filter(|it| it.terms.listener.is_some()).unwrap_or(first);
+        let Some(name) = &table.terms.alias_of else { return Some(table) };
+        let target = self.ports.get(&(None, port.1))?.get(name)?;
+        (target.claimant.namespace == table.claimant.namespace).then_some(target)
     }
 
     /// Routes a request that arrived on a port.
@@ -183,9 +228,6 @@ impl<C> Router<C> {
         let steps = Steps::default();
         let table = self.host(port, head.host).ok_or(NoRoute::NotFound)?;
         let mut checks = Vec::new();
-        if let Some(plain) = self.restricted_http_table(port, head.host, table) {
-            plain.find(head, &steps, &mut checks).map_err(NoRoute::Denied)?;
-        }
         let found = table.find(head, &steps, &mut checks).map_err(NoRoute::Denied)?;
         let backend = found.and_then(|(rule, _)| rule.canary.as_ref()?.choose(head, &steps));
         // If the step budget ran out, an unevaluated rule might have taken precedence.
@@ -193,12 +235,11 @@ impl<C> Router<C> {
             return Err(NoRoute::TooLong);
         }
         let (rule, prefix) = found.ok_or(NoRoute::NotFound)?;
-        let is_plain = port.1.1 == Protocol::Http;
-        if is_plain && self.redirects_to_https(port.0, head.host, table, rule) {
+        if !head.is_https && self.redirects_to_https(port.0, head.host, table, rule) {
             let (rule, checks) = (to_https(rule), Vec::new());
             return Ok(Decision { rule, prefix, checks, backend: None });
         }
-        if is_plain && rule.https_redirect == HttpsRedirect::Exempt {
+        if port.1.1 == Protocol::Http && rule.https_redirect == HttpsRedirect::Exempt {
             checks.retain(|check| !matches!(**check, Check::Certificate(_)));
         }
         let mut conflicts = checks.iter().filter_map(|it| self.auth_conflict(it, rule, port, head));
@@ -258,34 +299,26 @@ impl<C> Router<C> {
         (claimant.namespace == auth.namespace && is_meant && is_at_port).then_some((None, port))
     }
 
-    /// The HTTP table whose restrictions also apply to an HTTPS request that `table` would answer.
-    /// A host without TLS has no HTTPS rules, so its paths would otherwise fall through to an open
-    /// wildcard or default backend of the same namespace.
-    fn restricted_http_table(
-        &self,
-        (address, port): LocalPort,
-        host: &str,
-        table: &HostTable<C>,
-    ) -> Option<&HostTable<C>> {
-        let (http, https) = self.ingress_ports;
-        if port != (https, Protocol::Tls) || table.terms.listener.is_some() {
-            return None;
-        }
-        let plain = self.host((address, (http, Protocol::Http)), host)?;
-        let applies = plain.is_restricted && plain.claimant.namespace == table.claimant.namespace;
-        (applies && plain.claimant != table.claimant).then_some(plain)
-    }
-
-    /// Whether any listener serves this SNI name. The port of Ingresses also accepts no name.
+    /// Whether a handshake for this SNI name is answered. The port of Ingresses accepts no name,
+    /// and any name while an Ingress is served: a proxy's SNI need not be the request's host.
     pub fn has_host(&self, port: LocalPort, name: &str) -> bool {
         let terms = self.host(port, name).map(|table| &table.terms);
-        let without = name.is_empty() && port.1.0 == self.ingress_ports.1;
-        terms.map_or(without, |terms| !terms.is_passthrough || terms.stream.is_some())
+        let other = (name.is_empty() || self.has_ingresses) && port.1.0 == self.ingress_ports.1;
+        terms.map_or(other, |terms| !terms.is_passthrough || terms.stream.is_some())
     }
 
-    /// The server certificate for an SNI name, if there is one.
+    /// The server certificate for an SNI name: the host's own, that of a wildcard or a rule without
+    /// a host in its namespace, or the default certificate.
     pub fn certificate(&self, port: LocalPort, name: &str) -> Option<&C> {
-        self.host(port, name)?.terms.certificate.as_ref()
+        let own = self.host(port, name).and_then(|table| {
+            let others = self.tables(port, name);
+            let mut others = others.filter(|it| it.claimant.namespace == table.claimant.namespace);
+            let inherited = || others.find_map(|it| it.terms.certificate.as_ref());
+            let alias = self.tables(port, name).next().filter(|it| it.terms.alias_of.is_some());
+            let of_alias = alias.and_then(|it| it.terms.certificate.as_ref());
+            of_alias.or(table.terms.certificate.as_ref()).or_else(inherited)
+        });
+        own.or(self.default_certificate.as_deref())
     }
 
     /// The client certificate validation for an SNI name.

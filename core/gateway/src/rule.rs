@@ -16,16 +16,21 @@ use crate::canary::Canary;
 use crate::checks::Check;
 use crate::expressions::Expression;
 use crate::filters::{Cors, HeaderEdit, PathEdit, Redirect};
-use crate::path::normalised_path;
+use crate::look_ahead::LookAhead;
+use crate::path::{nginx_path, normalised_path};
 use crate::policies::BackendTls;
+use crate::response_rewrite::ResponseRewrite;
 use crate::rewrite::Rewrite;
 use crate::router::ExternalName;
 use crate::steps::Steps;
+use crate::url_redirect::UrlRedirect;
 
 /// The parts of a request that rules match on.
 pub struct RequestHead<'a> {
-    /// The client's address: the connection's, or the one that a trusted PROXY header names.
+    /// The client's address: the connection's, or the one that a trusted proxy names.
     pub client: IpAddr,
+    /// Whether the client uses HTTPS, to the gateway or to a trusted proxy.
+    pub is_https: bool,
     /// Its host without a port, in lower case (see [`crate::normalised`]).
     pub host: &'a str,
     /// Its path (see [`crate::normalised_path`]).
@@ -44,6 +49,8 @@ pub(crate) enum PathMatch {
     Exact(Box<str>),
     /// A prefix of whole path segments, without a trailing slash. The root is empty.
     Prefix(Box<str>),
+    /// A location of nginx: a prefix of characters, or all of the decoded path.
+    Location { path: Box<str>, is_exact: bool },
     /// A regular expression for the whole path.
     Regex(Arc<Expression>),
 }
@@ -63,6 +70,9 @@ impl PathMatch {
             Self::Exact(own) => **own == *path,
             Self::Prefix(own) => {
                 path.strip_prefix(&**own).is_some_and(|it| it.is_empty() || it.starts_with('/'))
+            }
+            Self::Location { path: own, is_exact } => {
+                nginx_path(path).strip_prefix(&**own).is_some_and(|it| it.is_empty() || !is_exact)
             }
             Self::Regex(regex) => regex.fits(path, steps),
         }
@@ -133,7 +143,7 @@ pub(crate) struct Origin {
 /// The precedence of entries for one path. The lowest wins.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
-    /// Whether it is a `defaultBackend`.
+    /// Whether it is a `defaultBackend`, or a redirect that an annotation or a path implies.
     pub(crate) is_default: bool,
     any_method: bool,
     headers: Reverse<usize>,
@@ -147,6 +157,8 @@ pub(crate) struct Rank {
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) path: PathMatch,
+    /// The look-aheads of an Ingress's regular expression.
+    pub(crate) look_aheads: Vec<LookAhead>,
     pub(crate) rank: Rank,
     pub(crate) conditions: Conditions,
     pub(crate) rule: Arc<Rule>,
@@ -175,6 +187,7 @@ impl Entry {
         };
         Self {
             path,
+            look_aheads: Vec::new(),
             rank,
             conditions,
             rule,
@@ -253,6 +266,13 @@ pub struct Rule {
     pub session: Option<Session>,
     /// Whether it is for gRPC, which endpoints speak over HTTP/2 only.
     pub is_grpc: bool,
+    /// Whether it is from an Ingress of the class `nginx`, and has ingress-nginx's path matching and
+    /// headers.
+    pub is_nginx: bool,
+    /// Whether responses over TLS get `Strict-Transport-Security`.
+    pub has_hsts: bool,
+    /// Redirects that come before the checks.
+    pub redirects: Vec<Arc<UrlRedirect>>,
     /// The clients that it serves. The router enforces this.
     pub access: Access,
     /// Its checks. The data plane runs those of [`crate::Decision::checks`].
@@ -280,6 +300,8 @@ pub struct Filters {
     pub path: Option<PathEdit>,
     /// The rewritten path and query.
     pub rewrite: Option<Rewrite>,
+    /// Replacements in the backend's response headers.
+    pub response_rewrite: Option<ResponseRewrite>,
     /// Backends that get a copy of the request. Their responses are ignored.
     pub mirrors: Vec<Mirror>,
     /// The CORS policy.

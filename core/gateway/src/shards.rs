@@ -49,6 +49,11 @@ impl<V> Shards<V> {
         self.count += usize::from(part.contains_key(key));
     }
 
+    /// The values, in no particular order.
+    pub fn values(&self) -> impl Iterator<Item = &Arc<V>> {
+        self.parts.iter().flat_map(|part| part.values())
+    }
+
     /// Whether nothing is in it.
     pub fn is_empty(&self) -> bool {
         self.count == 0

@@ -10,6 +10,8 @@ use knarr_api_core::{ApiRequest, ObjectKey, PatchType, Resource};
 use knarr_reconcile_core::{Event, EventKind};
 use serde_json::{Map, Value, json};
 
+use crate::ingress::SELF_SIGNED;
+
 /// The warning condition for accepting unverified client certificates.
 pub(crate) const INSECURE: &str = "InsecureFrontendValidationMode";
 pub(crate) const OVERLAPPING: &str = "OverlappingTLSConfig";
@@ -69,8 +71,11 @@ impl StatusUpdate {
         let (uid, ObjectKey { namespace, name }) = (&live["metadata"]["uid"], &self.object);
         let event = |message: &String| Event {
             kind: EventKind::Warning,
-            reason: if message.starts_with("Not served") { "NotServed" } else { "PartlyServed" }
-                .into(),
+            reason: match message {
+                _ if message.starts_with("Not served") => "NotServed".into(),
+                _ if message.starts_with(SELF_SIGNED) => "SelfSignedCertificate".into(),
+                _ => "PartlyServed".into(),
+            },
             message: format!("{message:.1000}"),
             regarding: json!({"apiVersion": live["apiVersion"], "kind": live["kind"],
                 "namespace": namespace, "name": name, "uid": uid}),

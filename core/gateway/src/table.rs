@@ -11,7 +11,7 @@ use crate::access::{Access, Denial, Guard};
 use crate::checks::Check;
 use crate::clients::ClientTls;
 use crate::owners::Claimant;
-use crate::path::backend_readings;
+use crate::path::{backend_readings, nginx_path};
 use crate::rule::{Entry, PathMatch, RequestHead, Rule};
 use crate::steps::Steps;
 
@@ -33,13 +33,24 @@ pub(crate) struct Terms<C> {
     pub(crate) check: Option<Arc<Check>>,
     /// Whether an Ingress lists the name under `spec.tls`, or passes TLS through.
     pub(crate) expects_tls: bool,
+    /// The hostname whose table serves this one (`server-alias`).
+    pub(crate) alias_of: Option<Box<str>>,
 }
 
 impl<C> Default for Terms<C> {
     fn default() -> Self {
         let (listener, certificate, clients, is_passthrough) = Default::default();
-        let (stream, check, expects_tls) = Default::default();
-        Self { listener, certificate, clients, is_passthrough, stream, check, expects_tls }
+        let (stream, check, expects_tls, alias_of) = Default::default();
+        Self {
+            listener,
+            certificate,
+            clients,
+            is_passthrough,
+            stream,
+            check,
+            expects_tls,
+            alias_of,
+        }
     }
 }
 
@@ -72,13 +83,17 @@ pub(crate) struct HostTable<C> {
     exact: BTreeMap<Box<str>, Vec<Arc<Entry>>>,
     /// Keyed by prefix, without a trailing slash.
     prefixes: BTreeMap<Box<str>, Vec<Arc<Entry>>>,
+    /// nginx's locations, keyed by length and then by path.
+    locations: BTreeMap<usize, BTreeMap<Box<str>, Vec<Arc<Entry>>>>,
     regexes: Vec<Arc<Entry>>,
     /// The length of the longest prefix, which bounds the part of a path that is looked up.
     longest: usize,
     /// The entries that have a guard.
     guarded: Vec<Arc<Entry>>,
     /// Whether any rule denies some clients.
-    pub(crate) is_restricted: bool,
+    is_restricted: bool,
+    /// Whether it is at the HTTPS port only because every Ingress is, although none asks for TLS.
+    pub(crate) is_implicit: bool,
     /// The canary Ingresses that are attached to a rule.
     pub(crate) canaries: BTreeSet<Key>,
     /// The entries with an `auth-url`, each with that check.
@@ -94,16 +109,18 @@ impl<C> HostTable<C> {
         claimant: Claimant,
     ) -> Self {
         let (exact, prefixes, regexes, longest, guarded, is_restricted) = Default::default();
-        let (canaries, protected, foreign) = Default::default();
+        let (locations, is_implicit, canaries, protected, foreign) = Default::default();
         let mut table = Self {
             terms,
             claimant,
             exact,
             prefixes,
+            locations,
             regexes,
             longest,
             guarded,
             is_restricted,
+            is_implicit,
             canaries,
             protected,
             foreign,
@@ -122,6 +139,9 @@ impl<C> HostTable<C> {
                     table.longest = table.longest.max(path.len());
                     table.prefixes.entry(path.clone()).or_default()
                 }
+                PathMatch::Location { path, .. } => {
+                    table.locations.entry(path.len()).or_default().entry(path.clone()).or_default()
+                }
                 PathMatch::Regex(_) => &mut table.regexes,
             };
             bucket.push(entry);
@@ -129,11 +149,12 @@ impl<C> HostTable<C> {
         let applies = |guard: &Guard| uses_regex || !guard.needs_regex;
         table.guarded.retain(|entry| entry.guard.as_ref().is_some_and(applies));
         let buckets = table.exact.values_mut().chain(table.prefixes.values_mut());
+        let buckets = buckets.chain(table.locations.values_mut().flat_map(BTreeMap::values_mut));
         buckets.for_each(|bucket| bucket.sort_by(|one, other| one.rank.cmp(&other.rank)));
         // As a heuristic, the longest expression comes first.
         let length = |entry: &Entry| match &entry.path {
             PathMatch::Regex(regex) => entry.regex_length().unwrap_or(regex.text.len()),
-            PathMatch::Exact(path) | PathMatch::Prefix(path) => path.len(),
+            _ => 0,
         };
         table.regexes.sort_by(|one, other| {
             length(other).cmp(&length(one)).then_with(|| one.rank.cmp(&other.rank))
@@ -153,8 +174,8 @@ impl<C> HostTable<C> {
         self.terms.check.iter().try_for_each(|check| add_check(check, checks))?;
         for path in self.is_restricted.then(|| backend_readings(head.path)).iter().flatten() {
             let header = &|name: &str| (head.header)(name);
-            let RequestHead { client, host, query, method, .. } = *head;
-            let reading = RequestHead { client, host, path, query, method, header };
+            let RequestHead { client, is_https, host, query, method, .. } = *head;
+            let reading = RequestHead { client, is_https, host, path, query, method, header };
             self.allowed_match(&reading, steps, checks)?;
         }
         self.allowed_match(head, steps, checks)
@@ -187,9 +208,14 @@ impl<C> HostTable<C> {
         if let Some(entry) = self.exact.get(head.path).and_then(|all| all.iter().find(fits)) {
             return Some((entry, head.path.len()));
         }
+        let needs_decoding = !self.regexes.is_empty() || !self.locations.is_empty();
+        let decoded = if needs_decoding { nginx_path(head.path) } else { head.path.into() };
         let regex = self.regexes.iter().find(|entry| {
             let PathMatch::Regex(regex) = &entry.path else { return false };
-            regex.fits(head.path, steps) && fits(entry)
+            let path = if entry.rule.is_nginx { &*decoded } else { head.path };
+            regex.fits(path, steps)
+                && entry.look_aheads.iter().all(|it| it.holds(path, steps))
+                && fits(entry)
         });
         if let Some(entry) = regex.filter(|entry| entry.regex_length().is_none()) {
             return Some((entry, 0));
@@ -197,12 +223,32 @@ impl<C> HostTable<C> {
         let prefix = boundaries(head.path).filter(|end| *end <= self.longest).find_map(|end| {
             Some((&**self.prefixes.get(&head.path[..end])?.iter().find(fits)?, end))
         });
+        // In nginx, a prefix of whole segments is a location with a final slash.
+        let location = self.location(&decoded, steps).filter(|(location, length)| {
+            prefix.is_none_or(|(entry, end)| (end + 1, &location.rank) < (*length, &entry.rank))
+        });
+        let trimmed = |length: usize| decoded[..length].trim_end_matches('/').len();
+        let prefix = location.map(|(entry, length)| (entry, trimmed(length))).or(prefix);
         let goes_first = |regex: &&Arc<Entry>| {
             prefix.is_none_or(|(entry, end)| {
                 (Some(end), &regex.rank) < (regex.regex_length(), &entry.rank)
             })
         };
         regex.filter(goes_first).map(|entry| (&**entry, 0)).or(prefix)
+    }
+
+    /// The longest location that matches a decoded path, with its length.
+    fn location(&self, path: &str, steps: &Steps) -> Option<(&Entry, usize)> {
+        let candidates = self.locations.range(..=path.len()).rev();
+        candidates.take_while(|(length, _)| steps.spend(1 + *length / 8)).find_map(
+            |(length, all)| {
+                let is_whole = *length == path.len();
+                let fits = |entry: &&Arc<Entry>| {
+                    is_whole || matches!(entry.path, PathMatch::Location { is_exact: false, .. })
+                };
+                Some((&**all.get(path.get(..*length)?)?.iter().find(fits)?, *length))
+            },
+        )
     }
 }
 

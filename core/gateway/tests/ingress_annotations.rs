@@ -10,7 +10,7 @@ const CA: &str = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0t";
 const REGEX: (&str, &str) = ("use-regex", "true");
 
 /// An Ingress of the class `nginx` whose paths lead to the Service `web`.
-fn ingress(host: &str, paths: &[&str], annotations: &[(&str, &str)]) -> Value {
+pub fn ingress(host: &str, paths: &[&str], annotations: &[(&str, &str)]) -> Value {
     let annotations: Value = annotations
         .iter()
         .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), *value))
@@ -25,18 +25,18 @@ fn ingress(host: &str, paths: &[&str], annotations: &[(&str, &str)]) -> Value {
 }
 
 /// The Ingress with its first path leading to another Service.
-fn to(service: &str, mut ingress: Value) -> Value {
+pub fn to(service: &str, mut ingress: Value) -> Value {
     ingress["rules"][0]["http"]["paths"][0]["backend"]["service"]["name"] = service.into();
     ingress
 }
 
-fn with_tls(mut ingress: Value) -> Value {
+pub fn with_tls(mut ingress: Value) -> Value {
     ingress["tls"] = json!([{"secretName": "s"}]);
     ingress
 }
 
 /// A world with these Ingresses, each in its namespace.
-fn world_of(ingresses: &[(&str, Value)]) -> Fixture {
+pub fn world_of(ingresses: &[(&str, Value)]) -> Fixture {
     let mut world = Fixture::new();
     world.line("class nginx knarr.io/gateway");
     world.line(&format!("credentials a/ca {{ca.crt: {CA}}}"));
@@ -46,7 +46,7 @@ fn world_of(ingresses: &[(&str, Value)]) -> Fixture {
     world
 }
 
-const SERVED: &str = "a/web:80 (no such port)";
+pub const SERVED: &str = "a/web:80 (no such port)";
 
 #[test]
 fn plain_http_does_not_bypass_client_certificate_checks() {
@@ -94,7 +94,7 @@ fn auth_url_is_self_referential_only_on_the_same_host_and_port() {
         ("http://$host/auth", true),
         ("http://open.example:9091/auth", false),
         ("http://sso.example/auth", false),
-        ("https://open.example/auth", false),
+        ("https://open.example/auth", true),
     ] {
         let wildcard = ("a", with_tls(ingress("*.example", &["/"], &[])));
         let app = ("a", ingress("app.example", &["/"], &[("auth-url", url)]));
@@ -105,7 +105,7 @@ fn auth_url_is_self_referential_only_on_the_same_host_and_port() {
     let wildcard = with_tls(ingress("*.example", &["/"], &[("auth-url", "http://$host/auth")]));
     let world = world_of(&[open(), ("a", wildcard)]);
     assert!(world.authenticates_itself(https, "app.example"));
-    assert!(!world.authenticates_itself(https, "open.example"));
+    assert_eq!(world.ask("GET", "https://open.example/"), "a/sso:80 (no such port)");
 }
 
 #[test]
@@ -271,4 +271,93 @@ fn ingress_with_too_many_rules_and_tls_hosts_is_refused() {
     let status = world.line(&format!("ingress a/many {many}"));
     assert!(status.contains("Not served: its rules times its TLS hosts"), "{status}");
     assert_eq!(world.ask("GET", "http://h/"), "503");
+}
+
+#[test]
+fn cert_manager_solver_is_neither_redirected_nor_authenticated() {
+    let challenge = "/.well-known/acme-challenge/token";
+    let traefik = |name: &str, value: &str| {
+        (format!("traefik.ingress.kubernetes.io/{name}"), value.to_owned())
+    };
+    let nginx = [("force-ssl-redirect", "true"), ("auth-url", "http://sso/auth"), REGEX];
+    for (class, (key, value)) in [
+        ("nginx", ("nginx.ingress.kubernetes.io/auth-tls-secret".to_owned(), "ca".to_owned())),
+        ("traefik", traefik("router.entrypoints", "websecure")),
+        ("traefik", traefik("router.middlewares", "a-https@kubernetescrd,a-lan@kubernetescrd")),
+    ] {
+        for path_type in ["ImplementationSpecific", "Exact"] {
+            let mut site = with_tls(ingress(
+                "h",
+                &["/(.*)", "/"],
+                if class == "nginx" { &nginx } else { &[] },
+            ));
+            let open = [("whitelist-source-range", "0.0.0.0/0,::/0")];
+            let mut solver = to("solver", ingress("h", &[challenge], &open));
+            solver["rules"][0]["http"]["paths"][0]["pathType"] = path_type.into();
+            site["annotations"][&key] = value.as_str().into();
+            [site["ingressClassName"], solver["ingressClassName"]] = [class.into(), class.into()];
+            let mut world = world_of(&[("a", site), ("a", solver)]);
+            world.line("middleware a/https {redirectScheme: {scheme: https}}");
+            world.line("middleware a/lan {ipAllowList: {sourceRange: [10.0.0.0/8]}}");
+            world.line("class traefik knarr.io/gateway");
+            let answer = world.ask("GET", &format!("http://h{challenge}"));
+            assert_eq!(answer, "a/solver:80 (no such port)", "{key} {path_type}");
+            assert!(["308", "403", "404"].contains(&&*world.ask("GET", "http://h/")), "{key}");
+        }
+    }
+}
+
+#[test]
+fn alias_has_the_restrictions_of_every_ingress_of_its_host() {
+    let world = world_of(&[
+        ("b", to("theirs", ingress("taken", &["/"], &[]))),
+        ("a", ingress("h", &["/"], &[("server-alias", "other, *.example taken own")])),
+        ("a", ingress("h", &["/admin"], &[("whitelist-source-range", "10.0.0.1")])),
+        ("a", to("own", ingress("own", &["/"], &[]))),
+    ]);
+    for origin in ["http://other", "https://other", "http://x.example"] {
+        assert_eq!(world.ask("GET", &format!("{origin}/")), SERVED);
+        assert_eq!(world.ask("GET", &format!("{origin}/admin")), "403");
+    }
+    assert_eq!(world.ask("GET", "http://taken/"), "b/theirs:80 (no such port)");
+    assert_eq!(world.ask("GET", "http://own/"), "a/own:80 (no such port)");
+}
+
+#[test]
+fn host_without_tls_answers_https_unless_a_gateway_listener_covers_it() {
+    let mut world = world_of(&[
+        ("a", to("wild", with_tls(ingress("*.x.example", &["/"], &[])))),
+        ("a", ingress("h.x.example", &["/"], &[])),
+        ("a", ingress("h.y.example", &["/"], &[])),
+    ]);
+    world.line("secret a/s d2lsZA==");
+    assert_eq!(world.ask("GET", "https://h.x.example/"), SERVED);
+    assert_eq!(world.line("certificate h.x.example"), "=> wild\n");
+    assert_eq!(world.ask("GET", "https://h.y.example/"), SERVED);
+    world.line("gatewayclass knarr knarr.io/gateway");
+    world.line(
+        "gateway a/g {gatewayClassName: knarr, listeners: [{name: l, port: 443, protocol: HTTPS, \
+         hostname: '*.y.example', tls: {certificateRefs: [{name: s}]}}]}",
+    );
+    world.line("http a/r {parentRefs: [{name: g}], rules: [{backendRefs: [{name: r, port: 80}]}]}");
+    assert_ne!(world.ask("GET", "https://h.y.example/"), SERVED);
+    assert_eq!(world.ask("GET", "http://h.y.example/"), SERVED);
+}
+
+#[test]
+fn host_without_tls_leaves_port_443_to_a_tcp_listener() {
+    let mut world = world_of(&[("a", ingress("h", &["/"], &[]))]);
+    assert!(world.listens((443, Protocol::Tls)));
+    world.line("gatewayclass knarr knarr.io/gateway");
+    world.line(
+        "gateway a/g {gatewayClassName: knarr, listeners: [{name: l, port: 443, protocol: TCP}]}",
+    );
+    assert!(world.listens((443, Protocol::Tcp)) && !world.listens((443, Protocol::Tls)));
+}
+
+#[test]
+fn auth_url_outside_the_cluster_is_reported_without_external_ranges() {
+    let admin = protected("h", "/", "https://sso.example/auth");
+    let status = world_of(&[]).line(&format!("ingress a/admin {admin}"));
+    assert!(status.contains("Not served: auth-url: this namespace does not"), "{status}");
 }

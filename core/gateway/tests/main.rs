@@ -5,4 +5,7 @@ mod expressions;
 mod golden;
 mod ingress_annotations;
 mod matcher;
+mod nginx_paths;
+mod prediction;
+mod traefik;
 mod world;

@@ -1,16 +1,18 @@
 //! How the gateway handles annotations written for other ingress controllers.
 //!
-//! Source lists and the annotations of ingress-nginx in [`Settings`] are implemented. Any other
-//! annotation under a well-known controller's domain may be what protects the backend, so the
+//! Source lists and the annotations in [`Settings`] and [`TraefikRouter`] are implemented. Any
+//! other one under a well-known controller's domain may be what protects the backend, so the
 //! Ingress is refused unless [`table`] knows that the annotation does not restrict access. The
 //! gateway, admission warnings, Events and `knarr why` all use the same [`Review`].
 #![no_std]
 
 extern crate alloc;
 
+mod config_map;
 mod settings;
 mod table;
 mod template;
+mod traefik;
 mod values;
 
 use alloc::collections::BTreeSet;
@@ -21,12 +23,14 @@ use core::net::IpAddr;
 
 use serde_json::Value;
 
+pub use config_map::{CONFIG_MAP, unhonoured_settings};
 use knarr_api_core::Resource;
 use knarr_api_core::ip::{Cidr, Family};
 pub use settings::{BackendProtocol, NGINX, Settings, VerifyClient};
 use table::Meaning;
 pub use template::{Template, Variable};
-pub use values::{AuthUrl, Reference, RewriteTarget, is_plain_path, is_token};
+pub use traefik::{MAX_MIDDLEWARES, TRAEFIK, TraefikRouter};
+pub use values::{AuthUrl, Reference, Replacement, RewriteTarget, is_plain_path, is_token, ranges};
 
 /// Ingresses.
 pub const INGRESSES: Resource = Resource::new("networking.k8s.io/v1", "ingresses");
@@ -39,6 +43,11 @@ pub const IGNORE: &str = "network.knarr.io/ignore-annotations";
 pub const CLASS: &str = "kubernetes.io/ingress.class";
 /// Marks an IngressClass that the gateway serves because of `--ingress-classes`.
 pub const SERVED_CLASS: &str = "network.knarr.io/served-class";
+
+/// The longest value, in bytes.
+const MAX_VALUE: usize = 4 << 10;
+/// The prefix that ingress-nginx had before [`NGINX`]. Charts still set both.
+const OLD_PREFIX: &str = "ingress.kubernetes.io/";
 
 /// The client addresses that an Ingress accepts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,6 +63,16 @@ impl SourceFilter {
         let client = client.to_canonical();
         let has = |list: &Vec<Cidr>| list.iter().any(|range| range.contains(client));
         !has(&self.deny) && self.allow.iter().all(has)
+    }
+
+    /// Adds an allow list.
+    pub fn allow_only(&mut self, list: Vec<Cidr>) {
+        self.allow.push(list);
+    }
+
+    /// Whether there is an allow list.
+    pub fn has_allow_list(&self) -> bool {
+        !self.allow.is_empty()
     }
 
     /// Whether every client is accepted.
@@ -73,7 +92,9 @@ pub struct Review {
     pub sources: SourceFilter,
     /// The implemented annotations of ingress-nginx.
     pub settings: Settings,
-    /// The keys of those.
+    /// The implemented annotations of Traefik.
+    pub traefik: TraefikRouter,
+    /// The keys of both.
     pub applied: Vec<String>,
     /// Whether it is a canary. Its paths belong to the primary Ingress.
     pub is_canary: bool,
@@ -97,10 +118,16 @@ impl Review {
         let overrides: BTreeSet<&str> =
             overrides.flat_map(|(_, list)| list.split(',')).map(str::trim).collect();
         let mut review = Self::default();
-        for (key, value) in annotations {
-            review.add(key, value.trim(), &overrides);
+        for (key, value) in &annotations {
+            if !is_superseded(key, &annotations) {
+                review.add(key, value.trim(), &overrides);
+            }
         }
         review.errors.extend(review.settings.conflicts().collect::<Vec<_>>());
+        review.errors.extend(review.traefik.conflict());
+        review
+            .skipped
+            .extend(review.settings.warning().into_iter().chain(review.traefik.warning()));
         review.may_restrict |= !review.errors.is_empty() || !review.sources.is_open();
         review
     }
@@ -111,7 +138,13 @@ impl Review {
         let is_overridden = overrides.contains(key) || restricts && overrides.contains("*");
         self.may_restrict |= restricts;
         self.is_canary |= meaning == Meaning::Canary && !is_overridden;
-        let name = key.strip_prefix(NGINX).filter(|name| Settings::NAMES.contains(name));
+        let of_traefik = key.strip_prefix(TRAEFIK);
+        // As in Traefik, any TLS option turns TLS on.
+        self.traefik.is_tls |=
+            !is_overridden && of_traefik.is_some_and(|name| name.starts_with("router.tls."));
+        let name = key.strip_prefix(NGINX).or(key.strip_prefix(OLD_PREFIX));
+        let name = name.filter(|name| Settings::NAMES.contains(name));
+        let name = name.or(of_traefik.filter(|name| TraefikRouter::NAMES.contains(name)));
         match (meaning, name) {
             (Meaning::Allow | Meaning::Deny, _) => match values::ranges(value) {
                 Err(_) => self.errors.push(format!(
@@ -123,7 +156,7 @@ impl Review {
             (_, Some(_)) if is_overridden => {
                 self.skipped.push(format!("knarr ignores {key} because of {IGNORE}"));
             }
-            (_, Some(name)) => match self.settings.set(name, value) {
+            (_, Some(name)) => match self.set(name, value) {
                 Ok(()) => self.applied.push(key.to_string()),
                 Err(why) if restricts => self.errors.push(format!("{key} is invalid: {why}")),
                 // The default allows every origin, so an invalid value must fail closed.
@@ -136,6 +169,14 @@ impl Review {
             (Meaning::Off, None) => {}
             _ if restricts && !is_overridden => self.unsupported.push(key.to_string()),
             _ => self.ignored.push(key.to_string()),
+        }
+    }
+
+    fn set(&mut self, name: &str, value: &str) -> values::Parsed<()> {
+        match TraefikRouter::NAMES.contains(&name) {
+            _ if value.len() > MAX_VALUE => Err(format!("it is longer than {MAX_VALUE} bytes")),
+            true => self.traefik.set(name, value),
+            false => self.settings.set(name, value),
         }
     }
 
@@ -175,6 +216,12 @@ impl Review {
         let all: Vec<String> = ignored.into_iter().chain(self.skipped.iter().cloned()).collect();
         (!all.is_empty()).then(|| all.join("; "))
     }
+}
+
+/// Whether an implemented annotation has the old prefix, and is also set with the current one.
+fn is_superseded(key: &str, annotations: &[(&str, &str)]) -> bool {
+    let name = key.strip_prefix(OLD_PREFIX).filter(|name| Settings::NAMES.contains(name));
+    name.is_some() && annotations.iter().any(|(other, _)| other.strip_prefix(NGINX) == name)
 }
 
 /// Why the gateway refuses an Ingress of its class. The caller checks the [`class`].
@@ -242,8 +289,15 @@ mod tests {
             ("nginx.ingress.kubernetes.io/session-cookie-name", "a; Domain=b", "warned"),
             ("ingress.kubernetes.io/auth-type", "basic", "refused"),
             ("traefik.ingress.kubernetes.io/router.middlewares", "a@file", "refused"),
-            ("traefik.ingress.kubernetes.io/router.entrypoints", "websecure", "refused"),
-            ("traefik.ingress.kubernetes.io/router.entrypoints", "websecure, web", "warned"),
+            ("traefik.ingress.kubernetes.io/router.entrypoints", "websecure", "served"),
+            ("traefik.ingress.kubernetes.io/router.entrypoints", "vpn", "refused"),
+            ("traefik.ingress.kubernetes.io/router.tls.options", "a-mtls@kubernetescrd", "refused"),
+            ("traefik.ingress.kubernetes.io/router.tls.certresolver", "acme", "warned"),
+            ("ingress.kubernetes.io/ssl-redirect", "true", "served"),
+            ("nginx.ingress.kubernetes.io/configuration-snippet", " # none\n", "served"),
+            ("nginx.ingress.kubernetes.io/limit-whitelist", "", "warned"),
+            ("nginx.ingress.kubernetes.io/auth-signin", "https://a?rm=$request_method", "warned"),
+            ("traefik.ingress.kubernetes.io/router.entrypoints", "vpn, web", "warned"),
             ("traefik.frontend.auth.basic", "a:b", "refused"),
             ("alb.ingress.kubernetes.io/scheme", "internal", "refused"),
             ("configuration.konghq.com/plugins", "auth", "refused"),
@@ -271,6 +325,14 @@ mod tests {
         let [url, size] = ["auth-url", "proxy-body-size"].map(|name| format!("{NGINX}{name}"));
         let review = Review::new([(&*url, "http://auth"), (&*size, "1k"), (IGNORE, "*")]);
         assert_eq!((review.settings.auth_url, review.settings.proxy_body_size), (None, Some(1024)));
+    }
+
+    #[test]
+    fn current_prefix_wins_over_the_old_one() {
+        let (old, new) = (format!("{OLD_PREFIX}ssl-redirect"), format!("{NGINX}ssl-redirect"));
+        for both in [[(&*old, "true"), (&*new, "false")], [(&*new, "false"), (&*old, "true")]] {
+            assert_eq!(Review::new(both).settings.ssl_redirect, Some(false));
+        }
     }
 
     #[test]

@@ -7,13 +7,11 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::template::Template;
-use super::values::{self, AuthUrl, Parsed, Reference, RewriteTarget, choice};
+use super::values::{self, AuthUrl, Parsed, Reference, Replacement, RewriteTarget, choice};
 use knarr_api_core::ip::Cidr;
 
 /// The prefix of ingress-nginx's annotations.
 pub const NGINX: &str = "nginx.ingress.kubernetes.io/";
-/// The longest value, in bytes.
-const MAX_VALUE: usize = 4 << 10;
 
 /// Declares [`Settings`] with a field for each `"annotation" field: Type = parser;`.
 macro_rules! settings {
@@ -30,9 +28,6 @@ macro_rules! settings {
 
             /// Sets one of [`Self::NAMES`].
             pub(super) fn set(&mut self, name: &str, value: &str) -> Parsed<()> {
-                if value.len() > MAX_VALUE {
-                    return Err(format!("it is longer than {MAX_VALUE} bytes"));
-                }
                 match name {
                     $($name => self.$field = Some($parse(value)?),)*
                     _ => return Err("it is not implemented".into()),
@@ -81,6 +76,7 @@ settings! {
     "enable-cors" enable_cors: bool = values::boolean;
     "force-ssl-redirect" force_ssl_redirect: bool = values::boolean;
     "from-to-www-redirect" from_to_www_redirect: bool = values::boolean;
+    "hsts" hsts: bool = values::boolean;
     "limit-allowlist" limit_allowlist: Vec<Cidr> = values::ranges;
     "limit-burst-multiplier" limit_burst_multiplier: u32 = values::number;
     "limit-connections" limit_connections: u32 = values::number;
@@ -91,13 +87,19 @@ settings! {
     "permanent-redirect-code" permanent_redirect_code: u16 = values::redirect_code;
     "proxy-body-size" proxy_body_size: u64 = values::size;
     "proxy-connect-timeout" proxy_connect_timeout: Duration = values::seconds;
+    "proxy-cookie-domain" proxy_cookie_domain: Option<Replacement> = values::replacement;
+    "proxy-cookie-path" proxy_cookie_path: Option<Replacement> = values::replacement;
     "proxy-read-timeout" proxy_read_timeout: Duration = values::seconds;
+    "proxy-redirect-from" proxy_redirect_from: Option<Template> = values::url_prefix;
+    "proxy-redirect-to" proxy_redirect_to: Option<Template> = values::url_prefix;
     "proxy-send-timeout" proxy_send_timeout: Duration = values::seconds;
     "proxy-ssl-name" proxy_ssl_name: Box<str> = values::authority;
     "proxy-ssl-secret" proxy_ssl_secret: Reference = values::reference;
     "proxy-ssl-server-name" proxy_ssl_server_name: bool = values::boolean;
     "proxy-ssl-verify" proxy_ssl_verify: bool = values::boolean;
     "rewrite-target" rewrite_target: RewriteTarget = values::rewrite_target;
+    "satisfy" satisfies_any: bool = |text| choice(text, &[("all", false), ("any", true)]);
+    "server-alias" server_alias: Vec<Box<str>> = values::hostnames;
     "session-cookie-domain" session_cookie_domain: Box<str> = values::authority;
     "session-cookie-expires" session_cookie_expires: Duration = values::seconds;
     "session-cookie-max-age" session_cookie_max_age: Duration = values::seconds;
@@ -112,7 +114,7 @@ settings! {
     "temporal-redirect-code" temporal_redirect_code: u16 = values::redirect_code;
     "upstream-vhost" upstream_vhost: Box<str> = values::authority;
     "use-regex" use_regex: bool = values::boolean;
-    "x-forwarded-prefix" x_forwarded_prefix: Box<str> = values::path;
+    "x-forwarded-prefix" x_forwarded_prefix: Template = values::path_template;
 }
 
 /// The value of `auth-tls-verify-client`.
@@ -153,6 +155,12 @@ fn backend_protocol(text: &str) -> Parsed<BackendProtocol> {
 }
 
 impl Settings {
+    /// Reports a sign-in page that no request leads to.
+    pub(super) fn warning(&self) -> Option<String> {
+        (self.auth_signin.is_some() && self.auth_url.is_none())
+            .then(|| format!("{NGINX}auth-signin has no effect without auth-url"))
+    }
+
     /// Finds combinations of annotations in which an access restriction could not take effect.
     pub(super) fn conflicts(&self) -> impl Iterator<Item = String> {
         let has_url = self.auth_url.is_some();
@@ -161,7 +169,6 @@ impl Settings {
         let needs = [
             ("auth-type", self.auth_type.is_some(), "auth-secret", self.auth_secret.is_some()),
             ("auth-secret", self.auth_secret.is_some(), "auth-type", self.auth_type.is_some()),
-            ("auth-signin", self.auth_signin.is_some(), "auth-url", has_url),
             ("auth-response-headers", self.auth_response_headers.is_some(), "auth-url", has_url),
             ("auth-tls-verify-client", verifies, "auth-tls-secret", self.auth_tls_secret.is_some()),
             ("proxy-ssl-verify", verifies_backend, "proxy-ssl-name", self.proxy_ssl_name.is_some()),

@@ -41,10 +41,10 @@ enum Rule {
     Switch(Meaning),
     /// Restricts access unless the value is true.
     Permission,
-    /// Traefik's entry points: `web` is its usual name for the public HTTP port.
-    EntryPoints,
+    /// Restricts access unless it has only blank lines and comments.
+    Snippet,
 }
-use Rule::{Always, EntryPoints, Permission, Switch};
+use Rule::{Always, Permission, Snippet, Switch};
 
 /// Rules by the name after the domain, where `*` ends a prefix. Controllers copy each other's
 /// names, so a row applies to all domains.
@@ -59,13 +59,14 @@ const NAMES: &[(Rule, &str)] = &[
          enable-owasp-core-rules",
     ),
     (Permission, "ingress.allow-http"),
-    (EntryPoints, "router.entrypoints"),
+    (Snippet, "auth-snippet configuration-snippet modsecurity-snippet server-snippet"),
     // Rewrites, and matching.
     (
         Always(Meaning::Harmless),
         "rewrite-target rewrites path-rewrite strip-path app-root use-regex upstream-vhost \
          preserve-host x-forwarded-prefix preserve-trailing-slash from-to-www-redirect \
-         server-alias proxy-redirect-* proxy-cookie-* router.priority router.pathmatcher",
+         server-alias proxy-redirect-* proxy-cookie-* router.priority router.pathmatcher \
+         router.rulesyntax use-port-in-redirects relative-redirects add-base-url base-url-scheme",
     ),
     // Timeouts, retries, and sizes.
     (
@@ -73,7 +74,8 @@ const NAMES: &[(Rule, &str)] = &[
         "proxy-connect-timeout proxy-read-timeout proxy-send-timeout connect-timeout read-timeout \
          write-timeout request-timeout response-timeout timeout-* proxy-next-upstream* retries \
          num-retries retry-on proxy-body-size client-max-body-size client-body-buffer-size \
-         proxy-buffer* proxy-busy-buffers-size proxy-request-buffering proxy-max-temp-file-size",
+         proxy-buffer* proxy-busy-buffers-size proxy-request-buffering proxy-max-temp-file-size \
+         limit-rate limit-rate-after",
     ),
     // Connections to backends, and load balancing.
     (
@@ -82,20 +84,31 @@ const NAMES: &[(Rule, &str)] = &[
          connection-proxy-header websocket-services websocket-routes service-upstream \
          load-balance lb-method upstream-hash-by* affinity affinity-* session-cookie-* \
          service.sticky.* service.passhostheader service.serversscheme service.nativelb \
-         target-type healthcheck-*",
+         service.nodeportlb target-type healthcheck-* fastcgi-* secure-backends grpc-backend \
+         upstream-max-fails upstream-fail-timeout",
+    ),
+    // TLS parameters, of which the gateway has only secure ones, and servers on other ports.
+    (
+        Always(Meaning::Harmless),
+        "ssl-ciphers ssl-prefer-server-ciphers proxy-ssl-ciphers proxy-ssl-protocols \
+         proxy-ssl-verify-depth router.tls.certresolver router.tls.domains.* stream-snippet",
     ),
     // Responses, and observability.
     (
         Always(Meaning::Harmless),
         "enable-cors cors-* custom-headers custom-http-errors default-backend http2-push-preload \
          mirror-* enable-access-log enable-rewrite-log enable-opentelemetry opentelemetry-* \
-         enable-opentracing router.observability.*",
+         enable-opentracing opentracing-* enable-influxdb influxdb-* router.observability.* \
+         disable-proxy-intercept-errors hsts hsts-*",
     ),
     // Parameters of another annotation, which has its own row.
     (
         Always(Meaning::Harmless),
         "canary-* satisfy permanent-redirect-code temporal-redirect-code ssl-redirect-code \
-         auth-cache-* auth-keepalive* auth-always-set-cookie",
+         auth-cache-* auth-keepalive* auth-always-set-cookie auth-realm auth-request-redirect \
+         auth-signin auth-signin-redirect-param auth-tls-error-page auth-tls-verify-depth \
+         auth-tls-pass-certificate-to-upstream limit-allowlist limit-whitelist \
+         limit-burst-multiplier modsecurity-transaction-id",
     ),
 ];
 
@@ -113,9 +126,13 @@ pub(super) fn meaning(key: &str, value: &str) -> Option<Meaning> {
         Some(Switch(_)) if is_any(&["false", "f", "0", "off"]) => Meaning::Off,
         Some(Always(meaning) | Switch(meaning)) => meaning,
         Some(Permission) if is_any(&["true"]) => Meaning::Off,
-        Some(EntryPoints) if value.split(',').any(|it| it.trim() == "web") => Meaning::Harmless,
+        Some(Snippet) if value.lines().all(is_blank) => Meaning::Off,
         _ => Meaning::Restricts,
     })
+}
+
+fn is_blank(line: &str) -> bool {
+    line.trim_start().chars().next().is_none_or(|first| first == '#')
 }
 
 fn is_listed(patterns: &str, name: &str) -> bool {

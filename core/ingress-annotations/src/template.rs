@@ -29,11 +29,13 @@ pub enum Variable {
     Query,
     /// `?` if there is a query.
     QueryMark,
+    /// The method.
+    Method,
     /// A group of the path's regular expression, from 1 to 9.
     Capture(usize),
 }
 
-const NAMES: [(&str, Variable); 10] = [
+const NAMES: [(&str, Variable); 11] = [
     ("scheme", Variable::Scheme),
     ("pass_access_scheme", Variable::Scheme),
     ("host", Variable::Host),
@@ -44,6 +46,7 @@ const NAMES: [(&str, Variable); 10] = [
     ("uri", Variable::Path),
     ("args", Variable::Query),
     ("is_args", Variable::QueryMark),
+    ("request_method", Variable::Method),
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,6 +88,14 @@ impl Template {
     /// Whether it has one of `$1` to `$9`.
     pub(super) fn has_capture(&self) -> bool {
         self.0.iter().any(|part| matches!(part, Part::Variable(Variable::Capture(_))))
+    }
+
+    /// Its text, if it has no variable.
+    pub fn literal(&self) -> Option<&str> {
+        match &*self.0 {
+            [Part::Text(text)] => Some(text),
+            _ => None,
+        }
     }
 
     /// The text with each variable replaced by its value.

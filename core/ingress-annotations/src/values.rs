@@ -24,12 +24,23 @@ pub struct Reference {
 /// The value of `rewrite-target`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RewriteTarget {
-    /// The new path.
+    /// Whether the target is a URL, to which the client is redirected.
+    pub is_redirect: bool,
+    /// The new path, or the URL without its query.
     pub path: Template,
     /// The start of the new query.
     pub query: Option<Template>,
     /// Whether the request's query is kept. A final `?` drops it.
     pub keeps_query: bool,
+}
+
+/// A value of the form `FROM TO`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Replacement {
+    /// The text to replace.
+    pub from: Box<str>,
+    /// Its replacement.
+    pub to: Box<str>,
 }
 
 /// The value of `auth-url`. A request can influence only its query.
@@ -107,11 +118,15 @@ pub(super) fn tokens(text: &str) -> Parsed<Vec<Box<str>>> {
 
 pub(super) fn origins(text: &str) -> Parsed<Vec<Box<str>>> {
     list(text, |origin| {
-        let is_valid = origin == "*"
+        let is_valid = ["*", "null"].contains(&origin)
             || origin.split_once("://").is_some_and(|(scheme, host)| {
                 is_token(scheme) && authority(host.strip_prefix("*.").unwrap_or(host)).is_ok()
             });
-        require(is_valid, origin.into(), "a comma-separated list of SCHEME://HOST[:PORT], or *")
+        require(
+            is_valid,
+            origin.into(),
+            "a comma-separated list of SCHEME://HOST[:PORT], null or *",
+        )
     })
 }
 
@@ -135,6 +150,39 @@ pub fn is_plain_path(text: &str) -> bool {
 
 pub(super) fn path(text: &str) -> Parsed<Box<str>> {
     require(is_plain_path(text), text.into(), "an absolute path without variables")
+}
+
+pub(super) fn path_template(text: &str) -> Parsed<Template> {
+    Template::parse(require(text.starts_with(['/', '$']), text, "an absolute path")?)
+}
+
+/// DNS names, each with an optional wildcard label.
+pub(super) fn hostnames(text: &str) -> Parsed<Vec<Box<str>>> {
+    list(&text.replace(' ', ","), |name| {
+        let is_label = |label: &str| {
+            !label.is_empty() && label.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
+        };
+        let is_valid =
+            name.len() <= 253 && name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label);
+        require(is_valid, name.into(), "a comma-separated list of hostnames")
+    })
+}
+
+/// An argument of nginx's `proxy_redirect`; `None` if nothing is replaced.
+pub(super) fn url_prefix(text: &str) -> Parsed<Option<Template>> {
+    let is_valid = !text.is_empty() && !text.starts_with('~');
+    let text = require(is_valid, text, "the start of a URL, and not a regular expression")?;
+    (!["off", "default"].contains(&text)).then(|| Template::parse(text)).transpose()
+}
+
+/// The arguments of nginx's `proxy_cookie_path` or `proxy_cookie_domain`; `None` for `off`.
+pub(super) fn replacement(text: &str) -> Parsed<Option<Replacement>> {
+    let (from, to) = text.split_once(' ').unwrap_or_default();
+    let [from, to] = [from, to].map(|it| Box::<str>::from(it.trim().trim_matches('"')));
+    let is_plain = !text.starts_with('~') && !text.contains('$') && line(text).is_ok();
+    let replacement = (is_plain && !to.is_empty()).then_some(Replacement { from, to });
+    let expected = "FROM TO, without variables or a regular expression";
+    require(replacement.is_some() || text == "off", replacement, expected)
 }
 
 pub(super) fn reference(text: &str) -> Parsed<Reference> {
@@ -164,11 +212,12 @@ pub(super) fn app_root(text: &str) -> Parsed<Template> {
 }
 
 pub(super) fn rewrite_target(text: &str) -> Parsed<RewriteTarget> {
+    let is_redirect = ["http://", "https://", "$scheme://"].iter().any(|it| text.starts_with(it));
     let is_path = !text.is_empty() && !text.contains("://") && !text.contains('#');
-    let text = require(is_path, text, "a path; for a URL, use temporal-redirect")?;
+    let text = require(is_path || is_redirect, text, "a path, or an http or https URL")?;
     let (keeps_query, text) = text.strip_suffix('?').map_or((true, text), |rest| (false, rest));
     let (path, query) = split_query(text)?;
-    Ok(RewriteTarget { path: Template::parse(path)?, query, keeps_query })
+    Ok(RewriteTarget { is_redirect, path: Template::parse(path)?, query, keeps_query })
 }
 
 fn split_query(text: &str) -> Parsed<(&str, Option<Template>)> {
@@ -197,7 +246,10 @@ pub(super) fn auth_url(text: &str) -> Parsed<AuthUrl> {
 }
 
 /// Addresses and CIDRs. An empty list or entry is an error, as in ingress-nginx.
-pub(super) fn ranges(list: &str) -> Parsed<Vec<Cidr>> {
+///
+/// # Errors
+/// The reason why the list is invalid.
+pub fn ranges(list: &str) -> Result<Vec<Cidr>, String> {
     let single = |entry| {
         let address = knarr_api_core::ip::parse(entry).ok()?;
         Cidr::new(address, Family::of(address).bits())

@@ -1,10 +1,14 @@
 //! Runs the checks of a request before it is forwarded.
 
+use std::sync::Arc;
+
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode};
-use knarr_gateway_core::{BasicAuth, Check};
+use knarr_gateway_core::{BasicAuth, Check, ExternalAuth};
+use knarr_ingress_annotations_core::SourceFilter;
 
+use crate::headers::replace;
 use crate::limits::{self, Permit};
 use crate::passwords;
 use crate::proxy::{Proxy, ResponseBody, Verdict, answer};
@@ -46,23 +50,60 @@ impl Proxy {
             match &**check {
                 Check::Limit(_) => admission.limit(check, self)?,
                 Check::Certificate(auth) => self.check_certificate(auth, verdict, head)?,
+                Check::Basic(auth) if self.is_exempt(auth.exempt.as_deref()) => {}
                 Check::Basic(auth) => basic(auth, head).await?,
-                Check::External(auth) => {
-                    self.authenticate(auth, verdict, head, &mut admission).await?
-                }
+                Check::External(auth) => self.external(auth, verdict, head, &mut admission).await?,
             }
         }
-        // As in ingress-nginx, the backend does not get the password.
-        if checks.iter().any(|check| matches!(**check, Check::Basic(_))) {
+        let hides_password = |check: &Arc<Check>| match &**check {
+            Check::Basic(auth) => !auth.keeps_header,
+            Check::External(auth) => auth.alternative.is_some(),
+            _ => false,
+        };
+        if checks.iter().any(hides_password) {
             head.headers.remove(AUTHORIZATION);
         }
         Ok(admission)
     }
+
+    fn is_exempt(&self, sources: Option<&SourceFilter>) -> bool {
+        sources.is_some_and(|sources| sources.allows(self.client))
+    }
+
+    /// Asks the authentication service, unless the client's address or password is enough.
+    async fn external(
+        &self,
+        auth: &ExternalAuth,
+        verdict: &Verdict,
+        head: &mut Parts,
+        admission: &mut Admission,
+    ) -> Result<(), Rejection> {
+        let is_exempt = self.is_exempt(auth.exempt.as_deref());
+        let password = match &auth.alternative {
+            Some(alternative) if !is_exempt => Some(basic(alternative, head).await),
+            _ => None,
+        };
+        if is_exempt || matches!(password, Some(Ok(()))) {
+            // The backend takes these headers for the service's.
+            auth.response_headers.iter().for_each(|name| replace(&mut head.headers, name, []));
+            return Ok(());
+        }
+        let result = self.authenticate(auth, verdict, head, admission).await;
+        result.map_err(|rejection| match password {
+            Some(Err(challenge)) if rejection.status().is_client_error() => challenge,
+            _ => rejection,
+        })
+    }
 }
 
-async fn basic(auth: &BasicAuth, head: &Parts) -> Result<(), Rejection> {
+async fn basic(auth: &BasicAuth, head: &mut Parts) -> Result<(), Rejection> {
     let busy = |_| reject(StatusCode::SERVICE_UNAVAILABLE, "too many password checks\n");
     if passwords::verify(auth, head.headers.get(AUTHORIZATION)).await.map_err(busy)? {
+        if let Some(name) = &auth.user_header {
+            let user = head.headers.get(AUTHORIZATION).and_then(passwords::credentials);
+            let user = user.and_then(|(user, _)| HeaderValue::try_from(user).ok());
+            replace(&mut head.headers, name, user);
+        }
         return Ok(());
     }
     let mut rejection = reject(StatusCode::UNAUTHORIZED, "authentication required\n");

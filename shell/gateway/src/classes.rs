@@ -8,7 +8,10 @@ use std::time::Duration;
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_api_core::{ApiRequest, ObjectKey, PatchType};
 use knarr_client::{Client, ClientError, is_transient, retry};
-use knarr_ingress_annotations_core::{INGRESS_CLASSES, SERVED_CLASS, is_served};
+use knarr_gateway_core::Kind;
+use knarr_ingress_annotations_core::{
+    INGRESS_CLASSES, SERVED_CLASS, is_served, unhonoured_settings,
+};
 use serde_json::{Value, json};
 use tracing::warn;
 
@@ -21,6 +24,20 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn serve_classes(client: &Client, names: &[String]) {
     if let Err(error) = retry(RETRY_TIMEOUT, || sync(client, names), is_transient).await {
         warn!(%error, "failed to update the IngressClasses for --ingress-classes");
+    }
+    if names.iter().any(|name| name == "nginx") {
+        warn_of_config_maps(client).await;
+    }
+}
+
+/// Logs the protections in ingress-nginx's ConfigMaps, which its Ingresses lose here.
+async fn warn_of_config_maps(client: &Client) {
+    let query = "labelSelector=app.kubernetes.io%2Fname%3Dingress-nginx";
+    let list = client.list(Kind::ConfigMap.resource(), "", query).await;
+    let list = list.inspect_err(|error| warn!(%error, "failed to list ingress-nginx's ConfigMaps"));
+    for map in list.unwrap_or_default()["items"].as_array().into_iter().flatten() {
+        let [namespace, name] = ["namespace", "name"].map(|key| map["metadata"][key].as_str());
+        unhonoured_settings(map).iter().for_each(|message| warn!(namespace, name, "{message}"));
     }
 }
 

@@ -162,7 +162,7 @@ impl AcceptedConnection {
     {
         let Self { port, client, current, pool, open, .. } = self;
         let mut drain = open.drain.clone();
-        let forwarded = Forwarded::new(client, port.1.0, scheme);
+        let forwarded = Forwarded::new(client.ip(), port.1.0, scheme);
         let outdated = Arc::new(Notify::new());
         let is_outdated = outdated.clone();
         let client = client.ip();

@@ -108,7 +108,8 @@ impl Proxy {
             Arc::new(Rule { backends: vec![auth.backend.clone()], transport, ..Rule::default() });
         let decision = Decision { rule, prefix: 0, checks: Vec::new(), backend: None };
         let backend = find_backend(&router, Some(&auth.backend));
-        Ok(Verdict { host, decision, turn: self.pool.next_sample().1, chosen: Some(0), backend })
+        let (method, turn) = (request.method().clone(), self.pool.next_sample().1);
+        Ok(Verdict { host, method, decision, turn, chosen: Some(0), backend })
     }
 }
 

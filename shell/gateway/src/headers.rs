@@ -1,15 +1,16 @@
 //! Header rewriting: hop-by-hop headers, forwarding headers and header filters.
 //!
-//! Invariant: the gateway sets the headers that identify the client, and upgrades connections only
-//! to WebSocket.
+//! Invariant: the gateway sets the headers that identify the client, and never upgrades a
+//! connection to another version of HTTP.
 
-use std::net::SocketAddr;
+use std::net::IpAddr;
 
 use http::header::{
     CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, TE,
     TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 use knarr_gateway_core::HeaderEdit;
+use knarr_ingress_annotations_core::is_token;
 
 /// The hop-by-hop headers, in addition to those that `Connection` names.
 static HOP_BY_HOP: [HeaderName; 10] = [
@@ -27,11 +28,13 @@ static HOP_BY_HOP: [HeaderName; 10] = [
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
+pub(crate) const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
-/// Other headers that backends trust to be from the proxy.
-const PROXY_ONLY: [&str; 6] = [
+/// Other headers that backends trust to be from the proxy. CGI turns `Proxy` into `HTTP_PROXY`.
+const PROXY_ONLY: [&str; 7] = [
     "forwarded",
+    "proxy",
     "x-forwarded-prefix",
     "x-forwarded-protocol",
     "x-forwarded-scheme",
@@ -41,18 +44,30 @@ const PROXY_ONLY: [&str; 6] = [
 static IDENTITY: [HeaderName; 5] =
     [FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PORT, FORWARDED_PROTO, REAL_IP];
 
-/// The forwarding headers for an endpoint. They come from the connection, never from the client's
-/// own headers.
+/// The forwarding headers for an endpoint. They come from the connection or a trusted proxy, never
+/// from the client's own headers.
+#[derive(Clone)]
 pub(crate) struct Forwarded {
     client: HeaderValue,
-    port: HeaderValue,
+    /// The port that the client has connected to.
+    pub(crate) port: u16,
     scheme: &'static str,
 }
 
 impl Forwarded {
-    pub(crate) fn new(client: SocketAddr, port: u16, scheme: &'static str) -> Self {
-        let client = HeaderValue::try_from(client.ip().to_string());
-        Self { client: client.expect("addresses are written in ASCII"), port: port.into(), scheme }
+    pub(crate) fn new(client: IpAddr, port: u16, scheme: &'static str) -> Self {
+        let client = HeaderValue::try_from(client.to_string());
+        Self { client: client.expect("addresses are written in ASCII"), port, scheme }
+    }
+
+    /// The values for a client of a trusted proxy, which has sent `X-Forwarded-Proto` as `proto`.
+    pub(crate) fn behind_proxy(&self, client: IpAddr, proto: &str) -> Self {
+        let last = proto.rsplit(',').next().unwrap_or_default().trim().to_ascii_lowercase();
+        match &*last {
+            "https" | "wss" if self.scheme != "https" => Self::new(client, 443, "https"),
+            "http" | "ws" if self.scheme != "http" => Self::new(client, 80, "http"),
+            _ => Self::new(client, self.port, self.scheme),
+        }
     }
 
     /// `http` or `https`.
@@ -64,11 +79,11 @@ impl Forwarded {
     pub(crate) fn put(&self, headers: &mut HeaderMap, host: &HeaderValue) {
         remove_where(headers, |name| {
             let mut known = PROXY_ONLY.into_iter().chain(IDENTITY.iter().map(HeaderName::as_str));
-            name.as_str().starts_with(['x', 'f']) && known.any(|other| is_alias(name, other))
+            name.as_str().starts_with(['x', 'f', 'p']) && known.any(|other| is_alias(name, other))
         });
         headers.insert(FORWARDED_FOR, self.client.clone());
         headers.insert(REAL_IP, self.client.clone());
-        headers.insert(FORWARDED_PORT, self.port.clone());
+        headers.insert(FORWARDED_PORT, self.port.into());
         headers.insert(FORWARDED_PROTO, HeaderValue::from_static(self.scheme));
         headers.insert(FORWARDED_HOST, host.clone());
         headers.insert(HOST, host.clone());
@@ -76,8 +91,7 @@ impl Forwarded {
     }
 }
 
-/// Removes the hop-by-hop headers, and returns the requested upgrade, if any. Only WebSocket is
-/// allowed: after `h2c`, a client could send requests that bypass the rules.
+/// Removes the hop-by-hop headers, and returns the requested upgrade, if it is allowed.
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> {
     let mut upgrades = false;
     if headers.get_all(CONNECTION).iter().any(|value| value != "keep-alive") {
@@ -100,7 +114,15 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> 
     if trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
-    upgrade.filter(|protocol| upgrades && protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
+    upgrade.filter(|protocol| upgrades && protocol.to_str().is_ok_and(is_allowed_upgrade))
+}
+
+/// Whether `Upgrade` names one protocol that does not carry HTTP. After `h2c`, a client could send
+/// requests that bypass the rules.
+fn is_allowed_upgrade(protocol: &str) -> bool {
+    let (name, version) = protocol.split_once('/').unwrap_or((protocol, "1"));
+    let carries_http = ["h2", "http", "tls"].map(|it| name.to_ascii_lowercase().starts_with(it));
+    is_token(name) && is_token(version) && !carries_http.contains(&true)
 }
 
 /// Removes matching headers in one pass, which is cheaper than looking up each usually absent name.

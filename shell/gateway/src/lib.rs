@@ -22,6 +22,7 @@ mod host_claims;
 mod host_ports;
 mod keys;
 mod limits;
+mod nginx_headers;
 mod passwords;
 mod pool;
 mod preread;
@@ -50,7 +51,7 @@ use tracing::warn;
 pub use classes::serve_classes;
 pub use definitions::install;
 pub use keys::{KeyPair, has_certificate, read as read_key_pair};
-pub use knarr_gateway_core::{Config, Effect, Model, PredictionSettings, Problem, predict};
+pub use knarr_gateway_core::{Config, Effect, Key, Model, PredictionSettings, Problem, predict};
 pub use sockets::Sockets;
 
 use host_claims::Recorder;

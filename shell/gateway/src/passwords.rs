@@ -74,7 +74,8 @@ fn queue(namespace: &str) -> Result<Arc<Semaphore>, Busy> {
     if Arc::strong_count(&queue) > MAX_WAITING { Err(Busy) } else { Ok(queue) }
 }
 
-fn credentials(header: &HeaderValue) -> Option<(String, Vec<u8>)> {
+/// The user and the password in an `Authorization` header.
+pub(crate) fn credentials(header: &HeaderValue) -> Option<(String, Vec<u8>)> {
     let (scheme, encoded) = header.to_str().ok()?.split_once(' ')?;
     let decoded =
         STANDARD.decode(encoded.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;

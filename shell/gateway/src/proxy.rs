@@ -20,8 +20,9 @@ use http_body_util::{Either, Full};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use knarr_gateway_core::{
-    Backend, ClientTls, Decision, Denial, Filters, LocalPort, NoRoute, Place, Preflight,
-    RequestHead, Router, Rule, WeightedBackend, normalised, normalised_path, without_port,
+    Backend, ClientTls, Decision, Denial, Filters, LocalPort, NoRoute, Place, Preflight, Protocol,
+    RequestHead, Router, Rule, UrlRedirect, WeightedBackend, forwarded_client, is_trusted,
+    normalised, normalised_path, without_port,
 };
 use knarr_http::LingeringBody;
 use rustls::pki_types::CertificateDer;
@@ -33,11 +34,11 @@ use crate::body::{RequestBody, TimedBody};
 use crate::checks::Admission;
 use crate::connection::Open;
 use crate::exchange::Exchange;
-use crate::headers::{Forwarded, edit, put_all, remove_hop_by_hop};
+use crate::headers::{FORWARDED_PREFIX, Forwarded, edit, put_all, remove_hop_by_hop};
 use crate::keys::KeyPair;
 use crate::pool::{Answer, Pool};
-use crate::sessions;
 use crate::upload::Upload;
+use crate::{nginx_headers, sessions};
 
 /// A response body: an endpoint's, or the gateway's own.
 pub(crate) type ResponseBody = Either<Answer, Full<Bytes>>;
@@ -46,6 +47,7 @@ pub(crate) type ResponseBody = Either<Answer, Full<Bytes>>;
 pub(crate) type Refusal = (StatusCode, &'static str);
 
 /// The state shared by a connection's requests.
+#[derive(Clone)]
 pub(crate) struct Proxy {
     pub(crate) current: Current,
     pub(crate) port: LocalPort,
@@ -80,6 +82,7 @@ impl Handshake {
 /// The routing decision for a request.
 pub(crate) struct Verdict {
     pub(crate) host: HeaderValue,
+    pub(crate) method: Method,
     pub(crate) decision: Decision,
     pub(crate) turn: u32,
     /// The index of the chosen backend; `None` if the rule has none, or redirects.
@@ -152,10 +155,23 @@ fn refusal(why: NoRoute) -> Refusal {
 
 impl Proxy {
     /// Answers a request.
-    pub(crate) async fn answer(
-        &self,
-        mut request: Request<LingeringBody>,
-    ) -> Response<ResponseBody> {
+    pub(crate) async fn answer(&self, request: Request<LingeringBody>) -> Response<ResponseBody> {
+        let behind_proxy = self.behind_proxy(request.headers());
+        behind_proxy.as_ref().unwrap_or(self).answer_client(request).await
+    }
+
+    /// The state for one request of a trusted proxy, with the address and scheme of its client.
+    fn behind_proxy(&self, headers: &HeaderMap) -> Option<Self> {
+        let proxies = &self.current.load().trusted_proxies;
+        is_trusted(proxies, self.client).then(|| {
+            let header = |name| joined_values(headers, name).unwrap_or_default();
+            let client = forwarded_client(proxies, self.client, &header("x-forwarded-for"));
+            let forwarded = self.forwarded.behind_proxy(client, &header("x-forwarded-proto"));
+            Self { client, forwarded, ..self.clone() }
+        })
+    }
+
+    async fn answer_client(&self, mut request: Request<LingeringBody>) -> Response<ResponseBody> {
         let observation = Observation::begin(&request, self.current.load().has_access_log);
         let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let verdict = normalise(request.uri_mut()).and_then(|()| self.route_request(&request));
@@ -177,12 +193,14 @@ impl Proxy {
         verdict: &Verdict,
         request: Request<LingeringBody>,
     ) -> Response<ResponseBody> {
-        if let Some(response) = self.filter_response(verdict, &request) {
+        if let Some(mut response) = self.filter_response(verdict, &request) {
+            self.put_hsts(verdict, &mut response);
             return response;
         }
         let origin = request.headers().get(ORIGIN).cloned();
         let passed = self.check_and_forward(verdict, request).await;
         let mut response = passed.unwrap_or_else(|(code, why)| answer(code, why));
+        self.put_hsts(verdict, &mut response);
         for filters in verdict.filters() {
             edit(response.headers_mut(), &filters.response);
             if let Some((cors, origin)) = filters.cors.as_ref().zip(origin.as_ref()) {
@@ -190,6 +208,12 @@ impl Proxy {
             }
         }
         response
+    }
+
+    fn put_hsts(&self, verdict: &Verdict, response: &mut Response<ResponseBody>) {
+        if verdict.rule().has_hsts && self.handshake.is_some() {
+            nginx_headers::put_hsts(response.headers_mut());
+        }
     }
 
     fn route_request(&self, request: &Request<LingeringBody>) -> Result<Verdict, Refusal> {
@@ -216,6 +240,10 @@ impl Proxy {
         let header = |name: &str| joined_values(request.headers(), name);
         let head = RequestHead {
             client: self.client,
+            is_https: match port.1 == self.port.1 {
+                true => self.forwarded.scheme() == "https",
+                false => port.1.1 == Protocol::Tls,
+            },
             host: lower.as_deref().unwrap_or(text),
             path: request.uri().path(),
             query: request.uri().query().unwrap_or_default(),
@@ -244,7 +272,7 @@ impl Proxy {
         {
             (chosen, backend) = (Some(0), find_backend(router, rule.backends.first()));
         }
-        Ok(Verdict { host, decision, turn, chosen, backend })
+        Ok(Verdict { host, method: request.method().clone(), decision, turn, chosen, backend })
     }
 
     /// The request's URL, for redirects and rewrites.
@@ -253,10 +281,11 @@ impl Proxy {
         let authority = verdict.host.to_str().ok().filter(|text| text.bytes().all(is_safe));
         let authority = authority.unwrap_or_default();
         Place {
+            method: verdict.method.as_str(),
             scheme: self.forwarded.scheme(),
             host: without_port(authority),
             authority,
-            port: self.port.1.0,
+            port: self.forwarded.port,
             path: uri.path(),
             prefix: verdict.decision.prefix,
             query: uri.query().unwrap_or_default(),
@@ -299,10 +328,40 @@ impl Proxy {
             put_all(response.headers_mut(), cors.preflight(origin, asked));
             return Some(response);
         }
-        let to = verdict.filters().find_map(|filters| filters.redirect.as_ref())?;
-        let mut response = redirect(to.code, to.location(&self.place(verdict, request.uri())));
+        let mut response = match self.redirect_target(verdict, request.uri()).transpose()? {
+            Ok((code, location)) => redirect(code, location),
+            Err((code, why)) => answer(code, why),
+        };
         verdict.filters().for_each(|filters| edit(response.headers_mut(), &filters.response));
         Some(response)
+    }
+
+    /// The status and `Location` of the redirect for a request, if there is one.
+    fn redirect_target(
+        &self,
+        verdict: &Verdict,
+        uri: &Uri,
+    ) -> Result<Option<(u16, String)>, Refusal> {
+        let redirects = &verdict.rule().redirects;
+        let fixed = verdict.filters().find_map(|filters| filters.redirect.as_ref());
+        let rewrite = verdict.filters().find_map(|filters| filters.rewrite.as_ref());
+        let rewrite = rewrite.filter(|rewrite| rewrite.is_redirect());
+        if redirects.is_empty() && fixed.is_none() && rewrite.is_none() {
+            return Ok(None);
+        }
+        let place = self.place(verdict, uri);
+        let found = UrlRedirect::find(redirects, &place).map_err(refusal)?;
+        let found = found.or_else(|| fixed.map(|to| (to.code, to.location(&place))));
+        Ok(found.or_else(|| Some((302, rewrite?.apply(&place)?))))
+    }
+
+    fn put_forwarding_headers(&self, verdict: &Verdict, headers: &mut HeaderMap) {
+        if !verdict.rule().is_nginx {
+            return self.forwarded.put(headers, &verdict.host);
+        }
+        nginx_headers::keep_original(headers);
+        self.forwarded.put(headers, &verdict.host);
+        nginx_headers::describe_request(headers, self.forwarded.scheme());
     }
 
     /// Checks a client's request and forwards it.
@@ -316,7 +375,7 @@ impl Proxy {
         let transport = verdict.rule().transport.as_deref();
         let upload = transport.map(|transport| Upload::begin(transport, &body)).transpose()?;
         let protocol = remove_hop_by_hop(&mut head.headers);
-        self.forwarded.put(&mut head.headers, &verdict.host);
+        self.put_forwarding_headers(verdict, &mut head.headers);
         head.uri = origin_form(&head.uri);
         let mut admission = Admission::default();
         // Boxed, so that requests without checks do not carry their state.
@@ -362,13 +421,19 @@ impl Proxy {
         let stays =
             session.and_then(|one| Some(sessions::read_token(one, request.headers())?.to_owned()));
         let (mut head, body) = request.into_parts();
+        let rewrite = rule.filters.as_ref().and_then(|it| it.response_rewrite.as_ref());
+        let rewrite = rewrite.map(|rewrite| (rewrite, head.uri.clone()));
         verdict.filters().try_for_each(|filters| self.apply(filters, verdict, &mut head))?;
         let exchange = Exchange { pool: &self.pool, backend, rule, turn: verdict.turn, stays };
         let mut request = Request::from_parts(head, body);
         self.mirror(verdict, &mut request);
         let (endpoint, mut response) = exchange.forward(request).await?;
+        if let Some((rewrite, uri)) = &rewrite {
+            nginx_headers::rewrite(response.headers_mut(), rewrite, &self.place(verdict, uri));
+        }
         if let Some(session) = session.filter(|_| !exchange.is_session_endpoint(endpoint)) {
-            sessions::write_token(session, endpoint, response.headers_mut());
+            let is_secure = rule.is_nginx && self.handshake.is_some();
+            sessions::write_token(session, endpoint, is_secure, response.headers_mut());
         }
         Ok(response)
     }
@@ -385,7 +450,10 @@ impl Proxy {
             head.uri = uri;
         }
         if let Some(rewrite) = &filters.rewrite {
-            let target = rewrite.apply(&self.place(verdict, &head.uri));
+            let place = self.place(verdict, &head.uri);
+            let prefix = rewrite.forwarded_prefix(&place).and_then(|it| it.try_into().ok());
+            head.headers.extend(prefix.map(|prefix| (FORWARDED_PREFIX, prefix)));
+            let target = rewrite.apply(&place);
             let target = target.and_then(|target| PathAndQuery::try_from(target).ok());
             head.uri =
                 target.ok_or((StatusCode::BAD_REQUEST, "ambiguous rewritten path\n"))?.into();

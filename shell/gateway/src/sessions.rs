@@ -38,14 +38,22 @@ pub(crate) fn is(endpoint: SocketAddr, told: &str) -> bool {
     u64::from_str_radix(told, 16) == Ok(token(endpoint))
 }
 
-/// Sets the session token of an endpoint on a response.
-pub(crate) fn write_token(session: &Session, endpoint: SocketAddr, headers: &mut HeaderMap) {
+/// Sets the session token of an endpoint on a response. `is_secure` adds `Secure` to a cookie.
+pub(crate) fn write_token(
+    session: &Session,
+    endpoint: SocketAddr,
+    is_secure: bool,
+    headers: &mut HeaderMap,
+) {
     let end = session.timeout.map(|timeout| format!("-{:x}", now() + timeout.as_secs()));
     let mut value = format!("{:016x}{}", token(endpoint), end.unwrap_or_default());
     let name =
         if session.in_header { HeaderName::try_from(&*session.name) } else { Ok(SET_COOKIE) };
     if !session.in_header {
         value = format!("{}={value}; {}", session.name, session.attributes);
+        if is_secure && !session.attributes.ends_with("; Secure") {
+            value.push_str("; Secure");
+        }
         if let Some(timeout) = session.timeout.filter(|_| session.is_permanent) {
             value.push_str(&format!("; Max-Age={}", timeout.as_secs()));
         }

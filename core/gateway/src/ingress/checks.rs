@@ -1,5 +1,6 @@
 //! Translates the annotations for authentication and rate limits into checks.
 
+use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
@@ -7,10 +8,13 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use knarr_gostd_core::percent;
-use knarr_ingress_annotations_core::{AuthUrl, Settings, Template, VerifyClient};
+use knarr_ingress_annotations_core::{AuthUrl, Review, Settings, Template, VerifyClient};
+use knarr_kube_proxy_core::Key;
 
 use super::references::Lookup;
-use crate::checks::{BasicAuth, Check, ClientAuth, ExternalAuth, PasswordHash, Rate, RateLimit};
+use crate::checks::{
+    BasicAuth, Check, ClientAuth, ExternalAuth, PasswordHash, Rate, RateLimit, Users,
+};
 use crate::path::normalised_path;
 use crate::policies::BackendTls;
 use crate::route_rules::is_framing;
@@ -18,10 +22,11 @@ use crate::rule::{RouteName, WeightedBackend};
 
 /// The checks of an Ingress, and why any of them cannot work.
 pub(super) fn of<C: Clone + PartialEq>(
-    settings: &Settings,
+    review: &Review,
     route: &Arc<RouteName>,
     lookup: &mut Lookup<'_, C>,
 ) -> (Vec<Arc<Check>>, Vec<String>) {
+    let settings = &review.settings;
     let (mut checks, mut errors) = (Vec::from_iter(limit(settings, route)), Vec::new());
     let mode = settings.auth_tls_verify_client.unwrap_or(VerifyClient::On);
     if let Some(secret) = settings.auth_tls_secret.as_ref().filter(|_| mode != VerifyClient::Off) {
@@ -38,15 +43,37 @@ pub(super) fn of<C: Clone + PartialEq>(
             error_page: settings.auth_tls_error_page.clone(),
         }));
     }
+    let basic = basic(settings, lookup).transpose();
+    let basic = basic.map_err(|why| errors.push(format!("auth-secret: {why}")));
     let external = settings.auth_url.as_ref().map(|url| external(url, settings, lookup));
-    for (name, check) in [("auth-secret", basic(settings, lookup)), ("auth-url", external)] {
-        match check {
-            Some(Ok(check)) => checks.push(check),
-            Some(Err(why)) => errors.push(format!("{name}: {why}")),
-            None => {}
+    let external = external.transpose().map_err(|why| errors.push(format!("auth-url: {why}")));
+    checks.extend(authentication(basic.ok().flatten(), external.ok().flatten(), review));
+    (checks.into_iter().map(Arc::new).collect(), errors)
+}
+
+/// Whether authentication is an alternative to the source lists, and so enforces them.
+pub(super) fn replaces_source_lists(settings: &Settings) -> bool {
+    settings.satisfies_any == Some(true)
+        && (settings.auth_secret.is_some() || settings.auth_url.is_some())
+}
+
+/// With `satisfy: any`, an allowed address, a password or the service's consent is enough.
+fn authentication(
+    mut basic: Option<BasicAuth>,
+    mut external: Option<Box<ExternalAuth>>,
+    review: &Review,
+) -> impl Iterator<Item = Check> + use<> {
+    if replaces_source_lists(&review.settings) {
+        let exempt = review.sources.has_allow_list().then(|| Arc::new(review.sources.clone()));
+        match (&mut external, &mut basic) {
+            (Some(external), basic) => {
+                (external.exempt, external.alternative) = (exempt, basic.take())
+            }
+            (None, Some(basic)) => basic.exempt = exempt,
+            (None, None) => {}
         }
     }
-    (checks.into_iter().map(Arc::new).collect(), errors)
+    basic.map(Check::Basic).into_iter().chain(external.map(Check::External))
 }
 
 fn limit(settings: &Settings, route: &Arc<RouteName>) -> Option<Check> {
@@ -71,34 +98,49 @@ fn limit(settings: &Settings, route: &Arc<RouteName>) -> Option<Check> {
 fn basic<C: Clone + PartialEq>(
     settings: &Settings,
     lookup: &mut Lookup<'_, C>,
-) -> Option<Result<Check, String>> {
+) -> Option<Result<BasicAuth, String>> {
     Some(lookup.secret(settings.auth_secret.as_ref()?).and_then(|(key, secret)| {
         let (users, place) = match settings.auth_secret_is_map {
-            Some(true) => (secret.user_map.clone(), ""),
-            _ => (secret.user_file.clone(), " in the key auth"),
+            Some(true) => (&secret.user_map, ""),
+            _ => (&secret.user_file, " in the key auth"),
         };
-        let formats = "bcrypt up to cost 12, APR1, MD5-crypt or SHA-1";
-        let usable = users.0.values().filter(|hash| PasswordHash::parse(hash).is_some()).count();
-        if usable == 0 {
-            return Err(format!("Secret {key} has no password hash{place} ({formats})"));
-        }
-        if usable < users.0.len() {
-            let count = users.0.len() - usable;
-            lookup.warn(format!("{count} users in Secret {key} cannot log in: use {formats}"));
-        }
         let realm = settings.auth_realm.as_deref().unwrap_or_default();
-        let realm = realm.replace('\\', "\\\\").replace('"', "\\\"");
-        let challenge = format!("Basic realm=\"{realm}\"").into();
-        let namespace = lookup.metadata.namespace.as_str().into();
-        Ok(Check::Basic(BasicAuth { namespace, challenge, users }))
+        basic_auth(users, (&key, place), realm, lookup)
     }))
+}
+
+/// Basic authentication for the users at a place in a Secret.
+pub(super) fn basic_auth<C: Clone + PartialEq>(
+    users: &Arc<Users>,
+    (key, place): (&Key, &str),
+    realm: &str,
+    lookup: &mut Lookup<'_, C>,
+) -> Result<BasicAuth, String> {
+    let formats = "bcrypt up to cost 12, APR1, MD5-crypt or SHA-1";
+    let usable = users.0.values().filter(|hash| PasswordHash::parse(hash).is_some()).count();
+    if usable == 0 {
+        return Err(format!("Secret {key} has no password hash{place} ({formats})"));
+    }
+    if usable < users.0.len() {
+        let count = users.0.len() - usable;
+        lookup.warn(format!("{count} users in Secret {key} cannot log in: use {formats}"));
+    }
+    let realm = realm.replace('\\', "\\\\").replace('"', "\\\"");
+    Ok(BasicAuth {
+        namespace: lookup.metadata.namespace.as_str().into(),
+        challenge: format!("Basic realm=\"{realm}\"").into(),
+        users: users.clone(),
+        keeps_header: false,
+        user_header: None,
+        exempt: None,
+    })
 }
 
 fn external<C: Clone + PartialEq>(
     url: &AuthUrl,
     settings: &Settings,
     lookup: &mut Lookup<'_, C>,
-) -> Result<Check, String> {
+) -> Result<Box<ExternalAuth>, String> {
     let path = normalised_path(&url.path).ok_or("its path is ambiguous")?.into();
     let backend = match url.host.as_deref() {
         None => WeightedBackend::default(),
@@ -116,7 +158,7 @@ fn external<C: Clone + PartialEq>(
     if method == "CONNECT" {
         return Err("auth-method cannot be CONNECT".into());
     }
-    Ok(Check::External(ExternalAuth {
+    Ok(Box::new(ExternalAuth {
         url: AuthUrl { path, ..url.clone() },
         namespace: lookup.metadata.namespace.as_str().into(),
         is_service,
@@ -125,6 +167,8 @@ fn external<C: Clone + PartialEq>(
         method: method.into(),
         sign_in: settings.auth_signin.as_deref().map(|url| sign_in(url, settings)).transpose()?,
         response_headers,
+        exempt: None,
+        alternative: None,
     }))
 }
 

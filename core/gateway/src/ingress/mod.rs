@@ -1,9 +1,11 @@
 //! Translates an Ingress into routing rules for the HTTP and the HTTPS port.
 
 mod checks;
+mod paths;
 mod references;
 mod rules;
 mod status;
+mod traefik;
 
 use alloc::borrow::Cow;
 use alloc::boxed::Box;
@@ -18,7 +20,7 @@ use knarr_kube_proxy_core::Key;
 use knarr_reconcile_core::or_default;
 use serde::Deserialize;
 
-use crate::access::{Access, Guard, OPERATORS};
+use crate::access::{Access, Guard};
 use crate::checks::Check;
 use crate::clients::ClientTls;
 use crate::cluster::{Cluster, Kind};
@@ -28,16 +30,19 @@ use crate::host::{covers, hostname};
 use crate::model::{Claim, Config, Offer, Role};
 use crate::objects::Metadata;
 use crate::owners::Claimant;
-use crate::router::Protocol;
+use crate::router::{Port, Protocol};
 use crate::rule::{Conditions, Entry, Origin, PathMatch, Rule};
 use crate::table::Terms;
 use references::Lookup;
 pub(crate) use references::referenced_kinds;
 use rules::Rules;
-pub(crate) use status::{outcome, status};
+pub(crate) use status::{SELF_SIGNED, outcome, status};
 
 /// The entries of an Ingress by hostname.
 type Hosts = BTreeMap<Box<str>, Vec<Arc<Entry>>>;
+
+/// A hostname with its entries, and the host that it is an alias of.
+type Alias = (Box<str>, Vec<Arc<Entry>>, Option<Box<str>>);
 
 /// The used fields of an Ingress.
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -125,10 +130,10 @@ impl Ingress {
     /// Its regular expressions, as they are compiled.
     pub(crate) fn expressions(&self, settings: &Settings) -> BTreeSet<Cow<'_, str>> {
         let paths = self.spec.rules.iter().flat_map(|rule| &rule.http.paths);
-        let paths = paths.filter(|path| path.is_regex(settings));
+        let paths = paths.filter(|path| path.is_regex(settings)).flat_map(HttpPath::regexes);
         // An expression that is never compiled must not count towards the budget.
         let is_usable = |text: &&str| check_for_ingress(text).is_ok();
-        let paths = paths.map(|path| path.path.as_str()).filter(is_usable).map(rules::path_pattern);
+        let paths = paths.filter(|it| is_usable(&it.as_str())).map(|it| paths::path_pattern(&it));
         let header = settings.canary_by_header_pattern.as_deref().filter(is_usable);
         paths.chain(header.map(rules::header_pattern)).map(Cow::Owned).collect()
     }
@@ -143,7 +148,7 @@ impl Ingress {
         let (review, origin) = (self.review(), self.metadata.origin());
         let mut lookup = Lookup::new(&self.metadata, config, cluster, expressions);
         let rules = Rules::new(self, &review, &mut lookup);
-        let hosts = self.entries(&origin, &rules, &mut lookup);
+        let hosts = self.entries(&origin, &review, &rules, &mut lookup);
         let mut offer = lookup.offer;
         offer.is_refused = rules.shared.access == Access::Refused;
         offer.has_auth_url = review.settings.auth_url.is_some();
@@ -152,34 +157,69 @@ impl Ingress {
         }
         offer.references.extend(self.spec.tls.iter().map(|tls| (Kind::Secret, self.secret(tls))));
         let has_too_many_hosts = self.has_too_many_hosts();
-        for (host, entries) in hosts {
-            let tls = if has_too_many_hosts { None } else { self.tls(&host) };
-            let secure = self.https_terms(tls, &entries, &rules, cluster);
-            let has_https = !self.spec.tls.is_empty()
-                || secure.is_passthrough
-                || secure.check.is_some()
-                || review.settings.force_ssl_redirect == Some(true);
-            let plain = Terms { check: secure.check.clone(), ..Terms::default() };
-            let ports =
-                [((80, Protocol::Http), plain, true), ((443, Protocol::Tls), secure, has_https)];
-            for (port, terms, is_primary) in ports {
-                let claimant = Claimant::new(&host, port, &self.metadata.namespace, None);
-                let role = match is_primary {
-                    _ if review.is_canary => Role::Canary,
-                    true => Role::Primary,
-                    false => Role::Follower,
-                };
-                if role == Role::Primary {
-                    offer.names.insert(claimant.clone(), origin.clone());
+        let aliases = self.aliases(&review, &hosts);
+        let hosts = hosts.into_iter().map(|(host, entries)| (host, entries, None));
+        for (host, entries, alias_of) in hosts.chain(aliases) {
+            let tls = if has_too_many_hosts { None } else { self.tls(&host, cluster) };
+            let secure = Terms { alias_of, ..self.https_terms(tls, &entries, &rules, cluster) };
+            for (port, claim) in self.claims(&host, secure, entries, &review) {
+                if claim.role == Role::Primary {
+                    offer.names.insert(claim.claimant.clone(), origin.clone());
                 }
-                let (port, entries) = ((config.port(port.0), port.1), entries.clone());
+                let port = (config.port(port.0), port.1);
                 if port.0 != 0 {
-                    let claim = Claim { claimant, role, origin: origin.clone(), terms, entries };
                     offer.claims.insert((host.clone(), (None, port)), claim);
                 }
             }
         }
         offer
+    }
+
+    /// The claims on a host at both ports. At a port that Traefik's annotations exclude, a claim has
+    /// no entries.
+    fn claims<C>(
+        &self,
+        host: &str,
+        secure: Terms<C>,
+        entries: Vec<Arc<Entry>>,
+        review: &Review,
+    ) -> [(Port, Claim<C>); 2] {
+        let (http, https) = ((80, Protocol::Http), (443, Protocol::Tls));
+        let has_https = !self.spec.tls.is_empty()
+            || secure.is_passthrough
+            || secure.check.is_some()
+            || review.settings.force_ssl_redirect == Some(true)
+            || !review.traefik.serves_http();
+        let (check, alias_of) = (secure.check.clone(), secure.alias_of.clone());
+        let plain = Terms { check, alias_of, ..Terms::default() };
+        // An Ingress without an entry point is refused, and keeps its paths at both ports.
+        let is_refused = !review.traefik.serves_http() && !review.traefik.serves_https();
+        let claim = |port: Port, terms, is_primary: bool, is_served: bool| {
+            let role = match is_primary {
+                _ if review.is_canary => Role::Canary,
+                true => Role::Primary,
+                false => Role::Follower,
+            };
+            // A follower without a host has the seniority of its claim on the HTTP port.
+            let claimed = if is_primary { port } else { http };
+            let claimant = Claimant::new(host, claimed, &self.metadata.namespace, None);
+            let entries = if is_served || is_refused { entries.clone() } else { Vec::new() };
+            (port, Claim { claimant, role, origin: self.metadata.origin(), terms, entries })
+        };
+        [
+            claim(http, plain, true, review.traefik.serves_http()),
+            claim(https, secure, has_https, review.traefik.serves_https()),
+        ]
+    }
+
+    /// The names of `server-alias`, each without entries and with the host that it stands for. As
+    /// in nginx, an alias has the rules and restrictions of all Ingresses of that host.
+    fn aliases(&self, review: &Review, hosts: &Hosts) -> Vec<Alias> {
+        let first = self.spec.rules.first().filter(|_| !review.is_canary);
+        let Some(target) = first.map(|rule| hostname(&rule.host)) else { return Vec::new() };
+        let names = review.settings.server_alias.iter().flatten().map(|name| hostname(name));
+        let names = names.filter(|name| !hosts.contains_key(name));
+        names.map(|name| (name, Vec::new(), Some(target.clone()))).collect()
     }
 
     fn secret(&self, tls: &Tls) -> Key {
@@ -209,6 +249,7 @@ impl Ingress {
             expects_tls: tls.is_some() || stream.is_some(),
             is_passthrough: stream.is_some(),
             stream: stream.map(|entry| entry.rule.clone()),
+            alias_of: None,
         }
     }
 
@@ -219,12 +260,14 @@ impl Ingress {
         })
     }
 
-    /// The TLS entry for a hostname. One without hosts applies to all.
-    fn tls(&self, host: &str) -> Option<&Tls> {
-        let is_for = |tls: &&Tls| {
-            tls.hosts.is_empty() || tls.hosts.iter().any(|name| covers(&hostname(name), host))
-        };
-        self.spec.tls.iter().find(is_for)
+    /// The TLS entry for a hostname: one that lists it, one whose certificate is valid for it, or
+    /// one without hosts.
+    fn tls<C: Clone + PartialEq>(&self, host: &str, cluster: &Cluster<C>) -> Option<&Tls> {
+        let find = |is_for: &dyn Fn(&Tls) -> bool| self.spec.tls.iter().find(|tls| is_for(tls));
+        let secret = |tls: &Tls| cluster.secrets.get(&self.secret(tls));
+        find(&|tls| tls.hosts.iter().any(|name| covers(&hostname(name), host)))
+            .or_else(|| find(&|tls| secret(tls).is_some_and(|secret| secret.is_for(host))))
+            .or_else(|| find(&|tls| tls.hosts.is_empty()))
     }
 
     /// Whether the rule count times the TLS host count exceeds the limit. Each pair is compared.
@@ -238,6 +281,7 @@ impl Ingress {
     fn entries<C: Clone + PartialEq>(
         &self,
         origin: &Arc<Origin>,
+        review: &Review,
         rules: &Rules<'_>,
         lookup: &mut Lookup<'_, C>,
     ) -> Hosts {
@@ -250,16 +294,10 @@ impl Ingress {
         };
         for (at, rule) in self.spec.rules.iter().enumerate() {
             for (of_rule, path) in rule.http.paths.iter().enumerate() {
-                let (matched, translated) = rules.of_path(path, lookup);
-                let needs_guard = !matches!(matched, PathMatch::Regex(_))
-                    && (translated.access != Access::Open || !translated.checks.is_empty());
-                let entry = Entry {
-                    guard: needs_guard.then(|| Guard::new(&path.path, &path.path_type)),
-                    asks_for_regex,
-                    ingress_path: Some((path.path.as_str().into(), path.path_type == "Exact")),
-                    ..entry(matched, (at + 1, of_rule), translated)
-                };
-                hosts.entry(hostname(&rule.host)).or_default().push(Arc::new(entry));
+                let entry = path_entry(path, (origin, (at + 1, of_rule)), review, rules, lookup);
+                let entries = hosts.entry(hostname(&rule.host)).or_default();
+                entries.extend(slash_redirect(&entry, rules));
+                entries.push(Arc::new(Entry { asks_for_regex, ..entry }));
             }
         }
         if let Some(backend) = &self.spec.default_backend {
@@ -285,6 +323,43 @@ impl Ingress {
     }
 }
 
+fn path_entry<C: Clone + PartialEq>(
+    path: &HttpPath,
+    position: (&Arc<Origin>, (usize, usize)),
+    review: &Review,
+    rules: &Rules<'_>,
+    lookup: &mut Lookup<'_, C>,
+) -> Entry {
+    let (matched, look_aheads) = path.translate(rules.settings, rules.shared.is_nginx, lookup);
+    let expression = match &matched {
+        PathMatch::Regex(expression) => Some(expression.clone()),
+        _ => None,
+    };
+    let is_literal = expression.is_none();
+    let rule = rules.of_backend(&path.backend, &path.path, expression, lookup);
+    let needs_guard = is_literal && (rule.access != Access::Open || !rule.checks.is_empty());
+    // Traefik matches a `Prefix` as a string, so its Middlewares protect those paths too.
+    let is_string = path.path_type == "Prefix" && !review.traefik.middlewares.is_empty();
+    let path_type = if is_string { "ImplementationSpecific" } else { &path.path_type };
+    Entry {
+        look_aheads,
+        guard: needs_guard.then(|| Guard::new(&path.path, path_type)),
+        ingress_path: Some((path.path.as_str().into(), path.path_type == "Exact")),
+        ..Entry::new(matched, Conditions::default(), position, rule)
+    }
+}
+
+/// For a location with a final slash, the entry that redirects the path without it.
+fn slash_redirect(entry: &Entry, rules: &Rules<'_>) -> Option<Arc<Entry>> {
+    let PathMatch::Location { path, .. } = &entry.path else { return None };
+    let path = path.strip_suffix('/').filter(|path| !path.is_empty())?.into();
+    let (path, position) =
+        (PathMatch::Location { path, is_exact: true }, (&entry.rank.origin, (0, 0)));
+    let mut redirect = Entry::new(path, Conditions::default(), position, rules.slash_redirect());
+    redirect.rank.is_default = true;
+    Some(Arc::new(redirect))
+}
+
 /// For each exact hostname, the name with or without `www.` and the rule that redirects from it.
 fn www_redirects(hosts: &Hosts, rules: &Rules<'_>) -> Vec<(Box<str>, Arc<Rule>)> {
     let exact = hosts.keys().filter(|host| !host.is_empty() && !host.starts_with('.'));
@@ -295,21 +370,4 @@ fn www_redirects(hosts: &Hosts, rules: &Rules<'_>) -> Vec<(Box<str>, Arc<Rule>)>
         (alias, rules.redirect(redirect))
     };
     exact.map(|host| redirect(host)).collect()
-}
-
-impl HttpPath {
-    /// Unlike in ingress-nginx, a literal `Exact` or `Prefix` path keeps its meaning, and so cannot
-    /// take requests from a restricted rule.
-    fn is_regex(&self, settings: &Settings) -> bool {
-        let is_typed = ["Exact", "Prefix"].contains(&self.path_type.as_str());
-        (settings.use_regex == Some(true) || settings.rewrite_target.is_some())
-            && (!is_typed || self.path.contains(OPERATORS))
-    }
-
-    fn literal_match(&self) -> PathMatch {
-        match self.path_type.as_str() {
-            "Exact" => PathMatch::exact(&self.path),
-            _ => PathMatch::prefix(&self.path),
-        }
-    }
 }

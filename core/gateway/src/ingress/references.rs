@@ -7,10 +7,10 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 
-use knarr_ingress_annotations_core::{Reference, Settings};
+use knarr_ingress_annotations_core::{Reference, Review};
 use knarr_kube_proxy_core::{Key, ServiceType};
 
-use crate::cluster::{Cluster, Kind, MAX_HEADERS};
+use crate::cluster::{Cluster, Id, Kind, MAX_HEADERS};
 use crate::expressions::{Expression, Expressions, check_for_ingress};
 use crate::filters::Headers;
 use crate::model::{Config, Offer};
@@ -23,9 +23,11 @@ use crate::secret::Credentials;
 const MAX_WARNINGS: usize = 5;
 
 /// The kinds that must be watched for these annotations.
-pub(crate) fn referenced_kinds(settings: &Settings) -> impl Iterator<Item = Kind> + use<> {
+pub(crate) fn referenced_kinds(review: &Review) -> impl Iterator<Item = Kind> + use<> {
+    let (settings, has_middlewares) = (&review.settings, !review.traefik.middlewares.is_empty());
     let secrets = [&settings.auth_secret, &settings.auth_tls_secret, &settings.proxy_ssl_secret];
-    let secrets = secrets.iter().any(|secret| secret.is_some()).then_some(Kind::Credentials);
+    let secrets =
+        (has_middlewares || secrets.iter().any(|it| it.is_some())).then_some(Kind::Credentials);
     secrets.into_iter().chain(settings.custom_headers.is_some().then_some(Kind::ConfigMap))
 }
 
@@ -33,7 +35,7 @@ pub(crate) fn referenced_kinds(settings: &Settings) -> impl Iterator<Item = Kind
 pub(super) struct Lookup<'a, C> {
     pub(super) metadata: &'a Metadata,
     pub(super) cluster: &'a Cluster<C>,
-    config: &'a Config,
+    pub(super) config: &'a Config,
     expressions: &'a mut Expressions,
     pub(super) offer: Offer<C>,
 }
@@ -55,13 +57,13 @@ impl<'a, C: Clone + PartialEq> Lookup<'a, C> {
         }
     }
 
-    fn permit(&mut self, kind: &str, key: Key) -> Result<Key, String> {
+    pub(super) fn permit(&mut self, (group, kind): (&str, &str), key: Key) -> Result<Key, String> {
         let own = &self.metadata.namespace;
         if key.namespace == *own {
             return Ok(key);
         }
         self.offer.references.insert((Kind::ReferenceGrant, Key::new(&key.namespace, "")));
-        match self.cluster.grants(("networking.k8s.io", "Ingress", own), ("", kind, &key)) {
+        match self.cluster.grants(("networking.k8s.io", "Ingress", own), (group, kind, &key)) {
             true => Ok(key),
             false => {
                 Err(format!("no ReferenceGrant allows Ingresses of {own} to use {kind} {key}"))
@@ -71,13 +73,19 @@ impl<'a, C: Clone + PartialEq> Lookup<'a, C> {
 
     fn key(&mut self, kind: (Kind, &str), reference: &Reference) -> Result<Key, String> {
         let namespace = reference.namespace.as_deref().unwrap_or(&self.metadata.namespace);
-        let key = self.permit(kind.1, Key::new(namespace, &reference.name))?;
+        let key = self.permit(("", kind.1), Key::new(namespace, &reference.name))?;
         self.offer.references.insert((kind.0, key.clone()));
         Ok(key)
     }
 
     pub(super) fn secret(&mut self, secret: &Reference) -> Result<(Key, &'a Credentials), String> {
         let key = self.key((Kind::Credentials, "Secret"), secret)?;
+        self.credentials(key)
+    }
+
+    /// A Secret that the Ingress is known to be allowed to use.
+    pub(super) fn credentials(&mut self, key: Key) -> Result<(Key, &'a Credentials), String> {
+        self.offer.references.insert((Kind::Credentials, key.clone()));
         let found = self.cluster.credentials.get(&key);
         found
             .map(|found| (key.clone(), found))
@@ -110,8 +118,18 @@ impl<'a, C: Clone + PartialEq> Lookup<'a, C> {
 
     /// Compiles `pattern`, which embeds the user's `text`.
     pub(super) fn compile(&mut self, text: &str, pattern: &str) -> Result<Arc<Expression>, String> {
+        self.compile_for(&(Kind::Ingress, self.metadata.key()), text, pattern)
+    }
+
+    /// As [`Self::compile`], within the budget of another object.
+    pub(super) fn compile_for(
+        &mut self,
+        owner: &Id,
+        text: &str,
+        pattern: &str,
+    ) -> Result<Arc<Expression>, String> {
         check_for_ingress(text)?;
-        match self.expressions.refusal(&(Kind::Ingress, self.metadata.key())) {
+        match self.expressions.refusal(owner) {
             Some(why) => Err(why.to_string()),
             None => self.expressions.compile(pattern),
         }
@@ -146,7 +164,7 @@ impl<'a, C: Clone + PartialEq> Lookup<'a, C> {
         if let (Some(name), Some(namespace), Some("svc")) =
             (labels.next(), labels.next(), labels.next())
         {
-            let key = self.permit("Service", Key::new(namespace, name))?;
+            let key = self.permit(("", "Service"), Key::new(namespace, name))?;
             return Ok(self.endpoints(&key, &port.to_string()));
         }
         let allowed = self.config.external_ranges.clone();

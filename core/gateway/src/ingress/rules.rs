@@ -9,20 +9,21 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_ingress_annotations_core::{Review, Settings, is_plain_path};
+use knarr_ingress_annotations_core::{Review, Settings, Template, is_plain_path};
 
 use super::references::Lookup;
-use super::{HttpPath, Ingress, IngressBackend, ServicePort, checks};
+use super::traefik::Chain;
+use super::{Ingress, IngressBackend, ServicePort, checks};
 use crate::access::Access;
 use crate::canary::Canary;
 use crate::checks::Check;
 use crate::expressions::Expression;
 use crate::filters::{Cors, Redirect};
 use crate::policies::BackendTls;
+use crate::response_rewrite::ResponseRewrite;
 use crate::rewrite::Rewrite;
 use crate::rule::{
-    Filters, HttpsRedirect, PathMatch, RouteName, Rule, Session, TextMatch, Transport,
-    WeightedBackend,
+    Filters, HttpsRedirect, RouteName, Rule, Session, TextMatch, Transport, WeightedBackend,
 };
 
 /// Paths for ACME's HTTP-01 challenge are neither redirected nor authenticated.
@@ -31,12 +32,6 @@ const CORS_METHODS: &str = "GET PUT POST DELETE PATCH OPTIONS";
 const CORS_HEADERS: &str = "DNT Keep-Alive User-Agent X-Requested-With If-Modified-Since \
                             Cache-Control Content-Type Range Authorization";
 const CORS_MAX_AGE: u32 = 1_728_000;
-
-/// The pattern for a path: case-insensitive, and anchored only at the start. The rest of the path
-/// may contain a line break after decoding.
-pub(super) fn path_pattern(path: &str) -> String {
-    format!("(?i:{path})(?s:.*)")
-}
 
 /// The pattern for a header: it matches anywhere in the value.
 pub(super) fn header_pattern(pattern: &str) -> String {
@@ -59,7 +54,14 @@ impl<'a> Rules<'a> {
         let settings = &review.settings;
         let is_logged = settings.enable_access_log != Some(false);
         let route = Arc::new(RouteName { is_logged, ..ingress.metadata.route_name("Ingress") });
-        let (checks, mut errors) = checks::of(settings, &route, lookup);
+        let (mut checks, mut errors) = checks::of(review, &route, lookup);
+        let mut chain = Chain::default();
+        if !checks::replaces_source_lists(settings) {
+            chain.sources = review.sources.clone();
+        }
+        let failure = chain.extend(&review.traefik.middlewares, lookup).err();
+        errors.extend(failure.map(|why| format!("router.middlewares: {why}")));
+        checks.extend(chain.checks);
         let tls = backend_tls(settings, lookup).unwrap_or_else(|why| {
             errors.push(format!("proxy-ssl-secret: {why}"));
             None
@@ -74,7 +76,9 @@ impl<'a> Rules<'a> {
             read_timeout: settings.proxy_read_timeout,
             max_body: settings.proxy_body_size.filter(|size| *size > 0),
         };
-        let access = if errors.is_empty() { Access::of(review) } else { Access::Refused };
+        let is_refused = review.is_refused() || !errors.is_empty();
+        let access = if is_refused { Access::Refused } else { Access::of(chain.sources) };
+        let is_nginx = ingress.class() == "nginx";
         errors.into_iter().for_each(|why| lookup.warn(format!("Not served: {why}")));
         let shared = Rule {
             route: Some(route),
@@ -82,6 +86,9 @@ impl<'a> Rules<'a> {
                 .filter(|it| *it != Filters::default())
                 .map(Arc::new),
             is_grpc: settings.backend_protocol.is_some_and(|protocol| protocol.is_grpc),
+            is_nginx,
+            has_hsts: settings.hsts.unwrap_or(is_nginx),
+            redirects: chain.redirects,
             access,
             https_redirect: https_redirect(settings, ingress.class(), &checks),
             checks,
@@ -90,22 +97,6 @@ impl<'a> Rules<'a> {
             ..Rule::default()
         };
         Self { settings, shared }
-    }
-
-    pub(super) fn of_path<C: Clone + PartialEq>(
-        &self,
-        path: &HttpPath,
-        lookup: &mut Lookup<'_, C>,
-    ) -> (PathMatch, Arc<Rule>) {
-        let text = &path.path;
-        let compiled =
-            path.is_regex(self.settings).then(|| lookup.compile(text, &path_pattern(text)));
-        let expression = compiled.transpose().unwrap_or_else(|why| {
-            lookup.warn(format!("The path {text:.100} is matched literally: {why}"));
-            None
-        });
-        let matched = expression.clone().map_or_else(|| path.literal_match(), PathMatch::Regex);
-        (matched, self.of_backend(&path.backend, text, expression, lookup))
     }
 
     pub(super) fn of_backend<C: Clone + PartialEq>(
@@ -118,13 +109,18 @@ impl<'a> Rules<'a> {
         let mut rule = Rule { session: self.session(path), ..self.shared.clone() };
         if path.starts_with(ACME) && is_plain_path(path) {
             rule.https_redirect = HttpsRedirect::Exempt;
+            rule.redirects.clear();
             rule.checks.retain(|check| matches!(**check, Check::Limit(_)));
         }
         // As in ingress-nginx, a target that equals the path rewrites nothing.
         let target = self.settings.rewrite_target.clone();
         let target =
             target.filter(|it| it.query.is_some() || it.path.expand(|_| "$".into()) != path);
-        let rewrite = target.map(|target| Rewrite { expression, target });
+        let prefix = self.settings.x_forwarded_prefix.clone();
+        let forwarded_prefix = prefix.filter(|prefix| prefix.literal().is_none());
+        let is_decoded = rule.is_nginx;
+        let rewrite =
+            target.map(|target| Rewrite { expression, is_decoded, target, forwarded_prefix });
         let filters =
             rewrite.is_some().then(|| Arc::new(Filters { rewrite, ..Filters::default() }));
         if let Some(service) = &backend.service {
@@ -141,8 +137,14 @@ impl<'a> Rules<'a> {
     /// A rule that only redirects.
     pub(super) fn redirect(&self, redirect: Redirect) -> Arc<Rule> {
         let filters = Some(Arc::new(Filters { redirect: Some(redirect), ..Filters::default() }));
-        let Rule { route, access, .. } = self.shared.clone();
-        Arc::new(Rule { route, filters, access, ..Rule::default() })
+        let Rule { route, access, has_hsts, .. } = self.shared.clone();
+        Arc::new(Rule { route, filters, access, has_hsts, ..Rule::default() })
+    }
+
+    /// nginx's redirect from `/a` to the location `/a/`.
+    pub(super) fn slash_redirect(&self) -> Arc<Rule> {
+        let url = Template::parse("$scheme://$http_host$uri/$is_args$args").ok();
+        self.redirect(Redirect { url, code: 301, ..Redirect::default() })
     }
 
     fn session(&self, path: &str) -> Option<Session> {
@@ -200,10 +202,11 @@ fn filters<C: Clone + PartialEq>(settings: &Settings, lookup: &mut Lookup<'_, C>
             ..Redirect::default()
         }),
         host: settings.upstream_vhost.clone(),
+        response_rewrite: ResponseRewrite::of(settings),
         cors: (settings.enable_cors == Some(true)).then(|| cors(settings)),
         ..Filters::default()
     };
-    let prefix = settings.x_forwarded_prefix.clone();
+    let prefix = settings.x_forwarded_prefix.as_ref().and_then(Template::literal).map(Box::from);
     filters.request.set.extend(prefix.map(|prefix| ("x-forwarded-prefix".into(), prefix)));
     match settings.custom_headers.as_ref().map(|map| lookup.headers(map)) {
         Some(Ok(headers)) => filters.response.set = headers,

@@ -13,9 +13,13 @@ use crate::model::{Claim, Config, Offer, Role};
 use crate::router::{Port, Protocol, Router};
 use crate::table::HostTable;
 
+/// The start of the warning about a host without a certificate.
+pub(crate) const SELF_SIGNED: &str = "Self-signed certificate: ";
+
 /// The parts of a table that [`status`] depends on.
-pub(crate) fn outcome<C>(table: &HostTable<C>) -> (&str, &BTreeSet<Key>, bool) {
-    (&table.claimant.namespace, &table.canaries, table.terms.is_passthrough)
+pub(crate) fn outcome<C>(table: &HostTable<C>) -> (&str, &BTreeSet<Key>, [bool; 2]) {
+    let terms = [table.terms.is_passthrough, table.terms.certificate.is_some()];
+    (&table.claimant.namespace, &table.canaries, terms)
 }
 
 /// An Ingress's status. It has addresses unless it is refused, none of its hosts is served, or none
@@ -49,9 +53,30 @@ pub(crate) fn status<C>(
     warnings.extend(auth.map(AuthProblem::message));
     let is_bound = has_bound_port(offer, config, warnings);
     let is_refused = offer.is_refused || auth.is_some_and(|problem| problem.is_total) || !is_bound;
+    warnings.extend(self_signed(offer, router, config).filter(|_| is_served && !is_refused));
     let addresses = config.addresses.iter().map(|ip| json!({"ip": ip.to_string()}));
     let addresses = (is_served && !is_refused).then(|| addresses.collect::<Value>());
     json!({"loadBalancer": {"ingress": addresses}})
+}
+
+/// Warns of the first host for which the Ingress asks for TLS, and that has no certificate.
+fn self_signed<C>(offer: &Offer<C>, router: &Router<C>, config: &Config) -> Option<String> {
+    let mut claims = offer.claims.iter().filter(|(_, claim)| claim.role == Role::Primary);
+    let ((host, _), _) = claims.find(|((host, port), claim)| {
+        port.1.1 == Protocol::Tls
+            && !claim.terms.is_passthrough
+            && !host.is_empty()
+            && router.certificate(*port, host).is_none()
+    })?;
+    let wildcard = if host.starts_with('.') { "*" } else { "" };
+    let default = match &config.default_certificate {
+        Some(key) => format!("create the Secret {key} of --default-ssl-certificate"),
+        None => "set --default-ssl-certificate".into(),
+    };
+    Some(format!(
+        "{SELF_SIGNED}{wildcard}{host} has no valid Secret of the type kubernetes.io/tls; name \
+         one in spec.tls, or {default}"
+    ))
 }
 
 /// Warns of each port that another program holds: requests there do not reach this gateway.

@@ -7,13 +7,16 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use knarr_gateway_core::{
-    Check, Config, Denial, Kind, Model, NoRoute, Protocol, RequestHead, Router, StatusUpdate,
-    normalised,
+    Check, Config, Denial, Kind, Model, NoRoute, Place, Protocol, RequestHead, Router,
+    StatusUpdate, UrlRedirect, normalised,
 };
 use knarr_reconcile_core::Change;
 use serde_json::{Value, json};
 
-const KINDS: [(&str, Kind); 19] = [
+const KINDS: [(&str, Kind); 22] = [
+    ("middleware", Kind::Middleware),
+    ("oldmiddleware", Kind::LegacyMiddleware),
+    ("tlsstore", Kind::TlsStore),
     ("credentials", Kind::Credentials),
     ("definition", Kind::Definition),
     ("service", Kind::Service),
@@ -51,14 +54,14 @@ pub struct Fixture {
     record: Option<Change>,
 }
 
-fn key_pair(certificate: &[u8], _: &[u8]) -> Result<String, String> {
+pub fn key_pair(certificate: &[u8], _: &[u8]) -> Result<String, String> {
     match certificate {
         b"" => Err("no certificate".to_owned()),
         text => Ok(String::from_utf8_lossy(text).into_owned()),
     }
 }
 
-fn has_certificate(text: &str) -> bool {
+pub fn has_certificate(text: &str) -> bool {
     text.contains("-----BEGIN CERTIFICATE-----")
 }
 
@@ -297,11 +300,22 @@ impl Fixture {
         format!("{clients}{}", if is_misdirected { "; another connection" } else { "" })
     }
 
+    pub fn listens(&self, port: (u16, Protocol)) -> bool {
+        self.router.ports().contains(&(None, port))
+    }
+
     /// Whether a host's `auth-url` request is routed through the gateway's own rules.
     pub fn authenticates_itself(&self, port: (u16, Protocol), host: &str) -> bool {
         let client = "203.0.113.1".parse().unwrap();
-        let head =
-            RequestHead { client, host, path: "/", query: "", method: "GET", header: &|_| None };
+        let head = RequestHead {
+            client,
+            is_https: true,
+            host,
+            path: "/",
+            query: "",
+            method: "GET",
+            header: &|_| None,
+        };
         let decision = self.router.route((None, port), &head).unwrap();
         let Check::External(auth) = &*decision.checks[0] else { panic!("{decision:?}") };
         let target = auth.url.host.as_deref().unwrap_or(host);
@@ -347,7 +361,8 @@ impl Fixture {
         let lower = normalised(host);
         let host = lower.as_deref().unwrap_or(host);
         let client = header("client").as_deref().unwrap_or("203.0.113.1").parse().unwrap();
-        let head = RequestHead { client, host, path, query, method, header: &header };
+        let is_https = scheme == "https";
+        let head = RequestHead { client, is_https, host, path, query, method, header: &header };
         let decision = match self.router.route((self.at, (port, protocol)), &head) {
             Ok(decision) => decision,
             Err(NoRoute::NotFound) => return "404".to_owned(),
@@ -355,6 +370,11 @@ impl Fixture {
             Err(NoRoute::Denied(Denial::Source)) => return "403".to_owned(),
             Err(NoRoute::Denied(Denial::Refused)) => return "503".to_owned(),
         };
+        let (authority, prefix) = (host, decision.prefix);
+        let place = Place { method, scheme, host, authority, port, path, prefix, query };
+        if let Some((code, url)) = UrlRedirect::find(&decision.rule.redirects, &place).unwrap() {
+            return format!("{code} {url}");
+        }
         let backends = decision.rule.backends.iter().map(|one| {
             let weight = if one.weight == 1 { String::new() } else { format!("{}x ", one.weight) };
             format!("{weight}{}", self.backend(&one.name))

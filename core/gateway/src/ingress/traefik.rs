@@ -1,0 +1,140 @@
+//! Translates the Middlewares of an Ingress into source lists, checks and redirects.
+//!
+//! Invariant: a Middleware that is missing, invalid, or unimplemented and may restrict access
+//! refuses the Ingress. Only redirects are used across namespaces without a ReferenceGrant.
+
+use alloc::boxed::Box;
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use knarr_ingress_annotations_core::{MAX_MIDDLEWARES, SourceFilter};
+use knarr_kube_proxy_core::Key;
+
+use super::checks::basic_auth;
+use super::references::Lookup;
+use crate::checks::{BasicAuth, Check};
+use crate::cluster::Kind;
+use crate::middlewares::{Action, BasicAuthSpec, Middleware, id};
+use crate::url_redirect::{UrlEdit, UrlRedirect, pattern};
+
+/// The combined effect of Middlewares.
+#[derive(Default)]
+pub(super) struct Chain {
+    pub(super) sources: SourceFilter,
+    pub(super) checks: Vec<Arc<Check>>,
+    pub(super) redirects: Vec<Arc<UrlRedirect>>,
+    count: usize,
+}
+
+impl Chain {
+    /// Adds the Middlewares that `router.middlewares` names.
+    pub(super) fn extend<C: Clone + PartialEq>(
+        &mut self,
+        ids: &[Box<str>],
+        lookup: &mut Lookup<'_, C>,
+    ) -> Result<(), String> {
+        ids.iter().try_for_each(|id| self.add(find(id, lookup)?, lookup))
+    }
+
+    fn add<C: Clone + PartialEq>(
+        &mut self,
+        middleware: &Middleware,
+        lookup: &mut Lookup<'_, C>,
+    ) -> Result<(), String> {
+        self.count += 1;
+        let key = &middleware.key;
+        let invalid = |why: &str| format!("Middleware {key}: {why}");
+        if self.count > MAX_MIDDLEWARES {
+            return Err(invalid(&format!("the chains have more than {MAX_MIDDLEWARES} members")));
+        }
+        match middleware.action.as_ref().map_err(|why| invalid(why))? {
+            Action::RedirectScheme { scheme, port, is_permanent } => {
+                self.redirect(UrlEdit::Scheme(scheme.clone(), *port), *is_permanent);
+            }
+            Action::RedirectRegex { regex, replacement, is_permanent } => {
+                let compiled =
+                    lookup.compile_for(&(Kind::Middleware, key.clone()), regex, &pattern(regex));
+                let expression = compiled.map_err(|why| invalid(&why))?;
+                self.redirect(UrlEdit::Replace(expression, replacement.clone()), *is_permanent);
+            }
+            Action::BasicAuth(spec) => {
+                lookup.permit(MIDDLEWARE, key.clone())?;
+                let auth = basic(&key.namespace, spec, lookup).map_err(|why| invalid(&why))?;
+                self.checks.push(Arc::new(Check::Basic(auth)));
+            }
+            Action::AllowList { needs_proxies: true, .. }
+                if lookup.config.trusted_proxies.is_empty() =>
+            {
+                return Err(invalid("ipStrategy needs --trusted-proxies"));
+            }
+            Action::AllowList { ranges, .. } => {
+                lookup.permit(MIDDLEWARE, key.clone())?;
+                self.sources.allow_only(ranges.clone());
+            }
+            Action::Chain(members) => {
+                for member in members {
+                    // Traefik refuses this unless `allowCrossNamespace` is set.
+                    if member.namespace != key.namespace {
+                        lookup.permit(MIDDLEWARE, member.clone())?;
+                    }
+                    self.add(find_member(member, lookup)?, lookup)?;
+                }
+            }
+            Action::Ignored(name) => {
+                lookup
+                    .warn(format!("Middleware {key} is ignored: knarr does not implement {name}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn redirect(&mut self, edit: UrlEdit, is_permanent: bool) {
+        self.redirects.push(Arc::new(UrlRedirect { edit, is_permanent }));
+    }
+}
+
+/// The group and kind in a ReferenceGrant, also for a Middleware of the older group.
+const MIDDLEWARE: (&str, &str) = ("traefik.io", "Middleware");
+
+/// Finds `NAMESPACE-NAME`, which is ambiguous. If it starts with the Ingress's namespace, no other
+/// namespace can supply it.
+fn find<'a, C: Clone + PartialEq>(
+    id: &str,
+    lookup: &mut Lookup<'a, C>,
+) -> Result<&'a Middleware, String> {
+    lookup.offer.references.insert((Kind::Middleware, Key::new("", id)));
+    let (cluster, own) = (lookup.cluster, lookup.metadata.namespace.as_str());
+    let namespaces = id.match_indices('-').map(|(at, _)| &id[..at]);
+    let is_own = namespaces.clone().any(|namespace| namespace == own);
+    let mut found = namespaces
+        .filter(|namespace| !is_own || *namespace == own)
+        .filter_map(|namespace| cluster.middlewares(namespace).find(|it| it.id == id));
+    match (found.next(), found.next()) {
+        (Some(middleware), None) => Ok(middleware),
+        (Some(one), Some(other)) => Err(format!("{id} is both {} and {}", one.key, other.key)),
+        _ if is_own => Err(format!("Middleware {id} does not exist in the namespace {own}")),
+        _ => Err(format!("Middleware {id} does not exist")),
+    }
+}
+
+fn find_member<'a, C: Clone + PartialEq>(
+    key: &Key,
+    lookup: &mut Lookup<'a, C>,
+) -> Result<&'a Middleware, String> {
+    lookup.offer.references.insert((Kind::Middleware, Key::new("", &id(key))));
+    lookup.cluster.middleware(key).ok_or_else(|| format!("Middleware {key} does not exist"))
+}
+
+fn basic<C: Clone + PartialEq>(
+    namespace: &str,
+    spec: &BasicAuthSpec,
+    lookup: &mut Lookup<'_, C>,
+) -> Result<BasicAuth, String> {
+    let (key, secret) = lookup.credentials(Key::new(namespace, &spec.secret))?;
+    let realm = if spec.realm.is_empty() { "traefik" } else { &spec.realm };
+    let auth = basic_auth(&secret.traefik_users, (&key, " in its only key"), realm, lookup)?;
+    let user_header = (!spec.header_field.is_empty()).then(|| spec.header_field.as_str().into());
+    Ok(BasicAuth { keeps_header: !spec.remove_header, user_header, ..auth })
+}

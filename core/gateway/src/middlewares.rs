@@ -1,0 +1,180 @@
+//! Traefik's Middlewares and TLSStores, as far as the gateway implements them.
+
+use alloc::boxed::Box;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::ip::Cidr;
+use knarr_ingress_annotations_core::{is_token, ranges};
+use knarr_kube_proxy_core::Key;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::objects::Metadata;
+use crate::route_rules::is_framing;
+
+/// The types that do not restrict access. An Ingress is served without them.
+const HARMLESS: [&str; 9] = [
+    "buffering",
+    "circuitBreaker",
+    "compress",
+    "contentType",
+    "errors",
+    "grpcWeb",
+    "retry",
+    "stripPrefix",
+    "stripPrefixRegex",
+];
+/// The longest replacement of a redirect in bytes, and the most groups in it.
+const MAX_REPLACEMENT: (usize, usize) = (1 << 10, 12);
+
+/// An object of Traefik.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct RawTraefik {
+    metadata: Metadata,
+    spec: Value,
+}
+
+impl RawTraefik {
+    /// The Secret with the default certificate, for the TLSStore that Traefik uses.
+    pub(crate) fn default_certificate(self) -> Option<Key> {
+        let name = self.spec["defaultCertificate"]["secretName"].as_str()?;
+        (self.metadata.name == "default").then(|| Key::new(&self.metadata.namespace, name))
+    }
+}
+
+/// A parsed Middleware.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Middleware {
+    pub(crate) key: Key,
+    /// Its name in annotations.
+    pub(crate) id: String,
+    pub(crate) created: String,
+    /// Its action, or why an Ingress cannot be served with it.
+    pub(crate) action: Result<Action, String>,
+}
+
+/// The effect of a Middleware.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Action {
+    RedirectScheme {
+        scheme: Box<str>,
+        port: Option<u16>,
+        is_permanent: bool,
+    },
+    RedirectRegex {
+        regex: Box<str>,
+        replacement: Box<str>,
+        is_permanent: bool,
+    },
+    BasicAuth(BasicAuthSpec),
+    AllowList {
+        ranges: Vec<Cidr>,
+        needs_proxies: bool,
+    },
+    Chain(Vec<Key>),
+    /// A type that is not implemented and does not restrict access.
+    Ignored(Box<str>),
+}
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct BasicAuthSpec {
+    pub(crate) secret: String,
+    pub(crate) realm: String,
+    pub(crate) remove_header: bool,
+    pub(crate) header_field: String,
+}
+
+/// Traefik's name for a Middleware: namespace and name, with `-` for each run of punctuation.
+pub(crate) fn id(key: &Key) -> String {
+    let parts = [&key.namespace, &key.name].into_iter();
+    let words = parts.flat_map(|part| part.split(|letter: char| !letter.is_alphanumeric()));
+    words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-")
+}
+
+impl Middleware {
+    pub(crate) fn new(RawTraefik { metadata, spec }: RawTraefik) -> Self {
+        let mut types = spec.as_object().into_iter().flatten().filter(|(_, it)| !it.is_null());
+        let action = match (types.next(), types.next()) {
+            (Some((name, options)), None) => action(name, options, &metadata.namespace),
+            _ => Err("it must have exactly one type".into()),
+        };
+        let key = metadata.key();
+        Self { id: id(&key), key, created: metadata.creation_timestamp, action }
+    }
+}
+
+fn action(name: &str, options: &Value, namespace: &str) -> Result<Action, String> {
+    match name {
+        "redirectScheme" => redirect_scheme(options),
+        "redirectRegex" => redirect_regex(options),
+        "basicAuth" => basic_auth(options),
+        "ipAllowList" | "ipWhiteList" => allow_list(options),
+        "chain" => chain(options, namespace),
+        "headers" if !restricts(options) => Ok(Action::Ignored(name.into())),
+        _ if HARMLESS.contains(&name) => Ok(Action::Ignored(name.into())),
+        _ => Err(format!("knarr does not implement {name:.50}, which may restrict access")),
+    }
+}
+
+/// Whether a `headers` Middleware refuses requests, or sets request headers that a backend may
+/// trust. The gateway sets `X-Forwarded-Proto` itself.
+fn restricts(headers: &Value) -> bool {
+    let mut names = headers["customRequestHeaders"].as_object().into_iter().flatten();
+    names.any(|(name, _)| !name.eq_ignore_ascii_case("x-forwarded-proto"))
+        || !headers["allowedHosts"][0].is_null()
+        || headers["sslRedirect"] == true
+        || headers["sslTemporaryRedirect"] == true
+}
+
+fn redirect_scheme(options: &Value) -> Result<Action, String> {
+    let scheme = options["scheme"].as_str().filter(|scheme| is_token(scheme));
+    let scheme = scheme.ok_or("redirectScheme needs a scheme")?.into();
+    let port = options["port"].as_str().filter(|port| !port.is_empty()).map(str::parse);
+    let port = port.transpose().map_err(|_| "the port of redirectScheme is not a number")?;
+    Ok(Action::RedirectScheme { scheme, port, is_permanent: options["permanent"] == true })
+}
+
+fn redirect_regex(options: &Value) -> Result<Action, String> {
+    let [regex, replacement] =
+        ["regex", "replacement"].map(|name| Box::<str>::from(options[name].as_str().unwrap_or("")));
+    let (length, groups) = MAX_REPLACEMENT;
+    if replacement.len() > length || replacement.matches('$').count() > groups {
+        return Err(format!("its replacement has more than {length} bytes or {groups} groups"));
+    }
+    Ok(Action::RedirectRegex { regex, replacement, is_permanent: options["permanent"] == true })
+}
+
+fn basic_auth(options: &Value) -> Result<Action, String> {
+    let spec = BasicAuthSpec::deserialize(options).map_err(|error| error.to_string())?;
+    let header = &spec.header_field;
+    let is_valid = (header.is_empty() || is_token(header) && !is_framing(header))
+        && spec.realm.len() <= 256
+        && !spec.realm.contains(char::is_control);
+    is_valid.then_some(Action::BasicAuth(spec)).ok_or("invalid headerField or realm".into())
+}
+
+fn allow_list(options: &Value) -> Result<Action, String> {
+    let entries = options["sourceRange"].as_array().into_iter().flatten();
+    let entries: Vec<&str> = entries.map(|entry| entry.as_str().unwrap_or_default()).collect();
+    let ranges = ranges(&entries.join(","));
+    let ranges = ranges.map_err(|_| "sourceRange must list IP addresses and CIDRs")?;
+    let strategy = &options["ipStrategy"];
+    let needs_proxies =
+        strategy["depth"].as_u64() > Some(0) || !strategy["excludedIPs"][0].is_null();
+    Ok(Action::AllowList { ranges, needs_proxies })
+}
+
+fn chain(options: &Value, own: &str) -> Result<Action, String> {
+    let key = |member: &Value| {
+        let namespace = member["namespace"].as_str().filter(|name| !name.is_empty());
+        let name = member["name"].as_str().filter(|name| !name.contains('@'))?;
+        Some(Key::new(namespace.unwrap_or(own), name))
+    };
+    let members = options["middlewares"].as_array().into_iter().flatten();
+    let members = members.map(key).collect::<Option<_>>().map(Action::Chain);
+    members.ok_or("a chain must name its Middlewares without a provider".into())
+}

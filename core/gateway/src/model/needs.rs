@@ -1,0 +1,83 @@
+//! Tracks what objects need besides their own claims: regular expressions, watches, Middlewares and
+//! the default certificate.
+
+use alloc::borrow::Cow;
+use alloc::sync::Arc;
+
+use knarr_kube_proxy_core::Key;
+use serde_json::Value;
+
+use super::Model;
+use crate::cluster::{Id, Kind};
+use crate::expressions::{self, check_for_ingress};
+use crate::ingress;
+use crate::middlewares::{self, Action};
+use crate::router::Protocol;
+use crate::url_redirect::pattern;
+
+impl<C: Clone + PartialEq> Model<C> {
+    /// Records the regular expressions of an object, and the kinds that it needs watched.
+    pub(super) fn note_needs(&mut self, id: &Id) {
+        let (kind, key) = id;
+        let texts = match kind {
+            Kind::HttpRoute | Kind::GrpcRoute => {
+                let route = self.cluster.routes.get(kind).and_then(|all| all.get(key));
+                route.map(|route| (&route.metadata, expressions::of_route(route)))
+            }
+            Kind::Ingress => self.cluster.ingresses.get(key).map(|ingress| {
+                let review = ingress.review();
+                self.referenced.extend(ingress::referenced_kinds(&review));
+                (&ingress.metadata, ingress.expressions(&review.settings))
+            }),
+            _ => return,
+        };
+        self.expressions.set(id, texts.map(|(metadata, all)| (&*metadata.creation_timestamp, all)));
+    }
+
+    /// Records a changed Middleware's regular expression, and queues its Ingresses.
+    pub(super) fn note_middleware(&mut self, key: Key) {
+        let texts = self.cluster.middleware(&key).and_then(|it| match &it.action {
+            Ok(Action::RedirectRegex { regex, .. }) if check_for_ingress(regex).is_ok() => {
+                Some((&*it.created, [Cow::from(pattern(regex))].into()))
+            }
+            _ => None,
+        });
+        self.expressions.set(&(Kind::Middleware, key.clone()), texts);
+        self.touch_middleware(&key);
+    }
+
+    fn touch_middleware(&mut self, key: &Key) {
+        self.touch(&(Kind::Middleware, Key::new("", &middlewares::id(key))));
+    }
+
+    /// Queues the objects whose regular expressions have entered or left the budget.
+    pub(super) fn settle_expressions(&mut self) {
+        for id in self.expressions.settle() {
+            match id.0 {
+                Kind::Middleware => self.touch_middleware(&id.1),
+                _ => drop(self.changed.insert(id)),
+            }
+        }
+    }
+
+    /// Updates how the router answers names without a certificate or a rule.
+    pub(super) fn update_defaults(&mut self) {
+        let secret = self.config.default_certificate.as_ref().or(self.cluster.default_secret());
+        let pair = secret.and_then(|key| self.cluster.secrets.get(key)?.key_pair().ok());
+        let offers = self.offers.range((Kind::Ingress, Key::new("", ""))..);
+        let ingresses = offers.take_while(|(id, _)| id.0 == Kind::Ingress);
+        self.router.has_ingresses = ingresses.clone().any(|(_, offer)| !offer.claims.is_empty());
+        if pair.is_some() != self.router.default_certificate.is_some() {
+            self.statuses.extend(ingresses.map(|(id, _)| (id.clone(), Value::Null)));
+        }
+        self.router.default_certificate = pair.map(Arc::new);
+    }
+
+    /// A Secret whose certificate fits a host that has none.
+    pub(crate) fn unused_certificate(&self, host: &str) -> Option<&Key> {
+        let port = (None, (self.config.https_port, Protocol::Tls));
+        let mut secrets = self.cluster.secrets.iter();
+        let found = secrets.find(|(_, secret)| secret.is_for(host)).map(|(key, _)| key);
+        found.filter(|_| self.router.certificate(port, host).is_none())
+    }
+}

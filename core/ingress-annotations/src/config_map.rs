@@ -1,0 +1,70 @@
+//! Finds the settings in ingress-nginx's ConfigMap that protect sites. The gateway does not read
+//! that ConfigMap.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use serde_json::Value;
+
+/// The ConfigMap's name in ingress-nginx's manifests and Helm chart.
+pub const CONFIG_MAP: &str = "ingress-nginx-controller";
+
+/// Keys, and the remedy if one is set.
+const PROTECTIONS: [(&str, &str); 11] = [
+    ("global-auth-url", "add the annotation auth-url to each Ingress"),
+    (
+        "whitelist-source-range allowlist-source-range",
+        "add the annotation allowlist-source-range to each Ingress",
+    ),
+    (
+        "denylist-source-range block-cidrs",
+        "add the annotation denylist-source-range to each Ingress",
+    ),
+    ("force-ssl-redirect", "add the annotation force-ssl-redirect to each Ingress"),
+    ("proxy-body-size", "add the annotation proxy-body-size to each Ingress"),
+    ("add-headers", "add the annotation custom-headers to each Ingress"),
+    (
+        "use-forwarded-headers enable-real-ip",
+        "set --trusted-proxies, or source lists and limits see the proxy's address",
+    ),
+    ("use-proxy-protocol", "set --gateway-proxy-protocol to the addresses of the load balancer"),
+    (
+        "enable-modsecurity enable-owasp-modsecurity-crs modsecurity-snippet block-user-agents \
+         block-referers limit-rate plugins",
+        "filter requests in a proxy in front of the gateway",
+    ),
+    (
+        "main-snippet http-snippet server-snippet location-snippet hide-headers proxy-set-headers",
+        "check whether a site relies on it",
+    ),
+    (
+        "bind-address ssl-protocols ssl-reject-handshake",
+        "the gateway accepts TLS 1.2 and 1.3 for any name, on all addresses",
+    ),
+];
+
+fn is_of_ingress_nginx(metadata: &Value) -> bool {
+    let name = metadata["name"].as_str().unwrap_or_default();
+    let label = metadata["labels"]["app.kubernetes.io/name"].as_str().unwrap_or_default();
+    name.ends_with(CONFIG_MAP)
+        || ["nginx-configuration", "nginx-load-balancer-microk8s-conf"].contains(&name)
+        || label.ends_with("ingress-nginx")
+}
+
+/// A message with the remedy for each such setting; none for any other ConfigMap.
+pub fn unhonoured_settings(config_map: &Value) -> Vec<String> {
+    if !is_of_ingress_nginx(&config_map["metadata"]) {
+        return Vec::new();
+    }
+    let is_set = |key: &&str| {
+        let value = config_map["data"][*key].as_str().unwrap_or_default().trim();
+        let allows_tls_1_2 = *key == "ssl-protocols" && value.contains("TLSv1.2");
+        !["", "0", "false", "off"].contains(&value) && !allows_tls_1_2
+    };
+    let messages = PROTECTIONS.iter().flat_map(|(keys, remedy)| {
+        let keys = keys.split(' ').filter(is_set);
+        keys.map(move |key| format!("knarr ignores {key} in ingress-nginx's ConfigMap: {remedy}"))
+    });
+    messages.collect()
+}
