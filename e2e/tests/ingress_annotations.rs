@@ -1,6 +1,7 @@
-//! The annotations of ingress-nginx, from curl to a backend. The cases are in
-//! `ingress_annotations.txt`.
+//! The annotations of ingress-nginx and Traefik, from curl to a backend. The cases are in
+//! `ingress_annotations.txt` and `ingress_migration.txt`.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Instant;
 
@@ -8,18 +9,29 @@ use knarr_e2e::{Machine, Outcome, PATIENCE, UP, alone, eventually};
 use serde_json::{Value, json};
 
 const CASES: &str = include_str!("ingress_annotations.txt");
+const MIGRATION: &str = include_str!("ingress_migration.txt");
 const ADDRESS: &str = "192.0.2.10";
 
-/// Backends that echo the request. `/auth` is an authentication service, `/slow` never answers, and
-/// port 8082 accepts no connection.
+/// Backends that echo the request. `/auth` is an authentication service, `/slow` never answers,
+/// `/flaky/ID` fails twice, `/status/CODE` has that status, and port 8082 accepts no connection.
 const BACKENDS: &str = r#"
-import http.server, socket, ssl, sys, threading, time
+import collections, http.server, socket, ssl, sys, threading, time
+tries = collections.Counter()
 class Handler(http.server.BaseHTTPRequestHandler):
     def answer(self):
         if self.path == "/slow": time.sleep(600)
+        if self.path == "/wait": time.sleep(2)
         self.rfile.read(int(self.headers.get("content-length", 0)))
         is_auth, get = self.path == "/auth", self.headers.get
-        self.send_response({"good": 200, "bad": 403}.get(get("token"), 401) if is_auth else 200)
+        tries[self.path] += 1
+        status = int(self.path[8:]) if self.path.startswith("/status/") else 200
+        if self.path.startswith("/flaky/") and tries[self.path] < 3: status = 503
+        if is_auth: status = {"good": 200, "bad": 403}.get(get("token"), 401)
+        self.send_response(status)
+        if self.path == "/moved":
+            self.send_header("location", "http://inner:8080/a")
+            self.send_header("refresh", "1; url=http://inner:8080/b")
+            self.send_header("set-cookie", "path=/; Path=/a; domain=.Inner")
         if is_auth:
             self.send_header("x-user", "me")
             self.send_header("set-cookie", "session=1")
@@ -90,34 +102,86 @@ fn services() -> Vec<Value> {
     objects
 }
 
-fn ingress(name: &str, host: &str, block: &str) -> Value {
+fn ingress(name: &str, host: &str, block: &str, class: Option<&str>) -> Value {
     let field = |name: &str| block.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
     let annotations = block.lines().filter(|line| line.starts_with(char::is_alphabetic));
     let annotations = annotations.map(|line| line.split_once(": ").unwrap());
-    let annotations: Value = annotations
-        .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), value))
-        .collect();
-    let service = json!({"name": field("@service").unwrap_or("web"), "port": {"number": 80}});
-    let path = json!({"path": field("@path").unwrap_or("/"), "pathType": "ImplementationSpecific",
-        "backend": {"service": service}});
-    let tls = field("@tls").map(|_| json!([{"hosts": [host], "secretName": "tls"}]));
-    let host = field("@wildcard").map_or_else(|| host.to_owned(), |_| format!("*.{host}"));
+    let prefix = |name: &str| if name.contains('/') { "" } else { "nginx.ingress.kubernetes.io/" };
+    let annotations: Value =
+        annotations.map(|(name, value)| (format!("{}{name}", prefix(name)), value)).collect();
+    let port = field("@port").map_or(json!({"number": 80}), |name| json!({"name": name}));
+    let service = json!({"name": field("@service").unwrap_or("web"), "port": port});
+    let path = json!({"path": field("@path").unwrap_or("/"), "backend": {"service": service},
+        "pathType": field("@type").unwrap_or("ImplementationSpecific")});
+    let secret = field("@tls").map(|name| if name.is_empty() { "tls" } else { name });
+    let tls = secret.map(|name| json!([{"hosts": [host], "secretName": name}]));
+    let host = field("@label").map_or_else(|| host.to_owned(), |label| format!("{label}.{host}"));
     json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
         "metadata": {"name": name, "annotations": annotations},
-        "spec": {"ingressClassName": field("@class"), "tls": tls,
+        "spec": {"ingressClassName": field("@class").or(class), "tls": tls,
             "rules": [{"host": host, "http": {"paths": [path]}}]}})
 }
 
-/// Runs a command until its output fits, because the gateway sees the objects one by one.
+/// Runs a command until its output fits, because the gateway sees the objects one by one. The
+/// output of a known difference must not fit.
 fn check(machine: &Machine, host: &str, command: &str) {
     let (script, expected) = command.split_once('\n').unwrap();
     let (expected, began) = (expected.replace("$H", host), Instant::now());
     loop {
         let output = shell(machine, host, script);
         let fits = |line: &str| output.contains(&line[2..]) == line.starts_with('=');
-        let Some(wrong) = expected.lines().find(|line| !fits(line)) else { return };
+        let wrong = expected.lines().find(|line| line.starts_with(['=', '!']) && !fits(line));
+        if expected.starts_with('~') {
+            return assert!(wrong.is_some(), "no longer a difference: {script}\n{expected}");
+        }
+        let Some(wrong) = wrong else { return };
         assert!(began.elapsed() < PATIENCE, "{script}\n{wrong}\n{output}");
     }
+}
+
+/// Creates the Ingresses of a table and runs its commands, those of known differences last.
+fn run_cases(machine: &Machine, cases: &str, class: Option<&str>) {
+    let (mut objects, mut commands, mut host) = (Vec::new(), Vec::new(), String::new());
+    for (at, block) in cases.split("\n\n").enumerate().skip(1) {
+        let name = format!("{}{at}", class.unwrap_or("h"));
+        if !block.lines().any(|line| line == "@host") {
+            host = format!("{name}.example");
+        }
+        objects.push(ingress(&name, &host, block, class));
+        commands.extend(block.split("\n$ ").skip(1).map(|command| (host.clone(), command)));
+    }
+    apply_all(machine, &objects);
+    commands.sort_by_key(|(_, command)| command.contains("\n~ "));
+    commands.iter().for_each(|(host, command)| check(machine, host, command));
+}
+
+fn apply_all(machine: &Machine, objects: &[Value]) {
+    machine.apply(&json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string());
+}
+
+/// Installs Traefik's CRD while the gateway runs, and creates Middlewares.
+fn create_middlewares(machine: &Machine) {
+    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    let version = json!({"name": "v1alpha1", "served": true, "storage": true,
+        "schema": {"openAPIV3Schema": schema}});
+    let crd = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": "middlewares.traefik.io"},
+        "spec": {"group": "traefik.io", "scope": "Namespaced", "versions": [version],
+            "names": {"kind": "Middleware", "plural": "middlewares"}}});
+    machine.apply(&crd.to_string());
+    machine.wait("crd middlewares.traefik.io", "condition=Established");
+    let password = "--from-literal=username=me --from-literal=password=myPassword";
+    machine
+        .kubectl(&format!("create secret generic me --type=kubernetes.io/basic-auth {password}"));
+    let specs = [
+        ("https", json!({"redirectScheme": {"scheme": "https", "permanent": true}})),
+        ("login", json!({"basicAuth": {"secret": "me", "headerField": "X-User"}})),
+    ];
+    let middleware = |(name, spec)| {
+        json!({"apiVersion": "traefik.io/v1alpha1", "kind": "Middleware",
+            "metadata": {"name": name}, "spec": spec})
+    };
+    apply_all(machine, &specs.map(middleware));
 }
 
 fn create_secrets(machine: &Machine) {
@@ -134,6 +198,9 @@ fn create_secrets(machine: &Machine) {
     let stranger = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -days 1 \
                     -subj /CN=backend -keyout - > $D/stranger.pem";
     shell(machine, "", stranger);
+    shell(machine, "", &stranger.replace("backend", "default").replace("stranger", "default"));
+    let both = machine.path("default.pem").display().to_string();
+    machine.kubectl(&format!("create secret tls default --cert={both} --key={both}"));
 }
 
 #[test]
@@ -141,24 +208,21 @@ fn annotations_work_as_in_ingress_nginx() {
     alone(|machine| {
         Outcome::of(Command::new("ip").args(["address", "add", ADDRESS, "dev", "lo"])).success();
         let _backends = machine.serve("backend", BACKENDS, "DNS:backend.example");
-        let flags = format!("--gateway-external-ranges {ADDRESS}/32 --gateway-access-log");
+        let flags = format!(
+            "--gateway-external-ranges {ADDRESS}/32 --gateway-access-log \
+             --trusted-proxies 127.0.0.9/32 --default-ssl-certificate default/default"
+        );
         let up = machine.start(&format!("{UP} --ingress-classes nginx {flags}"));
         up.line("Ready", |line| line.starts_with("Ready"));
         create_secrets(machine);
-        let (mut objects, mut commands, mut host) = (services(), Vec::new(), String::new());
-        for (at, block) in CASES.split("\n\n").enumerate().skip(1) {
-            if !block.lines().any(|line| line == "@host") {
-                host = format!("h{at}.example");
-            }
-            objects.push(ingress(&format!("i{at}"), &host, block));
-            commands.extend(block.split("\n$ ").skip(1).map(|command| (host.clone(), command)));
-        }
-        machine.apply(&json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string());
-        commands.iter().for_each(|(host, command)| check(machine, host, command));
+        create_middlewares(machine);
+        apply_all(machine, &services());
+        run_cases(machine, CASES, None);
+        run_cases(machine, MIGRATION, Some("nginx"));
 
         let logged = r#"method=GET host="h1.example" path="/a" status=308"#;
         assert!(up.output().contains(logged) && !up.output().contains("/unlogged\" status=200"));
-        let labels = r#"{kind="Ingress",namespace="default",name="i1",code="3xx"}"#;
+        let labels = r#"{kind="Ingress",namespace="default",name="h1",code="3xx"}"#;
         let series = format!("knarr_gateway_requests_total{labels}");
         assert!(machine.kubectl("get --raw /metrics").contains(&series));
 
@@ -217,4 +281,19 @@ fn every_documented_annotation_has_a_case() {
     for name in names {
         assert!(CASES.contains(&format!("\n{name}: ")), "{name}");
     }
+}
+
+#[test]
+fn docs_count_the_passing_cases_of_the_migration_suite() {
+    let tests = |mark: &str| -> BTreeSet<&str> {
+        MIGRATION
+            .lines()
+            .filter_map(|line| line.strip_prefix(mark))
+            .flat_map(|it| it.split(' '))
+            .collect()
+    };
+    let (passing, failing) = (tests("? "), tests("~ "));
+    let count = passing.difference(&failing).count();
+    let sentence = format!("passes {count} of the {} tests", count + failing.len() + 88);
+    assert!(include_str!("../../docs/ingress-annotations.md").contains(&sentence), "{sentence}");
 }

@@ -63,7 +63,9 @@ pub(crate) fn status<C>(
 fn self_signed<C>(offer: &Offer<C>, router: &Router<C>, config: &Config) -> Option<String> {
     let mut claims = offer.claims.iter().filter(|(_, claim)| claim.role == Role::Primary);
     let ((host, _), _) = claims.find(|((host, port), claim)| {
+        let table = router.host(*port, host);
         port.1.1 == Protocol::Tls
+            && table.is_some_and(|table| table.claimant.namespace == claim.claimant.namespace)
             && !claim.terms.is_passthrough
             && !host.is_empty()
             && router.certificate(*port, host).is_none()
