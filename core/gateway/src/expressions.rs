@@ -86,7 +86,7 @@ impl Expression {
         captures.iter().map(|span| span.map_or("", |span| &text[span.range()])).collect()
     }
 
-    /// Replaces the first group of a text that [`Self::fits`], with Go's syntax for the groups in it.
+    /// Replaces the first group of a text that [`Self::fits`], with Go's syntax for inner groups.
     pub(crate) fn replace(&self, text: &str, replacement: &str) -> Option<String> {
         let mut captures = self.regex.create_captures();
         self.regex.captures(text, &mut captures);

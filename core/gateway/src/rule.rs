@@ -266,8 +266,8 @@ pub struct Rule {
     pub session: Option<Session>,
     /// Whether it is for gRPC, which endpoints speak over HTTP/2 only.
     pub is_grpc: bool,
-    /// Whether it is from an Ingress of the class `nginx`, and has ingress-nginx's path matching and
-    /// headers.
+    /// Whether it is from an Ingress of the class `nginx`, and has ingress-nginx's path matching
+    /// and headers.
     pub is_nginx: bool,
     /// Whether responses over TLS get `Strict-Transport-Security`.
     pub has_hsts: bool,

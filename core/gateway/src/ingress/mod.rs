@@ -175,8 +175,8 @@ impl Ingress {
         offer
     }
 
-    /// The claims on a host at both ports. At a port that Traefik's annotations exclude, a claim has
-    /// no entries.
+    /// The claims on a host at both ports. At a port that Traefik's annotations exclude, a claim
+    /// has no entries.
     fn claims<C>(
         &self,
         host: &str,
