@@ -8,7 +8,7 @@ use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually, even
 use serde_json::json;
 
 const HOST: &str = "198.51.100.10";
-const FLAGS: &str = "--acme-email admin@example.com --acme-domains example.com \
+const FLAGS: &str = "--acme-domains example.com \
     --acme-directory https://198.51.100.10:14000/dir --acme-ca-file @api.pem";
 
 /// Pebble and its DNS server, which resolves every name to one address.
@@ -55,6 +55,13 @@ impl Ca {
     fn count(&self, text: &str) -> usize {
         self.pebble.output().matches(text).count()
     }
+}
+
+fn up(machine: &Machine, flags: &str) -> Running {
+    let mut command = machine.command(&format!("{UP} {FLAGS} {flags}"));
+    let up = Running::start("knarr up", command.arg("--acme-email=admin@example.com"));
+    up.line("Ready", |line| line.starts_with("Ready"));
+    up
 }
 
 fn curl(machine: &Machine, args: &str) -> Outcome {
@@ -117,8 +124,7 @@ fn listener_is_served_and_renewed(machine: &Machine) {
 fn certificates_are_ordered_for_owners_renewed_and_explained() {
     alone(|machine| {
         let ca = Ca::start(machine, HOST);
-        let up = machine.start(&format!("{UP} {FLAGS}"));
-        up.line("Ready", |line| line.starts_with("Ready"));
+        let up = up(machine, "");
         listener_is_served_and_renewed(machine);
         up.line("the terms", |line| {
             line.contains("terms of service") && line.contains("data:text")
@@ -157,8 +163,7 @@ fn three_servers_share_one_account_and_order_each_certificate_once() {
         // The CA asks the second server's gateway, whichever server orders.
         let gateway = "10.44.0.1";
         let ca = Ca::start(machine, gateway);
-        let up = machine.start(&format!("{UP} --servers 3 {FLAGS}"));
-        up.line("Ready", |line| line.starts_with("Ready"));
+        let _up = up(machine, "--servers 3");
         let hosts = ["a.example.com", "b.example.com", "c.example.com"];
         machine.apply(&hosts.map(|host| ingress("default", host)).join("\n---\n"));
         hosts.iter().for_each(|host| wait_for_trusted_certificate(machine, host, gateway));

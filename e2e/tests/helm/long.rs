@@ -28,8 +28,21 @@ fn chart(name: &str, fields: Value) -> Value {
         "metadata": {"name": name, "namespace": "kube-system"}})
 }
 
+/// Prints Helm's output for a chart if the test fails.
+struct LogsOnFailure<'a>(&'a Machine, &'a str);
+
+impl Drop for LogsOnFailure<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let logs = format!("logs -n kube-system job/helm-install-{}", self.1);
+            eprintln!("helm: {}", self.0.try_kubectl(&logs).out);
+        }
+    }
+}
+
 fn wait_for_text(machine: &Machine, name: &str, text: &str) {
     let get = format!("get configmap {name} -o jsonpath={{.data.text}}");
+    let _logs = LogsOnFailure(machine, name);
     eventually(PATIENCE, text, || machine.try_kubectl(&get).out == text);
 }
 
