@@ -2,6 +2,7 @@
 //! `ingress_annotations.txt` and `ingress_migration.txt`.
 
 use std::collections::BTreeSet;
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Instant;
 
@@ -176,6 +177,12 @@ fn create_middlewares(machine: &Machine) {
     let specs = [
         ("https", json!({"redirectScheme": {"scheme": "https", "permanent": true}})),
         ("login", json!({"basicAuth": {"secret": "me", "headerField": "X-User"}})),
+        ("strip", json!({"stripPrefix": {"prefixes": ["/app"]}})),
+        (
+            "headers",
+            json!({"headers": {"customRequestHeaders": {"X-A": "1", "X-B": "", "Host": "inner"},
+                "customResponseHeaders": {"X-R": "new", "Server": ""}}}),
+        ),
     ];
     let middleware = |(name, spec)| {
         json!({"apiVersion": "traefik.io/v1alpha1", "kind": "Middleware",
@@ -226,6 +233,9 @@ fn annotations_work_as_in_ingress_nginx() {
         let series = format!("knarr_gateway_requests_total{labels}");
         assert!(machine.kubectl("get --raw /metrics").contains(&series));
 
+        let service = machine.kubectl("get service gateway -n kube-system -o yaml");
+        assert!(service.contains("default-certificate: \"true\""), "{service}");
+
         machine.kubectl("delete secret users");
         let events = "get events --field-selector reason=NotServed";
         let is_reported =
@@ -237,6 +247,16 @@ fn annotations_work_as_in_ingress_nginx() {
             machine.values(&events[4..], ".items[*].count").iter().any(|count| count != "1")
         });
     });
+}
+
+/// The gateway takes the port of a program that has stopped only once an Ingress asks for TLS.
+fn assert_https_port_is_left_to(program: TcpListener, machine: &Machine) {
+    drop(program);
+    machine.kubectl("create ingress plain --rule plain/=web:80");
+    machine.wait("ingress/plain", "jsonpath={.status.loadBalancer.ingress}");
+    assert!(TcpStream::connect("127.0.0.1:443").is_err());
+    machine.kubectl("create ingress secure --rule secure/=web:80,tls");
+    eventually(PATIENCE, "the port is bound", || TcpStream::connect("127.0.0.1:443").is_ok());
 }
 
 #[test]
@@ -258,9 +278,17 @@ fn ingress_classes_are_served_while_the_flag_lists_them() {
         }
         let is_reported = || machine.kubectl("get events").contains("--ingress-classes nginx");
         eventually(PATIENCE, "an Event names the flag", is_reported);
+        machine.apply(
+            "{apiVersion: v1, kind: ConfigMap, data: {global-auth-url: 'http://sso'}, metadata: \
+             {name: nginx, labels: {app.kubernetes.io/name: ingress-nginx}}}",
+        );
         up.end(rustix::process::Signal::TERM);
+        let program = TcpListener::bind("127.0.0.1:443").unwrap();
         up = start("--ingress-classes nginx,traefik");
         machine.wait("ingress --all", "jsonpath={.status.loadBalancer.ingress}");
+        let is_logged = || up.output().contains("knarr ignores global-auth-url");
+        eventually(PATIENCE, "the lost protection is logged", is_logged);
+        assert_https_port_is_left_to(program, machine);
         up.end(rustix::process::Signal::TERM);
         let _up = start("");
         eventually(PATIENCE, "the classes are as before", || {

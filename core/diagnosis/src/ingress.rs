@@ -7,7 +7,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_ingress_annotations_core::{
-    CLASS, CONFIG_MAP, INGRESS_CLASSES, INGRESSES, Review, class, is_served, unhonoured_settings,
+    CLASS, CONFIG_MAP, DEFAULT_CERTIFICATE, INGRESS_CLASSES, INGRESSES, Review, class, is_served,
+    unhonoured_settings,
 };
 use serde_json::Value;
 
@@ -16,7 +17,7 @@ use crate::finding::{quoted, some};
 use crate::object::{pairs, strings};
 use crate::references::{dangling, missing};
 use crate::{
-    Answer, CONFIG_MAPS, Finding, Object, SECRETS, Snapshot, events, items, text, traffic,
+    Answer, CONFIG_MAPS, Finding, Object, SECRETS, SERVICES, Snapshot, events, items, text, traffic,
 };
 
 /// The reasons of Events whose causes are checked directly.
@@ -84,16 +85,26 @@ fn gateway_refusal<'a>(ingress: &Object<'_>, cluster: &'a Snapshot) -> Option<&'
     (is_unchecked && !has_address(ingress)).then_some(why)
 }
 
-/// The gateway's Event about a host for which no Secret is named. Named ones are checked directly.
+/// The gateway's Event about a self-signed certificate, while the Ingress has that host, no
+/// Ingress names a Secret for it, and no default exists. Named Secrets are checked directly.
 fn self_signed(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let message = events::newest(ingress, &["SelfSignedCertificate"], cluster)?;
     let host = message.strip_prefix("Self-signed certificate: ")?.split(' ').next()?;
-    let is_named = ingress.list("/spec/tls").any(|tls| {
-        let mut hosts = strings(tls, "/hosts").peekable();
-        !text(tls, "/secretName").is_empty()
-            && (hosts.peek().is_none() || hosts.any(|name| covers(name, host)))
-    });
-    (!is_named).then(|| Finding::new(message))
+    let has_host =
+        |it: &Object<'_>| it.list("/spec/rules").any(|it| covers(text(it, "/host"), host));
+    let names_secret = |it: &Object<'_>| {
+        it.list("/spec/tls").any(|tls| {
+            let mut hosts = strings(tls, "/hosts").peekable();
+            !text(tls, "/secretName").is_empty()
+                && (hosts.peek().is_none() || hosts.any(|name| covers(name, host)))
+        })
+    };
+    let mut all = cluster.objects(INGRESSES, ingress.namespace()).filter(has_host);
+    let gateway = cluster.object(SERVICES, &ObjectKey::new("kube-system", "gateway"));
+    let has_default =
+        gateway.is_some_and(|it| it["metadata"]["annotations"][DEFAULT_CERTIFICATE] == "true");
+    (has_host(ingress) && !has_default && !all.any(|it| names_secret(&it)))
+        .then(|| Finding::new(message))
 }
 
 /// The settings in ingress-nginx's ConfigMap that would protect an Ingress of its class.
@@ -101,7 +112,9 @@ fn lost_protections(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let namespaces = ["ingress-nginx", "kube-system"].into_iter();
     let namespaces = namespaces.filter(|_| class(ingress.tree) == "nginx");
     let maps = namespaces.filter_map(|namespace| cluster.find(CONFIG_MAPS, namespace, CONFIG_MAP));
-    maps.flat_map(|map| unhonoured_settings(map.tree)).map(Finding::new).collect()
+    let all = maps.flat_map(|map| unhonoured_settings(map.tree));
+    // The gateway's HSTS policy is the stricter one.
+    all.filter(|message| !message.contains("hsts")).map(Finding::new).collect()
 }
 
 fn has_address(ingress: &Object<'_>) -> bool {

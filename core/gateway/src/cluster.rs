@@ -393,11 +393,13 @@ impl<C: Clone + PartialEq> Cluster<C> {
         self.middlewares.values().find_map(|all| all.get(key))
     }
 
-    /// The Secret of Traefik's default certificate. As in Traefik, it must be unambiguous.
+    /// The Secret of Traefik's default certificate. One in `kube-system` wins, so that a tenant
+    /// cannot disable it; any other must be unambiguous, as in Traefik.
     pub(crate) fn default_secret(&self) -> Option<&Key> {
         let stores = self.tls_stores.values().flat_map(Objects::iter);
-        let mut secrets = stores.filter_map(|(_, secret)| secret.as_ref());
-        secrets.next().filter(|first| secrets.all(|other| other == *first))
+        let secrets: Vec<&Key> = stores.filter_map(|(_, secret)| secret.as_ref()).collect();
+        let only = secrets.first().filter(|first| secrets.iter().all(|other| other == *first));
+        secrets.iter().find(|key| key.namespace == "kube-system").or(only).copied()
     }
 
     /// A ConfigMap's CA certificates as PEM, or the reason and message for `ResolvedRefs`.

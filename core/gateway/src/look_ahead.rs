@@ -11,6 +11,7 @@ use alloc::vec::Vec;
 use crate::access::OPERATORS;
 use crate::expressions::Expression;
 use crate::path::backend_readings;
+use crate::rule::Rule;
 use crate::steps::Steps;
 
 /// The most look-aheads in a path.
@@ -25,10 +26,12 @@ pub(crate) struct LookAhead<E = Arc<Expression>> {
 }
 
 impl LookAhead {
-    /// A negative look-ahead often keeps a path private, so it covers the backend's readings too.
-    pub(crate) fn holds(&self, path: &str, steps: &Steps) -> bool {
+    /// On an open rule, a negative look-ahead often keeps a path private, so it covers the
+    /// backend's readings too. On a restricted rule, that would exempt more paths.
+    pub(crate) fn holds(&self, path: &str, rule: &Rule, steps: &Steps) -> bool {
         let fits = |path: &str| self.expression.fits(path, steps);
         match self.is_negative {
+            true if rule.is_restricted() => !fits(path),
             true => !fits(path) && !backend_readings(path).iter().any(|path| fits(path)),
             false => fits(path),
         }

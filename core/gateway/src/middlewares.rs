@@ -3,19 +3,24 @@
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::ip::Cidr;
+use knarr_gostd_core::percent;
 use knarr_ingress_annotations_core::{is_token, ranges};
 use knarr_kube_proxy_core::Key;
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::filters::Headers;
 use crate::objects::Metadata;
+use crate::path::{PATH_DELIMITERS, normalised_path};
+use crate::path_steps::PathStep;
 use crate::route_rules::is_framing;
 
 /// The types that do not restrict access. An Ingress is served without them.
-const HARMLESS: [&str; 9] = [
+const HARMLESS: [&str; 8] = [
     "buffering",
     "circuitBreaker",
     "compress",
@@ -23,11 +28,12 @@ const HARMLESS: [&str; 9] = [
     "errors",
     "grpcWeb",
     "retry",
-    "stripPrefix",
     "stripPrefixRegex",
 ];
 /// The longest replacement of a redirect in bytes, and the most groups in it.
 const MAX_REPLACEMENT: (usize, usize) = (1 << 10, 12);
+/// The longest path or prefix in bytes, and the most prefixes of `stripPrefix`.
+const MAX_PATH: (usize, usize) = (1 << 10, 64);
 
 /// An object of Traefik.
 #[derive(Default, Deserialize)]
@@ -74,9 +80,22 @@ pub(crate) enum Action {
         ranges: Vec<Cidr>,
         needs_proxies: bool,
     },
+    Path(Arc<PathStep>),
+    Headers(CustomHeaders),
     Chain(Vec<Key>),
     /// A type that is not implemented and does not restrict access.
     Ignored(Box<str>),
+}
+
+/// The options of `headers`. Names are in lower case, and an empty value removes the header.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct CustomHeaders {
+    pub(crate) request: Headers,
+    pub(crate) response: Headers,
+    /// The size of all names and values in bytes.
+    pub(crate) size: usize,
+    /// The unimplemented options, and the headers that cannot be set.
+    pub(crate) ignored: Vec<String>,
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -114,20 +133,78 @@ fn action(name: &str, options: &Value, namespace: &str) -> Result<Action, String
         "basicAuth" => basic_auth(options),
         "ipAllowList" | "ipWhiteList" => allow_list(options),
         "chain" => chain(options, namespace),
-        "headers" if !restricts(options) => Ok(Action::Ignored(name.into())),
+        "headers" => headers(options),
+        "addPrefix" | "replacePath" | "stripPrefix" => {
+            let (step, (length, count)) = (path_step(name, options), MAX_PATH);
+            let why = || format!("{name} needs valid paths: at most {count} of {length} bytes");
+            step.map(Arc::new).map(Action::Path).ok_or_else(why)
+        }
         _ if HARMLESS.contains(&name) => Ok(Action::Ignored(name.into())),
-        _ => Err(format!("knarr does not implement {name:.50}, which may restrict access")),
+        _ => Err(unimplemented(name)),
     }
 }
 
-/// Whether a `headers` Middleware refuses requests, or sets request headers that a backend may
-/// trust. The gateway sets `X-Forwarded-Proto` itself.
-fn restricts(headers: &Value) -> bool {
-    let mut names = headers["customRequestHeaders"].as_object().into_iter().flatten();
-    names.any(|(name, _)| !name.eq_ignore_ascii_case("x-forwarded-proto"))
-        || !headers["allowedHosts"][0].is_null()
-        || headers["sslRedirect"] == true
-        || headers["sslTemporaryRedirect"] == true
+fn headers(options: &Value) -> Result<Action, String> {
+    let is_set = |value: &Value| {
+        let is_empty = value.as_array().is_some_and(Vec::is_empty);
+        !(value.is_null() || *value == false || *value == "" || *value == 0 || is_empty)
+    };
+    let mut all = CustomHeaders::default();
+    for (option, value) in options.as_object().into_iter().flatten().filter(|it| is_set(it.1)) {
+        match option.as_str() {
+            "customRequestHeaders" => all.request = all.parse(value)?,
+            "customResponseHeaders" => all.response = all.parse(value)?,
+            "allowedHosts" | "sslRedirect" | "sslTemporaryRedirect" => {
+                return Err(unimplemented(option));
+            }
+            _ => all.ignored.push(format!("{option:.50}")),
+        }
+    }
+    all.ignored.truncate(16);
+    Ok(Action::Headers(all))
+}
+
+impl CustomHeaders {
+    fn parse(&mut self, map: &Value) -> Result<Headers, String> {
+        let mut headers = Headers::new();
+        for (name, value) in map.as_object().into_iter().flatten() {
+            let value = value.as_str().filter(|_| is_token(name));
+            let value = value.ok_or_else(|| format!("the header {name:.50} is invalid"))?;
+            self.size += name.len() + value.len();
+            let value = value.trim().replace(char::is_control, " ");
+            match is_framing(name) {
+                true => self.ignored.push(format!("the header {name}")),
+                false => headers.push((name.to_ascii_lowercase().into(), value.into())),
+            }
+        }
+        Ok(headers)
+    }
+}
+
+fn unimplemented(name: &str) -> String {
+    format!("knarr does not implement {name:.50}, which may restrict access")
+}
+
+fn path_step(name: &str, options: &Value) -> Option<PathStep> {
+    let (length, count) = MAX_PATH;
+    let encoded = |text: &Value, allowed: &str| {
+        let text = text.as_str().filter(|text| text.len() <= length)?;
+        Some(Box::<str>::from(percent::encode(text.trim(), allowed)))
+    };
+    let prefix = |text| encoded(text, PATH_DELIMITERS);
+    Some(match name {
+        "stripPrefix" => {
+            let all = options["prefixes"].as_array().map_or(&[][..], Vec::as_slice);
+            let all = (all.len() <= count).then_some(all)?;
+            PathStep::Strip(all.iter().map(prefix).collect::<Option<_>>()?)
+        }
+        "addPrefix" => PathStep::Add(prefix(&options["prefix"]).filter(|it| !it.is_empty())?),
+        _ => {
+            let path = encoded(&options["path"], &format!("{PATH_DELIMITERS}%"))?;
+            let path = format!("/{}", path.trim_start_matches('/'));
+            PathStep::Replace(normalised_path(&path)?.into())
+        }
+    })
 }
 
 fn redirect_scheme(options: &Value) -> Result<Action, String> {

@@ -49,7 +49,7 @@ pub struct Config {
     pub sources: Arc<[(Cidr, IpAddr)]>,
     /// The addresses that Ingresses may reach by a DNS name outside the cluster.
     pub external_ranges: Arc<[Cidr]>,
-    /// The proxies whose `X-Forwarded-For` and `X-Forwarded-Proto` are believed.
+    /// The proxies whose `X-Forwarded-For` and `X-Forwarded-Proto` are trusted.
     pub trusted_proxies: Arc<[Cidr]>,
     /// The Secret with the certificate for hosts without their own.
     pub default_certificate: Option<Key>,
@@ -94,7 +94,7 @@ pub(crate) struct Claim<C> {
 
 impl<C> Claim<C> {
     fn has_rules(&self) -> bool {
-        !self.entries.is_empty() || self.terms.stream.is_some()
+        self.entries.iter().any(|entry| !entry.is_guard_only) || self.terms.stream.is_some()
     }
 }
 
@@ -159,6 +159,8 @@ pub struct Model<C> {
     referenced: BTreeSet<Kind>,
     /// The Ingresses that have an `auth-url`, with what their statuses report about it.
     auth_problems: BTreeMap<Key, Option<AuthProblem>>,
+    /// The LoadBalancer Services with the HTTPS port.
+    https_services: BTreeSet<Key>,
     /// The statuses to write.
     statuses: BTreeMap<Id, Value>,
     router: Router<C>,
@@ -193,6 +195,7 @@ impl<C: Clone + PartialEq> Model<C> {
             regrouped,
             referenced: BTreeSet::new(),
             auth_problems: BTreeMap::new(),
+            https_services: BTreeSet::new(),
             statuses,
             router,
         }
@@ -208,6 +211,7 @@ impl<C: Clone + PartialEq> Model<C> {
                 Kind::EndpointSlice => self.resolve(&key),
                 Kind::Service => {
                     self.resolve(&key);
+                    self.note_https_service(&key);
                     self.touch(&(kind, key));
                 }
                 // Referrers depend on all grants of a namespace, under an empty name.

@@ -7,6 +7,9 @@ use alloc::vec::Vec;
 
 use knarr_gostd_core::percent;
 
+/// The reserved characters that a path may contain unescaped.
+pub(crate) const PATH_DELIMITERS: &str = "/!$&'()*+,;=:@";
+
 /// A path with unreserved characters decoded and without dot segments. `None` for one with a broken
 /// escape, or that some servers would still find a `..` in.
 pub fn normalised_path(path: &str) -> Option<Cow<'_, str>> {

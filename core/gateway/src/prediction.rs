@@ -16,7 +16,7 @@ use knarr_reconcile_core::Change;
 use serde_json::{Value, json};
 
 use crate::cluster::Kind;
-use crate::ingress::SELF_SIGNED;
+use crate::ingress::{IGNORED, SELF_SIGNED};
 use crate::model::{Config, Model};
 use crate::secret::{HasCertificate, ReadKeyPair};
 use crate::status::StatusUpdate;
@@ -167,6 +167,7 @@ fn of_ingress(ingress: &Value, update: &StatusUpdate) -> Vec<Problem> {
     let of_gateway = update.warnings.iter().map(|warning| {
         let effect = match is_served {
             _ if warning.starts_with(SELF_SIGNED) => Effect::SelfSignedCertificate,
+            _ if warning.starts_with(IGNORED) => Effect::Warning,
             true => Effect::PartlyServed,
             false => Effect::NotServed,
         };

@@ -11,7 +11,7 @@ use knarr_ingress_annotations_core::{RewriteTarget, Template, Variable};
 
 use crate::expressions::Expression;
 use crate::filters::Place;
-use crate::path::{merge_slashes, nginx_path, normalised_path};
+use crate::path::{PATH_DELIMITERS, merge_slashes, nginx_path, normalised_path};
 
 /// A rewrite with the groups of the path's regular expression.
 #[derive(Clone, Debug, PartialEq)]
@@ -40,7 +40,7 @@ impl Rewrite {
         }
         let decoded = nginx_path(path);
         let groups = expression.groups(&decoded).into_iter();
-        groups.map(|group| percent::encode(group, "/!$&'()*+,;=:@")).collect()
+        groups.map(|group| percent::encode(group, PATH_DELIMITERS)).collect()
     }
 
     /// The value of `X-Forwarded-Prefix`, if it depends on the request.

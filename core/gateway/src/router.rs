@@ -51,9 +51,11 @@ pub struct Router<C> {
     pub(crate) ingress_ports: (u16, u16),
     /// Whether any Ingress is served.
     pub(crate) has_ingresses: bool,
+    /// Whether the HTTPS port is reserved, or a LoadBalancer Service has it in its spec.
+    pub(crate) is_https_port_contested: bool,
     /// The certificate for hosts without their own.
     pub(crate) default_certificate: Option<Arc<C>>,
-    /// The proxies whose forwarding headers are believed.
+    /// The proxies whose forwarding headers are trusted.
     pub trusted_proxies: Arc<[Cidr]>,
     /// Whether requests are logged.
     pub has_access_log: bool,
@@ -67,6 +69,7 @@ impl<C> Clone for Router<C> {
             owners: self.owners.clone(),
             ingress_ports: self.ingress_ports,
             has_ingresses: self.has_ingresses,
+            is_https_port_contested: self.is_https_port_contested,
             default_certificate: self.default_certificate.clone(),
             trusted_proxies: self.trusted_proxies.clone(),
             has_access_log: self.has_access_log,
@@ -85,6 +88,7 @@ impl<C> Default for Router<C> {
             owners,
             ingress_ports,
             has_ingresses,
+            is_https_port_contested: false,
             default_certificate,
             trusted_proxies,
             has_access_log,
@@ -170,20 +174,35 @@ pub enum NoRoute {
 impl<C> Router<C> {
     /// The ports to listen on: UDP on its own address, TCP on all.
     pub fn ports(&self) -> BTreeSet<LocalPort> {
-        let place = |(address, port): &LocalPort| match port.1 {
-            Protocol::Udp => (*address, *port),
-            _ => (None, *port),
-        };
-        let mut ports: BTreeSet<LocalPort> = self.ports.keys().map(place).collect();
-        // Ingresses without TLS leave the HTTPS port to a listener with another protocol.
+        let mut ports: BTreeSet<LocalPort> = self.ports.keys().map(socket).collect();
         let at = |protocol| (None, (self.ingress_ports.1, protocol));
-        if ports.contains(&at(Protocol::Tcp)) || ports.contains(&at(Protocol::Http)) {
-            let secure = self.ports.iter().filter(|(port, _)| place(port) == at(Protocol::Tls));
-            if secure.flat_map(|(_, hosts)| hosts.values()).all(|table| table.is_implicit) {
-                ports.remove(&at(Protocol::Tls));
-            }
+        let has_listener =
+            ports.contains(&at(Protocol::Tcp)) || ports.contains(&at(Protocol::Http));
+        let is_unwanted = has_listener && self.is_https_implicit()
+            || self.is_https_port_contested && self.optional_port().is_some();
+        if is_unwanted {
+            ports.remove(&at(Protocol::Tls));
         }
         ports
+    }
+
+    /// The HTTPS port, if neither an object nor a default certificate asks for TLS there. The
+    /// gateway then leaves it to any Service or program that wants it.
+    pub fn optional_port(&self) -> Option<LocalPort> {
+        let (http, https) = self.ingress_ports;
+        (http != 0 && !self.has_default_certificate() && self.is_https_implicit())
+            .then_some((None, (https, Protocol::Tls)))
+    }
+
+    fn is_https_implicit(&self) -> bool {
+        let https = (None, (self.ingress_ports.1, Protocol::Tls));
+        let secure = self.ports.iter().filter(|(port, _)| socket(port) == https);
+        secure.flat_map(|(_, hosts)| hosts.values()).all(|table| table.is_implicit)
+    }
+
+    /// Whether hosts without a certificate get one that is not self-signed.
+    pub fn has_default_certificate(&self) -> bool {
+        self.default_certificate.is_some()
     }
 
     /// The routing tables of the hostnames that match `host` at a port, the most specific first. If
@@ -353,6 +372,10 @@ impl<C> Router<C> {
     pub fn backend(&self, name: &str) -> Option<&Arc<Backend>> {
         self.backends.get(name)
     }
+}
+
+fn socket((address, port): &LocalPort) -> LocalPort {
+    (address.filter(|_| port.1 == Protocol::Udp), *port)
 }
 
 fn to_https(rule: &Rule) -> Arc<Rule> {

@@ -18,6 +18,7 @@ use crate::expressions::Expression;
 use crate::filters::{Cors, HeaderEdit, PathEdit, Redirect};
 use crate::look_ahead::LookAhead;
 use crate::path::{nginx_path, normalised_path};
+use crate::path_steps::PathStep;
 use crate::policies::BackendTls;
 use crate::response_rewrite::ResponseRewrite;
 use crate::rewrite::Rewrite;
@@ -164,6 +165,8 @@ pub(crate) struct Entry {
     pub(crate) rule: Arc<Rule>,
     /// Further paths that the rule's access restriction applies to.
     pub(crate) guard: Option<Guard>,
+    /// Whether it serves no request, and only its guard applies.
+    pub(crate) is_guard_only: bool,
     /// Whether its Ingress has an annotation that turns on regular expressions for its host.
     pub(crate) asks_for_regex: bool,
     /// The path as written in the Ingress, and whether it is exact. Empty for a default backend.
@@ -192,6 +195,7 @@ impl Entry {
             conditions,
             rule,
             guard: None,
+            is_guard_only: false,
             asks_for_regex: false,
             ingress_path: None,
         }
@@ -298,6 +302,8 @@ pub struct Filters {
     pub host: Option<Box<str>>,
     /// The rewritten path.
     pub path: Option<PathEdit>,
+    /// The path rewrites of Middlewares, in order.
+    pub path_steps: Vec<Arc<PathStep>>,
     /// The rewritten path and query.
     pub rewrite: Option<Rewrite>,
     /// Replacements in the backend's response headers.
@@ -357,6 +363,11 @@ pub struct WeightedBackend {
 }
 
 impl Rule {
+    /// Whether it denies or checks some clients.
+    pub(crate) fn is_restricted(&self) -> bool {
+        self.access != Access::Open || !self.checks.is_empty()
+    }
+
     /// Picks a backend by weight from a random number.
     pub fn backend(&self, draw: u32) -> Option<usize> {
         let sum: u64 = self.backends.iter().map(|backend| u64::from(backend.weight)).sum();

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use knarr_kube_proxy_core::Key;
 
-use crate::access::{Access, Denial, Guard};
+use crate::access::{Denial, Guard};
 use crate::checks::Check;
 use crate::clients::ClientTls;
 use crate::owners::Claimant;
@@ -128,9 +128,11 @@ impl<C> HostTable<C> {
         let mut uses_regex = false;
         for entry in entries {
             uses_regex |= entry.asks_for_regex;
-            table.is_restricted |=
-                entry.rule.access != Access::Open || !entry.rule.checks.is_empty();
+            table.is_restricted |= entry.rule.is_restricted();
             table.guarded.extend(entry.guard.is_some().then(|| entry.clone()));
+            if entry.is_guard_only {
+                continue;
+            }
             let external = entry.rule.checks.iter().find(|it| matches!(***it, Check::External(_)));
             table.protected.extend(external.map(|check| (entry.clone(), check.clone())));
             let bucket = match &entry.path {
@@ -214,7 +216,7 @@ impl<C> HostTable<C> {
             let PathMatch::Regex(regex) = &entry.path else { return false };
             let path = if entry.rule.is_nginx { &*decoded } else { head.path };
             regex.fits(path, steps)
-                && entry.look_aheads.iter().all(|it| it.holds(path, steps))
+                && entry.look_aheads.iter().all(|it| it.holds(path, &entry.rule, steps))
                 && fits(entry)
         });
         if let Some(entry) = regex.filter(|entry| entry.regex_length().is_none()) {

@@ -361,3 +361,40 @@ fn auth_url_outside_the_cluster_is_reported_without_external_ranges() {
     let status = world_of(&[]).line(&format!("ingress a/admin {admin}"));
     assert!(status.contains("Not served: auth-url: this namespace does not"), "{status}");
 }
+
+#[test]
+fn host_without_tls_leaves_port_443_to_a_load_balancer_service() {
+    let (mut world, https) = (world_of(&[("a", ingress("h", &["/"], &[]))]), (443, Protocol::Tls));
+    let balancer = "service b/s {type: LoadBalancer, ports: [{port: 443, protocol: TCP}]}";
+    world.line("service b/internal [{port: 443, protocol: TCP}]");
+    assert!(world.listens(https));
+    world.line(balancer);
+    assert!(!world.listens(https));
+    world.line("delete service b/s");
+    assert!(world.listens(https));
+    world.line(balancer);
+    world.line(&format!("ingress a/tls {}", with_tls(ingress("other", &["/"], &[]))));
+    assert!(world.listens(https));
+}
+
+#[test]
+fn other_spellings_do_not_widen_the_exemption_of_a_look_ahead() {
+    let private = [REGEX, ("allowlist-source-range", "10.0.0.1")];
+    let world = world_of(&[
+        ("a", ingress("h", &["/(?!public/)"], &private)),
+        ("a", ingress("h", &["/"], &[])),
+    ]);
+    assert_eq!(world.ask("GET", "http://h/public/x"), SERVED);
+    for path in ["/x", "/public;a/x", "/;/public/x", "/public%5Cx"] {
+        assert_eq!(world.ask("GET", &format!("http://h{path}")), "403", "{path}");
+    }
+}
+
+#[test]
+fn source_list_with_satisfy_any_covers_an_acme_path() {
+    let path = "/.well-known/acme-challenge/x";
+    let any = [("satisfy", "any"), ("allowlist-source-range", "::1"), ("auth-url", "http://s/a")];
+    let world = world_of(&[("a", ingress("h", &[path], &any))]);
+    assert_eq!(world.ask("GET", &format!("http://h{path}")), "403");
+    assert_eq!(world.ask("GET", &format!("http://h{path} client=::1")), SERVED);
+}

@@ -41,7 +41,9 @@ fn prediction_lists_every_outage_and_lost_protection() {
         "SelfSignedCertificate Ingress no-secret: no-secret has no valid Secret",
         "SelfSignedCertificate Ingress too-deep: a.b.w.example has no valid Secret",
         "SelfSignedCertificate Ingress borrower: Secret a/wild has a certificate for b.w.example",
+        "Warning ConfigMap ingress-nginx-controller: knarr ignores hsts-include-subdomains",
         "Warning Ingress buffers: knarr does not implement and ignores",
+        "Warning Ingress gzip: Middleware a/gzip is ignored",
     ];
     let found = problems(&["nginx", "traefik"], None);
     let fits = found.iter().zip(expected).all(|(found, start)| found.starts_with(start));

@@ -8,6 +8,8 @@
 - {kind: Ingress, metadata: {name: vpn, annotations: {traefik.ingress.kubernetes.io/router.entrypoints: vpn}}, host: vpn, spec: {ingressClassName: traefik}}
 - {kind: Ingress, metadata: {name: sso, annotations: {traefik.ingress.kubernetes.io/router.middlewares: a-sso@kubernetescrd}}, host: sso, spec: {ingressClassName: traefik}}
 - {kind: Middleware, apiVersion: traefik.containo.us/v1alpha1, metadata: {name: sso}, spec: {forwardAuth: {}}}
+- {kind: Ingress, metadata: {name: gzip, annotations: {traefik.ingress.kubernetes.io/router.middlewares: a-gzip@kubernetescrd}}, host: gzip, spec: {ingressClassName: traefik}}
+- {kind: Middleware, apiVersion: traefik.io/v1alpha1, metadata: {name: gzip}, spec: {compress: {}}}
 - {kind: Ingress, metadata: {name: buffers, annotations: {nginx.ingress.kubernetes.io/proxy-buffering: "on"}}, host: buffers, spec: {ingressClassName: nginx}}
 - {kind: Ingress, metadata: {name: no-secret}, host: no-secret, spec: {ingressClassName: nginx, tls: [{hosts: [no-secret]}]}}
 # The certificate is for *.w.example.
@@ -18,7 +20,7 @@
 - {kind: Service, apiVersion: v1, metadata: {name: web, namespace: b}, spec: {ports: [{name: https, port: 80}]}}
 - {kind: IngressRoute, apiVersion: traefik.io/v1alpha1, metadata: {name: route}}
 - {kind: TLSOption, apiVersion: traefik.io/v1alpha1, metadata: {name: default}, spec: {clientAuth: {secretNames: [ca]}}}
-- {kind: ConfigMap, apiVersion: v1, metadata: {name: ingress-nginx-controller}, data: {global-auth-url: "http://sso", enable-modsecurity: "false", use-gzip: "true"}}
+- {kind: ConfigMap, apiVersion: v1, metadata: {name: ingress-nginx-controller}, data: {global-auth-url: "http://sso", enable-modsecurity: "false", use-gzip: "true", hsts: "true", hsts-include-subdomains: "false"}}
 - {kind: ConfigMap, apiVersion: v1, metadata: {name: other}, data: {global-auth-url: "http://sso"}}
 - {kind: NetworkPolicy, apiVersion: networking.k8s.io/v1, metadata: {name: by-label}, spec: {podSelector: {}, ingress: [{from: [{namespaceSelector: {}, podSelector: {matchLabels: {app.kubernetes.io/name: traefik}}}]}]}}
 - {kind: NetworkPolicy, apiVersion: networking.k8s.io/v1, metadata: {name: system, namespace: b}, spec: {podSelector: {}, ingress: [{from: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}}]}]}}

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::ingress_annotations::{SERVED, ingress, with_tls, world_of};
+use crate::ingress_annotations::{SERVED, ingress, to, with_tls, world_of};
 use crate::world::Fixture;
 
 /// `me:{SHA}VBPuJHI7uixaa6LQGWx4s+5GKNE=`, in base64.
@@ -75,7 +75,11 @@ fn redirects_have_traefiks_status_and_location() {
 fn unusable_middleware_refuses_the_ingress() {
     for (spec, cause) in [
         ("{forwardAuth: {address: 'http://sso'}}", "does not implement forwardAuth"),
-        ("{headers: {customRequestHeaders: {X-User: ''}}}", "does not implement headers"),
+        ("{headers: {allowedHosts: [h]}}", "does not implement allowedHosts"),
+        ("{headers: {customRequestHeaders: {'a b': c}}}", "the header a b is invalid"),
+        (&format!("{{headers: {{customResponseHeaders: {{a: {}}}}}}}", "b".repeat(8192)), "exceed"),
+        ("{addPrefix: {prefix: ''}}", "needs valid paths"),
+        (&format!("{{stripPrefix: {{prefixes: [{}]}}}}", "/a, ".repeat(65)), "at most 64"),
         ("{plugin: {crowdsec: {}}}", "does not implement plugin"),
         ("{compress: {}, retry: {}}", "exactly one type"),
         ("{ipAllowList: {sourceRange: []}}", "sourceRange"),
@@ -136,7 +140,7 @@ fn protection_of_another_namespace_needs_a_grant_and_an_unambiguous_name() {
 }
 
 #[test]
-fn only_an_unambiguous_tls_store_supplies_the_default_certificate() {
+fn default_certificate_is_that_of_kube_system_or_of_the_only_tls_store() {
     let mut world = world(&[("a", with_tls(routed("/", "tls", "true")))]);
     world.line("secret b/wild d2lsZA==");
     let status = world.line("tlsstore b/default {defaultCertificate: {secretName: wild}}");
@@ -144,4 +148,72 @@ fn only_an_unambiguous_tls_store_supplies_the_default_certificate() {
     assert_eq!(world.line("certificate h"), "=> wild\n");
     let status = world.line("tlsstore c/default {defaultCertificate: {secretName: wild}}");
     assert!(status.contains("Self-signed certificate: h has no valid Secret"), "{status}");
+    world.line("secret kube-system/own b3du");
+    world.line("tlsstore kube-system/default {defaultCertificate: {secretName: own}}");
+    assert_eq!(world.line("certificate h"), "=> own\n");
+}
+
+/// Traefik 3.7 removes the dot segment from `/app../x`; its later releases answer 400 too.
+#[test]
+fn paths_are_rewritten_as_in_traefik() {
+    for (names, path, expected) in [
+        ("strip", "/app", "/ x-forwarded-prefix=/app"),
+        ("strip", "/apple", "/le x-forwarded-prefix=/app"),
+        ("strip", "/app/v1/a%2Fb", "/v1/a%2Fb x-forwarded-prefix=/app"),
+        ("strip", "/b/x", "/x x-forwarded-prefix=/b/"),
+        ("strip", "/b", "/b"),
+        ("strip", "/APP/x", "/APP/x"),
+        ("strip", "/app../x", "400"),
+        ("strip x", "/app/x/y", "/y x-forwarded-prefix=/app x-forwarded-prefix=/x"),
+        ("add", "/", "/v1/"),
+        ("relative", "/x", "/v%201//x"),
+        ("strip add", "/app", "/v1 x-forwarded-prefix=/app"),
+        ("replace", "/a%2Fb%20c", "/new x-replaced-path=/a%2Fb%20c"),
+        ("strip replace", "/app/x", "/new x-forwarded-prefix=/app x-replaced-path=/x"),
+    ] {
+        let ids: Vec<_> = names.split(' ').map(|name| format!("b-{name}@kubernetescrd")).collect();
+        let mut world = world(&[("a", routed("/", "middlewares", &ids.join(",")))]);
+        world.line("middleware b/strip {stripPrefix: {prefixes: [/app, /app/v1, /b/]}}");
+        world.line("middleware b/x {stripPrefix: {prefixes: [/x]}}");
+        world.line("middleware b/add {addPrefix: {prefix: /v1}}");
+        world.line("middleware b/relative {addPrefix: {prefix: 'v 1/'}}");
+        world.line("middleware b/replace {replacePath: {path: /new}}");
+        assert_eq!(world.ask("GET", &format!("http://h{path}")), expected, "{names} {path}");
+    }
+}
+
+#[test]
+fn request_headers_of_another_namespace_need_a_grant() {
+    let mut world = with_middleware("b-m");
+    let status = world.line(
+        "middleware b/m {headers: {customResponseHeaders: {A: b}, frameDeny: true, sslRedirect: \
+         false, customRequestHeaders: {X-Forwarded-Proto: https, Upgrade: WebSocket}}}",
+    );
+    assert!(status.contains("b/m: knarr ignores "), "{status}");
+    assert!(status.contains("frameDeny") && status.contains("the header Upgrade"), "{status}");
+    assert_eq!(world.ask("GET", "http://h/"), SERVED);
+    world.line("middleware b/m {headers: {customRequestHeaders: {Authorization: token}}}");
+    assert_eq!(world.ask("GET", "http://h/"), "503");
+}
+
+#[test]
+fn restriction_also_covers_its_path_at_an_excluded_entry_point() {
+    for (entry_point, other) in [("web", "https"), ("websecure", "http")] {
+        let mut admin = to("admin", routed("/admin", "entrypoints", entry_point));
+        admin["annotations"]["nginx.ingress.kubernetes.io/allowlist-source-range"] = "::1".into();
+        let world = world(&[("a", routed("/", "priority", "1")), ("a", admin)]);
+        assert_eq!(world.ask("GET", &format!("{other}://h/admin/x")), "403");
+        assert_eq!(world.ask("GET", &format!("{other}://h/admin/x client=::1")), SERVED);
+        assert_eq!(world.ask("GET", &format!("{other}://h/x")), SERVED);
+    }
+}
+
+#[test]
+fn cause_of_a_refusal_is_reported_after_many_warnings() {
+    let mut world = with_middleware("a-all");
+    let names = ["m1", "m2", "m3", "m4", "m5"];
+    names.iter().for_each(|name| drop(world.line(&format!("middleware a/{name} {{retry: {{}}}}"))));
+    let members = names.map(|name| format!("{{name: {name}}}, ")).concat();
+    let chain = format!("{{chain: {{middlewares: [{members}{{name: gone}}]}}}}");
+    assert!(world.line(&format!("middleware a/all {chain}")).contains("a/gone does not exist"));
 }

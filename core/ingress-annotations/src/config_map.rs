@@ -1,5 +1,5 @@
-//! Finds the settings in ingress-nginx's ConfigMap that protect sites. The gateway does not read
-//! that ConfigMap.
+//! Finds the settings in ingress-nginx's ConfigMap that protect sites, or that limit HSTS. The
+//! gateway does not read that ConfigMap.
 
 use alloc::format;
 use alloc::string::String;
@@ -11,7 +11,12 @@ use serde_json::Value;
 pub const CONFIG_MAP: &str = "ingress-nginx-controller";
 
 /// Keys, and the remedy if one is set.
-const PROTECTIONS: [(&str, &str); 11] = [
+const PROTECTIONS: [(&str, &str); 12] = [
+    (
+        "hsts hsts-include-subdomains hsts-max-age",
+        "browsers will insist on HTTPS for a year, also for subdomains, unless each Ingress has \
+         the annotation hsts: \"false\"",
+    ),
     ("global-auth-url", "add the annotation auth-url to each Ingress"),
     (
         "whitelist-source-range allowlist-source-range",
@@ -59,8 +64,13 @@ pub fn unhonoured_settings(config_map: &Value) -> Vec<String> {
     }
     let is_set = |key: &&str| {
         let value = config_map["data"][*key].as_str().unwrap_or_default().trim();
-        let allows_tls_1_2 = *key == "ssl-protocols" && value.contains("TLSv1.2");
-        !["", "0", "false", "off"].contains(&value) && !allows_tls_1_2
+        let is_off = ["0", "false", "off"].contains(&value);
+        match *key {
+            "hsts" | "hsts-include-subdomains" => is_off,
+            "hsts-max-age" => value.parse().is_ok_and(|seconds: u64| seconds < 31_536_000),
+            "ssl-protocols" if value.contains("TLSv1.2") => false,
+            _ => !is_off && !value.is_empty(),
+        }
     };
     let messages = PROTECTIONS.iter().flat_map(|(keys, remedy)| {
         let keys = keys.split(' ').filter(is_set);

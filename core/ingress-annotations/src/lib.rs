@@ -43,6 +43,9 @@ pub const IGNORE: &str = "network.knarr.io/ignore-annotations";
 pub const CLASS: &str = "kubernetes.io/ingress.class";
 /// Marks an IngressClass that the gateway serves because of `--ingress-classes`.
 pub const SERVED_CLASS: &str = "network.knarr.io/served-class";
+/// The annotation of the Service `kube-system/gateway` that is `true` while the gateway has a
+/// default certificate.
+pub const DEFAULT_CERTIFICATE: &str = "network.knarr.io/default-certificate";
 
 /// The longest value, in bytes.
 const MAX_VALUE: usize = 4 << 10;
@@ -68,6 +71,12 @@ impl SourceFilter {
     /// Adds an allow list.
     pub fn allow_only(&mut self, list: Vec<Cidr>) {
         self.allow.push(list);
+    }
+
+    /// Adds the lists of another filter.
+    pub fn extend(&mut self, other: &Self) {
+        self.allow.extend_from_slice(&other.allow);
+        self.deny.extend_from_slice(&other.deny);
     }
 
     /// Whether there is an allow list.
@@ -291,6 +300,7 @@ mod tests {
             ("traefik.ingress.kubernetes.io/router.middlewares", "a@file", "refused"),
             ("traefik.ingress.kubernetes.io/router.entrypoints", "websecure", "served"),
             ("traefik.ingress.kubernetes.io/router.entrypoints", "vpn", "refused"),
+            ("traefik.ingress.kubernetes.io/router.entrypoints", "", "served"),
             ("traefik.ingress.kubernetes.io/router.tls.options", "a-mtls@kubernetescrd", "refused"),
             ("traefik.ingress.kubernetes.io/router.tls.certresolver", "acme", "warned"),
             ("ingress.kubernetes.io/ssl-redirect", "true", "served"),
@@ -325,6 +335,13 @@ mod tests {
         let [url, size] = ["auth-url", "proxy-body-size"].map(|name| format!("{NGINX}{name}"));
         let review = Review::new([(&*url, "http://auth"), (&*size, "1k"), (IGNORE, "*")]);
         assert_eq!((review.settings.auth_url, review.settings.proxy_body_size), (None, Some(1024)));
+    }
+
+    #[test]
+    fn server_aliases_are_limited() {
+        let review =
+            |count| Review::new([(&*format!("{NGINX}server-alias"), &*"a,".repeat(count))]);
+        assert!(review(256).warning().is_none() && review(257).warning().is_some());
     }
 
     #[test]

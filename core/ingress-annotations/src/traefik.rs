@@ -29,7 +29,9 @@ impl TraefikRouter {
     /// Sets one of [`Self::NAMES`].
     pub(super) fn set(&mut self, name: &str, value: &str) -> Parsed<()> {
         match name {
-            "router.entrypoints" => self.entry_points = Some(values::tokens(value)?),
+            "router.entrypoints" => {
+                self.entry_points = Some(values::tokens(value)?).filter(|_| !value.is_empty());
+            }
             "router.middlewares" => self.middlewares = middlewares(value)?,
             _ => self.is_tls |= values::boolean(value)?,
         }

@@ -156,16 +156,17 @@ pub(super) fn path_template(text: &str) -> Parsed<Template> {
     Template::parse(require(text.starts_with(['/', '$']), text, "an absolute path")?)
 }
 
-/// DNS names, each with an optional wildcard label.
+/// At most 256 DNS names, each with an optional wildcard label.
 pub(super) fn hostnames(text: &str) -> Parsed<Vec<Box<str>>> {
-    list(&text.replace(' ', ","), |name| {
+    let names = list(&text.replace(' ', ","), |name| {
         let is_label = |label: &str| {
             !label.is_empty() && label.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
         };
         let is_valid =
             name.len() <= 253 && name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label);
         require(is_valid, name.into(), "a comma-separated list of hostnames")
-    })
+    })?;
+    require(names.len() <= 256, names, "at most 256 hostnames")
 }
 
 /// An argument of nginx's `proxy_redirect`; `None` if nothing is replaced.

@@ -9,7 +9,8 @@ use std::time::Duration;
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_api_core::{Method, ObjectKey, PatchType, Reason};
 use knarr_client::{Client, ClientError};
-use knarr_gateway_core::{BOUND_PORTS, Kind, LocalPort, Protocol};
+use knarr_gateway_core::{BOUND_PORTS, Kind, LocalPort, Protocol, Router};
+use knarr_ingress_annotations_core::DEFAULT_CERTIFICATE;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tracing::warn;
@@ -26,14 +27,16 @@ pub(crate) struct HostPorts {
     wanted: BTreeSet<(u16, &'static str)>,
     /// The value of [`BOUND_PORTS`].
     bound: String,
+    has_default_certificate: bool,
 }
 
 /// `http` and `https` are the host ports for listeners on 80 and 443.
-pub(crate) fn of(
-    ports: &BTreeSet<LocalPort>,
+pub(crate) fn of<C>(
+    router: &Router<C>,
     taken: &BTreeSet<LocalPort>,
     (http, https): (u16, u16),
 ) -> HostPorts {
+    let (ports, has_default_certificate) = (router.ports(), router.has_default_certificate());
     let transport = |protocol| if protocol == Protocol::Udp { "UDP" } else { "TCP" };
     let wanted = ports.iter().map(|(_, (port, protocol))| (*port, transport(*protocol))).collect();
     let bound = ports.difference(taken).filter(|(_, (_, protocol))| *protocol != Protocol::Udp);
@@ -42,7 +45,7 @@ pub(crate) fn of(
         port if port == https => format!("443={port}"),
         port => format!("{port}={port}"),
     });
-    HostPorts { wanted, bound: pairs.collect::<Vec<_>>().join(",") }
+    HostPorts { wanted, bound: pairs.collect::<Vec<_>>().join(","), has_default_certificate }
 }
 
 /// Keeps the Service in sync with `ports`, which is `None` until they are known. `addresses` are
@@ -96,7 +99,10 @@ fn service(ports: &HostPorts) -> Value {
             "name": NAME,
             "namespace": NAMESPACE,
             "labels": {"service.kubernetes.io/service-proxy-name": "gateway"},
-            "annotations": {BOUND_PORTS: ports.bound},
+            "annotations": {
+                BOUND_PORTS: ports.bound,
+                DEFAULT_CERTIFICATE: ports.has_default_certificate.to_string(),
+            },
         },
         "spec": {
             "type": "LoadBalancer",

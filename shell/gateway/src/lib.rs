@@ -141,7 +141,7 @@ pub async fn run(
             if model.set_taken_ports(taken.clone()) {
                 current.store(Arc::new(model.router()));
             }
-            let ports = Some(host_ports::of(&current.load().ports(), &taken, web_ports));
+            let ports = Some(host_ports::of(&current.load(), &taken, web_ports));
             host_ports.send_if_modified(|known| {
                 let is_news = *known != ports;
                 *known = ports;

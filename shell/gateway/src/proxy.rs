@@ -20,9 +20,9 @@ use http_body_util::{Either, Full};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use knarr_gateway_core::{
-    Backend, ClientTls, Decision, Denial, Filters, LocalPort, NoRoute, Place, Preflight, Protocol,
-    RequestHead, Router, Rule, UrlRedirect, WeightedBackend, forwarded_client, is_trusted,
-    normalised, normalised_path, without_port,
+    Backend, ClientTls, Decision, Denial, Filters, LocalPort, NoRoute, PathStep, Place, Preflight,
+    Protocol, RequestHead, Router, Rule, UrlRedirect, WeightedBackend, forwarded_client,
+    is_trusted, normalised, normalised_path, without_port,
 };
 use knarr_http::LingeringBody;
 use rustls::pki_types::CertificateDer;
@@ -449,14 +449,22 @@ impl Proxy {
         {
             head.uri = uri;
         }
+        let ambiguous = (StatusCode::BAD_REQUEST, "ambiguous rewritten path\n");
+        if !filters.path_steps.is_empty() {
+            let (path, headers) =
+                PathStep::apply(&filters.path_steps, head.uri.path()).ok_or(ambiguous)?;
+            head.uri = with_path(&head.uri, &path).ok_or(ambiguous)?;
+            for (name, value) in headers {
+                head.headers.append(name, value.try_into().map_err(|_| ambiguous)?);
+            }
+        }
         if let Some(rewrite) = &filters.rewrite {
             let place = self.place(verdict, &head.uri);
             let prefix = rewrite.forwarded_prefix(&place).and_then(|it| it.try_into().ok());
             head.headers.extend(prefix.map(|prefix| (FORWARDED_PREFIX, prefix)));
             let target = rewrite.apply(&place);
             let target = target.and_then(|target| PathAndQuery::try_from(target).ok());
-            head.uri =
-                target.ok_or((StatusCode::BAD_REQUEST, "ambiguous rewritten path\n"))?.into();
+            head.uri = target.ok_or(ambiguous)?.into();
         }
         Ok(())
     }

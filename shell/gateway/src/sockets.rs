@@ -1,4 +1,5 @@
-//! Listening sockets for the ports that the rules use. A port that cannot be bound is retried.
+//! Listening sockets for the ports that the rules use. A port that cannot be bound is retried,
+//! unless it is optional: the gateway would take it from a program that restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -80,12 +81,14 @@ impl Sockets {
     /// Opens and closes sockets to match the router; returns the ports that cannot be bound.
     pub async fn follow(&mut self) -> BTreeSet<LocalPort> {
         self.routed.send_replace(());
-        let wanted = self.current.load().ports();
+        let router = self.current.load_full();
+        let (wanted, optional) = (router.ports(), router.optional_port());
         self.open.retain(|port, _| wanted.contains(port));
         self.taken.retain(|port| wanted.contains(port));
         self.retry = None;
         for port in wanted {
-            if self.open.contains_key(&port) {
+            let is_optional = optional == Some(port);
+            if self.open.contains_key(&port) || is_optional && self.taken.contains(&port) {
                 continue;
             }
             let (address, (number, protocol)) = port;
@@ -95,6 +98,13 @@ impl Sockets {
                     info!(port = number, ?protocol, address, "gateway is listening");
                     self.taken.remove(&port);
                     self.open.insert(port, open);
+                }
+                Err(error) if is_optional => {
+                    warn!(
+                        port = number, %error,
+                        "failed to bind the HTTPS port; serving only HTTP until an Ingress has TLS"
+                    );
+                    self.taken.insert(port);
                 }
                 Err(error) => {
                     if self.taken.insert(port) {

@@ -37,6 +37,7 @@ use references::Lookup;
 pub(crate) use references::referenced_kinds;
 use rules::Rules;
 pub(crate) use status::{SELF_SIGNED, outcome, status};
+pub(crate) use traefik::IGNORED;
 
 /// The entries of an Ingress by hostname.
 type Hosts = BTreeMap<Box<str>, Vec<Arc<Entry>>>;
@@ -176,7 +177,7 @@ impl Ingress {
     }
 
     /// The claims on a host at both ports. At a port that Traefik's annotations exclude, a claim
-    /// has no entries.
+    /// has only guards.
     fn claims<C>(
         &self,
         host: &str,
@@ -203,7 +204,11 @@ impl Ingress {
             // A follower without a host has the seniority of its claim on the HTTP port.
             let claimed = if is_primary { port } else { http };
             let claimant = Claimant::new(host, claimed, &self.metadata.namespace, None);
-            let entries = if is_served || is_refused { entries.clone() } else { Vec::new() };
+            let entries = match is_served || is_refused {
+                true => entries.clone(),
+                false if review.is_canary => Vec::new(),
+                false => entries.iter().filter_map(|entry| guard_only(entry)).collect(),
+            };
             (port, Claim { claimant, role, origin: self.metadata.origin(), terms, entries })
         };
         [
@@ -337,7 +342,7 @@ fn path_entry<C: Clone + PartialEq>(
     };
     let is_literal = expression.is_none();
     let rule = rules.of_backend(&path.backend, &path.path, expression, lookup);
-    let needs_guard = is_literal && (rule.access != Access::Open || !rule.checks.is_empty());
+    let needs_guard = is_literal && rule.is_restricted();
     // Traefik matches a `Prefix` as a string, so its Middlewares protect those paths too.
     let is_string = path.path_type == "Prefix" && !review.traefik.middlewares.is_empty();
     let path_type = if is_string { "ImplementationSpecific" } else { &path.path_type };
@@ -347,6 +352,15 @@ fn path_entry<C: Clone + PartialEq>(
         ingress_path: Some((path.path.as_str().into(), path.path_type == "Exact")),
         ..Entry::new(matched, Conditions::default(), position, rule)
     }
+}
+
+/// The restrictions of an entry for a port that does not serve it. A shorter, open path there often
+/// leads to the same backend.
+fn guard_only(entry: &Entry) -> Option<Arc<Entry>> {
+    let (path, _) = entry.ingress_path.as_ref().filter(|_| entry.rule.is_restricted())?;
+    let guard = Guard::new(path, "ImplementationSpecific");
+    let guard = Some(guard).filter(|guard| guard.length > 0)?;
+    Some(Arc::new(Entry { guard: Some(guard), is_guard_only: true, ..entry.clone() }))
 }
 
 /// For a location with a final slash, the entry that redirects the path without it.

@@ -43,6 +43,8 @@ pub(super) struct Rules<'a> {
     pub(super) settings: &'a Settings,
     /// A rule without backends that has the settings for all paths.
     pub(super) shared: Rule,
+    /// The access to ACME paths, where no password can replace a source list.
+    challenge_access: Access,
 }
 
 impl<'a> Rules<'a> {
@@ -61,7 +63,7 @@ impl<'a> Rules<'a> {
         }
         let failure = chain.extend(&review.traefik.middlewares, lookup).err();
         errors.extend(failure.map(|why| format!("router.middlewares: {why}")));
-        checks.extend(chain.checks);
+        checks.append(&mut chain.checks);
         let tls = backend_tls(settings, lookup).unwrap_or_else(|why| {
             errors.push(format!("proxy-ssl-secret: {why}"));
             None
@@ -77,26 +79,31 @@ impl<'a> Rules<'a> {
             max_body: settings.proxy_body_size.filter(|size| *size > 0),
         };
         let is_refused = review.is_refused() || !errors.is_empty();
-        let access = if is_refused { Access::Refused } else { Access::of(chain.sources) };
+        let access = |sources| if is_refused { Access::Refused } else { Access::of(sources) };
         let is_nginx = ingress.class() == "nginx";
-        errors.into_iter().for_each(|why| lookup.warn(format!("Not served: {why}")));
+        // The causes of a refusal do not count towards the limit of warnings.
+        lookup.offer.warnings.splice(..0, errors.iter().map(|why| format!("Not served: {why}")));
+        let mut filters = filters(settings, lookup);
+        chain.move_filters(&mut filters);
+        let mut all_sources = chain.sources.clone();
+        if checks::replaces_source_lists(settings) {
+            all_sources.extend(&review.sources);
+        }
         let shared = Rule {
             route: Some(route),
-            filters: Some(filters(settings, lookup))
-                .filter(|it| *it != Filters::default())
-                .map(Arc::new),
+            filters: (filters != Filters::default()).then(|| Arc::new(filters)),
             is_grpc: settings.backend_protocol.is_some_and(|protocol| protocol.is_grpc),
             is_nginx,
             has_hsts: settings.hsts.unwrap_or(is_nginx),
             redirects: chain.redirects,
-            access,
+            access: access(chain.sources),
             https_redirect: https_redirect(settings, ingress.class(), &checks),
             checks,
             canary: review.is_canary.then(|| Arc::new(canary(settings, lookup))),
             transport: (transport != Transport::default()).then(|| Arc::new(transport)),
             ..Rule::default()
         };
-        Self { settings, shared }
+        Self { settings, shared, challenge_access: access(all_sources) }
     }
 
     pub(super) fn of_backend<C: Clone + PartialEq>(
@@ -109,11 +116,14 @@ impl<'a> Rules<'a> {
         let mut rule = Rule { session: self.session(path), ..self.shared.clone() };
         if path.starts_with(ACME) && is_plain_path(path) {
             rule.https_redirect = HttpsRedirect::Exempt;
+            rule.access = self.challenge_access.clone();
             rule.redirects.clear();
             rule.checks.retain(|check| matches!(**check, Check::Limit(_)));
         }
+        // An Ingress written for both controllers must not be rewritten twice.
+        let has_steps = rule.filters.as_ref().is_some_and(|it| !it.path_steps.is_empty());
+        let target = self.settings.rewrite_target.clone().filter(|_| !has_steps);
         // As in ingress-nginx, a target that equals the path rewrites nothing.
-        let target = self.settings.rewrite_target.clone();
         let target =
             target.filter(|it| it.query.is_some() || it.path.expand(|_| "$".into()) != path);
         let prefix = self.settings.x_forwarded_prefix.clone();

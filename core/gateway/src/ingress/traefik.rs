@@ -1,9 +1,11 @@
-//! Translates the Middlewares of an Ingress into source lists, checks and redirects.
+//! Translates the Middlewares of an Ingress into source lists, checks, redirects and filters.
 //!
 //! Invariant: a Middleware that is missing, invalid, or unimplemented and may restrict access
-//! refuses the Ingress. Only redirects are used across namespaces without a ReferenceGrant.
+//! refuses the Ingress. Source lists, passwords and request headers, which may hold a token, cross
+//! namespaces only with a ReferenceGrant.
 
 use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -15,9 +17,14 @@ use knarr_kube_proxy_core::Key;
 use super::checks::basic_auth;
 use super::references::Lookup;
 use crate::checks::{BasicAuth, Check};
-use crate::cluster::Kind;
-use crate::middlewares::{Action, BasicAuthSpec, Middleware, id};
+use crate::cluster::{Kind, MAX_HEADERS};
+use crate::middlewares::{Action, BasicAuthSpec, CustomHeaders, Middleware, id};
+use crate::path_steps::PathStep;
+use crate::rule::Filters;
 use crate::url_redirect::{UrlEdit, UrlRedirect, pattern};
+
+/// The start of the warning about an ignored Middleware or option.
+pub(crate) const IGNORED: &str = "Middleware ";
 
 /// The combined effect of Middlewares.
 #[derive(Default)]
@@ -25,6 +32,10 @@ pub(super) struct Chain {
     pub(super) sources: SourceFilter,
     pub(super) checks: Vec<Arc<Check>>,
     pub(super) redirects: Vec<Arc<UrlRedirect>>,
+    path_steps: Vec<Arc<PathStep>>,
+    request_headers: BTreeMap<Box<str>, Box<str>>,
+    response_headers: BTreeMap<Box<str>, Box<str>>,
+    header_bytes: usize,
     count: usize,
 }
 
@@ -73,6 +84,8 @@ impl Chain {
                 lookup.permit(MIDDLEWARE, key.clone())?;
                 self.sources.allow_only(ranges.clone());
             }
+            Action::Path(step) => self.path_steps.push(step.clone()),
+            Action::Headers(headers) => self.add_headers(key, headers, lookup)?,
             Action::Chain(members) => {
                 for member in members {
                     // Traefik refuses this unless `allowCrossNamespace` is set.
@@ -83,11 +96,50 @@ impl Chain {
                 }
             }
             Action::Ignored(name) => {
-                lookup
-                    .warn(format!("Middleware {key} is ignored: knarr does not implement {name}"));
+                lookup.warn(format!("{IGNORED}{key} is ignored: knarr does not implement {name}"));
             }
         }
         Ok(())
+    }
+
+    /// A response passes the Middlewares in reverse order, so the first one wins there.
+    fn add_headers<C: Clone + PartialEq>(
+        &mut self,
+        key: &Key,
+        headers: &CustomHeaders,
+        lookup: &mut Lookup<'_, C>,
+    ) -> Result<(), String> {
+        self.header_bytes += headers.size;
+        if self.header_bytes > MAX_HEADERS {
+            return Err(format!("Middleware {key}: custom headers exceed {MAX_HEADERS} bytes"));
+        }
+        if headers.request.iter().any(|(name, _)| &**name != "x-forwarded-proto") {
+            lookup.permit(MIDDLEWARE, key.clone())?;
+        }
+        self.request_headers.extend(headers.request.iter().cloned());
+        for (name, value) in &headers.response {
+            self.response_headers.entry(name.clone()).or_insert_with(|| value.clone());
+        }
+        if !headers.ignored.is_empty() {
+            lookup.warn(format!("{IGNORED}{key}: knarr ignores {}", headers.ignored.join(", ")));
+        }
+        Ok(())
+    }
+
+    /// Moves the path rewrites and headers into the filters of the Ingress.
+    pub(super) fn move_filters(&mut self, filters: &mut Filters) {
+        filters.path_steps = core::mem::take(&mut self.path_steps);
+        if let Some(host) = self.request_headers.remove("host").filter(|host| !host.is_empty()) {
+            filters.host = Some(host);
+        }
+        for (edit, headers) in [
+            (&mut filters.request, &mut self.request_headers),
+            (&mut filters.response, &mut self.response_headers),
+        ] {
+            for (name, value) in core::mem::take(headers) {
+                if value.is_empty() { edit.remove.push(name) } else { edit.set.push((name, value)) }
+            }
+        }
     }
 
     fn redirect(&mut self, edit: UrlEdit, is_permanent: bool) {

@@ -1,10 +1,10 @@
-//! Tracks what objects need besides their own claims: regular expressions, watches, Middlewares and
-//! the default certificate.
+//! Dependencies other than claims: regular expressions, watches, Middlewares, the default
+//! certificate, and Services that compete for the HTTPS port.
 
 use alloc::borrow::Cow;
 use alloc::sync::Arc;
 
-use knarr_kube_proxy_core::Key;
+use knarr_kube_proxy_core::{Key, Protocol as Transport, ServicePort, ServiceType};
 use serde_json::Value;
 
 use super::Model;
@@ -60,8 +60,24 @@ impl<C: Clone + PartialEq> Model<C> {
         }
     }
 
-    /// Updates how the router answers names without a certificate or a rule.
+    /// Records whether a changed Service competes for the HTTPS port. The gateway's own is
+    /// unproxied.
+    pub(super) fn note_https_service(&mut self, key: &Key) {
+        let is_https =
+            |it: &ServicePort| (it.port, it.protocol) == (self.config.https_port, Transport::Tcp);
+        let competes = self.cluster.services.get(key).is_some_and(|it| {
+            it.kind == ServiceType::LoadBalancer && !it.unproxied && it.ports.iter().any(is_https)
+        });
+        match competes {
+            true => self.https_services.insert(key.clone()),
+            false => self.https_services.remove(key),
+        };
+    }
+
+    /// Updates the default certificate, and the use of the HTTPS port by Ingresses without TLS.
     pub(super) fn update_defaults(&mut self) {
+        self.router.is_https_port_contested = !self.https_services.is_empty()
+            || self.cluster.services.reserved_ports().contains("TCP", self.config.https_port);
         let secret = self.config.default_certificate.as_ref().or(self.cluster.default_secret());
         let pair = secret.and_then(|key| self.cluster.secrets.get(key)?.key_pair().ok());
         let offers = self.offers.range((Kind::Ingress, Key::new("", ""))..);

@@ -22,6 +22,7 @@ pub(super) fn problems<C>(object: &Value, settings: &PredictionSettings<C>) -> V
         let all = unhonoured_settings(object).into_iter();
         let all = all.filter(|it| !(has_proxies && it.contains("--trusted-proxies")));
         found.extend(all.map(|message| match settings.serves("nginx") {
+            true if message.contains("hsts") => (Effect::Warning, message),
             true => (Effect::LosesProtection, message),
             false => (Effect::Warning, format!("with --ingress-classes nginx, {message}")),
         }));

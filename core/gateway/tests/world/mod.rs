@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use knarr_gateway_core::{
-    Check, Config, Denial, Kind, Model, NoRoute, Place, Protocol, RequestHead, Router,
+    Check, Config, Denial, Kind, Model, NoRoute, PathStep, Place, Protocol, RequestHead, Router,
     StatusUpdate, UrlRedirect, normalised,
 };
 use knarr_reconcile_core::Change;
@@ -78,6 +78,7 @@ fn object(kind: Kind, name: &str, rest: &str) -> Value {
         Kind::Credentials => json!({"data": yaml()}),
         Kind::ConfigMap => json!({"data": {"ca.crt": rest}}),
         Kind::Namespace => json!({"metadata": {"labels": yaml()}}),
+        Kind::Service if rest.starts_with('{') => json!({"spec": yaml()}),
         Kind::Service => json!({"spec": {"ports": yaml()}}),
         Kind::EndpointSlice => {
             let endpoints: Vec<Value> = rest.split(' ').map(endpoint).collect();
@@ -374,6 +375,13 @@ impl Fixture {
         let place = Place { method, scheme, host, authority, port, path, prefix, query };
         if let Some((code, url)) = UrlRedirect::find(&decision.rule.redirects, &place).unwrap() {
             return format!("{code} {url}");
+        }
+        if let Some(filters) = decision.rule.filters.as_ref().filter(|it| !it.path_steps.is_empty())
+        {
+            let Some((path, headers)) = PathStep::apply(&filters.path_steps, path) else {
+                return "400".to_owned();
+            };
+            return headers.iter().fold(path, |all, (name, value)| format!("{all} {name}={value}"));
         }
         let backends = decision.rule.backends.iter().map(|one| {
             let weight = if one.weight == 1 { String::new() } else { format!("{}x ", one.weight) };
