@@ -151,7 +151,7 @@ pub async fn run(
             if model.set_taken_ports(taken.clone()) {
                 current.store(Arc::new(model.router()));
             }
-            let ports = Some(host_ports::of(&current.load().ports(), &taken, web_ports));
+            let ports = Some(host_ports::of(&current.load(), &taken, web_ports));
             send_if_new(&host_ports, ports);
             send_if_new(&demand, wanted);
             statuses.write(model.statuses());
