@@ -133,6 +133,8 @@ fn certificates_are_ordered_for_owners_renewed_and_explained() {
         wait_for_trusted_certificate(machine, "web.example.com", HOST);
 
         machine.kubectl("create namespace tenant");
+        machine.kubectl("create quota none -n tenant --hard secrets=0");
+        machine.wait("quota/none -n tenant", "jsonpath={.status.used.secrets}=0");
         machine.kubectl("create secret generic own --from-literal tls.crt=mine");
         let unreachable = json!({"host": "lost.example.com.", "addresses": ["127.0.0.9"]});
         Outcome::of(Command::new("nft").arg(
@@ -143,7 +145,8 @@ fn certificates_are_ordered_for_owners_renewed_and_explained() {
         for (namespace, host, cause) in [
             ("tenant", "web.example.com", "another namespace owns the host"),
             ("default", "other.example.org", "it is not under --acme-domains"),
-            ("default", "own.example.com", "knarr did not create Secret own"),
+            ("default", "own.example.com", "Secret own: knarr did not create it"),
+            ("tenant", "quota.example.com", "exceeded quota"),
             ("default", "lost.example.com", "the CA could not validate lost.example.com"),
         ] {
             machine.apply(&ingress(namespace, host));

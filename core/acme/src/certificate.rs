@@ -30,6 +30,8 @@ pub struct Certificate {
     pub requesters: BTreeMap<Requester, Vec<String>>,
     /// Whether the owner of a name is not settled, so that an order could lack it.
     pub is_pending: bool,
+    /// Makes a change of the Secret a change of this value.
+    has_key_pair: bool,
 }
 
 /// The state of a Secret.
@@ -79,6 +81,7 @@ impl Certificate {
         if request.hosts.is_empty() {
             refusals.push(format!("it names no host for Secret {}", request.secret));
         }
+        self.has_key_pair = request.has_key_pair;
         for (host, ownership) in &request.hosts {
             let is_full = self.hosts.len() == MAX_HOSTS && !self.hosts.contains(host);
             let full = is_full.then_some("a certificate has at most 100 names");

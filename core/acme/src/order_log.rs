@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::Certificate;
+use crate::{Certificate, Need};
 
 /// The namespace and name of the ConfigMap.
 pub const ORDER_LOG: (&str, &str) = ("kube-system", "acme-orders");
@@ -28,13 +28,18 @@ const DAY: i64 = 24 * HOUR;
 const WEEK: i64 = 7 * DAY;
 /// The delay after a name's first failure. It grows fourfold, which allows four attempts an hour.
 const FIRST_RETRY: i64 = 60;
-/// Certificates for the same set of names in a week.
+/// Certificates for the same set of names in a week. For renewals, which a private CA may need
+/// daily, the period is three hours.
 const MAX_DUPLICATES: usize = 4;
 /// Orders in three hours, of the cluster and of one namespace.
 const MAX_ORDERS: usize = 250;
 const MAX_NAMESPACE_ORDERS: usize = 100;
 /// A ConfigMap holds 1 MiB.
 const MAX_BYTES: usize = 900_000;
+/// The share of one namespace, so that it cannot displace the attempts of others.
+const MAX_NAMESPACE_BYTES: usize = 250_000;
+/// The size of an attempt without its names and its error.
+const ATTEMPT_BYTES: usize = 250;
 const MAX_ERROR_CHARS: usize = 600;
 
 /// One order.
@@ -70,7 +75,7 @@ pub enum Delay {
     /// Another order is in progress.
     Locked,
     /// A failure or a limit, with the time of the next attempt.
-    Limited(String),
+    BackOff(String),
 }
 
 /// The content of the ConfigMap.
@@ -101,11 +106,6 @@ impl OrderLog {
         config_map["data"]["thumbprint"].as_str().unwrap_or_default()
     }
 
-    /// Whether the ConfigMap exists.
-    pub fn is_stored(&self) -> bool {
-        !self.resource_version.is_null()
-    }
-
     /// The ConfigMap, without the oldest attempts if they do not fit.
     pub fn to_config_map(&self) -> Value {
         let mut size = 0;
@@ -125,18 +125,32 @@ impl OrderLog {
         self.attempts.iter().filter(|attempt| attempt.namespace == namespace).count()
     }
 
+    /// Whether another server has ordered from another CA since this one `started`, and within a
+    /// day. The flags are then being changed, and the servers would replace each other's
+    /// certificates.
+    pub fn has_other_ca(&self, directory: &str, started: Timestamp, now: Timestamp) -> bool {
+        let since = started.as_second().max(now.as_second() - DAY);
+        self.attempts.iter().any(|it| it.directory != directory && it.time > since)
+    }
+
     /// `None` if the certificate may be ordered now.
-    pub fn delay(&self, wanted: &Certificate, directory: &str, now: Timestamp) -> Option<Delay> {
+    pub fn delay(
+        &self,
+        wanted: &Certificate,
+        need: Need,
+        directory: &str,
+        now: Timestamp,
+    ) -> Option<Delay> {
         let now = now.as_second();
         let is_running = |it: &&Attempt| !it.is_finished && it.time + LOCK > now;
         let ended = self.attempts.iter().filter(|it| it.directory == directory && !is_running(it));
         let ended: Vec<&Attempt> = ended.collect();
         let back_offs = wanted.hosts.iter().filter_map(|host| back_off(&ended, host));
-        let all = back_offs.chain(limits(&ended, wanted));
+        let all = back_offs.chain(limits(&ended, wanted, need)).chain(full_share(&ended, wanted));
         match all.filter(|(until, _)| *until > now).max() {
             Some((until, why)) => {
                 let until = Timestamp::from_second(until).unwrap_or(Timestamp::MAX);
-                Some(Delay::Limited(format!("{why}; the next attempt is at {until}")))
+                Some(Delay::BackOff(format!("{why}; the next attempt is at {until}")))
             }
             None => self.attempts.iter().find(is_running).map(|_| Delay::Locked),
         }
@@ -174,21 +188,38 @@ fn back_off(attempts: &[&Attempt], host: &str) -> Option<(i64, String)> {
 }
 
 /// The times at which the limits allow another order.
-fn limits(attempts: &[&Attempt], wanted: &Certificate) -> impl Iterator<Item = (i64, String)> {
+fn limits(
+    attempts: &[&Attempt],
+    wanted: &Certificate,
+    need: Need,
+) -> impl Iterator<Item = (i64, String)> {
     let limit = |most: usize, period: i64, what: &str, counts: &dyn Fn(&Attempt) -> bool| {
         let oldest = attempts.iter().rev().filter(|it| counts(it)).nth(most - 1)?;
         Some((oldest.time + period, format!("the limit of {most} {what} is reached")))
     };
-    let duplicates = "certificates a week for the same names";
+    let period = if need == Need::Renewal { 3 * HOUR } else { WEEK };
+    let duplicates = "certificates for the same names";
     let of_namespace = "orders in three hours for one namespace";
     let all = [
-        limit(MAX_DUPLICATES, WEEK, duplicates, &|it| it.is_issued && it.hosts == wanted.hosts),
+        limit(MAX_DUPLICATES, period, duplicates, &|it| it.is_issued && it.hosts == wanted.hosts),
         limit(MAX_NAMESPACE_ORDERS, 3 * HOUR, of_namespace, &|it| {
             it.namespace == wanted.secret.namespace
         }),
         limit(MAX_ORDERS, 3 * HOUR, "orders in three hours", &|_| true),
     ];
     all.into_iter().flatten()
+}
+
+/// The time at which a namespace's attempts fit into its share of the log again.
+fn full_share(attempts: &[&Attempt], wanted: &Certificate) -> Option<(i64, String)> {
+    let mut own = attempts.iter().rev().filter(|it| it.namespace == wanted.secret.namespace);
+    let mut size = 0;
+    let oldest = own.find(|it| {
+        let names = it.hosts.iter().chain(&it.failed_hosts).chain(&it.error);
+        size += ATTEMPT_BYTES + names.map(|text| text.len() + 3).sum::<usize>();
+        size > MAX_NAMESPACE_BYTES
+    })?;
+    Some((oldest.time + WEEK, "the namespace has too many orders in this week".into()))
 }
 
 #[cfg(test)]
@@ -210,7 +241,7 @@ mod tests {
         let mut log = OrderLog::default();
         let is_ordered = |minute: &i64| {
             let (wanted, now) = (wanted(*minute), at(*minute));
-            let is_free = log.delay(&wanted, "ca", now).is_none();
+            let is_free = log.delay(&wanted, Need::Issuance, "ca", now).is_none();
             if is_free {
                 let mut attempt = log.begin(&wanted, "ca", now);
                 outcome(&mut attempt);
@@ -261,8 +292,8 @@ mod tests {
         attempt.error = Some("NXDOMAIN".into());
         attempt.failed_hosts.insert("typo.example.com".into());
         log.finish(&attempt);
-        assert!(matches!(log.delay(&both, "ca", at(0)), Some(Delay::Limited(_))));
-        assert_eq!(log.delay(&web(0), "ca", at(0)), None);
+        assert!(matches!(log.delay(&both, Need::Issuance, "ca", at(0)), Some(Delay::BackOff(_))));
+        assert_eq!(log.delay(&web(0), Need::Issuance, "ca", at(0)), None);
     }
 
     #[test]
@@ -270,9 +301,39 @@ mod tests {
         let (mut log, other) = (OrderLog::default(), certificate("b", &[("b.example.com", Owned)]));
         log.begin(&web(0), "ca", at(0));
         assert_eq!(
-            [&web(0), &other].map(|it| log.delay(it, "ca", at(4))),
+            [&web(0), &other].map(|it| log.delay(it, Need::Issuance, "ca", at(4))),
             [const { Some(Delay::Locked) }; 2]
         );
-        assert_eq!(log.delay(&other, "ca", at(5)), None);
+        assert_eq!(log.delay(&other, Need::Issuance, "ca", at(5)), None);
+    }
+
+    #[test]
+    fn long_names_cannot_displace_the_attempts_of_other_namespaces() {
+        let long = ["a".repeat(60), "b".repeat(60), "c".repeat(60)].join(".");
+        let wanted = |minute| {
+            let hosts =
+                Vec::from_iter((0..100).map(|n| format!("{minute}-{n}.{long}.example.com")));
+            certificate("a", &Vec::from_iter(hosts.iter().map(|host| (host.as_str(), Owned))))
+        };
+        assert!(attempts(60, wanted, |it| it.is_issued = true).len() < 15);
+    }
+
+    #[test]
+    fn daily_renewals_are_not_limited_by_the_week() {
+        let mut log = OrderLog::default();
+        for now in (0..10).map(|n| at(n * 16 * 60)) {
+            assert_eq!(log.delay(&web(0), Need::Renewal, "ca", now), None);
+            let attempt = Attempt { is_issued: true, ..log.begin(&web(0), "ca", now) };
+            log.finish(&attempt);
+        }
+    }
+
+    #[test]
+    fn server_with_the_old_directory_yields_to_a_restarted_one() {
+        let mut log = OrderLog::default();
+        log.begin(&web(0), "staging", at(1));
+        log.begin(&web(0), "production", at(11));
+        assert!(log.has_other_ca("staging", at(0), at(12)));
+        assert!(!log.has_other_ca("production", at(10), at(12)));
     }
 }

@@ -10,6 +10,7 @@ mod spec;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_reconcile_core::{
@@ -37,6 +38,8 @@ const BINDINGS: Resource = Resource::new("rbac.authorization.k8s.io/v1", "cluste
 const FINALIZER: &str = "knarr.io/helm-uninstall";
 /// The annotation with the hash of the inputs that were last installed.
 const APPLIED: &str = "knarr.io/helm-applied";
+/// The time between two checks for the CRD of HelmChartConfigs.
+const WITHOUT_CRD: Duration = Duration::from_secs(5);
 /// The finalizer of k3s's helm-controller, which can also run as a Deployment.
 const FOREIGN_FINALIZER: &str = "wrangler.cattle.io/on-helm-chart-remove";
 
@@ -164,6 +167,13 @@ impl Chart<'_> {
             let plan = job.map_or_else(|| Plan::writes(self.revoke()), |job| self.stop(job));
             return plan.then(self.refusal(&problems.join("; ")));
         }
+        if !self.row.meta.has_finalizer(FINALIZER) {
+            return self.set_finalizer(true);
+        }
+        // Deleting that CRD deletes the HelmChartConfig, which must not undo its values.
+        if self.is_gone(DEFINITIONS, "helmchartconfigs.helm.cattle.io") {
+            return Plan::none().again_after(WITHOUT_CRD);
+        }
         let config = self.view.get(CONFIGS, &self.row.key).map(|row| row.field(&["spec"]));
         let inputs = Inputs::new(&self.tree, config.unwrap_or_default());
         let run = Run::new(self, Action::Install, &inputs);
@@ -176,7 +186,6 @@ impl Chart<'_> {
         }
         match job {
             None if is_applied => Plan::writes(self.revoke()).then(self.job_status(&run, None)),
-            None if !self.row.meta.has_finalizer(FINALIZER) => self.set_finalizer(true),
             // Until the new Job completes, the release may match neither the old nor the new hash.
             None if !applied.is_empty() => self.annotate(""),
             None => self.start(&run),
@@ -200,14 +209,12 @@ impl Chart<'_> {
     }
 
     fn uninstall(&self) -> Plan {
-        let (view, meta) = (self.view, &self.row.meta);
-        let is_deleting = |resource, name: &str| {
-            view.get(resource, &ObjectKey::new("", name)).is_some_and(|row| row.meta.deleting())
-        };
+        let meta = &self.row.meta;
         // No Job can start in a terminating namespace, and deleting the CRD must not delete data.
         if !meta.has_finalizer(FINALIZER)
-            || is_deleting(NAMESPACES, &self.row.key.namespace)
-            || is_deleting(DEFINITIONS, "helmcharts.helm.cattle.io")
+            || meta.has_finalizer("orphan")
+            || self.is_gone(NAMESPACES, &self.row.key.namespace)
+            || self.is_gone(DEFINITIONS, "helmcharts.helm.cattle.io")
         {
             return self.release();
         }
@@ -224,6 +231,11 @@ impl Chart<'_> {
             (None, Some(job)) if Progress::of(job) == Progress::Complete => self.release(),
             (None, Some(job)) => self.follow(&run, job),
         }
+    }
+
+    /// Whether a cluster-scoped object is missing or terminating.
+    fn is_gone(&self, resource: Resource, name: &str) -> bool {
+        self.view.get(resource, &ObjectKey::new("", name)).is_none_or(|row| row.meta.deleting())
     }
 
     fn owned(&self, resource: Resource) -> impl Iterator<Item = &CachedObject> {

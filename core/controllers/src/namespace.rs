@@ -95,7 +95,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let turn = |resource: Resource| !pods_left || resource == PODS;
     let doomed = left.iter().filter(|(resource, row)| turn(*resource) && !row.meta.deleting());
     let writes: Vec<Write> = doomed.map(|(resource, row)| Write::delete(*resource, row)).collect();
-    if let Some(plan) = delete_collections(&writes, name, ctx) {
+    if let Some(plan) = delete_collections(&writes, row, ctx) {
         return plan;
     }
     let aggregated = match pods_left || !writes.is_empty() {
@@ -120,15 +120,21 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 
 /// Deletes each resource with many objects in one request. `None` if there is none, or if the
 /// server refuses, so that the objects are deleted one by one.
-fn delete_collections(deletes: &[Write], namespace: &str, ctx: &Ctx<'_>) -> Option<Plan> {
+fn delete_collections(deletes: &[Write], row: &CachedObject, ctx: &Ctx<'_>) -> Option<Plan> {
     let groups = deletes.chunk_by(|one, next| one.resource() == next.resource());
     let large = groups.filter(|group| group.len() >= MIN_COLLECTION);
-    let asks = Vec::from_iter(large.map(|group| Ask::Delete(group[0].resource().path(namespace))));
-    let is_deleted = |answer: &&Value| answer["status"] != "Failure";
-    match ctx.answers_to(&asks) {
-        None => Some(Plan::ask(asks)),
-        Some(answers) => answers.iter().any(is_deleted).then(Plan::view_is_behind),
+    let asks =
+        Vec::from_iter(large.map(|group| Ask::Delete(group[0].resource().path(&row.key.name))));
+    if let Some(answers) = ctx.answers_to(&asks) {
+        return answers.iter().any(|it| it["status"] != "Failure").then(Plan::view_is_behind);
     }
+    // These requests have no preconditions, and the name may be that of a new namespace by now.
+    let live = Ask::get(NAMESPACES, (*row.key).clone());
+    Some(match ctx.answer(&live) {
+        None => Plan::ask([live].into()),
+        Some(live) if live["metadata"]["uid"] == *row.meta.uid => Plan::ask(asks),
+        Some(_) => Plan::view_is_behind(),
+    })
 }
 
 /// Removes the finalizer once live lists confirm that the namespace is empty.

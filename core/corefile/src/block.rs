@@ -87,9 +87,13 @@ impl<'a> Reader<'a> {
         Self { data, key, problems, files, file_bytes, expressions }
     }
 
+    pub(crate) fn problem(&mut self, directive: &Directive, text: &str) {
+        self.problems.push(format!("{}, line {}: {text}", self.key, directive.line));
+    }
+
+    /// Reports a directive that is left out.
     pub(crate) fn report(&mut self, directive: &Directive, why: &str) {
-        let (key, line, name) = (self.key, directive.line, directive.name());
-        self.problems.push(format!("{key}, line {line}: `{name}` is ignored: {why}"));
+        self.problem(directive, &format!("`{}` is ignored: {why}", directive.name()));
     }
 
     /// Adds a directive to a block, or reports why not. `zones` are those of the block.
@@ -138,8 +142,7 @@ impl<'a> Reader<'a> {
             directive.body.iter().map(|line| Policy::parse(line, &own)).collect()
         };
         let policies = own_zones.clone().and_then(parse).unwrap_or_else(|why| {
-            let (key, line) = (self.key, directive.line);
-            self.problems.push(format!("{key}, line {line}: `acl` refuses all queries: {why}"));
+            self.problem(directive, &format!("`acl` refuses all queries: {why}"));
             [Policy::refuse_all(own_zones.unwrap_or_else(|_| zones.into()))].into()
         });
         block.policies.extend(policies);

@@ -41,7 +41,7 @@ impl Hosts {
         {
             let words = Vec::from_iter(line.split('#').take(1).flat_map(str::split_whitespace));
             if let [address, names @ ..] = &words[..] {
-                hosts.add(address, names)?;
+                hosts.add(address, names, directive, reader);
             }
         }
         for option in &directive.body {
@@ -49,7 +49,7 @@ impl Hosts {
                 ("fallthrough", zones) => hosts.fallthrough = names::fallthrough(zones)?,
                 ("ttl", [ttl]) => hosts.ttl = ttl.parse().map_err(|_| "invalid ttl")?,
                 ("no_reverse" | "reload", _) => {}
-                (address, names) => hosts.add(address, names)?,
+                (address, names) => hosts.add(address, names, option, reader),
             }
         }
         if directive.body.iter().any(|option| option.name() == "no_reverse") {
@@ -58,16 +58,21 @@ impl Hosts {
         Ok(hosts)
     }
 
-    fn add(&mut self, address: &str, names: &[&str]) -> Result<(), String> {
-        let address = address.parse().map_err(|_| format!("{address:?} is not an IP address"))?;
-        for name in names {
-            let name = names::name(name)?;
-            if names::is_in(&name, &self.zones) {
-                self.names.entry(address).or_default().push(name.clone());
-                self.addresses.entry(name).or_default().push(address);
+    /// Adds an entry. An invalid address or name is reported as a part of `line`, and skipped.
+    fn add(&mut self, address: &str, names: &[&str], line: &Directive, reader: &mut Reader<'_>) {
+        let Ok(address) = address.parse() else {
+            return reader.problem(line, &format!("{address:?} is not an IP address"));
+        };
+        for name in names.iter().map(|name| names::name(name)) {
+            match name {
+                Ok(name) if names::is_in(&name, &self.zones) => {
+                    self.names.entry(address).or_default().push(name.clone());
+                    self.addresses.entry(name).or_default().push(address);
+                }
+                Ok(_) => {}
+                Err(why) => reader.problem(line, &why),
             }
         }
-        Ok(())
     }
 
     /// `None` passes the query to the next plugin.

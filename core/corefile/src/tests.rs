@@ -29,6 +29,7 @@ fn unsupported_parts_are_reported_with_key_and_line() {
         ("a.override", "template IN A {\nanswer \"{{ .Remote }}\"\n}", "`{{ .Remote }}` is not"),
         ("a.override", "template IN A {\nanswer \"{{ .Name }} IN A b\"\n}", "unsupported A record"),
         ("a.override", "hosts {\n1.2.3.4 a", "a.override is ignored: the block in line 1 has no"),
+        ("a.override", "hosts {\n1.2.3 a\n1.2.3.4 b\n}", "line 2: \"1.2.3\" is not an IP address"),
         ("a.server", "a.b:5353 {\nlog\n}", "only DNS on port 53 is served"),
         ("a.server", ".:53 {\nlog\n}", "use a key that ends in .override"),
         ("a.server", "a.b {\nview x {\nexpr 1\n}\n}", "`view` is not supported"),

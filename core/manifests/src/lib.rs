@@ -25,10 +25,11 @@ pub const FIELD_MANAGER: &str = "knarr-manifests";
 pub const LABEL: &str = "knarr.io/manifest";
 /// The namespace of the status ConfigMaps.
 pub const NAMESPACE: &str = "kube-system";
-/// Deleting one of these destroys data. A HelmChart's release may have claims.
-const NEVER_PRUNED: [&str; 5] = [
+/// Deleting one of these destroys data. A release may have claims, which its values enable.
+const NEVER_PRUNED: [&str; 6] = [
     "CustomResourceDefinition",
     "HelmChart",
+    "HelmChartConfig",
     "Namespace",
     "PersistentVolume",
     "PersistentVolumeClaim",

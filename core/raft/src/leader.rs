@@ -114,7 +114,7 @@ impl Raft {
     }
 
     fn begin_snapshot(&mut self, to: MemberId) {
-        // The member's next response to a heartbeat leads here again.
+        // Retried at the member's next heartbeat response.
         if self.is_snapshot_stale() {
             return;
         }

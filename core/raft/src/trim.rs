@@ -6,9 +6,9 @@ use crate::progress::{Progress, ProgressState};
 use crate::raft::{Raft, State};
 
 /// A leader keeps the entries for a member that has been silent for fewer election timeouts.
-const PATIENCE: u64 = 10;
+const SILENT_TIMEOUTS: u64 = 10;
 /// The same for a member that receives a snapshot, which is silent while it loads that.
-const SNAPSHOT_PATIENCE: u64 = 600;
+const SNAPSHOT_SILENT_TIMEOUTS: u64 = 600;
 
 impl Raft {
     /// The memory that the log's entries use.
@@ -39,13 +39,13 @@ impl Raft {
     fn live_followers(&self) -> impl Iterator<Item = &Progress> {
         let others = self.lead.progress.iter().filter(|(id, _)| **id != self.config.id);
         others.map(|(_, progress)| progress).filter(|progress| {
-            let patience = match progress.state {
+            let timeouts = match progress.state {
                 _ if self.state != State::Leader => return false,
                 ProgressState::Witness { .. } => return false,
-                ProgressState::Snapshot { .. } => SNAPSHOT_PATIENCE,
-                _ => PATIENCE,
+                ProgressState::Snapshot { .. } => SNAPSHOT_SILENT_TIMEOUTS,
+                _ => SILENT_TIMEOUTS,
             };
-            self.now < progress.heard_at + patience * self.config.election_timeout
+            self.now < progress.heard_at + timeouts * self.config.election_timeout
         })
     }
 }

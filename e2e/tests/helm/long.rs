@@ -97,11 +97,11 @@ fn manifest_is_installed_upgraded_and_never_pruned(machine: &Machine) {
 }
 
 fn existing_release_keeps_its_objects_and_version(machine: &Machine) {
-    helm(machine, "install old repo/greeter-1.0.0.tgz");
+    helm(machine, "install old repo/greeter-1.0.0.tgz --set b=kept");
     let uid = machine.value("configmap/old", ".metadata.uid");
-    machine.apply(&chart("old", json!({"set": {"a": "adopted"}})).to_string());
-    wait_for_text(machine, "old", "1.0.0 adopted chart chart chart");
+    machine.apply(&chart("old", json!({})).to_string());
     wait_until_applied(machine, "old");
+    wait_for_text(machine, "old", "1.0.0 chart kept chart chart");
 
     // The API server refuses this name, which fails the upgrade.
     machine
@@ -111,6 +111,24 @@ fn existing_release_keeps_its_objects_and_version(machine: &Machine) {
     machine.apply(&chart("old", json!({})).to_string());
     wait_for_text(machine, "old", "2.0.0 chart chart chart chart");
     assert_eq!(machine.value("configmap/old", ".metadata.uid"), uid);
+}
+
+/// As after a crash during `helm install`.
+fn pending_release_is_repaired_in_place(machine: &Machine) {
+    helm(machine, "install stuck repo/greeter-1.0.0.tgz");
+    let (secret, uid) =
+        ("secret/sh.helm.release.v1.stuck.v1", machine.value("cm/stuck", ".metadata.uid"));
+    let edit = "echo $0 | base64 -d | base64 -d | gunzip | sed s/deployed/pending-install/ | gzip \
+                | base64 -w0 | base64 -w0";
+    let mut shell = Command::new("sh");
+    let release =
+        Outcome::of(shell.args(["-c", edit, &machine.value(secret, ".data.release")])).out;
+    let labels = json!({"status": "pending-install"});
+    let patch = json!({"metadata": {"labels": labels}, "data": {"release": release}});
+    machine.kubectl(&format!("patch {secret} -p {patch}"));
+    machine.apply(&chart("stuck", json!({"set": {"a": "repaired"}})).to_string());
+    wait_for_text(machine, "stuck", "1.0.0 repaired chart chart chart");
+    assert_eq!(machine.value("cm/stuck", ".metadata.uid"), uid);
 }
 
 #[test]
@@ -124,7 +142,8 @@ fn helm_charts_are_installed_upgraded_adopted_and_uninstalled() {
             .args(["httpd", "-f", "-p", "8879", "-h", "repo", "-c"])
             .arg(machine.path("httpd.conf"));
         let _repository = Running::start("the repository", httpd.current_dir(machine.path("")));
-        let up = machine.start(&format!("{UP} --helm-job-image helm:1"));
+        let up =
+            machine.start(&(UP.replace("127.0.0.1", "198.51.100.10") + " --helm-job-image helm:1"));
         up.line("Ready", |line| line.starts_with("Ready"));
         machine.knarr("images import @helm.tar @root").success();
         machine.kubectl(
@@ -143,6 +162,7 @@ fn helm_charts_are_installed_upgraded_adopted_and_uninstalled() {
 
         manifest_is_installed_upgraded_and_never_pruned(machine);
         existing_release_keeps_its_objects_and_version(machine);
-        assert_eq!(helm(machine, "list --short"), "inline\nold\n");
+        pending_release_is_repaired_in_place(machine);
+        assert_eq!(helm(machine, "list --short"), "inline\nold\nstuck\n");
     });
 }

@@ -12,17 +12,15 @@ use serde_json::json;
 use tracing::info;
 
 use crate::https::Https;
-use crate::{Config, Issuer, SECRETS};
+use crate::objects::SECRETS;
+use crate::{Config, Issuer};
 
 /// The caller must hold the lock of the order log, so that only one account is created.
-pub(crate) async fn load_or_create(
-    issuer: &Issuer<'_>,
-    https: &Https,
-) -> Result<Account, BoxError> {
-    let Config { email, directory, .. } = issuer.config;
+pub(crate) async fn load_or_create(issuer: &Issuer, https: &Https) -> Result<Account, BoxError> {
+    let Config { email, directory, .. } = &issuer.config;
     let name = format!("acme-account-{:016x}", fnv64a(directory.as_bytes()));
     let key = ObjectKey::new(ORDER_LOG.0, name);
-    let mut secret = issuer.get(SECRETS, &key).await?;
+    let mut secret = issuer.objects.get(SECRETS, &key).await?;
     let (exists, contact) = (!secret.is_null(), format!("mailto:{email}"));
     let builder = Account::builder_with_http(Box::new(https.clone()));
     let account = if exists {
@@ -50,6 +48,6 @@ pub(crate) async fn load_or_create(
         account
     };
     secret["data"]["email"] = STANDARD.encode(email).into();
-    issuer.put(SECRETS, &key, &secret, exists).await?;
-    Ok(account)
+    let is_written = issuer.objects.put((SECRETS, &key), secret, "").await?;
+    is_written.then_some(account).ok_or_else(|| format!("Secret {key} has changed").into())
 }

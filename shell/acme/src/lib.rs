@@ -2,33 +2,33 @@
 //! `knarr_acme_core` decides what is due, and the gateway answers the challenges.
 
 mod account;
+mod attempt;
 mod https;
+mod objects;
 mod order;
 mod reports;
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
-use knarr_acme_core::{
-    Attempt, Certificate, Delay, Demand, Need, ORDER_LOG, ORDER_TIMEOUT, OrderLog, certificates,
-};
-use knarr_api_core::{ObjectKey, Reason, Resource};
+use jiff::Timestamp;
+use knarr_acme_core::{Certificate, Delay, Demand, Need, OrderLog, certificates};
+use knarr_api_core::ObjectKey;
 use knarr_client::{Client, ClientError};
 use knarr_http_client::BoxError;
 use knarr_informer::now;
-use serde_json::Value;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
-use tracing::{info, warn};
+use tokio::time::sleep;
+use tracing::warn;
 
-use https::Https;
+use objects::{Objects, SECRETS};
 use reports::{Reports, State};
 
-const SECRETS: Resource = Resource::new("v1", "secrets");
-const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
 /// The time until the next check: while another server orders, after a problem, and otherwise.
 const WHILE_LOCKED: Duration = Duration::from_secs(2);
 const AFTER_PROBLEM: Duration = Duration::from_secs(20);
-const WHILE_READY: Duration = Duration::from_secs(1800);
+const WHILE_READY: Duration = Duration::from_secs(600);
+const OFF: &str = "automatic certificates are off: start the servers with --acme-email";
 
 /// The settings of automatic certificates.
 #[derive(Clone, Debug)]
@@ -46,22 +46,27 @@ pub struct Config {
 /// Serves the gateway's demand until the gateway stops. Without `config`, it only reports that.
 pub async fn run(config: Option<Config>, client: Client, mut demand: watch::Receiver<Demand>) {
     let mut reports = Reports::new(client.clone());
+    let mut issuer = config.map(|config| Issuer {
+        config,
+        objects: Objects(client),
+        demand: demand.clone(),
+        started: now(),
+        needs: BTreeMap::new(),
+    });
     loop {
         let requests = demand.borrow_and_update().requests.clone();
-        let pause = match &config {
+        let pause = match &mut issuer {
             _ if requests.is_empty() => WHILE_READY,
-            Some(config) => {
-                let issuer = Issuer { config, client: &client, demand: demand.clone() };
-                let wanted = certificates(&requests, &config.domains);
+            Some(issuer) => {
+                let wanted = certificates(&requests, &issuer.config.domains);
                 issuer.check(&wanted, &mut reports).await.unwrap_or_else(|error| {
                     warn!(%error, "failed to check the automatic certificates; will retry");
                     AFTER_PROBLEM
                 })
             }
             None => {
-                let why = "automatic certificates are off: start the servers with --acme-email";
                 reports
-                    .record(requests.iter().map(|it| (&it.requester, State::Problem(why.into()))));
+                    .record(requests.iter().map(|it| (&it.requester, State::Problem(OFF.into()))));
                 WHILE_READY
             }
         };
@@ -72,164 +77,88 @@ pub async fn run(config: Option<Config>, client: Client, mut demand: watch::Rece
     }
 }
 
-struct Issuer<'a> {
-    config: &'a Config,
-    client: &'a Client,
+struct Issuer {
+    config: Config,
+    objects: Objects,
     demand: watch::Receiver<Demand>,
+    started: Timestamp,
+    /// For each Secret, the last comparison with its certificate and the time of that.
+    needs: BTreeMap<ObjectKey, (Certificate, Need, Instant)>,
 }
 
-impl Issuer<'_> {
+impl Issuer {
     /// Reports every certificate's state, and orders the most urgent. Returns the time until the
     /// next check.
     async fn check(
-        &self,
+        &mut self,
         all: &[Certificate],
         reports: &mut Reports,
     ) -> Result<Duration, BoxError> {
-        // The log is read before the Secrets. If it is still current when the lock is taken, no
-        // other server has written one of them since.
-        let log = self.read_log().await?;
+        let log = self.objects.read_log().await?;
+        self.needs.retain(|_, (_, need, read)| read.elapsed() < pause_after(*need));
         let (mut states, mut due, mut pause) = (Vec::new(), Vec::new(), WHILE_READY);
         for wanted in all {
-            let (state, need) = self.state(wanted, &log).await?;
-            pause = pause.min(match state {
-                State::Ready => WHILE_READY,
-                State::Pending if need.is_none() && !wanted.is_pending => WHILE_LOCKED,
-                _ => AFTER_PROBLEM,
+            let need = self.need(wanted).await?;
+            let (state, delay) = self.state(wanted, need, &log);
+            pause = pause.min(if delay == Some(Delay::Locked) {
+                WHILE_LOCKED
+            } else {
+                pause_after(need)
             });
-            due.extend(
-                need.map(|need| ((need, log.attempts_of(&wanted.secret.namespace)), wanted)),
-            );
+            if state == State::Pending && delay.is_none() && !wanted.is_pending {
+                due.push((need, log.attempts_of(&wanted.secret.namespace), wanted));
+            }
             for (requester, refusals) in &wanted.requesters {
                 states.extend(refusals.iter().map(|why| (requester, State::Problem(why.clone()))));
                 states.push((requester, state.clone()));
             }
         }
         reports.record(states);
-        let Some((_, wanted)) = due.into_iter().min_by_key(|(rank, _)| *rank) else {
+        let Some((need, _, wanted)) = due.into_iter().min_by_key(|it| (it.0, it.1)) else {
             return Ok(pause);
         };
-        self.attempt(wanted, log).await?;
+        // The Secret is read after the log. If the log is still current when the lock is taken, no
+        // other server has written the Secret since.
+        self.needs.remove(&wanted.secret);
+        if self.need(wanted).await? == need {
+            self.needs.remove(&wanted.secret);
+            self.attempt(wanted, log).await?;
+        }
         Ok(Duration::ZERO)
     }
 
-    /// A certificate's state, and its need if it can be ordered now.
-    async fn state(
-        &self,
-        wanted: &Certificate,
-        log: &OrderLog,
-    ) -> Result<(State, Option<Need>), ClientError> {
-        if wanted.hosts.is_empty() {
-            return Ok((State::Ready, None));
-        }
-        let (directory, name) = (&self.config.directory, &wanted.secret.name);
-        let need = wanted.need(&self.get(SECRETS, &wanted.secret).await?, directory, now());
-        Ok(match (need, log.delay(wanted, directory, now())) {
-            (Need::Nothing, _) => (State::Ready, None),
-            (Need::Foreign, _) => {
-                let why = format!("knarr did not create Secret {name}: delete it, or name another");
-                (State::Problem(why), None)
-            }
-            (_, Some(Delay::Limited(why))) => {
-                (State::Problem(format!("Secret {name}: {why}")), None)
-            }
-            (_, delay) => (State::Pending, (delay.is_none() && !wanted.is_pending).then_some(need)),
-        })
-    }
-
-    /// Takes the lock, orders a certificate and records the outcome.
-    async fn attempt(&self, wanted: &Certificate, mut log: OrderLog) -> Result<(), BoxError> {
-        let mut attempt = log.begin(wanted, &self.config.directory, now());
-        if !self.write_log(&log).await? {
-            return Ok(());
-        }
-        let result = timeout(ORDER_TIMEOUT, self.issue(wanted, &mut attempt)).await;
-        let result = result.unwrap_or_else(|_| Err("it did not finish within 3 minutes".into()));
-        attempt.error = result.err().map(|error| knarr_http_client::with_causes(&*error));
-        let (secret, hosts) = (&wanted.secret, &wanted.hosts);
-        match &attempt.error {
-            None => info!(%secret, ?hosts, "stored a certificate from the ACME CA"),
-            Some(error) => warn!(%secret, ?hosts, error, "failed to order a certificate"),
-        }
-        self.update_log(|log| log.finish(&attempt)).await
-    }
-
-    async fn issue(&self, wanted: &Certificate, attempt: &mut Attempt) -> Result<(), BoxError> {
-        let https = Https::new(self.config)?;
-        let ordered = async {
-            let account = account::load_or_create(self, &https).await?;
-            self.publish_thumbprint(account.key_thumbprint()).await?;
-            order::order(&account, &wanted.hosts, &mut attempt.failed_hosts).await
-        };
-        let (chain, key) = ordered.await.inspect_err(|_| attempt.retry_at = https.retry_at())?;
-        attempt.is_issued = true;
-        let stored = self.store(wanted, &chain, &key).await;
-        stored.map_err(|error| format!("failed to store the certificate: {error}").into())
-    }
-
-    /// Returns once this process's gateway answers challenges. The others follow the same watch.
-    async fn publish_thumbprint(&self, thumbprint: &str) -> Result<(), BoxError> {
-        if self.read_log().await?.thumbprint != thumbprint {
-            self.update_log(|log| thumbprint.clone_into(&mut log.thumbprint)).await?;
-        }
-        self.demand.clone().wait_for(|demand| demand.thumbprint == thumbprint).await?;
-        Ok(())
-    }
-
-    async fn store(&self, wanted: &Certificate, chain: &str, key: &str) -> Result<(), BoxError> {
-        let (live, directory) = (self.get(SECRETS, &wanted.secret).await?, &self.config.directory);
-        if wanted.need(&live, directory, now()) == Need::Foreign {
-            return Err("another program has created the Secret".into());
-        }
-        let secret = wanted.secret(&live, directory, chain, key);
-        Ok(self.put(SECRETS, &wanted.secret, &secret, !live.is_null()).await?)
-    }
-
-    async fn read_log(&self) -> Result<OrderLog, BoxError> {
-        let key = ObjectKey::new(ORDER_LOG.0, ORDER_LOG.1);
-        let log = OrderLog::read(&self.get(CONFIG_MAPS, &key).await?, now());
-        log.map_err(|error| format!("failed to read ConfigMap {key}; delete it: {error}").into())
-    }
-
-    /// Whether the log was unchanged since it was read, and is now written.
-    async fn write_log(&self, log: &OrderLog) -> Result<bool, ClientError> {
-        let key = ObjectKey::new(ORDER_LOG.0, ORDER_LOG.1);
-        let is_race =
-            |error: &ClientError| error.is(Reason::Conflict) || error.is(Reason::AlreadyExists);
-        match self.put(CONFIG_MAPS, &key, &log.to_config_map(), log.is_stored()).await {
-            Err(error) if is_race(&error) => Ok(false),
-            written => written.map(|()| true),
-        }
-    }
-
-    async fn update_log(&self, change: impl Fn(&mut OrderLog)) -> Result<(), BoxError> {
-        loop {
-            let mut log = self.read_log().await?;
-            change(&mut log);
-            if self.write_log(&log).await? {
-                return Ok(());
+    async fn need(&mut self, wanted: &Certificate) -> Result<Need, ClientError> {
+        match self.needs.get(&wanted.secret) {
+            _ if wanted.hosts.is_empty() => Ok(Need::Nothing),
+            Some((compared, need, _)) if compared == wanted => Ok(*need),
+            _ => {
+                let secret = self.objects.get(SECRETS, &wanted.secret).await?;
+                let need = wanted.need(&secret, &self.config.directory, now());
+                self.needs.insert(wanted.secret.clone(), (wanted.clone(), need, Instant::now()));
+                Ok(need)
             }
         }
     }
 
-    /// A live object; null if it does not exist.
-    async fn get(&self, resource: Resource, key: &ObjectKey) -> Result<Value, ClientError> {
-        match self.client.get(resource, key).await {
-            Err(error) if error.is(Reason::NotFound) => Ok(Value::Null),
-            found => found,
+    fn state(&self, wanted: &Certificate, need: Need, log: &OrderLog) -> (State, Option<Delay>) {
+        let directory = &self.config.directory;
+        let problem =
+            |why: &str| (State::Problem(format!("Secret {}: {why}", wanted.secret.name)), None);
+        match need {
+            Need::Nothing => (State::Ready, None),
+            Need::Foreign => problem("knarr did not create it: delete it, or name another"),
+            _ if log.has_other_ca(directory, self.started, now()) => {
+                problem("the servers differ in --acme-directory")
+            }
+            _ => match log.delay(wanted, need, directory, now()) {
+                Some(Delay::BackOff(why)) => problem(&why),
+                delay => (State::Pending, delay),
+            },
         }
     }
+}
 
-    async fn put(
-        &self,
-        resource: Resource,
-        key: &ObjectKey,
-        object: &Value,
-        exists: bool,
-    ) -> Result<(), ClientError> {
-        match exists {
-            true => self.client.update(resource, key, "", object).await.map(drop),
-            false => self.client.create(resource, &key.namespace, object).await.map(drop),
-        }
-    }
+/// The time until a Secret is read again, unless the gateway sees it change.
+fn pause_after(need: Need) -> Duration {
+    if need == Need::Nothing { WHILE_READY } else { AFTER_PROBLEM }
 }

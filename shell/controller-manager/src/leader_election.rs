@@ -3,8 +3,8 @@
 //! The holder of the lease runs; the others wait. A holder that cannot renew in time stops before
 //! another may start, because the renew deadline is shorter than the lease duration.
 //!
-//! A lone server seldom has a rival, so it takes a long lease and writes it rarely. It still reads
-//! it at every retry period. Candidates, upstream's too, wait for the duration in the Lease.
+//! A lone server is usually the only candidate, so it takes a long lease and writes it rarely. It
+//! still reads it at every retry period. Candidates, upstream's too, wait for the Lease's duration.
 
 use std::future::Future;
 use std::time::{Duration, Instant};

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::Known;
-use crate::forward::Forwarder;
+use crate::forward::{Forwarder, Servers};
 
 /// The maximum length of a chain of CNAMEs and rewrites.
 const MAX_ALIASES: usize = 8;
@@ -160,7 +160,7 @@ impl Answerer {
     ) -> Vec<u8> {
         let reply = match first {
             First::Reply(reply) => Some(reply),
-            First::Forward => self.forward(query).await.map(|reply| fit(query, reply, limit)),
+            First::Forward => self.forward(query, None).await.map(|reply| fit(query, reply, limit)),
             First::Alias(target) => {
                 let found = self.addresses(&target, query.kind, origin).await;
                 found.map(|found| self.alias(query, &target, found.as_deref(), limit))
@@ -207,10 +207,7 @@ impl Answerer {
                 let first = self.known(|known| self.in_zone(known, query, None, UNLIMITED));
                 self.follow(query, first, origin).await
             }
-            Action::Forward(servers) => {
-                self.counters.forwarded.fetch_add(1, Ordering::Relaxed);
-                self.forwarder.ask_servers(query, Some(servers)).await
-            }
+            Action::Forward(servers) => self.forward(query, Some(servers)).await,
             Action::Answer(code, records) => Some(self.records(query, code, records, origin).await),
         }
     }
@@ -249,38 +246,39 @@ impl Answerer {
     }
 
     /// Answers a query for a name outside the zone.
-    async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
+    async fn forward(&self, query: &Query, servers: Servers) -> Option<Vec<u8>> {
         let host = &self.forwarder.resolvers.host_addresses;
         let upstream = match HostName::of(&query.name).filter(|_| !host.is_empty()) {
-            None => return self.node_or_upstream(query).await,
+            None => return self.node_or_upstream(query, servers).await,
             Some(HostName::Own) => None,
             Some(HostName::Alias) => {
                 // In a task, so that a late answer still reaches the cache.
                 let (forwarder, query) = (self.forwarder.clone(), query.clone());
-                let asked = tokio::spawn(async move { forwarder.ask(&query).await });
+                let asked =
+                    tokio::spawn(async move { forwarder.ask_servers(&query, servers).await });
                 timeout(HOST_ALIAS_TIMEOUT, asked).await.ok().and_then(Result::ok).flatten()
             }
         };
         Some(host_reply(query, upstream, host))
     }
 
-    async fn node_or_upstream(&self, query: &Query) -> Option<Vec<u8>> {
+    async fn node_or_upstream(&self, query: &Query, servers: Servers) -> Option<Vec<u8>> {
         let node = self.known(|known| known.nodes.internal_addresses(&query.name).to_vec());
         let name = || NodeName::of(&query.name, &self.forwarder.resolvers.search());
         let is_unknown = |reply: &Vec<u8>| reply[3] & 15 == Code::NxDomain as u8;
         match (!node.is_empty()).then(name).flatten() {
-            None => self.ask_upstream(query).await,
+            None => self.ask_upstream(query, servers).await,
             Some(NodeName::Local) => Some(address_reply(query, &node)),
-            Some(NodeName::Fallback) => match self.ask_upstream(query).await? {
+            Some(NodeName::Fallback) => match self.ask_upstream(query, servers).await? {
                 reply if is_unknown(&reply) => Some(address_reply(query, &node)),
                 reply => Some(reply),
             },
         }
     }
 
-    async fn ask_upstream(&self, query: &Query) -> Option<Vec<u8>> {
+    async fn ask_upstream(&self, query: &Query, servers: Servers) -> Option<Vec<u8>> {
         self.counters.forwarded.fetch_add(1, Ordering::Relaxed);
-        self.forwarder.ask(query).await
+        self.forwarder.ask_servers(query, servers).await
     }
 
     /// Resolves a further name. `None` is a failure, and `Some(None)` is NXDOMAIN.

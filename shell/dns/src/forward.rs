@@ -45,8 +45,9 @@ const TRUNCATED: u8 = 0x02;
 const SERVFAIL: u8 = 2;
 const REFUSED: u8 = 5;
 
-/// [`Query::key`], and the servers if `coredns-custom` has chosen them.
-type QuestionKey = (String, u16, u16, Option<Arc<[Upstream]>>);
+/// The servers that `coredns-custom` has chosen; `None` for the node's resolvers and stub domains.
+pub(crate) type Servers = Option<Arc<[Upstream]>>;
+type QuestionKey = (String, u16, u16, Servers);
 type Message = Arc<Vec<u8>>;
 
 #[derive(Clone)]
@@ -170,11 +171,11 @@ impl Forwarder {
         self.ask_servers(query, None).await
     }
 
-    /// As [`Self::ask`]. `servers` replace the node's resolvers and stub domains.
+    /// As [`Self::ask`], with a choice of servers.
     pub(crate) async fn ask_servers(
         self: &Arc<Self>,
         query: &Query,
-        servers: Option<Arc<[Upstream]>>,
+        servers: Servers,
     ) -> Option<Vec<u8>> {
         let (name, kind, flags) = query.key();
         let key = (name.to_owned(), kind, flags, servers);

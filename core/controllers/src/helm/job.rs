@@ -21,6 +21,13 @@ pub(super) const BINDING_PREFIX: &str = "knarr:helm:";
 const HASH: &str = "knarr.io/helm-inputs";
 const IMAGE: &str = "knarr.io/helm-image";
 const SCRIPT: &str = include_str!("run.sh");
+const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+const BOOTSTRAP_TAINTS: [&str; 4] = [
+    CONTROL_PLANE,
+    "node.cloudprovider.kubernetes.io/uninitialized",
+    "node.kubernetes.io/network-unavailable",
+    "node.kubernetes.io/not-ready",
+];
 /// k3s's default of `backOffLimit`.
 const BACKOFF_LIMIT: i64 = 1000;
 /// Helm's default timeout. An interrupted Helm leaves its release pending.
@@ -50,7 +57,8 @@ pub(super) struct Run<'a> {
     chart: &'a Chart<'a>,
     action: Action,
     inputs: &'a Inputs<'a>,
-    /// Covers the specs and the Secrets with values, so that an upgrade of knarr runs no Job.
+    /// Covers only the UID, the specs and the Secrets with values, so that an upgrade of knarr runs
+    /// no Job.
     pub(super) hash: String,
 }
 
@@ -62,7 +70,7 @@ impl<'a> Run<'a> {
             let secret = chart.view.get(SECRETS, &ObjectKey::new(&*chart.row.key.namespace, name));
             secret.map(|row| row.field(&["data"]))
         });
-        let all = json!([action.word(), specs, Vec::from_iter(secrets)]);
+        let all = json!([chart.row.meta.uid, action.word(), specs, Vec::from_iter(secrets)]);
         let digest = Sha256::digest(all.to_string());
         let hash = digest[..8].iter().map(|byte| format!("{byte:02x}")).collect();
         Self { chart, action, inputs, hash }
@@ -171,7 +179,13 @@ impl<'a> Run<'a> {
         // A chart that installs the Pod network cannot wait for it.
         if spec["bootstrap"] == true {
             pod["hostNetwork"] = true.into();
-            pod["tolerations"] = json!([{"operator": "Exists"}]);
+            let tolerate = |key| json!({"key": key, "operator": "Exists", "effect": "NoSchedule"});
+            let critical = json!({"key": "CriticalAddonsOnly", "operator": "Exists"});
+            pod["tolerations"] =
+                BOOTSTRAP_TAINTS.map(tolerate).into_iter().chain([critical]).collect();
+            let terms =
+                json!([{"matchExpressions": [{"key": CONTROL_PLANE, "operator": "Exists"}]}]);
+            pod["affinity"]["nodeAffinity"] = json!({"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}});
         }
         pod
     }

@@ -115,6 +115,7 @@ async fn changed_forwarding_does_not_serve_the_old_servers_answers() {
     let data = json!({"data": {"a.override": format!("forward . {}", corp.address)}});
     dns.known.write().unwrap().custom = Custom::new(&data);
     assert_eq!(dns.addresses("www.example.com").await, ["10.9.9.9"]);
+    assert_eq!(dns.addresses("host.knarr.internal").await, ["192.0.2.99"]);
     assert_eq!(dns.addresses("web.a.svc.cluster.local").await, ["10.43.0.5"]);
 }
 

@@ -36,7 +36,7 @@ use corruption::{Checker, is_marker};
 
 /// The maximum bytes of commands per forwarded frame or per append.
 const TOGETHER: usize = 1 << 20;
-/// The least time between two requests for a checkpoint, in milliseconds.
+/// The first delay before a requested checkpoint is retried, in milliseconds. It doubles.
 const CHECKPOINT_RETRY: u64 = 1000;
 /// The back-off after a leader has declined commands, in milliseconds.
 const REST: u64 = 20;
@@ -84,8 +84,8 @@ struct Writes {
     written: VecDeque<(u64, u64)>,
     /// The index of the latest checkpoint recorded in the log.
     checkpoint: u64,
-    /// The earliest time to request another checkpoint for a follower.
-    request_at: u64,
+    /// The earliest time to request another checkpoint for a follower, and the requests so far.
+    requested: (u64, u32),
 }
 
 #[derive(Debug)]
@@ -594,9 +594,11 @@ impl Member {
 
     /// Requests a checkpoint for a follower that the log in memory cannot serve.
     fn request_checkpoint(&mut self, now: u64, engine: &mut Engine) {
-        if now >= self.disk.request_at && self.raft.needs_snapshot() && engine.request_checkpoint()
-        {
-            self.disk.request_at = now + CHECKPOINT_RETRY;
+        let (at, count) = &mut self.disk.requested;
+        if !self.raft.needs_snapshot() {
+            *count = 0;
+        } else if now >= *at && engine.request_checkpoint() {
+            (*at, *count) = (now + (CHECKPOINT_RETRY << (*count).min(8)), *count + 1);
         }
     }
 
