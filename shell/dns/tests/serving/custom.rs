@@ -60,7 +60,7 @@ fn keys(corp: SocketAddr) -> Value {
 /// The script with a server's answers. Each query is repeated until the server has started.
 async fn answers(server: SocketAddr) -> String {
     let (socket, mut out) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), String::new());
-    for (id, line) in (0..).zip(SCRIPT.lines().filter(|line| !line.starts_with("= "))) {
+    for (id, line) in (1_u16..).zip(SCRIPT.lines().filter(|line| !line.starts_with("= "))) {
         writeln!(out, "{line}").unwrap();
         let Some((name, kind)) = line.strip_prefix("? ").and_then(|it| it.split_once(' ')) else {
             continue;
@@ -68,13 +68,15 @@ async fn answers(server: SocketAddr) -> String {
         let query = Query::new(id, name, KINDS.iter().find(|it| it.0 == kind).unwrap().1);
         let ask = async {
             let mut buffer = vec![0; 4096];
-            while !query.is_answered_by(&buffer) {
+            // After some rewrites, CoreDNS responds with the new name in the question.
+            while buffer[..2] != id.to_be_bytes() {
                 socket.send_to(&query.bytes(), server).await.unwrap();
                 timeout(Duration::from_secs(1), socket.recv(&mut buffer)).await.ok();
             }
             buffer
         };
-        writeln!(out, "= {}", describe(&query, &timeout(PATIENCE, ask).await.unwrap())).unwrap();
+        writeln!(out, "= {}", describe(&query, &timeout(PATIENCE, ask).await.expect(line)))
+            .unwrap();
     }
     out
 }
