@@ -63,6 +63,26 @@ pub(crate) fn or_end_of_stdin(mut shutdown: ShutdownSignal) -> ShutdownSignal {
     both
 }
 
+/// Makes SIGINT and SIGTERM run `clean_up` on another thread, and then exit with a shell's status
+/// for the signal. For commands that do not use [`run`].
+pub(crate) fn clean_up_on_signal(clean_up: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let _context = runtime.enter();
+    let kinds = [SignalKind::interrupt(), SignalKind::terminate()];
+    let (mut interrupt, mut terminate) = (signal(kinds[0])?, signal(kinds[1])?);
+    std::thread::spawn(move || {
+        let kind = runtime.block_on(async {
+            tokio::select! {
+                _ = interrupt.recv() => kinds[0],
+                _ = terminate.recv() => kinds[1],
+            }
+        });
+        clean_up();
+        std::process::exit(128 + kind.as_raw_value());
+    });
+    Ok(())
+}
+
 /// Keeps this process's `KNARR_*` settings and its service manager from applying to a child.
 pub(crate) fn clear_own_variables(child: &mut Command) {
     let names = std::env::vars_os().map(|(name, _)| name);

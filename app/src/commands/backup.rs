@@ -20,7 +20,7 @@ use knarr_store::{EtcdSnapshot, Past};
 
 use crate::base::fatal::Fatal;
 use crate::base::version::KUBERNETES;
-use crate::base::version_skew;
+use crate::base::{process, version_skew};
 use crate::commands::images::progress::Bar;
 use crate::config::backup::{EncryptFlags, S3Flags};
 
@@ -88,7 +88,7 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
     };
     let is_stdout = flags.file == Path::new("-");
     let written = match flags.s3.object(&flags.file)? {
-        Some(object) => upload(object, write),
+        Some(object) => upload(object, flags.s3.object(&flags.file)?, write),
         None if is_stdout => write(&mut BufWriter::new(io::stdout().lock())),
         None => create(&flags.file, write),
     };
@@ -172,13 +172,21 @@ fn create<T>(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<T>) -
     written
 }
 
-/// Creates a new S3 object, which appears only when complete.
-fn upload<T>(object: Object, write: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> io::Result<T> {
+/// Creates a new S3 object, which appears only when complete. `spare` is a second client of it,
+/// which aborts the upload after a signal.
+fn upload<T>(
+    object: Object,
+    spare: Option<Object>,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
+) -> io::Result<T> {
     if object.exists()? {
         return Err(io::ErrorKind::AlreadyExists.into());
     }
     let mut upload = object.write()?;
-    let written = write(&mut upload).and_then(|it| upload.finish().map(|()| it));
+    let id = upload.id().to_owned();
+    let written = process::clean_up_on_signal(move || spare.iter().for_each(|it| it.abort(&id)))
+        .and_then(|()| write(&mut upload))
+        .and_then(|it| upload.finish().map(|()| it));
     if written.is_err() {
         upload.abort();
     }

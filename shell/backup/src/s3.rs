@@ -25,10 +25,14 @@ use crate::Error;
 /// The part size of a multipart upload. S3 allows 10,000 parts, all but the last of at least 5 MiB;
 /// Cloudflare R2 requires them to be equal.
 const PART: usize = 16 << 20;
+const MAX_PARTS: usize = 10_000;
 /// Timeout for the response headers, and for each chunk of the body.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum number of attempts after connection errors, 5xx and 429.
-const ATTEMPTS: u32 = 5;
+/// Maximum number of attempts after transient errors. The pauses add up to 16 seconds.
+const ATTEMPTS: u32 = 7;
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+/// The error codes that AWS's SDKs retry whatever the status.
+const TRANSIENT: [&str; 4] = ["InternalError", "RequestTimeout", "ServiceUnavailable", "SlowDown"];
 /// Maximum size of a response that is buffered.
 const MAX_RESPONSE: usize = 1 << 20;
 
@@ -53,6 +57,27 @@ pub struct Object {
 }
 
 type Query<'a> = &'a [(&'a str, &'a str)];
+
+/// A request for an object.
+struct Call<'a> {
+    method: Method,
+    query: Query<'a>,
+    /// Headers that are not signed.
+    headers: &'a [(&'a str, &'a str)],
+    body: Bytes,
+}
+
+impl<'a> Call<'a> {
+    fn new(method: Method, query: Query<'a>) -> Self {
+        Self { method, query, headers: &[], body: Bytes::new() }
+    }
+}
+
+/// A failed attempt.
+enum Failure {
+    Transient(io::Error),
+    Permanent(io::Error),
+}
 
 impl Object {
     /// Parses `s3://BUCKET/KEY`; `None` for any other scheme. `endpoint` overrides AWS's.
@@ -88,8 +113,13 @@ impl Object {
 
     /// Whether the object exists.
     pub fn exists(&self) -> io::Result<bool> {
-        let asked = self.runtime.block_on(self.send_with_retries(Method::HEAD, &[], Bytes::new()));
-        match asked {
+        let first_byte = Call { headers: &[("range", "bytes=0-0")], ..Call::new(Method::GET, &[]) };
+        let response = self.send(&Call::new(Method::HEAD, &[])).or_else(|error| {
+            // The response to HEAD has no body that could explain a 400.
+            let is_unexplained = error.kind() == io::ErrorKind::InvalidInput;
+            if is_unexplained { self.send(&first_byte) } else { Err(error) }
+        });
+        match response {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
@@ -98,7 +128,7 @@ impl Object {
 
     /// Deletes the object.
     pub fn delete(&self) -> io::Result<()> {
-        self.fetch_text(Method::DELETE, &[], Bytes::new()).map(drop)
+        self.fetch_text(&Call::new(Method::DELETE, &[])).map(drop)
     }
 
     /// Lists the keys that begin with this one (ListObjectsV2), and returns what follows it.
@@ -108,7 +138,7 @@ impl Object {
         loop {
             let mut query = vec![("list-type", "2"), ("max-keys", "200"), ("prefix", &*self.key)];
             query.extend(token.as_deref().map(|token| ("continuation-token", token)));
-            let page = self.fetch_text(Method::GET, &query, Bytes::new())?;
+            let page = self.fetch_text(&Call::new(Method::GET, &query))?;
             check_complete(&page)?;
             let keys = page.split("<Contents>").skip(1).filter_map(|it| element(it, "Key"));
             let keys = keys.map(unescape);
@@ -123,79 +153,72 @@ impl Object {
 
     /// Starts a multipart upload. The object appears only after [`Upload::finish`].
     pub fn write(self) -> io::Result<Upload> {
-        let begun = self.fetch_text(Method::POST, &[("uploads", "")], Bytes::new())?;
+        let begun = self.fetch_text(&Call::new(Method::POST, &[("uploads", "")]))?;
         let id = element(&begun, "UploadId").ok_or_else(|| io::Error::other("no UploadId"))?;
-        Ok(Upload { id: id.to_owned(), object: self, part: Vec::new(), tags: Vec::new() })
+        Ok(Upload { id: unescape(id), object: self, part: Vec::new(), tags: Vec::new() })
+    }
+
+    /// Aborts the multipart upload with this [ID](Upload::id), so that the server deletes its parts.
+    pub fn abort(&self, id: &str) {
+        if let Err(error) = self.fetch_text(&Call::new(Method::DELETE, &[("uploadId", id)])) {
+            tracing::warn!(%error, upload = id, "failed to abort the multipart upload");
+        }
     }
 
     /// Starts a download.
     pub fn read(self) -> io::Result<Download> {
-        let answer =
-            self.runtime.block_on(self.send_with_retries(Method::GET, &[], Bytes::new()))?;
-        Ok(Download { body: answer.into_body(), piece: Bytes::new(), object: self })
+        let answer = self.send(&Call::new(Method::GET, &[]))?;
+        let tag = header(&answer, "etag").map(str::to_owned);
+        let (piece, received, resumed_at) = Default::default();
+        Ok(Download { body: answer.into_body(), object: self, piece, tag, received, resumed_at })
     }
 
-    /// Sends a request and buffers the response body.
-    fn fetch_text(&self, method: Method, query: Query<'_>, body: Bytes) -> io::Result<String> {
-        self.runtime
-            .block_on(async { text(self.send_with_retries(method, query, body).await?).await })
-    }
-
-    /// Sends a request, with retries and exponential backoff.
-    async fn send_with_retries(
-        &self,
-        method: Method,
-        query: Query<'_>,
-        body: Bytes,
-    ) -> io::Result<Response<Incoming>> {
-        let mut pause = Duration::from_millis(250);
-        for attempt in 1.. {
-            let request = self.request(&method, query, body.clone())?;
-            let answer = timeout(TIMEOUT, self.client.request(request)).await;
-            let error = match answer.map_err(io::Error::from)?.map_err(io::Error::other) {
-                Ok(answer) if answer.status().is_success() => return Ok(answer),
-                Ok(answer) => {
-                    let status = answer.status();
-                    let region = answer.headers().get("x-amz-bucket-region");
-                    if let Some(region) = region.and_then(|region| region.to_str().ok())
-                        && status.is_redirection()
-                    {
-                        let why =
-                            format!("the bucket is in another region: set AWS_REGION={region}");
-                        return Err(io::Error::other(why));
-                    }
-                    let error = refused(status, &text(answer).await.unwrap_or_default());
-                    let is_busy =
-                        status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
-                    if !is_busy {
-                        return Err(error);
-                    }
-                    error
-                }
-                Err(error) => error,
-            };
-            if attempt == ATTEMPTS {
-                return Err(error);
+    /// Sends a request and buffers the response body. S3 may send status 200 before it knows the
+    /// outcome, and report an error in the body.
+    fn fetch_text(&self, call: &Call<'_>) -> io::Result<String> {
+        self.runtime.block_on(with_retries(async || {
+            let body = text(self.attempt(call).await?).await.map_err(Failure::Transient)?;
+            match element(&body, "Code") {
+                Some(_) => Err(refused(StatusCode::OK, &body)),
+                None => Ok(body),
             }
-            sleep(pause).await;
-            pause *= 2;
-        }
-        unreachable!("the last attempt returns")
+        }))
     }
 
-    fn request(
-        &self,
-        method: &Method,
-        query: Query<'_>,
-        body: Bytes,
-    ) -> io::Result<Request<Full<Bytes>>> {
+    fn send(&self, call: &Call<'_>) -> io::Result<Response<Incoming>> {
+        self.runtime.block_on(with_retries(async || self.attempt(call).await))
+    }
+
+    async fn attempt(&self, call: &Call<'_>) -> Result<Response<Incoming>, Failure> {
+        let request = self.request(call).map_err(Failure::Permanent)?;
+        let answer = timeout(TIMEOUT, self.client.request(request)).await;
+        let answer = answer.map_err(|elapsed| Failure::Permanent(elapsed.into()))?;
+        let answer = answer.map_err(|error| Failure::Transient(io::Error::other(error)))?;
+        let status = answer.status();
+        if status.is_success() {
+            return Ok(answer);
+        }
+        let region = header(&answer, "x-amz-bucket-region").map(str::to_owned);
+        let body = text(answer).await.unwrap_or_default();
+        let region = region.as_deref().or(element(&body, "Region"));
+        let region = region.filter(|it| !it.is_empty() && *it != self.credentials.region);
+        match region.filter(|_| status.is_redirection() || status == StatusCode::BAD_REQUEST) {
+            Some(region) => Err(Failure::Permanent(io::Error::other(format!(
+                "the bucket is in another region: set AWS_REGION={region}"
+            )))),
+            None => Err(refused(status, &body)),
+        }
+    }
+
+    fn request(&self, call: &Call<'_>) -> io::Result<Request<Full<Bytes>>> {
+        let Call { method, query, headers, body } = call;
         let authority = self.server.authority().map(|authority| authority.as_str());
         let asked = CanonicalRequest {
             method: method.as_str(),
             host: authority.unwrap_or_default(),
             path: &self.path,
             query: &query_text(query),
-            body: &hex(&Sha256::digest(&body)),
+            body: &hex(&Sha256::digest(body)),
             time: &now().strftime("%Y%m%dT%H%M%SZ").to_string(),
         };
         let scheme = self.server.scheme_str().unwrap_or("https");
@@ -204,15 +227,37 @@ impl Object {
             .method(method)
             .uri(format!("{scheme}://{}{}{sign}{}", asked.host, asked.path, asked.query))
             .header("authorization", self.credentials.sign(&asked));
-        for (name, value) in self.credentials.headers(&asked) {
+        for (name, value) in [&self.credentials.headers(&asked)[..], headers].concat() {
             request = request.header(name, value);
+        }
+        if [Method::POST, Method::PUT].contains(method) {
+            // Google Cloud Storage requires it even without a body.
+            request = request.header("content-length", body.len());
         }
         if method == Method::PUT {
             // Buckets with Object Lock refuse a part without a checksum.
-            request = request.header("content-md5", STANDARD.encode(md5::Md5::digest(&body)));
+            request = request.header("content-md5", STANDARD.encode(md5::Md5::digest(body)));
         }
-        request.body(Full::new(body)).map_err(io::Error::other)
+        request.body(Full::new(body.clone())).map_err(io::Error::other)
     }
+}
+
+/// Repeats an attempt with exponential backoff.
+async fn with_retries<T>(attempt: impl AsyncFn() -> Result<T, Failure>) -> io::Result<T> {
+    let mut failures = 0;
+    loop {
+        match attempt().await {
+            Ok(result) => return Ok(result),
+            Err(Failure::Transient(_)) if failures + 1 < ATTEMPTS => {}
+            Err(Failure::Transient(error) | Failure::Permanent(error)) => return Err(error),
+        }
+        sleep(FIRST_PAUSE * (1 << failures)).await;
+        failures += 1;
+    }
+}
+
+fn header<'a>(response: &'a Response<Incoming>, name: &str) -> Option<&'a str> {
+    response.headers().get(name)?.to_str().ok()
 }
 
 /// The server and the path of a bucket. AWS's certificate does not cover a bucket name with dots,
@@ -309,15 +354,23 @@ pub struct Upload {
 }
 
 impl Upload {
+    /// The server's ID of the upload.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
     fn send(&mut self) -> io::Result<()> {
+        if self.tags.len() == MAX_PARTS {
+            let limit = (MAX_PARTS as u64 * PART as u64) >> 30;
+            let why = format!("a backup in S3 has at most {limit} GiB: write it to a file");
+            return Err(io::Error::other(why));
+        }
         let number = (self.tags.len() + 1).to_string();
         let query = [("partNumber", &*number), ("uploadId", &self.id)];
-        let part = Bytes::from(std::mem::take(&mut self.part));
-        let object = &self.object;
-        let answer =
-            object.runtime.block_on(object.send_with_retries(Method::PUT, &query, part))?;
-        let tag = answer.headers().get("etag").and_then(|tag| tag.to_str().ok());
-        self.tags.push(tag.ok_or_else(|| io::Error::other("a part has no ETag"))?.to_owned());
+        let body = Bytes::from(std::mem::take(&mut self.part));
+        let answer = self.object.send(&Call { body, ..Call::new(Method::PUT, &query) })?;
+        let tag = header(&answer, "etag").ok_or_else(|| io::Error::other("a part has no ETag"))?;
+        self.tags.push(tag.to_owned());
         Ok(())
     }
 
@@ -333,22 +386,18 @@ impl Upload {
             "<CompleteMultipartUpload xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">{parts}\
              </CompleteMultipartUpload>"
         );
-        let response =
-            self.object.fetch_text(Method::POST, &[("uploadId", &self.id)], body.into())?;
-        // S3 may send status 200 before it knows the outcome, and report an error in the body.
-        match element(&response, "Code") {
-            Some(_) => Err(refused(StatusCode::OK, &response)),
-            None => check_complete(&response),
+        let query = [("uploadId", &*self.id)];
+        let call = Call { body: body.into(), ..Call::new(Method::POST, &query) };
+        let response = self.object.fetch_text(&call)?;
+        if !response.contains("<CompleteMultipartUploadResult") {
+            return Err(io::Error::other("the server did not confirm that the upload is complete"));
         }
+        check_complete(&response)
     }
 
     /// Aborts the upload, so that the server deletes its parts.
     pub fn abort(self) {
-        let response =
-            self.object.fetch_text(Method::DELETE, &[("uploadId", &self.id)], Bytes::new());
-        if let Err(error) = response {
-            tracing::warn!(%error, upload = self.id, "failed to abort the multipart upload");
-        }
+        self.object.abort(&self.id);
     }
 }
 
@@ -372,12 +421,31 @@ pub struct Download {
     object: Object,
     body: Incoming,
     piece: Bytes,
+    /// The ETag, which keeps a resumed download from mixing two versions of the object.
+    tag: Option<String>,
+    received: u64,
+    /// The value of `received` when the download was last resumed.
+    resumed_at: Option<u64>,
 }
 
 impl Download {
     /// The number of bytes that are yet to arrive, if the server has stated it.
     pub fn size(&self) -> Option<u64> {
         hyper::body::Body::size_hint(&self.body).exact()
+    }
+
+    /// Requests the rest after a broken connection, unless the last request brought nothing.
+    fn resume(&mut self, error: io::Error) -> io::Result<()> {
+        let has_advanced = self.resumed_at.replace(self.received) != Some(self.received);
+        let Some(tag) = self.tag.as_deref().filter(|_| has_advanced) else { return Err(error) };
+        let range = format!("bytes={}-", self.received);
+        let headers = [("range", &*range), ("if-match", tag)];
+        let answer = self.object.send(&Call { headers: &headers, ..Call::new(Method::GET, &[]) })?;
+        if answer.status() != StatusCode::PARTIAL_CONTENT {
+            return Err(error);
+        }
+        self.body = answer.into_body();
+        Ok(())
     }
 }
 
@@ -386,10 +454,11 @@ impl Read for Download {
         while self.piece.is_empty() {
             let next = async { timeout(TIMEOUT, self.body.frame()).await };
             match self.object.runtime.block_on(next)? {
-                Some(frame) => {
-                    let frame = frame.map_err(io::Error::other)?;
+                Some(Ok(frame)) => {
                     self.piece = frame.into_data().unwrap_or_default();
+                    self.received += self.piece.len() as u64;
                 }
+                Some(Err(error)) => self.resume(io::Error::other(error))?,
                 None => return Ok(0),
             }
         }
@@ -406,14 +475,20 @@ async fn text(answer: Response<Incoming>) -> io::Result<String> {
 }
 
 /// Converts an error response.
-fn refused(status: StatusCode, response: &str) -> io::Error {
+fn refused(status: StatusCode, response: &str) -> Failure {
     let code = element(response, "Code").unwrap_or(status.as_str());
     let message = element(response, "Message").or(status.canonical_reason()).unwrap_or_default();
     let kind = match status {
         StatusCode::NOT_FOUND => io::ErrorKind::NotFound,
+        StatusCode::BAD_REQUEST => io::ErrorKind::InvalidInput,
         _ => io::ErrorKind::Other,
     };
-    io::Error::new(kind, format!("S3 error {code}: {message}"))
+    let error = io::Error::new(kind, format!("S3 error {code}: {}", unescape(message)));
+    let is_busy = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
+    match is_busy || TRANSIENT.contains(&code) {
+        true => Failure::Transient(error),
+        false => Failure::Permanent(error),
+    }
 }
 
 /// The text of the first element of this name.
@@ -433,11 +508,26 @@ fn check_complete(xml: &str) -> io::Result<()> {
     is_closed.then_some(()).ok_or_else(|| io::Error::other("the server's response was cut off"))
 }
 
-/// Replaces XML's predefined entities.
+/// Replaces XML's predefined entities and character references.
 fn unescape(text: &str) -> String {
-    let entities =
-        [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&apos;", "'"), ("&amp;", "&")];
-    entities.iter().fold(text.to_owned(), |text, (entity, sign)| text.replace(entity, sign))
+    let mut parts = text.split('&');
+    let mut plain = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        match part.split_once(';').and_then(|(name, rest)| Some((entity(name)?, rest))) {
+            Some((character, rest)) => plain.extend([character].into_iter().chain(rest.chars())),
+            None => plain.extend(["&", part]),
+        }
+    }
+    plain
+}
+
+fn entity(name: &str) -> Option<char> {
+    let predefined = [("lt", '<'), ("gt", '>'), ("quot", '"'), ("apos", '\''), ("amp", '&')];
+    match (name.strip_prefix("#x"), name.strip_prefix('#')) {
+        (Some(digits), _) => char::from_u32(u32::from_str_radix(digits, 16).ok()?),
+        (_, Some(digits)) => char::from_u32(digits.parse().ok()?),
+        _ => predefined.iter().find(|(own, _)| *own == name).map(|(_, character)| *character),
+    }
 }
 
 /// The canonical query string: sorted, with a value for each parameter.
@@ -513,41 +603,117 @@ mod tests {
         assert_eq!(place("ab"), "https://ab.s3.eu-west-1.amazonaws.com");
     }
 
-    #[test]
-    fn multipart_upload_has_fixed_size_parts_with_checksums() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let server = format!("http://{}", listener.local_addr().expect("an address"));
-        let parts = std::thread::spawn(move || {
-            let mut stream = io::BufReader::new(listener.accept().expect("a client").0);
-            let part = |_| {
-                let lines = io::BufRead::lines(&mut stream).map(|line| line.expect("a header"));
-                let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-                let header = |name| head.iter().find_map(|line| line.strip_prefix(name));
-                let length = header("content-length: ").expect("a length").parse().expect("digits");
-                io::copy(&mut (&mut stream).take(length), &mut io::sink()).expect("the body");
-                let answer = b"HTTP/1.1 200 OK\r\netag: e\r\ncontent-length: 0\r\n\r\n";
-                stream.get_mut().write_all(answer).expect("the answer");
-                (length, header("content-md5: ").map(str::to_owned))
-            };
-            [0, 1].map(part)
-        });
+    /// An object on a server that sends these responses in turn, each as status and headers, and
+    /// body. The thread returns the heads of the requests.
+    fn scripted(responses: &[(&str, &str)]) -> (Object, std::thread::JoinHandle<Vec<String>>) {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = format!("http://{}", listener.local_addr().unwrap());
+        let encode = |(head, body): &(&str, &str)| match head.contains("content-length") {
+            true => format!("HTTP/1.1 {head}\r\nconnection: close\r\n\r\n{body}"),
+            false => {
+                let length = format!("content-length: {}", body.len());
+                format!("HTTP/1.1 {head}\r\n{length}\r\nconnection: close\r\n\r\n{body}")
+            }
+        };
+        let responses: Vec<_> = responses.iter().map(encode).collect();
+        let serve = move |response: String| {
+            let mut stream = io::BufReader::new(listener.accept().unwrap().0);
+            let lines = io::BufRead::lines(&mut stream).map(Result::unwrap);
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
+            let length = length.map_or(0, |it| it.parse().unwrap());
+            io::copy(&mut (&mut stream).take(length), &mut io::sink()).unwrap();
+            stream.get_mut().write_all(response.as_bytes()).unwrap();
+            head.join("\n") + "\n"
+        };
         let word = || "x".to_owned();
         let object = Object {
-            server: server.parse().expect("a URL"),
+            server: server.parse().unwrap(),
             path: "/b/k".to_owned(),
             bucket_path: "/b".to_owned(),
             key: "k".to_owned(),
             credentials: Credentials { id: word(), secret: word(), token: None, region: word() },
-            client: client().expect("a client"),
-            runtime: Builder::new_current_thread().enable_all().build().expect("a runtime"),
+            client: client().unwrap(),
+            runtime: Builder::new_current_thread().enable_all().build().unwrap(),
         };
-        let mut upload = Upload { object, id: word(), part: Vec::new(), tags: Vec::new() };
-        upload.write_all(&[vec![0; PART], b"abc".to_vec()].concat()).expect("written");
-        upload.send().expect("the last part");
-        let [first, last] = parts.join().expect("the server");
-        assert_eq!(first.0, PART as u64);
+        (object, std::thread::spawn(|| responses.into_iter().map(serve).collect()))
+    }
+
+    const BEGUN: (&str, &str) = ("200 OK", "<Result><UploadId>1</UploadId></Result>");
+    const STORED: (&str, &str) = ("200 OK\r\netag: e", "");
+
+    #[test]
+    fn multipart_upload_has_fixed_size_parts_with_lengths_and_checksums() {
+        let (object, requests) = scripted(&[BEGUN, STORED, STORED]);
+        let mut upload = object.write().unwrap();
+        upload.write_all(&[vec![0; PART], b"abc".to_vec()].concat()).unwrap();
+        upload.send().unwrap();
+        let requests = requests.join().unwrap();
+        for (request, length) in requests.iter().zip([0, PART, 3]) {
+            assert!(request.contains(&format!("content-length: {length}\n")), "{request}");
+        }
         // The digest of "abc" in RFC 1321.
-        assert_eq!(last, (3, Some("kAFQmDzST7DWlj99KOF/cg==".to_owned())));
+        assert!(requests[2].contains("content-md5: kAFQmDzST7DWlj99KOF/cg==\n"));
+        upload.tags.resize(MAX_PARTS, String::new());
+        assert!(upload.send().unwrap_err().to_string().contains("at most 156 GiB"));
+    }
+
+    #[test]
+    fn transient_errors_of_an_upload_are_retried() {
+        let (object, _) = scripted(&[
+            BEGUN,
+            ("400 Bad Request", "<Error><Code>RequestTimeout</Code></Error>"),
+            ("503 Service Unavailable", ""),
+            STORED,
+            ("200 OK", "<Error><Code>InternalError</Code></Error>"),
+            ("200 OK", "<CompleteMultipartUploadResult></CompleteMultipartUploadResult>"),
+        ]);
+        object.write().unwrap().finish().unwrap();
+    }
+
+    #[test]
+    fn upload_fails_unless_its_completion_is_confirmed() {
+        for body in ["<?xml version=\"1.0\"?>", "<a/>", "<Error><Code>InvalidPart</Code></Error>"] {
+            let (object, _) = scripted(&[BEGUN, STORED, ("200 OK", body)]);
+            object.write().unwrap().finish().unwrap_err();
+        }
+    }
+
+    #[test]
+    fn wrong_region_is_named() {
+        let error = "<Error><Code>AuthorizationHeaderMalformed</Code><Region>y</Region></Error>";
+        for responses in [
+            &[("301 Moved Permanently\r\nx-amz-bucket-region: y", "")][..],
+            &[("400 Bad Request\r\nx-amz-bucket-region: y", "")],
+            &[("400 Bad Request", ""), ("400 Bad Request", error)],
+        ] {
+            let error = scripted(responses).0.exists().unwrap_err().to_string();
+            assert!(error.ends_with("AWS_REGION=y"), "{error}");
+        }
+    }
+
+    #[test]
+    fn broken_download_resumes_only_with_the_rest_of_the_same_object() {
+        let download = |rest| {
+            let cut = ("200 OK\r\netag: e\r\ncontent-length: 5", "ab");
+            let (object, requests) = scripted(&[cut, rest]);
+            (io::read_to_string(object.read().unwrap()).ok(), requests.join().unwrap().remove(1))
+        };
+        let (text, request) = download(("206 Partial Content", "cde"));
+        assert_eq!(text.as_deref(), Some("abcde"));
+        assert!(request.contains("range: bytes=2-\n") && request.contains("if-match: e\n"));
+        for rest in [
+            ("200 OK", "abcde"),
+            ("412 Precondition Failed", ""),
+            ("206 Partial Content\r\ncontent-length: 3", ""),
+        ] {
+            assert_eq!(download(rest).0, None);
+        }
+    }
+
+    #[test]
+    fn character_references_are_decoded_once() {
+        assert_eq!(unescape("a&#39;b&#x9;&quot;&amp;lt;&c;&"), "a'b\t\"&lt;&c;&");
     }
 
     #[test]
