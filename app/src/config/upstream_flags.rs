@@ -5,6 +5,8 @@
 //! indented words below it:
 //!
 //! - `NAME=A|B` is accepted with these values, which are what knarr does anyway.
+//! - `NAME=A~B` also accepts `B`, with a warning: it is upstream's default, which knarr does not
+//!   follow when the flag is omitted either.
 //! - `NAME=*` has no effect, and gets a warning.
 //! - `NAME` is accepted only with an empty value.
 //! - `NAME=--OWN` is another name of `--OWN`, on the command line only.
@@ -41,6 +43,8 @@ const COMPONENTS: [(&str, &[&str]); 5] = [
 struct Row {
     name: &'static str,
     accepted: &'static str,
+    /// Upstream's default, if it is not among `accepted`.
+    default: Option<&'static str>,
     reason: &'static str,
 }
 
@@ -53,7 +57,9 @@ fn rows(table: &'static str) -> impl Iterator<Item = Row> {
         });
         words.split_whitespace().map(move |word| {
             let (name, accepted) = word.split_once('=').unwrap_or((word, ""));
-            Row { name, accepted, reason }
+            let (accepted, default) =
+                accepted.split_once('~').map_or((accepted, None), |(own, it)| (own, Some(it)));
+            Row { name, accepted, default, reason }
         })
     })
 }
@@ -61,9 +67,11 @@ fn rows(table: &'static str) -> impl Iterator<Item = Row> {
 impl Row {
     /// Returns the warning, if any. Values are not repeated: they may be secret.
     fn check(&self, value: &str) -> Result<Option<String>, String> {
-        let Self { name, accepted, reason } = self;
+        let Self { name, accepted, default, reason } = self;
         match *accepted {
-            "*" => Ok(Some(format!("--{name} has no effect: {reason}"))),
+            _ if *accepted == "*" || default.is_some_and(|it| is_same(it, value)) => {
+                Ok(Some(format!("--{name} has no effect: {reason}")))
+            }
             _ if value.is_empty() || accepted.split('|').any(|it| is_same(it, value)) => Ok(None),
             "" => Err(format!("--{name} is not supported: {reason}")),
             _ => Err(format!("--{name} must be {}: {reason}", accepted.replace('|', " or "))),
@@ -191,7 +199,7 @@ mod tests {
 
     #[test]
     fn upstream_flags_without_effect_are_dropped() {
-        let line = "/bin/kube-apiserver --profiling=0 --request_timeout 60s --secure_port 1 \
+        let line = "/bin/kube-apiserver --profiling=0 --storage_backend etcd3 --secure_port 1 \
                     --enable-garbage-collector --token-auth-file=";
         assert_eq!(check(line), Ok(("kube-apiserver --secure-port 1".to_owned(), Vec::new())));
         let renamed = check("knarr kube-scheduler --secure-port=1").unwrap().0;
@@ -206,6 +214,24 @@ mod tests {
         let (rest, notes) = check("knarr -v 2 kube-scheduler --kube-api-qps -1 --colour").unwrap();
         assert_eq!(rest, "kube-scheduler -v 2 --colour");
         assert!(notes[0].starts_with("--kube-api-qps has no effect: "), "{notes:?}");
+    }
+
+    /// The defaults are those in the components' `--help`.
+    #[test]
+    fn upstream_default_that_knarr_does_not_follow_produces_a_warning() {
+        for line in [
+            "kube-apiserver --profiling=true",
+            "kube-apiserver --audit-log-mode=blocking",
+            "kube-apiserver --authentication-token-webhook-version=v1beta1",
+            "kube-apiserver --authorization-webhook-version=v1beta1",
+            "kube-controller-manager --use-service-account-credentials=false",
+            "kube-controller-manager --node-cidr-mask-size=0",
+            "kube-scheduler --contention-profiling",
+            "kube-proxy --iptables-localhost-nodeports=true",
+        ] {
+            assert_eq!(check(&format!("knarr {line}")).unwrap().1.len(), 1, "{line}");
+        }
+        check("knarr kube-apiserver --audit-log-mode=blocking-strict").unwrap_err();
     }
 
     #[test]
