@@ -76,7 +76,11 @@ install() {
         if [ "${1:-}" = --start ]; then
             systemctl enable --now knarr.service
         fi
-        systemctl try-restart $services
+        for service in $services; do
+            # A service may wait for other machines without limit, which must not fail the upgrade.
+            timeout 180 systemctl try-restart "$service" ||
+                echo "knarr: $service is not ready; see: systemctl status $service" >&2
+        done
     elif [ "${1:-}" = --start ]; then
         fail "installed, and not started: no systemd runs here; start it with: knarr up --detach"
     fi

@@ -17,6 +17,9 @@ pub(crate) const VARIABLES: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATC
 pub(crate) const DEGRADED: &str = "X_KNARR_DEGRADED=1";
 /// The start of a [`warning`] message. systemd ignores it.
 pub(crate) const WARNING: &str = "X_KNARR_WARNING=";
+/// The start timeout that a waiting process asks for, as in the units, and how often it asks.
+const START_TIMEOUT_USEC: u32 = 180_000_000;
+const EXTEND_EVERY: Duration = Duration::from_secs(2);
 
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
@@ -38,6 +41,18 @@ pub(crate) fn degraded(why: &str) {
 /// Reports a one-line status, such as what startup is waiting for.
 pub(crate) fn status(status: &str) {
     notify(&[NotifyState::Status(&status.replace('\n', " "))]);
+}
+
+/// Runs a step of the start that waits for other machines, and meanwhile keeps systemd's start
+/// timeout from expiring.
+pub(crate) async fn waiting<T>(status: &str, step: impl Future<Output = T>) -> T {
+    let mut step = std::pin::pin!(step);
+    loop {
+        if let Ok(result) = tokio::time::timeout(EXTEND_EVERY, &mut step).await {
+            return result;
+        }
+        notify(&[NotifyState::Status(status), NotifyState::ExtendTimeoutUsec(START_TIMEOUT_USEC)]);
+    }
 }
 
 /// Has a waiting `knarr up --detach` print a warning. The caller sees to it that it is logged.

@@ -66,7 +66,7 @@ pub(crate) async fn run(flags: AgentFlags, shutdown: ShutdownSignal) -> Result<(
     let (shutdown, stop_pods) = node_shutdown::after_pods(shutdown, is_embedded);
     let (server, mut stopped) = (flags.server.clone(), shutdown.clone());
     let (bootstrap, node) = tokio::select! {
-        joined = join(flags, stop_pods) => joined?,
+        joined = sd_notify::waiting("joining the cluster", join(flags, stop_pods)) => joined?,
         _ = stopped.wait_for(|shutdown| *shutdown) => return Ok(()),
     };
     tokio::spawn(RestartWhen::Replaced(bootstrap.detected_addresses(&node)).run());

@@ -127,7 +127,7 @@ impl ControlPlane {
         pid_file::write_pid(data)?;
         state_format::write(data)?;
         let authority = load_authority(config)?;
-        storage::wait_for_group(&store, data).await;
+        sd_notify::waiting("waiting for quorum", storage::wait_for_group(&store, data)).await;
         *opened = Some(store.clone());
         let authority = catch_up(config, &store, authority).await?;
         let ca_rotation = (knarr_paths::pki(data), rotation::phase(&knarr_paths::pki(data)));
