@@ -53,7 +53,7 @@ fn docs() -> PathBuf {
 }
 
 /// A page's code blocks with this language tag.
-fn blocks(page: &str, mark: &str) -> Vec<String> {
+pub(crate) fn blocks(page: &str, mark: &str) -> Vec<String> {
     let text = fs::read_to_string(docs().join(format!("{page}.md"))).unwrap();
     let (mut blocks, mut open) = (Vec::new(), None::<(bool, String)>);
     for line in text.lines() {

@@ -1,5 +1,7 @@
 //! `knarr import k3s`, from directories that are built to the formats of k3s and kine.
 
+mod prediction;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::process::Command;
@@ -10,12 +12,17 @@ use serde_json::{Value, json};
 
 const IMPORT: &str = "import k3s --k3s-config @etc/k3s/config.yaml @data @root";
 
-/// The stored values by key: protobuf for built-in kinds.
+/// A k3s server with one application. `@k3s` stands for its data directory.
+pub(crate) const OBJECTS: &str = include_str!("import_k3s/objects.yaml");
+
 fn values(machine: &Machine) -> BTreeMap<String, Vec<u8>> {
-    let text = include_str!("import_k3s/objects.yaml");
-    let text = text.replace("@k3s", &machine.path("k3s").display().to_string());
+    encode(&OBJECTS.replace("@k3s", &machine.path("k3s").display().to_string()))
+}
+
+/// The stored values of objects by key: protobuf for built-in kinds.
+pub(crate) fn encode(objects: &str) -> BTreeMap<String, Vec<u8>> {
     let (objects, schema) =
-        (serde_saphyr::from_str::<BTreeMap<String, Value>>(&text), Schema::builtin());
+        (serde_saphyr::from_str::<BTreeMap<String, Value>>(objects), Schema::builtin());
     let encode = |(key, object): (String, Value)| {
         let json = object.to_string().into_bytes();
         let is_custom = key.contains("cattle.io");
@@ -28,7 +35,8 @@ fn build(machine: &Machine) {
     build_from(machine, &values(machine));
 }
 
-fn build_from(machine: &Machine, values: &BTreeMap<String, Vec<u8>>) {
+/// Writes k3s's data directory to `k3s`, and its configuration to `etc/k3s`.
+pub(crate) fn build_from(machine: &Machine, values: &BTreeMap<String, Vec<u8>>) {
     fs::write(machine.path("values.json"), json!(values).to_string()).unwrap();
     let script = include_str!("import_k3s/build.py");
     Outcome::of(Command::new("python3").args(["-c", script]).arg(machine.path(""))).success();
@@ -61,10 +69,11 @@ fn stopped_k3s_server_is_imported_without_changing_its_files() {
         let before = fingerprint(machine);
         let open = fs::File::open(machine.path("k3s/server/db/state.db")).unwrap();
         assert!(machine.knarr(&format!("{IMPORT} --yes")).failure().contains("stop k3s first"));
+        let report = machine.knarr(&format!("{IMPORT} --dry-run")).success();
         drop(open);
         assert!(machine.knarr("server --data-dir @k3s").failure().contains("belongs to k3s"));
-        let report = machine.knarr(&format!("{IMPORT} --dry-run")).success();
-        for line in ["HelmChart kube-system/grafana", "`docker`", "`log-file`", "pvc-claim: /"] {
+        assert!(!report.contains("\nWill ") && !report.contains("\nCould not"), "{report}");
+        for line in ["`docker`", "`log-file`", "pvc-claim: /"] {
             assert!(report.contains(line) && !report.contains("hunter2"), "{line} in {report}");
         }
         assert!(!machine.path("data").exists() && !machine.path("root").exists());
@@ -147,6 +156,8 @@ fn import_that_could_lose_data_is_refused() {
 }
 
 mod long {
+    mod upstream;
+
     use knarr_e2e::Etcd;
 
     use super::*;
@@ -209,5 +220,45 @@ fn interrupted_import_can_be_repeated() {
         let _up = start(machine, "up @root");
         let secret = with_old_kubeconfig(machine, "get secret password -o jsonpath={.data.k}");
         assert_eq!(secret.success(), "dg==");
+    });
+}
+
+/// Cross-signs new CAs with the old ones, as k3s's `rotate-default-ca-certs.sh` does. The kubeconfig
+/// keeps the old server CA and its old certificate.
+const ROTATE_CAS: &str = r#"
+cd k3s/server/tls
+sed -i s/server-ca.crt/server-old.crt/ ../../../etc/k3s/k3s.yaml
+issue() { openssl req -x509 -days 3650 -addext keyUsage=critical,keyCertSign "$@"; }
+for ca in server client; do
+    mv $ca-ca.crt $ca-old.crt; mv $ca-ca.key $ca-old.key
+    for name in root ca; do openssl ecparam -name prime256v1 -genkey -noout -out $ca-$name.key; done
+    issue -key $ca-root.key -subj /CN=$ca-root -out $ca-root.crt
+    issue -key $ca-root.key -subj /CN=$ca-root -CA $ca-old.crt -CAkey $ca-old.key -out $ca-cross.crt
+    issue -key $ca-ca.key -subj /CN=$ca-new -CA $ca-root.crt -CAkey $ca-root.key -out $ca-ca.crt
+    cat $ca-root.crt $ca-cross.crt $ca-old.crt >>$ca-ca.crt; cat $ca-root.key >>$ca-ca.key
+done"#;
+
+#[test]
+fn old_kubeconfig_works_and_agents_join_after_a_ca_rotation_in_k3s() {
+    alone(|machine| {
+        build(machine);
+        let mut rotate = Command::new("sh");
+        Outcome::of(rotate.args(["-ec", ROTATE_CAS]).current_dir(machine.path(""))).success();
+        machine.knarr(&format!("{IMPORT} --yes")).success();
+        let _server = start(machine, "server");
+        with_old_kubeconfig(machine, "get secret password").success();
+        let agent = machine.start(
+            "agent @root --node-name pi --server https://127.0.0.1:6443 --token-file @data/token",
+        );
+        agent.until_output("node registered", 1);
+        // OpenSSL needs the chain up to a root in the bundle that Pods get.
+        machine.wait("configmap/kube-root-ca.crt", "create");
+        let bundle = machine.value("configmap/kube-root-ca.crt", r".data.ca\.crt");
+        fs::write(machine.path("ca.crt"), bundle).unwrap();
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--show-error", "--resolve", "pi:6443:127.0.0.1", "--noproxy", "*"]);
+        curl.arg("https://pi:6443/version").arg("--cacert").arg(machine.path("ca.crt"));
+        assert!(Outcome::of(&mut curl).success().contains("Unauthorized"));
+        machine.note_cgroups();
     });
 }

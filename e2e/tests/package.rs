@@ -104,6 +104,28 @@ fn debian_package_installs_and_uninstalls() {
 }
 
 #[test]
+fn postinst_tolerates_a_failing_service_and_restarts_enabled_ones_after_a_removal() {
+    alone(|machine| {
+        let script = r#"
+            mkdir -p /run/systemd/system bin usr/bin var/lib/knarr
+            printf '#!/bin/sh\necho "$@"\n[ $1 != try-restart -a "${3:-knarr.service}" = %s ]\n' \
+                knarr.service >bin/systemctl
+            chmod +x bin/systemctl; export PATH=$PWD/bin:$PATH DPKG_ROOT=$PWD
+            : >var/lib/knarr/uninstall
+            sh -c "$0" postinst configure 1; echo upgrade; sh -c "$0" postinst configure 1"#;
+        let postinst = include_str!("../../scripts/packaging/postinst");
+        let mut shell = Command::new("sh");
+        let calls = Outcome::of(shell.args(["-ec", script, postinst]).current_dir(machine.path("")));
+        let calls = calls.success();
+        let calls = calls.lines().filter(|line| line.contains("start") || *line == "upgrade");
+        let others = ["try-restart knarr-server.service", "try-restart knarr-agent.service"];
+        let upgrade = ["upgrade", "try-restart knarr.service"];
+        let expected = [&["start knarr.service"][..], &others, &upgrade, &others].concat();
+        assert_eq!(calls.collect::<Vec<_>>(), expected);
+    });
+}
+
+#[test]
 fn container_image_runs_the_binary() {
     alone(|machine| {
         let _up = machine.up();

@@ -214,6 +214,37 @@ fn control_plane_is_restored_from_its_backup() {
     });
 }
 
+/// An S3 server that prints its requests, and never answers a part.
+const STALLING_STORAGE: &str = r#"
+import http.server, threading
+class Handler(http.server.BaseHTTPRequestHandler):
+    def answer(self):
+        print(self.command, self.path, flush=True)
+        if self.command == "PUT":
+            threading.Event().wait()
+        self.send_response(404 if self.command == "HEAD" else 200)
+        self.end_headers()
+        self.wfile.write(b"<a><UploadId>7</UploadId></a>" * (self.command == "POST"))
+    do_HEAD = do_POST = do_PUT = do_DELETE = answer
+server = http.server.ThreadingHTTPServer(("127.0.0.1", 5000), Handler)
+print("serving", flush=True)
+server.serve_forever()
+"#;
+
+#[test]
+fn upload_is_aborted_on_sigterm() {
+    alone(|machine| {
+        let storage = Running::start("storage", Command::new("python3").args(["-c", STALLING_STORAGE]));
+        storage.until_output("serving", 1);
+        let mut backup = machine.command("backup s3://a/b --volumes-only @root");
+        backup.env("AWS_ACCESS_KEY_ID", "a").env("AWS_SECRET_ACCESS_KEY", "b");
+        let mut backup = Running::start("backup", backup.env("AWS_ENDPOINT_URL", "http://127.0.0.1:5000"));
+        storage.until_output("PUT /a/b?partNumber=1", 1);
+        assert_eq!(backup.end(Signal::TERM).code(), Some(143));
+        storage.until_output("DELETE /a/b?uploadId=7", 1);
+    });
+}
+
 /// Waits for three scheduled backups, and returns the server's metrics.
 fn three_scheduled(machine: &Machine, server: &Running) -> String {
     server.until_output("made a scheduled backup", 3);

@@ -137,6 +137,23 @@ fn systemd_service_starts_at_boot_and_restarts_keep_pods_running() {
 }
 
 #[test]
+fn agent_extends_its_start_timeout_while_its_server_does_not_answer() {
+    alone(|machine| {
+        let _silent = std::net::TcpListener::bind("127.0.0.1:6443").unwrap();
+        let systemd = UnixDatagram::bind(machine.path("notify")).unwrap();
+        systemd.set_read_timeout(Some(PATIENCE)).unwrap();
+        let token = format!("K10{}::abcdef.0123456789abcdef", "0".repeat(64));
+        let mut agent =
+            machine.command(&format!("agent @root --server https://127.0.0.1:6443 --token {token}"));
+        let _agent = Running::start("agent", agent.env("NOTIFY_SOCKET", machine.path("notify")));
+        let mut message = [0; 1024];
+        let length = systemd.recv(&mut message).unwrap();
+        let message = String::from_utf8_lossy(&message[..length]);
+        assert!(message.contains("EXTEND_TIMEOUT_USEC=180000000"), "{message}");
+    });
+}
+
+#[test]
 fn unit_is_ordered_after_the_clock_is_synchronized() {
     let unit = include_str!("../../scripts/packaging/knarr.service");
     let mut after = unit.lines().filter_map(|line| line.strip_prefix("After="));

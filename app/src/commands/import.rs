@@ -1,27 +1,38 @@
 //! `knarr import k3s`: creates a cluster from a stopped k3s server on this machine.
 //!
 //! k3s's files are only read. Everything is planned before the first write, and an interrupted
-//! import can be repeated.
+//! import can be repeated. The plan is evaluated with the server's own code, also while k3s runs.
 
 mod datastore;
 mod files;
+mod findings;
+mod pods;
+mod prediction;
+mod settings;
+mod start;
 
-use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Command, Subcommand};
 use knarr_api_core::json::text;
-use knarr_k3s_core::objects::{self, Objects, Report};
+use knarr_api_core::{Catalog, ObjectKey};
+use knarr_apiserver_core::{Config, bootstrap, uid};
+use knarr_k3s_core::objects::{self, Objects, Options, Report};
+use knarr_k3s_core::service::Service;
 use knarr_paths::NodePaths;
+use serde_json::Value;
 
 use self::datastore::Datastore;
 use self::files::{K3s, Plan};
+use self::findings::{Findings, Section};
+use self::settings::Sources;
 use crate::base::address::host_name;
 use crate::base::confirm::{ConfirmFlags, Unattended};
 use crate::base::fatal::Fatal;
 use crate::commands::store::new_store::{self, NewStoreFlags};
-use crate::config::settings::{self, Settings};
+use crate::components::storage::random_bytes;
+use crate::config::settings::Settings;
 
 /// Flags of `knarr import`.
 #[derive(Clone, Debug, Args)]
@@ -35,7 +46,8 @@ enum ImportCommand {
     /// Take over a stopped k3s server on this machine.
     ///
     /// Copies its objects, CAs, keys, settings and manifests, and uses its local-path volumes in
-    /// place. It changes none of k3s's files. --dry-run lists what does not carry over.
+    /// place. It changes none of k3s's files. --dry-run also works while k3s runs, and lists
+    /// the Ingresses, Pods and settings that will not work.
     K3s(K3sFlags),
 }
 
@@ -50,6 +62,11 @@ struct K3sFlags {
     /// Read the objects from this etcd snapshot instead of k3s's datastore.
     #[arg(long, value_name = "FILE")]
     snapshot: Option<PathBuf>,
+    /// IngressClasses of other controllers for the gateway to take over, such as nginx.
+    ///
+    /// The class of k3s's own Traefik is always taken over.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    ingress_classes: Vec<String>,
     /// Leave out objects that cannot be read, such as those of a removed API version.
     ///
     /// Namespaces, PersistentVolumes and claims are never left out.
@@ -69,57 +86,67 @@ struct K3sFlags {
 pub(crate) fn run(flags: ImportFlags, mut root: Command) -> Result<(), Fatal> {
     let ImportCommand::K3s(flags) = flags.command;
     root.build();
-    let (configured, refused) = settings::of_k3s(&root, &flags.k3s_config, &[]);
+    let mut sources = Sources::read(&root, &flags.k3s_config)?;
     if flags.snapshot.is_none() {
-        refuse_external_datastore(&configured, &refused)?;
+        sources.refuse_external_datastore()?;
     }
-    let data_dir = flags.k3s_data_dir.clone().or(value(&configured, "data-dir").map(PathBuf::from));
+    let data_dir = flags.k3s_data_dir.clone().or(sources.value("data-dir").map(PathBuf::from));
     let k3s = K3s::find(data_dir, &flags.k3s_config)?;
+    if !flags.confirm.dry_run {
+        datastore::files(&k3s.server()).iter().try_for_each(|it| datastore::refuse_open(it))?;
+    }
     let mut datastore = Datastore::read(&k3s.server(), flags.snapshot.as_deref())?;
-    let name = value(&configured, "node-name").unwrap_or_else(host_name);
-    let node = own_node(&datastore.objects, &name);
-    let last_flags = node.as_ref().map_or(&[][..], |(_, flags)| flags);
-    let (settings, unsupported) = settings::of_k3s(&root, &flags.k3s_config, last_flags);
-    let report = objects::adapt(&mut datastore.objects);
+    let name = sources.value("node-name").unwrap_or_else(host_name);
+    sources.add_node(own_node(&datastore.objects, &name));
+    let name = sources.node_name().to_owned();
+    let report = adapt(&mut datastore.objects, &k3s, &flags)?;
     let mut plan = Plan::new(&k3s, &flags.data_dir, &flags.root_dir)?;
-    plan.notes = unsupported;
-    let name = node.map(|(name, _)| name);
+    let settings = sources.translate(&root, &k3s, &report, &mut plan)?;
     datastore.check_keys(plan.add_keys(&settings)?.as_ref());
-    plan.add_settings(&root, settings, name.as_deref(), report.had_traefik)?;
-    plan.add_manifests()?;
+    plan.add_settings(&root, &settings)?;
+    plan.add_manifests(report.had_traefik)?;
     plan.add_registries()?;
     plan.note_agent_files();
     plan.check_volumes(&report.volumes)?;
     let unreadable = std::mem::take(&mut datastore.unreadable);
     check_unreadable(&unreadable, &flags)?;
-    let others = nodes(&datastore.objects).filter(|(own, _)| Some(*own) != name.as_deref());
-    let others = others.map(|(name, _)| format!("Node {name}: stop k3s there, and join it again"));
+    let others = nodes(&datastore.objects).map(|node| text(node, "/metadata/name"));
+    let others = others.filter(|other| *other != name).map(|name| {
+        format!("Node {name}: stop k3s there, and join it again with the same node settings")
+    });
     plan.notes.extend(others.chain(unreadable));
-    let items = datastore.into_items()?;
+    let items = datastore.items(&[])?;
     let store = new_store::effect(&items, &flags.data_dir)?;
     plan.check()?;
-    if flags.confirm.confirm(&effect(&store, &plan, &report), Unattended::Refuse)? {
+    let mut findings = Findings::new(&plan, report);
+    prediction::predict(&root, &plan, &datastore, &mut findings);
+    if flags.confirm.confirm(&format!("{store}{findings}"), Unattended::Refuse)? {
         new_store::begin(&flags.data_dir, "import k3s")?;
         plan.write()?;
         let target = NewStoreFlags { data_dir: flags.data_dir.clone(), skip_hash_check: false };
         new_store::write(items, &target)?;
         new_store::finish(&flags.data_dir)?;
-        print_next_steps(&flags, &k3s);
+        print_next_steps(&flags, &k3s, &findings);
     }
     Ok(())
 }
 
-/// Refuses a k3s with an external datastore: a local one may be a leftover from before the move.
-fn refuse_external_datastore(configured: &Settings, refused: &[String]) -> Result<(), Fatal> {
-    let is_named = |line: &String| line.contains("`datastore-endpoint`");
-    if configured.contains_key("etcd-servers") || refused.iter().any(is_named) {
-        return Err(Fatal(
-            "k3s is configured with an external datastore: for etcd use --snapshot; MySQL and \
-             PostgreSQL cannot be imported"
-                .to_owned(),
-        ));
+/// Drops and edits objects, and keeps the cluster's default classes.
+fn adapt(objects: &mut Objects, k3s: &K3s, flags: &K3sFlags) -> Result<Report, Fatal> {
+    let (data_dir, ingress_classes) = (&k3s.data_dir.to_string_lossy(), &flags.ingress_classes);
+    let options = Options { data_dir: data_dir.trim_end_matches('/'), ingress_classes };
+    let (report, catalog) = (objects::adapt(objects, &options), Catalog::builtin());
+    let mut classes = bootstrap::objects(&Config::new("", Vec::new()));
+    classes.retain(|it| it["kind"] == "StorageClass" || it["kind"] == "IngressClass");
+    for mut class in classes {
+        let kind = catalog.kind(text(&class, "/apiVersion"), text(&class, "/kind"));
+        let key =
+            kind.expect("it is built in").key(&ObjectKey::new("", text(&class, "/metadata/name")));
+        class["metadata"]["uid"] = uid(u128::from_le_bytes(random_bytes()?)).into();
+        class["metadata"]["creationTimestamp"] = format!("{:.0}", knarr_clock::now()).into();
+        objects::keep_default_class(objects, key, class, ingress_classes);
     }
-    Ok(())
+    Ok(report)
 }
 
 /// Each line begins with an object's storage key.
@@ -137,41 +164,24 @@ fn value(settings: &Settings, name: &str) -> Option<String> {
     Some(settings.get(name)?.values.last()?.text.clone())
 }
 
-fn nodes(objects: &Objects) -> impl Iterator<Item = (&str, &serde_json::Value)> {
-    let nodes = objects.iter().filter(|(key, _)| key.starts_with("/registry/minions/"));
-    nodes.map(|(_, node)| (text(node, "/metadata/name"), node))
+fn nodes(objects: &Objects) -> impl Iterator<Item = &Value> {
+    objects.iter().filter(|(key, _)| key.starts_with("/registry/minions/")).map(|(_, node)| node)
 }
 
-/// The name and the last flags of this machine's Node: the server named `name`, or else the only
-/// server.
-fn own_node(objects: &Objects, name: &str) -> Option<(String, Vec<(String, String)>)> {
-    let servers = nodes(objects);
-    let servers =
-        servers.filter_map(|(own, it)| Some((own.to_owned(), objects::server_flags(it)?)));
+/// This machine's Node and its last start: the server named `name`, or else the only server.
+fn own_node(objects: &Objects, name: &str) -> Option<(Value, Service)> {
+    let servers = nodes(objects).filter_map(|node| Some((node.clone(), Service::of_node(node)?)));
     let servers: Vec<_> = servers.collect();
     let is_only = servers.len() == 1;
-    servers.into_iter().find(|(own, _)| is_only || own == name)
+    servers.into_iter().find(|(node, _)| is_only || node["metadata"]["name"] == name)
 }
 
-fn effect(store: &str, plan: &Plan<'_>, report: &Report) -> String {
-    let dropped = report.dropped.iter().map(|(what, count)| format!("{count} objects: {what}"));
-    let mut text = store.to_owned();
-    for (title, lines) in [
-        ("Writes", plan.files.keys().map(|path| path.display().to_string()).collect()),
-        ("Uses these volumes in place, with the reclaim policy Retain", report.volumes.clone()),
-        ("Leaves out", dropped.collect()),
-        ("Does not carry over", [&report.unsupported[..], &plan.notes].concat()),
-    ] {
-        let lines: Vec<String> = lines;
-        if !lines.is_empty() {
-            write!(text, "\n{title}:\n  {}", lines.join("\n  ")).expect("a String grows");
-        }
-    }
-    text
-}
-
-fn print_next_steps(flags: &K3sFlags, k3s: &K3s) {
+fn print_next_steps(flags: &K3sFlags, k3s: &K3s, findings: &Findings) {
     println!("Imported. Next:");
+    if findings.has(Section::StopsStart) {
+        let file = flags.root_dir.join(files::DROP_IN);
+        println!("  correct what stops the start; the settings are in {}", file.display());
+    }
     let kubelet = NodePaths::new(&flags.root_dir).pods;
     if fs::read_dir(kubelet.join("pods")).is_ok_and(|mut pods| pods.next().is_some()) {
         println!("  k3s-killall.sh\n  mv {0} {0}.k3s", kubelet.display());
@@ -181,7 +191,7 @@ fn print_next_steps(flags: &K3sFlags, k3s: &K3s) {
         start += &format!(" --data-dir {}", flags.data_dir.display());
     }
     if flags.root_dir != Path::new("/") {
-        let config = flags.root_dir.join("etc/knarr/config.yaml");
+        let config = flags.root_dir.join(files::CONFIG);
         start += &format!(" --root-dir {} --config {}", flags.root_dir.display(), config.display());
     }
     println!(

@@ -110,7 +110,7 @@ pub(crate) fn translate<'a>(root: &'a Command, keys: &Settings) -> Translated<'a
 }
 
 /// A value's text; `true` or `false` for any spelling of a switch.
-fn normalized(value: &Scalar) -> String {
+pub(crate) fn normalized(value: &Scalar) -> String {
     let switch = parse_bool(value.former.as_ref().unwrap_or(&value.text));
     switch.map_or_else(|_| value.text.clone(), |it| it.to_string())
 }

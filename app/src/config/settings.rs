@@ -6,6 +6,7 @@
 
 mod cluster_file;
 mod files;
+mod import;
 mod select;
 mod start;
 
@@ -17,7 +18,7 @@ use knarr_gostd_core::spelling::nearest;
 
 use self::cluster_file::ClusterFile;
 use self::files::Files;
-pub(crate) use self::files::of_k3s;
+pub(crate) use self::import::{K3sConfig, up_arguments};
 use self::start::Start;
 use crate::base::fatal::Fatal;
 use crate::base::selection::{self, Selection};

@@ -15,6 +15,8 @@ use knarr_api_core::node_key;
 use knarr_pod_api_core::storage::{LOCAL_PATH_PROVISIONER, PROVISIONED_BY};
 use serde_json::Value;
 
+use crate::{ingress_controllers, storage_classes};
+
 /// Objects by their storage key. An encrypted one is null.
 pub type Objects = BTreeMap<String, Value>;
 
@@ -36,20 +38,34 @@ pub const PACKAGED: [&str; 14] = [
     "traefik",
 ];
 /// Kinds that hold data or that other objects depend on. Only k3s's own CRDs are dropped.
-const KEPT: [&str; 5] = [
+const KEPT: [&str; 6] = [
     "CustomResourceDefinition",
     "Namespace",
     "PersistentVolume",
     "PersistentVolumeClaim",
     "RuntimeClass",
+    "StorageClass",
 ];
+/// Kinds that the values of Traefik's chart add for the user's own sites.
+const KEPT_OF_TRAEFIK: [&str; 6] =
+    ["Gateway", "Ingress", "IngressRoute", "Middleware", "Secret", "TLSOption"];
 /// Kinds that are dropped with their owners.
 const DEPENDENTS: [&str; 4] = ["ControllerRevision", "EndpointSlice", "Pod", "ReplicaSet"];
-const OWN_GROUPS: [&str; 2] = ["k3s.cattle.io", "helm.cattle.io"];
-const TRAEFIK_GROUPS: [&str; 2] = ["traefik.io", "traefik.containo.us"];
-const K3S_PROVISIONER: &str = "rancher.io/local-path";
+const OWN_GROUP: &str = "k3s.cattle.io";
+/// The charts and releases of k3s's Traefik, in `kube-system`.
+const OWN_CHARTS: [&str; 2] = ["traefik", "traefik-crd"];
+pub(crate) const K3S_PROVISIONER: &str = "rancher.io/local-path";
 const SECRETS: &str = "/registry/secrets/";
-const TRAEFIK_CHART: &str = "/registry/helm.cattle.io/helmcharts/kube-system/traefik";
+const CHARTS: &str = "/registry/helm.cattle.io/helmcharts/";
+
+/// The circumstances of an import.
+#[derive(Debug, Default)]
+pub struct Options<'a> {
+    /// k3s's data directory.
+    pub data_dir: &'a str,
+    /// The IngressClasses that the gateway takes over besides that of k3s's Traefik.
+    pub ingress_classes: &'a [String],
+}
 
 /// The objects that an import changes or omits.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -57,7 +73,13 @@ pub struct Report {
     /// The number of dropped objects, by reason.
     pub dropped: BTreeMap<&'static str, usize>,
     /// Objects of the user that have no effect in knarr, each with the remedy.
-    pub unsupported: Vec<String>,
+    pub unsupported: BTreeSet<String>,
+    /// Ingresses, each with a protection that it loses.
+    pub unprotected: BTreeSet<String>,
+    /// Objects that need attention after the import.
+    pub notes: BTreeSet<String>,
+    /// Flags of `knarr up` that replace settings of the ingress controllers.
+    pub settings: BTreeMap<&'static str, Vec<String>>,
     /// The local-path volumes, which stay in place, as `NAME: PATH`.
     pub volumes: Vec<String>,
     /// Whether the packaged Traefik was dropped.
@@ -73,14 +95,28 @@ struct AddOns {
 }
 
 /// Drops and edits objects.
-pub fn adapt(objects: &mut Objects) -> Report {
+pub fn adapt(objects: &mut Objects, options: &Options<'_>) -> Report {
     let add_ons = AddOns {
-        traefik: objects.get(TRAEFIK_CHART).is_some_and(|it| addon(it) == Some("traefik")),
+        traefik: objects.get(&format!("{CHARTS}kube-system/traefik")).is_some_and(is_packaged),
         local_storage: objects.values().any(|it| addon(it) == Some("local-storage")),
         service_lb: objects.values().any(is_service_lb),
     };
     let mut report = Report { had_traefik: add_ons.traefik, ..Report::default() };
+    let traefik = add_ons.traefik.then(|| "traefik".to_owned());
+    let classes: BTreeSet<_> = options.ingress_classes.iter().cloned().chain(traefik).collect();
+    let classes = Vec::from_iter(classes);
+    ingress_controllers::translate(objects, &classes, &mut report);
+    report.settings.insert("ingress-classes", classes);
+    report.settings.retain(|_, values| !values.is_empty());
+    if add_ons.local_storage {
+        report.unsupported.extend(storage_classes::adopt(objects, options.data_dir));
+    }
     report.unsupported.extend(objects.values().filter_map(|it| unsupported(it, add_ons)));
+    report.notes.extend(objects.values().filter_map(note));
+    let charts = objects.keys().filter_map(|key| key.strip_prefix(CHARTS)?.split_once('/'));
+    let values =
+        charts.map(|(namespace, name)| format!("{SECRETS}{namespace}/chart-values-{name}"));
+    let values: BTreeSet<String> = values.collect();
     let mut gone = Gone::default();
     let mut drop_all = |objects: &mut Objects, why: &dyn Fn(&str, &Value, &Gone) -> Reason| {
         let count = objects.len();
@@ -92,11 +128,12 @@ pub fn adapt(objects: &mut Objects) -> Report {
         });
         objects.len() < count
     };
+    drop_all(objects, &|key, _, _| values.contains(key).then_some(INSTALLERS));
     drop_all(objects, &|key, object, _| reason(key, object, add_ons));
     while drop_all(objects, &|_, object, gone| gone.dependent(object)) {}
     let is_opaque = |(key, it): &(&String, &Value)| it.is_null() && !key.starts_with(SECRETS);
     if let count @ 1.. = objects.iter().filter(is_opaque).count() {
-        report.unsupported.push(format!(
+        report.unsupported.insert(format!(
             "{count} encrypted objects other than Secrets are imported unchanged: delete k3s's \
              add-ons among them, and set their PersistentVolumes to Retain"
         ));
@@ -123,7 +160,40 @@ pub fn holds_data(key: &str) -> bool {
     matches!(plural, Some("namespaces" | "persistentvolumes" | "persistentvolumeclaims"))
 }
 
+/// Adds knarr's default StorageClass or IngressClass under `key`, but not as a default, if the
+/// cluster has a default that it would displace. A server only creates classes that are missing.
+pub fn keep_default_class(objects: &mut Objects, key: String, mut class: Value, taken: &[String]) {
+    let is_default = |it: &Value| {
+        let mut annotations = it["metadata"]["annotations"].as_object().into_iter().flatten();
+        it["kind"] == class["kind"]
+            && !taken
+                .iter()
+                .any(|name| it["kind"] == "IngressClass" && it["metadata"]["name"] == **name)
+            && annotations.any(|(key, value)| key.ends_with("/is-default-class") && value == "true")
+    };
+    if objects.values().any(is_default) {
+        class["metadata"].as_object_mut().map(|metadata| metadata.remove("annotations"));
+        objects.entry(key).or_insert(class);
+    }
+}
+
+/// Whether an object is the HelmChart or the HelmChartConfig of one of k3s's own charts, provided
+/// that k3s's Traefik is installed.
+pub fn is_own_chart(object: &Value) -> bool {
+    let (namespace, name) = place(&object["metadata"]);
+    group(object) == "helm.cattle.io" && namespace == "kube-system" && OWN_CHARTS.contains(&&*name)
+}
+
+/// An object as `KIND NAMESPACE/NAME`.
+pub fn describe(object: &Value) -> String {
+    let (namespace, name) = place(&object["metadata"]);
+    let slash = if namespace.is_empty() { "" } else { "/" };
+    format!("{} {namespace}{slash}{name}", text(object, "/kind"))
+}
+
 type Reason = Option<&'static str>;
+
+const INSTALLERS: &str = "installer Jobs of HelmCharts, with their accounts and values";
 
 /// The dropped objects.
 #[derive(Default)]
@@ -159,11 +229,11 @@ fn place(reference: &Value) -> (String, String) {
     (text(reference, "/namespace").to_owned(), text(reference, "/name").to_owned())
 }
 
-fn annotation<'a>(object: &'a Value, name: &str) -> &'a str {
+pub(crate) fn annotation<'a>(object: &'a Value, name: &str) -> &'a str {
     object["metadata"]["annotations"][name].as_str().unwrap_or_default()
 }
 
-fn group(object: &Value) -> &str {
+pub(crate) fn group(object: &Value) -> &str {
     text(object, "/apiVersion").split_once('/').map_or("", |(group, _)| group)
 }
 
@@ -173,7 +243,7 @@ fn addon(object: &Value) -> Option<&str> {
         .then(|| annotation(object, "objectset.rio.cattle.io/owner-name"))
 }
 
-fn is_packaged(object: &Value) -> bool {
+pub(crate) fn is_packaged(object: &Value) -> bool {
     addon(object).is_some_and(|name| PACKAGED.contains(&name))
 }
 
@@ -187,21 +257,23 @@ fn reason(key: &str, object: &Value, add_ons: AddOns) -> Reason {
     let kind = text(object, "/kind");
     let system = |plural: &str| key.strip_prefix(&format!("/registry/{plural}/kube-system/"));
     let (secret, lease) = (system("secrets").unwrap_or(""), system("leases").unwrap_or(""));
-    let is_traefik = secret.starts_with("sh.helm.release.v1.traefik.v")
-        || annotation(object, "meta.helm.sh/release-name") == "traefik"
-            && annotation(object, "meta.helm.sh/release-namespace") == "kube-system";
+    let release = secret.strip_prefix("sh.helm.release.v1.").and_then(|it| it.rsplit_once(".v"));
+    let is_traefik = release.is_some_and(|(name, _)| OWN_CHARTS.contains(&name))
+        || is_own_chart(object)
+        || is_part_of_traefik(object);
     let owner = annotation(object, "objectset.rio.cattle.io/owner-gvk");
     let defined = if kind == "CustomResourceDefinition" { text(object, "/spec/group") } else { "" };
     let leaders = ["kube-controller-manager", "kube-scheduler"];
     Some(match () {
-        () if OWN_GROUPS.contains(&defined) || OWN_GROUPS.contains(&group(object)) => {
-            "k3s's own kinds (Addon, HelmChart, ETCDSnapshotFile) and their CRDs"
+        () if [defined, group(object)].contains(&OWN_GROUP) => {
+            "k3s's own kinds (Addon, ETCDSnapshotFile) and their CRDs"
         }
         () if KEPT.contains(&kind) => return None,
         () if is_packaged(object) || is_service_lb(object) || add_ons.traefik && is_traefik => {
             "k3s's add-ons (CoreDNS, Traefik, ServiceLB, local-path, metrics-server)"
         }
-        () if owner == "helm.cattle.io/v1, Kind=HelmChart" => "installer Jobs of HelmCharts",
+        () if owner == "helm.cattle.io/v1, Kind=HelmChart" => INSTALLERS,
+        () if is_deleted_chart(object) => "HelmCharts that were being deleted",
         () if secret == "k3s-serving" || secret.ends_with(".node-password.k3s") => {
             "k3s's serving certificate and node passwords"
         }
@@ -215,29 +287,53 @@ fn reason(key: &str, object: &Value, add_ons: AddOns) -> Reason {
     })
 }
 
+fn is_part_of_traefik(object: &Value) -> bool {
+    let is_built_in =
+        ["traefik-dashboard", "traefik-healthcheck"].contains(&text(object, "/metadata/name"));
+    annotation(object, "meta.helm.sh/release-name") == "traefik"
+        && annotation(object, "meta.helm.sh/release-namespace") == "kube-system"
+        && (is_built_in || !KEPT_OF_TRAEFIK.contains(&text(object, "/kind")))
+}
+
+/// Without its finalizer, nothing would finish the deletion.
+fn is_deleted_chart(object: &Value) -> bool {
+    object["kind"] == "HelmChart" && object["metadata"]["deletionTimestamp"].is_string()
+}
+
 fn unsupported(object: &Value, add_ons: AddOns) -> Option<String> {
-    let (kind, (namespace, name)) = (text(object, "/kind"), place(&object["metadata"]));
-    let is_traefik = |group| add_ons.traefik && TRAEFIK_GROUPS.contains(&group);
-    let remedy = match (kind, group(object)) {
-        ("HelmChart", "helm.cattle.io") if !is_packaged(object) => {
-            "dropped; its release keeps running, and `helm` manages it from now on"
+    let remedy = match (text(object, "/kind"), group(object)) {
+        ("HelmChartConfig", _) if add_ons.traefik && is_own_chart(object) => {
+            "dropped; only its default certificate and its trusted proxies carry over"
         }
-        ("HelmChartConfig", "helm.cattle.io") => "dropped; its values are no longer applied",
+        _ if is_deleted_chart(object) => "it was being deleted; run `helm uninstall` if it is left",
         ("Plan", "upgrade.cattle.io") => "kept; delete it if it upgrades k3s, as it cordons nodes",
-        (_, group) if is_traefik(group) => {
-            "kept, but nothing serves Traefik's kinds; rewrite it as an Ingress or HTTPRoute"
-        }
-        ("ConfigMap", "") if name == "coredns-custom" && namespace == "kube-system" => {
-            "kept, but the built-in DNS does not read it; use --stub-domain"
-        }
         _ => return None,
     };
-    Some(format!("{kind} {namespace}/{name}: {remedy}"))
+    Some(format!("{}: {remedy}", describe(object)))
+}
+
+fn note(object: &Value) -> Option<String> {
+    let fails_closed =
+        |it: &Value| it["failurePolicy"] != "Ignore" && it["clientConfig"]["service"].is_object();
+    let is_webhook = group(object) == "admissionregistration.k8s.io";
+    (is_webhook && items(object, "/webhooks").any(fails_closed)).then(|| {
+        format!(
+            "{}: it refuses matching requests until its Pod runs again, and the dry run does not \
+             call it",
+            describe(object)
+        )
+    })
 }
 
 /// Whether a finalizer is one that only k3s would remove. Rancher's have the same prefix.
 fn is_orphaned(finalizer: &str, add_ons: AddOns) -> bool {
-    let own = ["node", "managed-etcd-controller", "managed-etcd-snapshots-controller"];
+    let own = [
+        "helm-controller",
+        "managed-etcd-controller",
+        "managed-etcd-snapshots-controller",
+        "node",
+        "on-helm-chart-remove",
+    ];
     finalizer.strip_prefix("wrangler.cattle.io/").is_some_and(|name| own.contains(&name))
         || finalizer == "svccontroller.k3s.cattle.io/daemonset"
         || add_ons.service_lb && finalizer == "service.kubernetes.io/load-balancer-cleanup"
@@ -262,7 +358,6 @@ fn edit(object: &mut Value, add_ons: AddOns) -> Option<String> {
     match (&*kind, group(object)) {
         // The machine has no knarr key yet.
         ("Node", "") => object["metadata"]["annotations"][node_key::ANNOTATION] = "".into(),
-        ("StorageClass", "storage.k8s.io") => adopt(object.get_mut("provisioner")),
         ("PersistentVolumeClaim", "") if text(object, "/spec/volumeName").is_empty() => {
             for prefix in ["volume", "volume.beta"] {
                 let path =
@@ -280,26 +375,4 @@ fn edit(object: &mut Value, add_ons: AddOns) -> Option<String> {
         _ => {}
     }
     None
-}
-
-/// The flags with which k3s last ran on a Node, those of its configuration files included, as
-/// (name, value). `None` unless it ran as a server. k3s has masked the secret ones.
-pub fn server_flags(node: &Value) -> Option<Vec<(String, String)>> {
-    let words: Vec<String> = serde_json::from_str(annotation(node, "k3s.io/node-args")).ok()?;
-    let mut words = words.iter().skip_while(|word| word.starts_with('-')).peekable();
-    words.next().filter(|command| *command == "server")?;
-    let mut flags = Vec::new();
-    while let Some(word) = words.next() {
-        let name = word.trim_start_matches('-');
-        // The values of `--kubelet-arg` and its like may begin with dashes.
-        let value = words.next_if(|next| name.ends_with("-arg") || !next.starts_with('-'));
-        let mut value = value.map_or("true", String::as_str).to_owned();
-        // k3s records `--flag=value` arguments as two words, so join them again.
-        if let Some(rest) = words.next_if(|it| value.starts_with("--") && !it.starts_with('-')) {
-            value = format!("{value}={rest}");
-        }
-        let (name, value) = name.split_once('=').unwrap_or((name, &value));
-        flags.push((name.to_owned(), value.to_owned()));
-    }
-    Some(flags)
 }

@@ -4,3 +4,5 @@
 mod fuzz;
 mod kine;
 mod objects;
+mod service;
+mod workloads;

@@ -93,5 +93,3 @@
   kind: IPAddress
   metadata: {name: 10.43.0.10, uid: address}
   spec: {parentRef: {resource: services, namespace: kube-system, name: kube-dns}}
-/registry/helm.cattle.io/helmcharts/kube-system/grafana:
-  {apiVersion: helm.cattle.io/v1, kind: HelmChart, metadata: {name: grafana, namespace: kube-system, uid: h}}

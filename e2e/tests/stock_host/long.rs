@@ -1,6 +1,7 @@
 //! Administrative operations on a stock host. `scripts/test --all` runs these.
 
 mod cgroup_driver;
+mod k3s;
 mod systemd_init;
 
 use std::fs;
@@ -36,11 +37,14 @@ fn pods_survive_host_service_changes_and_purge_leaves_nothing() {
             host.assert_serves(&format!("after `{script}`"));
             assert_eq!(host.restart_counts(), "0 0 0", "{script}");
         }
+        host.run("dpkg --remove knarr; ! pgrep nginx");
+        host.run("dpkg -i /mnt/in/*.deb; systemctl is-enabled knarr; systemctl is-active knarr");
+        host.assert_serves("after a removal and an installation");
         host.run("systemctl stop knarr; pgrep nginx");
         host.run("dpkg --purge knarr");
         let left = "pgrep -a 'nginx|knarr'; pgrep -af '[p]od-shim'; ip -o link | grep ': kn'
             { nft list ruleset; iptables -S; } 2>&1 | grep knarr
-            ls -d /var/lib/knarr* 2>/dev/null";
+            ls -d /var/lib/knarr* /etc/systemd/system/*/knarr* 2>/dev/null";
         assert_eq!(host.guest.try_run(&format!("set +e; {left}")).1, "");
     });
 }

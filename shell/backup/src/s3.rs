@@ -440,7 +440,8 @@ impl Download {
         let Some(tag) = self.tag.as_deref().filter(|_| has_advanced) else { return Err(error) };
         let range = format!("bytes={}-", self.received);
         let headers = [("range", &*range), ("if-match", tag)];
-        let answer = self.object.send(&Call { headers: &headers, ..Call::new(Method::GET, &[]) })?;
+        let answer =
+            self.object.send(&Call { headers: &headers, ..Call::new(Method::GET, &[]) })?;
         if answer.status() != StatusCode::PARTIAL_CONTENT {
             return Err(error);
         }

@@ -72,6 +72,21 @@ pub async fn run(
     }
 }
 
+/// Applies a directory without following it, and returns the status of each file. A file may need
+/// the namespace or the CRD of a later one, so there are two passes.
+///
+/// # Errors
+/// The status cannot be read or stored.
+pub async fn apply_once(dir: PathBuf, client: Client) -> Result<Vec<Status>, ClientError> {
+    let (listing, mut applier) = (files::list(&dir), Applier::new(dir, client, String::new));
+    if !applier.reconcile(&listing, true).await? {
+        applier.reconcile(&listing, true).await?;
+    }
+    let selector = format!("labelSelector={}", encoded(LABEL));
+    let maps = applier.client.list(CONFIG_MAPS, NAMESPACE, &selector).await?;
+    Ok(items(&maps, "/items").filter_map(Status::read).collect())
+}
+
 struct Applier {
     dir: PathBuf,
     client: Client,

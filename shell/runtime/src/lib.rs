@@ -28,6 +28,7 @@ use tracing::warn;
 
 use crate::events::Events;
 use crate::network::PodNetwork;
+pub use crate::service::has_handler;
 use crate::streaming::StreamingServer;
 
 /// The interval of the cleanup after failed pulls.

@@ -29,6 +29,11 @@ const HANDLERS: [&str; 4] = ["", "knarr", "runc", "crun"];
 /// The wait for a container's exit after SIGKILL.
 const KILLED_WITHIN: Duration = Duration::from_secs(10);
 
+/// Whether the runtime runs Pods whose RuntimeClass has this handler.
+pub fn has_handler(name: &str) -> bool {
+    HANDLERS.contains(&name)
+}
+
 /// Converts a sandbox error to a CRI error.
 fn refused(error: Error) -> CriError {
     let code = match error {

@@ -1,7 +1,8 @@
-//! Reads the current objects of a stopped k3s server, from SQLite or from its embedded etcd.
+//! Reads the current objects of a k3s server, from SQLite or from its embedded etcd.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use knarr_api_core::Catalog;
@@ -17,6 +18,13 @@ use serde_json::Value;
 use crate::base::fatal::Fatal;
 use crate::commands::store::new_store::{read_file, state};
 
+/// How often to read the files of a running k3s before giving up.
+const READ_ATTEMPTS: usize = 100;
+/// The start of etcd's file that holds its two meta pages, whatever the page size.
+const BOLT_META_BYTES: u64 = 128 << 10;
+/// The header of SQLite's log, which changes when the log starts over.
+const WAL_HEADER_BYTES: u64 = 32;
+
 /// The objects of a cluster.
 pub(super) struct Datastore {
     pub(super) objects: Objects,
@@ -30,8 +38,7 @@ pub(super) struct Datastore {
 impl Datastore {
     /// `server` is k3s's `server` directory. As for k3s, etcd takes precedence over SQLite.
     pub(super) fn read(server: &Path, snapshot: Option<&Path>) -> Result<Self, Fatal> {
-        let (etcd, sqlite) = (server.join("db/etcd/member/snap/db"), server.join("db/state.db"));
-        [&etcd, &sqlite].into_iter().try_for_each(|file| refuse_open(file))?;
+        let [etcd, sqlite] = files(server);
         let (revision, all) = match snapshot {
             Some(file) => read_etcd(file, HashCheck::Required)?,
             None if etcd.exists() => read_etcd(&etcd, HashCheck::Skipped)?,
@@ -88,11 +95,13 @@ impl Datastore {
         });
     }
 
-    /// The items of the new store.
-    pub(super) fn into_items(self) -> Result<Vec<Item>, Fatal> {
+    /// The items of a new store, without the keys that have one of the `omitted` prefixes.
+    pub(super) fn items(&self, omitted: &[&str]) -> Result<Vec<Item>, Fatal> {
         let mut takeover = Takeover::new(Schema::builtin(), "/registry");
-        for (key, object) in &self.objects {
-            let stored = self.stored[key].clone();
+        let is_omitted = |key: &str| omitted.iter().any(|prefix| key.starts_with(prefix));
+        for (key, object) in self.objects.iter().filter(|(key, _)| !is_omitted(key)) {
+            let added = || key_value(key.clone().into(), Vec::new(), [self.revision; 2]);
+            let stored = self.stored.get(key).cloned().unwrap_or_else(added);
             let value = if object.is_null() { stored.value } else { object.to_string().into() };
             takeover.take(&KeyValue { value, lease: LeaseId(0), ..stored });
         }
@@ -102,8 +111,13 @@ impl Datastore {
     }
 }
 
+/// The files of embedded etcd and of SQLite.
+pub(super) fn files(server: &Path) -> [PathBuf; 2] {
+    ["db/etcd/member/snap/db", "db/state.db"].map(|name| server.join(name))
+}
+
 /// Fails if a process has a file open.
-fn refuse_open(file: &Path) -> Result<(), Fatal> {
+pub(super) fn refuse_open(file: &Path) -> Result<(), Fatal> {
     let Ok(file) = fs::canonicalize(file) else { return Ok(()) };
     for process in fs::read_dir("/proc")?.flatten() {
         let mut open = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
@@ -118,27 +132,73 @@ fn refuse_open(file: &Path) -> Result<(), Fatal> {
     Ok(())
 }
 
+/// Repeats `read` until `version` is the same before and after it: a running k3s overwrites pages.
+fn read_consistently<T, V: PartialEq>(
+    file: &Path,
+    version: impl Fn() -> V,
+    read: impl Fn() -> Result<T, Fatal>,
+) -> Result<T, Fatal> {
+    for _ in 0..READ_ATTEMPTS {
+        let (before, contents, after) = (version(), read()?, version());
+        if before == after {
+            return Ok(contents);
+        }
+    }
+    let remedy = "stop k3s, or pass a snapshot with --snapshot";
+    Err(Fatal(format!("{} changes faster than it can be read: {remedy}", file.display())))
+}
+
+fn head(file: &Path, length: u64) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    fs::File::open(file).ok()?.take(length).read_to_end(&mut bytes).ok()?;
+    Some(bytes)
+}
+
 fn read_etcd(file: &Path, check: HashCheck) -> Result<(Revision, Vec<KeyValue>), Fatal> {
-    let items = read_etcd_snapshot(&read_file(file)?, check);
+    let bytes = read_consistently(file, || head(file, BOLT_META_BYTES), || read_file(file))?;
+    let items = read_etcd_snapshot(&bytes, check);
     let state = state(items.map_err(|error| Fatal(format!("{}: {error}", file.display())))?)?;
     Ok((state.revision(), everything(&state).collect()))
 }
 
 fn read_sqlite(file: &Path) -> Result<(Revision, Vec<KeyValue>), Fatal> {
     let failed = |why: String| Fatal(format!("failed to read {}: {why}", file.display()));
-    let wal = match fs::read(file.with_extension("db-wal")) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        wal => wal.map_err(|error| failed(format!("its write-ahead log: {error}")))?,
+    let log = file.with_extension("db-wal");
+    let read_log = || match fs::read(&log) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        wal => wal.map_err(|error| failed(format!("its write-ahead log: {error}"))),
     };
-    let state = kine::read(&read_file(file)?, &wal).map_err(|error| failed(error.to_string()))?;
+    // The log is read last, so it has every page that a checkpoint has copied meanwhile.
+    let version =
+        || (head(&log, WAL_HEADER_BYTES), file.metadata().and_then(|it| it.modified()).ok());
+    let (database, wal) = read_consistently(file, version, || Ok((read_file(file)?, read_log()?)))?;
+    let state = kine::read(&database, &wal).map_err(|error| failed(error.to_string()))?;
     let revision = |number: i64| Revision(number.max(1).unsigned_abs());
-    let all = state.entries.into_iter().map(|(key, entry)| KeyValue {
-        key: key.into(),
-        value: entry.value.into(),
-        create_revision: revision(entry.create_revision),
-        mod_revision: revision(entry.mod_revision),
-        version: 1,
-        lease: LeaseId(0),
+    let all = state.entries.into_iter().map(|(key, entry)| {
+        key_value(key, entry.value, [entry.create_revision, entry.mod_revision].map(revision))
     });
     Ok((revision(state.revision), all.collect()))
+}
+
+fn key_value(key: Vec<u8>, value: Vec<u8>, revisions: [Revision; 2]) -> KeyValue {
+    let [create_revision, mod_revision] = revisions;
+    let (key, value) = (key.into(), value.into());
+    KeyValue { key, value, create_revision, mod_revision, version: 1, lease: LeaseId(0) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn read_is_repeated_while_the_file_changes() {
+        let read = |writes: usize| {
+            let reads = Cell::new(0);
+            let read = || Ok(reads.replace(reads.get() + 1));
+            read_consistently(Path::new("db"), || reads.get().min(writes), read).ok()
+        };
+        assert_eq!([0, 3, READ_ATTEMPTS].map(read), [Some(0), Some(3), None]);
+    }
 }

@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::{ArgAction, Command};
-use knarr_api_core::json::text;
 use knarr_api_core::pem;
 use knarr_encryption_core::Configuration;
-use knarr_k3s_core::objects::PACKAGED;
+use knarr_k3s_core::objects::{PACKAGED, is_own_chart};
 use knarr_pki::{Signed, Signer, rotation};
 use knarr_yaml_core::Document;
 use serde_json::{Map, Value, json};
@@ -40,12 +39,17 @@ const REPLACED: [&str; 10] = [
 ];
 /// Flags that name something to write.
 const OUTPUTS: [&str; 3] = ["backup-dir", "kubeconfig", "log-file"];
+/// knarr's configuration file, and the drop-in with the imported settings, below the root.
+pub(super) const CONFIG: &str = "etc/knarr/config.yaml";
+pub(super) const DROP_IN: &str = "etc/knarr/config.yaml.d/k3s.yaml";
 const MAX_DEPTH: usize = 8;
 /// User files in k3s's `agent` directory, each with its remedy.
-const AGENT_FILES: [(&str, &str); 4] = [
+const AGENT_FILES: [(&str, &str); 6] = [
     ("pod-manifests", "move its static Pods to a directory, and set `pod-manifest-path`"),
     ("images", "import its archives with `knarr images import`"),
     ("etc/containerd/config.toml.tmpl", "knarr has its own container runtime"),
+    ("etc/containerd/config.toml.d", "knarr has its own container runtime"),
+    ("etc/containerd/config-v3.toml.d", "knarr has its own container runtime"),
     ("etc/containerd/config-v3.toml.tmpl", "knarr has its own container runtime"),
 ];
 
@@ -97,16 +101,24 @@ fn is_below(path: &Path, dir: &Path) -> bool {
     path.starts_with(dir) || resolved(path).starts_with(resolved(dir))
 }
 
+/// The contents of [`DROP_IN`].
+pub(super) fn drop_in(config: Map<String, Value>) -> Vec<u8> {
+    let text = knarr_yaml_core::to_string(&Value::Object(config));
+    format!("# Written by `knarr import k3s`.\n{text}").into()
+}
+
 /// The files to write.
 pub(super) struct Plan<'a> {
     k3s: &'a K3s,
-    data_dir: PathBuf,
-    root: PathBuf,
+    pub(super) data_dir: PathBuf,
+    pub(super) root: PathBuf,
     pub(super) files: BTreeMap<PathBuf, Vec<u8>>,
     /// A line for each thing that does not carry over.
     pub(super) notes: Vec<String>,
+    /// A line for each file with which knarr does not start.
+    pub(super) obstacles: Vec<String>,
     /// The settings for `knarr up`.
-    config: Map<String, Value>,
+    pub(super) config: Map<String, Value>,
 }
 
 impl<'a> Plan<'a> {
@@ -116,8 +128,8 @@ impl<'a> Plan<'a> {
             let why = "--data-dir and --root-dir must be apart from k3s's directories";
             return Err(Fatal(format!("{why}: `knarr reset` would delete k3s's volumes")));
         }
-        let (files, notes, config) = Default::default();
-        Ok(Self { k3s, data_dir, root, files, notes, config })
+        let (files, notes, obstacles, config) = Default::default();
+        Ok(Self { k3s, data_dir, root, files, notes, obstacles, config })
     }
 
     /// The PEM blocks of a file in k3s's `tls` directory; at least one.
@@ -136,10 +148,13 @@ impl<'a> Plan<'a> {
     /// configuration of encryption at rest.
     pub(super) fn add_keys(&mut self, settings: &Settings) -> Result<Option<Configuration>, Fatal> {
         let pki = knarr_paths::pki(&self.data_dir);
-        let first = |name| Ok::<_, Fatal>(self.blocks(name)?.swap_remove(0));
-        let ca = Signed { certificate: first("server-ca.crt")?, key: first("server-ca.key")? };
+        // After a rotation, or with a custom CA, a bundle has the chain to the roots that clients
+        // trust. The first certificate signs.
+        let certificate = self.blocks("server-ca.crt")?.concat();
+        let ca = Signed { certificate, key: self.blocks("server-ca.key")?.swap_remove(0) };
         Signer::of_ca(&ca).map_err(|why| Fatal(format!("k3s's server CA is unusable: {why}")))?;
-        let (clients, tokens) = (first("client-ca.crt")?, self.blocks("service.key")?);
+        let (clients, tokens) =
+            (self.blocks("client-ca.crt")?.concat(), self.blocks("service.key")?);
         knarr_apiserver::TokenKeys::new(&tokens[0])?;
         let files = [
             ("ca.crt", ca.certificate),
@@ -169,19 +184,10 @@ impl<'a> Plan<'a> {
     pub(super) fn add_settings(
         &mut self,
         root: &Command,
-        settings: Settings,
-        node: Option<&str>,
-        had_traefik: bool,
+        settings: &Settings,
     ) -> Result<(), Fatal> {
         let up = root.find_subcommand("up").expect("it is a subcommand");
         let flag = |name: &str| up.get_arguments().find(|flag| flag.get_long() == Some(name));
-        let domain = value(&settings, "cluster-domain").unwrap_or("cluster.local".into());
-        let issuer = format!("https://kubernetes.default.svc.{domain}");
-        self.config.insert("api-audiences".into(), json!([issuer, "k3s"]));
-        self.config.insert("service-account-issuer".into(), json!(issuer));
-        if had_traefik && flag("ingress-classes").is_some() {
-            self.config.insert("ingress-classes".into(), json!("traefik"));
-        }
         for (name, setting) in settings.iter().filter(|(name, _)| !REPLACED.contains(&&***name)) {
             let origin = &setting.origin;
             let Some(flag) = flag(name) else {
@@ -201,11 +207,8 @@ impl<'a> Plan<'a> {
                 (_, [.., last]) => self.config.insert(name.clone(), json!(last)),
             };
         }
-        self.config.extend(node.map(|name| ("node-name".to_owned(), json!(name))));
-        let file = self.root.join("etc/knarr/config.yaml");
-        let text = knarr_yaml_core::to_string(&Value::Object(self.config.clone()));
-        let text = format!("# Written by `knarr import k3s`.\n{text}");
-        self.files.insert(file.with_extension("yaml.d").join("k3s.yaml"), text.into());
+        self.files.insert(self.root.join(DROP_IN), drop_in(self.config.clone()));
+        let file = self.root.join(CONFIG);
         // `--config` needs the file itself.
         if self.root != Path::new("/") && !file.exists() {
             self.files.insert(file, Vec::new());
@@ -257,14 +260,14 @@ impl<'a> Plan<'a> {
         if given.is_none() && own.exists() {
             self.copy(&own, default_registries_file(&self.root))?;
             if let Err(why) = knarr_images::check_registries(&own) {
-                self.notes.push(format!("correct the copy before you start knarr: {why}"));
+                self.obstacles.push(format!("{why}; correct it, or its copy"));
             }
         }
         Ok(())
     }
 
-    /// Copies the user's manifests.
-    pub(super) fn add_manifests(&mut self) -> Result<(), Fatal> {
+    /// Copies the user's manifests, but none that only configure the Traefik that k3s had.
+    pub(super) fn add_manifests(&mut self, had_traefik: bool) -> Result<(), Fatal> {
         let top = self.k3s.server().join("manifests");
         let mut dirs = vec![(top.clone(), 0)];
         while let Some((dir, depth)) = dirs.pop() {
@@ -286,18 +289,17 @@ impl<'a> Plan<'a> {
                     && !PACKAGED.contains(&stem)
                 {
                     let below = path.strip_prefix(&top).expect("it was found there");
-                    self.add_manifest(&path, self.root.join(MANIFESTS).join(below))?;
+                    self.add_manifest(&path, self.root.join(MANIFESTS).join(below), had_traefik)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn add_manifest(&mut self, from: &Path, to: PathBuf) -> Result<(), Fatal> {
-        let is_helm = |it: &Value| text(it, "/apiVersion").starts_with("helm.cattle.io/");
+    fn add_manifest(&mut self, from: &Path, to: PathBuf, had_traefik: bool) -> Result<(), Fatal> {
         let why = match knarr_manifests_core::parse(&read_file(from)?) {
-            Ok(objects) if objects.iter().any(is_helm) => {
-                "it has objects of k3s's Helm kinds".into()
+            Ok(all) if had_traefik && !all.is_empty() && all.iter().all(is_own_chart) => {
+                "it configures k3s's Traefik".into()
             }
             Ok(_) => return self.copy(from, to),
             Err(why) => why,

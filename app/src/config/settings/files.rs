@@ -45,30 +45,7 @@ pub(super) struct Files {
     /// The contents of the main file, if it is kind's or k3d's.
     pub(super) cluster_file: Option<Vec<u8>>,
     /// The keys that only k3s has. They are translated last, as drop-ins replace them whole.
-    k3s: Settings,
-}
-
-/// The settings of a k3s server for `knarr up`, and a line for each that does not carry over.
-/// `flags` are those of its last start, and override the files.
-pub(crate) fn of_k3s(
-    root: &Command,
-    file: &Path,
-    flags: &[(String, String)],
-) -> (Settings, Vec<String>) {
-    let mut files = Files::read_untranslated(root, file, false, true);
-    let mut given = Settings::new();
-    for (name, value) in flags.iter().filter(|(_, value)| value != "********") {
-        let origin = "k3s's command line".to_owned();
-        let name = RENAMED.iter().find(|(old, _)| old == name).map_or(&**name, |(_, new)| new);
-        let setting = given.entry(name.to_owned()).or_insert(Setting { values: vec![], origin });
-        setting.values.push(value.clone().into());
-    }
-    for (name, setting) in given {
-        let place = if k3s::is_key(&name) { &mut files.k3s } else { &mut files.settings };
-        place.insert(name, setting);
-    }
-    files.translate(root);
-    (files.settings, [files.errors, files.unused].concat())
+    pub(super) k3s: Settings,
 }
 
 impl Files {
@@ -90,7 +67,7 @@ impl Files {
         files
     }
 
-    fn translate(&mut self, root: &Command) {
+    pub(super) fn translate(&mut self, root: &Command) {
         let k3s::Translated { flags, errors, unused } = k3s::translate(root, &self.k3s);
         self.errors.extend(errors);
         self.unused.extend(unused);
@@ -111,7 +88,12 @@ impl Files {
         }
     }
 
-    fn read_untranslated(root: &Command, file: &Path, is_required: bool, serves: bool) -> Self {
+    pub(super) fn read_untranslated(
+        root: &Command,
+        file: &Path,
+        is_required: bool,
+        serves: bool,
+    ) -> Self {
         // A user who may not read the file runs without it, as in `knarr status` without root.
         let is_away = |error: &io::Error| {
             error.kind() == io::ErrorKind::NotFound

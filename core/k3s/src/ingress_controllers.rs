@@ -1,0 +1,222 @@
+//! Translates the settings of Traefik and ingress-nginx to flags of the gateway, and reports those
+//! that protect Ingresses and have no equivalent.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::json::{items, text};
+use serde_json::Value;
+
+use crate::objects::{Objects, Report, annotation, describe, group};
+
+const TRAEFIK_VALUES: &str = "/registry/helm.cattle.io/helmchartconfigs/kube-system/traefik";
+const TRAEFIK_SERVICE: &str = "/registry/services/specs/kube-system/traefik";
+const CERTIFICATE: &str = "default-ssl-certificate";
+const TRUSTED_PROXIES: &str = "trusted-proxies";
+const PROXY_PROTOCOL: &str = "gateway-proxy-protocol";
+const ROUTER: &str = "traefik.ingress.kubernetes.io/router";
+
+/// Reads the controllers' objects. `classes` are those that the gateway takes over.
+pub(crate) fn translate(objects: &Objects, classes: &[String], report: &mut Report) {
+    let takes = |class: &str| classes.iter().any(|own| own == class);
+    if takes("traefik") {
+        traefik(objects, report);
+    }
+    for controller in controllers(objects, "ingress-nginx") {
+        let (name, settings) = (describe(controller), nginx(objects, controller));
+        let flags: String = settings.iter().map(|(it, value)| format!(" --{it}={value}")).collect();
+        let note = match takes("nginx") {
+            true => {
+                settings.iter().for_each(|(flag, value)| set(report, flag, value));
+                format!("{name}: uninstall ingress-nginx, which competes for ports 80 and 443")
+            }
+            false => format!(
+                "{name}: ingress-nginx keeps serving its class; to replace it, import with \
+                 `--ingress-classes nginx`, which sets --ingress-classes=nginx{flags}"
+            ),
+        };
+        report.notes.insert(note);
+    }
+}
+
+/// Adds a value of a flag. Bare addresses become CIDRs.
+fn set(report: &mut Report, flag: &'static str, value: &str) {
+    let values = report.settings.entry(flag).or_default();
+    for value in value.split(',').map(str::trim).filter(|value| !value.is_empty()) {
+        let value = match (value.contains('/'), value.contains(':')) {
+            (true, _) => value.to_owned(),
+            (_, is_v6) => format!("{value}/{}", if is_v6 { 128 } else { 32 }),
+        };
+        match values.first().filter(|first| flag == CERTIFICATE && **first != value) {
+            Some(first) => report.unsupported.extend([format!(
+                "the default certificate {value}: the gateway has only one, which is {first}"
+            )]),
+            None if values.contains(&value) => {}
+            None => values.push(value),
+        }
+    }
+}
+
+fn controllers<'a>(objects: &'a Objects, name: &'a str) -> impl Iterator<Item = &'a Value> {
+    objects.values().filter(move |it| {
+        ["Deployment", "DaemonSet"].contains(&text(it, "/kind"))
+            && it["metadata"]["labels"]["app.kubernetes.io/name"] == name
+            && it["metadata"]["labels"]["app.kubernetes.io/component"] != "default-backend"
+    })
+}
+
+fn arguments(workload: &Value) -> impl Iterator<Item = &str> {
+    let containers = items(workload, "/spec/template/spec/containers");
+    containers.flat_map(|it| items(it, "/args")).filter_map(Value::as_str)
+}
+
+/// The gateway's flags for an ingress-nginx.
+fn nginx(objects: &Objects, controller: &Value) -> Vec<(&'static str, String)> {
+    let argument = |name: &str| {
+        let value = arguments(controller).find_map(|argument| argument.strip_prefix(name))?;
+        Some(value.replace("$(POD_NAMESPACE)", text(controller, "/metadata/namespace")))
+    };
+    let map = argument("--configmap=").map(|name| format!("/registry/configmaps/{name}"));
+    let data = map.and_then(|key| objects.get(&key)).map_or(&Value::Null, |map| &map["data"]);
+    let certificate = argument("--default-ssl-certificate=").map(|name| (CERTIFICATE, name));
+    // Without this key it trusts every client, which the gateway is not made to do.
+    let proxies = data["proxy-real-ip-cidr"].as_str();
+    let switches =
+        [("use-forwarded-headers", TRUSTED_PROXIES), ("use-proxy-protocol", PROXY_PROTOCOL)];
+    let on = switches.into_iter().filter(|(key, _)| data[*key] == "true");
+    certificate.into_iter().chain(on.filter_map(|it| Some((it.1, proxies?.to_owned())))).collect()
+}
+
+/// Traefik's static configuration as arguments: those of its Pods, and those that the values of its
+/// HelmChartConfig stand for.
+fn traefik_arguments(objects: &Objects, values: &Value) -> BTreeSet<String> {
+    fn flatten(key: String, value: &Value, out: &mut BTreeSet<String>) {
+        match value {
+            Value::Object(all) => {
+                all.iter().for_each(|it| flatten(format!("{key}.{}", it.0), it.1, out))
+            }
+            Value::Array(all) => all.iter().for_each(|item| flatten(key.clone(), item, out)),
+            Value::String(text) => drop(out.insert(format!("{key}={text}"))),
+            Value::Bool(true) => drop(out.insert(key)),
+            _ => {}
+        }
+    }
+    let added = items(values, "/additionalArguments").chain(items(values, "/globalArguments"));
+    let of_pods = controllers(objects, "traefik").flat_map(arguments);
+    let mut all = added.filter_map(Value::as_str).chain(of_pods).map(str::to_owned).collect();
+    flatten("--entrypoints".to_owned(), &values["ports"], &mut all);
+    all
+}
+
+fn traefik(objects: &Objects, report: &mut Report) {
+    let values = objects.get(TRAEFIK_VALUES).map_or("", |it| text(it, "/spec/valuesContent"));
+    let values = knarr_yaml_core::to_json(values.as_bytes()).unwrap_or_default();
+    let is_default_store = |it: &&Value| {
+        it["kind"] == "TLSStore"
+            && group(it).starts_with("traefik.")
+            && it["metadata"]["name"] == "default"
+    };
+    let stores = objects.values().filter(is_default_store);
+    let stores = stores.map(|it| (text(it, "/metadata/namespace"), &it["spec"]));
+    for (namespace, store) in stores.chain([("kube-system", &values["tlsStore"]["default"])]) {
+        if let Some(secret) = store["defaultCertificate"]["secretName"].as_str() {
+            set(report, CERTIFICATE, &format!("{namespace}/{secret}"));
+        }
+    }
+    for argument in traefik_arguments(objects, &values) {
+        let (key, value) = argument.split_once('=').unwrap_or((&argument, "true"));
+        // The chart's values lack the level `http`.
+        let key = key.trim_start_matches('-').to_lowercase().replace(".http.", ".");
+        traefik_option(objects, &key.split('.').collect::<Vec<_>>(), value, report);
+    }
+    objects.get(TRAEFIK_SERVICE).into_iter().for_each(|it| traefik_service(objects, it, report));
+}
+
+fn traefik_option(objects: &Objects, key: &[&str], value: &str, report: &mut Report) {
+    let mut lose = |entry_point, what: &str| unprotect(objects, entry_point, what, report);
+    match key {
+        ["entrypoints", name, "middlewares"] => value.split(',').for_each(|middleware| {
+            let what = format!("the middleware {middleware} of the entry point {name}");
+            lose(Some(name), &format!("{what}; add it to {ROUTER}.middlewares"));
+        }),
+        ["entrypoints", name, "tls", "options"] => {
+            lose(Some(name), &format!("the TLS options {value} of the entry point {name}"));
+        }
+        ["entrypoints", _, "redirections", "entrypoint", "to"]
+        | ["entrypoints", _, "redirectto", ..] => {
+            let remedy = "annotate it with nginx.ingress.kubernetes.io/force-ssl-redirect";
+            lose(None, &format!("the redirect from HTTP to HTTPS; {remedy}"));
+        }
+        [
+            "entrypoints",
+            "web" | "websecure",
+            header @ ("forwardedheaders" | "proxyprotocol"),
+            rest,
+        ] => {
+            let flag = if *header == "proxyprotocol" { PROXY_PROTOCOL } else { TRUSTED_PROXIES };
+            match (*rest, value) {
+                ("trustedips", _) => set(report, flag, value),
+                ("insecure", "true") => report.unsupported.extend([format!(
+                    "Traefik takes every client for a proxy: list your proxies in `{flag}`"
+                )]),
+                _ => {}
+            }
+        }
+        ["certificatesresolvers", name, ..] => report.unsupported.extend([format!(
+            "Traefik's certificate resolver {name}, and its certificates: use `acme-email` or \
+             cert-manager"
+        )]),
+        _ => {}
+    }
+}
+
+/// Reports that Traefik's Ingresses lose a protection: all, or those on one entry point.
+fn unprotect(objects: &Objects, entry_point: Option<&&str>, what: &str, report: &mut Report) {
+    let is_affected = |it: &&Value| {
+        let classes =
+            [annotation(it, "kubernetes.io/ingress.class"), text(it, "/spec/ingressClassName")];
+        let listed = annotation(it, &format!("{ROUTER}.entrypoints"));
+        let is_listed =
+            |name: &&str| listed.split(',').any(|it| it.trim().eq_ignore_ascii_case(name));
+        it["kind"] == "Ingress"
+            && classes.iter().all(|class| ["", "traefik"].contains(class))
+            && (listed.is_empty() || entry_point.is_none_or(is_listed))
+    };
+    let affected = objects.values().filter(is_affected);
+    report.unprotected.extend(affected.map(|it| format!("{}: {what}", describe(it))));
+}
+
+/// Reports what is lost with the Service of k3s's Traefik.
+fn traefik_service(objects: &Objects, service: &Value, report: &mut Report) {
+    if !report.had_traefik {
+        return;
+    }
+    let ranges: Vec<_> =
+        items(service, "/spec/loadBalancerSourceRanges").map(|it| text(it, "")).collect();
+    if !ranges.is_empty() {
+        let what = format!(
+            "the source ranges {} of Traefik's Service; annotate it with \
+             nginx.ingress.kubernetes.io/allowlist-source-range",
+            ranges.join(",")
+        );
+        unprotect(objects, None, &what, report);
+    }
+    report.unsupported.extend([
+        "the name traefik.kube-system.svc: point tunnels and proxies to gateway.kube-system.svc"
+            .to_owned(),
+    ]);
+    let nodes = objects.values().filter(|it| it["kind"] == "Node");
+    let of_nodes: Vec<_> = nodes.flat_map(|it| items(it, "/status/addresses")).collect();
+    let published = items(service, "/status/loadBalancer/ingress").map(|it| &it["ip"]);
+    for address in published.chain(items(service, "/spec/externalIPs")).filter_map(Value::as_str) {
+        if !of_nodes.iter().any(|own| own["address"] == address) {
+            report.unsupported.extend([format!(
+                "the address {address} of Traefik's Service: Ingresses answer on the servers' \
+                 addresses; route it to a server, or change your DNS records"
+            )]);
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Hands the StorageClasses of k3s's local-path-provisioner to the built-in provisioner.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::json::{items, text};
+use knarr_pod_api_core::storage::LOCAL_PATH_PROVISIONER;
+use serde_json::Value;
+
+use crate::objects::{K3S_PROVISIONER, Objects, is_packaged};
+
+const CONFIG: &str = "/registry/configmaps/kube-system/local-path-config";
+const ALL_NODES: &str = "DEFAULT_PATH_FOR_NON_LISTED_NODES";
+
+/// Edits the classes. New volumes stay on the disk that the provisioner was configured with, but
+/// not in `data_dir`, which is deleted with k3s. Returns a line for each path that is not kept.
+pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
+    let config = objects.get(CONFIG).map_or("", |map| text(map, "/data/config.json"));
+    let config: Value = serde_json::from_str(config).unwrap_or_default();
+    let of_nodes = items(&config, "/nodePathMap").flat_map(|entry| {
+        items(entry, "/paths").filter_map(move |path| Some((text(entry, "/node"), path.as_str()?)))
+    });
+    let shared = config["sharedFileSystemPath"].as_str().map(|path| ("", path));
+    let is_in_k3s = |path: &str| format!("{path}/").starts_with(&format!("{data_dir}/"));
+    let mut paths: Vec<_> = of_nodes.chain(shared).filter(|(_, path)| !is_in_k3s(path)).collect();
+    let default =
+        paths.iter().position(|(node, _)| *node == ALL_NODES).map(|at| paths.remove(at).1);
+    let is_adopted =
+        |it: &&mut Value| it["kind"] == "StorageClass" && it["provisioner"] == K3S_PROVISIONER;
+    for class in objects.values_mut().filter(is_adopted) {
+        class["provisioner"] = LOCAL_PATH_PROVISIONER.into();
+        if is_packaged(class) {
+            class["allowVolumeExpansion"] = true.into();
+        }
+        if let Some(path) = default.filter(|_| class["parameters"]["nodePath"].is_null()) {
+            class["parameters"]["nodePath"] = path.to_owned().into();
+        }
+    }
+    let line = |(_, path): (&str, &str)| {
+        format!(
+            "ConfigMap kube-system/local-path-config: new volumes get {path} only from a \
+             StorageClass that has it as its parameter nodePath"
+        )
+    };
+    paths.into_iter().map(line).collect()
+}
