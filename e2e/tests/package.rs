@@ -115,7 +115,8 @@ fn postinst_tolerates_a_failing_service_and_restarts_enabled_ones_after_a_remova
             sh -c "$0" postinst configure 1; echo upgrade; sh -c "$0" postinst configure 1"#;
         let postinst = include_str!("../../scripts/packaging/postinst");
         let mut shell = Command::new("sh");
-        let calls = Outcome::of(shell.args(["-ec", script, postinst]).current_dir(machine.path("")));
+        let calls =
+            Outcome::of(shell.args(["-ec", script, postinst]).current_dir(machine.path("")));
         let calls = calls.success();
         let calls = calls.lines().filter(|line| line.contains("start") || *line == "upgrade");
         let others = ["try-restart knarr-server.service", "try-restart knarr-agent.service"];

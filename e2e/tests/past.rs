@@ -234,11 +234,13 @@ server.serve_forever()
 #[test]
 fn upload_is_aborted_on_sigterm() {
     alone(|machine| {
-        let storage = Running::start("storage", Command::new("python3").args(["-c", STALLING_STORAGE]));
+        let storage =
+            Running::start("storage", Command::new("python3").args(["-c", STALLING_STORAGE]));
         storage.until_output("serving", 1);
         let mut backup = machine.command("backup s3://a/b --volumes-only @root");
         backup.env("AWS_ACCESS_KEY_ID", "a").env("AWS_SECRET_ACCESS_KEY", "b");
-        let mut backup = Running::start("backup", backup.env("AWS_ENDPOINT_URL", "http://127.0.0.1:5000"));
+        let mut backup =
+            Running::start("backup", backup.env("AWS_ENDPOINT_URL", "http://127.0.0.1:5000"));
         storage.until_output("PUT /a/b?partNumber=1", 1);
         assert_eq!(backup.end(Signal::TERM).code(), Some(143));
         storage.until_output("DELETE /a/b?uploadId=7", 1);

@@ -143,8 +143,8 @@ fn agent_extends_its_start_timeout_while_its_server_does_not_answer() {
         let systemd = UnixDatagram::bind(machine.path("notify")).unwrap();
         systemd.set_read_timeout(Some(PATIENCE)).unwrap();
         let token = format!("K10{}::abcdef.0123456789abcdef", "0".repeat(64));
-        let mut agent =
-            machine.command(&format!("agent @root --server https://127.0.0.1:6443 --token {token}"));
+        let mut agent = machine
+            .command(&format!("agent @root --server https://127.0.0.1:6443 --token {token}"));
         let _agent = Running::start("agent", agent.env("NOTIFY_SOCKET", machine.path("notify")));
         let mut message = [0; 1024];
         let length = systemd.recv(&mut message).unwrap();

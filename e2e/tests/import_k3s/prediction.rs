@@ -49,13 +49,19 @@ fn dry_run_lists_failing_settings_manifests_pods_and_ingresses() {
         let typo = machine.path("root/etc/knarr/manifests/typo.yaml").display().to_string();
         for (title, expected) in [
             ("Will not be applied", &[&*typo][..]),
-            ("Will not run", &["CronJob default/nightly", "Pod default/iscsi", "Pod default/tuned"]),
+            (
+                "Will not run",
+                &["CronJob default/nightly", "Pod default/iscsi", "Pod default/tuned"],
+            ),
             ("Will not be served", &["Ingress default/snippet"]),
             ("Could not be evaluated", &[]),
         ] {
             assert_eq!(subjects(&report, title), expected, "{report}");
         }
-        assert_eq!(fs::read_dir("/run").unwrap().flatten().find(is_stage).map(|it| it.path()), None);
+        assert_eq!(
+            fs::read_dir("/run").unwrap().flatten().find(is_stage).map(|it| it.path()),
+            None
+        );
 
         assert!(machine.knarr(&format!("{IMPORT} --yes")).success().contains("stops the start"));
         let refusal = machine.knarr("server @data --config @root/etc/knarr/config.yaml").failure();

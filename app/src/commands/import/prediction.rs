@@ -49,7 +49,12 @@ const GROUPS: [&str; 9] = [
 ];
 
 /// Adds the predictions to `findings`. A failure is one of them, and does not stop the import.
-pub(super) fn predict(root: &Command, plan: &Plan<'_>, datastore: &Datastore, findings: &mut Findings) {
+pub(super) fn predict(
+    root: &Command,
+    plan: &Plan<'_>,
+    datastore: &Datastore,
+    findings: &mut Findings,
+) {
     // The components would log as if they were starting.
     let result = with_default(NoSubscriber::new(), || {
         let stage = Stage::new(plan)?;

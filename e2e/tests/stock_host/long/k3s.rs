@@ -126,7 +126,9 @@ fn k3s_server_is_taken_over_and_given_back_as_documented() {
 
         // From here on kubectl runs outside, where it is faster.
         fs::write(machine.kubeconfig(), host.run("knarr kubeconfig -")).unwrap();
-        eventually(PATIENCE, "the Pod has its data", || host.exec("shop", "cat /data/orders").out == "42");
+        eventually(PATIENCE, "the Pod has its data", || {
+            host.exec("shop", "cat /data/orders").out == "42"
+        });
         eventually(PATIENCE, "the Ingress answers", || {
             let mut curl = Command::new("curl");
             curl.args(["--noproxy", "*", "--max-time", "20", "-H", "Host: web.example", GUEST]);
