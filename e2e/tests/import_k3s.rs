@@ -254,6 +254,7 @@ fn old_kubeconfig_works_and_agents_join_after_a_ca_rotation_in_k3s() {
         // OpenSSL needs the chain up to a root in the bundle that Pods get.
         machine.wait("configmap/kube-root-ca.crt", "create");
         let bundle = machine.value("configmap/kube-root-ca.crt", r".data.ca\.crt");
+        assert_eq!(bundle.matches("BEGIN CERTIFICATE").count(), 4);
         fs::write(machine.path("ca.crt"), bundle).unwrap();
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--show-error", "--resolve", "pi:6443:127.0.0.1", "--noproxy", "*"]);

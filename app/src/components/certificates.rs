@@ -28,6 +28,15 @@ const INTERNAL_NAMES: [&str; 5] = [
     "localhost",
 ];
 
+/// The file in `pki` with the issuers of an imported CA. Clients may trust only their root.
+pub(crate) const CA_CHAIN: &str = "ca-chain.pem";
+
+/// The certificates of [`CA_CHAIN`], unless a rotation has replaced the imported CA.
+pub(super) fn ca_chain(pki: &Path, authority: &Authority) -> String {
+    let chain = fs::read_to_string(pki.join(CA_CHAIN)).ok();
+    chain.filter(|it| knarr_pki::is_signed_by(authority.certificate(), it)).unwrap_or_default()
+}
+
 /// How often a server checks for the next step of a CA rotation.
 const ROTATION_POLL: Duration = Duration::from_secs(1);
 
@@ -87,7 +96,8 @@ impl Certificates {
         let dir = knarr_paths::pki(&self.data_dir);
         let mut serving =
             self.authority.issue_to(&dir, "apiserver", &self.serving, Usage::Server)?;
-        // Send the CA too, so that a joining node can verify it against its token's hash.
+        serving.certificate.push_str(&ca_chain(&dir, &self.authority));
+        // Send the CA last, so that a joining node can verify it against its token's hash.
         serving.certificate.push_str(self.authority.certificate());
         let kubelet_client = Some(self.client("kube-apiserver-kubelet-client")?);
         let credentials = Credentials { kubelet_client, ..Credentials::issue(&self.authority)? };

@@ -233,11 +233,9 @@ impl ControlPlane {
     ) -> Result<(), Fatal> {
         let identity = self.server.store().identity();
         let holder = format!("knarr_{:016x}_{:x}", identity.cluster, identity.member);
-        let config = controller_manager::config(
-            &self.authority().bundle(),
-            &self.cluster_cidrs,
-            controllers,
-        );
+        let chain = certificates::ca_chain(&self.ca_rotation.0, self.authority());
+        let bundle = self.authority().bundle() + &chain;
+        let config = controller_manager::config(&bundle, &self.cluster_cidrs, controllers);
         let (server, signer) = (self.server.clone(), self.authority().signer());
         let lease = Some(Lease::new(controller_manager::LEASE, holder.clone()));
         let client = server.clone().client(connection::user(controller_manager::USER));

@@ -77,7 +77,7 @@ impl Datastore {
     pub(super) fn check_keys(&mut self, encryption: Option<&Configuration>) {
         let resources = StorageKeys::default();
         self.objects.retain(|key, object| {
-            let value = &self.stored[key].value;
+            let Some(KeyValue { value, .. }) = self.stored.get(key) else { return true };
             let opens = |provider: &&Provider| {
                 let has = |name: &str| value.starts_with((provider.prefix() + name).as_bytes());
                 matches!(provider, Provider::Kms(_)) && has("")

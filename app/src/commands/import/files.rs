@@ -18,6 +18,7 @@ use serde_json::{Map, Value, json};
 use super::value;
 use crate::base::fatal::Fatal;
 use crate::commands::store::new_store::read_file;
+use crate::components::certificates::CA_CHAIN;
 use crate::config::add_ons::MANIFESTS;
 use crate::config::container_runtime::default_registries_file;
 use crate::config::k3s::check_value;
@@ -148,9 +149,12 @@ impl<'a> Plan<'a> {
     /// configuration of encryption at rest.
     pub(super) fn add_keys(&mut self, settings: &Settings) -> Result<Option<Configuration>, Fatal> {
         let pki = knarr_paths::pki(&self.data_dir);
-        // After a rotation, or with a custom CA, a bundle has the chain to the roots that clients
-        // trust. The first certificate signs.
-        let certificate = self.blocks("server-ca.crt")?.concat();
+        // After a rotation, or with a custom CA, the first certificate is followed by its issuers.
+        let mut chain = self.blocks("server-ca.crt")?;
+        let certificate = chain.remove(0);
+        if !chain.is_empty() {
+            self.files.insert(pki.join(CA_CHAIN), chain.concat().into());
+        }
         let ca = Signed { certificate, key: self.blocks("server-ca.key")?.swap_remove(0) };
         Signer::of_ca(&ca).map_err(|why| Fatal(format!("k3s's server CA is unusable: {why}")))?;
         let (clients, tokens) =
