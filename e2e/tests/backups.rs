@@ -214,8 +214,11 @@ pub fn interrupt_at_each_rename(machine: &Machine, args: &str) -> usize {
         strace.args(["-f", "-o", "/dev/null", "-e", &kill]).arg(command.get_program());
         let outcome = Outcome::of(strace.args(command.get_args()));
         assert!(outcome.status.success() || outcome.status.code().is_none(), "{outcome}");
-        // Before the first rename, nothing is written.
-        if !outcome.status.success() && *step > 1 {
+        // The first renames are the marker's, and those of an import's temporary files.
+        let is_written = |name: &&str| machine.path("data").join(name).exists();
+        if !outcome.status.success()
+            && ["pki", "restore-incomplete", "store"].iter().any(is_written)
+        {
             let refusal = machine.knarr("server @data --bind-address 127.0.0.1").failure();
             assert!(refusal.contains("was interrupted"), "{args}, step {step}: {refusal}");
         }
