@@ -1,8 +1,11 @@
-//! Finds the Pods that an imported cluster will run or create.
+//! Finds the Pods that an imported cluster will run or create, and the ports that they lose.
 
 use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
+use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_pod_api_core::placement::RequiredNodeAffinity;
 use serde_json::{Value, json};
 
@@ -49,4 +52,29 @@ pub fn may_run_on(pod: &Value, node: &Value) -> bool {
         "" => affinity.matches(name, |key| node["metadata"]["labels"][key].as_str()),
         bound => bound == name,
     }
+}
+
+/// A message for each port of a Pod or a Service that k3s forwards and knarr reserves.
+/// `has_load_balancer` says whether LoadBalancer Services get the nodes' addresses.
+pub fn unforwarded_ports(
+    object: &Value,
+    reserved: &ReservedPorts,
+    has_load_balancer: bool,
+) -> Vec<String> {
+    if is_active_pod(object) {
+        return reserved.host_port_problems(&object["spec"]).collect();
+    } else if object["kind"] != "Service" {
+        return Vec::new();
+    }
+    let is_balanced = has_load_balancer
+        && object["spec"]["type"] == "LoadBalancer"
+        && object["spec"]["loadBalancerClass"].is_null();
+    let of_nodes = items(object, "/spec/ports").filter(|_| is_balanced).filter_map(|port| {
+        let why = reserved.refusal(
+            port["protocol"].as_str().unwrap_or("TCP"),
+            port["port"].as_u64()?.try_into().ok()?,
+        )?;
+        Some(format!("it gets no address of the nodes: {why}; create an IPPool"))
+    });
+    of_nodes.chain(reserved.service_problems(object, |_| false)).collect()
 }

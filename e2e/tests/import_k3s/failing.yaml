@@ -23,6 +23,11 @@
     nodeName: pi
     containers: [{name: main, image: busybox:1, volumeMounts: [{name: disk, mountPath: /disk}]}]
     volumes: [{name: disk, iscsi: {targetPortal: nas, iqn: iqn.2026-01.example:a, lun: 0}}]
+/registry/services/specs/default/git:
+  apiVersion: v1
+  kind: Service
+  metadata: {name: git, namespace: default, uid: git}
+  spec: {type: LoadBalancer, clusterIP: 10.43.0.22, ports: [{port: 22, nodePort: 30022}]}
 /registry/cronjobs/default/nightly:
   apiVersion: batch/v1
   kind: CronJob

@@ -54,6 +54,7 @@ fn dry_run_lists_failing_settings_manifests_pods_and_ingresses() {
                 &["CronJob default/nightly", "Pod default/iscsi", "Pod default/tuned"],
             ),
             ("Will not be served", &["Ingress default/snippet"]),
+            ("Will be partly served", &["Service default/git"]),
             ("Could not be evaluated", &[]),
         ] {
             assert_eq!(subjects(&report, title), expected, "{report}");
@@ -106,9 +107,11 @@ fn defaults_and_other_sources_of_k3s_settings_carry_over() {
             maxPods: 250\nevictionHard: {memory.available: 1Mi}\npodsPerCore: 2";
         write(machine, "k3s/agent/etc/kubelet.conf.d/10-own.conf", kubelet);
         write(machine, "k3s/agent/etc/containerd/config-v3.toml.d/a.toml", "");
+        write(machine, "root/var/lib/kubelet/seccomp/own.json", "{}");
         let report = import("--dry-run").success();
         let notes = section(&report, "Does not carry over").join("\n");
-        for word in ["`etcd-s3` without keys", "GOGC", "podsPerCore", "config-v3.toml.d"] {
+        for word in ["`etcd-s3` without keys", "GOGC", "podsPerCore", "config-v3.toml.d", "seccomp"]
+        {
             assert!(notes.contains(word), "{word} in {report}");
         }
 

@@ -11,6 +11,7 @@ use clap::{ArgAction, Command};
 use knarr_api_core::pem;
 use knarr_encryption_core::Configuration;
 use knarr_k3s_core::objects::{PACKAGED, is_own_chart};
+use knarr_paths::NodePaths;
 use knarr_pki::{Signed, Signer, rotation};
 use knarr_yaml_core::Document;
 use serde_json::{Map, Value, json};
@@ -53,6 +54,10 @@ const AGENT_FILES: [(&str, &str); 6] = [
     ("etc/containerd/config-v3.toml.d", "knarr has its own container runtime"),
     ("etc/containerd/config-v3.toml.tmpl", "knarr has its own container runtime"),
 ];
+
+/// User files in the kubelet's directory.
+const KUBELET_FILES: [&str; 2] = ["config.json", "seccomp"];
+const MOVED_ASIDE: &str = "copy it back after you have moved the kubelet's directory aside";
 
 /// The directories of a k3s server.
 pub(super) struct K3s {
@@ -313,8 +318,10 @@ impl<'a> Plan<'a> {
     }
 
     pub(super) fn note_agent_files(&mut self) {
-        for (name, remedy) in AGENT_FILES {
-            let path = self.k3s.data_dir.join("agent").join(name);
+        let (agent, kubelet) = (self.k3s.data_dir.join("agent"), NodePaths::new(&self.root).pods);
+        let of_kubelet = KUBELET_FILES.map(|name| (kubelet.join(name), MOVED_ASIDE));
+        let of_agent = AGENT_FILES.map(|(name, remedy)| (agent.join(name), remedy));
+        for (path, remedy) in of_agent.into_iter().chain(of_kubelet) {
             if path.is_file() || fs::read_dir(&path).is_ok_and(|mut all| all.next().is_some()) {
                 self.notes.push(format!("{} is not used: {remedy}", path.display()));
             }
@@ -323,7 +330,7 @@ impl<'a> Plan<'a> {
 
     /// Fails if `knarr reset` would delete one of the volumes, each `NAME: PATH`.
     pub(super) fn check_volumes(&self, volumes: &[String]) -> Result<(), Fatal> {
-        let state = knarr_paths::NodePaths::new(&self.root).state;
+        let state = NodePaths::new(&self.root).state;
         for (name, path) in volumes.iter().filter_map(|volume| volume.split_once(": ")) {
             if [&self.data_dir, &state].into_iter().any(|dir| is_below(Path::new(path), dir)) {
                 return Err(Fatal(format!(

@@ -12,6 +12,8 @@ use knarr_apiserver::{AuthenticationConfig, Credentials, Server, ServerConfig};
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::{Client, discovery};
 use knarr_gateway::{Effect, PredictionSettings};
+use knarr_k3s_core::objects::describe;
+use knarr_k3s_core::workloads::unforwarded_ports;
 use knarr_manifests_core::State;
 use knarr_store::sim::SimDisk;
 use knarr_store::{Store, StoreConfig, SystemClock};
@@ -70,7 +72,7 @@ pub(super) fn predict(
 }
 
 async fn evaluate(
-    Loaded { flags, credentials, apiserver, kubelet }: Loaded,
+    Loaded { flags, credentials, apiserver, kubelet, reserved }: Loaded,
     datastore: &Datastore,
     stage: &Stage,
     findings: &mut Findings,
@@ -79,8 +81,8 @@ async fn evaluate(
     let server =
         server.inspect_err(|it| findings.add(Section::StopsStart, [stage.unstaged(&it.0)]))?;
     let client = client_of(server.clone());
-    let has_gateway = !flags.server.add_ons.disabled().contains(&AddOn::Gateway);
-    if has_gateway {
+    let runs = |add_on| !flags.server.add_ons.disabled().contains(&add_on);
+    if runs(AddOn::Gateway) {
         knarr_gateway::install(client.clone()).await;
     }
     if let Some(dir) = flags.server.host_tasks(Some(&flags.node.root_dir))?.manifests {
@@ -89,10 +91,18 @@ async fn evaluate(
     }
     let objects = list(&server, &client, findings).await;
     findings.add(Section::Refused, pods::refusals(&objects, &client, &kubelet).await);
-    if has_gateway {
+    for object in &objects {
+        let ports = unforwarded_ports(object, &reserved, runs(AddOn::LoadBalancer));
+        findings.add(Section::PartlyServed, about(object, ports));
+    }
+    if runs(AddOn::Gateway) {
         ingresses(&objects, &flags, findings);
     }
     Ok(())
+}
+
+fn about(object: &Value, messages: Vec<String>) -> impl Iterator<Item = String> {
+    messages.into_iter().map(|message| format!("{}: {message}", describe(object)))
 }
 
 fn store(datastore: &Datastore) -> Result<Store, Fatal> {

@@ -141,7 +141,7 @@ impl Sources {
     fn add_environment(&mut self, plan: &mut Plan<'_>) -> Result<(), Fatal> {
         let mut variables = BTreeMap::new();
         for (name, value) in &self.service.variables {
-            // Only image pulls and backups use a proxy, so containerd's takes precedence.
+            // containerd's variables sort first, and so take precedence.
             let upper = name.to_uppercase();
             match upper.strip_prefix("CONTAINERD_").unwrap_or(&upper) {
                 own if PROXY_VARIABLES.contains(&own)

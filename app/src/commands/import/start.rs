@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use clap::{Command, FromArgMatches as _};
 use knarr_apiserver::{Credentials, ServerConfig};
+use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_pki::Authority;
 use serde_json::Value;
 
@@ -18,6 +19,7 @@ use super::files::{CONFIG, DROP_IN, Plan, drop_in};
 use crate::base::fatal::Fatal;
 use crate::base::parse::read_file;
 use crate::components::certificates::{Certificates, LocalNodes, Urls};
+use crate::components::cluster_info::server_ports;
 use crate::components::credentials::CredentialSources;
 use crate::components::kubelet;
 use crate::components::storage::random_bytes;
@@ -99,6 +101,7 @@ pub(super) struct Loaded {
     pub(super) credentials: Credentials,
     pub(super) apiserver: ServerConfig,
     pub(super) kubelet: KubeletSettings,
+    pub(super) reserved: ReservedPorts,
 }
 
 /// Why a list of arguments stops the start.
@@ -154,7 +157,9 @@ fn load(flags: UpFlags) -> Result<Loaded, Fatal> {
         kubelet::addresses(&node.node_ip, &ranges.pods, "")?;
     }
     let kubelet = node.kubelet(node.credential_providers.read()?)?;
-    Ok(Loaded { flags, credentials, apiserver, kubelet })
+    let mut reserved = server_ports(&config, &LocalNodes::default(), server.secure_port, &[]);
+    reserved.add_kubelet(node.kubelet_port);
+    Ok(Loaded { flags, credentials, apiserver, kubelet, reserved })
 }
 
 /// Removes arguments until `load` succeeds, since it reports only its first error. Adds each error
