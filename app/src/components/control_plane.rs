@@ -10,7 +10,7 @@ use knarr_apiserver_core::User;
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_backup::in_place::RestoreTarget;
 use knarr_client::Client;
-use knarr_controller_manager::{Gauges, Lease};
+use knarr_controller_manager::{Gauges, Lease, Peers, SERVER_PREFIX};
 use knarr_membership::group::OpenStore;
 use knarr_membership::socket;
 use knarr_pki::Authority;
@@ -232,12 +232,17 @@ impl ControlPlane {
         shutdown: &ShutdownSignal,
     ) -> Result<(), Fatal> {
         let identity = self.server.store().identity();
-        let holder = format!("knarr_{:016x}_{:x}", identity.cluster, identity.member);
+        let holder = format!("{SERVER_PREFIX}{:016x}_{:x}", identity.cluster, identity.member);
+        let peers = match (self.server.store().is_shared(), self.server.store().group()) {
+            (false, _) => Peers::None,
+            (true, Some(_)) => Peers::Group,
+            (true, None) => Peers::Unknown,
+        };
         let chain = certificates::ca_chain(&self.ca_rotation.0, self.authority());
         let bundle = self.authority().bundle() + &chain;
         let config = controller_manager::config(&bundle, &self.cluster_cidrs, controllers);
         let (server, signer) = (self.server.clone(), self.authority().signer());
-        let lease = Some(Lease::new(controller_manager::LEASE, holder.clone()));
+        let lease = Some(Lease { peers, ..Lease::new(controller_manager::LEASE, holder.clone()) });
         let client = server.clone().client(connection::user(controller_manager::USER));
         let client = client.named(controller_manager::LEASE);
         let address = addresses.controller_manager;
@@ -251,7 +256,7 @@ impl ControlPlane {
             storage::until_voter(&store, end.clone()).await;
             controller_manager::run_leading(client, lease, end, manager).await;
         });
-        let lease = Some(Lease::new(scheduler::LEASE, holder));
+        let lease = Some(Lease { peers, ..Lease::new(scheduler::LEASE, holder) });
         let client = self.server.clone().client(connection::user(scheduler::USER));
         let client = client.named(scheduler::LEASE);
         let address = addresses.scheduler;
@@ -290,18 +295,25 @@ impl ControlPlane {
     /// Starts the gateway in this process, unless it is disabled.
     pub(crate) fn start_gateway(&mut self, settings: GatewaySettings, shutdown: &ShutdownSignal) {
         if self.disabled.contains(&AddOn::Gateway) {
+            if settings.acme.is_some() {
+                warn!("--acme-email has no effect with --disable gateway");
+            }
             return;
         }
         let client = self.server.clone().client(connection::user(gateway::USER));
         let client = client.named("knarr-gateway");
-        let GatewaySettings { config, balancers, host_addresses, classes } = settings;
+        let GatewaySettings { config, balancers, host_addresses, classes, acme } = settings;
         let advertised =
             self.url.trim_start_matches("https://").parse().map(|at: SocketAddr| at.ip());
         let candidates: Vec<IpAddr> = host_addresses.into_iter().chain(advertised).collect();
         let sources = gateway::sources(&self.cluster_cidrs, &candidates);
         let config = knarr_gateway::Config { sources, ..config };
-        let run = knarr_gateway::run(config, balancers, client, shutdown.clone());
-        self.tasks.spawn(run);
+        let (demand, wanted) = watch::channel(Default::default());
+        self.tasks.spawn(knarr_gateway::run(config, balancers, client, demand, shutdown.clone()));
+        let issuer = self.server.clone().client(connection::user(gateway::ACME_USER));
+        let issuer = knarr_acme::run(acme, issuer.named("knarr-acme"), wanted);
+        let issuer = process::unless_shutdown(shutdown.clone(), issuer);
+        self.tasks.spawn(async { issuer.await.unwrap_or_default() });
         let (server, mut restored) = (Arc::downgrade(&self.server), self.restored.clone());
         tokio::spawn(async move {
             while let Some(server) = server.upgrade() {

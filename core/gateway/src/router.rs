@@ -10,6 +10,7 @@ use core::net::{IpAddr, SocketAddr};
 use knarr_api_core::ip::{Cidr, Class};
 
 use crate::access::Denial;
+use crate::acme::Challenges;
 use crate::auth_target::Conflict;
 use crate::checks::{Check, ExternalAuth};
 use crate::clients::ClientTls;
@@ -57,6 +58,8 @@ pub struct Router<C> {
     pub trusted_proxies: Arc<[Cidr]>,
     /// Whether requests are logged.
     pub has_access_log: bool,
+    /// The responses to ACME challenges.
+    pub challenges: Arc<Challenges>,
 }
 
 impl<C> Clone for Router<C> {
@@ -70,6 +73,7 @@ impl<C> Clone for Router<C> {
             default_certificate: self.default_certificate.clone(),
             trusted_proxies: self.trusted_proxies.clone(),
             has_access_log: self.has_access_log,
+            challenges: self.challenges.clone(),
         }
     }
 }
@@ -88,6 +92,7 @@ impl<C> Default for Router<C> {
             default_certificate,
             trusted_proxies,
             has_access_log,
+            challenges: Arc::default(),
         }
     }
 }
@@ -183,6 +188,9 @@ impl<C> Router<C> {
                 ports.remove(&at(Protocol::Tls));
             }
         }
+        let (http, _) = self.ingress_ports;
+        let for_challenges = self.challenges.are_expected() && http != 0;
+        ports.extend(for_challenges.then_some((None, (http, Protocol::Http))));
         ports
     }
 

@@ -1,5 +1,6 @@
 //! Translates an Ingress into routing rules for the HTTP and the HTTPS port.
 
+mod acme;
 mod checks;
 mod paths;
 mod references;
@@ -175,8 +176,8 @@ impl Ingress {
         offer
     }
 
-    /// The claims on a host at both ports. At a port that Traefik's annotations exclude, a claim has
-    /// no entries.
+    /// The claims on a host at both ports. At a port that Traefik's annotations exclude, a claim
+    /// has no entries.
     fn claims<C>(
         &self,
         host: &str,

@@ -18,6 +18,10 @@ use crate::url_redirect::pattern;
 impl<C: Clone + PartialEq> Model<C> {
     /// Records the regular expressions of an object, and the kinds that it needs watched.
     pub(super) fn note_needs(&mut self, id: &Id) {
+        match crate::acme::wanted(&self.cluster, id) {
+            Some(_) => self.acme.insert(id.clone()),
+            None => self.acme.remove(id),
+        };
         let (kind, key) = id;
         let texts = match kind {
             Kind::HttpRoute | Kind::GrpcRoute => {
