@@ -320,3 +320,33 @@ fn runtime_class_runs_with_a_known_handler_and_fails_otherwise() {
         assert!(handlers.contains("runc"), "{handlers}");
     });
 }
+
+#[test]
+fn kubelet_without_local_state_respects_the_reported_status() {
+    alone(|machine| {
+        let mut server = machine.server();
+        machine.wait("serviceaccount/default", "create");
+        let run = r#""name": "c", "image": "busybox:1", "imageID": "", "ready": true,
+            "containerID": "containerd://1", "restartCount": 3, "state": {"running": {}}"#;
+        for (name, policy) in [("once", "Never"), ("always", "Always")] {
+            machine.apply(&format!(
+                "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{nodeName: node-1, \
+                 restartPolicy: {policy}, containers: [{{name: c, image: 'busybox:1', \
+                 imagePullPolicy: Never, command: [sleep, '1000']}}]}}}}"
+            ));
+            machine.kubectl_with(
+                &format!("patch pod {name} --subresource status --patch-file /dev/stdin"),
+                &format!(
+                    r#"{{"status": {{"phase": "Running", "containerStatuses": [{{{run}}}]}}}}"#
+                ),
+            );
+        }
+        server.end(rustix::process::Signal::TERM);
+        machine.import("busybox");
+        let _up = machine.up();
+        machine.wait("pod/always", "jsonpath={.status.containerStatuses[0].restartCount}=4");
+        machine.wait("pod/once", "jsonpath={.status.phase}=Failed");
+        let reason = machine.value("pod/once", ".status.containerStatuses[0].state.*.reason");
+        assert_eq!(reason, "ContainerStatusUnknown");
+    });
+}

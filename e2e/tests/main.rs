@@ -57,6 +57,7 @@ mod local_images;
 mod manifests;
 mod members;
 mod metrics;
+mod nat;
 mod node_resources;
 mod node_server;
 mod node_shutdown;

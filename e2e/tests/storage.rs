@@ -383,3 +383,54 @@ fn bound_local_volume_survives_pod_deletion_and_reset() {
         assert!(disk.join("first").exists() && disk.join("second").exists());
     });
 }
+
+/// A claim with these fields in its spec, and a Pod of the same name that mounts it.
+fn claim_and_pod(name: &str, spec: &str) -> String {
+    let manifest = SINGLE.replace("accessModes: [ReadWriteOncePod]", spec).replace("1Gi", "1Mi");
+    manifest.replace("single", name).replace("first", name)
+}
+
+#[test]
+fn volume_on_another_disk_is_cloned_and_deleted() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.import("busybox");
+        let (disk, default) = (machine.path("disk"), machine.path("root/var/lib/knarr/volumes"));
+        machine.apply(&format!(
+            "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: disk}}, \
+             provisioner: knarr.io/local-path, volumeBindingMode: WaitForFirstConsumer, \
+             parameters: {{nodePath: {}, pathPattern: x}}}}",
+            disk.display()
+        ));
+        let events = machine.follow("events --watch");
+        let modes = "accessModes: [ReadWriteOnce]";
+        machine.apply(&claim_and_pod("source", &format!("{modes}, storageClassName: disk")));
+        events.line("the missing disk", |line| line.contains("mount its disk"));
+        assert_eq!(machine.value("pvc/source", ".status.phase"), "Pending");
+        fs::create_dir(&disk).unwrap();
+        machine.wait("pod/source", "condition=Ready");
+        events.line("the ignored parameter", |line| line.ends_with("ignored: pathPattern"));
+        let source = disk.join(machine.value("pvc/source", ".spec.volumeName"));
+        machine.kubectl_with("exec -i source -- sh", "echo text >/data/a; ln -s /etc /data/b");
+        assert!(source.join("a").exists());
+
+        let cloned = format!("{modes}, dataSource: {{kind: PersistentVolumeClaim, name: source}}");
+        machine.apply(&claim_and_pod("clone", &cloned));
+        machine.wait("pod/clone", "condition=Ready");
+        let seen = machine.kubectl_with("exec -i clone -- sh", "cat /data/a; readlink /data/b");
+        assert_eq!(seen, "text\n/etc\n");
+        machine.kubectl("exec clone -- rm /data/a");
+        assert!(source.join("a").exists());
+
+        // A clone that fails is not bound.
+        fs::write(source.join("large"), vec![1; 2 << 20]).unwrap();
+        machine.apply(&claim_and_pod("partial", &cloned));
+        events.line("the failed copy", |line| line.contains("more than the requested size"));
+        assert_eq!(machine.value("pvc/partial", ".status.phase"), "Pending");
+
+        fs::write(disk.join("other"), "").unwrap();
+        machine.kubectl("delete pods,pvc --all --timeout=60s");
+        eventually(PATIENCE, "the volumes are deleted", || machine.kubectl("get pv").is_empty());
+        assert_eq!([disk, default].map(|dir| fs::read_dir(dir).unwrap().count()), [1, 0]);
+    });
+}

@@ -5,8 +5,9 @@ use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::time::Instant;
 
-use knarr_e2e::{PATIENCE, alone};
+use knarr_e2e::{PATIENCE, alone, eventually};
 
 use crate::device_plugins::{offered, plugin, pod};
 
@@ -59,5 +60,66 @@ fn grpc_go_clients_and_cdi_annotations_are_supported() {
         for socket in [&kubelet[0], &kubelet[1], "knarr/cri.sock"] {
             assert!(answers_grpc_go(&machine.path("root/var/lib").join(socket)), "{socket}");
         }
+    });
+}
+
+/// Two GPUs, as `nvidia-ctk cdi generate` describes them. The test plugin offers the first.
+const GPUS: &str = "
+cdiVersion: 0.5.0
+kind: nvidia.com/gpu
+containerEdits: {env: [NVIDIA_VISIBLE_DEVICES=void]}
+devices:
+- {name: nvidia, containerEdits: {deviceNodes: [{path: /dev/nvidia0, hostPath: /dev/zero}]}}
+- name: all
+  containerEdits:
+    deviceNodes:
+    - {path: /dev/nvidia0, hostPath: /dev/zero}
+    - {path: /dev/nvidia1, hostPath: /dev/zero}
+";
+
+/// A Pod of a RuntimeClass that asks for all GPUs by the variable.
+fn gpu_pod(name: &str, class: &str, count: u32) -> String {
+    let env = "    env: [{name: NVIDIA_VISIBLE_DEVICES, value: all}]\n    resources:";
+    pod(name, count).replace("    resources:", env) + &format!("  runtimeClassName: {class}\n")
+}
+
+#[test]
+fn nvidia_handler_injects_only_allocated_gpus() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.import("busybox");
+        let _gpus = plugin(machine, "thing", &["nvidia"]);
+        offered(machine, 1, 1);
+        for name in ["nvidia", "absent"] {
+            let class = "apiVersion: node.k8s.io/v1, kind: RuntimeClass";
+            machine.apply(&format!("{{{class}, metadata: {{name: {name}}}, handler: {name}}}"));
+        }
+        let events = machine.follow("events --watch");
+        machine.apply(&gpu_pod("allocated", "nvidia", 1));
+        events.line("the remedy", |line| line.contains("nvidia-ctk cdi generate"));
+
+        fs::create_dir_all(machine.path("root/etc/cdi")).unwrap();
+        fs::write(machine.path("root/etc/cdi/nvidia.yaml"), GPUS).unwrap();
+        let plugins = machine.path("root/var/lib/kubelet/device-plugins");
+        let mount = "    volumeMounts: [{name: v, mountPath: /plugins}]\n    resources:";
+        let volume =
+            format!("  volumes: [{{name: v, hostPath: {{path: {}}}}}]\n", plugins.display());
+        machine.apply(&(gpu_pod("plugin", "nvidia", 0).replace("    resources:", mount) + &volume));
+        machine.apply(&gpu_pod("tenant", "nvidia", 0));
+        for (name, expected) in [("allocated", 1), ("plugin", 2), ("tenant", 0)] {
+            machine.wait(&format!("pod/{name}"), "condition=Ready");
+            let devices = machine.kubectl(&format!("exec {name} -- ls /dev"));
+            assert_eq!(devices.matches("nvidia").count(), expected, "{name}: {devices}");
+        }
+        events.line("the warning", |line| line.contains("GPUNotAllocated"));
+
+        // The attempts with an unknown handler are 1, 2 and 4 seconds apart.
+        let began = Instant::now();
+        machine.apply(&gpu_pod("absent", "absent", 0));
+        eventually(PATIENCE, "the fourth attempt", || {
+            let events = machine.json("get events --field-selector reason=FailedCreatePodSandBox");
+            events["items"][0]["count"].as_u64() >= Some(4)
+        });
+        assert!(began.elapsed().as_secs() >= 7);
     });
 }

@@ -176,7 +176,6 @@ mod tests {
             ("knarr delete pod a", "`knarr kubectl delete`"),
             ("knarr build .", "`knarr images load IMAGE`"),
             ("knarr up --node-label a=b", "use --node-labels"),
-            ("knarr up --node-external-ip 192.0.2.1", "`gateway-address`"),
             ("knarr up --flannel-backend=none", "`flannel-backend` in /etc/knarr/config.yaml"),
         ] {
             let advice = advice(&parsed(line).unwrap_err(), &words(line));

@@ -172,6 +172,7 @@ async fn check(flags: &UpFlags) -> Result<bool, Fatal> {
 async fn choose_addresses(
     flags: &mut UpFlags,
 ) -> Result<(Option<NodeNetwork>, LocalNodes, Option<RestartWhen>), Fatal> {
+    flags.server.tls_san.extend(flags.node.node_external_ip.iter().map(ToString::to_string));
     let mut local_nodes =
         LocalNodes { domain: flags.node.dns.cluster_domain.clone(), ..LocalNodes::default() };
     local_nodes.registry_port = flags.registry.port();

@@ -71,12 +71,14 @@ impl NodeBootstrap {
     /// Runs the node, with certificate rotation and API server discovery in the background.
     pub(crate) async fn run_with_cert_rotation(
         self,
-        node: PreparedNode,
+        mut node: PreparedNode,
         shutdown: ShutdownSignal,
     ) -> Result<(), Fatal> {
         let (client, certificates) = (node.informers.client().clone(), node.certificates.clone());
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.identity.known_servers().follow_shared(node.informers.clone()));
+        let servers = self.identity.known_servers();
+        node.config.tunnel_servers = Some(servers.subscribe());
+        tasks.spawn(servers.follow_shared(node.informers.clone()));
         let disabled = self.follows_cluster.then(|| node.disabled.clone());
         tasks.spawn(async move {
             tokio::select! {
@@ -161,6 +163,7 @@ impl PreparedNode {
             node_name: self.config.name.clone(),
             instance: self.config.instance.clone(),
             encryption: self.encryption,
+            external_ips: self.config.cloud.external_ips.clone(),
             cluster_cidrs: self.cluster_cidrs.clone(),
         };
         knarr_routes::prepare(&routes).await?;
@@ -469,6 +472,7 @@ pub(super) fn node_config(
         healthz_port: kubelet_config::healthz_port(kubelet.port),
         ca: facts.ca,
         certificates: facts.certificates,
+        tunnel_servers: None,
         node_key: None,
         cloud: kubelet.cloud,
         standalone: None,

@@ -87,6 +87,12 @@ pub(crate) struct NodeFlags {
     /// One per IP family; for dual-stack, list the primary address first.
     #[arg(long, value_name = "IP", value_delimiter = ',')]
     pub(crate) node_ip: Vec<IpAddr>,
+    /// Public IP addresses of a node behind NAT, one per IP family.
+    ///
+    /// They become the Node's ExternalIPs and the addresses of LoadBalancer Services. With
+    /// --wireguard, nodes at other sites send Pod traffic to them.
+    #[arg(long, value_name = "IP", value_delimiter = ',')]
+    pub(crate) node_external_ip: Vec<IpAddr>,
     /// With `external`, a cloud controller manager initializes the node and sets its addresses.
     #[arg(long, value_name = "PROVIDER", value_parser = PossibleValuesParser::new(providers()))]
     pub(crate) cloud_provider: Option<String>,

@@ -22,6 +22,7 @@ use crate::config::container_runtime::RuntimeConfig;
 use crate::config::dns::DnsSettings;
 use crate::config::kubelet::NodeFlags;
 use crate::config::publish::Published;
+use crate::config::ranges;
 use crate::config::registration::{Label, taints};
 
 /// A node's paths and network configuration.
@@ -102,11 +103,7 @@ impl NodeFlags {
             runtime: self.runtime(&paths),
             labels: self.node_labels.iter().cloned().map(|Label(k, v)| (k, v)).collect(),
             taints: taints(&self.register_with_taints)?,
-            cloud: CloudConfig {
-                is_external: self.cloud_provider.as_deref() == Some("external"),
-                provider_id: self.provider_id.clone(),
-                node_ips: self.node_ip.iter().map(ToString::to_string).collect(),
-            },
+            cloud: cloud(self)?,
             sysctls: sysctls(self)?,
             seccomp_default: seccomp_default(self),
             features: self.feature_gates.enabled,
@@ -128,6 +125,22 @@ impl NodeFlags {
             port: self.kubelet_port,
         })
     }
+}
+
+fn cloud(flags: &NodeFlags) -> Result<CloudConfig, Fatal> {
+    let is_external = flags.cloud_provider.as_deref() == Some("external");
+    if is_external && !flags.node_external_ip.is_empty() {
+        let why = "--node-external-ip conflicts with --cloud-provider=external, which sets the \
+                   node's addresses: remove one of them";
+        return Err(Fatal(why.to_owned()));
+    }
+    ranges::external_ips(&flags.node_external_ip)?;
+    Ok(CloudConfig {
+        is_external,
+        provider_id: flags.provider_id.clone(),
+        node_ips: flags.node_ip.iter().map(ToString::to_string).collect(),
+        external_ips: flags.node_external_ip.clone(),
+    })
 }
 
 fn images(

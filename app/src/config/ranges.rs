@@ -91,9 +91,21 @@ fn services(ranges: &[Cidr]) -> Result<Vec<Cidr>, Fatal> {
 
 /// Rejects a `--node-ip` that cannot be reached, by the same rules as upstream's kubelet.
 pub(crate) fn node_ips(given: &[IpAddr]) -> Result<(), Fatal> {
+    reachable("node-ip", given)
+}
+
+/// Validates `--node-external-ip`.
+pub(crate) fn external_ips(given: &[IpAddr]) -> Result<(), Fatal> {
+    if given.len() > 2 || matches!(given, [one, other] if one.is_ipv4() == other.is_ipv4()) {
+        return Err(Fatal("--node-external-ip takes one address per IP family".to_owned()));
+    }
+    reachable("node-external-ip", given)
+}
+
+fn reachable(flag: &str, given: &[IpAddr]) -> Result<(), Fatal> {
     let why = |address: &IpAddr| Some((*address, Class::of(*address).unusable()?));
     match given.iter().find_map(why) {
-        Some((address, why)) => Err(Fatal(format!("--node-ip {address} cannot be used: {why}"))),
+        Some((address, why)) => Err(Fatal(format!("--{flag} {address} cannot be used: {why}"))),
         None => Ok(()),
     }
 }

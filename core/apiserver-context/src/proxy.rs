@@ -63,6 +63,8 @@ pub enum ProxyMode {
     Delegate(Vec<(String, String)>),
 }
 
+/// The path at which a node offers a reverse tunnel to its kubelet.
+pub const TUNNEL_PATH: &str = "/node-tunnel";
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// `host:port`, with brackets around an IPv6 address.

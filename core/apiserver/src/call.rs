@@ -7,6 +7,7 @@ use alloc::format;
 use alloc::string::String;
 
 use knarr_api_core::{Kind, Reason, Status};
+use knarr_apiserver_context_core::proxy::TUNNEL_PATH;
 use knarr_apiserver_context_core::rbac::Attributes;
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
 use knarr_apiserver_context_core::{Exchange, User, usage};
@@ -18,7 +19,7 @@ use crate::response::{Body, Response};
 use crate::watch::WatchStart;
 use crate::{
     aggregation, audit, auth, bindings, discovery, flow, impersonation, past, projection,
-    resource_metrics, write,
+    resource_metrics, tunnel, write,
 };
 
 /// The limit on restarts of a request to fetch more authorization webhook results.
@@ -112,6 +113,9 @@ async fn dispatch(
     }
     if info.group == usage::GROUP && exchange.context().config.serves_metrics() {
         return resource_metrics::serve(exchange, &info).await;
+    }
+    if info.path == TUNNEL_PATH {
+        return tunnel::offer(&exchange.context(), request, user);
     }
     if !info.is_resource() {
         return discovery::serve(&exchange.context(), request, &info);

@@ -45,6 +45,7 @@ mod streams;
 mod subresource;
 mod takeover;
 mod token_request;
+mod tunnel;
 mod watch;
 mod write;
 
@@ -78,4 +79,5 @@ pub use projection::{project_event, project_node};
 pub use request_labels::{RequestLabels, RequestLine};
 pub use response::{Body, Response};
 pub use takeover::{Report, Takeover, Tally, canonical, everything};
+pub use tunnel::TunnelOffer;
 pub use watch::{Seen, Selectable, WatchSpec, WatchStart};

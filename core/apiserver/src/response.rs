@@ -11,6 +11,7 @@ use knarr_flowcontrol_core::Flow;
 use serde_json::Value;
 
 use crate::request_labels::RequestLabels;
+use crate::tunnel::TunnelOffer;
 use crate::watch::WatchSpec;
 
 pub(crate) const JSON: &str = "application/json";
@@ -24,6 +25,8 @@ pub enum Body {
     Watch(WatchSpec),
     /// The response of a proxied request.
     Proxy(ProxyTarget),
+    /// The answer to a node's offer of a tunnel.
+    Tunnel(TunnelOffer),
     /// The path of a page that the server process generates: health, metrics, token keys, OpenAPI
     /// documents.
     Own(String),
@@ -104,7 +107,7 @@ impl Response {
         match &self.body {
             Body::Chunks(chunks) if chunks.len() == 1 => Some(chunks[0].clone()),
             Body::Chunks(chunks) => Some(chunks.concat().into()),
-            Body::Watch(_) | Body::Proxy(_) | Body::Own(_) => None,
+            Body::Watch(_) | Body::Proxy(_) | Body::Tunnel(_) | Body::Own(_) => None,
         }
     }
 }

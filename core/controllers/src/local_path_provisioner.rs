@@ -6,13 +6,18 @@
 //!
 //! A node creates a volume's directory only while the volume is marked [`UNUSED`]. The mark goes
 //! when a Pod has run on it, so that lost data is a failed mount and never an empty directory.
+//! Clones and volumes on other disks are created earlier: see [`on_node`].
+
+mod on_node;
 
 use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use core::ops::ControlFlow;
 
 use knarr_api_core::ObjectKey;
+use knarr_pod_api_core::local_volumes::{CreateVolume, NODE_PATH, is_node_path};
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER as PROVISIONER, LOCAL_VOLUME_UNUSED as UNUSED,
     LOCAL_VOLUMES_DIR as VOLUMES_DIR, LOCAL_VOLUMES_RELEASED as RELEASED, PROVISIONED_BY,
@@ -24,6 +29,8 @@ use knarr_reconcile_core::{
 };
 use serde_json::{Value, json};
 
+use self::on_node::PROVISIONING;
+use crate::csi::without_finalizer;
 use crate::facts::{BY_VOLUME_CLAIM, Phase, Pod};
 use crate::fields::{
     NODES, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS,
@@ -114,85 +121,156 @@ fn is_ours(volume: &CachedObject) -> bool {
     &*volume.facts::<PersistentVolume>().provisioned_by == PROVISIONER
 }
 
-fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
+fn hostname(node: &CachedObject) -> &str {
+    node.meta.labels.get(HOSTNAME).unwrap_or(&node.key.name)
+}
+
+/// The [`hostname`] of a volume's node.
+fn host_of(volume: &CachedObject) -> String {
+    let host = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";
+    text(&volume.tree(), host).to_owned()
+}
+
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(key.resource, &key.object) else { return Plan::none() };
     match key.resource {
         VOLUMES => delete(view, row),
-        _ => provision(view, row),
+        _ => provision(view, row, ctx),
     }
 }
 
-fn provision(view: &InformerCache, row: &CachedObject) -> Plan {
+fn provision(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let claim = row.facts::<PersistentVolumeClaim>();
     let name = format!("pvc-{}", row.meta.uid);
     if let Some(volume) = view.get(VOLUMES, &ObjectKey::new("", &*name)) {
-        return mark_used(view, row, volume);
+        return on_node::finish(row, mark_used(view, row, volume));
     }
     let is_wanted = &*claim.provisioner == PROVISIONER && claim.volume.is_empty();
     if !is_wanted || row.meta.deleting() {
-        return Plan::none();
+        return on_node::abandon(view, row, &name);
     }
-    let event = |kind, reason, message| {
-        Event::about(row, "v1", "PersistentVolumeClaim", kind, reason, message)
-    };
     let class = claim.class.as_deref().unwrap_or_default();
-    let class = view.get(STORAGE_CLASSES, &ObjectKey::new("", class));
-    let node = view.get(NODES, &ObjectKey::new("", &*claim.selected_node));
-    let found = node.map(|node| (node, annotation(node, VOLUMES_DIR)));
-    let refused =
-        match (class, found) {
-            (None, _) => return Plan::none(),
-            (Some(class), _) if claim.selected_node.is_empty() => {
-                if class.facts::<StorageClass>().waits() {
-                    return Plan::none();
-                }
-                "the StorageClass needs volumeBindingMode WaitForFirstConsumer".to_owned()
-            }
-            (Some(_), _) if &*claim.terms.volume_mode != "Filesystem" => {
-                "only volumeMode Filesystem is supported".to_owned()
-            }
-            // An empty volume in place of a clone or a snapshot would look like lost data.
-            (Some(_), _) if has_data_source(row) => "data sources are not supported".to_owned(),
-            (Some(class), Some((node, dir))) if !dir.is_empty() => {
-                let volume = volume(row, class, node, (&name, &dir));
-                let done = format!("Successfully provisioned volume {name}");
-                return Plan::writes([Write::create(VOLUMES, "", volume)].into())
-                    .with_event(event(EventKind::Normal, "ProvisioningSucceeded", done));
-            }
-            _ => format!("node {:?} has no directory for local volumes", claim.selected_node),
+    let Some(class) = view.get(STORAGE_CLASSES, &ObjectKey::new("", class)) else {
+        return Plan::none();
+    };
+    if claim.selected_node.is_empty() {
+        return match class.facts::<StorageClass>().waits() {
+            true => Plan::none(),
+            false => failure(row, "the StorageClass needs volumeBindingMode WaitForFirstConsumer"),
         };
-    let why = format!("failed to provision volume: {refused}");
-    let plan = Plan::none().with_event(event(EventKind::Warning, "ProvisioningFailed", why));
-    match claim.selected_node.is_empty() {
-        true => plan,
-        // Makes the scheduler pick another node.
-        false => {
-            let mut tree = row.tree();
-            let annotations = tree["metadata"]["annotations"].as_object_mut();
-            annotations.map(|annotations| annotations.remove(SELECTED_NODE));
-            plan.then([Write::put_exact(CLAIMS, row, "", tree)].into())
+    }
+    let node = view.get(NODES, &ObjectKey::new("", &*claim.selected_node));
+    let Some(node) = node.filter(|node| !annotation(node, VOLUMES_DIR).is_empty()) else {
+        let why = format!("node {:?} has no directory for local volumes", claim.selected_node);
+        return reschedule(row, failure(row, &why));
+    };
+    let request = match request(view, row, (class, node), name) {
+        Ok(Some(request)) => request,
+        Ok(None) => {
+            let text = "Assuming an external populator will provision the volume".to_owned();
+            return Plan::none().with_event(event(row, EventKind::Normal, "Provisioning", text));
+        }
+        // The claim stays with a node that may hold a part of its volume.
+        Err(why) if row.meta.has_finalizer(PROVISIONING) => {
+            return failure(row, &why).back_off(on_node::FIRST_RETRY);
+        }
+        Err(why) => return reschedule(row, failure(row, &why)),
+    };
+    let CreateVolume { name, node_path, source, .. } = &request;
+    if node_path.is_none() && source.is_none() {
+        let path = format!("{}/{name}", annotation(node, VOLUMES_DIR));
+        let mut volume = volume(row, class, node, (name, &path));
+        volume["metadata"]["annotations"][UNUSED] = "true".into();
+        return provisioned(row, class, volume);
+    }
+    match on_node::create(row, &node.key.name, &request, ctx) {
+        ControlFlow::Continue(path) => {
+            provisioned(row, class, volume(row, class, node, (name, &path)))
+        }
+        ControlFlow::Break(plan) => plan,
+    }
+}
+
+/// The volume that a claim needs; `None` if a populator provides it.
+fn request(
+    view: &InformerCache,
+    row: &CachedObject,
+    (class, node): (&CachedObject, &CachedObject),
+    name: String,
+) -> Result<Option<CreateVolume>, String> {
+    let claim = row.facts::<PersistentVolumeClaim>();
+    if &*claim.terms.volume_mode != "Filesystem" {
+        return Err("only volumeMode Filesystem is supported".to_owned());
+    }
+    let node_path = class.facts::<StorageClass>().parameters.get(NODE_PATH);
+    let node_path = node_path.filter(|path| !path.is_empty()).cloned();
+    if !node_path.as_deref().is_none_or(is_node_path) {
+        return Err(format!("{NODE_PATH} must be an absolute path below /, without \"..\""));
+    }
+    // An empty volume in place of another source would look like lost data.
+    let tree = row.tree();
+    let other = ["dataSourceRef", "dataSource"].map(|field| &tree["spec"][field]);
+    match other.into_iter().find(|it| it.is_object() && claim.clone_source.is_none()) {
+        Some(other)
+            if ["VolumeSnapshot", "PersistentVolumeClaim"].contains(&text(other, "/kind")) =>
+        {
+            Err("only a claim in the same namespace is supported as a data source".to_owned())
+        }
+        Some(_) => Ok(None),
+        None => {
+            let source = on_node::clone_source(view, row, node)?;
+            let size = claim.terms.size.unsigned_abs();
+            Ok(Some(CreateVolume { name, size, node_path, source }))
         }
     }
 }
 
-fn has_data_source(claim: &CachedObject) -> bool {
-    let spec = &claim.tree()["spec"];
-    ["dataSource", "dataSourceRef"].iter().any(|field| spec[field].is_object())
+fn event(claim: &CachedObject, kind: EventKind, reason: &'static str, message: String) -> Event {
+    Event::about(claim, "v1", "PersistentVolumeClaim", kind, reason, message)
+}
+
+fn failure(claim: &CachedObject, why: &str) -> Plan {
+    let why = format!("failed to provision volume: {why}");
+    Plan::none().with_event(event(claim, EventKind::Warning, "ProvisioningFailed", why))
+}
+
+/// Makes the scheduler pick a node again.
+fn reschedule(claim: &CachedObject, plan: Plan) -> Plan {
+    let mut tree = match claim.meta.has_finalizer(PROVISIONING) {
+        true => without_finalizer(claim, PROVISIONING),
+        false => claim.tree(),
+    };
+    tree["metadata"]["annotations"].as_object_mut().map(|all| all.remove(SELECTED_NODE));
+    plan.then([Write::put_exact(CLAIMS, claim, "", tree)].into())
+}
+
+/// Creates a claim's volume, and warns of the class's parameters that had no effect.
+fn provisioned(claim: &CachedObject, class: &CachedObject, volume: Value) -> Plan {
+    let done = format!("Successfully provisioned volume {}", text(&volume, "/metadata/name"));
+    let done = event(claim, EventKind::Normal, "ProvisioningSucceeded", done);
+    let plan = Plan::writes([Write::create(VOLUMES, "", volume)].into()).with_event(done);
+    let parameters = class.facts::<StorageClass>().parameters.keys().map(String::as_str);
+    let ignored: Vec<&str> = parameters.filter(|name| *name != NODE_PATH).collect();
+    if ignored.is_empty() {
+        return plan;
+    }
+    let (class, ignored) = (&class.key.name, ignored.join(", "));
+    let why = format!("StorageClass {class} supports only {NODE_PATH}; ignored: {ignored}");
+    plan.with_event(event(claim, EventKind::Warning, "UnsupportedParameters", why))
 }
 
 fn volume(
     row: &CachedObject,
     class: &CachedObject,
     node: &CachedObject,
-    (name, dir): (&str, &str),
+    (name, path): (&str, &str),
 ) -> Value {
     let (claim, class_tree) = (row.tree(), class.tree());
     let ObjectKey { namespace, name: claim_name } = &*row.key;
-    let hostname = node.meta.labels.get(HOSTNAME).unwrap_or(&node.key.name);
     let term = json!({"matchExpressions": [{"key": HOSTNAME, "operator": "In",
-        "values": [hostname]}]});
+        "values": [hostname(node)]}]});
     json!({"apiVersion": "v1", "kind": "PersistentVolume",
-    "metadata": {"name": name, "annotations": {PROVISIONED_BY: PROVISIONER, UNUSED: "true"}},
+    "metadata": {"name": name, "annotations": {PROVISIONED_BY: PROVISIONER}},
     "spec": {
         "capacity": {"storage": claim["spec"]["resources"]["requests"]["storage"]},
         "accessModes": claim["spec"]["accessModes"],
@@ -201,7 +279,7 @@ fn volume(
         "storageClassName": class.key.name,
         "claimRef": {"apiVersion": "v1", "kind": "PersistentVolumeClaim",
             "namespace": namespace, "name": claim_name, "uid": row.meta.uid},
-        "local": {"path": format!("{dir}/{name}")},
+        "local": {"path": path},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
     }})
 }
@@ -215,29 +293,25 @@ fn delete(view: &InformerCache, row: &CachedObject) -> Plan {
     if !is_still_released(view, row) {
         return Plan::view_is_behind();
     }
-    let tree = row.tree();
-    let host = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";
-    let host = text(&tree, host);
-    let is_host =
-        |node: &&CachedObject| node.meta.labels.get(HOSTNAME).unwrap_or(&node.key.name) == host;
+    let host = host_of(row);
     let gone = || Plan::writes([Write::delete(VOLUMES, row)].into());
     // If the node was deleted, nothing can remove the directory, so only the volume is deleted.
-    let Some(node) = view.all(NODES).find(is_host) else { return gone() };
-    let mut names = released(node);
-    let is_told = tree["metadata"]["annotations"][DELETING] == "yes";
-    match (is_told, names.contains(&row.key.name)) {
-        (true, true) => Plan::none(),
-        (true, false) => gone(),
-        (false, is_named) => {
-            let mut told = tree;
-            told["metadata"]["annotations"][DELETING] = "yes".into();
-            let told = Write::put_exact(VOLUMES, row, "", told);
-            if is_named {
-                return Plan::writes([told].into());
-            }
-            names.push(row.key.name.clone());
-            let list = json!({"metadata": {"annotations": {RELEASED: names.join(",")}}});
-            Plan::writes([Write::patch_exact(NODES, node, list)].into()).then([told].into())
-        }
+    let Some(node) = view.all(NODES).find(|node| hostname(node) == host) else { return gone() };
+    let mut tree = row.tree();
+    if tree["metadata"]["annotations"][DELETING] == "yes" {
+        return if released(node).contains(&row.key.name) { Plan::none() } else { gone() };
     }
+    tree["metadata"]["annotations"][DELETING] = "yes".into();
+    release(node, row.key.name.clone()).then([Write::put_exact(VOLUMES, row, "", tree)].into())
+}
+
+/// Adds a volume to a node's [`RELEASED`] list.
+fn release(node: &CachedObject, volume: String) -> Plan {
+    let mut names = released(node);
+    if names.contains(&volume) {
+        return Plan::none();
+    }
+    names.push(volume);
+    let list = json!({"metadata": {"annotations": {RELEASED: names.join(",")}}});
+    Plan::writes([Write::patch_exact(NODES, node, list)].into())
 }

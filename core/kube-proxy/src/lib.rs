@@ -50,4 +50,4 @@ pub use routes::{LINKS, POD_ROUTERS, PodRoute, RoutePlan, Way};
 pub use rules::{Config, Delta, Nodes, Rules};
 pub use sources::source_rules;
 pub use tunnel::{TUNNEL_PORT, tunnel_rules};
-pub use wireguard::{Peer, PublicKey, WIREGUARD_KEY, WIREGUARD_PORT};
+pub use wireguard::{Peer, PublicKey, WIREGUARD_ENDPOINTS, WIREGUARD_KEY, WIREGUARD_PORT};

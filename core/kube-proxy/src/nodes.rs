@@ -27,6 +27,8 @@ pub(crate) struct Node {
     pub(crate) pod_cidrs: Vec<Cidr>,
     /// The WireGuard key for traffic to its Pods.
     pub(crate) key: Option<PublicKey>,
+    /// See [`crate::WIREGUARD_ENDPOINTS`].
+    pub(crate) external: Vec<IpAddr>,
     /// See [`crate::POD_ROUTERS`].
     pub(crate) routers: Vec<IpAddr>,
 }
@@ -60,6 +62,9 @@ struct RawAnnotations {
     /// [`crate::WIREGUARD_KEY`]
     #[serde(rename = "network.knarr.io/wireguard-public-key")]
     key: Option<String>,
+    /// [`crate::WIREGUARD_ENDPOINTS`]
+    #[serde(default, rename = "network.knarr.io/wireguard-endpoints")]
+    external: String,
     /// [`crate::POD_ROUTERS`]
     #[serde(default, rename = "network.knarr.io/pod-routers")]
     routers: String,
@@ -95,12 +100,16 @@ fn decode(bytes: &[u8]) -> Result<(String, Node), serde_json::Error> {
     let zone = metadata.labels.and_then(|mut labels| labels.remove(ZONE)).unwrap_or_default();
     // Skip the host names.
     let addresses = addresses.iter().filter_map(|raw| raw.address.parse().ok()).collect();
-    let RawAnnotations { key, routers } = metadata.annotations.unwrap_or_default();
+    let RawAnnotations { key, external, routers } = metadata.annotations.unwrap_or_default();
     let key = key.and_then(|key| key.parse().ok());
-    let routers = routers.split(',').filter_map(|router| router.parse().ok()).collect();
+    let parse = |list: String| list.split(',').filter_map(|ip| ip.parse().ok()).collect();
+    let (external, routers) = (parse(external), parse(routers));
     let kubelet_port = status.daemon_endpoints["kubeletEndpoint"]["Port"].as_u64();
     let kubelet_port = kubelet_port.and_then(|port| port.try_into().ok()).unwrap_or_default();
-    Ok((metadata.name, Node { zone, kubelet_port, addresses, internal, pod_cidrs, key, routers }))
+    Ok((
+        metadata.name,
+        Node { zone, kubelet_port, addresses, internal, pod_cidrs, key, external, routers },
+    ))
 }
 
 impl NodeTable {
@@ -110,6 +119,11 @@ impl NodeTable {
     /// The WireGuard key that a Node publishes; `None` if the Node is unknown.
     pub fn wireguard_key(&self, node: &str) -> Option<Option<PublicKey>> {
         Some(self.nodes.get(node)?.key)
+    }
+
+    /// A Node's [`crate::WIREGUARD_ENDPOINTS`] annotation; `None` if the Node is unknown.
+    pub fn wireguard_endpoints(&self, node: &str) -> Option<&[IpAddr]> {
+        Some(&self.nodes.get(node)?.external)
     }
 
     /// A Node's [`crate::POD_ROUTERS`] annotation; `None` if the Node is unknown.

@@ -14,7 +14,7 @@ use core::net::IpAddr;
 use knarr_api_core::ip::{Cidr, Family};
 
 use crate::nodes::{Node, NodeTable};
-use crate::wireguard::{self, Peer};
+use crate::wireguard::{self, Peer, Site};
 
 /// A Node annotation with its comma-separated on-link subnets. Without it, others cannot tell which
 /// routes the node uses.
@@ -103,6 +103,7 @@ impl NodeTable {
             plan.peers = node.key.map(|_| Vec::new());
         }
         let routers = self.pod_routers(own).unwrap_or_default();
+        let external = self.wireguard_endpoints(own).unwrap_or_default();
         // If two nodes claim one range, the first by name wins.
         let mut taken = BTreeSet::new();
         for (name, node) in self.iter() {
@@ -111,7 +112,10 @@ impl NodeTable {
                     continue;
                 }
                 let way = match &mut plan.peers {
-                    Some(peers) => Some(wireguard::way(node, *pods, &plan.own, peers)),
+                    Some(peers) => {
+                        let site = Site { internal: &plan.own, external, links };
+                        Some(wireguard::way(node, *pods, &site, peers))
+                    }
                     None => gateway(node, pods.family(), links, routers)
                         .map(Way::Gateway)
                         .or_else(|| endpoint(node, &plan.own).map(Way::Tunnel)),

@@ -19,6 +19,9 @@ use crate::routes::{Way, endpoint};
 
 /// The annotation with a Node's public key. A node that has one encrypts.
 pub const WIREGUARD_KEY: &str = "network.knarr.io/wireguard-public-key";
+/// The annotation with the comma-separated public addresses of a Node behind NAT. An ExternalIP
+/// from a cloud provider is not used without it.
+pub const WIREGUARD_ENDPOINTS: &str = "network.knarr.io/wireguard-endpoints";
 /// The UDP port for WireGuard. It avoids 51820, which users' own links usually have.
 pub const WIREGUARD_PORT: u16 = knarr_network_api_core::reserved_ports::WIREGUARD;
 
@@ -56,18 +59,47 @@ pub struct Peer {
     pub endpoint: IpAddr,
     /// Its Pod CIDRs: the only sources accepted from it (allowed IPs).
     pub allowed: Vec<Cidr>,
+    /// Whether NAT lies between the nodes. Each then sends keepalives, and answers to the address
+    /// and port that the other's packets come from, which may differ from `endpoint`.
+    pub is_across_nat: bool,
+}
+
+/// This node's place in the network.
+pub(crate) struct Site<'a> {
+    pub(crate) internal: &'a [IpAddr],
+    /// See [`WIREGUARD_ENDPOINTS`].
+    pub(crate) external: &'a [IpAddr],
+    /// The on-link subnets.
+    pub(crate) links: &'a [Cidr],
+}
+
+impl Site<'_> {
+    /// Whether a node is on this side of any NAT. Two sites often use the same private subnet, so
+    /// that counts only if one of the nodes has no public address to compare.
+    fn includes(&self, node: &Node) -> bool {
+        let is_on_link = |address: &IpAddr| self.links.iter().any(|link| link.contains(*address));
+        match (self.external, &node.external[..]) {
+            ([], []) => true,
+            ([], _) | (_, []) => node.internal.iter().any(is_on_link),
+            (own, other) => own.iter().any(|address| other.contains(address)),
+        }
+    }
 }
 
 /// The route to a node's Pod range, which also adds the node to `peers`. If two nodes have the same
 /// key, the first wins.
-pub(crate) fn way(node: &Node, pods: Cidr, own: &[IpAddr], peers: &mut Vec<Peer>) -> Way {
-    let (Some(key), Some(endpoint)) = (node.key, endpoint(node, own)) else {
+pub(crate) fn way(node: &Node, pods: Cidr, site: &Site<'_>, peers: &mut Vec<Peer>) -> Way {
+    let is_across_nat = !site.includes(node);
+    let has_family = |ip: &&IpAddr| site.internal.iter().any(|own| own.is_ipv4() == ip.is_ipv4());
+    let external = node.external.iter().find(has_family).filter(|_| is_across_nat);
+    let endpoint = external.copied().or_else(|| endpoint(node, site.internal));
+    let (Some(key), Some(endpoint)) = (node.key, endpoint) else {
         return Way::Unreachable;
     };
     match peers.iter_mut().find(|peer| peer.key == key) {
         Some(peer) if peer.endpoint == endpoint => peer.allowed.push(pods),
         Some(_) => return Way::Unreachable,
-        None => peers.push(Peer { key, endpoint, allowed: vec![pods] }),
+        None => peers.push(Peer { key, endpoint, allowed: vec![pods], is_across_nat }),
     }
     Way::WireGuard
 }

@@ -1,18 +1,22 @@
 //! Golden script: nodes in, routes out. A line is `node NAME INTERNAL,… PODS,… KEY`, optionally
-//! with `behind ROUTER,…`, or `gone NAME`. `links RANGE…` sets the subnets of node `a`. An empty
-//! line ends a step, and the routes of `a` follow after `=> `. `KNARR_BLESS=1` rewrites them.
+//! with `behind ROUTER,…` or `nat PUBLIC,…`, or `gone NAME`. `links RANGE…` sets the subnets of
+//! node `a`. An empty line ends a step, and the routes of `a` follow after `=> `. `KNARR_BLESS=1`
+//! rewrites them.
 
 use std::fmt::Write as _;
 use std::fs;
 
 use bytes::Bytes;
-use knarr_kube_proxy_core::{Cidr, NodeTable, POD_ROUTERS, PublicKey, WIREGUARD_KEY, tunnel_rules};
+use knarr_kube_proxy_core::{
+    Cidr, NodeTable, POD_ROUTERS, PublicKey, WIREGUARD_ENDPOINTS, WIREGUARD_KEY, tunnel_rules,
+};
 use knarr_reconcile_core::Change;
 use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};
 
 fn change(line: &str) -> Option<Change> {
     let (line, routers) = line.split_once(" behind ").unwrap_or((line, ""));
+    let (line, public) = line.split_once(" nat ").unwrap_or((line, ""));
     let words: Vec<&str> = line.split(' ').collect();
     let list = |at: usize| words.get(at).into_iter().flat_map(|word| word.split(','));
     let bytes = |object: Value| Bytes::from(serde_json::to_vec(&object).unwrap());
@@ -24,7 +28,8 @@ fn change(line: &str) -> Option<Change> {
             addresses.push(json!({"type": "Hostname", "address": words[1]}));
             let pods: Vec<&str> = list(3).collect();
             let key = words.get(4).map(|key| PublicKey([key.as_bytes()[0]; 32]).to_string());
-            let annotations = json!({WIREGUARD_KEY: key, POD_ROUTERS: routers, "other": "text"});
+            let annotations = json!({WIREGUARD_KEY: key, POD_ROUTERS: routers,
+                WIREGUARD_ENDPOINTS: public, "other": "text"});
             let metadata = json!({"name": words[1], "annotations": annotations});
             let object = json!({"metadata": metadata, "spec": {"podCIDRs": pods},
                 "status": {"addresses": addresses}});
@@ -46,7 +51,8 @@ fn answer(table: &NodeTable, links: &[Cidr]) -> String {
     for peer in plan.peers.iter().flatten() {
         let allowed: Vec<String> = peer.allowed.iter().map(ToString::to_string).collect();
         let (key, allowed) = (char::from(peer.key.0[0]), allowed.join(" "));
-        writeln!(text, "=> peer {key} at {} has {allowed}", peer.endpoint).unwrap();
+        let nat = if peer.is_across_nat { " across NAT" } else { "" };
+        writeln!(text, "=> peer {key} at {}{nat} has {allowed}", peer.endpoint).unwrap();
     }
     for address in &plan.far {
         writeln!(text, "=> guard against all but {address}").unwrap();

@@ -34,7 +34,7 @@ pub use resource_managers::{
     cpu_manager, devices, memory_manager, node_resources, nvidia, topology_manager,
 };
 pub use storage::{
-    env, env_file, ephemeral_storage, node_mounts, pod_certificates, services, tokens,
+    env, env_file, ephemeral_storage, fstab, node_mounts, pod_certificates, services, tokens,
     trust_bundles, volume_plugins, volumes,
 };
 pub use sync::{

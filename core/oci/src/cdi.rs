@@ -110,7 +110,7 @@ struct MountEdit {
 pub fn edits(devices: &[String], folders: &[Vec<Spec>]) -> Result<ContainerEdits, String> {
     let (mut all, mut seen) = (ContainerEdits::default(), Vec::<*const Spec>::new());
     for name in devices {
-        let unknown = || format!("unresolvable CDI devices {name}");
+        let unknown = || format!("unresolvable CDI devices {name}{}", crate::nvidia::remedy(name));
         let (spec, device) = find(name, folders)?.ok_or_else(unknown)?;
         if !seen.contains(&core::ptr::from_ref(spec)) {
             seen.push(spec);

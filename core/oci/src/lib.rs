@@ -18,6 +18,7 @@ pub mod image;
 pub mod inspect;
 pub mod log;
 pub mod no_proxy;
+pub mod nvidia;
 pub mod record;
 pub mod reference;
 pub mod seccomp;

@@ -157,6 +157,8 @@ pub struct PersistentVolumeClaim {
     pub selected_node: Box<str>,
     /// [`STORAGE_PROVISIONER`]
     pub provisioner: Box<str>,
+    /// The claim in its namespace that it clones.
+    pub clone_source: Option<Box<str>>,
     /// Whether it is being deleted.
     pub is_deleting: bool,
 }
@@ -172,6 +174,9 @@ pub struct StorageClass {
     /// The topologies in which volumes may be provisioned; empty allows all.
     #[serde(deserialize_with = "or_default")]
     pub allowed_topologies: Vec<Value>,
+    /// The provisioner's parameters.
+    #[serde(deserialize_with = "or_default")]
+    pub parameters: BTreeMap<String, String>,
 }
 
 impl StorageClass {
@@ -260,6 +265,7 @@ struct Spec {
     volume_name: Box<str>,
     selector: Value,
     node_affinity: Value,
+    data_source: Value,
 }
 
 #[derive(Default, Deserialize)]
@@ -334,7 +340,11 @@ impl From<Object> for PersistentVolume {
 impl From<Object> for PersistentVolumeClaim {
     fn from(object: Object) -> Self {
         let selector = Some(&object.spec.selector).filter(|selector| !selector.is_null());
+        let source = &object.spec.data_source;
+        let is_clone = source["kind"] == "PersistentVolumeClaim"
+            && source["apiGroup"].as_str().is_none_or(str::is_empty);
         Self {
+            clone_source: source["name"].as_str().filter(|_| is_clone).map(Box::from),
             class: object.class(),
             terms: object.terms(&object.spec.resources.requests),
             capacity: size(&object.status.capacity),

@@ -32,7 +32,7 @@ use crate::nodes::{self, Arrived};
 use crate::pretty;
 use crate::server::{Server, body_as_json, now};
 use crate::watch_stream::WatchStream;
-use crate::websocket_token;
+use crate::{tunnel, websocket_token};
 
 /// The maximum size of a request body, as upstream's.
 const MAX_BODY: usize = 3 << 20;
@@ -345,6 +345,7 @@ async fn send(
             }
         }
         Body::Proxy(target) => return Box::pin(nodes::dispatch(server, target, arrived)).await,
+        Body::Tunnel(offer) => return Box::pin(tunnel::answer(server, offer, arrived)).await,
         Body::Own(_) => whole(Vec::new()),
     };
     let mut out = http::Response::new(body);

@@ -40,6 +40,7 @@ mod test_server;
 mod token_keys;
 mod tokens;
 mod ttl_cache;
+mod tunnel;
 mod watch_stream;
 mod watcher;
 mod webhooks;

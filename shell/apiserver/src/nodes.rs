@@ -119,7 +119,7 @@ async fn answer(server: &Arc<Server>, target: ProxyTarget, arrived: Arrived) -> 
     }
 }
 
-fn failed(status: &Status) -> Answer {
+pub(crate) fn failed(status: &Status) -> Answer {
     let response = Response::status(status);
     let mut out = http::Response::new(whole(response.bytes().into_iter().collect()));
     *out.status_mut() = StatusCode::from_u16(response.code).expect("codes are valid");
@@ -320,18 +320,26 @@ fn strip(headers: &mut HeaderMap, upgrading: Upgrading) {
     }
 }
 
+async fn dial(host: &str) -> io::Result<knarr_tunnel::Stream> {
+    let tcp = TcpStream::connect(host).await?;
+    tcp.set_nodelay(true)?;
+    enable_keepalive(&tcp)?;
+    Ok(Box::new(tcp))
+}
+
 /// Sends a request on a new connection.
 async fn send(
     server: &Arc<Server>,
     target: &ProxyTarget,
     request: http::Request<BoxBody<Bytes, hyper::Error>>,
 ) -> Result<http::Response<Incoming>, Failure> {
-    let tcp = TcpStream::connect(&target.host).await?;
-    tcp.set_nodelay(true)?;
-    enable_keepalive(&tcp)?;
+    let stream = match &target.transport {
+        Transport::Node(name) => server.tunnels.open.connect(name, dial(&target.host)).await?,
+        _ => dial(&target.host).await?,
+    };
     let host = target.host.rsplit_once(':').map_or(target.host.as_str(), |(host, _)| host);
     let (tls, name) = match &target.transport {
-        Transport::Http => return Ok(send_once(tcp, request).await?),
+        Transport::Http => return Ok(send_once(stream, request).await?),
         Transport::Node(name) => (server.peer_tls.load().kubelets.clone(), name.as_str()),
         Transport::Https => (server.pod_tls.clone(), host.trim_matches(['[', ']'])),
         Transport::Aggregated { name, ca_bundle, insecure } => {
@@ -346,7 +354,7 @@ async fn send(
     };
     let name = ServerName::try_from(name.to_owned())?;
     let stream =
-        tls_handshake(HANDSHAKE_TIMEOUT, TlsConnector::from(tls).connect(name, tcp)).await?;
+        tls_handshake(HANDSHAKE_TIMEOUT, TlsConnector::from(tls).connect(name, stream)).await?;
     Ok(send_once(Filtered(Filtered(stream, Records), UncleanClose), request).await?)
 }
 

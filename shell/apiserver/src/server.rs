@@ -42,6 +42,7 @@ use crate::resource_metrics::Meter;
 use crate::run_queues::{Level, RunQueues, await_without_slot};
 use crate::snapshot::snapshot;
 use crate::tokens::{Tokens, record_legacy_use};
+use crate::tunnel::NodeTunnels;
 use crate::watcher::Watcher;
 use crate::webhooks::Webhooks;
 use crate::yaml;
@@ -139,6 +140,7 @@ pub struct Server {
     pub(crate) audit_counts: Arc<AuditCounts>,
     pub(crate) peer_tls: ArcSwap<PeerTls>,
     pub(crate) pod_tls: Arc<ClientConfig>,
+    pub(crate) tunnels: Arc<NodeTunnels>,
     pub(crate) dispatchers: Dispatchers,
     pub(crate) event_cache: EventCache,
     quota_queues: QuotaQueues,
@@ -211,6 +213,7 @@ impl Server {
             audit_counts,
             peer_tls: ArcSwap::from_pointee(peer_tls),
             pod_tls,
+            tunnels: Arc::default(),
             dispatchers: Dispatchers::default(),
             event_cache: EventCache::default(),
             quota_queues: QuotaQueues::default(),

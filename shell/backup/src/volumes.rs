@@ -40,11 +40,13 @@ pub fn find(root: &Path) -> io::Result<Vec<Volume>> {
         for entry in entries {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            if name.starts_with("pvc-") {
+            // The kubelet marks a volume while it clones or removes it.
+            let is_partial = entry.path().with_file_name(format!(".incomplete-{name}")).exists();
+            if name.starts_with("pvc-") && !is_partial {
                 volumes.push(Volume {
                     name,
                     further_node: further_node.clone(),
-                    path: entry.path(),
+                    path: directory(entry.path()),
                 });
             }
         }
@@ -162,7 +164,12 @@ impl Saver<'_, '_> {
 pub fn destination(volume: &Volume, root: &Path) -> PathBuf {
     let own = NodePaths::new(root);
     let further = volume.further_node.as_ref().map(|name| NodePaths::new(&own.nodes.join(name)));
-    further.unwrap_or(own).state.join(VOLUMES).join(&volume.name)
+    directory(further.unwrap_or(own).state.join(VOLUMES).join(&volume.name))
+}
+
+/// The directory for an entry in `volumes`, which is a link if the volume is on another disk.
+fn directory(entry: PathBuf) -> PathBuf {
+    fs::read_link(&entry).map(|target| entry.with_file_name(target)).unwrap_or(entry)
 }
 
 /// Unpacks volumes from a second reading of the backup that `content` is from. Each appears whole

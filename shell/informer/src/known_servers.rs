@@ -10,7 +10,7 @@ use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::Client;
 use knarr_reconcile_core::Change;
 use serde_json::Value;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
 use crate::{Informers, Scope, Subset, reflect};
@@ -30,18 +30,27 @@ pub struct KnownServers {
     learned: String,
     /// Persists `learned` across restarts.
     file: Option<PathBuf>,
+    /// The latest [`Self::urls`], once there is a subscriber.
+    published: watch::Sender<String>,
 }
 
 impl KnownServers {
     /// `configured` is a comma-separated list of URLs.
     pub fn new(configured: &str, file: Option<PathBuf>) -> Self {
         let learned = file.as_ref().and_then(|file| fs::read_to_string(file).ok());
-        Self { configured: configured.to_owned(), learned: learned.unwrap_or_default(), file }
+        let (configured, learned) = (configured.to_owned(), learned.unwrap_or_default());
+        Self { configured, learned, file, published: watch::Sender::default() }
     }
 
     /// All URLs, comma-separated.
     pub fn urls(&self) -> String {
         union(&self.configured, &self.learned)
+    }
+
+    /// [`Self::urls`], and their changes while this follows the cluster.
+    pub fn subscribe(&self) -> watch::Receiver<String> {
+        self.published.send_replace(self.urls());
+        self.published.subscribe()
     }
 
     /// Watches the `kubernetes` EndpointSlice and updates the client's servers, until dropped.
@@ -66,6 +75,7 @@ impl KnownServers {
                 && self.learn(&serde_json::from_slice(&slice).unwrap_or_default())
             {
                 client.set_servers(&self.urls());
+                self.published.send_replace(self.urls());
                 self.save();
                 info!(servers = self.urls(), "updated the list of API servers");
             }

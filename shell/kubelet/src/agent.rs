@@ -144,6 +144,8 @@ pub struct NodeConfig {
     pub ca: watch::Receiver<String>,
     /// The node's current certificates; new connections use renewed ones.
     pub certificates: watch::Receiver<Certificates>,
+    /// The API servers that are offered a tunnel to the kubelet's server, as comma-separated URLs.
+    pub tunnel_servers: Option<watch::Receiver<String>>,
     /// The public key that binds the Node to this machine, see [`knarr_api_core::node_key`].
     pub node_key: Option<String>,
     /// Cloud provider settings.
@@ -290,6 +292,7 @@ pub(crate) struct Node {
     /// CSI drivers and what they have mounted.
     pub(crate) csi: Csi,
     pub(crate) single_pod_volumes: SinglePodVolumes,
+    pub(crate) volume_jobs: crate::local_volumes::Jobs,
     pub(crate) dra: Dra,
     /// Devices of plugins.
     pub(crate) devices: Devices,
@@ -439,6 +442,7 @@ pub async fn run(
         pods_changed: Notify::new(),
         csi: Csi::new(&config.pods_dir),
         single_pod_volumes: SinglePodVolumes::new(&config.pods_dir),
+        volume_jobs: Default::default(),
         dra: Dra::new(&config.pods_dir),
         devices: Devices::open(&config).map_err(AgentError::State)?,
         client: informers.client().clone(),

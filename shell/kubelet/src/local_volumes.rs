@@ -1,13 +1,17 @@
 //! The directories on this node that back local-path PersistentVolumes.
 //! `knarr_controllers_core::local_path_provisioner` decides which exist and which are deleted.
 
-use std::path::{Path, PathBuf};
-use std::{fs, io};
+mod creation;
+mod directories;
+
+use std::path::PathBuf;
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::PatchType;
 use knarr_csi_core::volume_size;
-use knarr_mount::{quota, remove_dir_all};
+use knarr_kubelet_core::volumes::Content;
+use knarr_mount::quota;
+use knarr_pod_api_core::local_volumes::is_volume_name;
 use knarr_pod_api_core::storage::{
     LOCAL_VOLUMES_AVAILABLE, LOCAL_VOLUMES_DIR, LOCAL_VOLUMES_RELEASED,
 };
@@ -15,20 +19,21 @@ use rustix::fs::statvfs;
 use serde_json::{Value, json};
 use tracing::{info, warn};
 
+pub(crate) use self::creation::{Jobs, serve};
+use self::directories::VolumeDirs;
 use crate::agent::{Node, NodeConfig, blocking};
-use crate::node_status::own_key;
+use crate::node_status::{node_event, own_key};
 use crate::{NODES, csi};
 
 const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
 
-/// The directory of local volumes.
-pub(crate) fn dir(config: &NodeConfig) -> PathBuf {
-    config.state_dir.join("volumes")
+fn dirs(config: &NodeConfig) -> VolumeDirs {
+    VolumeDirs(config.state_dir.join("volumes"))
 }
 
 /// The Node's annotations about local volumes.
 pub(crate) fn annotations(config: &NodeConfig) -> Value {
-    let dir = dir(config);
+    let VolumeDirs(dir) = dirs(config);
     let disk = statvfs(&dir).or_else(|_| statvfs(&config.state_dir)).ok();
     let available = disk.map(|disk| coarse(disk.f_bavail * disk.f_frsize).to_string());
     json!({LOCAL_VOLUMES_DIR: dir, LOCAL_VOLUMES_AVAILABLE: available})
@@ -44,7 +49,7 @@ fn coarse(number: u64) -> u64 {
 pub(crate) async fn grow(node: &Node) {
     loop {
         tokio::time::sleep(csi::GROWTH).await;
-        let volumes = dir(&node.config);
+        let volumes = dirs(&node.config);
         let limited = blocking(move || limited(&volumes)).await;
         for (name, folder) in limited {
             // A volume that no Pod uses gets its size at its next mount.
@@ -60,19 +65,20 @@ pub(crate) async fn grow(node: &Node) {
 }
 
 /// The volumes that have a quota, with their directories.
-fn limited(volumes: &Path) -> Vec<(String, PathBuf)> {
-    let entries = fs::read_dir(volumes).into_iter().flatten().flatten();
-    let named = entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry)));
-    let folders = named.map(|(name, entry)| (name, entry.path()));
-    folders.filter(|(_, folder)| quota::is_limited(folder).unwrap_or(false)).collect()
+fn limited(dirs: &VolumeDirs) -> Vec<(String, PathBuf)> {
+    let all = dirs.names().map(|name| (name.clone(), dirs.path(&name)));
+    all.filter(|(_, folder)| quota::is_limited(folder).unwrap_or(false)).collect()
 }
 
-fn remove(folder: &Path) -> io::Result<()> {
-    match quota::lift(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        lifted => lifted?,
+/// Records the provisioned volumes among a Pod's, so that backups and removal find them.
+pub(crate) fn adopt(config: &NodeConfig, contents: &[(String, Content)]) {
+    for (_, content) in contents {
+        if let Content::Local { path, limit: Some(_), .. } = content
+            && let Err(error) = dirs(config).adopt(path.as_ref())
+        {
+            warn!(path, %error, "failed to link a volume in the node's volume directory");
+        }
     }
-    remove_dir_all(folder)
 }
 
 /// Removes the volumes that the Node's annotation lists, and clears it.
@@ -84,17 +90,16 @@ pub(crate) async fn remove_released(node: &Node, live: &Value) {
     }
     let mut left = Vec::new();
     for name in names.split(',') {
-        let folder = dir(&node.config).join(name);
-        let is_volume = name.starts_with("pvc-")
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        if !is_volume {
+        if !is_volume_name(name) {
             warn!(name, "ignoring a removal request with an invalid volume name");
             continue;
         }
-        match blocking(move || remove(&folder)).await {
+        match node.volume_jobs.remove(dirs(&node.config), name.to_owned()).await {
             Ok(()) => info!(name, "removed a volume"),
             Err(error) => {
                 warn!(name, %error, "failed to remove a volume");
+                let why = format!("failed to remove volume {name}: {error}");
+                node_event(node, true, "VolumeFailedDelete", &why);
                 left.push(name);
             }
         }

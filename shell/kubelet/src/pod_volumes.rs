@@ -257,6 +257,7 @@ impl PodVolumes {
                 .acquire(Path::new(&paths.pod), &single)
                 .map_err(|why| vec![why.message])?;
             let made = files::prepare_pod(&paths, dirs, &contents, group)?;
+            crate::local_volumes::adopt(&own.config, &contents);
             let linked = volume_dirs::link_local_devices(Path::new(&paths.pod), &devices);
             linked.map(|()| made).map_err(|error| vec![format!("failed to link a device: {error}")])
         });

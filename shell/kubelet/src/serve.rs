@@ -19,10 +19,11 @@ use knarr_kubelet_core::logs::{Run, log_of, missing_log};
 use knarr_kubelet_core::stats::{self, NodeStats};
 use knarr_metrics::zpages::Component;
 use knarr_metrics::{CONTENT_TYPE as TEXT, health_checked, slis_page, zpage};
-use knarr_pki::Clients;
+use knarr_pki::{Clients, Trust};
+use knarr_pod_api_core::local_volumes::CREATE_PATH;
 use knarr_typed_core::{Pod, Typed};
 use serde_json::{Value, json};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -35,7 +36,7 @@ use crate::pod_workers::{LocalPod, PodsRequest, local_pods};
 use crate::query::Query;
 use crate::stats::{Detail, sample};
 use crate::streams::PodName;
-use crate::{PODS, csi, image_peers, metrics, now, streams, system_logs};
+use crate::{PODS, csi, image_peers, local_volumes, metrics, now, streams, system_logs};
 
 const API_SERVER: &str = "kube-apiserver-kubelet-client";
 const ADMINISTRATORS: &str = "system:masters";
@@ -91,7 +92,7 @@ async fn serve(server: Server, listener: TcpListener, mut drain: watch::Receiver
         }
         match accepted {
             Ok((stream, _)) => {
-                drop(tokio::spawn(connection(server.clone(), stream, acceptor.clone())))
+                drop(tokio::spawn(connection(server.clone(), Box::new(stream), acceptor.clone())))
             }
             Err(error) => {
                 // Probably out of file descriptors: wait for connections to close.
@@ -112,7 +113,7 @@ fn tls_acceptor(
     knarr_pki::server_config(&serving, clients).map(TlsAcceptor::from)
 }
 
-async fn connection(server: Server, stream: TcpStream, acceptor: TlsAcceptor) {
+async fn connection(server: Server, stream: knarr_tunnel::Stream, acceptor: TlsAcceptor) {
     let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await else {
         return;
     };
@@ -151,7 +152,7 @@ impl Server {
         Self { node, pods, authorizer: Arc::default() }
     }
 
-    /// Serves each listener in a task of its own.
+    /// Serves each listener in a task of its own, and the tunnels to API servers.
     pub(crate) fn spawn(
         self,
         tasks: &mut JoinSet<()>,
@@ -161,6 +162,26 @@ impl Server {
         for listener in listeners {
             tasks.spawn(serve(self.clone(), listener, drain.clone()));
         }
+        if let Some(servers) = self.node.config.tunnel_servers.clone() {
+            tasks.spawn(self.tunnel_end().run(servers));
+        }
+    }
+
+    fn tunnel_end(self) -> knarr_tunnel::Kubelet {
+        let config = &self.node.config;
+        let (certificates, ca) = (config.certificates.clone(), config.ca.clone());
+        let client_tls = Box::new(move || {
+            let own = &certificates.borrow().client;
+            Ok(knarr_pki::client_config(Trust::Authority(&ca.borrow()), Some(own))?)
+        });
+        let accept = Box::new(move |stream| {
+            let config = &self.node.config;
+            match tls_acceptor(&mut config.certificates.clone(), &mut config.ca.clone()) {
+                Ok(acceptor) => drop(tokio::spawn(connection(self.clone(), stream, acceptor))),
+                Err(error) => warn!(%error, "failed to load the kubelet's serving certificate"),
+            }
+        });
+        knarr_tunnel::Kubelet { client_tls, accept }
     }
 
     /// Authorizes a request. The API server is always allowed, even while it is unreachable.
@@ -268,6 +289,9 @@ async fn session(
         }
         ["csi", driver, service, method] if request.method() == http::Method::POST => {
             csi::call(node, driver, &format!("{service}/{method}"), request).await
+        }
+        _ if path == CREATE_PATH && request.method() == http::Method::POST => {
+            local_volumes::serve(node, request).await
         }
         ["containerLogs", namespace, pod, container] => {
             let query = Query::parse(request.uri().query().unwrap_or_default());

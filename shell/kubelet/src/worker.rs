@@ -227,7 +227,7 @@ impl Worker {
 
     /// Executes a decision until a Pod-level step fails. Returns whether the Pod is finished.
     async fn act(&mut self, pod: &Arc<Pod>, observed: &Observed, decision: &Decision) -> bool {
-        let mut starts = Vec::new();
+        let (mut starts, mut outcome) = (Vec::new(), None);
         for action in &decision.actions {
             let Some(result) = self.execute(pod, observed, action, &mut starts).await else {
                 continue;
@@ -240,11 +240,13 @@ impl Worker {
             if result.is_ok() && *action == Action::Prepare && !self.volumes.is_prepared(pod) {
                 break;
             }
-            let has_failed = result.is_err();
-            self.failures.record(&self.node, pod, POD_STEP, result);
-            if has_failed {
+            if outcome.insert(result).is_err() {
                 break;
             }
+        }
+        // Only the last step counts: an earlier success must not reset a later step's back-off.
+        if let Some(result) = outcome {
+            self.failures.record(&self.node, pod, POD_STEP, result);
         }
         self.tasks.start(self.lifecycle(pod, observed), starts);
         false

@@ -98,6 +98,7 @@ impl Fixture {
         let client = api_server(&authority).await;
         let mut config = NodeConfig {
             stop_pods: None,
+            tunnel_servers: None,
             sandbox_events: None,
             name: "node".to_owned(),
             labels: Vec::new(),

@@ -126,6 +126,8 @@ pub struct Network {
     pub(crate) shared: Arc<HostNetwork>,
     /// The table that guards tunnels, once it is watched.
     pub(crate) tunnel_table: Arc<Mutex<Option<Table>>>,
+    /// The endpoint of each WireGuard peer in the last applied plan.
+    pub(crate) endpoints: Arc<Mutex<crate::wireguard::Endpoints>>,
     pod_mtu: Option<u32>,
 }
 
@@ -137,7 +139,13 @@ impl Network {
     pub fn open() -> Result<Self, NetError> {
         let host = Arc::new(Rtnetlink::open().map_err(during("open netlink"))?.into());
         let shared = HostNetwork::current();
-        Ok(Self { host, shared, tunnel_table: Arc::default(), pod_mtu: None })
+        Ok(Self {
+            host,
+            shared,
+            tunnel_table: Arc::default(),
+            endpoints: Arc::default(),
+            pod_mtu: None,
+        })
     }
 
     /// Runs requests in the host's namespace.

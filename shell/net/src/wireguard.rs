@@ -2,10 +2,13 @@
 //! here and never leaves the kernel; it lasts as long as the interface, that is, until the machine
 //! reboots.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use knarr_api_core::ip::{Cidr, Family};
 use knarr_kube_proxy_core::{Peer, PublicKey, RoutePlan, WIREGUARD_PORT};
+use knarr_sync::lock;
 use rustix::io::Errno;
 
 use crate::nfnetlink::{F_ACK, F_DUMP, Messages, NetfilterError, Socket, attributes};
@@ -16,6 +19,14 @@ use crate::veth::{NetError, Network, during, refused};
 const OVERHEAD: u32 = 40 + 8 + 32;
 /// The number of peers that always fit into one message.
 const MAX_PEERS: usize = 64;
+/// The seconds between keepalives across NAT, as wg(8) recommends.
+const KEEPALIVE: u16 = 25;
+/// `REJECT_AFTER_TIME`: the seconds for which a handshake's session is valid.
+const SESSION: u64 = 180;
+
+pub(crate) type Endpoints = BTreeMap<PublicKey, IpAddr>;
+/// A link's peers, with the time of their last handshake in seconds since 1970.
+type Handshakes = BTreeMap<PublicKey, u64>;
 
 /// `GENL_ID_CTRL`, which resolves generic netlink families, and its command.
 const CONTROL: u16 = 0x10;
@@ -38,6 +49,8 @@ mod peer {
     pub(super) const KEY: u16 = 1;
     pub(super) const FLAGS: u16 = 3;
     pub(super) const ENDPOINT: u16 = 4;
+    pub(super) const KEEPALIVE: u16 = 5;
+    pub(super) const LAST_HANDSHAKE: u16 = 6;
     pub(super) const ALLOWED: u16 = 9;
     pub(super) const REMOVE: u32 = 1;
     pub(super) const REPLACE_ALLOWED: u32 = 2;
@@ -82,21 +95,25 @@ impl Device {
         self.socket.exchange(&out, |_| {})
     }
 
-    /// The link's public key, if it has one, and those of its peers.
-    fn keys(&mut self) -> Result<(Option<PublicKey>, Vec<PublicKey>), NetfilterError> {
+    /// The link's public key, if it has one, and its peers.
+    fn keys(&mut self) -> Result<(Option<PublicKey>, Handshakes), NetfilterError> {
         let mut request = Messages::default();
         request.begin_with(self.family, F_ACK | F_DUMP, &[GET_DEVICE, 1, 0, 0]);
         request.text(device::NAME, &self.link);
         request.end();
-        let (mut own, mut peers) = (None, Vec::new());
+        let (mut own, mut peers) = (None, Handshakes::new());
         let key = |value: &[u8]| value.try_into().ok().map(PublicKey);
         self.socket.exchange(&request, |answer| {
             for (kind, value) in attributes(answer) {
                 match kind {
                     device::PUBLIC_KEY => own = key(value),
-                    device::PEERS => peers.extend(attributes(value).filter_map(|(_, one)| {
-                        key(attributes(one).find(|(kind, _)| *kind == peer::KEY)?.1)
-                    })),
+                    device::PEERS => attributes(value).for_each(|(_, one)| {
+                        let field = |wanted| Some(attributes(one).find(|it| it.0 == wanted)?.1);
+                        let Some(key) = field(peer::KEY).and_then(key) else { return };
+                        // A peer that continues in the next message has only its key there.
+                        let at = field(peer::LAST_HANDSHAKE).and_then(<[u8]>::first_chunk);
+                        peers.entry(key).or_insert(at.copied().map_or(0, u64::from_ne_bytes));
+                    }),
                     _ => {}
                 }
             }
@@ -119,9 +136,19 @@ impl Device {
     }
 
     /// Replaces the set of peers. Sessions with the remaining ones continue.
-    fn set_peers(&mut self, peers: &[Peer]) -> Result<(), NetfilterError> {
+    ///
+    /// The kernel learns a peer's endpoint from its packets. Across NAT that one is kept, unless
+    /// the session has expired or the planned endpoint differs from the `previous` one.
+    fn set_peers(&mut self, peers: &[Peer], previous: &Endpoints) -> Result<(), NetfilterError> {
         let (_, known) = self.keys()?;
-        let gone = known.iter().filter(|key| peers.iter().all(|peer| peer.key != **key));
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let endpoint = |peer: &Peer| {
+            let is_learned = peer.is_across_nat
+                && known.get(&peer.key).is_some_and(|at| *at > 0 && now.abs_diff(*at) < SESSION)
+                && previous.get(&peer.key).is_none_or(|old| *old == peer.endpoint);
+            (!is_learned).then_some(peer.endpoint)
+        };
+        let gone = known.keys().filter(|key| peers.iter().all(|peer| peer.key != **key));
         let gone: Vec<&PublicKey> = gone.collect();
         for part in gone.chunks(MAX_PEERS) {
             self.set(|out| {
@@ -132,7 +159,9 @@ impl Device {
         }
         for part in peers.chunks(MAX_PEERS) {
             self.set(|out| {
-                out.nest(device::PEERS, |out| part.iter().for_each(|peer| put_peer(out, peer)));
+                out.nest(device::PEERS, |out| {
+                    part.iter().for_each(|peer| put_peer(out, peer, endpoint(peer)))
+                });
             })?;
         }
         Ok(())
@@ -146,11 +175,14 @@ fn put_removed_peer(out: &mut Messages, key: &PublicKey) {
     });
 }
 
-fn put_peer(out: &mut Messages, peer: &Peer) {
+fn put_peer(out: &mut Messages, peer: &Peer, endpoint: Option<IpAddr>) {
     out.nest(0, |out| {
         out.put(peer::KEY, &peer.key.0);
         out.put(peer::FLAGS, &peer::REPLACE_ALLOWED.to_ne_bytes());
-        out.put(peer::ENDPOINT, &socket_address(peer.endpoint));
+        if let Some(endpoint) = endpoint {
+            out.put(peer::ENDPOINT, &socket_address(endpoint));
+        }
+        out.put(peer::KEEPALIVE, &if peer.is_across_nat { KEEPALIVE } else { 0 }.to_ne_bytes());
         out.nest(peer::ALLOWED, |out| {
             peer.allowed.iter().for_each(|range| put_allowed(out, range))
         });
@@ -215,8 +247,10 @@ impl Network {
         let Some(peers) = &plan.peers else {
             return self.detach(&name).await.map(|()| None);
         };
-        let set = Device::open(&name).and_then(|mut device| device.set_peers(peers));
+        let set = |mut device: Device| device.set_peers(peers, &lock(&self.endpoints));
+        let set = Device::open(&name).and_then(set);
         set.map_err(during(format!("configure the peers of {name}")))?;
+        *lock(&self.endpoints) = peers.iter().map(|peer| (peer.key, peer.endpoint)).collect();
         self.bring_up(&name, OVERHEAD, plan).await.map(Some)
     }
 }

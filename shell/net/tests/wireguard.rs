@@ -1,4 +1,4 @@
-//! Two WireGuard nodes, and a packet capture on the link between them.
+//! Two WireGuard nodes: with a packet capture on the link between them, and with NAT.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use knarr_kube_proxy_core::{NodeTable, PublicKey, WIREGUARD_KEY};
+use knarr_kube_proxy_core::{NodeTable, PublicKey, WIREGUARD_ENDPOINTS, WIREGUARD_KEY};
 use knarr_net::Network;
 use knarr_reconcile_core::Change;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -64,7 +64,11 @@ fn nodes(keys: [Option<PublicKey>; 2]) -> NodeTable {
 }
 
 fn follow(table: &NodeTable) {
-    for name in ["a", "b"] {
+    follow_on(&["a", "b"], table);
+}
+
+fn follow_on(names: &[&str], table: &NodeTable) {
+    for name in names {
         at(name, || {
             run(async {
                 let network = Network::open().unwrap();
@@ -154,4 +158,56 @@ fn pod_traffic_between_nodes_is_encrypted_on_the_wire() {
     follow(&nodes([None, None]));
     assert_eq!(shell("ip -n a -o link show type wireguard"), "");
     say("for everybody", "10.42.2.0");
+}
+
+/// The node `home` behind a router that changes source ports, and the node `cloud` outside.
+const NAT: &str = "
+for name in home router cloud; do ip netns add $name; ip -n $name link set lo up; done
+for at in 'home 192.168.1 3' 'cloud 198.51.100 4'; do
+    set -- $at
+    ip -n router link add to-$1 type veth peer name eth0 netns $1
+    ip -n router addr add $2.1/24 dev to-$1
+    ip -n router link set to-$1 up
+    ip -n $1 addr add $2.2/24 dev eth0
+    ip -n $1 addr add 10.42.$3.0/32 dev lo
+    ip -n $1 link set eth0 up
+done
+ip -n home route add default via 192.168.1.1
+ip netns exec router sh -c 'echo 1 > /proc/sys/net/ipv4/ip_forward'
+ip netns exec router nft 'table ip nat { chain out { type nat hook postrouting priority 100;
+    oifname to-cloud meta l4proto udp masquerade to :40000-40100; }; }'
+";
+
+#[test]
+#[ignore = "needs WireGuard: the test guest.rs runs it where that is"]
+fn node_behind_nat_stays_reachable_after_reconciliation() {
+    shell(NAT);
+    let mut table = NodeTable::default();
+    for (name, address, pods, public) in
+        [("home", "192.168.1.2", 3, "198.51.100.1"), ("cloud", "198.51.100.2", 4, "")]
+    {
+        let own_key = async { Network::open().unwrap().wireguard(INSTANCE).await.unwrap() };
+        let key = at(name, || run(own_key));
+        let node = format!(
+            r#"{{"metadata": {{"name": "{name}", "annotations":
+            {{"{WIREGUARD_KEY}": "{key}", "{WIREGUARD_ENDPOINTS}": "{public}"}}}},
+            "spec": {{"podCIDRs": ["10.42.{pods}.0/24"]}},
+            "status": {{"addresses": [{{"type": "InternalIP", "address": "{address}"}}]}}}}"#
+        );
+        table.apply(&Change::Put(Bytes::from(node), 1)).unwrap();
+    }
+    let [home, cloud] =
+        [("home", "10.42.3.0:9000"), ("cloud", "10.42.4.0:9000")].map(|(name, own)| {
+            let socket = at(name, || UdpSocket::bind(own).unwrap());
+            socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+            socket
+        });
+    // The outer node sends first: the other's keepalive has opened the path, on another port.
+    for reconciled in [&["cloud", "home"][..], &["cloud"]] {
+        follow_on(reconciled, &table);
+        for (from, to) in [(&cloud, &home), (&home, &cloud)] {
+            from.send_to(b"text", to.local_addr().unwrap()).unwrap();
+            assert_eq!(to.recv_from(&mut [0; 9]).unwrap(), (4, from.local_addr().unwrap()));
+        }
+    }
 }

@@ -12,7 +12,8 @@ use knarr_api_core::ip::Cidr;
 use knarr_client::{Client, ClientError, PatchType};
 use knarr_informer::{Informers, Scope};
 use knarr_kube_proxy_core::{
-    LINKS, NodeTable, POD_ROUTERS, PodRoute, PublicKey, RoutePlan, WIREGUARD_KEY,
+    LINKS, NodeTable, POD_ROUTERS, PodRoute, PublicKey, RoutePlan, WIREGUARD_ENDPOINTS,
+    WIREGUARD_KEY,
 };
 use knarr_net::{HostNetwork, NetError, Network, RouteWatch};
 use serde_json::{Value, json};
@@ -46,6 +47,8 @@ pub struct RoutesConfig {
     pub instance: String,
     /// The encryption of Pod traffic between nodes.
     pub encryption: Encryption,
+    /// The node's public addresses, if it is behind NAT.
+    pub external_ips: Vec<IpAddr>,
     /// The cluster's Pod CIDRs.
     pub cluster_cidrs: Vec<Cidr>,
     /// The routers that have this node's Pod CIDRs by BGP, by name.
@@ -88,6 +91,12 @@ fn claim(said: Option<Option<PublicKey>>, key: Option<PublicKey>) -> Claim {
         Some(said) if said != key => Claim::False,
         _ => Claim::True,
     }
+}
+
+/// The value of an annotation with addresses; `None` removes it.
+fn joined(addresses: &[IpAddr]) -> Option<String> {
+    let words: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    (!words.is_empty()).then(|| words.join(","))
 }
 
 /// Waits for the shutdown signal.
@@ -235,16 +244,21 @@ impl Routes {
         Ok(())
     }
 
-    /// Whether the Node's annotation has this node's key (or none, without encryption). Other nodes
-    /// and the plan rely on it. If not, patches it; the watch reports the change.
+    /// Whether the Node's annotations have this node's key and endpoints (or none, without
+    /// encryption). Other nodes and the plan rely on them. If not, patches them; the watch reports
+    /// the change.
     async fn ensure_key_annotation(&self) -> bool {
-        match claim(self.nodes.wireguard_key(&self.config.node_name), self.key) {
-            Claim::True => return true,
+        let name = &self.config.node_name;
+        let endpoints = if self.key.is_some() { &self.config.external_ips[..] } else { &[] };
+        let has_endpoints = self.nodes.wireguard_endpoints(name).is_none_or(|it| it == endpoints);
+        match claim(self.nodes.wireguard_key(name), self.key) {
+            Claim::True if has_endpoints => return true,
             Claim::Missing => return false,
-            Claim::False => {}
+            Claim::True | Claim::False => {}
         }
         let key = self.key.map(|key| key.to_string());
-        if let Err(error) = self.set_annotation(WIREGUARD_KEY, json!(key)).await {
+        let annotations = json!({WIREGUARD_KEY: key, WIREGUARD_ENDPOINTS: joined(endpoints)});
+        if let Err(error) = self.annotate(annotations).await {
             warn!(%error, "failed to publish the Node's WireGuard key");
         }
         false
@@ -260,9 +274,7 @@ impl Routes {
         if routers.is_empty() && self.started.elapsed() < SESSIONS_BACK {
             return false;
         }
-        let words: Vec<String> = routers.iter().map(ToString::to_string).collect();
-        let value = (!words.is_empty()).then(|| words.join(","));
-        if let Err(error) = self.set_annotation(POD_ROUTERS, json!(value)).await {
+        if let Err(error) = self.annotate(json!({POD_ROUTERS: joined(&routers)})).await {
             warn!(%error, "failed to publish the Node's BGP routers");
         }
         false
@@ -317,16 +329,16 @@ impl Routes {
         if links == self.told {
             return;
         }
-        match self.set_annotation(LINKS, json!(links)).await {
+        match self.annotate(json!({LINKS: links})).await {
             Ok(()) => self.told = links,
             Err(error) => warn!(%error, "failed to publish the Node's link networks"),
         }
     }
 
-    /// Sets an annotation of the Node.
-    async fn set_annotation(&self, annotation: &str, value: Value) -> Result<(), ClientError> {
+    /// Sets annotations of the Node.
+    async fn annotate(&self, annotations: Value) -> Result<(), ClientError> {
         let key = ObjectKey::new("", &self.config.node_name);
-        let patch = json!({"metadata": {"annotations": {annotation: value}}});
+        let patch = json!({"metadata": {"annotations": annotations}});
         self.client.patch(NodeTable::NODES, &key, "", PatchType::Merge, &patch).await.map(drop)
     }
 }

@@ -14,6 +14,7 @@ use knarr_oci_core::cri::{
     RUNTIME_READY, RuntimeCondition, RuntimeConfig, RuntimeFeatures, RuntimeHandler,
     RuntimeHandlerFeatures, StatusResponse, VersionResponse,
 };
+use knarr_oci_core::nvidia;
 use knarr_oci_core::reference::Reference;
 use knarr_oci_core::spec::NetworkNs;
 use knarr_sandbox::{CreateContainer, Error};
@@ -28,6 +29,11 @@ use crate::{Inner, Runtime, cdi, events, unique_addresses, unknown};
 const HANDLERS: [&str; 4] = ["", "knarr", "runc", "crun"];
 /// The wait for a container's exit after SIGKILL.
 const KILLED_WITHIN: Duration = Duration::from_secs(10);
+
+/// All handlers. They create the same sandboxes: the kubelet selects the GPUs for NVIDIA's.
+fn handlers() -> impl Iterator<Item = &'static str> {
+    HANDLERS.into_iter().chain(nvidia::HANDLERS)
+}
 
 /// Converts a sandbox error to a CRI error.
 fn refused(error: Error) -> CriError {
@@ -63,10 +69,10 @@ impl RuntimeService for Runtime {
         };
         let user_namespaces = knarr_mount::UserNamespace::current().is_none();
         let features = RuntimeHandlerFeatures { recursive_read_only_mounts: true, user_namespaces };
-        let handler = |name: &&str| RuntimeHandler { name: (*name).to_owned(), features };
+        let handler = |name: &str| RuntimeHandler { name: name.to_owned(), features };
         Ok(StatusResponse {
             conditions: vec![ready, self.inner.network.condition().await],
-            runtime_handlers: HANDLERS.iter().map(handler).collect(),
+            runtime_handlers: handlers().map(handler).collect(),
             features: RuntimeFeatures { supplemental_groups_policy: true },
         })
     }
@@ -100,7 +106,7 @@ impl RuntimeService for Runtime {
         config: &PodSandboxConfig,
         runtime_handler: &str,
     ) -> Result<String, CriError> {
-        if !HANDLERS.contains(&runtime_handler) {
+        if !handlers().any(|name| name == runtime_handler) {
             return Err(unknown(format!("no runtime for {runtime_handler:?} is configured")));
         }
         let options = &config.linux.security_context.namespace_options;
@@ -341,6 +347,8 @@ fn create(inner: &Inner, sandbox: &str, mut config: ContainerConfig) -> Result<S
     for mount in &config.mounts {
         knarr_sandbox::prepare_propagation(mount, &inner.volume_dirs).map_err(refused)?;
     }
+    let gpus = nvidia::selected(&config, &unpacked.config.config.env);
+    config.cdi_devices.extend(gpus);
     let edits = cdi::edits(&inner.cdi_dirs, &config)?;
     config.image.image_ref = image_ref(&config.image.user_specified_image, &image);
     config.image.image = image.id;

@@ -307,6 +307,7 @@ impl Cluster {
         lines.push(match &response.body {
             Body::Watch(spec) => self.open(spec.clone()),
             Body::Proxy(proxied) => format!("{} {proxied:?}", response.code),
+            Body::Tunnel(offer) => format!("{} {offer:?}", response.code),
             Body::Own(path) => format!("{} own {path}", response.code),
             Body::Chunks(_) => worded(&response, sent.show.as_deref()),
         });

@@ -164,14 +164,14 @@ fn read_secret(ctx: &Ctx<'_>, key: Option<&ObjectKey>) -> Result<BTreeMap<String
     }
 }
 
-fn with_finalizer(row: &CachedObject, finalizer: &str) -> Value {
+pub(crate) fn with_finalizer(row: &CachedObject, finalizer: &str) -> Value {
     let mut tree = row.tree();
     let all = row.meta.finalizers.iter().map(|own| &**own).chain([finalizer]);
     tree["metadata"]["finalizers"] = all.collect();
     tree
 }
 
-fn without_finalizer(row: &CachedObject, finalizer: &str) -> Value {
+pub(crate) fn without_finalizer(row: &CachedObject, finalizer: &str) -> Value {
     let mut tree = row.tree();
     let others = row.meta.finalizers.iter().map(|own| &**own).filter(|own| *own != finalizer);
     tree["metadata"]["finalizers"] = others.collect();

@@ -1,7 +1,8 @@
 //! The Node fields that the kubelet leaves to an external cloud controller manager.
 
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use core::net::IpAddr;
 
 use serde_json::{Value, json};
 
@@ -18,6 +19,8 @@ pub struct CloudConfig {
     pub provider_id: Option<String>,
     /// The addresses of `--node-ip`.
     pub node_ips: Vec<String>,
+    /// The addresses of `--node-external-ip`.
+    pub external_ips: Vec<IpAddr>,
 }
 
 impl CloudConfig {
@@ -57,7 +60,14 @@ impl CloudConfig {
         }
         let ips = ips.filter(|_| !self.is_external || !self.node_ips.is_empty());
         let internal = ips.map(|ip| json!({"type": "InternalIP", "address": ip}));
-        Some(internal.chain([json!({"type": "Hostname", "address": name})]).collect())
+        let external = self.external_ips.iter();
+        let external = external.map(|ip| json!({"type": "ExternalIP", "address": ip.to_string()}));
+        Some(
+            internal
+                .chain(external)
+                .chain([json!({"type": "Hostname", "address": name})])
+                .collect(),
+        )
     }
 }
 

@@ -1,59 +1,199 @@
-//! Warns when NVIDIA's device plugin allocates GPUs in a way that requires the NVIDIA container
-//! runtime.
+//! Selects a container's NVIDIA GPUs under the embedded runtime, which injects them through CDI.
 //!
-//! With the strategies `envvar` and `volume-mounts`, or a CDI annotation prefix of its own, the
-//! container would start without the GPU and without an error.
+//! With one of NVIDIA's handlers, the device plugin's allocation is translated to CDI devices. The
+//! container's own `NVIDIA_VISIBLE_DEVICES` counts only if the container controls the node anyway,
+//! as the device plugin's does. So a tenant cannot take a GPU past the scheduler and its quota.
 
+use alloc::collections::BTreeMap;
 use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
 
 use knarr_oci_core::cdi::ANNOTATION_PREFIX;
-use knarr_oci_core::cri::EMBEDDED_RUNTIME;
+use knarr_oci_core::cri::{EMBEDDED_RUNTIME, PodSandboxConfig};
+use knarr_oci_core::nvidia::{ACCEPT_VARIABLE, HANDLERS, VISIBLE_DEVICES, cdi_devices};
+use knarr_typed_core::{Container, Pod};
 
 use crate::pod::PodEvent;
 use crate::resource_managers::devices::DeviceOptions;
 
-/// The warning for a container that gets `devices` from plugins, under the runtime of this name.
-#[must_use]
-pub fn warning(runtime: &str, container: &str, devices: &DeviceOptions) -> Option<PodEvent> {
-    let keys = || devices.annotations.keys();
-    let has_cdi = devices.cdi_devices.iter().any(|name| name.contains("nvidia.com/"))
-        || keys().any(|key| key.starts_with(ANNOTATION_PREFIX) && key.contains("/nvidia-"));
-    let visible = devices.envs.get("NVIDIA_VISIBLE_DEVICES");
-    let has_gpus = visible.is_some_and(|list| !["", "none", "void"].contains(&list.as_str()))
-        || keys().any(|key| key.contains("/nvidia-device-plugin_"));
-    (runtime == EMBEDDED_RUNTIME && has_gpus && !has_cdi).then(|| PodEvent {
-        warning: true,
-        container: Some(container.into()),
-        reason: "UnsupportedDeviceListStrategy".into(),
-        message: format!(
-            "Container {container} gets no GPU: the device plugin's answer needs \
-             nvidia-container-runtime. Run the plugin with DEVICE_LIST_STRATEGY=cdi-cri."
-        ),
-    })
+/// A sandbox annotation: its handler is one of NVIDIA's. A container can then restart without its
+/// RuntimeClass being read.
+const HANDLER: &str = "io.knarr.nvidia.handler";
+/// The plugin's strategy `volume-mounts` lists each GPU as a mount below this path.
+const DEVICE_MOUNTS: &str = "/var/run/nvidia-container-devices";
+
+/// Records a new sandbox's handler, and drops a Pod annotation that imitates the record.
+pub fn mark_sandbox(config: &mut PodSandboxConfig, handler: &str) {
+    config.annotations.remove(HANDLER);
+    config
+        .annotations
+        .extend(HANDLERS.contains(&handler).then(|| (HANDLER.into(), handler.into())));
+}
+
+/// A container that is about to start.
+pub struct GpuRequest<'a> {
+    /// The container runtime's name.
+    pub runtime: &'a str,
+    /// The annotations of the Pod's sandbox.
+    pub sandbox: &'a BTreeMap<String, String>,
+    /// The Pod.
+    pub pod: &'a Pod,
+    /// The container.
+    pub container: &'a Container,
+    /// The directory in which device plugins register.
+    pub plugins_dir: &'a str,
+    /// Whether it has devices from ResourceClaims.
+    pub has_claims: bool,
+}
+
+impl GpuRequest<'_> {
+    /// Adds the GPUs to the plugins' `devices`. Returns a warning if the container asks for a GPU
+    /// and gets none.
+    pub fn apply(&self, devices: &mut DeviceOptions) -> Option<PodEvent> {
+        if self.runtime != EMBEDDED_RUNTIME || has_cdi_gpus(devices) {
+            return None;
+        }
+        let allocated = allocated(devices);
+        if !self.sandbox.contains_key(HANDLER) {
+            let why = "the device plugin's answer needs NVIDIA's runtime handler. Set \
+                       runtimeClassName: nvidia, or run the plugin with \
+                       DEVICE_LIST_STRATEGY=cdi-cri";
+            let is_lost = !allocated.is_empty();
+            return is_lost.then(|| self.warning("UnsupportedDeviceListStrategy", why));
+        }
+        if !allocated.is_empty() || self.has_claims {
+            devices.cdi_devices.extend(allocated);
+            return None;
+        }
+        if self.controls_node() {
+            devices.annotations.insert(ACCEPT_VARIABLE.into(), "true".into());
+            return None;
+        }
+        let own = self.container.env.iter().flatten().rfind(|own| own.name == VISIBLE_DEVICES)?;
+        let asks = own.value.as_deref().is_none_or(|list| cdi_devices(list).next().is_some());
+        let why = "NVIDIA_VISIBLE_DEVICES is ignored in an unprivileged container. Request the \
+                   resource nvidia.com/gpu";
+        asks.then(|| self.warning("GPUNotAllocated", why))
+    }
+
+    /// Whether the container is privileged, has `CAP_SYS_ADMIN`, or can register a device plugin.
+    fn controls_node(&self) -> bool {
+        let Some(spec) = &self.pod.spec else { return false };
+        let is_privileged = self.container.security_context.as_ref().is_some_and(|context| {
+            let mut added = context.capabilities.iter().flat_map(|all| all.add.iter().flatten());
+            context.privileged == Some(true) || added.any(|name| name == "SYS_ADMIN")
+        });
+        let is_plugins_dir = |name: &str| {
+            let volume = spec.volumes.iter().flatten().find(|volume| volume.name == name);
+            let path = volume.and_then(|volume| volume.host_path.as_ref());
+            path.is_some_and(|own| own.path.trim_end_matches('/') == self.plugins_dir)
+        };
+        let mut mounts = self.container.volume_mounts.iter().flatten();
+        spec.host_users != Some(false)
+            && (is_privileged || mounts.any(|it| is_plugins_dir(&it.name)))
+    }
+
+    fn warning(&self, reason: &'static str, why: &str) -> PodEvent {
+        let name = &self.container.name;
+        PodEvent::warning(reason, format!("Container {name} gets no GPU: {why}.")).about(name)
+    }
+}
+
+/// Whether the plugin has named the GPUs as CDI devices itself.
+fn has_cdi_gpus(devices: &DeviceOptions) -> bool {
+    let mut keys = devices.annotations.keys();
+    devices.cdi_devices.iter().any(|name| name.contains("nvidia.com/"))
+        || keys.any(|key| key.starts_with(ANNOTATION_PREFIX) && key.contains("/nvidia-"))
+}
+
+/// The CDI devices for the strategies `envvar` and `volume-mounts`, and for `cdi-annotations` with
+/// a prefix of its own.
+fn allocated(devices: &DeviceOptions) -> Vec<String> {
+    let annotated = devices.annotations.iter();
+    let annotated = annotated.filter(|(key, _)| key.contains("/nvidia-device-plugin_"));
+    let mounted = devices.mounts.iter().filter_map(|mount| {
+        let id = mount.container_path.strip_prefix(DEVICE_MOUNTS)?.strip_prefix('/')?;
+        (!id.starts_with("imex/")).then_some(id)
+    });
+    let listed = devices.envs.get(VISIBLE_DEVICES).filter(|list| *list != DEVICE_MOUNTS);
+    let lists = annotated.map(|(_, list)| list).chain(listed).map(String::as_str).chain(mounted);
+    lists.flat_map(cdi_devices).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use alloc::string::ToString;
+
+    use knarr_oci_core::cri::Mount;
+    use knarr_typed_core::Typed;
+    use serde_json::{Value, json};
 
     use super::*;
 
+    /// The added CDI devices, `variable` if that is accepted, and the warning's reason.
+    fn check(handler: &str, spec: &Value, mut devices: DeviceOptions) -> String {
+        let pod = Pod::decode(json!({"spec": spec}).to_string().as_bytes()).unwrap();
+        let mut sandbox = PodSandboxConfig::default();
+        sandbox.annotations.insert(HANDLER.into(), "forged".into());
+        mark_sandbox(&mut sandbox, handler);
+        let container = &pod.spec.as_ref().unwrap().containers[0];
+        let (sandbox, pod, plugins_dir) = (&sandbox.annotations, &pod, "/plugins");
+        let (runtime, has_claims, known) = (EMBEDDED_RUNTIME, false, devices.cdi_devices.len());
+        let request = GpuRequest { runtime, sandbox, pod, container, plugins_dir, has_claims };
+        assert!(GpuRequest { runtime: "containerd", ..request }.apply(&mut devices).is_none());
+        let warning = request.apply(&mut devices).map(|event| event.reason.to_string());
+        let accepted = devices.annotations.get(ACCEPT_VARIABLE).map(|_| "variable".to_string());
+        let added = devices.cdi_devices.into_iter().skip(known);
+        added.chain(accepted).chain(warning).collect::<Vec<_>>().join(" ")
+    }
+
     #[test]
-    fn only_device_list_strategies_without_cdi_cause_a_warning() {
-        let envs = json!({"NVIDIA_VISIBLE_DEVICES": "GPU-1"});
+    fn allocation_becomes_cdi_devices_only_with_the_handler() {
+        let spec = json!({"containers": [{"name": "c"}]});
+        let answer = |answer| serde_json::from_value::<DeviceOptions>(answer).unwrap();
+        let visible = |list: &str| json!({VISIBLE_DEVICES: list});
         let gpu = "k8s.device-plugin.nvidia.com/gpu=GPU-1";
-        for (answer, is_warned) in [
-            (json!({}), false),
-            (json!({"envs": envs}), true),
-            (json!({"envs": {"NVIDIA_VISIBLE_DEVICES": "void"}}), false),
-            (json!({"envs": envs, "cdi_devices": [gpu]}), false),
-            (json!({"envs": envs, "cdi_devices": ["example.com/nic=0"]}), true),
-            (json!({"annotations": {"cdi.k8s.io/nvidia-device-plugin_1": gpu}}), false),
-            (json!({"annotations": {"nvidia.cdi.k8s.io/nvidia-device-plugin_1": gpu}}), true),
+        let mount =
+            |id| Mount { container_path: format!("{DEVICE_MOUNTS}/{id}"), ..<_>::default() };
+        let mounts = ["GPU-1", "imex/0"].map(mount).into();
+        let mounted = DeviceOptions { mounts, ..answer(json!({"envs": visible(DEVICE_MOUNTS)})) };
+        for (devices, expected) in [
+            (answer(json!({})), ""),
+            (answer(json!({"envs": visible("0,GPU-1")})), "nvidia.com/gpu=0 nvidia.com/gpu=GPU-1"),
+            (answer(json!({"envs": visible("void")})), ""),
+            (answer(json!({"envs": visible("0"), "cdi_devices": [gpu]})), ""),
+            (answer(json!({"envs": visible("0"), "cdi_devices": ["a/b=0"]})), "nvidia.com/gpu=0"),
+            (answer(json!({"annotations": {"cdi.k8s.io/nvidia-device-plugin_1": gpu}})), ""),
+            (answer(json!({"annotations": {"x.k8s.io/nvidia-device-plugin_1": gpu}})), gpu),
+            (mounted, "nvidia.com/gpu=GPU-1"),
         ] {
-            let devices = serde_json::from_value(answer.clone()).expect("an answer");
-            assert_eq!(warning(EMBEDDED_RUNTIME, "c", &devices).is_some(), is_warned, "{answer}");
-            assert!(warning("containerd", "c", &devices).is_none());
+            assert_eq!(check("nvidia", &spec, devices.clone()), expected);
+            let warning = if expected.is_empty() { "" } else { "UnsupportedDeviceListStrategy" };
+            assert_eq!(check("", &spec, devices), warning);
+        }
+    }
+
+    #[test]
+    fn own_variable_counts_only_in_a_container_that_controls_the_node() {
+        let volumes = json!([{"name": "plugins", "hostPath": {"path": "/plugins/"}},
+            {"name": "media", "hostPath": {"path": "/media"}}]);
+        let mounts = |name| json!([{"name": name, "mountPath": "/plugins"}]);
+        let added = |name| json!({"capabilities": {"add": [name]}});
+        for (field, value, host_users, expected) in [
+            ("securityContext", json!({}), true, "GPUNotAllocated"),
+            ("securityContext", json!({"privileged": true}), true, "variable"),
+            ("securityContext", json!({"privileged": true}), false, "GPUNotAllocated"),
+            ("securityContext", added("SYS_ADMIN"), true, "variable"),
+            ("securityContext", added("NET_ADMIN"), true, "GPUNotAllocated"),
+            ("volumeMounts", mounts("plugins"), true, "variable"),
+            ("volumeMounts", mounts("media"), true, "GPUNotAllocated"),
+        ] {
+            let env = json!([{"name": VISIBLE_DEVICES, "value": "all"}]);
+            let spec = json!({"hostUsers": host_users, "volumes": volumes,
+                "containers": [{"name": "c", "env": env, field: value}]});
+            assert_eq!(check("nvidia-cdi", &spec, DeviceOptions::default()), expected, "{spec}");
+            assert_eq!(check("runc", &spec, DeviceOptions::default()), "");
         }
     }
 }

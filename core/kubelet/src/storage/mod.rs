@@ -3,6 +3,7 @@
 pub mod env;
 pub mod env_file;
 pub mod ephemeral_storage;
+pub mod fstab;
 pub mod node_mounts;
 pub mod pod_certificates;
 pub mod services;

@@ -22,6 +22,10 @@ use crate::sync::{
     Action, Decision, DriverMounts, FailureReason, Memory, Observed, Replacement, draining,
 };
 
+/// A failed sandbox is retried at least every 16 seconds, near upstream's 10 to 15: no event
+/// reports that its cause, such as a missing CNI plugin, has gone.
+const MAX_SANDBOX_DOUBLINGS: u32 = 4;
+
 /// Computes a Pod's next actions and status. `None` if the Pod has no spec.
 pub fn decide(
     pod: &Pod,
@@ -337,10 +341,15 @@ impl DecisionBuilder<'_> {
     fn create_sandbox(&mut self, view: &PodView<'_>) {
         // A lost sandbox's containers are lost with it.
         let attempt = view.observed.sandboxes.iter().map(|s| s.metadata.attempt + 1).max();
-        for sandbox in &view.observed.sandboxes {
-            self.act(Action::StopSandbox { id: sandbox.id.clone() });
+        let waits =
+            view.observed.driver_mounts == DriverMounts::Pending || self.in_backoff(view, "");
+        // Stopping a sandbox again while waiting would keep the worker busy and end the back-off.
+        if !waits || view.runs_something() && !self.termination_in_backoff(view) {
+            for sandbox in &view.observed.sandboxes {
+                self.act(Action::StopSandbox { id: sandbox.id.clone() });
+            }
         }
-        if view.observed.driver_mounts == DriverMounts::Pending || self.in_backoff(view, "") {
+        if waits {
             return;
         }
         self.act(Action::Prepare);
@@ -350,7 +359,11 @@ impl DecisionBuilder<'_> {
     /// Whether a failed step is in back-off.
     fn in_backoff(&mut self, view: &PodView<'_>, name: &str) -> bool {
         let Some(failure) = view.observed.failures.get(name) else { return false };
-        let at = retry_at(failure.at, failure.times, view.now);
+        let times = match failure.reason {
+            FailureReason::FailedCreatePodSandBox => failure.times.min(MAX_SANDBOX_DOUBLINGS + 1),
+            _ => failure.times,
+        };
+        let at = retry_at(failure.at, times, view.now);
         if at <= view.now {
             return false;
         }

@@ -8,6 +8,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_pod_api_core::local_volumes::NODE_PATH;
 use knarr_pod_api_core::storage::{
     BOUND_BY_CONTROLLER, LOCAL_PATH_PROVISIONER, NO_PROVISIONER, PersistentVolume,
     PersistentVolumeClaim, SELECTED_NODE, StorageClass,
@@ -31,6 +32,7 @@ pub(super) const PLUGIN: Plugin = Plugin {
 
 const NODE_CONFLICT: &str = "node(s) didn't match PersistentVolume's node affinity";
 const BIND_CONFLICT: &str = "node(s) didn't find available persistent volumes to bind";
+const SOURCE_CONFLICT: &str = "node(s) didn't have the source volume of a clone";
 const NOT_ENOUGH_SPACE: &str = "node(s) did not have enough free storage";
 const NO_VOLUME: &str = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
 
@@ -161,11 +163,22 @@ fn objection(listers: &Listers, choices: &[Choice<'_>], node: &Node) -> Option<&
         return Some(BIND_CONFLICT);
     }
     let mut new = choices.iter().filter(|choice| choice.volume.is_none());
-    new.find_map(|Choice { claim, class, .. }| match can_provision(class, node) {
+    new.find_map(|choice @ Choice { claim, class, .. }| match can_provision(class, node) {
         false => Some(BIND_CONFLICT),
+        true if local_source(listers, choice).is_some_and(|it| !reaches(it, node)) => {
+            Some(SOURCE_CONFLICT)
+        }
         true if !has_capacity(listers, (claim, class), node) => Some(NOT_ENOUGH_SPACE),
         true => None,
     })
+}
+
+/// The volume that a local-path claim clones. The clone must be on the same node.
+fn local_source<'a>(listers: &'a Listers, choice: &Choice<'_>) -> Option<&'a PersistentVolume> {
+    let is_local = &*choice.class.provisioner == LOCAL_PATH_PROVISIONER;
+    let name = choice.claim.clone_source.as_deref().filter(|_| is_local)?;
+    let source = listers.claims.get(&ObjectKey::new(&*choice.key.namespace, name))?;
+    listers.volumes.get(&*source.volume)
 }
 
 /// Whether a class can provision volumes for a node.
@@ -191,7 +204,10 @@ fn has_capacity(
     node: &Node,
 ) -> bool {
     if &*class.provisioner == LOCAL_PATH_PROVISIONER {
-        return node.local_volumes_available.is_none_or(|bytes| claim.terms.size <= bytes);
+        // The node publishes the capacity of its default directory, and checks others itself.
+        let is_default = !class.parameters.contains_key(NODE_PATH);
+        let available = node.local_volumes_available.filter(|_| is_default);
+        return available.is_none_or(|bytes| claim.terms.size <= bytes);
     }
     let driver = listers.csi_drivers.get(&*class.provisioner);
     let is_known = driver.is_some_and(|driver| driver.storage_capacity) && claim.terms.size > 0;

@@ -38,7 +38,8 @@ impl Failures {
         let (reason, detail) = (error.reason.as_str(), error.loggable());
         warn!(pod = %key(pod), container = name, reason, detail, "error syncing pod");
         error.event(name).iter().for_each(|event| node_status::pod_event(node, pod, event));
-        let times = self.0.get(name).map_or(0, |failure| failure.times) + 1;
+        let earlier = self.0.get(name).filter(|failure| failure.reason == error.reason);
+        let times = earlier.map_or(0, |failure| failure.times) + 1;
         let StepError { reason, message } = error;
         self.0.insert(name.to_owned(), Failure { reason, message, at: now(), times });
     }

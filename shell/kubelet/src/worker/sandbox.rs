@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use knarr_kubelet_core::SpecError;
 use knarr_kubelet_core::config;
-use knarr_kubelet_core::{FailureReason, OrFail, StepError, dns_config};
+use knarr_kubelet_core::{FailureReason, OrFail, StepError, dns_config, nvidia};
 use knarr_network_policy::{NewPod, SandboxEvent};
 use knarr_oci_core::cri::PodSandboxConfig;
 use knarr_typed_core::Pod;
@@ -45,6 +45,7 @@ async fn create(
     }
     wanted.networks = networks::of(node, pod).await?;
     let handler = runtime_handler(node, pod).await?;
+    nvidia::mark_sandbox(&mut wanted, &handler);
     etc_files::report_dns_limits(node, pod);
     let id = node.runtime.run_pod_sandbox(&wanted, &handler).await?;
     let addresses = pod_status::addresses(&node.runtime.pod_sandbox_status(&id).await?);

@@ -4,12 +4,14 @@ use std::path::Path;
 
 use knarr_kubelet_core::FailureReason::CreateContainerConfigError;
 use knarr_kubelet_core::config::{self, RunContainerOptions, Seccomp};
+use knarr_kubelet_core::devices::DeviceOptions;
 use knarr_kubelet_core::env::{self, DownwardContext};
 use knarr_kubelet_core::env_file::{self, EnvFiles};
+use knarr_kubelet_core::nvidia::GpuRequest;
 use knarr_kubelet_core::volumes::relabelled;
 use knarr_kubelet_core::{Observed, OrFail, StepError, huge_pages, target_id, termination};
 use knarr_mount::beneath;
-use knarr_oci_core::cri::ContainerConfig;
+use knarr_oci_core::cri::{ContainerConfig, PodSandboxStatus};
 use knarr_typed_core::{Container, Pod};
 
 use super::images::PodImages;
@@ -56,7 +58,7 @@ impl StartContext<'_> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let message = termination::message_file(&node.paths(pod), container, attempt);
         let devices = node.devices.pre_start(uid, name).await;
-        let options = RunContainerOptions {
+        let mut options = RunContainerOptions {
             files: message
                 .iter()
                 .map(|m| (m.container_path.clone(), m.host_path.clone()))
@@ -70,10 +72,9 @@ impl StartContext<'_> {
             recursive_read_only: observed.recursive_read_only,
             ..RunContainerOptions::default()
         };
-        let runtime = &node.runtime_version.runtime_name;
-        if let Some(warning) = knarr_kubelet_core::nvidia::warning(runtime, name, &options.devices)
-        {
-            node_status::pod_event(node, pod, &warning);
+        let status = observed.sandboxes.iter().find(|status| status.id == sandbox);
+        if let Some(status) = status {
+            self.select_gpus(container, status, &mut options.devices);
         }
         let mut config = self.container_config(container, attempt, &downward, options)?;
         for mount in &mut config.mounts {
@@ -81,7 +82,6 @@ impl StartContext<'_> {
         }
         files::prepare_sub_paths(container, &config.mounts)?;
         config.annotations.extend(message.iter().flat_map(|m| m.annotations.clone()));
-        let status = observed.sandboxes.iter().find(|status| status.id == sandbox);
         let sandbox_config = sandbox_config(node, pod, status.map_or(0, |it| it.metadata.attempt));
         Ok(Start {
             name: name.clone(),
@@ -90,6 +90,24 @@ impl StartContext<'_> {
             config,
             message: message.map(|m| m.host_path),
         })
+    }
+
+    fn select_gpus(
+        &self,
+        container: &Container,
+        sandbox: &PodSandboxStatus,
+        devices: &mut DeviceOptions,
+    ) {
+        let Self { node, pod, volumes, .. } = *self;
+        let request = GpuRequest {
+            runtime: &node.runtime_version.runtime_name,
+            sandbox: &sandbox.annotations,
+            pod,
+            container,
+            plugins_dir: &node.config.pods_dir.join("device-plugins").display().to_string(),
+            has_claims: !volumes.cdi_devices(container).is_empty(),
+        };
+        request.apply(devices).iter().for_each(|event| node_status::pod_event(node, pod, event));
     }
 
     /// Reads the env files that init containers wrote for this container.

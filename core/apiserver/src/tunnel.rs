@@ -1,0 +1,44 @@
+//! A node's offer of a reverse tunnel to its kubelet.
+//!
+//! Invariant: the tunnel belongs to the node in the client certificate. The request names no node.
+
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::net::SocketAddr;
+
+use knarr_api_core::names::node_server_name;
+use knarr_api_core::{Reason, Status};
+use knarr_apiserver_context_core::authz::node_of;
+use knarr_apiserver_context_core::credential::Credential;
+use knarr_apiserver_context_core::proxy::proxyable;
+use knarr_apiserver_context_core::request::Request;
+use knarr_apiserver_context_core::{Context, User};
+
+use crate::response::{Body, Response};
+use crate::streams::server_of;
+
+/// An authorized offer. The shell takes it unless it can connect to the kubelet directly.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TunnelOffer {
+    /// The name in the node's [`crate::Transport::Node`].
+    pub node: String,
+    /// The kubelet's address, unless a node must not make the server connect there.
+    pub address: Option<SocketAddr>,
+}
+
+pub(crate) fn offer(ctx: &Context, request: &Request, user: &User) -> Result<Response, Status> {
+    let is_own = matches!(request.credential, Credential::Certificate { .. })
+        && request.impersonate.is_empty();
+    let Some(name) = node_of(user).filter(|_| is_own) else {
+        let why = "only a node can open a tunnel, with its own client certificate";
+        return Err(Status::new(Reason::Forbidden, why));
+    };
+    // With address types, a kubelet is known by an address, and any node can report any address.
+    if !ctx.config.kubelet_address_types.is_empty() {
+        return Err(Status::no_such_path());
+    }
+    let (node, (host, _)) = (node_server_name(name), server_of(ctx, name)?);
+    let is_allowed = |address: &SocketAddr| proxyable(&address.ip().to_string()).is_ok();
+    let offer = TunnelOffer { node, address: host.parse().ok().filter(is_allowed) };
+    Ok(Response { body: Body::Tunnel(offer), ..Response::chunks(200, Vec::new()) })
+}

@@ -1,0 +1,107 @@
+//! Volumes that their node creates before the PersistentVolume exists: clones, and those with a
+//! `nodePath`. A claim is therefore never bound to a partial copy or to a missing disk.
+//!
+//! Meanwhile the claim has a finalizer, so that its deletion leaves nothing on the node.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::String;
+use core::ops::ControlFlow::{self, Break, Continue};
+use core::time::Duration;
+
+use knarr_api_core::ObjectKey;
+use knarr_pod_api_core::local_volumes::{CREATE_PATH, CloneSource, CreateVolume, Creation};
+use knarr_pod_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
+use knarr_reconcile_core::{Ask, CachedObject, Ctx, EventKind, InformerCache, Plan, Write};
+use serde_json::json;
+
+use super::{
+    CLAIMS, NODES, UNUSED, VOLUMES, annotation, event, failure, host_of, hostname, is_ours,
+    release, reschedule, text,
+};
+use crate::csi::{with_finalizer, without_finalizer};
+
+/// A claim's finalizer while its node may hold a directory without a PersistentVolume.
+pub(super) const PROVISIONING: &str = "local-path.knarr.io/provisioning";
+/// The interval of requests during a copy.
+const POLL: Duration = Duration::from_secs(2);
+/// The first retry delay, if the node is unreachable.
+pub(super) const FIRST_RETRY: Duration = Duration::from_secs(1);
+/// The first retry delay after a failed copy, which is costly.
+const FIRST_COPY_RETRY: Duration = Duration::from_secs(30);
+
+/// The volume that a claim clones, if that is possible on this node.
+pub(super) fn clone_source(
+    view: &InformerCache,
+    row: &CachedObject,
+    node: &CachedObject,
+) -> Result<Option<CloneSource>, String> {
+    let claim = row.facts::<PersistentVolumeClaim>();
+    let Some(name) = claim.clone_source.as_deref() else { return Ok(None) };
+    let source = view.get(CLAIMS, &ObjectKey::new(&*row.key.namespace, name));
+    let source = source.filter(|source| !source.meta.deleting());
+    let source = source.ok_or_else(|| format!("the source claim {name:?} does not exist"))?;
+    let facts = source.facts::<PersistentVolumeClaim>();
+    // Anyone can name a volume in a claim, so only the volume's own reference counts.
+    let is_bound = |volume: &&CachedObject| {
+        let own = volume.facts::<PersistentVolume>().claim.as_ref();
+        own.is_some_and(|own| *own.uid == *source.meta.uid)
+    };
+    let volume = view.get(VOLUMES, &ObjectKey::new("", &*facts.volume)).filter(is_bound);
+    let volume = volume.ok_or_else(|| format!("the source claim {name:?} is not bound"))?;
+    if !is_ours(volume) {
+        return Err(format!("the source claim {name:?} has a volume of another provisioner"));
+    }
+    if host_of(volume) != hostname(node) {
+        return Err(format!("the source claim {name:?} is on node {:?}", host_of(volume)));
+    }
+    let size = facts.terms.size;
+    if claim.terms.size < size {
+        return Err(format!("request at least the {size} bytes of the source claim {name:?}"));
+    }
+    let is_unused = !annotation(volume, UNUSED).is_empty();
+    Ok(Some(CloneSource { name: volume.key.name.clone(), is_unused }))
+}
+
+/// The volume's path once the node has created it, or the next step towards that.
+pub(super) fn create(
+    row: &CachedObject,
+    node: &str,
+    request: &CreateVolume,
+    ctx: &Ctx<'_>,
+) -> ControlFlow<Plan, String> {
+    if !row.meta.has_finalizer(PROVISIONING) {
+        let write = Write::put_exact(CLAIMS, row, "", with_finalizer(row, PROVISIONING));
+        let text = format!("Creating volume {} on node {node}", request.name);
+        let begun = event(row, EventKind::Normal, "Provisioning", text);
+        return Break(Plan::writes([write].into()).with_event(begun));
+    }
+    let path = format!("/api/v1/nodes/{node}/proxy{CREATE_PATH}");
+    let ask = Ask::Post { path, body: json!(request) };
+    let Some(answer) = ctx.answer(&ask) else { return Break(Plan::ask([ask].into())) };
+    let failed = |why: &str| failure(row, &format!("node {node:?}: {why}"));
+    Break(match serde_json::from_value(answer.clone()) {
+        Ok(Creation::Ready(path)) => return Continue(path),
+        Ok(Creation::Pending) => Plan::none().again_after(POLL),
+        Ok(Creation::Unavailable(why)) => reschedule(row, failed(&why)),
+        Ok(Creation::Failed(why)) => failed(&why).back_off(FIRST_COPY_RETRY),
+        Err(_) if answer["code"] == 404 => {
+            reschedule(row, failed("nodePath and clones need a newer knarr there"))
+        }
+        Err(_) => failed(text(answer, "/message")).back_off(FIRST_RETRY),
+    })
+}
+
+/// Appends the removal of a claim's finalizer to a plan.
+pub(super) fn finish(row: &CachedObject, plan: Plan) -> Plan {
+    let write = || Write::put_exact(CLAIMS, row, "", without_finalizer(row, PROVISIONING));
+    plan.then(row.meta.has_finalizer(PROVISIONING).then(write).into_iter().collect())
+}
+
+/// Has the node remove the directory of a claim that was deleted, or bound to another volume.
+pub(super) fn abandon(view: &InformerCache, row: &CachedObject, volume: &str) -> Plan {
+    let claim = row.facts::<PersistentVolumeClaim>();
+    let is_left = row.meta.has_finalizer(PROVISIONING) && *claim.volume != *volume;
+    let node = view.get(NODES, &ObjectKey::new("", &*claim.selected_node)).filter(|_| is_left);
+    finish(row, node.map_or_else(Plan::none, |node| release(node, volume.to_owned())))
+}

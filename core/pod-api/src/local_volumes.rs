@@ -1,0 +1,64 @@
+//! The request with which the local-path provisioner has a node create a volume: on another disk,
+//! or as a clone.
+
+use alloc::string::String;
+
+use serde::{Deserialize, Serialize};
+
+/// The StorageClass parameter with the parent directory of its volumes, as in Rancher's
+/// local-path-provisioner.
+pub const NODE_PATH: &str = "nodePath";
+/// The kubelet's path for a POST of [`CreateVolume`].
+pub const CREATE_PATH: &str = "/local-volumes";
+const MAX_PATH: usize = 1024;
+
+/// An idempotent request, repeated until its answer is not [`Creation::Pending`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct CreateVolume {
+    /// The PersistentVolume's name.
+    pub name: String,
+    /// The requested size, in bytes.
+    pub size: u64,
+    /// The parent directory; `None` for the node's default.
+    pub node_path: Option<String>,
+    /// The volume to clone.
+    pub source: Option<CloneSource>,
+}
+
+/// A volume of the same node. The node finds its directory by its name.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CloneSource {
+    /// The PersistentVolume's name.
+    pub name: String,
+    /// Whether no Pod has run on it, so that it may have no directory yet.
+    pub is_unused: bool,
+}
+
+/// The answer to [`CreateVolume`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", content = "detail")]
+pub enum Creation {
+    /// The node is still copying.
+    Pending,
+    /// The volume is complete and durable, at this path.
+    Ready(String),
+    /// Why the node cannot hold the volume. Nothing of it is there, so another node may be tried.
+    Unavailable(String),
+    /// Why this attempt failed.
+    Failed(String),
+}
+
+/// Whether a name has the form of a provisioned volume's. It is then a safe path component.
+pub fn is_volume_name(name: &str) -> bool {
+    let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    name.starts_with("pvc-") && name.bytes().all(is_safe)
+}
+
+/// Whether a [`NODE_PATH`] is an absolute path below the root, without `..`.
+pub fn is_node_path(path: &str) -> bool {
+    let parts = || path.split('/').filter(|part| !matches!(*part, "" | "."));
+    let is_plain = parts().next().is_some() && parts().all(|part| part != "..");
+    path.starts_with('/') && is_plain && path.len() <= MAX_PATH
+}

@@ -1,0 +1,254 @@
+//! Creates, finds and removes the directories of local volumes.
+//!
+//! Each volume has an entry of its name in the node's volume directory: the volume itself, or a
+//! symbolic link to it on another disk. Removal goes by these entries, never by a path from the
+//! API.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+
+use knarr_kubelet_core::fstab;
+use knarr_mount::{copy_tree, quota, remove_dir_all};
+use knarr_pod_api_core::local_volumes::{CreateVolume, Creation, is_volume_name};
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statvfs, statx};
+
+use crate::files::absent;
+
+/// The node's volume directory.
+#[derive(Clone)]
+pub(super) struct VolumeDirs(pub(super) PathBuf);
+
+impl VolumeDirs {
+    /// The names of the node's volumes.
+    pub(super) fn names(&self) -> impl Iterator<Item = String> + use<> {
+        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        names.filter(|name| is_volume_name(name))
+    }
+
+    /// A volume's directory, which may be missing.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        let entry = self.0.join(name);
+        fs::read_link(&entry).map_or(entry, |target| self.0.join(target))
+    }
+
+    fn has_entry(&self, name: &str) -> bool {
+        self.0.join(name).symlink_metadata().is_ok()
+    }
+
+    /// The file that exists while a volume is being created or removed. Backups skip such volumes.
+    fn marker(&self, name: &str) -> PathBuf {
+        self.0.join(format!(".incomplete-{name}"))
+    }
+
+    fn mark_incomplete(&self, name: &str) -> io::Result<()> {
+        File::create(self.marker(name))?;
+        sync(&self.0)
+    }
+
+    /// Restores the link to a volume on another disk, which a reinstalled node has lost.
+    pub(super) fn adopt(&self, path: &Path) -> io::Result<()> {
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        if !is_volume_name(name) || self.has_entry(name) {
+            return Ok(());
+        }
+        fs::create_dir_all(&self.0)?;
+        symlink(path, self.0.join(name))
+    }
+
+    /// Creates a volume, unless it is complete already.
+    pub(super) fn create(&self, request: &CreateVolume, cancel: &AtomicBool) -> Creation {
+        let name = &request.name;
+        let ready = || Creation::Ready(self.path(name).display().to_string());
+        if self.has_entry(name) && !self.marker(name).exists() {
+            return ready();
+        }
+        if let Err(error) = fs::create_dir_all(&self.0).and_then(|()| self.remove(name)) {
+            return Creation::Failed(format!("failed to remove an earlier attempt: {error}"));
+        }
+        let parent = request.node_path.as_ref().map_or(&*self.0, Path::new);
+        if let Err(why) = self.check_disk(parent, request.size) {
+            return Creation::Unavailable(why);
+        }
+        let Err(error) = self.fill(parent, request, cancel) else { return ready() };
+        // If this fails too, the next attempt or the claim's deletion repeats it.
+        self.remove(name).ok();
+        Creation::Failed(error.to_string())
+    }
+
+    fn fill(&self, parent: &Path, request: &CreateVolume, cancel: &AtomicBool) -> io::Result<()> {
+        let (name, path) = (&request.name, parent.join(&request.name));
+        if path.symlink_metadata().is_ok() {
+            return Err(io::Error::other(format!("{path:?} exists already: move it away")));
+        }
+        self.mark_incomplete(name)?;
+        if fs::canonicalize(parent)? != fs::canonicalize(&self.0)? {
+            symlink(&path, self.0.join(name))?;
+        }
+        DirBuilder::new().mode(0o700).create(&path)?;
+        quota::limit(&path, request.size)?;
+        let source = request.source.as_ref().filter(|it| !it.is_unused || self.has_entry(&it.name));
+        match source.map(|source| self.path(&source.name)) {
+            Some(source) => copy_tree(&source, &path, request.size, cancel)
+                .map_err(|error| io::Error::other(format!("failed to copy {source:?}: {error}")))?,
+            None => fs::set_permissions(&path, Permissions::from_mode(0o777))?,
+        }
+        [&*path, parent, &*self.0].into_iter().try_for_each(sync)?;
+        fs::remove_file(self.marker(name))?;
+        sync(&self.0)
+    }
+
+    /// Checks that `parent` exists, that its disk is mounted, and that it has `size` bytes free.
+    fn check_disk(&self, parent: &Path, size: u64) -> Result<(), String> {
+        let unusable = |error: io::Error| {
+            format!("failed to open {parent:?}: {error}; mount its disk, or create the directory")
+        };
+        let real = fs::canonicalize(parent.join(".")).map_err(unusable)?;
+        let table = fs::read_to_string("/etc/fstab").unwrap_or_default();
+        if let Some(point) = unmounted_above(&real, &table) {
+            return Err(format!("{point:?} is listed in /etc/fstab but not mounted: mount it"));
+        }
+        let there: Vec<PathBuf> = self.names().map(|name| self.path(&name)).collect();
+        let there: Vec<_> = there.iter().filter(|path| path.parent() == Some(parent)).collect();
+        if !there.is_empty() && !there.iter().any(|path| path.exists()) {
+            return Err(format!("all volumes in {parent:?} are missing: mount its disk"));
+        }
+        let disk = statvfs(&real).map_err(|error| unusable(error.into()))?;
+        match disk.f_bavail.saturating_mul(disk.f_frsize) {
+            free if free < size => Err(format!("{parent:?} has only {free} of {size} bytes free")),
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes a volume. It may be partial or absent.
+    pub(super) fn remove(&self, name: &str) -> io::Result<()> {
+        let (entry, path) = (self.0.join(name), self.path(name));
+        if path != entry {
+            // An interrupted removal has left the marker, so other missing data is on its disk.
+            if !path.ends_with(name) || !path.exists() && !self.marker(name).exists() {
+                let why = format!("{path:?} is missing or not the volume's own directory");
+                return Err(io::Error::other(format!(
+                    "{why}: mount its disk, or remove {entry:?}"
+                )));
+            }
+            self.mark_incomplete(name)?;
+        }
+        quota::lift(&path).or_else(absent)?;
+        remove_dir_all(&path)?;
+        [entry, self.marker(name)].iter().try_for_each(|it| fs::remove_file(it).or_else(absent))
+    }
+}
+
+fn sync(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+/// A mount point of an fstab at or above `path`, on which nothing is mounted.
+fn unmounted_above(path: &Path, table: &str) -> Option<PathBuf> {
+    let is_unmounted = |point: &PathBuf| {
+        statx(CWD, point, AtFlags::empty(), StatxFlags::empty()).is_ok_and(|found| {
+            (found.stx_attributes_mask - found.stx_attributes).contains(StatxAttributes::MOUNT_ROOT)
+        })
+    };
+    // Other mount points are not touched: a dead network file system would block.
+    let above = fstab::mount_points(table).map(PathBuf::from).filter(|it| path.starts_with(it));
+    above.filter(|point| point.parent().is_some()).find(is_unmounted)
+}
+
+#[cfg(test)]
+mod tests {
+    use knarr_pod_api_core::local_volumes::CloneSource;
+
+    use super::*;
+
+    struct Fixture {
+        root: tempfile::TempDir,
+        dirs: VolumeDirs,
+        disk: PathBuf,
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            let root = tempfile::tempdir().unwrap();
+            let (dirs, disk) = (VolumeDirs(root.path().join("volumes")), root.path().join("disk"));
+            fs::create_dir(&disk).unwrap();
+            Self { root, dirs, disk }
+        }
+
+        fn create(&self, name: &str, source: Option<&str>) -> Creation {
+            let source = source.map(|name| CloneSource { name: name.into(), is_unused: false });
+            let node_path = Some(self.disk.display().to_string());
+            let request = CreateVolume { name: name.into(), size: 1 << 16, node_path, source };
+            self.dirs.create(&request, &AtomicBool::new(false))
+        }
+
+        fn with_data() -> Self {
+            let this = Self::new();
+            assert!(matches!(this.create("pvc-a", None), Creation::Ready(_)));
+            fs::write(this.disk.join("pvc-a/data"), "x").unwrap();
+            this
+        }
+    }
+
+    #[test]
+    fn only_an_incomplete_volume_is_created_again() {
+        let fixture = Fixture::with_data();
+        let (clone, stray) = (fixture.disk.join("pvc-b"), fixture.disk.join("pvc-b/stray"));
+        let ready = Creation::Ready(clone.display().to_string());
+        assert_eq!(fixture.create("pvc-b", Some("pvc-a")), ready);
+        fs::write(&stray, "").unwrap();
+        assert!(fixture.create("pvc-b", Some("pvc-a")) == ready && stray.exists());
+        fixture.dirs.mark_incomplete("pvc-b").unwrap();
+        assert!(fixture.create("pvc-b", Some("pvc-a")) == ready && !stray.exists());
+        assert!(clone.join("data").exists());
+    }
+
+    #[test]
+    fn failed_clone_leaves_nothing() {
+        let fixture = Fixture::with_data();
+        fs::write(fixture.disk.join("pvc-a/large"), [1; 1 << 17]).unwrap();
+        for source in ["pvc-a", "pvc-missing"] {
+            assert!(matches!(fixture.create("pvc-b", Some(source)), Creation::Failed(_)));
+            let counts = [&fixture.disk, &fixture.dirs.0].map(|it| it.read_dir().unwrap().count());
+            assert_eq!(counts, [1, 1]);
+        }
+    }
+
+    #[test]
+    fn unmounted_disk_stops_creation_and_removal() {
+        let fixture = Fixture::with_data();
+        let away = fixture.root.path().join("away");
+        fs::rename(&fixture.disk, &away).unwrap();
+        assert!(matches!(fixture.create("pvc-b", None), Creation::Unavailable(_)));
+        fs::create_dir(&fixture.disk).unwrap();
+        assert!(matches!(fixture.create("pvc-b", None), Creation::Unavailable(_)));
+        fixture.dirs.remove("pvc-a").unwrap_err();
+        fs::rename(&away, &fixture.disk).unwrap();
+        fixture.dirs.remove("pvc-a").unwrap();
+        assert!(
+            [&fixture.disk, &fixture.dirs.0].iter().all(|it| it.read_dir().unwrap().count() == 0)
+        );
+    }
+
+    #[test]
+    fn removal_follows_no_link_to_another_directory() {
+        let fixture = Fixture::with_data();
+        symlink(&fixture.disk, fixture.dirs.0.join("pvc-b")).unwrap();
+        symlink("pvc-a", fixture.disk.join("pvc-c")).unwrap();
+        fixture.dirs.adopt(&fixture.disk.join("pvc-c")).unwrap();
+        assert!(["pvc-b", "pvc-c"].iter().all(|name| fixture.dirs.remove(name).is_err()));
+        assert!(fixture.disk.join("pvc-a/data").exists());
+    }
+
+    #[test]
+    fn fstab_entry_without_a_mount_is_detected() {
+        let fixture = Fixture::new();
+        let table = format!("proc /proc proc\nUUID=1 {} ext4 nofail", fixture.disk.display());
+        assert_eq!(unmounted_above(&fixture.disk.join("a"), &table), Some(fixture.disk.clone()));
+        assert_eq!(unmounted_above(fixture.root.path(), &table), None);
+        assert_eq!(unmounted_above(Path::new("/proc/sys"), &table), None);
+    }
+}
