@@ -28,6 +28,21 @@
   kind: Service
   metadata: {name: git, namespace: default, uid: git}
   spec: {type: LoadBalancer, clusterIP: 10.43.0.22, ports: [{port: 22, nodePort: 30022}]}
+/registry/helm.cattle.io/helmcharts/default/grafana:
+  apiVersion: helm.cattle.io/v1
+  kind: HelmChart
+  metadata: {name: grafana, namespace: default, uid: grafana}
+  spec: {chart: grafana}
+/registry/helm.cattle.io/helmcharts/kube-system/static:
+  apiVersion: helm.cattle.io/v1
+  kind: HelmChart
+  metadata: {name: static, namespace: kube-system, uid: static}
+  spec: {chart: "https://%{KUBERNETES_API}%/static/charts/own.tgz"}
+/registry/configmaps/kube-system/coredns-custom:
+  apiVersion: v1
+  kind: ConfigMap
+  metadata: {name: coredns-custom, namespace: kube-system, uid: custom}
+  data: {own.server: "own.example {\n  etcd\n}"}
 /registry/cronjobs/default/nightly:
   apiVersion: batch/v1
   kind: CronJob

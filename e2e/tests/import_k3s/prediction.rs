@@ -47,8 +47,10 @@ fn dry_run_lists_failing_settings_manifests_pods_and_ingresses() {
         assert!(first.contains("EventRateLimit") && second.contains("PodNodeSelector"), "{report}");
         assert!(third.starts_with("`eviction-soft`"), "{report}");
         let typo = machine.path("root/etc/knarr/manifests/typo.yaml").display().to_string();
+        let charts = ["HelmChart default/grafana", "HelmChart kube-system/static"];
+        let not_applied = [[&*typo, "ConfigMap kube-system/coredns-custom"], charts].concat();
         for (title, expected) in [
-            ("Will not be applied", &[&*typo][..]),
+            ("Will not be applied", &not_applied[..]),
             (
                 "Will not run",
                 &["CronJob default/nightly", "Pod default/iscsi", "Pod default/tuned"],
@@ -101,7 +103,9 @@ fn defaults_and_other_sources_of_k3s_settings_carry_over() {
 
         let variables = "K3S_RESOLV_CONF=/dev/null\nhttps_proxy=http://127.0.0.1:1\nGOGC=50";
         write(machine, &format!("{unit}.env"), variables);
-        let config = "node-ip: 198.51.100.10\netcd-s3: true\netcd-s3-bucket: b\n";
+        let config = "node-ip: 198.51.100.10\netcd-s3: true\netcd-s3-bucket: b\n\
+            node-external-ip: 203.0.113.7\nflannel-backend: wireguard-native\n\
+            flannel-external-ip: true\ndisable-helm-controller: true\nhelm-job-image: own:1";
         write(machine, "host/etc/rancher/k3s/config.yaml", config);
         let kubelet = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n\
             maxPods: 250\nevictionHard: {memory.available: 1Mi}\npodsPerCore: 2";
@@ -109,6 +113,7 @@ fn defaults_and_other_sources_of_k3s_settings_carry_over() {
         write(machine, "k3s/agent/etc/containerd/config-v3.toml.d/a.toml", "");
         write(machine, "root/var/lib/kubelet/seccomp/own.json", "{}");
         let report = import("--dry-run").success();
+        assert!(!report.contains("\nWill ") && !report.contains("\nCould not"), "{report}");
         let notes = section(&report, "Does not carry over").join("\n");
         for word in ["`etcd-s3` without keys", "GOGC", "podsPerCore", "config-v3.toml.d", "seccomp"]
         {
@@ -125,13 +130,17 @@ fn defaults_and_other_sources_of_k3s_settings_carry_over() {
         assert_eq!(read("default/knarr"), expected);
         let found: Value = serde_saphyr::from_str(&read("knarr/config.yaml.d/k3s.yaml")).unwrap();
         let expected = json!({
-            "advertise-address": "198.51.100.10",
+            "advertise-address": "203.0.113.7",
             "allowed-unsafe-sysctls": ["net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"],
             "anonymous-auth": "false",
             "backup-dir": "s3://b/",
             "eviction-hard": "imagefs.available<5%,memory.available<1Mi,nodefs.available<5%",
             "eviction-minimum-reclaim": "imagefs.available=10%,nodefs.available=10%",
+            "disable": ["helm-controller"],
+            "helm-job-image": "own:1",
             "max-pods": "250",
+            "node-external-ip": ["203.0.113.7"],
+            "wireguard": "true",
             "resolv-conf": "/dev/null",
         });
         for (name, value) in expected.as_object().unwrap() {

@@ -8,9 +8,11 @@ use std::sync::Arc;
 
 use clap::Command;
 use knarr_api_core::Kind;
+use knarr_api_core::json::text;
 use knarr_apiserver::{AuthenticationConfig, Credentials, Server, ServerConfig};
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::{Client, discovery};
+use knarr_controllers_core::helm;
 use knarr_gateway::{Effect, PredictionSettings};
 use knarr_k3s_core::objects::describe;
 use knarr_k3s_core::workloads::unforwarded_ports;
@@ -27,7 +29,7 @@ use super::pods;
 use super::start::{self, Loaded, Stage};
 use crate::base::fatal::Fatal;
 use crate::components::control_plane::client_of;
-use crate::config::local::UpFlags;
+use crate::config::gateway::GatewaySettings;
 
 /// The keys that the copy lacks. Most would cause requests to Pods, and a quota counts the Pod that
 /// a new one replaces.
@@ -49,6 +51,7 @@ const GROUPS: [&str; 9] = [
     "traefik.containo.us",
     "traefik.io",
 ];
+const CUSTOM_DNS: &str = "ConfigMap kube-system/coredns-custom";
 
 /// Adds the predictions to `findings`. A failure is one of them, and does not stop the import.
 pub(super) fn predict(
@@ -72,7 +75,7 @@ pub(super) fn predict(
 }
 
 async fn evaluate(
-    Loaded { flags, credentials, apiserver, kubelet, reserved }: Loaded,
+    Loaded { flags, credentials, apiserver, kubelet, gateway, reserved }: Loaded,
     datastore: &Datastore,
     stage: &Stage,
     findings: &mut Findings,
@@ -91,14 +94,29 @@ async fn evaluate(
     }
     let objects = list(&server, &client, findings).await;
     findings.add(Section::Refused, pods::refusals(&objects, &client, &kubelet).await);
+    let helm = flags.server.controllers().controllers.helm;
     for object in &objects {
+        let problems = match (text(object, "/kind"), &*describe(object)) {
+            ("HelmChart", _) if runs(AddOn::Helm) => chart_problems(object, &helm.namespaces),
+            (_, CUSTOM_DNS) if runs(AddOn::Dns) => knarr_corefile_core::unsupported(object),
+            _ => Vec::new(),
+        };
+        findings.add(Section::NotApplied, about(object, problems));
         let ports = unforwarded_ports(object, &reserved, runs(AddOn::LoadBalancer));
         findings.add(Section::PartlyServed, about(object, ports));
     }
     if runs(AddOn::Gateway) {
-        ingresses(&objects, &flags, findings);
+        ingresses(&objects, gateway, findings);
     }
     Ok(())
+}
+
+/// `namespaces` is the value of `--helm-namespaces`; k3s installs the charts of all.
+fn chart_problems(chart: &Value, namespaces: &[String]) -> Vec<String> {
+    let namespace = text(chart, "/metadata/namespace");
+    let is_allowed = namespaces.iter().any(|it| it == "*" || it == namespace);
+    let why = format!("its release is not upgraded unless `helm-namespaces` has {namespace}");
+    helm::review(chart).into_iter().chain((!is_allowed).then_some(why)).collect()
 }
 
 fn about(object: &Value, messages: Vec<String>) -> impl Iterator<Item = String> {
@@ -158,8 +176,7 @@ async fn list(server: &Server, client: &Client, findings: &mut Findings) -> Vec<
     objects
 }
 
-fn ingresses(objects: &[Value], flags: &UpFlags, findings: &mut Findings) {
-    let gateway = flags.server.gateway.settings(&flags.node.node_ip);
+fn ingresses(objects: &[Value], gateway: GatewaySettings, findings: &mut Findings) {
     let settings = PredictionSettings {
         config: gateway.config,
         ingress_classes: gateway.classes,

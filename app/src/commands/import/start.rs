@@ -24,6 +24,7 @@ use crate::components::credentials::CredentialSources;
 use crate::components::kubelet;
 use crate::components::storage::random_bytes;
 use crate::config::container_runtime::default_registries_file;
+use crate::config::gateway::GatewaySettings;
 use crate::config::local::UpFlags;
 use crate::config::node::KubeletSettings;
 use crate::config::ranges::{self, Ranges};
@@ -101,6 +102,7 @@ pub(super) struct Loaded {
     pub(super) credentials: Credentials,
     pub(super) apiserver: ServerConfig,
     pub(super) kubelet: KubeletSettings,
+    pub(super) gateway: GatewaySettings,
     pub(super) reserved: ReservedPorts,
 }
 
@@ -157,9 +159,10 @@ fn load(flags: UpFlags) -> Result<Loaded, Fatal> {
         kubelet::addresses(&node.node_ip, &ranges.pods, "")?;
     }
     let kubelet = node.kubelet(node.credential_providers.read()?)?;
+    let gateway = server.gateway.settings(&node.node_ip)?;
     let mut reserved = server_ports(&config, &LocalNodes::default(), server.secure_port, &[]);
     reserved.add_kubelet(node.kubelet_port);
-    Ok(Loaded { flags, credentials, apiserver, kubelet, reserved })
+    Ok(Loaded { flags, credentials, apiserver, kubelet, gateway, reserved })
 }
 
 /// Removes arguments until `load` succeeds, since it reports only its first error. Adds each error
