@@ -223,8 +223,8 @@ fn interrupted_import_can_be_repeated() {
     });
 }
 
-/// Cross-signs new CAs with the old ones, as k3s's `rotate-default-ca-certs.sh` does. The kubeconfig
-/// keeps the old server CA and its old certificate.
+/// Cross-signs new CAs with the old ones, as k3s's `rotate-default-ca-certs.sh` does. The
+/// kubeconfig keeps the old server CA and its old certificate.
 const ROTATE_CAS: &str = r#"
 cd k3s/server/tls
 sed -i s/server-ca.crt/server-old.crt/ ../../../etc/k3s/k3s.yaml

@@ -90,7 +90,8 @@ middleware: {kind: Middleware, metadata: {annotations: {OF_TRAEFIK}}}
 /registry/secrets/kube-system/sh.helm.release.v1.traefik-crd.v12:
 /registry/secrets/kube-system/sh.helm.release.v1.traefik-auth.v1:
 config:
-  {apiVersion: helm.cattle.io/v1, kind: HelmChartConfig, metadata: {name: traefik, namespace: kube-system}}";
+  {apiVersion: helm.cattle.io/v1, kind: HelmChartConfig,
+   metadata: {name: traefik, namespace: kube-system}}";
     let mut objects = parse(release);
     assert_eq!((adapt(&mut objects), objects.len()), (Report::default(), 7));
     objects.extend(parse(TRAEFIK));
@@ -135,7 +136,8 @@ fn local_path_classes_keep_their_default_mark_and_their_disk() {
             r#"
 /registry/configmaps/kube-system/local-path-config: {{data: {{config.json: '{{"nodePathMap": [
   {{"node": "DEFAULT_PATH_FOR_NON_LISTED_NODES", "paths": [{paths}]}}]}}'}}}}
-a: {{kind: StorageClass, provisioner: rancher.io/local-path, metadata: {{annotations: {{PACKAGED local-storage}}}}}}
+a: {{kind: StorageClass, provisioner: rancher.io/local-path,
+    metadata: {{annotations: {{PACKAGED local-storage}}}}}}
 b: {{kind: StorageClass, provisioner: rancher.io/local-path, parameters: {{nodePath: /own}}}}"#
         ));
         let notes = adapt(&mut objects).unsupported.len();
@@ -177,7 +179,9 @@ fn traefik_settings_become_flags_and_lost_protections_are_listed() {
 /registry/helm.cattle.io/helmchartconfigs/kube-system/traefik:
   spec:
     valuesContent: |
-      additionalArguments: [--certificatesResolvers.le.acme.email=a, --certificatesResolvers.le.acme.storage=b]
+      additionalArguments:
+      - --certificatesResolvers.le.acme.email=a
+      - --certificatesResolvers.le.acme.storage=b
       ports:
         web:
           forwardedHeaders: {trustedIPs: [192.0.2.1, '2001:db8::/32'], insecure: false}
@@ -188,7 +192,8 @@ deployment:
   metadata: {labels: {app.kubernetes.io/name: traefik}, annotations: {OF_TRAEFIK}}
   spec: {template: {spec: {containers: [{args: [
     '--entryPoints.websecure.forwardedHeaders.trustedIPs=192.0.2.1,10.0.0.0/8',
-    --entryPoints.web.proxyProtocol.trustedIPs=::1, --entryPoints.websecure.http.middlewares=sso@file]}]}}}
+    --entryPoints.web.proxyProtocol.trustedIPs=::1,
+    --entryPoints.websecure.http.middlewares=sso@file]}]}}}
 store:
   apiVersion: traefik.io/v1alpha1
   kind: TLSStore
@@ -199,7 +204,8 @@ store:
   status: {loadBalancer: {ingress: [{ip: 10.0.0.1}, {ip: 10.0.0.240}]}}
 node: {kind: Node, status: {addresses: [{address: 10.0.0.1}]}}
 a: {kind: Ingress, metadata: {name: a}, spec: {ingressClassName: traefik}}
-b: {kind: Ingress, metadata: {name: b, annotations: {traefik.ingress.kubernetes.io/router.entrypoints: web}}}
+b: {kind: Ingress,
+    metadata: {name: b, annotations: {traefik.ingress.kubernetes.io/router.entrypoints: web}}}
 c: {kind: Ingress, metadata: {name: c}, spec: {ingressClassName: nginx}}"
     ));
     let report = adapt(&mut objects);

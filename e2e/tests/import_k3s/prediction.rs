@@ -73,7 +73,8 @@ fn dry_run_lists_failing_settings_manifests_pods_and_ingresses() {
         let _server = start(machine, "server");
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
             "metadata": {"name": "new"},
-            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}}});
+            "spec": {"accessModes": ["ReadWriteOnce"],
+                "resources": {"requests": {"storage": "1"}}}});
         machine.apply(&claim.to_string());
         assert_eq!(machine.value("pvc/new", ".spec.storageClassName"), "replicated");
         machine.kubectl("create ingress new --default-backend web:80");

@@ -158,7 +158,7 @@ impl Object {
         Ok(Upload { id: unescape(id), object: self, part: Vec::new(), tags: Vec::new() })
     }
 
-    /// Aborts the multipart upload with this [ID](Upload::id), so that the server deletes its parts.
+    /// Aborts the upload with this [ID](Upload::id), so that the server deletes its parts.
     pub fn abort(&self, id: &str) {
         if let Err(error) = self.fetch_text(&Call::new(Method::DELETE, &[("uploadId", id)])) {
             tracing::warn!(%error, upload = id, "failed to abort the multipart upload");
@@ -389,7 +389,8 @@ impl Upload {
         let query = [("uploadId", &*self.id)];
         let call = Call { body: body.into(), ..Call::new(Method::POST, &query) };
         let response = self.object.fetch_text(&call)?;
-        if !response.contains("<CompleteMultipartUploadResult") {
+        // Servers differ in how the element's name ends: `Result` or `Response`.
+        if !response.contains("<CompleteMultipartUpload") {
             return Err(io::Error::other("the server did not confirm that the upload is complete"));
         }
         check_complete(&response)

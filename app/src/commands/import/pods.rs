@@ -1,4 +1,4 @@
-//! Finds the Pods and workloads of an imported cluster that the API server or a kubelet will refuse.
+//! Finds the imported Pods and workloads that the API server or a kubelet will refuse.
 
 use std::collections::BTreeSet;
 

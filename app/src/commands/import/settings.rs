@@ -84,7 +84,7 @@ impl Sources {
         self.config.value(name)
     }
 
-    /// Refuses a k3s with an external datastore: a local one may be a leftover from before the move.
+    /// Refuses a k3s with an external datastore: a local one may be left from before the move.
     pub(super) fn refuse_external_datastore(&self) -> Result<(), Fatal> {
         let why = "k3s is configured with an external datastore: for etcd use --snapshot; MySQL \
                    and PostgreSQL cannot be imported";

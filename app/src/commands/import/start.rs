@@ -49,7 +49,7 @@ impl Stage {
         for file in drop_ins.map(|entry| entry.path()).chain([config]).filter(|it| it.is_file()) {
             this.write(&file, &read_file(&file)?)?;
         }
-        // The plan has checked the registries. Their errors would hide those of the kubelet's flags.
+        // The plan has checked the registries, whose errors would hide the kubelet's.
         let registries = default_registries_file(&plan.root);
         for (file, bytes) in plan.files.iter().filter(|(file, _)| **file != registries) {
             this.write(file, bytes)?;

@@ -68,8 +68,8 @@ fn group(flags: &[(String, String)], origin: &str) -> Settings {
     settings
 }
 
-/// The arguments that `knarr up` takes from a configuration file and its drop-ins, one for each item
-/// of a list, and the errors in the files.
+/// The arguments that `knarr up` takes from a configuration file and its drop-ins, one for each
+/// item of a list, and the errors in the files.
 pub(crate) fn up_arguments(root: &Command, file: &Path) -> (Vec<String>, Vec<String>) {
     let Files { mut settings, errors, .. } = Files::read(root, None, file, true);
     if !settings.contains_key("join") {

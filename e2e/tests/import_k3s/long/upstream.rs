@@ -59,8 +59,8 @@ with sqlite3.connect("k3s/server/db/state.db") as db:
         db.execute("INSERT INTO kine VALUES (NULL, ?, 1, 0, 0, 0, 0, ?, NULL)",
             (key.decode(), value))'"#;
 
-/// Each Ingress: `NAMESPACE/HOST`, class, annotation, and the status of a request over HTTPS if it is
-/// served.
+/// Each Ingress: `NAMESPACE/HOST`, class, annotation, and the status of a request over HTTPS if it
+/// is served.
 const INGRESSES: [(&str, &str, &str, &str); 12] = [
     ("default/plain", "traefik", "", "200"),
     ("strict/plain", "traefik", "", ""),
