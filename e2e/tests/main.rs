@@ -27,6 +27,7 @@ mod dns;
 mod docs;
 mod dra;
 mod endpoints;
+mod entropy;
 mod etcd;
 mod etcd_ops;
 mod etcdctl;

@@ -90,7 +90,8 @@ fn cgroups(paths: &NodePaths) -> Finding {
     }
     if let Some(missing) = tried.as_ref().ok().filter(|missing| !missing.is_empty()) {
         let why = format!("missing cgroup controllers: {}", missing.join(", "));
-        let remedy = "their limits do not work: enable them on the kernel's command line";
+        let remedy = "their limits do not work: enable them on the kernel's command line, such as \
+                      cgroup_enable=memory in /boot/firmware/cmdline.txt on a Raspberry Pi";
         return Finding::of("cgroups", Err(why), remedy).warning();
     }
     let remedy = "mount control groups with the cpu controller, or run the container privileged";
