@@ -95,7 +95,7 @@ END
 chmod +x usr/local/bin/*
 tar cf ../k3s.tar etc usr var"#;
 
-const FINGERPRINT: &str = "find /var/lib/rancher /etc/rancher -printf '%p %s %C@\\n' | sort";
+const FINGERPRINT: &str = "find /var/lib/rancher /etc/rancher -printf '%p %m %s %T@\\n' | sort";
 
 /// An archive of a k3s server, to unpack in the root directory.
 fn archive(machine: &Machine) -> PathBuf {
