@@ -127,7 +127,7 @@ impl ControlPlane {
         pid_file::write_pid(data)?;
         state_format::write(data)?;
         let authority = load_authority(config)?;
-        storage::wait_for_group(&store, data).await;
+        sd_notify::waiting("waiting for quorum", storage::wait_for_group(&store, data)).await;
         *opened = Some(store.clone());
         let authority = catch_up(config, &store, authority).await?;
         let ca_rotation = (knarr_paths::pki(data), rotation::phase(&knarr_paths::pki(data)));
@@ -238,11 +238,9 @@ impl ControlPlane {
             (true, Some(_)) => Peers::Group,
             (true, None) => Peers::Unknown,
         };
-        let config = controller_manager::config(
-            &self.authority().bundle(),
-            &self.cluster_cidrs,
-            controllers,
-        );
+        let chain = certificates::ca_chain(&self.ca_rotation.0, self.authority());
+        let bundle = self.authority().bundle() + &chain;
+        let config = controller_manager::config(&bundle, &self.cluster_cidrs, controllers);
         let (server, signer) = (self.server.clone(), self.authority().signer());
         let lease = Some(Lease { peers, ..Lease::new(controller_manager::LEASE, holder.clone()) });
         let client = server.clone().client(connection::user(controller_manager::USER));
