@@ -103,11 +103,13 @@ fn listener_is_served_and_renewed(machine: &Machine) {
     eventually(PATIENCE, "the Gateway API", || {
         machine.try_kubectl("get gc knarr").status.success()
     });
-    let tls = json!({"certificateRefs": [{"name": "shop"}], "options": {"network.knarr.io/acme": "true"}});
+    let tls = json!({"certificateRefs": [{"name": "shop"}],
+        "options": {"network.knarr.io/acme": "true"}});
     let listener = json!({"name": "https", "hostname": "shop.example.com", "port": 443,
         "protocol": "HTTPS", "tls": tls});
     let gateway = json!({"apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
-        "metadata": {"name": "shop"}, "spec": {"gatewayClassName": "knarr", "listeners": [listener]}});
+        "metadata": {"name": "shop"},
+        "spec": {"gatewayClassName": "knarr", "listeners": [listener]}});
     machine.apply(&gateway.to_string());
     wait_for_trusted_certificate(machine, "shop.example.com", HOST);
 
@@ -138,7 +140,8 @@ fn certificates_are_ordered_for_owners_renewed_and_explained() {
         machine.kubectl("create secret generic own --from-literal tls.crt=mine");
         let unreachable = json!({"host": "lost.example.com.", "addresses": ["127.0.0.9"]});
         Outcome::of(Command::new("nft").arg(
-            "table ip lost { chain out { type filter hook output priority 0; ip daddr 127.0.0.9 reject; }; }",
+            "table ip lost { chain out { type filter hook output priority 0; \
+             ip daddr 127.0.0.9 reject; }; }",
         ))
         .success();
         curl(machine, &format!("-d {unreachable} http://127.0.0.1:8055/add-a")).success();

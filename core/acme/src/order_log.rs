@@ -115,9 +115,10 @@ impl OrderLog {
             size <= MAX_BYTES
         }));
         lines.reverse();
+        let attempts = format!("[{}]", lines.join(",\n"));
         json!({"apiVersion": "v1", "kind": "ConfigMap",
             "metadata": {"name": ORDER_LOG.1, "resourceVersion": self.resource_version},
-            "data": {"thumbprint": self.thumbprint, "attempts": format!("[{}]", lines.join(",\n"))}})
+            "data": {"thumbprint": self.thumbprint, "attempts": attempts}})
     }
 
     /// The number of a namespace's attempts. Namespaces with fewer go first.

@@ -98,7 +98,8 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
     if row.meta.has_finalizer(FOREIGN_FINALIZER) {
         let why = format!(
-            "left to k3s's helm-controller; if that is gone, remove the finalizer {FOREIGN_FINALIZER}"
+            "left to k3s's helm-controller; if that is gone, remove the finalizer \
+             {FOREIGN_FINALIZER}"
         );
         return chart.release().with_event(chart.event(EventKind::Warning, "NotInstalled", why));
     }
@@ -326,7 +327,8 @@ impl Chart<'_> {
     fn job_status(&self, run: &Run<'_>, failure: Option<&str>) -> Vec<Write> {
         let message =
             format!("Applying HelmChart using Job {}/{}", self.row.key.namespace, run.job_name());
-        let created = json!({"type": "JobCreated", "status": "True", "reason": "Job created", "message": message});
+        let created = json!({"type": "JobCreated", "status": "True",
+            "reason": "Job created", "message": message});
         let failed = failed_condition(failure.map(|why| ("Job failed", why)));
         let status = json!({"jobName": run.job_name(), "conditions": [created, failed]});
         Write::status(CHARTS, self.row, &status).into_iter().collect()

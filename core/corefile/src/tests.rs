@@ -55,6 +55,13 @@ fn zone_with_an_unsupported_plugin_is_not_forwarded_to_the_default_resolvers() {
     assert_eq!(action(&custom, "db.corp.example"), Some(Action::empty(Rcode::ServFail)));
 }
 
+/// As in CoreDNS's source. Version 1.8 sends no response.
+#[test]
+fn template_without_a_match_or_fallthrough_fails() {
+    let custom = custom("a.override", "template IN A example.com {\nmatch ^www\n}");
+    assert_eq!(action(&custom, "db.example.com"), Some(Action::empty(Rcode::ServFail)));
+}
+
 #[test]
 fn override_leaves_other_names_and_the_cluster_zone_alone() {
     let custom = custom("a.override", "hosts {\n192.0.2.1 nas\n}\nforward lan 192.0.2.53");
@@ -80,7 +87,10 @@ const WORDS: &str = "a.b { } { } \n \n \n \" # ( ) ; * @ . é 53 IN A TXT SOA CN
 proptest! {
     #[test]
     fn arbitrary_configurations_do_not_panic(
-        words in prop::collection::vec(prop::sample::select(Vec::from_iter(WORDS.split(' '))), 0..40),
+        words in prop::collection::vec(
+            prop::sample::select(Vec::from_iter(WORDS.split(' '))),
+            0..40,
+        ),
     ) {
         let text = words.join(" ");
         let server = "a.b {\nfile /etc/coredns/custom/db\n".to_string() + &text + "\n}";

@@ -10,7 +10,6 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 
-use knarr_acme_core::Demand;
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{ApiRequest, ObjectKey};
 use knarr_kube_proxy_core::{Key, Protocol as Transport, Services};
@@ -30,7 +29,7 @@ use crate::rule::{Entry, Origin};
 use crate::secret::{HasCertificate, ReadKeyPair};
 use crate::status::{StatusUpdate, conditions};
 use crate::table::Terms;
-use crate::{acme, classes, clients, ingress, listeners, merge, policies};
+use crate::{classes, clients, ingress, listeners, merge, policies};
 
 /// The gateway's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -249,16 +248,6 @@ impl<C: Clone + PartialEq> Model<C> {
     /// The request that records the claims to hostnames as of the last [`Model::router`].
     pub fn record(&mut self) -> Option<ApiRequest> {
         self.owners.request()
-    }
-
-    /// The requests for automatic certificates as of the last [`Model::router`]. The next router
-    /// answers their challenges with `thumbprint`.
-    pub fn acme_demand(&mut self, thumbprint: &str) -> Demand {
-        let owners = (&self.owners, &self.router.owners);
-        let requests = self.acme.iter().flat_map(|id| acme::requests(&self.cluster, id, owners));
-        let demand = Demand { thumbprint: thumbprint.into(), requests: requests.collect() };
-        self.router.challenges = Arc::new(acme::Challenges::new(&demand));
-        demand
     }
 
     /// The kinds to watch now.

@@ -134,7 +134,8 @@ catalog! {
             "Times that an APIService became unavailable.";
         Counter apiserver_audit_error_total(&["plugin"]) "Audit events lost, by backend.";
         Counter apiserver_audit_event_total "Audit events generated.";
-        Gauge apiserver_encryption_config_controller_last_config_info(&["hash", "apiserver_id_hash"])
+        Gauge apiserver_encryption_config_controller_last_config_info
+            (&["hash", "apiserver_id_hash"])
             "1 for the SHA-256 of the encryption configuration in use.";
         Histogram apiserver_client_certificate_expiration_seconds [EXPIRATION]
             "Remaining lifetime of the client certificates of requests.";

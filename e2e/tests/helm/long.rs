@@ -77,7 +77,8 @@ fn manifest_is_installed_upgraded_and_never_pruned(machine: &Machine) {
     values("c: secret");
     let config = json!({"apiVersion": "helm.cattle.io/v1", "kind": "HelmChartConfig",
         "metadata": {"name": "web", "namespace": "kube-system"},
-        "spec": {"valuesContent": "b: config", "valuesSecrets": [{"name": "values", "keys": ["more"]}]}});
+        "spec": {"valuesContent": "b: config",
+            "valuesSecrets": [{"name": "values", "keys": ["more"]}]}});
     machine.apply(&config.to_string());
     wait_for_text(machine, "web", "1.0.0 content config secret x,$(NAME)");
     values("c: changed");

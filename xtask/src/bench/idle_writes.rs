@@ -14,8 +14,9 @@ const DAY: f64 = 86_400.0;
 
 pub(super) fn idle_writes(site: &Site, seconds: usize) -> Outcome<Vec<Row>> {
     // The journal and the inode tables are zeroed now, and not in the background.
-    let script = "truncate -s 1G disk && mkfs.ext4 -q -b 4096 -E lazy_itable_init=0,lazy_journal_init=0 \
-                  disk && mkdir mnt && mount -o loop disk mnt && findmnt -no SOURCE mnt";
+    let script = "truncate -s 1G disk && mkfs.ext4 -q -b 4096 \
+                  -E lazy_itable_init=0,lazy_journal_init=0 disk \
+                  && mkdir mnt && mount -o loop disk mnt && findmnt -no SOURCE mnt";
     let output = Command::new("sh").args(["-c", script]).current_dir(&site.dir).output()?;
     let device = String::from_utf8(output.stdout)?;
     let device = device.trim().strip_prefix("/dev/").ok_or("failed to mount a loop device")?;

@@ -152,7 +152,8 @@ impl<'a> Run<'a> {
         let limit = self.inputs.chart["backOffLimit"].as_i64().unwrap_or(BACKOFF_LIMIT);
         let template = json!({"metadata": {"labels": self.labels()}, "spec": self.pod()});
         json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata,
-            "spec": {"backoffLimit": limit, "podReplacementPolicy": "Failed", "template": template}})
+            "spec": {"backoffLimit": limit, "podReplacementPolicy": "Failed",
+                "template": template}})
     }
 
     fn pod(&self) -> Value {
@@ -185,7 +186,8 @@ impl<'a> Run<'a> {
                 BOOTSTRAP_TAINTS.map(tolerate).into_iter().chain([critical]).collect();
             let terms =
                 json!([{"matchExpressions": [{"key": CONTROL_PLANE, "operator": "Exists"}]}]);
-            pod["affinity"]["nodeAffinity"] = json!({"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}});
+            pod["affinity"]["nodeAffinity"] = json!({
+                "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}});
         }
         pod
     }

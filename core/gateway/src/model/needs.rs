@@ -1,24 +1,35 @@
-//! Dependencies other than claims: regular expressions, watches, Middlewares, the default
-//! certificate, and Services that compete for the HTTPS port.
+//! Dependencies other than claims: regular expressions, watches, Middlewares, default and
+//! automatic certificates, and Services that compete for the HTTPS port.
 
 use alloc::borrow::Cow;
 use alloc::sync::Arc;
 
+use knarr_acme_core::Demand;
 use knarr_kube_proxy_core::{Key, Protocol as Transport, ServicePort, ServiceType};
 use serde_json::Value;
 
 use super::Model;
 use crate::cluster::{Id, Kind};
 use crate::expressions::{self, check_for_ingress};
-use crate::ingress;
 use crate::middlewares::{self, Action};
 use crate::router::Protocol;
 use crate::url_redirect::pattern;
+use crate::{acme, ingress};
 
 impl<C: Clone + PartialEq> Model<C> {
+    /// The requests for automatic certificates as of the last [`Model::router`]. The next router
+    /// answers their challenges with `thumbprint`.
+    pub fn acme_demand(&mut self, thumbprint: &str) -> Demand {
+        let owners = (&self.owners, &self.router.owners);
+        let requests = self.acme.iter().flat_map(|id| acme::requests(&self.cluster, id, owners));
+        let demand = Demand { thumbprint: thumbprint.into(), requests: requests.collect() };
+        self.router.challenges = Arc::new(acme::Challenges::new(&demand));
+        demand
+    }
+
     /// Records the regular expressions of an object, and the kinds that it needs watched.
     pub(super) fn note_needs(&mut self, id: &Id) {
-        match crate::acme::wanted(&self.cluster, id) {
+        match acme::wanted(&self.cluster, id) {
             Some(_) => self.acme.insert(id.clone()),
             None => self.acme.remove(id),
         };

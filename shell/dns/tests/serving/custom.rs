@@ -71,6 +71,7 @@ async fn answers(server: SocketAddr) -> String {
             // After some rewrites, CoreDNS responds with the new name in the question.
             while buffer[..2] != id.to_be_bytes() {
                 socket.send_to(&query.bytes(), server).await.unwrap();
+                // Short timeout: it only repeats the query.
                 timeout(Duration::from_secs(1), socket.recv(&mut buffer)).await.ok();
             }
             buffer
