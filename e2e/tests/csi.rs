@@ -190,6 +190,8 @@ fn volume_of_a_deleted_node_stays_attached_until_unmounted() {
         attach(machine);
         machine.wait("pod/p", "condition=Ready");
         machine.kubectl("delete node node-1");
+        // As the Pod garbage collector does after 40 seconds.
+        machine.kubectl("delete pod p --force");
         let since = "{.metadata.annotations.attach-detach\\.knarr\\.io/unmount-awaited-since}";
         machine.wait("volumeattachments --all", &format!("jsonpath={since}"));
         driver.line("unstage", |line| line == "NodeUnstageVolume one");

@@ -326,20 +326,18 @@ fn kubelet_without_local_state_respects_the_reported_status() {
     alone(|machine| {
         let mut server = machine.server();
         machine.wait("serviceaccount/default", "create");
-        let run = r#""name": "c", "image": "busybox:1", "imageID": "", "ready": true,
-            "containerID": "containerd://1", "restartCount": 3, "state": {"running": {}}"#;
+        machine.apply("{apiVersion: v1, kind: Node, metadata: {name: node-1}}");
+        let run = serde_json::json!({"name": "c", "image": "busybox:1", "imageID": "",
+            "containerID": "containerd://1", "restartCount": 3, "state": {"running": {}}});
+        let status =
+            serde_json::json!({"status": {"phase": "Running", "containerStatuses": [run]}});
         for (name, policy) in [("once", "Never"), ("always", "Always")] {
             machine.apply(&format!(
-                "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{nodeName: node-1, \
-                 restartPolicy: {policy}, containers: [{{name: c, image: 'busybox:1', \
-                 imagePullPolicy: Never, command: [sleep, '1000']}}]}}}}"
+                "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{\
+                 nodeName: node-1, restartPolicy: {policy}, containers: [{{name: c, \
+                 image: 'busybox:1', imagePullPolicy: Never, command: [sleep, '1000']}}]}}}}"
             ));
-            machine.kubectl_with(
-                &format!("patch pod {name} --subresource status --patch-file /dev/stdin"),
-                &format!(
-                    r#"{{"status": {{"phase": "Running", "containerStatuses": [{{{run}}}]}}}}"#
-                ),
-            );
+            machine.kubectl(&format!("patch pod {name} --subresource status -p {status}"));
         }
         server.end(rustix::process::Signal::TERM);
         machine.import("busybox");

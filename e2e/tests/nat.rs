@@ -77,6 +77,8 @@ fn agent_behind_nat_is_reached_through_each_server() {
         let places = [1, 2, 3].map(|n| Neighbour::build(&format!("server-{n}"), n));
         let home = Neighbour::build("home", 9);
         route_with_nat(&home);
+        // Only the third server can connect to the agent.
+        places[2].run("ip route add 192.168.77.0/24 via 10.9.0.254");
         let server = |n: usize, flags: &str| {
             let args = format!("server --data-dir @{n} --site s{n} --advertise-address 10.9.0.{n}");
             start(machine, &places[n - 1], &format!("{args} {flags}"), "Ready")
@@ -88,7 +90,7 @@ fn agent_behind_nat_is_reached_through_each_server() {
         machine.kubectl("config set-cluster knarr --server https://10.9.0.1:6443");
 
         machine.import("busybox");
-        let args = "agent @root --server https://10.9.0.1:6443 --token-file @1/token \
+        let args = "-v 2 agent @root --server https://10.9.0.1:6443 --token-file @1/token \
                     --node-name home --node-external-ip 10.9.0.254";
         let agent = start(machine, &home, args, "Joined");
         machine.apply(POD);
@@ -102,14 +104,23 @@ fn agent_behind_nat_is_reached_through_each_server() {
             assert!(refused.contains("only a node can open a tunnel"), "{refused}");
         }
 
+        agent.until_output("204 No Content", 1);
+        let opened = || agent.output().matches("opened a tunnel").count();
+        assert_eq!(opened(), 2);
+
         first.end(Signal::KILL);
         (2..=3).for_each(|n| reads_log(machine, n));
-        let opened = || agent.output().matches("opened a tunnel").count();
-        assert_eq!(opened(), 3);
-        first = server(1, "@kubeconfig");
-        machine.kubectl("config set-cluster knarr --server https://10.9.0.1:6443");
+        let _restarted = server(1, "");
         reads_log(machine, 1);
-        assert_eq!(opened(), 4);
-        drop(first);
+        assert_eq!(opened(), 3);
+
+        // A machine that was replaced gets no requests for its successor.
+        machine.kubectl("annotate node home --overwrite knarr.io/node-key=successor");
+        eventually(PATIENCE, "the tunnel is closed", || {
+            let args = "--request-timeout 5s get --raw /api/v1/nodes/home/proxy/healthz";
+            machine.try_kubectl(args).out != "ok"
+        });
+        machine.kubectl("annotate node home --overwrite knarr.io/node-key=");
+        reads_log(machine, 1);
     });
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
-use crate::manifests::nginx;
+use crate::manifests::{busybox, nginx};
 
 /// The first node is `node-1`; the second is named after it.
 const SECOND: &str = "node-1-2";
@@ -403,5 +403,24 @@ fn node_recovers_from_a_partition_without_restarting_containers() {
         machine.kubectl(&format!("exec one -- ping -c 1 -W 60 {address}"));
         let after = machine.value("pod/two", ".status.containerStatuses[0].containerID");
         assert_eq!(after, container);
+    });
+}
+
+#[test]
+fn pod_of_a_recreated_node_stays_and_moves_to_its_new_pod_cidr() {
+    alone(|machine| {
+        let mut up = machine.up();
+        machine.import("busybox");
+        machine.apply(&busybox("p", "sleep 1000"));
+        machine.wait("pod/p", "condition=Ready");
+        let subnet = machine.value("node/node-1", ".spec.podCIDR").replace(".0.0/24", ".9.");
+        machine.kubectl("delete node node-1");
+        let node = "apiVersion: v1, kind: Node, metadata: {name: node-1}";
+        machine.apply(&format!("{{{node}, spec: {{podCIDR: {subnet}0/24}}}}"));
+        up.end(Signal::TERM);
+        let _up = machine.up();
+        eventually(PATIENCE, "the Pod has a new address", || {
+            machine.value("pod/p", ".status.podIP").starts_with(&subnet)
+        });
     });
 }

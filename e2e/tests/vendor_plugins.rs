@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use knarr_e2e::{PATIENCE, alone, eventually};
 
@@ -120,6 +120,6 @@ fn nvidia_handler_injects_only_allocated_gpus() {
             let events = machine.json("get events --field-selector reason=FailedCreatePodSandBox");
             events["items"][0]["count"].as_u64() >= Some(4)
         });
-        assert!(began.elapsed().as_secs() >= 7);
+        assert!(began.elapsed() >= Duration::from_secs(7));
     });
 }

@@ -168,16 +168,21 @@ fn remove_state(dir: &Path) -> Result<(), Fatal> {
 }
 
 fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
-    let count = |dir: &str| -> usize {
-        let entries = |node: &NodePaths| fs::read_dir(node.state.join(dir)).map(Iterator::count);
-        nodes(place).iter().filter_map(|(_, node)| entries(node).ok()).sum()
+    let entries = |dir: &str| -> Vec<fs::DirEntry> {
+        let dirs = nodes(place).into_iter().map(|(_, node)| node.state.join(dir));
+        dirs.flat_map(fs::read_dir).flatten().flatten().collect()
     };
+    let count = |dir: &str| entries(dir).iter().filter(|it| !it.path().is_symlink()).count();
+    let linked = entries("volumes").into_iter().flat_map(|it| fs::read_link(it.path()));
+    let kept: String = linked
+        .map(|path| format!("\nKeeps the volume on another disk: {}", path.display()))
+        .collect();
     let counted = |dir: &str, one: &str, several: &str| match count(dir) {
         1 => format!("1 {one}"),
         number => format!("{number} {several}"),
     };
     format!(
-        "This removes the cluster in {}, and {}, {} and all images in {}.",
+        "This removes the cluster in {}, and {}, {} and all images in {}.{kept}",
         place.data_dir.display(),
         counted("runtime/sandboxes", "Pod sandbox", "Pod sandboxes"),
         counted("volumes", "local volume", "local volumes"),
@@ -292,6 +297,18 @@ mod tests {
         std::os::unix::fs::symlink(&disk, &node.logs).expect("a link");
         assert!(remove_pod_dirs(&node, &root).is_ok());
         assert_eq!(fs::read_dir(disk).expect("a directory").count(), 0);
+    }
+
+    #[test]
+    fn volume_on_another_disk_is_listed_as_kept() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (data_dir, root_dir) = (dir.path().join("data"), dir.path().join("root"));
+        let node = NodePaths::new(&root_dir);
+        fs::create_dir_all(node.state.join("volumes/pvc-a")).expect("a directory");
+        std::os::unix::fs::symlink("/disk/pvc-b", node.state.join("volumes/pvc-b"))
+            .expect("a link");
+        let text = effect(&InstanceFlags { name: None, data_dir, root_dir }, &node);
+        assert!(text.contains(" 1 local volume ") && text.ends_with("disk: /disk/pvc-b"), "{text}");
     }
 
     #[test]

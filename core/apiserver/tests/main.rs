@@ -13,6 +13,7 @@ mod paging;
 mod query_parameters;
 mod stored_by_releases;
 mod takeover;
+mod tunnel;
 mod unauthenticated;
 mod updates;
 mod upstream_storage;

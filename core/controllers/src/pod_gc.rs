@@ -3,6 +3,7 @@
 
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use knarr_api_core::ObjectKey;
 use knarr_reconcile_core::{
@@ -13,6 +14,9 @@ use serde_json::{Value, json};
 use crate::facts::{BY_NODE, Pod};
 use crate::fields::{NODES, PODS};
 use crate::taint_eviction::disruption;
+
+/// The time in which a missing Node can register again and keep its Pods, as upstream's.
+const QUARANTINE: Duration = Duration::from_secs(40);
 
 const TERMINATED: Index = Index {
     name: "terminated",
@@ -84,6 +88,18 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
     let pod = view.get(PODS, &key.object).filter(|pod| is_stranded(view, pod));
     let Some(row) = pod else { return Plan::none() };
+    let (uid, now) = (&*row.meta.uid, ctx.now.as_millisecond());
+    let earlier = ctx.soft_state.filter(|state| state["uid"] == uid);
+    let since = earlier.and_then(|state| state["since"].as_i64()).unwrap_or(now);
+    let elapsed = Duration::from_millis((now - since).try_into().unwrap_or(0));
+    let plan = match QUARANTINE.saturating_sub(elapsed) {
+        Duration::ZERO => collect_stranded(row, ctx),
+        left => Plan::none().again_after(left),
+    };
+    Plan { soft_state: Some(json!({"uid": uid, "since": since})), ..plan }
+}
+
+fn collect_stranded(row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     // The watch of nodes may lag behind that of Pods.
     let ask = Ask::get(NODES, node_of(row));
     match ctx.answer(&ask) {

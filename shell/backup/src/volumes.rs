@@ -76,7 +76,13 @@ struct Saver<'a, 'b> {
 
 /// Adds a volume. Files that are deleted meanwhile are left out.
 pub fn save(writer: &mut Writer<'_>, volume: &Volume, flaws: &mut Warnings) -> io::Result<()> {
-    let top = File::open(&volume.path).map_err(|error| at(&volume.path, &error))?;
+    let top = File::open(&volume.path).map_err(|error| match error.kind() {
+        ErrorKind::NotFound => io::Error::other(format!(
+            "{:?} is missing: mount its disk, or remove its link in the node's volume directory",
+            volume.path
+        )),
+        _ => at(&volume.path, &error),
+    })?;
     let pending = vec![PathBuf::from(".")];
     let mut saver = Saver { writer, volume, top, pending, links: BTreeMap::new(), flaws };
     while let Some(path) = saver.pending.pop() {
@@ -276,6 +282,26 @@ mod tests {
             assert_eq!(fs::read_link(to.join(name)).unwrap().as_os_str(), &*target);
         }
         assert_eq!(fs::read_dir(to.parent().unwrap()).unwrap().count(), 1, "staging is left");
+    }
+
+    #[test]
+    fn linked_volume_is_restored_to_its_disk_and_an_incomplete_one_is_skipped() {
+        let root = tempfile::tempdir().unwrap();
+        let [volumes, linked] =
+            ["var/lib/knarr/volumes", "disk/pvc-a"].map(|it| root.path().join(it));
+        [&volumes.join("pvc-b"), &linked].iter().for_each(|it| fs::create_dir_all(it).unwrap());
+        fs::write(volumes.join(".incomplete-pvc-b"), "").unwrap();
+        fs::write(linked.join("data"), "rows").unwrap();
+        symlink(&linked, volumes.join("pvc-a")).unwrap();
+        let file = backup(root.path()).0;
+        let content = format::read(&file[..]).unwrap();
+        assert_eq!(content.manifest.volumes.len(), 1);
+        fs::remove_dir_all(&linked).unwrap();
+        let (missing, mut sink) = (&find(root.path()).unwrap()[0], Vec::new());
+        let saved = save(&mut Writer::new(&mut sink, 0), missing, &mut Warnings::default());
+        assert!(saved.unwrap_err().to_string().contains("mount its disk"));
+        restore(&file[..], &content, &content.manifest.volumes, root.path()).unwrap();
+        assert_eq!(fs::read_to_string(linked.join("data")).unwrap(), "rows");
     }
 
     #[test]

@@ -292,6 +292,8 @@ pub(crate) struct Node {
     /// CSI drivers and what they have mounted.
     pub(crate) csi: Csi,
     pub(crate) single_pod_volumes: SinglePodVolumes,
+    /// Whether the Node exists and is not bound to another machine.
+    pub(crate) owns_node: watch::Sender<bool>,
     pub(crate) volume_jobs: crate::local_volumes::Jobs,
     pub(crate) dra: Dra,
     /// Devices of plugins.
@@ -415,6 +417,7 @@ pub async fn run(
         usage: Usage::default(),
         health,
         is_registered: watch::Sender::default(),
+        owns_node: watch::Sender::default(),
         services: watch::Sender::new(Services::default()),
         endpoints: watch::Sender::new(PodEndpoints::default()),
         objects: Arc::default(),
@@ -455,15 +458,13 @@ pub async fn run(
     }
     let (look, resyncs) = mpsc::channel(MAX_ITEMS);
     serve_containers(&mut tasks, &node, &look);
-    let items = watch_pods(&mut tasks, &node);
-    let (send, requests) = mpsc::channel(1);
+    let (items, (send, requests)) = (watch_pods(&mut tasks, &node), mpsc::channel(1));
     Server::new(node.clone(), send.clone()).spawn(&mut tasks, listeners, &drain);
     serve_pods(&mut tasks, &node, &send, stop_pods);
     tokio::select! {
-        () = PodWorkers::new(node).run(items, resyncs, requests) => {}
-        _ = drain.wait_for(|drain| *drain) => {}
+        () = PodWorkers::new(node).run(items, resyncs, requests) => Ok(()),
+        _ = drain.wait_for(|drain| *drain) => Ok(()),
     }
-    Ok(())
 }
 
 /// Binds the HTTPS server's addresses, and serves `/healthz` on its own port.

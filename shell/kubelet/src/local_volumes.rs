@@ -17,6 +17,7 @@ use knarr_pod_api_core::storage::{
 };
 use rustix::fs::statvfs;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 pub(crate) use self::creation::{Jobs, serve};
@@ -45,11 +46,12 @@ fn coarse(number: u64) -> u64 {
     number >> small << small
 }
 
-/// Raises the quotas of volumes whose claims were expanded.
-pub(crate) async fn grow(node: &Node) {
+/// Removes abandoned volumes, and raises the quotas of those whose claims were expanded.
+pub(crate) async fn maintain(node: &Node) {
     loop {
         tokio::time::sleep(csi::GROWTH).await;
         let volumes = dirs(&node.config);
+        node.volume_jobs.remove_abandoned(volumes.clone(), Instant::now()).await;
         let limited = blocking(move || limited(&volumes)).await;
         for (name, folder) in limited {
             // A volume that no Pod uses gets its size at its next mount.

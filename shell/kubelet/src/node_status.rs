@@ -298,7 +298,7 @@ pub(crate) async fn heartbeat(node: Arc<Node>) {
         follow_node(&node),
         readiness,
         report_status(&node, &is_cached_not_ready),
-        local_volumes::grow(&node)
+        local_volumes::maintain(&node)
     );
 }
 
@@ -324,8 +324,8 @@ async fn follow_node(node: &Node) {
     }
 }
 
-/// Also reports the Node's deletion. Has its own subscription, so that slow volume operations do
-/// not delay it.
+/// Also reports the Node's deletion or replacement. Has its own subscription, so that slow volume
+/// operations do not delay it.
 async fn follow_readiness(node: &Node, is_cached_not_ready: &AtomicBool) {
     let (send, mut items) = mpsc::channel(1);
     let scope = Scope::with_field(NODES, "metadata.name", &node.config.name);
@@ -340,11 +340,15 @@ async fn follow_readiness(node: &Node, is_cached_not_ready: &AtomicBool) {
                     node = node.config.name,
                     "the Node was deleted, and its Pods will stop; restart knarr to register again"
                 );
+                node.owns_node.send_replace(false);
             }
             is_listed = !matches!(change, Change::Restarted(_));
             let Change::Put(object, _) = change else { continue };
             let live = serde_json::from_slice(&object).unwrap_or_default();
             is_cached_not_ready.store(is_not_ready(&live), Ordering::Relaxed);
+            let key = node.config.node_key.as_deref();
+            node.owns_node
+                .send_replace(key.is_none_or(|key| !node_key::is_bound_to_other(&live, key)));
         }
     });
 }

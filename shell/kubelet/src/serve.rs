@@ -163,7 +163,19 @@ impl Server {
             tasks.spawn(serve(self.clone(), listener, drain.clone()));
         }
         if let Some(servers) = self.node.config.tunnel_servers.clone() {
-            tasks.spawn(self.tunnel_end().run(servers));
+            tasks.spawn(self.offer_tunnels(servers));
+        }
+    }
+
+    /// Offers tunnels while the Node is this machine's. A replaced machine keeps its certificate,
+    /// so its tunnels would get the requests for its successor.
+    async fn offer_tunnels(self, servers: watch::Receiver<String>) {
+        let mut owns_node = self.node.owns_node.subscribe();
+        while owns_node.wait_for(|owns| *owns).await.is_ok() {
+            tokio::select! {
+                () = self.clone().tunnel_end().run(servers.clone()) => {}
+                _ = owns_node.wait_for(|owns| !*owns) => {}
+            }
         }
     }
 

@@ -262,8 +262,9 @@ mod tests {
     fn copy_equals_that_of_cp() {
         let dir = tree();
         let at = |name| dir.path().join(name);
-        let marked = ["source/a", "source/z"];
-        marked.map(|it| fs::setxattr(at(it), "trusted.x", b"1", XattrFlags::empty()).unwrap());
+        for path in ["source/a", "source/z"] {
+            fs::setxattr(at(path), "trusted.x", b"1", XattrFlags::empty()).unwrap();
+        }
         shell(dir.path(), "cp -a source/. theirs; sync -f .");
         copy(dir.path(), 1 << 20, false).unwrap();
         assert_eq!(shell(&at("ours"), LISTING), shell(&at("theirs"), LISTING));

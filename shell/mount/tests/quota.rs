@@ -49,6 +49,20 @@ fn give_up_resources() {
     set_capabilities(None, own).unwrap();
 }
 
+/// Clones a volume of 2 MiB: the copy counts towards the clone's quota, and XFS shares its blocks.
+fn check_clone(root: &Path, source: &Path, fs_type: &str) {
+    let free = || {
+        rustix::fs::syncfs(fs::File::open(root).unwrap()).unwrap();
+        rustix::fs::statvfs(root).map(|found| found.f_bfree * found.f_frsize).unwrap()
+    };
+    let (clone, before) = (volume(root, "clone"), free());
+    quota::limit(&clone, 3 << 20).unwrap();
+    knarr_mount::copy_tree(source, &clone, 3 << 20, &false.into()).unwrap();
+    assert!(fs::read(clone.join("a")).unwrap() == fs::read(source.join("a")).unwrap());
+    assert_eq!(before.saturating_sub(free()) < 1 << 20, fs_type == "xfs", "{fs_type}");
+    write(&clone, "b", 2).expect_err(fs_type);
+}
+
 #[test]
 #[ignore = "not every kernel has project quotas: the guest's has"]
 fn project_quota_limits_a_directory_on_ext4_and_xfs() {
@@ -69,6 +83,7 @@ fn project_quota_limits_a_directory_on_ext4_and_xfs() {
         assert!(reasons.contains(&refused), "{refused:?}");
         fs::remove_file(first.join("b")).unwrap();
         write(&second, "a", 2).expect("it has a bound of its own");
+        check_clone(&root, &second, fs_type);
         assert!(!quota::is_limited(&full).unwrap(), "what was there before has none");
         quota::limit(&first, 5 << 20).unwrap();
         write(&first, "b", 2).expect("it has grown");

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use knarr_cni::{BUILT_IN, BuiltInLink, Cni, List, Wanted};
 use knarr_kube_proxy_core::sets::TableKind;
-use knarr_kube_proxy_core::source_rules;
+use knarr_kube_proxy_core::{Cidr, source_rules};
 use knarr_net::{
     Attachment, NetfilterError, Network, Pool, PoolError, Subnet, Table, TableWatch, VethMacs,
 };
@@ -171,6 +171,15 @@ impl PodNetwork {
         *pool = Pool::open(&self.addresses_dir, &subnets?)?;
         info!(ranges, "set the Pod CIDR");
         Ok(())
+    }
+
+    /// Whether a sandbox has a built-in address outside the Pod CIDR of its family.
+    pub(crate) fn is_outside(&self, sandbox: &str, ranges: &str) -> bool {
+        let addresses = self.pool().of(sandbox);
+        ranges.split(',').filter_map(|range| range.parse::<Cidr>().ok()).any(|range| {
+            let mut own = addresses.iter().filter(|ip| ip.is_ipv4() == range.network().is_ipv4());
+            own.any(|ip| !range.contains(*ip))
+        })
     }
 
     /// The CRI `NetworkReady` condition, with containerd's message.

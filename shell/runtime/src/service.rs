@@ -19,6 +19,7 @@ use knarr_oci_core::reference::Reference;
 use knarr_oci_core::spec::NetworkNs;
 use knarr_sandbox::{CreateContainer, Error};
 use tokio::sync::mpsc;
+use tracing::info;
 
 use crate::exec_sync::exec_sync;
 use crate::streaming::Request;
@@ -83,7 +84,16 @@ impl RuntimeService for Runtime {
     }
 
     async fn update_runtime_config(&self, config: &RuntimeConfig) -> Result<(), CriError> {
-        self.inner.network.set_pod_cidr(&config.network_config.pod_cidr).map_err(unknown)
+        let (network, ranges) = (&self.inner.network, &config.network_config.pod_cidr);
+        network.set_pod_cidr(ranges).map_err(unknown)?;
+        // A Node that registers again may get another range, and another node its old one.
+        for PodSandbox { id, .. } in self.inner.sandboxes.list_pod_sandbox() {
+            if network.is_outside(&id, ranges) {
+                info!(sandbox = id, "stopping a sandbox whose address is outside the Pod CIDR");
+                self.stop_pod_sandbox(&id).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn get_container_events(

@@ -10,7 +10,9 @@ use core::ops::ControlFlow::{self, Break, Continue};
 use core::time::Duration;
 
 use knarr_api_core::ObjectKey;
-use knarr_pod_api_core::local_volumes::{CREATE_PATH, CloneSource, CreateVolume, Creation};
+use knarr_pod_api_core::local_volumes::{
+    CREATE_PATH, CloneSource, CreateVolume, Creation, is_node_path,
+};
 use knarr_pod_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
 use knarr_reconcile_core::{Ask, CachedObject, Ctx, EventKind, InformerCache, Plan, Write};
 use serde_json::json;
@@ -81,7 +83,12 @@ pub(super) fn create(
     let Some(answer) = ctx.answer(&ask) else { return Break(Plan::ask([ask].into())) };
     let failed = |why: &str| failure(row, &format!("node {node:?}: {why}"));
     Break(match serde_json::from_value(answer.clone()) {
-        Ok(Creation::Ready(path)) => return Continue(path),
+        Ok(Creation::Ready(path)) if is_directory_of(&request.name, &path) => {
+            return Continue(path);
+        }
+        Ok(Creation::Ready(_)) => {
+            failed("it answered with a path that is not the volume's").back_off(FIRST_COPY_RETRY)
+        }
         Ok(Creation::Pending) => Plan::none().again_after(POLL),
         Ok(Creation::Unavailable(why)) => reschedule(row, failed(&why)),
         Ok(Creation::Failed(why)) => failed(&why).back_off(FIRST_COPY_RETRY),
@@ -90,6 +97,12 @@ pub(super) fn create(
         }
         Err(_) => failed(text(answer, "/message")).back_off(FIRST_RETRY),
     })
+}
+
+/// Whether a path from a node can be a volume's. A node can take another's hostname label, and so
+/// have the path mounted there.
+fn is_directory_of(volume: &str, path: &str) -> bool {
+    path.rsplit_once('/').is_some_and(|(parent, name)| name == volume && is_node_path(parent))
 }
 
 /// Appends the removal of a claim's finalizer to a plan.

@@ -10,7 +10,8 @@ use knarr_http::LingeringBody;
 use knarr_pod_api_core::local_volumes::{CreateVolume, Creation, is_node_path, is_volume_name};
 use serde_json::json;
 use tokio::sync::{Mutex, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
+use tracing::{info, warn};
 
 use super::VolumeDirs;
 use crate::agent::{Node, blocking};
@@ -22,6 +23,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const WAIT: Duration = Duration::from_secs(2);
 /// Further clones stay pending.
 const MAX_COPIES: usize = 2;
+/// The time without a request after which a job is abandoned.
+const ABANDONED: Duration = Duration::from_mins(5);
 
 /// The volumes that are being created, by name. A job stays until its result is fetched.
 #[derive(Default)]
@@ -32,6 +35,7 @@ struct Job {
     source: Option<String>,
     cancel: Arc<AtomicBool>,
     state: watch::Receiver<Creation>,
+    requested: Instant,
 }
 
 impl Job {
@@ -41,7 +45,7 @@ impl Job {
             (Arc::<AtomicBool>::default(), watch::channel(Creation::Pending));
         let cancelled = cancel.clone();
         tokio::task::spawn_blocking(move || done.send(dirs.create(&request, &cancelled)).ok());
-        Self { source, cancel, state }
+        Self { source, cancel, state, requested: Instant::now() }
     }
 
     fn is_copying(&self) -> bool {
@@ -67,26 +71,58 @@ impl Jobs {
         if is_busy && request.source.is_some() && !jobs.contains_key(&name) {
             return Creation::Pending;
         }
-        let state = jobs.entry(name.clone()).or_insert_with(|| Job::start(dirs, request));
-        let state = state.state.clone();
+        let job = jobs.entry(name.clone()).or_insert_with(|| Job::start(dirs.clone(), request));
+        job.requested = Instant::now();
+        let state = job.state.clone();
         drop(jobs);
         let Ok(result) = timeout(WAIT, result(state.clone())).await else {
             return Creation::Pending;
         };
-        self.0.lock().await.retain(|_, job| !job.state.same_channel(&state));
+        let mut jobs = self.0.lock().await;
+        // The job was cancelled, or another request has fetched its result.
+        if !jobs.get(&name).is_some_and(|job| job.state.same_channel(&state)) {
+            return Creation::Pending;
+        }
+        if let Creation::Ready(_) = result {
+            let name = name.clone();
+            if let Err(error) = blocking(move || dirs.commit(&name)).await {
+                return Creation::Failed(format!("failed to mark the volume complete: {error}"));
+            }
+        }
+        jobs.remove(&name);
         result
     }
 
     /// Removes a volume. Copies to and from it are cancelled first, so none lacks a part.
     pub(super) async fn remove(&self, dirs: VolumeDirs, name: String) -> std::io::Result<()> {
         let mut jobs = self.0.lock().await;
-        let uses = |own: &String, job: &mut Job| *own == name || job.source.as_ref() == Some(&name);
-        let cancelled: Vec<_> =
-            jobs.extract_if(.., uses).map(|(_, job)| job.state.clone()).collect();
-        for state in cancelled {
-            result(state).await;
-        }
+        cancel(&mut jobs, |own, job| *own == name || job.source.as_ref() == Some(&name)).await;
         blocking(move || dirs.remove(&name)).await
+    }
+
+    /// Removes the incomplete volumes that are no longer requested. A tenant can remove a claim's
+    /// finalizer or change its node, and no PersistentVolume or quota would account for the copy.
+    pub(super) async fn remove_abandoned(&self, dirs: VolumeDirs, now: Instant) {
+        let mut jobs = self.0.lock().await;
+        cancel(&mut jobs, |_, job| now >= job.requested + ABANDONED).await;
+        let wanted: Vec<String> = jobs.keys().cloned().collect();
+        blocking(move || {
+            for name in dirs.incomplete().iter().filter(|name| !wanted.contains(name)) {
+                match dirs.remove(name) {
+                    Ok(()) => info!(name, "removed an incomplete volume"),
+                    Err(error) => warn!(name, %error, "failed to remove an incomplete volume"),
+                }
+            }
+        })
+        .await;
+    }
+}
+
+/// Cancels the selected jobs, and waits for their end.
+async fn cancel(jobs: &mut BTreeMap<String, Job>, select: impl FnMut(&String, &mut Job) -> bool) {
+    let states: Vec<_> = jobs.extract_if(.., select).map(|(_, job)| job.state.clone()).collect();
+    for state in states {
+        result(state).await;
     }
 }
 
@@ -107,4 +143,32 @@ fn is_valid(CreateVolume { name, node_path, source, .. }: &CreateVolume) -> bool
     is_volume_name(name)
         && source.as_ref().is_none_or(|source| is_volume_name(&source.name))
         && node_path.as_deref().is_none_or(is_node_path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(name: &str) -> CreateVolume {
+        CreateVolume { name: name.into(), size: 1, node_path: None, source: None }
+    }
+
+    #[tokio::test]
+    async fn only_a_volume_whose_result_was_not_fetched_is_removed_as_abandoned() {
+        let root = tempfile::tempdir().unwrap();
+        let (dirs, jobs) = (VolumeDirs(root.path().to_owned()), Jobs::default());
+        while jobs.create(dirs.clone(), request("pvc-a")).await == Creation::Pending {}
+        // The second job for the complete volume stands for a repeated request that was dropped.
+        for name in ["pvc-a", "pvc-b"] {
+            let job = Job::start(dirs.clone(), request(name));
+            assert!(matches!(result(job.state.clone()).await, Creation::Ready(_)));
+            jobs.0.lock().await.insert(name.into(), job);
+        }
+        let requested = jobs.0.lock().await["pvc-b"].requested;
+        jobs.remove_abandoned(dirs.clone(), requested).await;
+        assert_eq!(dirs.names().count(), 2);
+        jobs.remove_abandoned(dirs.clone(), requested + ABANDONED).await;
+        assert_eq!(dirs.names().collect::<Vec<_>>(), ["pvc-a"]);
+        assert!(dirs.incomplete().is_empty() && jobs.0.lock().await.is_empty());
+    }
 }

@@ -17,6 +17,9 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statvfs, statx};
 
 use crate::files::absent;
 
+/// The prefix of a volume's [`VolumeDirs::marker`].
+const INCOMPLETE: &str = ".incomplete-";
+
 /// The node's volume directory.
 #[derive(Clone)]
 pub(super) struct VolumeDirs(pub(super) PathBuf);
@@ -24,9 +27,20 @@ pub(super) struct VolumeDirs(pub(super) PathBuf);
 impl VolumeDirs {
     /// The names of the node's volumes.
     pub(super) fn names(&self) -> impl Iterator<Item = String> + use<> {
+        self.names_after("")
+    }
+
+    /// The names of the volumes that have a marker.
+    pub(super) fn incomplete(&self) -> Vec<String> {
+        self.names_after(INCOMPLETE).collect()
+    }
+
+    fn names_after(&self, prefix: &'static str) -> impl Iterator<Item = String> + use<> {
         let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
-        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-        names.filter(|name| is_volume_name(name))
+        let names = entries.filter_map(move |entry| {
+            Some(entry.file_name().to_str()?.strip_prefix(prefix)?.into())
+        });
+        names.filter(|name: &String| is_volume_name(name))
     }
 
     /// A volume's directory, which may be missing.
@@ -41,7 +55,7 @@ impl VolumeDirs {
 
     /// The file that exists while a volume is being created or removed. Backups skip such volumes.
     fn marker(&self, name: &str) -> PathBuf {
-        self.0.join(format!(".incomplete-{name}"))
+        self.0.join(format!("{INCOMPLETE}{name}"))
     }
 
     fn mark_incomplete(&self, name: &str) -> io::Result<()> {
@@ -59,7 +73,7 @@ impl VolumeDirs {
         symlink(path, self.0.join(name))
     }
 
-    /// Creates a volume, unless it is complete already.
+    /// Creates a volume, unless it is complete already. It is incomplete until [`Self::commit`].
     pub(super) fn create(&self, request: &CreateVolume, cancel: &AtomicBool) -> Creation {
         let name = &request.name;
         let ready = || Creation::Ready(self.path(name).display().to_string());
@@ -96,8 +110,12 @@ impl VolumeDirs {
                 .map_err(|error| io::Error::other(format!("failed to copy {source:?}: {error}")))?,
             None => fs::set_permissions(&path, Permissions::from_mode(0o777))?,
         }
-        [&*path, parent, &*self.0].into_iter().try_for_each(sync)?;
-        fs::remove_file(self.marker(name))?;
+        [&*path, parent, &*self.0].into_iter().try_for_each(sync)
+    }
+
+    /// Marks a created volume as complete.
+    pub(super) fn commit(&self, name: &str) -> io::Result<()> {
+        fs::remove_file(self.marker(name)).or_else(absent)?;
         sync(&self.0)
     }
 
@@ -114,7 +132,8 @@ impl VolumeDirs {
         let there: Vec<PathBuf> = self.names().map(|name| self.path(&name)).collect();
         let there: Vec<_> = there.iter().filter(|path| path.parent() == Some(parent)).collect();
         if !there.is_empty() && !there.iter().any(|path| path.exists()) {
-            return Err(format!("all volumes in {parent:?} are missing: mount its disk"));
+            let remedy = format!("mount its disk, or remove their links in {:?}", self.0);
+            return Err(format!("all volumes in {parent:?} are missing: {remedy}"));
         }
         let disk = statvfs(&real).map_err(|error| unusable(error.into()))?;
         match disk.f_bavail.saturating_mul(disk.f_frsize) {
@@ -182,7 +201,11 @@ mod tests {
             let source = source.map(|name| CloneSource { name: name.into(), is_unused: false });
             let node_path = Some(self.disk.display().to_string());
             let request = CreateVolume { name: name.into(), size: 1 << 16, node_path, source };
-            self.dirs.create(&request, &AtomicBool::new(false))
+            let creation = self.dirs.create(&request, &AtomicBool::new(false));
+            if matches!(creation, Creation::Ready(_)) {
+                self.dirs.commit(name).unwrap();
+            }
+            creation
         }
 
         fn with_data() -> Self {
