@@ -28,6 +28,16 @@ spec:
   {group: example.com, version: v1, groupPriorityMinimum: 1, versionPriority: 1,
    service: {namespace: default, name: missing}}
 ";
+const WIDGETS: &str = "
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: widgets.example.com}
+spec:
+  group: example.com
+  scope: Namespaced
+  names: {plural: widgets, kind: Widget}
+  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
+";
 
 fn curl(args: &[&str]) -> String {
     Outcome::of(Command::new("curl").args(["-sk", "--noproxy", "*"]).args(args)).out
@@ -171,5 +181,35 @@ fn every_component_serves_its_z_pages_to_authorized_clients() {
                 assert_eq!(get(&nobody).ends_with("403"), job != "kube-proxy", "{url}");
             }
         }
+    });
+}
+
+#[test]
+fn series_follow_the_deletion_of_a_large_namespace_and_of_a_crd() {
+    alone(|machine| {
+        let _server = machine.server();
+        machine.apply(WIDGETS);
+        machine.kubectl("wait crd/widgets.example.com --for=condition=Established");
+        machine.kubectl("create namespace large");
+        let widgets = (0..=40).map(|at| {
+            let namespace = if at == 0 { "default" } else { "large" };
+            json!({"apiVersion": "example.com/v1", "kind": "Widget",
+                "metadata": {"name": format!("w{at}"), "namespace": namespace}})
+        });
+        let list = json!({"apiVersion": "v1", "kind": "List", "items": Vec::from_iter(widgets)});
+        machine.apply(&list.to_string());
+        let series = |parts: &[&str]| {
+            let page = machine.kubectl("get --raw /metrics");
+            let lines = page.lines().filter(|line| parts.iter().all(|part| line.contains(part)));
+            Vec::from_iter(lines.map(|line| line.rsplit(' ').next().unwrap().to_owned()))
+        };
+        assert_eq!(series(&["apiserver_resource_objects", "widgets"]), ["41"]);
+        machine.kubectl("delete namespace large");
+        assert_eq!(series(&["apiserver_storage_objects", "widgets.example.com"]), ["1"]);
+        let deletes = |scope| series(&["apiserver_request_total", "widgets", "DELETE", scope]);
+        assert_eq!(deletes("scope=\"resource\""), [""; 0]);
+        assert_eq!(deletes("scope=\"namespace\"").len(), 1);
+        machine.kubectl("delete crd widgets.example.com");
+        eventually(PATIENCE, "the CRD's series are gone", || series(&["widgets"]).is_empty());
     });
 }
