@@ -121,7 +121,7 @@ fn postinst_tolerates_a_failing_service_and_restarts_enabled_ones_after_a_remova
         let calls = calls.lines().filter(|line| line.contains("start") || *line == "upgrade");
         let others = ["try-restart knarr-server.service", "try-restart knarr-agent.service"];
         let upgrade = ["upgrade", "try-restart knarr.service"];
-        let expected = [&["start knarr.service"][..], &others, &upgrade, &others].concat();
+        let expected = [&["restart knarr.service"][..], &others, &upgrade, &others].concat();
         assert_eq!(calls.collect::<Vec<_>>(), expected);
     });
 }

@@ -99,9 +99,10 @@ pub(crate) fn run(flags: ImportFlags, mut root: Command) -> Result<(), Fatal> {
     let name = sources.value("node-name").unwrap_or_else(host_name);
     sources.add_node(own_node(&datastore.objects, &name));
     let name = sources.node_name().to_owned();
-    let report = adapt(&mut datastore.objects, &k3s, &flags)?;
+    let report = adapt(&mut datastore.objects, &k3s, &flags);
     let mut plan = Plan::new(&k3s, &flags.data_dir, &flags.root_dir)?;
     let settings = sources.translate(&root, &k3s, &report, &mut plan)?;
+    keep_default_classes(&mut datastore.objects, &settings, &flags.ingress_classes)?;
     datastore.check_keys(plan.add_keys(&settings)?.as_ref());
     plan.add_settings(&root, &settings)?;
     plan.add_manifests(report.had_traefik)?;
@@ -131,12 +132,21 @@ pub(crate) fn run(flags: ImportFlags, mut root: Command) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Drops and edits objects, and keeps the cluster's default classes.
-fn adapt(objects: &mut Objects, k3s: &K3s, flags: &K3sFlags) -> Result<Report, Fatal> {
+/// Drops and edits objects.
+fn adapt(objects: &mut Objects, k3s: &K3s, flags: &K3sFlags) -> Report {
     let (data_dir, ingress_classes) = (&k3s.data_dir.to_string_lossy(), &flags.ingress_classes);
-    let options = Options { data_dir: data_dir.trim_end_matches('/'), ingress_classes };
-    let (report, catalog) = (objects::adapt(objects, &options), Catalog::builtin());
-    let mut classes = bootstrap::objects(&Config::new("", Vec::new()));
+    objects::adapt(objects, &Options { data_dir: data_dir.trim_end_matches('/'), ingress_classes })
+}
+
+/// Keeps the classes of the enabled add-ons from displacing the cluster's defaults.
+fn keep_default_classes(
+    objects: &mut Objects,
+    settings: &Settings,
+    ingress_classes: &[String],
+) -> Result<(), Fatal> {
+    let (mut config, catalog) = (Config::new("", Vec::new()), Catalog::builtin());
+    config.disabled = settings::disabled(settings).collect();
+    let mut classes = bootstrap::objects(&config);
     classes.retain(|it| it["kind"] == "StorageClass" || it["kind"] == "IngressClass");
     for mut class in classes {
         let kind = catalog.kind(text(&class, "/apiVersion"), text(&class, "/kind"));
@@ -146,7 +156,7 @@ fn adapt(objects: &mut Objects, k3s: &K3s, flags: &K3sFlags) -> Result<Report, F
         class["metadata"]["creationTimestamp"] = format!("{:.0}", knarr_clock::now()).into();
         objects::keep_default_class(objects, key, class, ingress_classes);
     }
-    Ok(report)
+    Ok(())
 }
 
 /// Each line begins with an object's storage key.

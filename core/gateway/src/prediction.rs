@@ -119,7 +119,7 @@ pub fn predict<C: Clone + PartialEq>(
             None => problems.extend(without_class(ingress, objects)),
         }
     }
-    problems.extend(objects.iter().flat_map(|object| replaced::problems(object, settings)));
+    problems.extend(replaced::problems(objects, settings));
     problems.extend(network_policies::problems(objects, settings));
     problems.sort();
     problems.dedup();

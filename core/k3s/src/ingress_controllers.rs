@@ -19,16 +19,39 @@ const TRUSTED_PROXIES: &str = "trusted-proxies";
 const PROXY_PROTOCOL: &str = "gateway-proxy-protocol";
 const ROUTER: &str = "traefik.ingress.kubernetes.io/router";
 
+/// An Ingress controller, with those of its classes that the gateway takes over.
+struct Replaced<'a> {
+    objects: &'a Objects,
+    /// The value of its label `app.kubernetes.io/name`.
+    name: &'static str,
+    /// The names of its Service's ports for HTTP and HTTPS.
+    ports: [&'static str; 2],
+    classes: Vec<&'a str>,
+}
+
 /// Reads the controllers' objects. `classes` are those that the gateway takes over.
 pub(crate) fn translate(objects: &Objects, classes: &[String], report: &mut Report) {
-    let takes = |class: &str| classes.iter().any(|own| own == class);
-    if takes("traefik") {
-        traefik(objects, report);
+    let replaced = |name: &'static str, usual: &str, ports| {
+        let is_own = |class: &&str| {
+            let object = objects.get(&format!("/registry/ingressclasses/{class}"));
+            *class == usual || object.is_some_and(|it| text(it, "/spec/controller").contains(name))
+        };
+        let classes = classes.iter().map(String::as_str).filter(is_own).collect();
+        Replaced { objects, name, ports, classes }
+    };
+    let of_traefik = replaced("traefik", "traefik", ["web", "websecure"]);
+    if !of_traefik.classes.is_empty() {
+        traefik(&of_traefik, report);
+        of_traefik.report_services(report);
+    }
+    let of_nginx = replaced("ingress-nginx", "nginx", ["http", "https"]);
+    if !of_nginx.classes.is_empty() {
+        of_nginx.report_services(report);
     }
     for controller in controllers(objects, "ingress-nginx") {
         let (name, settings) = (describe(controller), nginx(objects, controller));
         let flags: String = settings.iter().map(|(it, value)| format!(" --{it}={value}")).collect();
-        let note = match takes("nginx") {
+        let note = match !of_nginx.classes.is_empty() {
             true => {
                 settings.iter().for_each(|(flag, value)| set(report, flag, value));
                 format!("{name}: uninstall ingress-nginx, which competes for ports 80 and 443")
@@ -111,7 +134,8 @@ fn traefik_arguments(objects: &Objects, values: &Value) -> BTreeSet<String> {
     all
 }
 
-fn traefik(objects: &Objects, report: &mut Report) {
+fn traefik(traefik: &Replaced<'_>, report: &mut Report) {
+    let objects = traefik.objects;
     let values = objects.get(TRAEFIK_VALUES).map_or("", |it| text(it, "/spec/valuesContent"));
     let values = knarr_yaml_core::to_json(values.as_bytes()).unwrap_or_default();
     let is_default_store = |it: &&Value| {
@@ -130,13 +154,15 @@ fn traefik(objects: &Objects, report: &mut Report) {
         let (key, value) = argument.split_once('=').unwrap_or((&argument, "true"));
         // The chart's values lack the level `http`.
         let key = key.trim_start_matches('-').to_lowercase().replace(".http.", ".");
-        traefik_option(objects, &key.split('.').collect::<Vec<_>>(), value, report);
+        traefik_option(traefik, &key.split('.').collect::<Vec<_>>(), value, report);
     }
-    objects.get(TRAEFIK_SERVICE).into_iter().for_each(|it| traefik_service(objects, it, report));
+    if let Some(service) = objects.get(TRAEFIK_SERVICE).filter(|_| report.had_traefik) {
+        traefik_service(objects, service, report);
+    }
 }
 
-fn traefik_option(objects: &Objects, key: &[&str], value: &str, report: &mut Report) {
-    let mut lose = |entry_point, what: &str| unprotect(objects, entry_point, what, report);
+fn traefik_option(traefik: &Replaced<'_>, key: &[&str], value: &str, report: &mut Report) {
+    let mut lose = |entry_point, what: &str| traefik.unprotect(entry_point, what, report);
     match key {
         ["entrypoints", name, "middlewares"] => value.split(',').for_each(|middleware| {
             let what = format!("the middleware {middleware} of the entry point {name}");
@@ -158,6 +184,10 @@ fn traefik_option(objects: &Objects, key: &[&str], value: &str, report: &mut Rep
         ] => {
             let flag = if *header == "proxyprotocol" { PROXY_PROTOCOL } else { TRUSTED_PROXIES };
             match (*rest, value) {
+                ("trustedips", _) if flag == PROXY_PROTOCOL => report.unsupported.extend([format!(
+                    "the optional PROXY protocol header from {value}: the gateway requires it on \
+                     all ports, so list only your load balancers in `{flag}`"
+                )]),
                 ("trustedips", _) => set(report, flag, value),
                 ("insecure", "true") => report.unsupported.extend([format!(
                     "Traefik takes every client for a proxy: list your proxies in `{flag}`"
@@ -173,37 +203,75 @@ fn traefik_option(objects: &Objects, key: &[&str], value: &str, report: &mut Rep
     }
 }
 
-/// Reports that Traefik's Ingresses lose a protection: all, or those on one entry point.
-fn unprotect(objects: &Objects, entry_point: Option<&&str>, what: &str, report: &mut Report) {
-    let is_affected = |it: &&Value| {
-        let classes =
-            [annotation(it, "kubernetes.io/ingress.class"), text(it, "/spec/ingressClassName")];
-        let listed = annotation(it, &format!("{ROUTER}.entrypoints"));
-        let is_listed =
-            |name: &&str| listed.split(',').any(|it| it.trim().eq_ignore_ascii_case(name));
-        it["kind"] == "Ingress"
-            && classes.iter().all(|class| ["", "traefik"].contains(class))
-            && (listed.is_empty() || entry_point.is_none_or(is_listed))
-    };
-    let affected = objects.values().filter(is_affected);
-    report.unprotected.extend(affected.map(|it| format!("{}: {what}", describe(it))));
+impl Replaced<'_> {
+    /// Reports that its Ingresses lose a protection: all, or those on one entry point.
+    fn unprotect(&self, entry_point: Option<&&str>, what: &str, report: &mut Report) {
+        let is_affected = |it: &&Value| {
+            let classes =
+                [annotation(it, "kubernetes.io/ingress.class"), text(it, "/spec/ingressClassName")];
+            let listed = annotation(it, &format!("{ROUTER}.entrypoints"));
+            let is_listed =
+                |name: &&str| listed.split(',').any(|it| it.trim().eq_ignore_ascii_case(name));
+            it["kind"] == "Ingress"
+                && classes.iter().all(|class| class.is_empty() || self.classes.contains(class))
+                && (listed.is_empty() || entry_point.is_none_or(is_listed))
+        };
+        let affected = self.objects.values().filter(is_affected);
+        report.unprotected.extend(affected.map(|it| format!("{}: {what}", describe(it))));
+    }
+
+    /// Whether its Pods listen on their node, and so need no Service to be reached.
+    fn is_on_host(&self) -> bool {
+        controllers(self.objects, self.name).map(|it| &it["spec"]["template"]["spec"]).any(|pod| {
+            let mut ports = items(pod, "/containers").flat_map(|it| items(it, "/ports"));
+            pod["hostNetwork"] == true || ports.any(|port| port["hostPort"].is_number())
+        })
+    }
+
+    /// Reports where its Services expose less than the gateway, which answers every client on
+    /// ports 80 and 443.
+    fn report_services(&self, report: &mut Report) {
+        let port = |service: &Value, name: &str| {
+            items(service, "/spec/ports").find(|port| port["name"] == name)?["port"].as_u64()
+        };
+        let is_own = |it: &&Value| {
+            it["kind"] == "Service"
+                && it["metadata"]["labels"]["app.kubernetes.io/name"] == self.name
+                && self.ports.iter().any(|name| port(it, name).is_some())
+        };
+        for service in self.objects.values().filter(is_own) {
+            let mut lose = |what: &str, remedy: &str| {
+                let remedy = format!("annotate it with nginx.ingress.kubernetes.io/{remedy}");
+                self.unprotect(None, &format!("{what} of {}; {remedy}", describe(service)), report);
+            };
+            let ranges = items(service, "/spec/loadBalancerSourceRanges").map(|it| text(it, ""));
+            let ranges = Vec::from_iter(ranges).join(",");
+            if !ranges.is_empty() {
+                lose(&format!("the source ranges {ranges}"), "allowlist-source-range");
+            }
+            let is_internal = service["spec"]["type"] == "ClusterIP"
+                && items(service, "/spec/externalIPs").next().is_none();
+            if is_internal && !self.is_on_host() {
+                lose(
+                    "access only from the cluster, by the type ClusterIP",
+                    "allowlist-source-range",
+                );
+            }
+            let ports = self.ports.map(|name| port(service, name));
+            if ports[0].is_none() {
+                lose("access only by HTTPS, by the ports", "force-ssl-redirect");
+            }
+            for (port, flag) in ports.into_iter().zip(["gateway-http-port", "gateway-https-port"]) {
+                let other = port.filter(|port| ![80, 443].contains(port));
+                let line = |port| format!("{}: port {port}; set `{flag}`", describe(service));
+                report.unsupported.extend(other.map(line));
+            }
+        }
+    }
 }
 
-/// Reports what is lost with the Service of k3s's Traefik.
+/// Reports the name and addresses that are lost with the Service of k3s's Traefik.
 fn traefik_service(objects: &Objects, service: &Value, report: &mut Report) {
-    if !report.had_traefik {
-        return;
-    }
-    let ranges: Vec<_> =
-        items(service, "/spec/loadBalancerSourceRanges").map(|it| text(it, "")).collect();
-    if !ranges.is_empty() {
-        let what = format!(
-            "the source ranges {} of Traefik's Service; annotate it with \
-             nginx.ingress.kubernetes.io/allowlist-source-range",
-            ranges.join(",")
-        );
-        unprotect(objects, None, &what, report);
-    }
     report.unsupported.extend([
         "the name traefik.kube-system.svc: point tunnels and proxies to gateway.kube-system.svc"
             .to_owned(),

@@ -38,6 +38,8 @@ pub struct Service {
     pub flags: Flags,
     /// The environment.
     pub variables: BTreeMap<String, String>,
+    /// The paths of the unit's `EnvironmentFile` lines.
+    pub environment_files: Vec<String>,
 }
 
 impl Service {
@@ -49,6 +51,8 @@ impl Service {
                 self.flags = server_flags(words.get(1..).unwrap_or_default()).unwrap_or_default();
             } else if let Some(assignments) = line.strip_prefix("Environment=") {
                 words(assignments).iter().for_each(|assignment| self.assign(assignment));
+            } else if let Some(path) = line.strip_prefix("EnvironmentFile=") {
+                self.environment_files.push(path.trim_start_matches('-').to_owned());
             }
         }
     }
@@ -71,11 +75,20 @@ impl Service {
     pub fn of_node(node: &Value) -> Option<Self> {
         let words: Vec<String> = serde_json::from_str(annotation(node, "k3s.io/node-args")).ok()?;
         let variables = serde_json::from_str(annotation(node, "k3s.io/node-env"));
-        let mut this =
-            Self { flags: server_flags(&words)?, variables: variables.unwrap_or_default() };
+        let mut this = Self {
+            flags: server_flags(&words)?,
+            variables: variables.unwrap_or_default(),
+            ..Self::default()
+        };
         this.flags.retain(|(_, value)| value != MASKED);
         this.variables.retain(|_, value| value != MASKED);
         Some(this)
+    }
+
+    /// The configuration file, if a flag or a variable names one.
+    pub fn config_file(&self) -> Option<String> {
+        let flags = self.variable_flags().into_iter().chain(self.flags.iter().cloned());
+        flags.filter(|(name, _)| name == "config").map(|(_, file)| file).next_back()
     }
 
     /// The flags that `K3S_` variables stand for.

@@ -9,13 +9,13 @@ use knarr_api_core::json::{items, text};
 use knarr_pod_api_core::storage::LOCAL_PATH_PROVISIONER;
 use serde_json::Value;
 
-use crate::objects::{K3S_PROVISIONER, Objects, is_packaged};
+use crate::objects::{K3S_PROVISIONER, Objects, describe, is_packaged};
 
 const CONFIG: &str = "/registry/configmaps/kube-system/local-path-config";
 const ALL_NODES: &str = "DEFAULT_PATH_FOR_NON_LISTED_NODES";
 
 /// Edits the classes. New volumes stay on the disk that the provisioner was configured with, but
-/// not in `data_dir`, which is deleted with k3s. Returns a line for each path that is not kept.
+/// not in `data_dir`, which is deleted with k3s. Returns a line for each setting that is lost.
 pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
     let config = objects.get(CONFIG).map_or("", |map| text(map, "/data/config.json"));
     let config: Value = serde_json::from_str(config).unwrap_or_default();
@@ -29,10 +29,21 @@ pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
         paths.iter().position(|(node, _)| *node == ALL_NODES).map(|at| paths.remove(at).1);
     let is_adopted =
         |it: &&mut Value| it["kind"] == "StorageClass" && it["provisioner"] == K3S_PROVISIONER;
+    let mut lines = Vec::new();
     for class in objects.values_mut().filter(is_adopted) {
         class["provisioner"] = LOCAL_PATH_PROVISIONER.into();
         if is_packaged(class) {
             class["allowVolumeExpansion"] = true.into();
+        }
+        let name = describe(class);
+        if let Some(parameters) = class.get_mut("parameters").and_then(Value::as_object_mut) {
+            let own = parameters.get("nodePath").and_then(Value::as_str);
+            if let Some(path) = own.filter(|path| is_in_k3s(path)) {
+                lines.push(format!("{name}: nodePath {path}, which is deleted with k3s"));
+                parameters.remove("nodePath");
+            }
+            let line = format!("{name}: pathPattern; directories are named after their volumes");
+            lines.extend(parameters.remove("pathPattern").map(|_| line));
         }
         if let Some(path) = default.filter(|_| class["parameters"]["nodePath"].is_null()) {
             class["parameters"]["nodePath"] = path.to_owned().into();
@@ -44,5 +55,5 @@ pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
              StorageClass that has it as its parameter nodePath"
         )
     };
-    paths.into_iter().map(line).collect()
+    paths.into_iter().map(line).chain(lines).collect()
 }

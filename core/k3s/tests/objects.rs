@@ -200,7 +200,9 @@ store:
   metadata: {name: default, namespace: certs}
   spec: {defaultCertificate: {secretName: wildcard}}
 /registry/services/specs/kube-system/traefik:
-  spec: {loadBalancerSourceRanges: [10.0.0.0/8]}
+  kind: Service
+  metadata: {labels: {app.kubernetes.io/name: traefik}}
+  spec: {loadBalancerSourceRanges: [10.0.0.0/8], ports: [{name: web, port: 80}]}
   status: {loadBalancer: {ingress: [{ip: 10.0.0.1}, {ip: 10.0.0.240}]}}
 node: {kind: Node, status: {addresses: [{address: 10.0.0.1}]}}
 a: {kind: Ingress, metadata: {name: a}, spec: {ingressClassName: traefik}}
@@ -210,7 +212,7 @@ c: {kind: Ingress, metadata: {name: c}, spec: {ingressClassName: nginx}}"
     ));
     let report = adapt(&mut objects);
     let expected = json!({"default-ssl-certificate": ["certs/wildcard"],
-        "gateway-proxy-protocol": ["::1/128"], "ingress-classes": ["traefik"],
+        "ingress-classes": ["traefik"],
         "trusted-proxies": ["192.0.2.1/32", "10.0.0.0/8", "2001:db8::/32"]});
     assert_eq!(json!(report.settings), expected);
     let lost = [
@@ -221,8 +223,12 @@ c: {kind: Ingress, metadata: {name: c}, spec: {ingressClassName: nginx}}"
         "Ingress b: the source ranges",
     ];
     assert_lines(&report.unprotected, &lost);
-    let others =
-        ["Traefik's certificate resolver le", "the address 10.0.0.240", "the name traefik."];
+    let others = [
+        "Traefik's certificate resolver le",
+        "the address 10.0.0.240",
+        "the name traefik.",
+        "the optional PROXY protocol header from ::1",
+    ];
     assert_lines(&report.unsupported, &others);
 }
 
@@ -251,4 +257,43 @@ controller:
         settings.is_empty() && notes.iter().any(|it| it.contains("=edge/wildcard")),
         "{notes:?}"
     );
+}
+
+#[test]
+fn replaced_controller_that_exposed_less_than_the_gateway_is_reported() {
+    let report = |pod: &str| {
+        let mut objects = parse(&format!(
+            "
+/registry/ingressclasses/internal: {{spec: {{controller: k8s.io/ingress-nginx}}}}
+controller:
+  kind: Deployment
+  metadata: {{labels: {{app.kubernetes.io/name: ingress-nginx}}}}
+  spec: {{template: {{spec: {pod}}}}}
+service:
+  kind: Service
+  metadata: {{name: edge, labels: {{app.kubernetes.io/name: ingress-nginx}}}}
+  spec: {{type: ClusterIP, ports: [{{name: https, port: 8443}}]}}
+a: {{kind: Ingress, metadata: {{name: a}}, spec: {{ingressClassName: internal}}}}
+b: {{kind: Ingress, metadata: {{name: b}}, spec: {{ingressClassName: other}}}}"
+        ));
+        let options = Options { ingress_classes: &["internal".into()], ..Options::default() };
+        objects::adapt(&mut objects, &options)
+    };
+    let lost = ["Ingress a: access only by HTTPS", "Ingress a: access only from the cluster"];
+    assert_lines(&report("{}").unprotected, &lost);
+    assert_lines(&report("{hostNetwork: true}").unprotected, &lost[..1]);
+    assert_lines(&report("{}").unsupported, &["Service edge: port 8443; set `gateway-https-port`"]);
+}
+
+#[test]
+fn local_path_parameters_that_do_not_carry_over_are_reported() {
+    let mut objects = parse(
+        "
+a: {kind: StorageClass, provisioner: rancher.io/local-path,
+    metadata: {name: a, annotations: {PACKAGED local-storage}},
+    parameters: {nodePath: /k3s/storage, pathPattern: x}}",
+    );
+    let expected = ["StorageClass a: nodePath /k3s/storage", "StorageClass a: pathPattern"];
+    assert_lines(&adapt(&mut objects).unsupported, &expected);
+    assert_eq!(objects["a"]["parameters"], json!({}));
 }

@@ -39,6 +39,10 @@ fn dry_run_lists_failing_settings_manifests_pods_and_ingresses() {
         write(machine, "etc/k3s/config.yaml.d/hardening.yaml", hardening);
         let typo = "{apiVersion: v1, kind: ConfigMap, metadata: {name: typo}, dta: {}}";
         write(machine, "k3s/server/manifests/typo.yaml", typo);
+        // If the dry run stored this quota, it would refuse every Pod.
+        let quota = "{apiVersion: v1, kind: ResourceQuota, metadata: {name: pods}, \
+                     spec: {hard: {limits.cpu: 9}}}";
+        write(machine, "k3s/server/manifests/quota.yaml", quota);
 
         let report = machine.knarr(&format!("{IMPORT} --dry-run")).success();
         let [first, second, third] = section(&report, "Will stop the start")[..] else {
@@ -98,11 +102,18 @@ fn defaults_and_other_sources_of_k3s_settings_carry_over() {
         let command = format!("ExecStart=/k3s server \\\n'--data-dir={}'", data_dir.display());
         write(machine, unit, &format!("{command} --datastore-endpoint mysql://a"));
         assert!(import("--dry-run").failure().contains("external datastore"));
+        write(machine, unit, &format!("{command} -c /own.yaml"));
+        write(machine, "host/own.yaml", "datastore-endpoint: mysql://a");
+        assert!(import("--dry-run").failure().contains("external datastore"));
+        write(machine, unit, &format!("{command}\nEnvironmentFile=-/own.env"));
+        write(machine, "host/own.env", "K3S_CONFIG_FILE=/own.yaml");
+        assert!(import("--dry-run").failure().contains("external datastore"));
         write(machine, unit, &command);
         write(machine, &format!("{unit}.env"), "K3S_DATASTORE_ENDPOINT='postgres://a'");
         assert!(import("--dry-run").failure().contains("external datastore"));
 
-        let variables = "K3S_RESOLV_CONF=/dev/null\nhttps_proxy=http://127.0.0.1:1\nGOGC=50";
+        let variables = "K3S_RESOLV_CONF=/dev/null\nhttps_proxy=http://127.0.0.1:1\nGOGC=50\n\
+                         CONTAINERD_NO_PROXY=a\nNO_PROXY=b";
         write(machine, &format!("{unit}.env"), variables);
         let config = "node-ip: 198.51.100.10\netcd-s3: true\netcd-s3-bucket: b\n\
             node-external-ip: 203.0.113.7\nflannel-backend: wireguard-native\n\
@@ -127,7 +138,7 @@ fn defaults_and_other_sources_of_k3s_settings_carry_over() {
         assert!(outcome.status.success() && !outcome.to_string().contains("hunter2"), "{outcome}");
         let read = |name: &str| fs::read_to_string(machine.path("root/etc").join(name)).unwrap();
         let expected = "AWS_ACCESS_KEY_ID=\"id\"\nAWS_SECRET_ACCESS_KEY=\"hunter2\"\n\
-                        HTTPS_PROXY=\"http://127.0.0.1:1\"\n";
+                        HTTPS_PROXY=\"http://127.0.0.1:1\"\nNO_PROXY=\"a,b\"\n";
         assert_eq!(read("default/knarr"), expected);
         let found: Value = serde_saphyr::from_str(&read("knarr/config.yaml.d/k3s.yaml")).unwrap();
         let expected = json!({

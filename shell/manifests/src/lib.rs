@@ -73,12 +73,18 @@ pub async fn run(
 }
 
 /// Applies a directory without following it, and returns the status of each file. A file may need
-/// the namespace or the CRD of a later one, so there are two passes.
+/// the namespace or the CRD of a later one, so there are two passes. Objects of the `dry_run` kinds
+/// are only validated.
 ///
 /// # Errors
 /// The status cannot be read or stored.
-pub async fn apply_once(dir: PathBuf, client: Client) -> Result<Vec<Status>, ClientError> {
+pub async fn apply_once(
+    dir: PathBuf,
+    client: Client,
+    dry_run: &'static [&str],
+) -> Result<Vec<Status>, ClientError> {
     let (listing, mut applier) = (files::list(&dir), Applier::new(dir, client, String::new));
+    applier.dry_run = dry_run;
     if !applier.reconcile(&listing, true).await? {
         applier.reconcile(&listing, true).await?;
     }
@@ -91,6 +97,7 @@ struct Applier {
     dir: PathBuf,
     client: Client,
     host_name: fn() -> String,
+    dry_run: &'static [&'static str],
     /// The files that need no more work.
     applied: BTreeMap<String, Stamp>,
     /// Discovery by API version, for one pass.
@@ -116,7 +123,14 @@ impl Manifests {
 
 impl Applier {
     fn new(dir: PathBuf, client: Client, host_name: fn() -> String) -> Self {
-        Self { dir, client, host_name, applied: BTreeMap::new(), served: BTreeMap::new() }
+        Self {
+            dir,
+            client,
+            host_name,
+            dry_run: &[],
+            applied: BTreeMap::new(),
+            served: BTreeMap::new(),
+        }
     }
 
     fn read(&self, listing: &Listing, known: &BTreeMap<String, Status>, server: &str) -> Manifests {
@@ -230,8 +244,11 @@ impl Applier {
     async fn apply(&mut self, own: &Reference, object: &Value) -> Result<Value, String> {
         let path = self.path(own).await.map_err(|error| error.to_string())?;
         let path = path.ok_or_else(|| format!("{} has no such kind", own.api_version))?;
-        let target =
+        let mut target =
             format!("{path}?fieldManager={FIELD_MANAGER}&force=true&fieldValidation=Strict");
+        if self.dry_run.contains(&&*own.kind) {
+            target += "&dryRun=All";
+        }
         let applied = discovery::send(&self.client, Method::Patch, &target, APPLY, object).await;
         applied.map_err(|error| match error {
             // The message may quote a value.

@@ -39,6 +39,13 @@ const OMITTED: [&str; 4] = [
     "/registry/resourcequotas/",
     "/registry/validatingwebhookconfigurations/",
 ];
+/// The same for manifests.
+const OMITTED_KINDS: [&str; 4] = [
+    "APIService",
+    "MutatingWebhookConfiguration",
+    "ResourceQuota",
+    "ValidatingWebhookConfiguration",
+];
 /// The groups whose objects are evaluated.
 const GROUPS: [&str; 9] = [
     "",
@@ -143,7 +150,8 @@ async fn start_server(
 
 /// Applies the manifests, and returns a line for each file that fails.
 async fn manifests(dir: &Path, client: &Client) -> Result<Vec<String>, Fatal> {
-    let statuses = knarr_manifests::apply_once(dir.to_owned(), client.clone()).await?;
+    let statuses =
+        knarr_manifests::apply_once(dir.to_owned(), client.clone(), &OMITTED_KINDS).await?;
     let failed = statuses.iter().filter(|status| status.state == State::Failed);
     Ok(failed.map(|it| format!("{}: {}", dir.join(&it.file).display(), it.message)).collect())
 }

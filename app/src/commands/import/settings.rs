@@ -26,6 +26,7 @@ use crate::config::scalar::Scalar;
 use crate::config::settings::{K3sConfig, Setting, Settings};
 
 const DEFAULTS: &str = "k3s's defaults";
+const DEFAULT_CONFIG: &str = "etc/rancher/k3s/config.yaml";
 const UNIT: &str = "etc/systemd/system/k3s.service";
 /// The environment files of k3s's systemd unit, in its order, and that of its OpenRC script.
 const ENVIRONMENT_FILES: [&str; 4] = [
@@ -71,10 +72,14 @@ impl Sources {
         for file in [unit.clone()].into_iter().chain(drop_ins(&unit.with_extension("service.d"))?) {
             service.add_unit(&read_optional(&file)?);
         }
-        for file in ENVIRONMENT_FILES {
-            service.add_environment_file(&read_optional(&host.join(file))?);
+        let on_host = |path: &str| host.join(path.trim_start_matches('/'));
+        let named = service.environment_files.clone();
+        let named = named.iter().map(String::as_str).filter(|path| !path.is_empty());
+        for file in ENVIRONMENT_FILES.into_iter().chain(named) {
+            service.add_environment_file(&read_optional(&on_host(file))?);
         }
-        let mut config = K3sConfig::read(root, file);
+        let named = service.config_file().filter(|_| file.ends_with(DEFAULT_CONFIG));
+        let mut config = K3sConfig::read(root, &named.map_or(file.into(), |it| on_host(&it)));
         config.add(&service.flags, &unit.display().to_string());
         config.add_defaults(&service.variable_flags(), "k3s's environment");
         Ok(Self { config, service, host, node: Value::Null })
@@ -147,7 +152,14 @@ impl Sources {
                 own if PROXY_VARIABLES.contains(&own)
                     || S3_VARIABLES.iter().any(|it| it.1 == own) =>
                 {
-                    variables.entry(own.to_owned()).or_insert(value.clone());
+                    if own != upper {
+                        plan.notes
+                            .push(format!("{name} becomes {own}, also for S3, ACME and Helm"));
+                    }
+                    let first = variables.entry(own.to_owned()).or_insert(value.clone());
+                    if own == "NO_PROXY" && first != value {
+                        *first = format!("{first},{value}");
+                    }
                 }
                 _ if name.starts_with("K3S_") => {}
                 _ => plan.notes.push(format!("the variable {name} in k3s's environment")),
@@ -224,6 +236,10 @@ fn list(settings: &Settings, name: &str) -> Vec<String> {
     values.flat_map(|value| value.text.split(',')).map(|item| item.trim().to_owned()).collect()
 }
 
+pub(super) fn disabled(settings: &Settings) -> impl Iterator<Item = AddOn> + use<> {
+    list(settings, "disable").into_iter().filter_map(|name| AddOn::named(&name))
+}
+
 /// Adds those items to a list that it lacks.
 fn extend(settings: &mut Settings, name: &str, items: impl IntoIterator<Item = String>) {
     for item in items {
@@ -246,7 +262,7 @@ fn add_kubelet_configuration(
 ) -> Result<(), Fatal> {
     let disks = |share| json!({"imagefs.available": share, "nodefs.available": share});
     let mut merged = json!({"evictionHard": disks("5%"), "evictionMinimumReclaim": disks("10%")});
-    if !list(settings, "disable").iter().any(|it| AddOn::named(it) == Some(AddOn::LoadBalancer)) {
+    if !disabled(settings).any(|it| it == AddOn::LoadBalancer) {
         merged["allowedUnsafeSysctls"] =
             json!(["net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"]);
     }

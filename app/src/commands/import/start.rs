@@ -18,6 +18,7 @@ use serde_json::Value;
 use super::files::{CONFIG, DROP_IN, Plan, drop_in};
 use crate::base::fatal::Fatal;
 use crate::base::parse::read_file;
+use crate::base::process::clean_up_on_signal;
 use crate::components::certificates::{Certificates, LocalNodes, Urls};
 use crate::components::cluster_info::server_ports;
 use crate::components::credentials::CredentialSources;
@@ -33,7 +34,7 @@ use crate::config::settings::up_arguments;
 /// Flags that would lead out of the stage.
 const PLACES: [&str; 4] = ["--config=", "--data-dir=", "--name=", "--root-dir="];
 
-/// The planned files below a temporary directory, which is removed on drop.
+/// The planned files below a temporary directory, which is removed on drop or on a signal.
 pub(super) struct Stage(PathBuf);
 
 impl Stage {
@@ -43,6 +44,8 @@ impl Stage {
         // The files include keys, so memory is preferred to a disk.
         let dir = create(Path::new("/run").join(&name));
         let this = Self(dir.or_else(|_| create(std::env::temp_dir().join(&name)))?);
+        let dir = this.0.clone();
+        clean_up_on_signal(move || drop(fs::remove_dir_all(dir)))?;
         let config = plan.root.join(CONFIG);
         let drop_ins =
             fs::read_dir(config.with_extension("yaml.d")).into_iter().flatten().flatten();

@@ -14,14 +14,28 @@ use crate::model::Model;
 
 const SCHEME: &str = "traefik.ingress.kubernetes.io/service.serversscheme";
 
-/// The problems of an object that only the replaced controller reads.
-pub(super) fn problems<C>(object: &Value, settings: &PredictionSettings<C>) -> Vec<Problem> {
-    let mut found = Vec::from_iter(traefik(object).filter(|_| settings.serves("traefik")));
+/// The problems of the objects that only the replaced controllers read.
+pub(super) fn problems<C>(objects: &[&Value], settings: &PredictionSettings<C>) -> Vec<Problem> {
+    let replaces = |controller: &str, usual: &str| {
+        let classes = objects.iter().filter(|it| is(it, "networking.k8s.io", "IngressClass"));
+        let own = classes.filter(|it| text(it, "/spec/controller").contains(controller));
+        own.map(|it| text(it, "/metadata/name")).chain([usual]).any(|it| settings.serves(it))
+    };
+    let replaced = (replaces("traefik", "traefik"), replaces("ingress-nginx", "nginx"));
+    objects.iter().flat_map(|object| of_object(object, settings, replaced)).collect()
+}
+
+fn of_object<C>(
+    object: &Value,
+    settings: &PredictionSettings<C>,
+    (replaces_traefik, replaces_nginx): (bool, bool),
+) -> Vec<Problem> {
+    let mut found = Vec::from_iter(traefik(object).filter(|_| replaces_traefik));
     if is(object, "", "ConfigMap") {
         let has_proxies = !settings.config.trusted_proxies.is_empty();
         let all = unhonoured_settings(object).into_iter();
         let all = all.filter(|it| !(has_proxies && it.contains("--trusted-proxies")));
-        found.extend(all.map(|message| match settings.serves("nginx") {
+        found.extend(all.map(|message| match replaces_nginx {
             true if message.contains("hsts") => (Effect::Warning, message),
             true => (Effect::LosesProtection, message),
             false => (Effect::Warning, format!("with --ingress-classes nginx, {message}")),

@@ -63,7 +63,7 @@ const KINDS: [(&str, &str, &str, bool); 36] = [
 ];
 /// Kinds that the generic controllers do not watch: Events, which have their own controller, and
 /// custom kinds, which need a CRD.
-const OTHERS: [(&str, &str, &str, bool); 15] = [
+const OTHERS: [(&str, &str, &str, bool); 18] = [
     ("apiregistration.k8s.io/v1", "APIService", "apiservices", false),
     (
         "admissionregistration.k8s.io/v1",
@@ -74,6 +74,9 @@ const OTHERS: [(&str, &str, &str, bool); 15] = [
     ("v1", "Event", "events", true),
     ("networking.k8s.io/v1", "Ingress", "ingresses", true),
     ("networking.k8s.io/v1", "IngressClass", "ingressclasses", false),
+    ("helm.cattle.io/v1", "HelmChart", "helmcharts", true),
+    ("helm.cattle.io/v1", "HelmChartConfig", "helmchartconfigs", true),
+    ("rbac.authorization.k8s.io/v1", "ClusterRoleBinding", "clusterrolebindings", false),
     ("example.com/v1", "Widget", "widgets", true),
     ("network.knarr.io/v1", "IPPool", "ippools", false),
     ("policy.networking.k8s.io/v1alpha2", "ClusterNetworkPolicy", "clusternetworkpolicies", false),
