@@ -215,7 +215,7 @@ fn images_are_imported_listed_and_removed() {
         let text = machine.knarr("images rm nginx:1 @root").failure();
         assert!(text.contains("nginx:1"), "{text}");
         let mut find = Command::new("find");
-        let marks = find.arg(machine.path("data")).args(["-path", "*/imported-images/*"]);
+        let marks = find.arg(machine.path("root")).args(["-path", "*/imported-images/*"]);
         assert_eq!(Outcome::of(marks).success().lines().count(), 1);
     });
 }

@@ -89,9 +89,7 @@ fn manifest_is_installed_upgraded_and_never_pruned(machine: &Machine) {
     eventually(PATIENCE, "pruning", || {
         !machine.try_kubectl("get configmap other").status.success()
     });
-    eventually(PATIENCE, "the status", || {
-        machine.knarr("manifests @kubeconfig").out.contains("Applied")
-    });
+    eventually(PATIENCE, "the status", || machine.knarr("manifests @data").out.contains("Applied"));
     assert_eq!(machine.value("helmchart/web -n kube-system", ".metadata.deletionTimestamp"), "");
     machine.kubectl("delete helmchart web -n kube-system");
     machine.try_kubectl("get configmap web").failure();

@@ -552,6 +552,9 @@ pub fn print(plan: &Plan, out: &mut String) {
                     let metadata = object["metadata"].as_object_mut().unwrap();
                     metadata.retain(|key, _| key != "name" && key != "namespace");
                     object.as_object_mut().unwrap().retain(|k, _| k != "apiVersion" && k != "kind");
+                    if let Some(script) = object.pointer_mut("/data/run.sh") {
+                        *script = "…".into();
+                    }
                     format!("create {resource} {} {object}", ObjectKey::new(namespace, name))
                 }
                 Write::Patch { object, subresource, body, form, .. } => {
