@@ -76,7 +76,9 @@ impl Certificate {
     fn add(&mut self, request: &Request, domains: &[String]) {
         let refusals = self.requesters.entry(request.requester.clone()).or_default();
         if names::dns1123_subdomain(&request.secret).is_err() {
-            return refusals.push("it must name a Secret in its own namespace".into());
+            let why = "it must name a Secret in its own namespace, in spec.tls[].secretName or \
+                       in the listener's certificateRefs";
+            return refusals.push(why.into());
         }
         if request.hosts.is_empty() {
             refusals.push(format!("it names no host for Secret {}", request.secret));

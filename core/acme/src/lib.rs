@@ -73,3 +73,9 @@ pub enum Ownership {
     /// No rule or listener has it.
     Unclaimed,
 }
+
+/// Why the [`OPT_IN`] in these annotations or TLS options is ignored.
+pub fn invalid_opt_in(options: &serde_json::Value) -> Option<alloc::string::String> {
+    let value = options[OPT_IN].as_str().filter(|value| !["true", "false"].contains(value))?;
+    Some(alloc::format!("{OPT_IN} is ignored: its value is {value:?}, and must be \"true\""))
+}

@@ -40,7 +40,8 @@ pub(crate) fn warn(ctx: &Context, attributes: &Attributes<'_>, object: &Value) {
 fn ingress(ctx: &Context, ingress: &Value) -> Vec<String> {
     let review = Review::of(ingress);
     let refusal = review.refusal().map(|why| format!("the Ingress is not served: {why}"));
-    let warnings: Vec<String> = refusal.into_iter().chain(review.warning()).collect();
+    let acme = knarr_acme_core::invalid_opt_in(&ingress["metadata"]["annotations"]);
+    let warnings: Vec<String> = refusal.into_iter().chain(review.warning()).chain(acme).collect();
     let name = class(ingress);
     match ingress_class(ctx, name) {
         Some(class) if is_served(&class) => warnings,

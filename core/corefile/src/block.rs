@@ -130,6 +130,9 @@ impl<'a> Reader<'a> {
             }
             "forward" => block.forwards.push(Forward::parse(it, self)?),
             name if BUILT_IN.split(' ').any(|known| known == name) => {}
+            name if block.is_default && name.contains(['.', ':']) => {
+                return Err("a server block needs a key that ends in .server".into());
+            }
             _ => return Err("the plugin is not supported".into()),
         }
         Ok(())

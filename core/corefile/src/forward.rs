@@ -74,7 +74,7 @@ fn upstream(text: &str, tls_name: Option<&str>) -> Result<Upstream, String> {
         None => (text.strip_prefix("dns://").unwrap_or(text), PORT),
     };
     let parsed = address.parse().map(|ip: IpAddr| (ip, port).into()).or_else(|_| address.parse());
-    let address: SocketAddr = parsed.map_err(|_| format!("{text:?} is not a server's address"))?;
+    let address: SocketAddr = parsed.map_err(|_| format!("{text:?} is not an IP address"))?;
     let name = || tls_name.map_or_else(|| format!("{}", address.ip()), String::from);
     Ok(Upstream { address, tls_name: (port == TLS_PORT).then(name) })
 }

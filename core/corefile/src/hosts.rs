@@ -65,6 +65,9 @@ impl Hosts {
         };
         for name in names.iter().map(|name| names::name(name)) {
             match name {
+                Ok(name) if name.starts_with("*.") => {
+                    reader.problem(line, "`hosts` has no wildcards; use `template`");
+                }
                 Ok(name) if names::is_in(&name, &self.zones) => {
                     self.names.entry(address).or_default().push(name.clone());
                     self.addresses.entry(name).or_default().push(address);

@@ -40,6 +40,8 @@ pub const NAMESPACE: &str = "kube-system";
 pub const NAME: &str = "coredns-custom";
 /// The most problems that are reported.
 const MAX_PROBLEMS: usize = 20;
+/// Plugins that would be read as the zone of a server block.
+const PLUGINS_WITH_BLOCKS: [&str; 5] = ["acl", "forward", "hosts", "rewrite", "template"];
 
 /// A DNS query.
 #[derive(Clone, Copy, Debug)]
@@ -128,6 +130,9 @@ impl Custom {
         let zones = keys.map(|key| self.new_zone(key)).collect::<Result<Vec<_>, _>>();
         let has_view = server.body.iter().any(|directive| directive.name() == "view");
         match zones {
+            Ok(_) if PLUGINS_WITH_BLOCKS.contains(&server.name()) => {
+                reader.report(server, "a plugin needs a key that ends in .override");
+            }
             Ok(_) if has_view => reader.report(server, "`view` is not supported"),
             Ok(zones) if !server.body.is_empty() => {
                 let mut block = Block::default();

@@ -56,6 +56,15 @@ impl Record {
         Self { kind, ttl, data, alias: None }
     }
 
+    /// The address in an A or AAAA record.
+    pub fn ip(&self) -> Option<IpAddr> {
+        match self.kind {
+            A => <[u8; 4]>::try_from(&*self.data).ok().map(IpAddr::from),
+            AAAA => <[u8; 16]>::try_from(&*self.data).ok().map(IpAddr::from),
+            _ => None,
+        }
+    }
+
     pub(crate) fn pointer(name: &str, ttl: u32) -> Self {
         Self { kind: PTR, ttl, data: wire_name(name), alias: None }
     }

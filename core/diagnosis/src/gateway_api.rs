@@ -25,7 +25,9 @@ pub(crate) fn gateway(gateway: &Object<'_>, cluster: &Snapshot) -> Option<Findin
                 (format!("listener {}", text(listener, "/name")), text(reference, "/name"));
             match cluster.find(SECRETS, namespace, name) {
                 Some(secret) => credentials::key_pair(&secret, &[], cluster),
-                None => dangling(&user, SECRETS, namespace, name, cluster),
+                None => dangling(&user, SECRETS, namespace, name, cluster).map(|missing| {
+                    crate::acme::unissued(&listener["tls"]["options"], name).unwrap_or(missing)
+                }),
             }
         })
     });

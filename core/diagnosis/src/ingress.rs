@@ -208,7 +208,9 @@ fn secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
         let (name, hosts) = (text(tls, "/secretName"), strings(tls, "/hosts").collect::<Vec<_>>());
         causes.extend(match cluster.find(SECRETS, namespace, name) {
             Some(secret) => key_pair(&secret, &hosts, cluster),
-            None => dangling("spec.tls", SECRETS, namespace, name, cluster),
+            None => dangling("spec.tls", SECRETS, namespace, name, cluster).map(|missing| {
+                crate::acme::unissued(ingress.at("/metadata/annotations"), name).unwrap_or(missing)
+            }),
         });
         let is_used = |name: &&str| served.iter().any(|it| covers(name, it) || covers(it, name));
         if !(hosts.is_empty()

@@ -104,9 +104,9 @@ fn existing_release_keeps_its_objects_and_version(machine: &Machine) {
 
     // The API server refuses this name, which fails the upgrade.
     machine
-        .apply(&chart("old", json!({"set": {"name": "No_Name"}, "backOffLimit": 2})).to_string());
-    wait_for_cause(machine, "old -n kube-system", "No_Name");
+        .apply(&chart("old", json!({"set": {"name": "No_Name"}, "backOffLimit": 0})).to_string());
     machine.wait("helmchart/old -n kube-system", "condition=Failed");
+    wait_for_cause(machine, "old -n kube-system", "No_Name");
     machine.apply(&chart("old", json!({})).to_string());
     wait_for_text(machine, "old", "2.0.0 chart chart chart chart");
     assert_eq!(machine.value("configmap/old", ".metadata.uid"), uid);

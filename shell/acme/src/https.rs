@@ -55,7 +55,12 @@ impl Https {
 
     async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Bytes>, BoxError> {
         let uri = request.uri().clone();
-        let failed = |error| format!("failed to reach {uri}: {}", with_causes(&error));
+        let failed = |error| {
+            let causes = with_causes(&error);
+            let remedy = "; for a private CA, set --acme-ca-file";
+            let remedy = if causes.contains("UnknownIssuer") { remedy } else { "" };
+            format!("failed to reach {uri}: {causes}{remedy}")
+        };
         let response = self.pool.request(request).await.map_err(failed)?;
         let mut copy = Response::new(());
         (*copy.status_mut(), *copy.headers_mut()) = (response.status(), response.headers().clone());

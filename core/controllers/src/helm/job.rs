@@ -30,6 +30,8 @@ const BOOTSTRAP_TAINTS: [&str; 4] = [
 ];
 /// k3s's default of `backOffLimit`.
 const BACKOFF_LIMIT: i64 = 1000;
+/// Up to this limit, each try has its own Pod, so that a failed Job keeps Helm's output.
+const MAX_KEPT_PODS: i64 = 20;
 /// Helm's default timeout. An interrupted Helm leaves its release pending.
 const GRACE_SECONDS: u32 = 300;
 
@@ -146,13 +148,16 @@ impl<'a> Run<'a> {
             "type": "helmcharts.helm.cattle.io/values", "immutable": true, "data": data})
     }
 
+    fn backoff_limit(&self) -> i64 {
+        self.inputs.chart["backOffLimit"].as_i64().unwrap_or(BACKOFF_LIMIT)
+    }
+
     pub(super) fn job(&self) -> Value {
         let mut metadata = self.metadata(&self.job_name());
         metadata["annotations"] = json!({HASH: self.hash, IMAGE: self.image()});
-        let limit = self.inputs.chart["backOffLimit"].as_i64().unwrap_or(BACKOFF_LIMIT);
         let template = json!({"metadata": {"labels": self.labels()}, "spec": self.pod()});
         json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata,
-            "spec": {"backoffLimit": limit, "podReplacementPolicy": "Failed",
+            "spec": {"backoffLimit": self.backoff_limit(), "podReplacementPolicy": "Failed",
                 "template": template}})
     }
 
@@ -171,8 +176,9 @@ impl<'a> Run<'a> {
             "terminationMessagePolicy": "FallbackToLogsOnError",
             "securityContext": spec.get("securityContext").unwrap_or(&restricted),
             "volumeMounts": Vec::from_iter(mounts)});
+        let restart = if self.backoff_limit() <= MAX_KEPT_PODS { "Never" } else { "OnFailure" };
         let mut pod = json!({"containers": [container], "volumes": volumes,
-            "restartPolicy": "OnFailure", "serviceAccountName": self.account_name(),
+            "restartPolicy": restart, "serviceAccountName": self.account_name(),
             "priorityClassName": "system-cluster-critical", "enableServiceLinks": false,
             "terminationGracePeriodSeconds": GRACE_SECONDS,
             "nodeSelector": {"kubernetes.io/os": "linux"},

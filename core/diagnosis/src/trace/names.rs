@@ -5,7 +5,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_dns_core::{Found, HostName, Record, Zone};
+use knarr_api_core::ObjectKey;
+use knarr_dns_core::custom::{self, Action, Custom, Decision, Question, Rcode};
+use knarr_dns_core::{Found, HostName, Record, Zone, kind};
 use knarr_kube_proxy_core::{Access, Connection, Direction, Key, Protocol};
 use knarr_kubelet_core::dns_config::{ClusterDns, resolv_conf};
 use serde_json::Value;
@@ -13,7 +15,7 @@ use serde_json::Value;
 use super::{Client, Step};
 use crate::policies::{judge, pair, typed};
 use crate::snapshot::{LOOKUP, Unknown};
-use crate::{Finding, Snapshot, items, traffic};
+use crate::{CONFIG_MAPS, Finding, Snapshot, items, traffic};
 
 /// The longest chain of CNAME records.
 const MAX_ALIASES: usize = 8;
@@ -46,15 +48,19 @@ impl Client<'_> {
             steps.push(Step::end("name", refused));
             return Ok(Vec::new());
         }
+        let is_built_in = asks_cluster && !self::servers(zone).is_empty();
+        let (custom, names) = (custom(is_built_in, self.cluster)?, candidates(host, &config));
         let known = match asks_cluster {
-            true => first(candidates(host, &config), |name| addresses(zone, name, self.cluster))?,
+            true => first(names.clone(), |name| self.addresses_of(name, &custom, MAX_ALIASES))?,
             false => first([host.to_string()].into(), |name| outside(name, self.cluster))?,
         };
         let Some((name, found)) = known else {
-            let is_built_in = asks_cluster && !self::servers(zone).is_empty();
             steps.push(match HostName::of(host.trim_end_matches('.')) {
                 Some(_) if is_built_in => Step::passed("name", the_host(host)),
-                _ => Step::end("name", self.unknown(host, asks_cluster)?),
+                _ => {
+                    let cause = names.iter().find_map(|name| self.custom_cause(name, &custom));
+                    Step::end("name", self.unknown(host, asks_cluster)?.because(cause))
+                }
             });
             return Ok(Vec::new());
         };
@@ -63,6 +69,56 @@ impl Client<'_> {
         let text = format!("{host}{full} resolves to {}", texts.join(", "));
         steps.push(Step::passed("name", Finding::new(text)));
         Ok(found)
+    }
+
+    fn decide(&self, name: &str, kind: u16, custom: &Custom) -> Option<Decision> {
+        let client = self.addresses.first().copied().unwrap_or([0; 4].into());
+        custom.decide(Question { name, kind, client }, &|it| self.zone.find(it) != Found::Elsewhere)
+    }
+
+    /// The addresses that the built-in DNS has for a name, after at most `aliases` CNAME records.
+    fn addresses_of(
+        &self,
+        name: &str,
+        custom: &Custom,
+        aliases: usize,
+    ) -> Result<Vec<IpAddr>, Unknown> {
+        let Some(Decision { rewritten, action }) = self.decide(name, kind::A, custom) else {
+            return addresses(&self.zone, name, self.cluster);
+        };
+        let mut records = match action {
+            Action::Answer(_, records) => records,
+            Action::Forward(_) => {
+                return outside(rewritten.as_deref().unwrap_or(name), self.cluster);
+            }
+            Action::Default => {
+                return addresses(&self.zone, rewritten.as_deref().unwrap_or(name), self.cluster);
+            }
+        };
+        if let Some(alias) = records.iter().find_map(|it| it.alias.as_ref().filter(|_| aliases > 0))
+        {
+            return self.addresses_of(alias, custom, aliases - 1);
+        }
+        if let Some(Action::Answer(_, more)) =
+            self.decide(name, kind::AAAA, custom).map(|it| it.action)
+        {
+            records.extend(more);
+        }
+        Ok(records.iter().filter_map(custom::Record::ip).collect())
+    }
+
+    /// The part of `coredns-custom` in a name's failure.
+    fn custom_cause(&self, name: &str, custom: &Custom) -> Option<Finding> {
+        let what = match self.decide(name, kind::A, custom)? {
+            Decision { action: Action::Answer(Rcode::Refused, _), .. } => "refuses it".to_string(),
+            Decision { action: Action::Answer(..), .. } => "has no address for it".to_string(),
+            Decision { action: Action::Forward(_), .. } => {
+                "forwards it to servers that this trace does not ask".to_string()
+            }
+            Decision { rewritten, .. } => format!("rewrites it to {}", rewritten?),
+        };
+        let finding = Finding::new(format!("configmap/{} {what}", custom::NAME));
+        Some(finding.because(custom.problems.iter().map(Finding::new)))
     }
 
     /// The network policy that blocks queries to cluster DNS, if any.
@@ -102,6 +158,16 @@ impl Client<'_> {
             false => None,
         };
         Ok(finding.because(why))
+    }
+}
+
+/// The configuration in `coredns-custom`; none if it has no effect or may not be read.
+fn custom(is_built_in: bool, cluster: &Snapshot) -> Result<Custom, Unknown> {
+    let path = CONFIG_MAPS.object_path(&ObjectKey::new(custom::NAMESPACE, custom::NAME), "");
+    match is_built_in.then(|| cluster.known(&path)) {
+        Some(Ok(config_map)) => Ok(Custom::new(config_map)),
+        Some(Err(Unknown::NotRead)) => Err(Unknown::NotRead),
+        _ => Ok(Custom::default()),
     }
 }
 
