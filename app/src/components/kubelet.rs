@@ -463,6 +463,7 @@ pub(super) fn node_config(
         swap: kubelet.swap,
         attach_timeout: ATTACH_TIMEOUT,
         shutdown_grace_periods: kubelet.shutdown_grace_periods,
+        lease_interval: kubelet.lease_interval,
         log_rotation: kubelet.log_rotation,
         cluster_dns: facts.cluster_dns,
         resolv_conf: facts.resolv_conf,

@@ -66,6 +66,7 @@ pub(crate) struct KubeletSettings {
     pub(crate) pod_pids_limit: Option<u32>,
     pub(crate) swap: SwapBehavior,
     pub(crate) shutdown_grace_periods: Vec<GracePeriod>,
+    pub(crate) lease_interval: Duration,
     pub(crate) log_rotation: LogRotationPolicy,
     pub(crate) port: u16,
 }
@@ -121,6 +122,7 @@ impl NodeFlags {
             pod_pids_limit: resources.pod_pids_limit(),
             swap: resources.swap_behavior(),
             shutdown_grace_periods: resources.shutdown_grace_periods()?,
+            lease_interval: knarr_kubelet::HEARTBEAT,
             log_rotation: log_rotation(self),
             port: self.kubelet_port,
         })

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use knarr_api_core::node_key;
 use knarr_client::Backoff;
-use knarr_kubelet::CredentialProviderConfig;
+use knarr_kubelet::{CredentialProviderConfig, HEARTBEAT};
 use knarr_node_identity::Identity;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -146,7 +146,11 @@ impl FirstNode<'_> {
         };
         self.wait_for_name(&bootstrap.identity).await?;
         let joined = bootstrap.join().await?;
-        let kubelet = flags.node_flags(1).kubelet(self.providers.clone())?;
+        let mut kubelet = flags.node_flags(1).kubelet(self.providers.clone())?;
+        if !self.plane.server.store().is_shared() {
+            let grace_period = flags.server.controllers.node_monitor_grace_period;
+            kubelet.lease_interval = lone_lease_interval(grace_period);
+        }
         let node = bootstrap.prepare(joined, kubelet).await?;
         Ok((bootstrap, node))
     }
@@ -171,5 +175,23 @@ impl FirstNode<'_> {
             tokio::time::sleep(Duration::from_secs(5)).await;
         }
         Ok(())
+    }
+}
+
+/// The renewal interval of a lone server's own node, whose Lease causes most idle writes. It leaves
+/// time for a failed renewal within both the grace period and the Lease's duration.
+fn lone_lease_interval(grace_period: Duration) -> Duration {
+    let beats = grace_period.as_secs() / HEARTBEAT.as_secs();
+    HEARTBEAT * (beats.clamp(3, 5) as u32 - 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lone_node_renews_two_heartbeats_before_its_grace_period_ends() {
+        let interval = |seconds| lone_lease_interval(Duration::from_secs(seconds)).as_secs();
+        assert_eq!([5, 39, 40, 50, 600].map(interval), [10, 10, 20, 30, 30]);
     }
 }

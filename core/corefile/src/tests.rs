@@ -104,3 +104,13 @@ proptest! {
         }
     }
 }
+
+/// RFC 4592, section 2.2.2. CoreDNS 1.8 applies the wildcard.
+#[test]
+fn wildcard_does_not_cover_an_empty_non_terminal() {
+    let zone = "@ IN SOA ns hostmaster 1 1 1 1 1\n* IN A 192.0.2.1\na.b IN A 192.0.2.2";
+    let data = json!({"a.server": "lan {\nfile /etc/coredns/custom/db\n}", "db": zone});
+    let custom = Custom::new(&json!({"data": data}));
+    assert_eq!(action(&custom, "b.lan"), Some(Action::empty(Rcode::NoError)));
+    assert_eq!(action(&custom, "x.b.lan"), Some(Action::empty(Rcode::NxDomain)));
+}

@@ -126,6 +126,8 @@ pub struct NodeConfig {
     pub shutdown_grace_periods: Vec<GracePeriod>,
     /// Becomes true when the machine shuts down. The node stops its Pods and then drops it.
     pub stop_pods: Option<watch::Receiver<bool>>,
+    /// The time between renewals of the node lease: a multiple of [`crate::HEARTBEAT`].
+    pub lease_interval: std::time::Duration,
     /// The container log rotation policy.
     pub log_rotation: log_rotation::Policy,
     /// The cluster DNS settings for Pods.

@@ -85,6 +85,7 @@ pub use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
 pub use knarr_node_identity::Certificates;
 pub use log_links::remove_log_links;
 pub use machine::swap_capacity;
+pub use node_status::HEARTBEAT;
 pub use standalone::StandaloneConfig;
 
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -33,11 +33,11 @@ use crate::logs::watch_folder;
 use crate::{LEASES, NODES, csi, local_volumes, now, stamp};
 
 const LEASE_SECONDS: u64 = 40;
-/// A quarter of the lease, as upstream's kubelet renews it.
-const RENEW_EVERY: Duration = Duration::from_secs(10);
-/// After this long without a renewal, the node may have been marked NotReady.
-const LATE_RENEWAL: Duration = Duration::from_secs(15);
-/// An unchanged status is reported again after this many lease renewals.
+/// The interval of status checks. It is a quarter of the lease, at which upstream renews that.
+pub const HEARTBEAT: Duration = Duration::from_secs(10);
+/// If a renewal is this late, the node may have been marked NotReady.
+const LATE_RENEWAL: Duration = Duration::from_secs(5);
+/// An unchanged status is reported again after this many heartbeats.
 const REPORT_EVERY: u32 = 30;
 
 fn architecture() -> &'static str {
@@ -186,7 +186,7 @@ pub(crate) async fn register(node: &Arc<Node>) -> Result<bool, ClientError> {
 pub(crate) async fn complete_registration(node: Arc<Node>) {
     while let Err(error) = publish(&node).await {
         warn!(%error, "failed to complete the node's registration; will retry");
-        tokio::time::sleep(RENEW_EVERY).await;
+        tokio::time::sleep(HEARTBEAT).await;
     }
 }
 
@@ -361,16 +361,18 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
     let (mut told, mut pressure) = (None, node.pressure.subscribe());
     let mut shuts_down = node.shuts_down.subscribe();
     let mut devices = node.devices.counts.subscribe();
-    let mut renewed = Instant::now();
+    let (mut renewed, interval) = (Instant::now(), node.config.lease_interval);
     for beat in 0_u32.. {
         let previous = renewed;
-        match renew_lease(node).await {
-            Ok(()) => renewed = Instant::now(),
-            Err(error) => warn!(%error, "failed to renew the node lease"),
+        if beat == 0 || renewed.elapsed() >= interval {
+            match renew_lease(node).await {
+                Ok(()) => renewed = Instant::now(),
+                Err(error) => warn!(%error, "failed to renew the node lease"),
+            }
         }
         // After a late renewal the watch may be stale too.
-        let must_recheck =
-            is_cached_not_ready.load(Ordering::Relaxed) || previous.elapsed() > LATE_RENEWAL;
+        let must_recheck = is_cached_not_ready.load(Ordering::Relaxed)
+            || previous.elapsed() > interval + LATE_RENEWAL;
         let trouble = not_ready_reason(node, &node.runtime.status().await);
         if trouble != told
             || beat % REPORT_EVERY == 0
@@ -380,7 +382,7 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
             try_update_node_status(node).await;
             told = trouble;
         }
-        let next = tokio::time::sleep(RENEW_EVERY);
+        let next = tokio::time::sleep(HEARTBEAT);
         tokio::pin!(next);
         loop {
             tokio::select! {

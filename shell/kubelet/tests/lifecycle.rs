@@ -131,6 +131,7 @@ impl Fixture {
             swap: Default::default(),
             attach_timeout: Duration::from_millis(100),
             shutdown_grace_periods: Vec::new(),
+            lease_interval: knarr_kubelet::HEARTBEAT,
             log_rotation: LogRotationPolicy { max_size: 1 << 20, max_files: 2 },
             cluster_dns: Default::default(),
             resolv_conf: "/etc/resolv.conf".into(),
