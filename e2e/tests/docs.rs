@@ -9,9 +9,10 @@ use std::process::{Command, Stdio};
 use knarr_e2e::{Machine, Outcome, alone};
 
 /// The pages, each with a test of its own below.
-const PAGES: [&str; 34] = [
+const PAGES: [&str; 36] = [
     "../README",
     "add-ons",
+    "automatic-certificates",
     "backup",
     "certificates",
     "ci",
@@ -34,6 +35,7 @@ const PAGES: [&str; 34] = [
     "monitoring",
     "networking",
     "nodes",
+    "raspberry-pi",
     "requirements",
     "rootless",
     "scale",

@@ -744,6 +744,8 @@ def daemon_set_surge(run):
     )
     run.step("up")
     for i, image in enumerate(("bad", "v3", "v1")):
+        # The status counts a node's oldest Pod. Within one second, random names decide the order.
+        time.sleep(1 - time.time() % 1)
         run.set_image(DAEMON_SET, image)
         run.step(f"{i} {image}")
 
