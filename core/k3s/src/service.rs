@@ -31,7 +31,7 @@ const ALIASES: [(&str, &str); 11] = [
     ("url", "server"),
 ];
 
-/// How the service manager starts k3s.
+/// The command line and environment of k3s's service.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Service {
     /// The flags of `k3s server`.

@@ -13,7 +13,7 @@ pub(super) fn section<'a>(report: &'a str, title: &str) -> Vec<&'a str> {
     lines.map_while(|line| line.strip_prefix("  ")).collect()
 }
 
-/// What the lines of a section are about: their text up to the colon, sorted.
+/// The subjects of a section's lines: their text up to the colon, sorted.
 pub(super) fn subjects<'a>(report: &'a str, title: &str) -> Vec<&'a str> {
     let lines = section(report, title).into_iter();
     let mut subjects: Vec<_> = lines.filter_map(|line| line.split(": ").next()).collect();

@@ -22,7 +22,7 @@ use crate::forward::{Forwarder, Servers};
 const MAX_ALIASES: usize = 8;
 /// The maximum number of pending forwarded queries. More are dropped, and the client retries.
 const MAX_WAITING: usize = 4_096;
-/// How long upstream may take to claim an alias of the host, which must resolve offline too.
+/// The timeout of the upstream query for an alias of the host, which must resolve offline too.
 const HOST_ALIAS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest TTL of the addresses behind a custom CNAME, in seconds.
 const ALIAS_TTL: u32 = 30;

@@ -18,8 +18,8 @@ use crate::{CONNECTION_WINDOW, KEEPALIVE, Keepalive, STREAM_WINDOW, Stream};
 
 /// A node may know one server under several names, and opens a tunnel for each.
 pub(crate) const MAX_PER_NODE: usize = 4;
-/// How long a tunnel accepts new connections. Its node replaces it earlier, and so authenticates
-/// again with its current certificate.
+/// The maximum age of a tunnel for new connections. Its node replaces it earlier, and so
+/// authenticates again with its current certificate.
 const LIFETIME: Duration = Duration::from_mins(30);
 /// The limit for opening a connection in a tunnel.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);

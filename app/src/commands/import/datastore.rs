@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::base::fatal::Fatal;
 use crate::commands::store::new_store::{read_file, state};
 
-/// How often to read the files of a running k3s before giving up.
+/// The maximum attempts at a consistent read of the files of a running k3s.
 const READ_ATTEMPTS: usize = 100;
 /// The start of etcd's file that holds its two meta pages, whatever the page size.
 const BOLT_META_BYTES: u64 = 128 << 10;

@@ -19,7 +19,7 @@ use crate::serve::{Answer, JSON, answer, typed};
 
 const MAX_REQUEST: usize = 8 << 10;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a request waits for the result.
+/// The timeout of a request's wait for the result.
 const WAIT: Duration = Duration::from_secs(2);
 /// Further clones stay pending.
 const MAX_COPIES: usize = 2;
