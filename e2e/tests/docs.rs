@@ -1,6 +1,6 @@
-//! Tests every command in the documentation. Blocks marked `sh` are run in order on a machine with
-//! a running knarr. Blocks marked `sh parsed` need another machine or more time, so they are only
-//! parsed.
+//! Tests the manual's commands and its site. Blocks marked `sh` are run in order on a machine with
+//! a running knarr; `docs/` has stand-ins for `ssh` and `systemctl`. Blocks marked `sh parsed` need
+//! other software or more time, so only their knarr commands are parsed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,21 +9,26 @@ use std::process::{Command, Stdio};
 use knarr_e2e::{Machine, Outcome, alone};
 
 /// The pages, each with a test of its own below.
-const PAGES: [&str; 36] = [
+const PAGES: [&str; 42] = [
     "../README",
+    "README",
     "add-ons",
     "automatic-certificates",
     "backup",
+    "benchmarks",
     "certificates",
     "ci",
     "coming-from",
     "compatibility",
     "compatible-software",
+    "concepts",
+    "conformance",
     "dashboard",
     "devices",
     "differences",
     "drop-in",
     "etcd",
+    "faq",
     "glossary",
     "high-availability",
     "images",
@@ -45,10 +50,11 @@ const PAGES: [&str; 36] = [
     "time-travel",
     "traffic",
     "troubleshooting",
+    "tutorial",
     "windows",
 ];
-/// Pages for contributors.
-const INSIDE: [&str; 4] = ["benchmarks", "conformance", "feature-tests", "tour"];
+/// The pages whose `text` blocks are the output of their commands.
+const WITH_OUTPUT: [&str; 2] = ["nodes", "tutorial"];
 
 fn docs() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("docs")
@@ -82,7 +88,7 @@ fn isolate_default_dirs(machine: &Machine) {
          mount -t overlay etc -o lowerdir=/etc,upperdir={etc},workdir={work} /etc
          ln -s {knarr} {bin}/knarr; ln -s \"$0\" {bin}/kubectl
          printf '#!/bin/sh\\nexec \"$@\"\\n' > {bin}/sudo; chmod +x {bin}/sudo
-         cp {busybox} {home}/busybox.tar",
+         cp {busybox} {home}/busybox.tar; cp {stand_ins}/ssh {stand_ins}/systemctl {bin}",
         home = at("home"),
         bin = at("bin"),
         lib = at("lib"),
@@ -91,6 +97,7 @@ fn isolate_default_dirs(machine: &Machine) {
         work = at("etc-work"),
         knarr = machine.binary().display(),
         busybox = machine.archive("busybox").display(),
+        stand_ins = docs().with_file_name("e2e/tests/docs").display(),
     );
     Outcome::of(Command::new("sh").args(["-ec", &script]).arg(kubectl)).success();
 }
@@ -107,16 +114,35 @@ fn typed(machine: &Machine, script: &str) -> Outcome {
 /// Runs a page's code blocks in order.
 fn follow(machine: &Machine, page: &str) {
     isolate_default_dirs(machine);
-    let images = machine.archive("nginx");
-    let begin = format!(
-        "knarr up --detach --wait 60s; knarr images import busybox.tar; knarr images import {}",
-        images.display()
-    );
-    typed(machine, &begin).success();
-    let told = typed(machine, &blocks(page, "sh").concat());
+    // The tutorial starts its own cluster.
+    if page != "tutorial" {
+        typed(machine, "knarr up --detach --wait 60s").success();
+    }
+    let nginx = machine.archive("nginx");
+    typed(machine, &format!("knarr images import busybox.tar {}", nginx.display())).success();
+    let has_output = WITH_OUTPUT.contains(&page);
+    // The expected output is a terminal's: with standard error, and without bash's trace.
+    let terminal = if has_output { "set +x; exec 2>&1\n" } else { "" };
+    let outcome = typed(machine, &format!("{terminal}{}", blocks(page, "sh").concat()));
     machine.note_cgroups();
-    typed(machine, "knarr reset --yes").success();
-    told.success();
+    let reset = "for host in $(ls hosts); do ssh $host knarr reset --yes; done; knarr reset --yes";
+    typed(machine, reset).success();
+    let output = outcome.success();
+    if has_output {
+        assert_has_words(&output, &blocks(page, "text").concat());
+    }
+}
+
+/// Asserts that the output has the expected words in order. Words with a digit are names,
+/// addresses or times, which vary, and an ellipsis marks an omission.
+fn assert_has_words(output: &str, expected: &str) {
+    let is_fixed = |word: &&str| !word.contains(|it: char| it.is_ascii_digit() || it == '…');
+    let mut actual = output.split_whitespace();
+    for line in expected.lines() {
+        for word in line.split_whitespace().filter(is_fixed) {
+            assert!(actual.any(|it| it == word), "no {word:?} of {line:?} in:\n{output}");
+        }
+    }
 }
 
 #[test]
@@ -125,8 +151,18 @@ fn backup_page_commands_succeed() {
 }
 
 #[test]
+fn certificates_page_commands_succeed() {
+    alone(|machine| follow(machine, "certificates"));
+}
+
+#[test]
 fn devices_page_commands_succeed() {
     alone(|machine| follow(machine, "devices"));
+}
+
+#[test]
+fn high_availability_page_commands_succeed() {
+    alone(|machine| follow(machine, "high-availability"));
 }
 
 #[test]
@@ -155,6 +191,11 @@ fn networking_page_commands_succeed() {
 }
 
 #[test]
+fn nodes_page_commands_succeed() {
+    alone(|machine| follow(machine, "nodes"));
+}
+
+#[test]
 fn requirements_page_commands_succeed() {
     alone(|machine| follow(machine, "requirements"));
 }
@@ -177,6 +218,11 @@ fn traffic_page_commands_succeed() {
 #[test]
 fn troubleshooting_page_commands_succeed() {
     alone(|machine| follow(machine, "troubleshooting"));
+}
+
+#[test]
+fn tutorial_page_commands_succeed() {
+    alone(|machine| follow(machine, "tutorial"));
 }
 
 /// The knarr command lines in a script.
@@ -214,7 +260,7 @@ fn every_docs_page_is_listed_and_its_commands_have_a_test() {
     let pages = pages.filter(|path| path.extension().is_some_and(|end| end == "md"));
     for page in pages {
         let name = page.file_stem().unwrap().to_string_lossy().into_owned();
-        assert!(PAGES.contains(&&*name) || INSIDE.contains(&&*name), "{name} is on no list");
+        assert!(PAGES.contains(&&*name), "{name} is not in PAGES");
     }
     let own = include_str!("docs.rs");
     for page in PAGES {
@@ -225,4 +271,35 @@ fn every_docs_page_is_listed_and_its_commands_have_a_test() {
             "{page} needs a test, or has none to do"
         );
     }
+}
+
+/// Builds the site of the repository at `root`.
+fn build_site(root: &Path) -> Outcome {
+    let site = tempfile::tempdir().unwrap();
+    let script = docs().with_file_name("scripts/build-docs");
+    Outcome::of(Command::new(script).arg(site.path()).arg(root))
+}
+
+#[test]
+fn site_builds_without_broken_links_or_empty_pages() {
+    build_site(docs().parent().unwrap()).success();
+}
+
+#[test]
+fn site_build_rejects_broken_links_and_empty_or_unlisted_pages() {
+    let root = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| fs::write(root.path().join(name), text).unwrap();
+    fs::create_dir(root.path().join("docs")).unwrap();
+    write("README.md", "# Home\n[a](docs/a.md#title) [b](docs/a.md#gone) [c](gone.md) [d](docs)");
+    write("docs/README.md", "## Guides\n- [a](a.md)");
+    write("docs/a.md", "# Title");
+    write("docs/b.md", "Text");
+    let errors = build_site(root.path()).failure();
+    assert_eq!(errors, "docs/b.md: not listed in docs/README.md\ndocs/a.md: missing or empty\n");
+
+    write("docs/a.md", "# Title\nText");
+    fs::remove_file(root.path().join("docs/b.md")).unwrap();
+    let errors = build_site(root.path()).failure();
+    let links: Vec<_> = errors.lines().filter_map(|line| line.split("the link ").nth(1)).collect();
+    assert_eq!(links, ["docs/a.html#gone", "gone.html", "docs"], "{errors}");
 }

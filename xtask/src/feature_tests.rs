@@ -1,9 +1,9 @@
-//! Checks that the files which `docs/feature-tests.md` lists exist.
+//! Checks that the files which `docs/contributing/feature-tests.md` lists exist.
 
 use std::fs;
 use std::path::Path;
 
-const PAGE: &str = "docs/feature-tests.md";
+const PAGE: &str = "docs/contributing/feature-tests.md";
 
 /// Returns one message per missing file.
 pub(crate) fn check(root: &Path) -> Vec<String> {

@@ -88,7 +88,9 @@ impl Suite<'_> {
 
     fn set_up(&self, groups: &[&str]) -> Result<(), String> {
         for script in groups.iter().filter_map(|name| self.table.groups[*name].setup.as_ref()) {
-            let status = Command::new(self.root.join(script)).status();
+            let mut words = script.split(' ');
+            let program = self.root.join(words.next().unwrap_or_default());
+            let status = Command::new(program).args(words).status();
             if !status.is_ok_and(|status| status.success()) {
                 return Err(format!("{script} failed"));
             }
