@@ -68,6 +68,7 @@ pub(crate) struct Cli {
     pub(crate) verbosity: u8,
     /// Log format.
     #[arg(long, global = true, value_enum, default_value_t = LogFormat::Text)]
+    #[arg(value_name = "FORMAT")]
     pub(crate) log_format: LogFormat,
     /// Path to the configuration file [default: /etc/knarr/config.yaml].
     ///

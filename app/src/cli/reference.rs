@@ -24,12 +24,15 @@ fn code(text: &str) -> String {
     if text.is_empty() { String::new() } else { escape(&format!("`{text}`")) }
 }
 
-/// For example `-o, --output OUTPUT`.
+/// For example `-o, --output OUTPUT` or `--witness[=BOOL]`.
 fn synopsis(arg: &Arg) -> String {
     let value = arg.get_value_names().and_then(<[_]>::first);
     let value = value.filter(|_| arg.get_action().takes_values());
     let short = arg.get_short().map(|short| format!("-{short},"));
     let long = arg.get_long().map(|long| format!("--{long}"));
+    if let (true, Some(long), Some(value)) = (arg.is_require_equals_set(), &long, value) {
+        return format!("{long}[={value}]");
+    }
     let words = [short, long, value.map(ToString::to_string)];
     words.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
@@ -129,4 +132,20 @@ fn cli_reference_is_up_to_date() {
     }
     let is_current = fs::read_to_string(file).is_ok_and(|old| old == text);
     assert!(is_current, "docs/reference/cli.md is out of date: run this test with KNARR_BLESS=1");
+}
+
+#[test]
+fn flags_have_no_generated_placeholders() {
+    let mut commands = vec![Cli::command()];
+    while let Some(command) = commands.pop() {
+        for arg in command.get_arguments().filter(|arg| !arg.is_hide_set() && !arg.is_positional())
+        {
+            // clap's placeholder is the field's name. That suits `--port PORT`, but no switch.
+            let generated = arg.get_id().as_str().to_uppercase();
+            let is_unclear = generated.contains('_') || arg.is_require_equals_set();
+            let text = synopsis(arg);
+            assert!(!(is_unclear && text.contains(&generated)), "{text} needs a value_name");
+        }
+        commands.extend(command.get_subcommands().filter(|inner| !inner.is_hide_set()).cloned());
+    }
 }

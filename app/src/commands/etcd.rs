@@ -46,7 +46,7 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
     let config = EtcdConfig {
         name: flags.name.clone(),
         site: joined.site.clone(),
-        peer_urls: flags.group.initial_advertise_peer_urls.clone(),
+        peer_urls: flags.group.advertised_urls(),
         client_urls: urls(&flags),
         members: joined.others.clone(),
         max_txn_ops: flags.limits.max_txn_ops,

@@ -24,7 +24,7 @@ pub(crate) struct AuditFlags {
     #[arg(long, value_name = "FILE", requires = "audit_policy_file")]
     audit_log_path: Option<PathBuf>,
     /// Format of the audit log.
-    #[arg(long, value_enum, default_value_t = Format::Json)]
+    #[arg(long, value_enum, default_value_t = Format::Json, value_name = "FORMAT")]
     audit_log_format: Format,
     /// Days to keep rotated audit logs; 0 keeps them forever.
     #[arg(long, value_name = "DAYS", default_value_t = 366)]

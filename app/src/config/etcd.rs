@@ -151,6 +151,7 @@ pub(crate) struct EtcdFlags {
     /// Print the supported etcd version and exit.
     #[arg(long, value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
     pub(crate) version: bool,
     /// Level of detail of metrics; `extensive` adds gRPC latency histograms.
     #[arg(long, value_enum, value_name = "WORD", default_value_t = MetricsLevel::Basic)]
@@ -209,6 +210,7 @@ pub(crate) struct EtcdTlsFlags {
     #[arg(long, requires_if("true", "trusted_ca_file"))]
     #[arg(value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
     pub(crate) client_cert_auth: bool,
     /// CA for client certificates (PEM); if set, every client needs one.
     #[arg(long, value_name = "FILE", requires = "cert_file")]
@@ -216,6 +218,7 @@ pub(crate) struct EtcdTlsFlags {
     /// Generate a certificate in DATA_DIR/fixtures/client if --cert-file is not set.
     #[arg(long, value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
     pub(crate) auto_tls: bool,
 }
 
@@ -270,6 +273,7 @@ pub(crate) struct EtcdConnectionFlags {
     /// Serve the JSON gateway at /v3/.
     #[arg(long, value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "true", default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
     pub(crate) enable_grpc_gateway: bool,
 }
 

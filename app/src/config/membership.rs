@@ -22,22 +22,17 @@ const SWITCH: std::ops::RangeInclusive<usize> = 0..=1;
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "High availability")]
 pub(crate) struct MemberFlags {
-    /// URLs to listen on for peer traffic.
-    #[arg(
-        long,
-        value_name = "URL",
-        value_delimiter = ',',
-        default_value = "http://localhost:2380"
-    )]
-    pub(crate) listen_peer_urls: Vec<ListenUrl>,
+    /// URLs to listen on for peer traffic [default: `https://ADDRESS:2380`].
+    ///
+    /// ADDRESS is the advertised address. Set both peer URL flags, or neither. For `knarr etcd`
+    /// both have etcd's default, `http://localhost:2380`.
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    listen_peer_urls: Vec<ListenUrl>,
     /// Peer URLs to advertise to the other members.
-    #[arg(
-        long,
-        value_name = "URL",
-        value_delimiter = ',',
-        default_value = "http://localhost:2380"
-    )]
-    pub(crate) initial_advertise_peer_urls: Vec<String>,
+    ///
+    /// The default is the same as that of --listen-peer-urls.
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    initial_advertise_peer_urls: Vec<String>,
     /// Initial members of the Raft group as NAME=URL, including this one.
     ///
     /// The group needs a majority of its voters (quorum) to be available.
@@ -55,6 +50,7 @@ pub(crate) struct MemberFlags {
     /// `=even-if-corrupt` accepts a state that failed the corruption check.
     #[arg(long, value_parser = parse_force, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
+    #[arg(value_name = "MODE")]
     force_new_cluster: Force,
     /// Interval of corruption checks; 0 disables them.
     ///
@@ -82,17 +78,19 @@ pub(crate) struct MemberFlags {
     group_version: Option<u32>,
     /// Run as a witness: votes for quorum, stores no data.
     ///
-    /// A witness in a third site lets two data sites tolerate the loss of either. It joins the
-    /// members in --initial-cluster automatically.
+    /// A witness in a third site lets two data sites tolerate the loss of either. A server joins
+    /// through --join, and `knarr etcd` through the members in --initial-cluster.
     #[arg(long, value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
     pub(crate) witness: bool,
     /// Run as a follower: replicates asynchronously, never votes.
     ///
-    /// For a remote site; writes do not wait for it. It joins the members in --initial-cluster
-    /// automatically.
+    /// For a remote site; writes do not wait for it. A server joins through --join, and
+    /// `knarr etcd` through the members in --initial-cluster.
     #[arg(long, value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
     follower: bool,
 
     /// Token that distinguishes groups with the same peer URLs.
@@ -120,6 +118,7 @@ pub(crate) struct MemberFlags {
     #[arg(long, requires_if("true", "peer_trusted_ca_file"))]
     #[arg(value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
     peer_client_cert_auth: bool,
     /// Rejected in a group: self-signed certificates do not authenticate peers.
     #[arg(long, hide = true)]
@@ -189,7 +188,33 @@ fn confirm_force(force: Force, effect: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// etcd's default for both peer URL flags.
+fn etcd_peer_url() -> ListenUrl {
+    ListenUrl::Tcp { secure: false, host: "localhost".to_owned(), port: 2380 }
+}
+
 impl MemberFlags {
+    /// Whether a peer URL flag is set.
+    pub(crate) fn has_peer_urls(&self) -> bool {
+        !self.listen_peer_urls.is_empty() || !self.initial_advertise_peer_urls.is_empty()
+    }
+
+    /// `--listen-peer-urls`, or etcd's default.
+    pub(crate) fn listen_urls(&self) -> Vec<ListenUrl> {
+        match self.listen_peer_urls.as_slice() {
+            [] => vec![etcd_peer_url()],
+            urls => urls.to_vec(),
+        }
+    }
+
+    /// `--initial-advertise-peer-urls`, or etcd's default.
+    pub(crate) fn advertised_urls(&self) -> Vec<String> {
+        match self.initial_advertise_peer_urls.as_slice() {
+            [] => vec![etcd_peer_url().to_string()],
+            urls => urls.to_vec(),
+        }
+    }
+
     /// Converts the flags to the membership crate's configuration.
     pub(crate) fn config(&self) -> Result<MemberConfig, Fatal> {
         let mut initial_cluster = BTreeMap::<String, Vec<String>>::new();
@@ -200,8 +225,8 @@ impl MemberFlags {
             initial_cluster.entry(name.to_owned()).or_default().push(url.to_owned());
         }
         Ok(MemberConfig {
-            listen_peer_urls: self.listen_peer_urls.clone(),
-            initial_advertise_peer_urls: self.initial_advertise_peer_urls.clone(),
+            listen_peer_urls: self.listen_urls(),
+            initial_advertise_peer_urls: self.advertised_urls(),
             initial_cluster,
             initial_cluster_token: self.initial_cluster_token.clone(),
             was_added: self.initial_cluster_state == ClusterState::Existing,

@@ -61,7 +61,7 @@ pub(crate) struct EtcdRetentionFlags {
     #[arg(long, default_value_t = 0, value_name = "BYTES")]
     quota_backend_bytes: i64,
     /// How --auto-compaction-retention is interpreted.
-    #[arg(long, value_enum, default_value_t = CompactionMode::Periodic)]
+    #[arg(long, value_enum, default_value_t = CompactionMode::Periodic, value_name = "MODE")]
     auto_compaction_mode: CompactionMode,
     /// History to keep in automatic compaction; 0 disables it.
     ///

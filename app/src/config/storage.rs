@@ -11,6 +11,7 @@ use knarr_membership::server_token::{self, KeyScope};
 use knarr_membership::token::TokenSource;
 use knarr_store::StoreConfig;
 use knarr_store::external::Tls;
+use tracing::warn;
 
 use crate::base::fatal::Fatal;
 use crate::base::parse::duration;
@@ -99,6 +100,7 @@ impl StorageFlags {
     pub(crate) fn membership(&self) -> Membership {
         Membership {
             member: self.group.config().map_err(|Fatal(why)| why),
+            has_peer_urls: self.group.has_peer_urls(),
             join: self.join.clone(),
             token: TokenSource { text: self.token.clone(), file: self.token_file.clone() },
         }
@@ -106,8 +108,8 @@ impl StorageFlags {
 
     /// The listen and advertise peer URLs.
     pub(crate) fn peer_urls(&self) -> impl Iterator<Item = String> {
-        let listened = self.group.listen_peer_urls.iter().map(ToString::to_string);
-        listened.chain(self.group.initial_advertise_peer_urls.clone())
+        let listened = self.group.listen_urls().into_iter().map(|url| url.to_string());
+        listened.chain(self.group.advertised_urls())
     }
 
     /// Sets the site, so that the store starts a group or resumes its own.
@@ -167,6 +169,7 @@ pub(crate) struct ExternalEtcd {
 pub(crate) struct Membership {
     /// An error is reported when the store opens, after the checks of the data directory.
     member: Result<MemberConfig, String>,
+    has_peer_urls: bool,
     join: Vec<String>,
     token: TokenSource,
 }
@@ -191,7 +194,14 @@ impl Membership {
         missing: Option<KeyScope>,
     ) -> Result<MemberConfig, Fatal> {
         let mut group = self.configured()?;
+        let configured = group.listen_peer_urls.clone();
         group.default_peer_urls(address);
+        if self.has_peer_urls && group.listen_peer_urls != configured {
+            warn!(
+                "a server cannot use the peer URL http://localhost:2380; using {} instead",
+                group.initial_advertise_peer_urls.join(",")
+            );
+        }
         if let Some(wanted) = missing.filter(|_| self.joins()) {
             group.join_members(&server_token::join(&self.join, &self.token, data, wanted).await?);
         }
