@@ -1,9 +1,10 @@
 #!/bin/sh
 # Installs knarr from the folder that this script is in: binary, systemd units, completions, manual
-# pages, and a link named kubectl if the machine has none. Needs root, and no more than a shell.
+# pages, licences, and a link named kubectl if the machine has none. Needs root, and only a shell.
 #
 #   ./install.sh              install, or upgrade what is installed; a running service is restarted
 #   ./install.sh --start      the same, and start the service now and at each boot
+#   ./install.sh --no-hints   install or upgrade, and leave the next steps to the caller
 #   knarr-uninstall           remove the program; containers are stopped, the cluster's state stays
 #   knarr-uninstall --purge   remove the cluster's state, too
 #
@@ -65,6 +66,9 @@ install() {
     for page in "$here"/man/*.1; do
         put 644 "$page" "$to/share/man/man1/${page##*/}"
     done
+    for text in LICENSE NOTICE THIRD-PARTY-LICENSES; do
+        put 644 "$here/$text" "$to/share/doc/knarr/$text"
+    done
     mkdir -p "$units"
     unit knarr up "control plane and node"
     unit knarr-server server "control plane"
@@ -84,6 +88,7 @@ install() {
     elif [ "${1:-}" = --start ]; then
         fail "installed, and not started: no systemd runs here; start it with: knarr up --detach"
     fi
+    [ "${1:-}" != --no-hints ] || return 0
     echo "Installed $to/bin/knarr. Start a cluster with: knarr up"
     if systemd; then echo "As a service, at each boot: systemctl enable --now knarr"; fi
 }
@@ -105,6 +110,7 @@ uninstall() {
         "$to/share/bash-completion/completions/knarr" "$to/share/zsh/site-functions/_knarr" \
         "$to/share/fish/vendor_completions.d/knarr.fish" \
         "$to/share/man/man1/knarr.1" "$to/share/man/man1"/knarr-*.1
+    rm -rf "$to/share/doc/knarr"
     if systemd; then systemctl daemon-reload; fi
     echo "Removed knarr."
     [ "${1:-}" = --purge ] || [ ! -d /var/lib/knarr ] || echo "State is left in /var/lib/knarr."
@@ -114,6 +120,6 @@ uninstall() {
 case "${0##*/} ${1:-}" in
 "knarr-uninstall " | "knarr-uninstall --purge") uninstall "${1:-}" ;;
 "install.sh --uninstall") uninstall "${2:-}" ;;
-"install.sh " | "install.sh --start") install "${1:-}" ;;
+"install.sh " | "install.sh --start" | "install.sh --no-hints") install "${1:-}" ;;
 *) fail "unknown: $*; see the first lines of $0" ;;
 esac
