@@ -1,4 +1,7 @@
-//! The packages install and run on a minimal root filesystem that has only a shell.
+//! The packages install and run on a minimal root filesystem that has only a shell, and
+//! `scripts/release` and `get.sh` work.
+
+mod long;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,6 +34,31 @@ fn inside(root: &Path, script: &str) -> Outcome {
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-ec", enter]).arg(root).arg(script);
     Outcome::of(command.env_remove("KUBECONFIG").env_remove("SUDO_UID"))
+}
+
+/// Runs a script from `tests/package` in `dir`. It must succeed.
+#[track_caller]
+fn run_script(dir: &Path, name: &str, args: &[&Path]) {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/package").join(name);
+    Outcome::of(Command::new(script).args(args).current_dir(dir)).success();
+}
+
+#[test]
+fn release_of_a_given_binary_is_reproducible_and_complete() {
+    alone(|machine| run_script(&machine.path(""), "release.sh", &[]));
+}
+
+#[test]
+fn get_script_installs_only_verified_downloads_and_configures_the_service() {
+    alone(|machine| run_script(&machine.path(""), "get.sh", &[]));
+}
+
+#[test]
+fn rpm_package_installs_upgrades_and_uninstalls() {
+    alone(|machine| {
+        let (root, rpm) = (empty_root(machine), machine.package(".rpm"));
+        run_script(&machine.path(""), "rpm.sh", &[root.as_path(), rpm.as_path()]);
+    });
 }
 
 #[test]

@@ -1,0 +1,32 @@
+//! Releases with the real binary. `scripts/test --all` runs these.
+
+use std::path::{Path, PathBuf};
+
+use knarr_e2e::alone_within;
+
+use super::run_script;
+use crate::stock_host::{Host, LIMIT};
+
+#[test]
+fn get_script_installs_a_server_and_an_agent_on_a_stock_host() {
+    alone_within(LIMIT, |machine| {
+        let tarball = machine.package(".tar.gz");
+        run_script(&machine.path(""), "sign_tarball.sh", &[tarball.as_path()]);
+        let made = ["get.sh", "release.pub", "SHA256SUMS", "SHA256SUMS.minisig"];
+        let made = made.map(|name| machine.path(name));
+        let mut files = vec![tarball.as_path(), Path::new("/bin/busybox")];
+        files.extend(made.iter().map(PathBuf::as_path));
+        let mut host = Host::boot(machine, &files);
+        host.write("/run/guest.sh", include_str!("guest.sh"));
+        for step in ["refusals", "server", "agent", "node"] {
+            host.run(&format!("bash /run/guest.sh {step}"));
+        }
+    });
+}
+
+/// Runs outside a test machine, because it downloads crates and glibc's source.
+#[test]
+fn two_compiled_releases_are_identical() {
+    let dir = tempfile::tempdir_in("/var/tmp").unwrap();
+    run_script(dir.path(), "reproducible.sh", &[]);
+}
