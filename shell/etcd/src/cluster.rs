@@ -220,7 +220,8 @@ impl EtcdServer {
     /// [`StoreError`].
     pub async fn share_room(&self) -> Result<(), StoreError> {
         let own = self.store.identity().member;
-        self.store.set_crowded(self.full_members().iter().any(|id| *id != own));
+        let others = self.full_members().into_iter().filter(|id| *id != own);
+        self.store.set_alarms(others.map(|id| setting(FULL, id)).collect());
         let is_full = self.store.weights().is_full();
         self.write_settings(vec![(setting(FULL, own), is_full.then(Bytes::new))]).await
     }

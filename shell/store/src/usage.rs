@@ -1,6 +1,11 @@
 //! The store's memory and disk usage, and its count of rejected writes.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use knarr_mvcc_core::Keyspace;
+use knarr_sync::lock;
 
 use crate::store::Store;
 
@@ -11,17 +16,17 @@ pub(crate) struct Usage {
     /// The store's size at the last refusal.
     refused_at: AtomicUsize,
     disk_full: AtomicBool,
-    /// The store's size when another member reported that it is full; otherwise 0.
-    crowded_at: AtomicUsize,
+    /// The keys of the settings in which other members report that they are full, and the store's
+    /// size when the first did.
+    alarms: Mutex<(Vec<Bytes>, usize)>,
 }
 
 impl Usage {
-    /// The size limit that other members impose.
-    pub(crate) fn limit(&self) -> usize {
-        match self.crowded_at.load(Ordering::Relaxed) {
-            0 => usize::MAX,
-            held => held,
-        }
+    /// The size limit that other members impose. It ends as soon as their alarms are deleted.
+    pub(crate) fn limit(&self, keyspace: &Keyspace) -> usize {
+        let (alarms, held) = &*lock(&self.alarms);
+        let is_raised = alarms.iter().any(|key| keyspace.settings().get(key).is_some());
+        if is_raised { *held } else { usize::MAX }
     }
 
     pub(crate) fn refuse(&self, held: usize) {
@@ -69,14 +74,14 @@ impl Weights {
 }
 
 impl Store {
-    /// Sets whether another member is out of space. While it is, this member rejects writes that
-    /// the other could not hold.
-    pub fn set_crowded(&self, is_crowded: bool) {
+    /// Sets the keys of the settings in which other members report that they are out of space.
+    /// While one exists, this member rejects writes that the other could not hold.
+    pub fn set_alarms(&self, keys: Vec<Bytes>) {
         let (_, Some(usage)) = self.budget() else { return };
-        if is_crowded != (usage.limit() < usize::MAX) {
-            let held = self.read(|keyspace, _| keyspace.held_bytes());
-            usage.crowded_at.store(if is_crowded { held.max(1) } else { 0 }, Ordering::Relaxed);
-        }
+        let held = self.read(|keyspace, _| keyspace.held_bytes());
+        let mut alarms = lock(&usage.alarms);
+        let limit = if alarms.0.is_empty() { held } else { alarms.1 };
+        *alarms = (keys, limit);
     }
 
     /// Clears the record of a rejected write; the next write that does not fit sets it again.

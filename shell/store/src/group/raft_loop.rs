@@ -96,8 +96,9 @@ impl Writer {
 
     /// Whether a command would exceed the memory budget of another member.
     fn is_crowded(&self, command: &Command) -> bool {
-        let limit = self.usage.limit();
-        !read_lock(&self.engine.keyspace()).admits(command, limit, &mut 0)
+        let keyspace = self.engine.keyspace();
+        let keyspace = read_lock(&keyspace);
+        !keyspace.admits(command, self.usage.limit(&keyspace), &mut 0)
     }
 
     pub(crate) fn handle_input(&mut self, input: Input) {
