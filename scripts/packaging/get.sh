@@ -62,6 +62,7 @@ check_host() {
 
 # Collects the KNARR_ variables in the syntax of systemd's EnvironmentFile.
 collect_settings() {
+    [ -z "${KNARR_TOKEN:+${KNARR_TOKEN_FILE:-}}" ] || fail "set KNARR_TOKEN or KNARR_TOKEN_FILE, not both"
     for variable in $(env | sed -n 's/^\(KNARR_[A-Z0-9_]*\)=.*/\1/p' | sort -u); do
         value=$(printenv "$variable") || continue
         [ "$(printf '%s' "$value" | wc -l)" = 0 ] || fail "$variable contains a line break"
@@ -156,8 +157,9 @@ download_and_verify() {
 save_settings() { # FILE
     mkdir -p "${1%/*}"
     rm -f "$1.new"
-    names=$(printf '%s' "$settings" | sed 's|=.*|=/d|; s|^|/^|')
-    (umask 077 && if [ -e "$1" ]; then sed "$names" "$1"; fi >"$1.new")
+    # knarr refuses a token together with a token file, so each replaces the other.
+    names=$(printf '%s' "$settings" | sed -E 's/^(KNARR_TOKEN)(_FILE)?=/\1(_FILE)?=/; s|=.*|=/d|; s|^|/^|')
+    (umask 077 && if [ -e "$1" ]; then sed -E "$names" "$1"; fi >"$1.new")
     [ -z "$(tail -c 1 "$1.new")" ] || echo >>"$1.new"
     printf '%s' "$settings" >>"$1.new"
     if cmp -s "$1.new" "$1"; then verb=start; else verb=restart; fi

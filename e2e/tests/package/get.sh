@@ -124,6 +124,9 @@ KNARR_TOKEN="a'b\"c\$d\\e"
 HTTPS_PROXY=kept
 KNARR_SERVER="https://127.0.0.2:6443"
 EOF
+starts 'restart knarr-agent' KNARR_TOKEN_FILE=/etc/knarr/token
+[ "$(grep TOKEN /etc/default/knarr-agent)" = 'KNARR_TOKEN_FILE="/etc/knarr/token"' ]
+refused 'not both' get KNARR_TOKEN=secret KNARR_TOKEN_FILE=/etc/knarr/token
 starts 'restart knarr-server' INSTALL_KNARR_ROLE=server KNARR_SITE=a
 starts 'start knarr-server,start knarr-agent'
 refused 'select one with INSTALL_KNARR_ROLE' get KNARR_SITE=b
