@@ -77,6 +77,14 @@ collect_settings() {
     done
 }
 
+# The default role creates a cluster, which is wrong for an agent or a knarr started by hand.
+check_unconfigured() {
+    remedy='set INSTALL_KNARR_ROLE to up, server, agent or none'
+    [ ! -e "$prefix/bin/knarr" ] || fail "knarr is installed, but no service is enabled; $remedy"
+    ! grep -qs '^server:' /etc/knarr/config.yaml /etc/knarr/config.yaml.d/*.y*ml ||
+        fail "the configuration in /etc/knarr names a server; $remedy"
+}
+
 # Sets `units` to the services to start. An upgrade without variables keeps the enabled ones.
 choose_units() {
     role=${INSTALL_KNARR_ROLE:-${KNARR_SERVER:+agent}}
@@ -107,6 +115,7 @@ choose_units() {
         fail "KNARR_SERVER is for an agent; a server joins with KNARR_JOIN"
     [ -z "${KNARR_TOKEN:-}${KNARR_TOKEN_FILE:-}" ] || [ -n "$role$enabled${KNARR_JOIN:-}" ] ||
         fail "a token needs KNARR_SERVER for an agent, or KNARR_JOIN for a server"
+    [ -n "$role$enabled" ] || check_unconfigured
 }
 
 download() { # FILE MAX_BYTES
@@ -176,21 +185,21 @@ start() { # UNIT
     echo "Started the service $1."
 }
 
-settings='' units=''
+settings='' units='' prefix=${PREFIX:-/usr/local}
 [ $# = 0 ] || fail "unexpected argument $1; the first lines of this script list its variables"
 choose_release
 check_host
 collect_settings
 choose_units
 # install.sh runs the new binary, and /tmp may be mounted noexec.
-mkdir -p "${PREFIX:-/usr/local}"
-work=$(mktemp -d "${PREFIX:-/usr/local}/.knarr-download.XXXXXX")
+mkdir -p "$prefix"
+work=$(mktemp -d "$prefix/.knarr-download.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 trap 'exit 1' HUP INT TERM
 download_and_verify
 tar -xzf "$work/$name.tar.gz" -C "$work"
 (umask 022 && "$work/$name/install.sh" --no-hints)
-echo "Installed knarr $version in ${PREFIX:-/usr/local}/bin."
+echo "Installed knarr $version in $prefix/bin."
 for unit in $units; do start "$unit"; done
 case $units in
 knarr | knarr-server*) echo "To get the credentials for kubectl: sudo knarr kubeconfig" ;;

@@ -106,6 +106,11 @@ done
 starts '' INSTALL_KNARR_ROLE=none "INSTALL_KNARR_URL=file://$PWD/good/"
 cmp stand-in "$prefix/bin/knarr"
 [ -s "$prefix/share/doc/knarr/THIRD-PARTY-LICENSES" ]
+refused 'no service is enabled' get
+rm "$prefix/bin/knarr"
+install -D <(echo 'server: https://127.0.0.1:6443') /etc/knarr/config.yaml
+refused 'names a server' get
+rm /etc/knarr/config.yaml
 starts 'start knarr' "$with_minisign" "INSTALL_KNARR_VERSION=v$version"
 [ -e /run/enabled/knarr ]
 refused 'cannot run beside knarr' get KNARR_SERVER=https://127.0.0.1:6443
