@@ -118,12 +118,15 @@ choose_units() {
     [ -n "$role$enabled" ] || check_unconfigured
 }
 
-download() { # FILE MAX_BYTES
+download() ( # FILE MAX_BYTES
+    # Before curl 8.4, --max-filesize has no effect on a response without Content-Length.
+    trap '' XFSZ
+    ulimit -f $(($2 / 512))
     curl --disable --fail --silent --show-error --location --proto "=$protocols" \
         --connect-timeout 30 --speed-limit 1 --speed-time 60 --max-filesize "$2" \
         --output "$work/$1" "${url%/}/v$version/$1" ||
         fail "failed to download $1 of release $version; nothing was installed"
-}
+)
 
 # A minisign key is 2 bytes of algorithm, 8 of key ID and an Ed25519 key. The signature's second
 # line has the same prefix and a signature of the file's BLAKE2b-512 hash.

@@ -1,7 +1,7 @@
 """Serves the current directory on loopback: HTTP on port 8080, and HTTPS on 8443.
 
-A path's first segment selects a fault: `cut` closes a tarball's connection early, and `downgrade`
-redirects to plain HTTP.
+A path's first segment selects a fault: `cut` closes a tarball's connection early, `downgrade`
+redirects to plain HTTP, and `huge` omits Content-Length.
 """
 
 import ssl
@@ -22,7 +22,8 @@ class Handler(BaseHTTPRequestHandler):
             return self.send_error(404)
         body = file.read_bytes()
         self.send_response(200)
-        self.send_header("Content-Length", str(len(body)))
+        if fault != "huge":
+            self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         is_cut = fault == "cut" and path.endswith(".tar.gz")
         self.wfile.write(body[: len(body) // 2] if is_cut else body)
