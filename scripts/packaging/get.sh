@@ -51,7 +51,8 @@ choose_release() {
 }
 
 check_host() {
-    [ "$(id -u)" = 0 ] || fail "run this as root, with sudo"
+    [ "$(id -u)" = 0 ] || fail "run this in a root shell (sudo -i); sudo drops exported variables"
+    [ "${prefix#/}" != "$prefix" ] || fail "PREFIX must be an absolute path"
     [ -z "${DESTDIR:-}" ] || fail "DESTDIR is not supported; use install.sh from the tarball"
     for tool in curl sha256sum tar; do has $tool || fail "$tool is missing; install it"; done
     if [ -e /usr/bin/knarr ] &&

@@ -91,6 +91,7 @@ refused 'is for an agent' get INSTALL_KNARR_ROLE=server KNARR_SERVER=https://127
 refused 'no effect' get INSTALL_KNARR_ROLE=none KNARR_SITE=a
 refused 'would not see KNARR_DATA_DIR' get KNARR_DATA_DIR=/data
 refused 'absolute path' get KNARR_TOKEN_FILE=token
+refused 'absolute path' get PREFIX=relative
 refused 'line break' get KNARR_SITE=$'a\nb'
 
 # The script, cut off in the middle of each line and at each of its last bytes, runs nothing.
