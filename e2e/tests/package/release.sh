@@ -64,6 +64,8 @@ refused 'is not statically linked' release --out other --binary amd64=/bin/sh
 refused 'arm64.tar.gz is missing' release --arch arm64 index
 release index 2>/dev/null
 [ ! -e "$first/SHA256SUMS.minisig" ]
+sed -i "s/$(git -C checkout rev-parse HEAD | cut -c -12)/another/" "$first/$name.cdx.json"
+refused 'refusing to sign' release --key release.key index
 touch "$first/stray"
 refused 'stray is not part of a release' release index
 touch checkout/uncommitted
