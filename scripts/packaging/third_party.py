@@ -175,7 +175,7 @@ def linked_crates(target: str) -> dict[tuple[str, str], set[tuple[str, str]]]:
 def license_files(directory: Path) -> list[str]:
     def is_license(path: Path) -> bool:
         parts = path.relative_to(directory).parts
-        is_named = LICENSE_FILE.match(path.name) or parts[0] == "LICENSES"
+        is_named = LICENSE_FILE.match(path.name) or parts[0].lower().lstrip(".") == "licenses"
         return bool(is_named) and parts[0] != "tests" and path.suffix != ".rs" and path.is_file()
 
     return [read(path) for path in sorted(filter(is_license, directory.rglob("*")))]

@@ -44,7 +44,7 @@ for dir in deb/usr/share/doc rpm/usr/share/licenses image/usr/share/doc; do
 done
 for text in 'GNU LESSER GENERAL PUBLIC LICENSE' 'Mozilla Public License Version 2.0' \
     'The Rust Project Developers' 'Copyright (c) 2017 Clark Moody' 'Daan Leijen' \
-    "$name.glibc-source.tar"; do
+    'Copyright (c) 2015 Chen Yuheng' "$name.glibc-source.tar"; do
     grep -qF "$text" "$name/THIRD-PARTY-LICENSES"
 done
 for component in pkg:cargo/tokio@ pkg:generic/aws-lc@ pkg:deb/debian/glibc@; do
