@@ -51,7 +51,8 @@ choose_release() {
 }
 
 check_host() {
-    [ "$(id -u)" = 0 ] || fail "run this as root, with sudo"
+    [ "$(id -u)" = 0 ] || fail "run this in a root shell (sudo -i); sudo drops exported variables"
+    [ "${prefix#/}" != "$prefix" ] || fail "PREFIX must be an absolute path"
     [ -z "${DESTDIR:-}" ] || fail "DESTDIR is not supported; use install.sh from the tarball"
     for tool in curl sha256sum tar; do has $tool || fail "$tool is missing; install it"; done
     if [ -e /usr/bin/knarr ] &&
@@ -62,6 +63,7 @@ check_host() {
 
 # Collects the KNARR_ variables in the syntax of systemd's EnvironmentFile.
 collect_settings() {
+    [ -z "${KNARR_TOKEN:+${KNARR_TOKEN_FILE:-}}" ] || fail "set KNARR_TOKEN or KNARR_TOKEN_FILE, not both"
     for variable in $(env | sed -n 's/^\(KNARR_[A-Z0-9_]*\)=.*/\1/p' | sort -u); do
         value=$(printenv "$variable") || continue
         [ "$(printf '%s' "$value" | wc -l)" = 0 ] || fail "$variable contains a line break"
@@ -74,6 +76,14 @@ collect_settings() {
         settings="$settings$variable=\"$(printf '%s' "$value" | sed 's/[\\"$`]/\\&/g')\"
 "
     done
+}
+
+# The default role creates a cluster, which is wrong for an agent or a knarr started by hand.
+check_unconfigured() {
+    remedy='set INSTALL_KNARR_ROLE to up, server, agent or none'
+    [ ! -e "$prefix/bin/knarr" ] || fail "knarr is installed, but no service is enabled; $remedy"
+    ! grep -qs '^server:' /etc/knarr/config.yaml /etc/knarr/config.yaml.d/*.y*ml ||
+        fail "the configuration in /etc/knarr names a server; $remedy"
 }
 
 # Sets `units` to the services to start. An upgrade without variables keeps the enabled ones.
@@ -106,14 +116,18 @@ choose_units() {
         fail "KNARR_SERVER is for an agent; a server joins with KNARR_JOIN"
     [ -z "${KNARR_TOKEN:-}${KNARR_TOKEN_FILE:-}" ] || [ -n "$role$enabled${KNARR_JOIN:-}" ] ||
         fail "a token needs KNARR_SERVER for an agent, or KNARR_JOIN for a server"
+    [ -n "$role$enabled" ] || check_unconfigured
 }
 
-download() { # FILE MAX_BYTES
+download() ( # FILE MAX_BYTES
+    # Before curl 8.4, --max-filesize has no effect on a response without Content-Length.
+    trap '' XFSZ
+    ulimit -f $(($2 / 512))
     curl --disable --fail --silent --show-error --location --proto "=$protocols" \
         --connect-timeout 30 --speed-limit 1 --speed-time 60 --max-filesize "$2" \
         --output "$work/$1" "${url%/}/v$version/$1" ||
         fail "failed to download $1 of release $version; nothing was installed"
-}
+)
 
 # A minisign key is 2 bytes of algorithm, 8 of key ID and an Ed25519 key. The signature's second
 # line has the same prefix and a signature of the file's BLAKE2b-512 hash.
@@ -156,8 +170,9 @@ download_and_verify() {
 save_settings() { # FILE
     mkdir -p "${1%/*}"
     rm -f "$1.new"
-    names=$(printf '%s' "$settings" | sed 's|=.*|=/d|; s|^|/^|')
-    (umask 077 && if [ -e "$1" ]; then sed "$names" "$1"; fi >"$1.new")
+    # knarr refuses a token together with a token file, so each replaces the other.
+    names=$(printf '%s' "$settings" | sed -E 's/^(KNARR_TOKEN)(_FILE)?=/\1(_FILE)?=/; s|=.*|=/d|; s|^|/^|')
+    (umask 077 && if [ -e "$1" ]; then sed -E "$names" "$1"; fi >"$1.new")
     [ -z "$(tail -c 1 "$1.new")" ] || echo >>"$1.new"
     printf '%s' "$settings" >>"$1.new"
     if cmp -s "$1.new" "$1"; then verb=start; else verb=restart; fi
@@ -174,21 +189,21 @@ start() { # UNIT
     echo "Started the service $1."
 }
 
-settings='' units=''
+settings='' units='' prefix=${PREFIX:-/usr/local}
 [ $# = 0 ] || fail "unexpected argument $1; the first lines of this script list its variables"
 choose_release
 check_host
 collect_settings
 choose_units
 # install.sh runs the new binary, and /tmp may be mounted noexec.
-mkdir -p "${PREFIX:-/usr/local}"
-work=$(mktemp -d "${PREFIX:-/usr/local}/.knarr-download.XXXXXX")
+mkdir -p "$prefix"
+work=$(mktemp -d "$prefix/.knarr-download.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 trap 'exit 1' HUP INT TERM
 download_and_verify
 tar -xzf "$work/$name.tar.gz" -C "$work"
 (umask 022 && "$work/$name/install.sh" --no-hints)
-echo "Installed knarr $version in ${PREFIX:-/usr/local}/bin."
+echo "Installed knarr $version in $prefix/bin."
 for unit in $units; do start "$unit"; done
 case $units in
 knarr | knarr-server*) echo "To get the credentials for kubectl: sudo knarr kubeconfig" ;;

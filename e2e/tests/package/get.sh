@@ -91,6 +91,7 @@ refused 'is for an agent' get INSTALL_KNARR_ROLE=server KNARR_SERVER=https://127
 refused 'no effect' get INSTALL_KNARR_ROLE=none KNARR_SITE=a
 refused 'would not see KNARR_DATA_DIR' get KNARR_DATA_DIR=/data
 refused 'absolute path' get KNARR_TOKEN_FILE=token
+refused 'absolute path' get PREFIX=relative
 refused 'line break' get KNARR_SITE=$'a\nb'
 
 # The script, cut off in the middle of each line and at each of its last bytes, runs nothing.
@@ -106,6 +107,11 @@ done
 starts '' INSTALL_KNARR_ROLE=none "INSTALL_KNARR_URL=file://$PWD/good/"
 cmp stand-in "$prefix/bin/knarr"
 [ -s "$prefix/share/doc/knarr/THIRD-PARTY-LICENSES" ]
+refused 'no service is enabled' get
+rm "$prefix/bin/knarr"
+install -D <(echo 'server: https://127.0.0.1:6443') /etc/knarr/config.yaml
+refused 'names a server' get
+rm /etc/knarr/config.yaml
 starts 'start knarr' "$with_minisign" "INSTALL_KNARR_VERSION=v$version"
 [ -e /run/enabled/knarr ]
 refused 'cannot run beside knarr' get KNARR_SERVER=https://127.0.0.1:6443
@@ -124,6 +130,9 @@ KNARR_TOKEN="a'b\"c\$d\\e"
 HTTPS_PROXY=kept
 KNARR_SERVER="https://127.0.0.2:6443"
 EOF
+starts 'restart knarr-agent' KNARR_TOKEN_FILE=/etc/knarr/token
+[ "$(grep TOKEN /etc/default/knarr-agent)" = 'KNARR_TOKEN_FILE="/etc/knarr/token"' ]
+refused 'not both' get KNARR_TOKEN=secret KNARR_TOKEN_FILE=/etc/knarr/token
 starts 'restart knarr-server' INSTALL_KNARR_ROLE=server KNARR_SITE=a
 starts 'start knarr-server,start knarr-agent'
 refused 'select one with INSTALL_KNARR_ROLE' get KNARR_SITE=b

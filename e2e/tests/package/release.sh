@@ -44,7 +44,7 @@ for dir in deb/usr/share/doc rpm/usr/share/licenses image/usr/share/doc; do
 done
 for text in 'GNU LESSER GENERAL PUBLIC LICENSE' 'Mozilla Public License Version 2.0' \
     'The Rust Project Developers' 'Copyright (c) 2017 Clark Moody' 'Daan Leijen' \
-    "$name.glibc-source.tar"; do
+    'Copyright (c) 2015 Chen Yuheng' "$name.glibc-source.tar"; do
     grep -qF "$text" "$name/THIRD-PARTY-LICENSES"
 done
 for component in pkg:cargo/tokio@ pkg:generic/aws-lc@ pkg:deb/debian/glibc@; do
@@ -64,6 +64,8 @@ refused 'is not statically linked' release --out other --binary amd64=/bin/sh
 refused 'arm64.tar.gz is missing' release --arch arm64 index
 release index 2>/dev/null
 [ ! -e "$first/SHA256SUMS.minisig" ]
+sed -i "s/$(git -C checkout rev-parse HEAD | cut -c -12)/another/" "$first/$name.cdx.json"
+refused 'refusing to sign' release --key release.key index
 touch "$first/stray"
 refused 'stray is not part of a release' release index
 touch checkout/uncommitted
