@@ -217,6 +217,8 @@ fn requests(machine: &Machine, stage: &str) -> Vec<String> {
 fn wait_for_watches(machine: &Machine, by_name: &[&str]) {
     let all = AGENT_WATCHES.iter().chain(by_name);
     let mut expected: Vec<String> = all.map(|watch| format!("watch {watch}")).collect();
+    // The stream that carries them is no resource.
+    expected.push("post ".to_owned());
     expected.sort();
     eventually(PATIENCE, &format!("the open watches are {expected:?}"), || {
         let mut open = requests(machine, "ResponseStarted");
@@ -286,9 +288,16 @@ fn full_hollow_node_resumes_watches_after_a_server_kill() {
         first.end(Signal::KILL);
         report(&hollow, "watchesInterrupted", watches);
 
-        let _second = server(machine);
+        let mut second = server(machine);
         assert_eq!(report(&hollow, "watchResumes", watches)["watchRelists"], 0);
         machine.apply(DEPLOYMENT);
         report(&hollow, "podsRunning", 6);
+
+        // The watch of kube-root-ca.crt keeps its object, which the server does not send again.
+        second.end(Signal::KILL);
+        let _third = server(machine);
+        while report(&hollow, "volumeWatchRelists", 1)["watchesPending"] != 0 {}
+        machine.kubectl("scale deployment web --replicas=7");
+        report(&hollow, "podsRunning", 7);
     });
 }

@@ -1,9 +1,10 @@
-//! The watches that a node's agent keeps open, counted in the audit log.
+//! The watches that a node's agent keeps open, counted in the audit log, and their resumption.
 
 use std::collections::BTreeMap;
 use std::fs;
 
 use knarr_e2e::{Machine, PATIENCE, UP, alone, eventually};
+use rustix::process::Signal;
 use serde_json::Value;
 
 const POLICY: &str = "
@@ -62,5 +63,68 @@ fn agent_opens_each_watch_once() {
             EXPECTED.iter().all(|expected| open.iter().any(|watch| watch == expected))
         });
         assert_eq!(open_watches(machine), EXPECTED);
+    });
+}
+
+const STREAM_POLICY: &str = "
+apiVersion: audit.k8s.io/v1
+kind: Policy
+omitStages: [RequestReceived]
+rules:
+- {level: Metadata, nonResourceURLs: [/watch-stream]}
+- {level: Metadata, userGroups: ['system:nodes'], verbs: [watch]}
+";
+
+const POD: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: p}
+spec:
+  terminationGracePeriodSeconds: 0
+  containers:
+  - name: main
+    image: busybox:1
+    imagePullPolicy: Never
+    command: [sleep, '3600']
+    volumeMounts: [{name: map, mountPath: /map}]
+  volumes: [{name: map, configMap: {name: map}}]
+";
+
+#[test]
+fn agent_reopens_its_watches_in_one_request_after_a_server_kill() {
+    alone(|machine| {
+        fs::write(machine.path("policy.yaml"), STREAM_POLICY).unwrap();
+        let serve = |log: &str| {
+            let server = machine.start(&format!(
+                "server @data @kubeconfig --bind-address 127.0.0.1 \
+                 --audit-policy-file @policy.yaml --audit-log-path @{log}"
+            ));
+            server.line("Ready", |line| line.starts_with("Ready"));
+            server
+        };
+        let mut first = serve("first.log");
+        let token = fs::read_to_string(machine.path("data/token")).unwrap();
+        machine.import("busybox");
+        let join = format!("agent --server https://127.0.0.1:6443 --token {} @root", token.trim());
+        let agent = machine.start(&join);
+        agent.line("Joined", |line| line.starts_with("Joined"));
+        machine.kubectl("create configmap map --from-literal=key=one");
+        machine.apply(POD);
+        machine.wait("pod/p", "condition=Ready");
+
+        first.end(Signal::KILL);
+        let _second = serve("second.log");
+        let audited = |text: &str| {
+            let log = fs::read_to_string(machine.path("second.log")).unwrap_or_default();
+            log.lines().filter(|line| line.contains(text)).count()
+        };
+        eventually(PATIENCE, "the ConfigMap's watch names its version", || {
+            audited("%3Dmap") == 1 && audited("knarr.io/known-version=") == 2
+        });
+        machine.kubectl(r#"patch configmap map -p {"data":{"key":"two"}}"#);
+        eventually(PATIENCE, "the volume is updated", || {
+            machine.try_kubectl("exec p -- cat /map/key").out == "two"
+        });
+        assert_eq!(audited("/watch-stream"), 1);
     });
 }

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::context::Context;
 use crate::object::{node_name, set, text};
-use crate::proxy::TUNNEL_PATH;
+use crate::proxy::{TUNNEL_PATH, WATCH_STREAM_PATH};
 use crate::rbac::Attributes;
 use crate::references::{self, items};
 
@@ -188,6 +188,7 @@ impl Question<'_> {
         let verb = wanted.verb.as_str();
         match (wanted.group.as_str(), resource) {
             _ if wanted.path.as_deref() == Some(TUNNEL_PATH) => allow_if(verb == "get", ""),
+            _ if wanted.path.as_deref() == Some(WATCH_STREAM_PATH) => allow_if(verb == "post", ""),
             _ if wanted.path.is_some() => self.by_rules(),
             // Any node may `get` the BGP passwords. Other verbs follow the rule for all Secrets.
             ("", "secrets") if verb == "get" && self.is_bgp_password_secret() => {

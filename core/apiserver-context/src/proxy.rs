@@ -65,6 +65,8 @@ pub enum ProxyMode {
 
 /// The path at which a node offers a reverse tunnel to its kubelet.
 pub const TUNNEL_PATH: &str = "/node-tunnel";
+/// The path at which an agent opens its multiplexed watch stream.
+pub const WATCH_STREAM_PATH: &str = "/watch-stream";
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// `host:port`, with brackets around an IPv6 address.

@@ -7,7 +7,7 @@ use alloc::format;
 use alloc::string::String;
 
 use knarr_api_core::{Kind, Reason, Status};
-use knarr_apiserver_context_core::proxy::TUNNEL_PATH;
+use knarr_apiserver_context_core::proxy::{TUNNEL_PATH, WATCH_STREAM_PATH};
 use knarr_apiserver_context_core::rbac::Attributes;
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
 use knarr_apiserver_context_core::{Exchange, User, usage};
@@ -18,7 +18,7 @@ use crate::request_labels::RequestLabels;
 use crate::response::{Body, Response};
 use crate::watch::WatchStart;
 use crate::{
-    aggregation, audit, auth, bindings, discovery, flow, impersonation, past, pod_facts,
+    aggregation, audit, auth, bindings, discovery, flow, impersonation, multiplex, past, pod_facts,
     projection, resource_metrics, tunnel, write,
 };
 
@@ -124,6 +124,9 @@ async fn dispatch(
     }
     if info.path == TUNNEL_PATH {
         return tunnel::offer(&exchange.context(), request, user);
+    }
+    if request.path == WATCH_STREAM_PATH {
+        return multiplex::open(request);
     }
     if !info.is_resource() {
         return discovery::serve(&exchange.context(), request, &info);

@@ -32,6 +32,7 @@ pub mod identity_lease;
 mod impersonation;
 mod local_api_services;
 mod managed_fields;
+pub mod multiplex;
 mod options;
 mod past;
 mod patch;

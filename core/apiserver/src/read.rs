@@ -189,6 +189,9 @@ const LIST_LIFETIME: SignedDuration = SignedDuration::from_mins(5);
 /// The longest timeout of a watch: a year.
 const MAX_WATCH_SECONDS: i64 = 365 * 24 * 3600;
 
+/// The parameter with which a streaming list of one object names the version that the client has.
+const KNOWN_VERSION: &str = "knarr.io/known-version";
+
 struct ContinueToken {
     /// The first page's revision; `None` continues at the newest one, inconsistently.
     at: Option<Revision>,
@@ -507,12 +510,13 @@ fn watch(
         false if wanted == Revision(0) => WatchStart::After(ctx.snapshot.revision()),
         false => WatchStart::After(wanted),
     };
-    let spec = WatchSpec {
+    let mut spec = WatchSpec {
         range: filter.range(kind, &info.object.namespace),
         start,
         hidden_until: None,
         bookmarks: query.flag("allowWatchBookmarks"),
         mark_initial: send_initial,
+        is_unchanged: false,
         timeout: timeout.map(|seconds| seconds.clamp(0, MAX_WATCH_SECONDS).unsigned_abs()),
         audit: ctx.audit.clone(),
         is_projected: crate::projection::is_requested(info),
@@ -520,6 +524,9 @@ fn watch(
         filter,
         rendering,
     };
+    if query.has(KNOWN_VERSION) {
+        spec.skip_known(&ctx.snapshot, revision_of(query.get(KNOWN_VERSION))?);
+    }
     let mut response = Response::chunks(200, Vec::new());
     response.body = Body::Watch(spec);
     Ok(response)

@@ -23,6 +23,8 @@ pub enum Body {
     Chunks(Vec<Bytes>),
     /// A stream of watch events.
     Watch(WatchSpec),
+    /// A multiplexed watch stream. The request's body names the watches.
+    WatchStream,
     /// The response of a proxied request.
     Proxy(ProxyTarget),
     /// The answer to a node's offer of a tunnel.
@@ -107,7 +109,11 @@ impl Response {
         match &self.body {
             Body::Chunks(chunks) if chunks.len() == 1 => Some(chunks[0].clone()),
             Body::Chunks(chunks) => Some(chunks.concat().into()),
-            Body::Watch(_) | Body::Proxy(_) | Body::Tunnel(_) | Body::Own(_) => None,
+            Body::Watch(_)
+            | Body::WatchStream
+            | Body::Proxy(_)
+            | Body::Tunnel(_)
+            | Body::Own(_) => None,
         }
     }
 }

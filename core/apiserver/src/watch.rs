@@ -71,6 +71,9 @@ pub struct WatchSpec {
     pub bookmarks: bool,
     /// Whether to close the initial events with an annotated bookmark (`sendInitialEvents`).
     pub mark_initial: bool,
+    /// Whether the client has the current version of the one object that it lists and watches. The
+    /// watch then starts with a plain bookmark instead of initial events.
+    pub is_unchanged: bool,
     /// The timeout in seconds; `None` for the server's default.
     pub timeout: Option<u64>,
     /// The audit context, logged when the watch ends.
@@ -113,6 +116,19 @@ impl WatchSpec {
         let keys = self.filter.indexed_keys(views, &self.kind, at);
         let found = keys.and_then(|keys| snapshot.pieces(&self.range, at).only(Some(keys)).next());
         found.and_then(Result::ok).unwrap_or_else(|| snapshot.all(&self.range))
+    }
+
+    /// Skips the initial events if the watch selects a single object, whose version is `known`.
+    pub(crate) fn skip_known(&mut self, snapshot: &Snapshot, known: Revision) {
+        if !self.mark_initial || self.range.end != RangeEnd::Single || self.kind.custom {
+            return;
+        }
+        // An object that the selectors exclude must not reveal its version.
+        let is_known = |kv: &KeyValue| kv.mod_revision == known && self.selected(kv).is_some();
+        if snapshot.first(&self.range).as_ref().is_some_and(is_known) {
+            self.start = WatchStart::After(snapshot.revision());
+            (self.mark_initial, self.is_unchanged) = (false, true);
+        }
     }
 
     /// The initial ADDED events, filtered by the selectors. Custom resources must be in served form

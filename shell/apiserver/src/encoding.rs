@@ -83,7 +83,7 @@ impl Encoding {
             }
             Body::Watch(_) if self == Self::Protobuf => response.content_type = PROTOBUF_STREAM,
             Body::Watch(_) => response.content_type = SEQUENCE,
-            Body::Proxy(_) | Body::Tunnel(_) | Body::Own(_) => {}
+            Body::WatchStream | Body::Proxy(_) | Body::Tunnel(_) | Body::Own(_) => {}
         }
         response
     }

@@ -11,6 +11,7 @@ use futures_util::stream;
 use http::header::{
     ACCEPT, AUTHORIZATION, CONTENT_TYPE, LOCATION, RETRY_AFTER, USER_AGENT, WARNING,
 };
+use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody};
@@ -18,21 +19,23 @@ use hyper::body::Frame;
 use knarr_api_core::{Feature, Reason, Status};
 use knarr_apiserver_core::{Body, Content, Credential, Method, Request, Response};
 use knarr_audit_core::Trail;
+use knarr_client::frames;
 use knarr_http::{CloseConnection, LingeringBody, gzip};
 use knarr_metrics::{apiserver, observe};
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, warn};
 
+use crate::batch::Batch;
 use crate::credentials::ClientIdentity;
 use crate::encoding::{Encoding, cbor_as_json, is_cbor};
 use crate::nodes::{self, Arrived};
 use crate::pretty;
 use crate::server::{Server, body_as_json, now};
 use crate::watch_stream::WatchStream;
-use crate::{tunnel, websocket_token};
+use crate::{multiplex, tunnel, websocket_token};
 
 /// The maximum size of a request body, as upstream's.
 const MAX_BODY: usize = 3 << 20;
@@ -68,6 +71,35 @@ struct Peer {
     /// When the certificate expires, in seconds since 1970.
     expires: Option<i64>,
     address: SocketAddr,
+    /// A permit for each multiplexed watch that the connection may still open.
+    watches: Arc<Semaphore>,
+}
+
+/// The connection and headers of a multiplexed watch stream, which its watches inherit.
+pub(crate) struct StreamHead(Peer, http::request::Parts);
+
+impl StreamHead {
+    fn new(peer: &Peer, headers: HeaderMap) -> Self {
+        let (mut parts, ()) = http::Request::new(()).into_parts();
+        parts.headers = headers;
+        parts.headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
+        Self(peer.clone(), parts)
+    }
+
+    /// A GET of `target` as if it had arrived now, so an expired token is refused.
+    pub(crate) fn request(
+        &mut self,
+        server: &Server,
+        target: PathAndQuery,
+    ) -> Result<Request, Status> {
+        self.1.uri = target.into();
+        head(server, &self.0, &self.1, None)
+    }
+
+    /// `None` if the connection has reached its limit.
+    pub(crate) fn watch_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.0.watches.clone().try_acquire_owned().ok()
+    }
 }
 
 /// Serves connections until `drain` is signalled; requests in flight are finished, watches are
@@ -121,7 +153,8 @@ async fn connection(
     let validity = chain.and_then(|chain| knarr_pki::Validity::of_der(chain.first()?));
     let expires = validity.map(|validity| validity.not_after);
     let identity = server.peer_tls.load().identify(chain, server.pipeline().features);
-    let peer = Peer { identity, expires, address };
+    let watches = Arc::new(Semaphore::new(multiplex::MAX_WATCHES));
+    let peer = Peer { identity, expires, address, watches };
     let closing = drain.clone();
     let handle = move |request| handle(server.clone(), peer.clone(), request, closing.clone());
     let result = knarr_http::serve_connection(stream, handle, drained(&mut drain)).await;
@@ -152,7 +185,8 @@ async fn handle(
             if path.starts_with("/api") {
                 encoding = Encoding::negotiate(&mut request, &server);
             }
-            server.call_with_body(request, read_body(&server, &content_type, body)).await
+            let body = read_body(&server, &content_type, body);
+            server.call_with_body(request, body, &mut Batch::default()).await
         }
         Err(status) => Response { is_unauthenticated: true, ..status.into() },
     };
@@ -168,7 +202,7 @@ async fn handle(
     debug!(%method, path, code, peer = %peer.address, "request");
     let compress = gzip::is_accepted_by(&arrived.headers)
         && is_compressible(&response, &path, server.response_compression);
-    let mut sent = send(&server, response, arrived, (drain, encoding, compress)).await;
+    let mut sent = send(&server, response, (&peer, arrived), (drain, encoding, compress)).await;
     if closes {
         sent.extensions_mut().insert(CloseConnection);
     }
@@ -196,8 +230,8 @@ fn method_of(method: &http::Method) -> Option<Method> {
     })
 }
 
-/// Splits an HTTP request into the pipeline's request, the API's body, and the parts that a proxy
-/// forwards.
+/// Splits an HTTP request into the pipeline's request, the API's body, and the parts for a proxy
+/// or a watch stream.
 fn receive(
     server: &Server,
     peer: &Peer,
@@ -209,7 +243,10 @@ fn receive(
     // Before the headers are copied for a backend.
     let token = websocket_token::take(&mut parts.headers);
     let (method, headers) = (parts.method.clone(), parts.headers.clone());
-    let (ours, theirs) = match knarr_apiserver_core::is_proxied(&server.views(), parts.uri.path()) {
+    let path = parts.uri.path();
+    let is_streamed =
+        path == frames::PATH || knarr_apiserver_core::is_proxied(&server.views(), path);
+    let (ours, theirs) = match is_streamed {
         true => (None, Some(body)),
         false => (Some(body), None),
     };
@@ -323,11 +360,12 @@ fn credential(
 async fn send(
     server: &Arc<Server>,
     response: Response,
-    arrived: Arrived,
+    (peer, arrived): (&Peer, Arrived),
     (drain, encoding, compress): (watch::Receiver<bool>, Encoding, bool),
 ) -> http::Response<OutBody> {
-    let Response { code, content_type, warnings, location, retry_after, time, flow, body, .. } =
-        response;
+    let Response {
+        code, mut content_type, warnings, location, retry_after, time, flow, body, ..
+    } = response;
     let body = match body {
         Body::Chunks(chunks) if compress => {
             let frames = gzip::compress(chunks).map(|frame| Ok(Frame::data(frame)));
@@ -343,6 +381,11 @@ async fn send(
                 Some(upgrading) => return stream.websocket(&arrived.headers, upgrading),
                 None => stream.body(),
             }
+        }
+        Body::WatchStream => {
+            content_type = frames::MEDIA_TYPE;
+            let head = StreamHead::new(peer, arrived.headers);
+            multiplex::serve(server, head, (arrived.body, arrived.audit), drain)
         }
         Body::Proxy(target) => return Box::pin(nodes::dispatch(server, target, arrived)).await,
         Body::Tunnel(offer) => return Box::pin(tunnel::answer(server, offer, arrived)).await,

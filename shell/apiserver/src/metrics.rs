@@ -60,7 +60,7 @@ impl RequestTimer {
         let mut labels = [status.as_str(); 9];
         labels[..8].copy_from_slice(&response.labels.values());
         count(apiserver::apiserver_request_total, &labels);
-        if !matches!(response.body, Body::Watch(_) | Body::Proxy(_)) {
+        if !matches!(response.body, Body::Watch(_) | Body::WatchStream | Body::Proxy(_)) {
             let took = self.began.elapsed();
             observe(
                 apiserver::apiserver_request_duration_seconds,

@@ -18,6 +18,7 @@ use knarr_apiserver_core::{
     RequestLine, Response, Snapshot, Step, User, Verdicts, Views, WatchSpec,
 };
 use knarr_audit_core::Trail;
+use knarr_client::frames;
 use knarr_mvcc_core::{Event, KeyValue, Txn, TxnResponse};
 use knarr_pki::{PkiError, Trust};
 use knarr_schema_core::Schema;
@@ -29,6 +30,7 @@ use tracing::warn;
 use crate::audit::{Audit, AuditConfig, AuditCounts};
 use crate::authentication::{Authentication, AuthenticationConfig};
 use crate::authorization::Authorization;
+use crate::batch::Batch;
 use crate::credentials::{Credentials, PeerTls};
 use crate::encryption::{Encryption, EncryptionConfig};
 use crate::event_cache::EventCache;
@@ -39,7 +41,7 @@ use crate::openapi::Documents;
 use crate::past;
 use crate::quota_queues::QuotaQueues;
 use crate::resource_metrics::Meter;
-use crate::run_queues::{Level, RunQueues, await_without_slot};
+use crate::run_queues::{RunQueues, await_without_slot};
 use crate::snapshot::snapshot;
 use crate::tokens::{Tokens, record_legacy_use};
 use crate::tunnel::NodeTunnels;
@@ -367,7 +369,7 @@ impl Server {
             request.audit = audit.trail("", uri, &request.user_agent, from);
         }
         let no_body = async { Err(Status::internal("the request body is missing")) };
-        self.call_with_body(request, no_body).await
+        self.call_with_body(request, no_body, &mut Batch::default()).await
     }
 
     /// [`Server::call`] for a request whose body is read only when it is asked for.
@@ -375,13 +377,14 @@ impl Server {
         self: &Arc<Self>,
         request: Request,
         body: impl Future<Output = Result<Content, Status>>,
+        batch: &mut Batch,
     ) -> Response {
         let (trail, mut timer) = (request.audit.clone(), RequestTimer::start());
-        let answer = guarded(self.dispatch(request, body, &mut timer)).await;
+        let answer = guarded(self.dispatch(request, body, &mut timer, batch)).await;
         trail.responded(answer.as_ref().map_or(500, |response| response.code));
         match &answer {
             None => trail.panicked(now()),
-            Some(Response { body: Body::Watch(_), .. }) => trail.started(now()),
+            Some(Response { body: Body::Watch(_) | Body::WatchStream, .. }) => trail.started(now()),
             // The proxy completes the audit record.
             Some(Response { body: Body::Proxy(_), .. }) => {}
             Some(_) => trail.completed(now()),
@@ -411,9 +414,11 @@ impl Server {
         request: Request,
         body: impl Future<Output = Result<Content, Status>>,
         timer: &mut RequestTimer,
+        batch: &mut Batch,
     ) -> Response {
         // A corrupt member serves no objects, even for stale reads.
-        let is_withheld = request.path.starts_with("/api") && self.store.is_corrupt();
+        let shows_objects = request.path.starts_with("/api") || request.path == frames::PATH;
+        let is_withheld = shows_objects && self.store.is_corrupt();
         let is_remote = !matches!(request.credential, Credential::Component(_));
         // The pipeline labels its own responses for metrics, but not if a store failure aborted it.
         let line = RequestLine::of(&request);
@@ -422,16 +427,22 @@ impl Server {
             ..refused(error)
         };
         if (is_withheld || !request.accepts_stale(self.store.durable()))
-            && let Err(error) = self.fresh().await
+            && let Err(error) = batch.fresh(self).await
         {
             return failed(&error);
         }
         let accept = (!request.path.starts_with("/api")).then(|| request.accept.clone());
-        match self.pump(Call::new(request), body, is_remote, timer).await {
-            Ok(Response { body: Body::Watch(_), .. }) if *self.is_cut_off.borrow() => {
+        match self.pump(Call::new(request), body, is_remote, timer, batch).await {
+            Ok(Response { body: Body::Watch(_) | Body::WatchStream, .. })
+                if *self.is_cut_off.borrow() =>
+            {
                 failed(&StoreError::NoLeader)
             }
             Ok(mut response) => {
+                if matches!(response.body, Body::Own(_)) {
+                    // Rendering a page may wait for the store's other members.
+                    *batch = Batch::default();
+                }
                 let labels = std::mem::take(&mut response.labels);
                 let is_unauthenticated = response.is_unauthenticated;
                 let page = self.own_pages(response, accept.as_deref().unwrap_or_default()).await;
@@ -448,8 +459,8 @@ impl Server {
         stored: Vec<KeyValue>,
     ) -> Result<Vec<KeyValue>, Status> {
         let no_body = async { Err(Status::internal("the request has no body")) };
-        let mut timer = RequestTimer::start();
-        let answer = self.pump(Call::served(kind, stored), no_body, false, &mut timer).await;
+        let (timer, batch) = (&mut RequestTimer::start(), &mut Batch::default());
+        let answer = self.pump(Call::served(kind, stored), no_body, false, timer, batch).await;
         answer.unwrap_or_else(|error| Err(Status::internal(error)))
     }
 
@@ -460,31 +471,28 @@ impl Server {
         body: impl Future<Output = Result<Content, Status>>,
         is_remote: bool,
         timer: &mut RequestTimer,
+        batch: &mut Batch,
     ) -> Result<T, StoreError> {
-        let (mut body, mut answer, mut _seat) = (Some(body), None, None);
-        let (mut turn, mut level, mut slot) = (None, None::<Arc<Level>>, None);
+        let (mut body, mut answer, mut turn) = (Some(body), None, None);
         loop {
-            let queue = level.as_ref().map(|level| level.requests(is_remote));
+            let queue = batch.level.as_ref().map(|level| level.requests(is_remote));
             let step = call.step(self.context(), answer);
-            slot.take_if(|_| !matches!(step, Step::Ask(Ask::Body)));
+            let keeps_slot = matches!(step, Step::Reply(_) | Step::Ask(Ask::Body | Ask::Seat(..)));
+            batch.slot.take_if(|_| !keeps_slot);
             turn.take_if(|_| !matches!(step, Step::Ask(Ask::Commit(_))));
             self.write_audit(call.audit());
             answer = Some(match step {
                 Step::Reply(reply) => return Ok(reply),
                 Step::Ask(Ask::Body) => {
                     let body = body.take().expect("a body is asked for once");
-                    Answer::Body(await_without_slot(queue, &mut slot, body).await)
+                    Answer::Body(await_without_slot(queue, &mut batch.slot, body).await)
                 }
                 Step::Ask(Ask::Seat(flow, cost)) => {
-                    let (classes, began) = (self.views().flow.clone(), Instant::now());
-                    _seat = self.flow_control.seat(&classes, &flow, &cost).await.ok();
+                    let began = Instant::now();
+                    timer.is_rejected = !batch.seat(self, flow, &cost).await;
                     timer.exclude_since(began);
-                    timer.is_rejected = _seat.is_none();
-                    if _seat.is_some() {
-                        let level = level.insert(self.run_queues.for_request(&flow));
-                        slot = level.requests(is_remote).enter().await;
-                    }
-                    Answer::Seat(_seat.as_ref().map(|_| ()).ok_or(()))
+                    batch.enter(is_remote).await;
+                    Answer::Seat(if timer.is_rejected { Err(()) } else { Ok(()) })
                 }
                 Step::Ask(Ask::Commit(txn)) => {
                     let response = self.commit(txn).await?;
@@ -496,7 +504,7 @@ impl Server {
                     Answer::Paused
                 }
                 Step::Ask(Ask::Yield) => {
-                    await_without_slot(queue, &mut slot, tokio::task::yield_now()).await;
+                    await_without_slot(queue, &mut batch.slot, tokio::task::yield_now()).await;
                     Answer::Paused
                 }
                 // Boxed, so that these rare, large futures do not enlarge the future of every

@@ -14,10 +14,14 @@ pub(crate) const NAMESPACES: &str = "/api/v1/namespaces";
 /// A server whose `namespaces` accept Pods.
 pub(crate) async fn start(namespaces: &[&str]) -> Arc<Server> {
     let pki = tempfile::tempdir().unwrap();
-    let authority = Authority::load_or_create(pki.path()).unwrap();
+    start_with(&Authority::load_or_create(pki.path()).unwrap(), namespaces).await
+}
+
+/// As [`start`], with a CA that also issues the test's client certificates.
+pub(crate) async fn start_with(authority: &Authority, namespaces: &[&str]) -> Arc<Server> {
     let pipeline = Config::new("127.0.0.1:6443", vec!["10.43.0.0/16".parse().unwrap()]);
     let config = ServerConfig::new(pipeline);
-    let server = Server::new(Store::in_memory(), Credentials::issue(&authority).unwrap(), config)
+    let server = Server::new(Store::in_memory(), Credentials::issue(authority).unwrap(), config)
         .await
         .unwrap();
     server.bootstrap().await.unwrap();

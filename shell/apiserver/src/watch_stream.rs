@@ -53,16 +53,7 @@ impl WatchStream {
             Ok(first) => first,
             Err(end) => return Some((Ok(Frame::data(self.last_event(end)?)), None)),
         };
-        let mut out = Vec::new();
-        let mut size = self.encode(&first, &mut out);
-        while size < FRAME
-            && let Some(next) = self.watcher.ready()
-        {
-            size += self.encode(&next, &mut out);
-        }
-        if size >= FRAME {
-            self.watcher.yield_to_others().await;
-        }
+        let out = self.watcher.encode_ready(first, (self.encoding, &self.schema)).await;
         Some((Ok(Frame::data(out.concat().into())), Some(self)))
     }
 
@@ -78,9 +69,9 @@ impl WatchStream {
                     _ => continue,
                 },
             };
-            let mut out = Vec::new();
+            let (mut out, format) = (Vec::new(), (self.encoding, &*self.schema));
             match next {
-                Ok(next) => unyielded += self.encode(&next, &mut out),
+                Ok(next) => unyielded += self.watcher.encode(&next, format, &mut out),
                 Err(end) => break end,
             }
             socket.send(self.message(out.concat().into())?).await.ok()?;
@@ -103,15 +94,7 @@ impl WatchStream {
 
     /// The ERROR event, if the watch ended with one.
     fn last_event(&self, end: WatcherEnd) -> Option<Bytes> {
-        let WatcherEnd::Expired { after, oldest } = end else { return None };
-        Some(self.encoding.event(&self.schema, &[self.watcher.spec().expired(after, oldest)]))
-    }
-
-    /// Encodes an item into `out`, and returns its size.
-    fn encode(&mut self, next: &Next, out: &mut Vec<Bytes>) -> usize {
-        let before = out.len();
-        self.watcher.encode(next, (self.encoding, &self.schema), out);
-        out[before..].iter().map(Bytes::len).sum()
+        Some(self.encoding.event(&self.schema, &[self.watcher.error_event(end)?]))
     }
 
     fn message(&self, event: Bytes) -> Option<Message> {

@@ -18,6 +18,7 @@ use tracing::warn;
 use crate::audit::Open;
 use crate::encoding::Encoding;
 use crate::flow_control::CountedWatch;
+use crate::http::FRAME;
 use crate::node_watch::NodeWatch;
 use crate::projected_watch::ProjectedWatch;
 use crate::run_queues::Level;
@@ -26,7 +27,7 @@ use crate::server::{Server, now};
 /// The bookmark interval of an idle watch.
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 /// The timeout of a watch without `timeoutSeconds`. Clients resume where they were.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45 * 60);
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45 * 60);
 
 /// Objects processed before yielding.
 const PIECE: usize = 500;
@@ -117,6 +118,12 @@ impl Watcher {
         self
     }
 
+    /// Sends bookmarks at whole intervals after `origin`, so that those of a stream share a write.
+    pub(crate) fn in_step_with(mut self, origin: Instant) -> Self {
+        self.bookmark = next_bookmark(origin);
+        self
+    }
+
     /// The watch as the pipeline granted it.
     pub fn spec(&self) -> &WatchSpec {
         &self.spec
@@ -159,6 +166,9 @@ impl Watcher {
                 let store = self.server.store();
                 if store.is_shared() && store.group().is_none() && after > store.durable() {
                     return Err(WatcherEnd::Expired { after, oldest: store.durable() });
+                }
+                if self.spec.is_unchanged {
+                    self.queue.push_back(Next::Bookmark(after, false));
                 }
                 after
             }
@@ -250,7 +260,7 @@ impl Watcher {
                 if Instant::now() >= self.end {
                     return Err(WatcherEnd::Done);
                 }
-                self.bookmark = Instant::now() + BOOKMARK_EVERY;
+                self.bookmark = next_bookmark(self.bookmark);
                 self.queue.push_back(Next::Bookmark(watch.progress(), false));
                 Ok(())
             }
@@ -285,13 +295,39 @@ impl Watcher {
         }
     }
 
-    /// Encodes an item for the wire.
+    /// Encodes `first` and the items that are ready, up to about [`FRAME`] bytes.
+    pub(crate) async fn encode_ready(
+        &mut self,
+        first: Next,
+        format: (Encoding, &Schema),
+    ) -> Vec<Bytes> {
+        let mut out = Vec::new();
+        let mut size = self.encode(&first, format, &mut out);
+        while size < FRAME
+            && let Some(next) = self.ready()
+        {
+            size += self.encode(&next, format, &mut out);
+        }
+        if size >= FRAME {
+            self.yield_to_others().await;
+        }
+        out
+    }
+
+    /// The ERROR event in JSON, if the watch ended with one.
+    pub(crate) fn error_event(&self, end: WatcherEnd) -> Option<Bytes> {
+        let WatcherEnd::Expired { after, oldest } = end else { return None };
+        Some(self.spec.expired(after, oldest))
+    }
+
+    /// Encodes an item for the wire into `out`, and returns its size.
     pub(crate) fn encode(
         &mut self,
         next: &Next,
         (encoding, schema): (Encoding, &Schema),
         out: &mut Vec<Bytes>,
-    ) {
+    ) -> usize {
+        let before = out.len();
         let json = |out: &mut Vec<Bytes>| match next {
             Next::Seen(seen) => self.spec.encode(seen, now(), out),
             Next::Bookmark(at, initial) => self.spec.bookmark(*at, *initial, out),
@@ -309,7 +345,14 @@ impl Watcher {
             _ => out.push(transcode()),
         }
         self.spec.event_sent();
+        out[before..].iter().map(Bytes::len).sum()
     }
+}
+
+/// The first time in the future that is a whole number of bookmark intervals after `origin`.
+fn next_bookmark(origin: Instant) -> Instant {
+    let passed = origin.elapsed().as_secs() / BOOKMARK_EVERY.as_secs();
+    origin + BOOKMARK_EVERY * (passed as u32 + 1)
 }
 
 fn over(error: WatchError, after: Revision) -> WatcherEnd {

@@ -23,7 +23,7 @@ impl Backoff {
         tokio::time::sleep(self.next_delay()).await;
     }
 
-    fn next_delay(&mut self) -> Duration {
+    pub(crate) fn next_delay(&mut self) -> Duration {
         let permille = (RandomState::new().hash_one(()) % 1000) as u32;
         let delay = self.delay + self.delay * permille / 1000;
         self.delay = (self.delay * 2).min(self.max / 2);

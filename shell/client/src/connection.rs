@@ -4,13 +4,16 @@
 //! once per request or, after a failure, lets the waiting requests dial one after another, which
 //! delays failover by a connect timeout each.
 
-use std::sync::Mutex;
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response, Uri};
-use http_body_util::Full;
-use hyper::body::Incoming;
+use http_body_util::{Either, Full};
+use hyper::body::{Body, Frame, Incoming};
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::client::legacy::connect::Connection as _;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
@@ -18,7 +21,7 @@ use knarr_http_client::{BoxError, Connector, Options, Pool, with_causes};
 use knarr_kubeconfig::TransportOptions;
 use knarr_pki::PkiError;
 use knarr_sync::lock;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use crate::{ClientError, Method, http_options};
 
@@ -59,9 +62,36 @@ impl From<SendError> for ClientError {
     }
 }
 
+/// The body of a request.
+pub(crate) type Payload = Either<Full<Bytes>, Upload>;
+
+/// A body that is written while the response is read. It ends when its sender is dropped. Clones
+/// share the chunks, so that a request which was not sent can go to another server.
+#[derive(Clone)]
+pub(crate) struct Upload(Arc<Mutex<mpsc::UnboundedReceiver<Bytes>>>);
+
+impl Upload {
+    pub(crate) fn new() -> (mpsc::UnboundedSender<Bytes>, Self) {
+        let (sender, chunks) = mpsc::unbounded_channel();
+        (sender, Self(Arc::new(Mutex::new(chunks))))
+    }
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        lock(&self.0).poll_recv(cx).map(|chunk| Some(Ok(Frame::data(chunk?))))
+    }
+}
+
 #[derive(Clone)]
 enum Sender {
-    Http2(SendRequest<Full<Bytes>>),
+    Http2(SendRequest<Payload>),
     /// For a proxy that does not negotiate HTTP/2: a connection per concurrent request.
     Http1(Box<Pool>),
 }
@@ -88,17 +118,22 @@ impl Connection {
         Ok(Self { connector, timeouts, current: Mutex::new(None) })
     }
 
-    /// Sends a request to the server at `url`, and waits for the head of the response.
+    /// Sends a request to the server at `url`, and waits for the head of the response. Over HTTP/1,
+    /// an [`Upload`] is sent as an empty body.
     pub(crate) async fn send(
         &self,
         url: &str,
-        mut request: Request<Full<Bytes>>,
+        mut request: Request<Payload>,
     ) -> Result<Response<Incoming>, SendError> {
         let mut may_redial = true;
         loop {
             let mut sender = match self.sender(url).await? {
                 Sender::Http2(sender) => sender,
                 Sender::Http1(pool) => {
+                    let request = request.map(|body| match body {
+                        Either::Left(whole) => whole,
+                        Either::Right(_) => Full::default(),
+                    });
                     return pool.request(request).await.map_err(|error| match error.is_connect() {
                         true => SendError::NotSent(with_causes(&error)),
                         false => SendError::Interrupted(with_causes(&error)),
@@ -211,7 +246,7 @@ mod tests {
         let tls = knarr_pki::client_config(Trust::Anyone, None).unwrap();
         let mut tls = (*tls).clone();
         tls.alpn_protocols.clear();
-        let request = Request::get(&url).body(Full::default()).unwrap();
+        let request = Request::get(&url).body(Either::Left(Full::default())).unwrap();
         let connection = Connection::new(&tls, &Default::default(), &TIMEOUTS).unwrap();
         let response = connection.send(&url, request).await;
         assert!(response.is_ok_and(|response| response.status() == 204));
@@ -225,7 +260,7 @@ mod tests {
         let connection = Connection::new(&tls, &Default::default(), &TIMEOUTS).unwrap();
         // Only one dial per round is accepted, so a second would run into its timeout.
         for _ in 0..2 {
-            let send = || connection.send(&url, Request::default());
+            let send = || connection.send(&url, Request::new(Either::Left(Full::default())));
             let hang_up = async { drop(listener.accept().await.unwrap()) };
             let round = async { tokio::join!(send(), send(), send(), hang_up) };
             let (a, b, c, ()) = tokio::time::timeout(TIMEOUTS.connect, round).await.unwrap();

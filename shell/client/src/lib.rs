@@ -8,8 +8,11 @@
 mod backoff;
 mod connection;
 pub mod discovery;
+pub mod frames;
 mod initial_list;
+mod known_version;
 mod metrics;
+mod multiplex;
 mod options;
 mod remote;
 mod retry;
@@ -31,6 +34,7 @@ use serde_json::Value;
 
 pub use backoff::Backoff;
 pub use knarr_api_core::{ClientError, EventType, Method, PatchType};
+pub use known_version::KnownVersion;
 pub use options::http_options;
 pub use remote::http_method;
 pub use retry::{START_TIMEOUT, is_transient, retry};
@@ -46,6 +50,7 @@ pub struct Client {
     transport: Transport,
     /// `User-Agent`, from which the server derives the field manager.
     agent: &'static str,
+    is_multiplexed: bool,
 }
 
 /// An API server in this process, called with a component's identity.
@@ -81,7 +86,7 @@ enum Transport {
 impl Client {
     /// A client inside the server's process, with the identity of its component.
     pub fn in_process(server: Arc<dyn InProcess>) -> Self {
-        Self { transport: Transport::InProcess(server), agent: AGENT }
+        Self { transport: Transport::InProcess(server), agent: AGENT, is_multiplexed: false }
     }
 
     /// A client for a remote server.
@@ -91,7 +96,11 @@ impl Client {
     pub fn connect(config: &Kubeconfig) -> Result<Self, PkiError> {
         let remote =
             Remote::new(Servers::new(&config.server), Session::new(config, Connections::of)?);
-        Ok(Self { transport: Transport::Tls(Arc::new(remote)), agent: AGENT })
+        Ok(Self {
+            transport: Transport::Tls(Arc::new(remote)),
+            agent: AGENT,
+            is_multiplexed: false,
+        })
     }
 
     /// A client for the same servers, with the credentials of a kubeconfig.
@@ -101,7 +110,7 @@ impl Client {
     pub fn with_credentials(&self, config: &Kubeconfig) -> Result<Self, PkiError> {
         let Transport::Tls(remote) = &self.transport else { return Self::connect(config) };
         let remote = Remote::new(remote.servers.clone(), Session::new(config, Connections::of)?);
-        Ok(Self { transport: Transport::Tls(Arc::new(remote)), agent: self.agent })
+        Ok(Self { transport: Transport::Tls(Arc::new(remote)), ..*self })
     }
 
     /// Replaces the credentials of this client and its clones. An in-process client has none.
@@ -126,6 +135,15 @@ impl Client {
     /// The same client with the user agent of an upstream component, such as `kubelet`.
     pub fn named(self, agent: &'static str) -> Self {
         Self { agent, ..self }
+    }
+
+    /// The same client with all its watches in one request, where the server supports that. An
+    /// HTTP proxy might buffer that request, so use it only with a client certificate.
+    ///
+    /// While the server is unreachable or overloaded, [`Client::watch`] then waits for about a
+    /// minute before it fails.
+    pub fn multiplexed(self) -> Self {
+        Self { is_multiplexed: true, ..self }
     }
 
     /// Sends a request and returns the body of a successful response.
@@ -333,6 +351,9 @@ impl Client {
             match &self.transport {
                 Transport::InProcess(server) => {
                     server.watch(request).await.map(WatchStream::in_process)
+                }
+                Transport::Tls(remote) if self.is_multiplexed => {
+                    remote.watch_multiplexed(target).await
                 }
                 Transport::Tls(remote) => remote.watch(target).await,
             }

@@ -6,14 +6,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Either, Full};
 use hyper::body::Incoming;
 use knarr_api_core::Method;
 use knarr_kubeconfig::{Kubeconfig, TransportOptions};
 use knarr_pki::PkiError;
 use knarr_sync::lock;
 
-use crate::connection::{Connection, SendError, Timeouts};
+use crate::connection::{Connection, Payload, SendError, Timeouts, Upload};
+use crate::frames::{self, MEDIA_TYPE};
+use crate::multiplex::Multiplexer;
 use crate::servers::{Current, Servers};
 use crate::session::Session;
 use crate::stream::WatchStream;
@@ -38,7 +40,7 @@ const MULTIPLE_SERVERS: Timeouts = Timeouts {
     ping: Duration::from_secs(3),
 };
 /// The response timeout: the server's request timeout plus a margin for the network.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(65);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(65);
 
 #[derive(Clone, Copy)]
 struct Headers<'a> {
@@ -56,6 +58,7 @@ pub(crate) struct Remote {
     pub(crate) servers: Servers,
     session: Mutex<Arc<Session<Connections>>>,
     pacer: WatchPacer,
+    multiplexer: Multiplexer,
 }
 
 /// The connections of one TLS identity.
@@ -86,12 +89,14 @@ impl Connections {
 
 impl Remote {
     pub(crate) fn new(servers: Servers, session: Session<Connections>) -> Self {
-        Self { servers, session: Mutex::new(Arc::new(session)), pacer: WatchPacer::new() }
+        let session = Mutex::new(Arc::new(session));
+        Self { servers, session, pacer: WatchPacer::new(), multiplexer: Multiplexer::default() }
     }
 
     /// Switches new requests to other credentials. Those in flight continue.
     pub(crate) fn set_session(&self, session: Session<Connections>) {
         *lock(&self.session) = Arc::new(session);
+        self.multiplexer.reset();
     }
 
     /// Sends a request, failing over between servers. Returns the response and its server.
@@ -100,7 +105,7 @@ impl Remote {
         method: Method,
         target: &str,
         headers: Headers<'_>,
-        body: Bytes,
+        body: Payload,
     ) -> Result<(http::Response<Incoming>, Current), ClientError> {
         let mut attempts = 1;
         loop {
@@ -128,8 +133,9 @@ impl Remote {
     }
 
     async fn is_ready(&self, server: &Current) -> bool {
-        let answer =
-            self.send_to(server, Method::Get, "/readyz", Headers::DEFAULT, Bytes::new()).await;
+        let answer = self
+            .send_to(server, Method::Get, "/readyz", Headers::DEFAULT, whole(Bytes::new()))
+            .await;
         answer.is_ok_and(|answer| answer.status().is_success())
     }
 
@@ -140,7 +146,7 @@ impl Remote {
         method: Method,
         target: &str,
         Headers { accept, content_type, agent }: Headers<'_>,
-        body: Bytes,
+        body: Payload,
     ) -> Result<http::Response<Incoming>, SendError> {
         let aborted = |why: &dyn std::fmt::Display| SendError::Aborted(why.to_string());
         let session = lock(&self.session).clone();
@@ -150,7 +156,7 @@ impl Remote {
             .header(ACCEPT, accept)
             .header(USER_AGENT, agent)
             .header(CONTENT_TYPE, content_type)
-            .body(Full::new(body))
+            .body(body)
             .map_err(|error| aborted(&error))?;
         let authorized =
             tokio::time::timeout(PLUGIN_TIMEOUT, session.authorize(request.headers_mut()));
@@ -177,7 +183,7 @@ impl Remote {
         body: Bytes,
     ) -> Result<(u16, Bytes), ClientError> {
         let headers = Headers { content_type, agent, ..Headers::DEFAULT };
-        let (response, _) = self.request(method, target, headers, body).await?;
+        let (response, _) = self.request(method, target, headers, whole(body)).await?;
         let code = response.status().as_u16();
         let unknown = |why: String| ClientError::Unknown(why);
         let body = tokio::time::timeout(RESPONSE_TIMEOUT, response.into_body().collect()).await;
@@ -192,7 +198,31 @@ impl Remote {
         accept: &str,
     ) -> Result<http::Response<Incoming>, ClientError> {
         let headers = Headers { accept, ..Headers::DEFAULT };
-        Ok(self.request(Method::Get, target, headers, Bytes::new()).await?.0)
+        Ok(self.request(Method::Get, target, headers, whole(Bytes::new())).await?.0)
+    }
+
+    /// Sends the request of a multiplexed watch stream.
+    pub(crate) async fn open_watch_stream(
+        &self,
+        body: Upload,
+    ) -> Result<(http::Response<Incoming>, Current), ClientError> {
+        let headers = Headers { content_type: MEDIA_TYPE, ..Headers::DEFAULT };
+        self.request(Method::Post, frames::PATH, headers, Either::Right(body)).await
+    }
+
+    /// Opens a watch in the multiplexed stream, or else a standard one.
+    pub(crate) async fn watch_multiplexed(
+        self: &Arc<Self>,
+        target: &str,
+    ) -> Result<WatchStream, ClientError> {
+        if let Some(subscription) = self.multiplexer.watch(self, target).await? {
+            return Ok(WatchStream::multiplexed(subscription));
+        }
+        let opened = self.watch(target).await;
+        if matches!(opened, Err(ClientError::Unknown(_))) {
+            self.multiplexer.forget_refusal();
+        }
+        opened
     }
 
     pub(crate) async fn watch(&self, target: &str) -> Result<WatchStream, ClientError> {
@@ -201,7 +231,7 @@ impl Remote {
 
     async fn try_watch(&self, target: &str) -> Result<WatchStream, ClientError> {
         let (response, server) =
-            self.request(Method::Get, target, Headers::DEFAULT, Bytes::new()).await?;
+            self.request(Method::Get, target, Headers::DEFAULT, whole(Bytes::new())).await?;
         let code = response.status().as_u16();
         if code == 200 {
             return Ok(WatchStream::remote(response.into_body(), server));
@@ -209,6 +239,10 @@ impl Remote {
         let body = response.into_body().collect().await;
         Err(ClientError::of_answer(code, &body.map(|b| b.to_bytes()).unwrap_or_default()))
     }
+}
+
+fn whole(body: Bytes) -> Payload {
+    Either::Left(Full::new(body))
 }
 
 /// Converts a method to the type of the `http` crate.

@@ -14,10 +14,11 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use tokio::time::{Duration, Instant, timeout_at};
 
+use crate::multiplex::Subscription;
 use crate::servers::Current;
 
 /// The size limit of a line, larger than any object.
-const MAX_LINE: usize = 32 << 20;
+pub(crate) const MAX_LINE: usize = 32 << 20;
 /// A proxied watch is reopened after this time, since nothing else notices a dead backend.
 const PROXIED_WATCH: Duration = Duration::from_secs(120);
 
@@ -108,6 +109,7 @@ pub struct WatchStream {
 enum Source {
     InProcess(Box<dyn EventSource>),
     Remote(Incoming, Lines, Current),
+    Multiplexed(Subscription, Lines),
 }
 
 impl WatchStream {
@@ -117,6 +119,10 @@ impl WatchStream {
 
     pub(crate) fn remote(body: Incoming, server: Current) -> Self {
         Self { first: VecDeque::new(), source: Source::Remote(body, Lines::default(), server) }
+    }
+
+    pub(crate) fn multiplexed(subscription: Subscription) -> Self {
+        Self { first: VecDeque::new(), source: Source::Multiplexed(subscription, Lines::default()) }
     }
 
     pub(crate) fn preceded_by(self, first: VecDeque<StreamItem>) -> Self {
@@ -140,6 +146,12 @@ impl WatchStream {
                 // A single server's connection has timeouts that are too long for failover.
                 () = server.gets_alternatives() => Err(WatchError::Closed),
             },
+            Source::Multiplexed(subscription, lines) => loop {
+                if let Some(item) = lines.next_item()? {
+                    return Ok(item);
+                }
+                lines.frame = subscription.read().await.ok_or(WatchError::Closed)?;
+            },
         }
     }
 }
@@ -150,11 +162,8 @@ async fn next_item(
     server: Option<&Current>,
 ) -> Result<StreamItem, WatchError> {
     loop {
-        if let Some(line) = lines.next_line() {
-            return scan(&line).map_or_else(|| parse(&line), Ok);
-        }
-        if lines.partial.len() > MAX_LINE {
-            return Err(WatchError::Garbled("line is too long".to_owned()));
+        if let Some(item) = lines.next_item()? {
+            return Ok(item);
         }
         let frame = body.frame().await.ok_or(WatchError::Closed)?;
         let frame = frame.inspect_err(|_| server.into_iter().for_each(Current::fail_over));
@@ -174,6 +183,17 @@ struct Lines {
 }
 
 impl Lines {
+    /// The item in the next line; `None` once the frame is used up.
+    fn next_item(&mut self) -> Result<Option<StreamItem>, WatchError> {
+        match self.next_line() {
+            Some(line) => scan(&line).map_or_else(|| parse(&line), Ok).map(Some),
+            None if self.partial.len() > MAX_LINE => {
+                Err(WatchError::Garbled("line is too long".to_owned()))
+            }
+            None => Ok(None),
+        }
+    }
+
     /// The next line without its newline; `None` once the frame is used up.
     fn next_line(&mut self) -> Option<Bytes> {
         let Some(end) = memchr::memchr(b'\n', &self.frame) else {

@@ -48,6 +48,7 @@ impl Node {
         let server = rotated(&config.kubeconfig.server, index);
         let kubeconfig = Kubeconfig { server, ..config.kubeconfig.with_client(client) };
         let client = Client::connect(&kubeconfig).map_err(StartError::Pki)?.named("kubelet");
+        let client = if config.mode == Mode::Full { client.multiplexed() } else { client };
         let api = Api { client, stats: fleet.stats.clone() };
         let ip = addresses::node_ip(config.node_ip_range, index).expect("the range was checked");
         let object = register(&api, name, &node_object(fleet, index, name)).await?;

@@ -36,7 +36,8 @@ pub struct Report {
     pub watch_resumes: u64,
     /// Watches that could not resume and had to list again.
     pub watch_relists: u64,
-    /// Watches of one ConfigMap or Secret that were opened again. They always list.
+    /// Watches of one ConfigMap or Secret that were opened again. They list, unless the object is
+    /// unchanged.
     pub volume_watch_relists: u64,
     /// The lowest number of Services that any node has received.
     pub services: i64,

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use knarr_api_core::{ObjectKey, Resource};
-use knarr_client::{Backoff, ClientError, EventType, StreamItem, WatchError, WatchStream};
+use knarr_client::{
+    Backoff, ClientError, EventType, KnownVersion, StreamItem, WatchError, WatchStream,
+};
 use knarr_informer::Scope;
 use knarr_reconcile_core::{Change, Cursor, WatchItem};
 
@@ -29,8 +31,9 @@ pub(crate) struct Watcher {
     node: Arc<Node>,
     scope: Scope,
     /// The namespace of a ConfigMap or Secret that is watched by name. The kubelet does not resume
-    /// such a watch, but reads the object again.
+    /// such a watch, but reads the object again if it has changed.
     volume_namespace: Option<String>,
+    known: KnownVersion,
     cursor: Cursor,
     stream: Option<WatchStream>,
     /// The delay before the next attempt; none before the first.
@@ -47,6 +50,7 @@ impl Watcher {
             node: node.clone(),
             scope,
             volume_namespace: None,
+            known: KnownVersion::default(),
             cursor: Cursor::default(),
             stream: None,
             backoff: None,
@@ -76,7 +80,7 @@ impl Watcher {
                     None => continue,
                 }
             };
-            match stream.next().await {
+            match stream.next().await.inspect(|item| self.known.observe(item)) {
                 Ok(StreamItem::Event { event, object, revision }) => {
                     self.cursor.handle(WatchItem::Object(Change::Put(Bytes::new(), revision)));
                     return Ok(Item::Event(event, object, revision));
@@ -86,6 +90,8 @@ impl Watcher {
                         self.pending = None;
                         return Ok(Item::Synced(revision));
                     }
+                    // A plain bookmark replaces the list of an unchanged object.
+                    self.pending.take_if(|_| self.volume_namespace.is_some());
                 }
                 Err(error) => self.handle_end(&error),
             }
@@ -112,6 +118,9 @@ impl Watcher {
         let (mut query, restarted) = self.cursor.begin(0);
         if !self.scope.selector.is_empty() {
             query = format!("{query}&{}", self.scope.selector);
+        }
+        if self.volume_namespace.is_some() {
+            query += &self.known.begin();
         }
         let namespace = self.volume_namespace.as_deref().unwrap_or(self.scope.namespace);
         let opened = self.node.api.client.watch(self.scope.resource, namespace, &query).await;

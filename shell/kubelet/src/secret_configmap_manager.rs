@@ -10,7 +10,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use knarr_api_core::{ObjectKey, Resource};
-use knarr_client::{Backoff, Client, ClientError, EventType, StreamItem, WatchStream};
+use knarr_client::{
+    Backoff, Client, ClientError, EventType, KnownVersion, StreamItem, WatchStream,
+};
 use knarr_kubelet_core::pod_certificates::Credential;
 use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::trust_bundles::TrustBundles;
@@ -117,14 +119,14 @@ pub(crate) async fn watch_selected(
          &fieldSelector={fields}"
     );
     let first = Backoff::new(FIRST_RETRY, LAST_RETRY);
-    let mut backoff = first.clone();
+    let (mut backoff, mut known) = (first.clone(), KnownVersion::default());
     loop {
-        match client.watch(resource, namespace, &query).await {
+        match client.watch(resource, namespace, &format!("{query}{}", known.begin())).await {
             Ok(stream) => {
                 backoff = first.clone();
                 match resource == BUNDLES {
                     true => trust_bundles::follow(stream, send).await,
-                    false => follow_one(stream, send).await,
+                    false => follow_one(stream, &mut known, send).await,
                 }
             }
             Err(error) => {
@@ -137,9 +139,14 @@ pub(crate) async fn watch_selected(
 }
 
 /// Publishes a watch's events until it ends. An immutable object needs no further watch.
-async fn follow_one(mut stream: WatchStream, send: &watch::Sender<CachedObject>) {
+async fn follow_one(
+    mut stream: WatchStream,
+    known: &mut KnownVersion,
+    send: &watch::Sender<CachedObject>,
+) {
     let mut found = false;
     while let Ok(item) = stream.next().await {
+        known.observe(&item);
         match item {
             StreamItem::Event { event: EventType::Deleted, .. } => {
                 publish(send, CachedObject::Absent)

@@ -87,7 +87,7 @@ impl Identity {
         let client = Client::connect(&self.kubeconfig(Some(&certificates.client)))?;
         // Another machine may have replaced this one while it was down.
         self.check_name(&client).await?;
-        Ok((client.named("kubelet"), watch::Sender::new(certificates)))
+        Ok((client.named("kubelet").multiplexed(), watch::Sender::new(certificates)))
     }
 
     /// A kubeconfig for all known API servers.

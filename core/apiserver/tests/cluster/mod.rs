@@ -306,6 +306,7 @@ impl Cluster {
         lines.extend(response.warnings.iter().map(|warning| format!("warning: {warning}")));
         lines.push(match &response.body {
             Body::Watch(spec) => self.open(spec.clone()),
+            Body::WatchStream => format!("{} watch stream", response.code),
             Body::Proxy(proxied) => format!("{} {proxied:?}", response.code),
             Body::Tunnel(offer) => format!("{} {offer:?}", response.code),
             Body::Own(path) => format!("{} own {path}", response.code),

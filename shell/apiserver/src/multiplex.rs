@@ -1,0 +1,269 @@
+//! Serves a multiplexed watch stream: many watches in one request (`docs/adr/watch-stream.md`).
+//!
+//! Each watch passes the request pipeline with the headers of the stream's request, and then runs
+//! in a task of its own. A task waits for the client only between reads, so a stalled stream holds
+//! no seat and no slot of a run queue.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{FutureExt, stream};
+use http::uri::PathAndQuery;
+use http_body_util::{BodyExt, StreamBody};
+use knarr_api_core::Status;
+use knarr_apiserver_core::multiplex::{check, misdirected};
+use knarr_apiserver_core::{Body, Response};
+use knarr_audit_core::Trail;
+use knarr_client::frames::{CREDIT, Decoder, Frame, Kind, MAX_TARGET, WINDOW};
+use knarr_http::LingeringBody;
+use knarr_schema_core::Schema;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep};
+
+use crate::audit::Open;
+use crate::batch::Batch;
+use crate::encoding::Encoding;
+use crate::http::{FRAME, OutBody, StreamHead, drained};
+use crate::server::Server;
+use crate::watcher::{DEFAULT_TIMEOUT, Watcher};
+
+/// The most multiplexed watches of a connection; as many as its HTTP/2 streams.
+pub(crate) const MAX_WATCHES: usize = if cfg!(test) { 100 } else { 1000 };
+/// The most watches that are admitted on one seat.
+const MAX_BATCH: usize = 64;
+/// The capacity of a stream's write queue. A message has up to [`FRAME`] bytes and one more object.
+const MAX_MESSAGES: usize = 64;
+
+/// Whole frames, in pieces that share the bytes of stored objects.
+type Message = Vec<Bytes>;
+
+/// Starts to read the request's body, and returns the body of the response.
+pub(crate) fn serve(
+    server: &Arc<Server>,
+    head: StreamHead,
+    (body, audit): (Option<LingeringBody>, Trail),
+    mut drain: watch::Receiver<bool>,
+) -> OutBody {
+    let (out, messages) = mpsc::channel(MAX_MESSAGES);
+    let (open, mut is_cut_off) = (Open(server.clone(), audit), server.is_cut_off.subscribe());
+    let (server, watches) = (server.clone(), HashMap::new());
+    let stream = Stream { server, head, watches, out: out.clone(), began: Instant::now() };
+    tokio::spawn(async move {
+        let _open = open;
+        tokio::select! {
+            () = stream.run(body) => {}
+            () = out.closed() => {}
+            () = sleep(DEFAULT_TIMEOUT) => {}
+            () = drained(&mut drain) => {}
+            () = drained(&mut is_cut_off) => {}
+        }
+    });
+    BodyExt::boxed(StreamBody::new(stream::unfold(messages, next_write)))
+}
+
+/// Joins the messages that are ready, after the watches that woke together have had their turn.
+async fn next_write(
+    mut messages: mpsc::Receiver<Message>,
+) -> Option<(Result<hyper::body::Frame<Bytes>, Infallible>, mpsc::Receiver<Message>)> {
+    let mut pieces = messages.recv().await?;
+    tokio::task::yield_now().await;
+    let mut bytes = size(&pieces);
+    while bytes < FRAME
+        && let Ok(more) = messages.try_recv()
+    {
+        bytes += size(&more);
+        pieces.extend(more);
+    }
+    Some((Ok(hyper::body::Frame::data(pieces.concat().into())), messages))
+}
+
+fn size(pieces: &[Bytes]) -> usize {
+    pieces.iter().map(Bytes::len).sum()
+}
+
+struct Stream {
+    server: Arc<Server>,
+    head: StreamHead,
+    watches: HashMap<u64, Handle>,
+    out: mpsc::Sender<Message>,
+    began: Instant,
+}
+
+/// Controls a watch's task. Dropping it ends the watch.
+struct Handle {
+    credit: Arc<Semaphore>,
+    /// Closed when the task has ended.
+    task: oneshot::Sender<Infallible>,
+}
+
+impl Stream {
+    /// Runs until the client breaks the protocol, or its body and all its watches have ended.
+    async fn run(mut self, body: Option<LingeringBody>) {
+        if let Err(why) = self.read(body).await {
+            let mut frame = Vec::new();
+            let status = Status::bad_request(format!("invalid watch stream: {why}"));
+            write_status(0, &status.into(), &mut frame);
+            self.watches.clear();
+            self.out.send(vec![frame.into()]).await.ok();
+        }
+        for watch in self.watches.values_mut() {
+            watch.task.closed().await;
+        }
+    }
+
+    async fn read(&mut self, body: Option<LingeringBody>) -> Result<(), String> {
+        let mut body = body.ok_or("the path must not have a prefix")?;
+        let mut decoder = Decoder::new(MAX_TARGET);
+        while let Some(chunk) = body.frame().await {
+            let chunk = chunk.map_err(|error| error.to_string())?;
+            let (mut chunk, mut frames) = (chunk.into_data().unwrap_or_default(), Vec::new());
+            while let Some(frame) = decoder.next(&mut chunk)? {
+                frames.push(frame);
+                if frames.len() == MAX_BATCH {
+                    self.handle(std::mem::take(&mut frames)).await?;
+                }
+            }
+            self.handle(frames).await?;
+        }
+        decoder.is_between_frames().then_some(()).ok_or("the last frame is incomplete".to_owned())
+    }
+
+    async fn handle(&mut self, frames: Vec<Frame>) -> Result<(), String> {
+        let (watches, others): (Vec<_>, Vec<_>) =
+            frames.into_iter().partition(|frame| frame.kind == Kind::Watch);
+        if !watches.is_empty() {
+            self.open(watches).await?;
+        }
+        // An unknown ID belongs to a watch that has just ended.
+        for Frame { kind, id, .. } in others {
+            match kind {
+                Kind::Credit => {
+                    self.watches.get(&id).iter().for_each(|it| it.credit.add_permits(1))
+                }
+                Kind::Cancel => drop(self.watches.remove(&id)),
+                _ => return Err(format!("a client cannot send a {kind:?} frame")),
+            }
+        }
+        tokio::task::coop::consume_budget().await;
+        Ok(())
+    }
+
+    /// Admits watches as one batch, answers them in one message, and starts those that are granted.
+    async fn open(&mut self, frames: Vec<Frame>) -> Result<(), String> {
+        self.watches.retain(|_, watch| !watch.task.is_closed());
+        let (mut batch, mut statuses, mut tasks) = (Batch::default(), Vec::new(), Vec::new());
+        for Frame { id, payload, .. } in frames {
+            if id == 0 || self.watches.contains_key(&id) {
+                return Err(format!("the watch ID {id} is not available"));
+            }
+            match self.admit(payload, &mut batch).await {
+                Ok((watcher, permit)) => {
+                    Kind::Status.write(id, b"200", &mut statuses);
+                    tasks.push(self.register(id, watcher, permit));
+                }
+                Err(refusal) => write_status(id, &refusal, &mut statuses),
+            }
+        }
+        drop(batch);
+        self.out.send(vec![statuses.into()]).await.ok();
+        tasks.into_iter().for_each(|task| drop(tokio::spawn(task.run())));
+        Ok(())
+    }
+
+    async fn admit(
+        &mut self,
+        target: Bytes,
+        batch: &mut Batch,
+    ) -> Result<(Watcher, OwnedSemaphorePermit), Response> {
+        let invalid = |error| Status::bad_request(format!("invalid watch target: {error}"));
+        let target = PathAndQuery::try_from(&target[..]).map_err(invalid)?;
+        let request = self.head.request(&self.server, target)?;
+        check(&self.server.views(), &request)?;
+        let permit = self.head.watch_permit().ok_or_else(|| {
+            misdirected(&format!("the connection has {MAX_WATCHES} multiplexed watches"))
+        })?;
+        let no_body = async { Err(Status::internal("a watch has no body")) };
+        match self.server.call_with_body(request, no_body, batch).await {
+            Response { body: Body::Watch(spec), flow, .. } => {
+                Ok((self.server.watch(spec).remote(flow.as_ref()).in_step_with(self.began), permit))
+            }
+            refusal @ Response { body: Body::Chunks(_), code: 400.., .. } => Err(refusal),
+            _ => Err(misdirected("the response is not a watch").into()),
+        }
+    }
+
+    fn register(&mut self, id: u64, watcher: Watcher, permit: OwnedSemaphorePermit) -> Task {
+        let (credit, (task, handle)) = (Arc::new(Semaphore::new(0)), oneshot::channel());
+        self.watches.insert(id, Handle { credit: credit.clone(), task });
+        let (out, schema) = (self.out.clone(), self.server.views().schema.clone());
+        Task { handle, watch: Watch { id, watcher, schema, credit, out, _permit: permit } }
+    }
+}
+
+fn write_status(id: u64, response: &Response, out: &mut Vec<u8>) {
+    let (code, body) = (response.code.to_string(), response.bytes().unwrap_or_default());
+    Kind::Status.write(id, &[code.as_bytes(), &body].concat(), out);
+}
+
+struct Task {
+    /// Fails when the [`Handle`] is dropped.
+    handle: oneshot::Receiver<Infallible>,
+    watch: Watch,
+}
+
+impl Task {
+    async fn run(mut self) {
+        let watch = &mut self.watch;
+        let forward = async {
+            // A panic ends only this watch.
+            AssertUnwindSafe(watch.forward()).catch_unwind().await.ok();
+            watch.out.send(vec![Kind::End.header(watch.id, 0)]).await.ok();
+        };
+        tokio::select! {
+            () = forward => {}
+            _ = &mut self.handle => {}
+        }
+    }
+}
+
+struct Watch {
+    id: u64,
+    watcher: Watcher,
+    schema: Arc<Schema>,
+    /// A permit for each credit frame that has not been used.
+    credit: Arc<Semaphore>,
+    out: mpsc::Sender<Message>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Watch {
+    /// Sends events until the watch or the response ends.
+    async fn forward(&mut self) -> Option<()> {
+        let mut unacknowledged = 0;
+        let end = loop {
+            while unacknowledged >= WINDOW {
+                self.credit.acquire().await.ok()?.forget();
+                unacknowledged -= CREDIT;
+            }
+            let first = match self.watcher.next().await {
+                Ok(first) => first,
+                Err(end) => break end,
+            };
+            let events = self.watcher.encode_ready(first, (Encoding::Json, &self.schema)).await;
+            unacknowledged += size(&events);
+            self.send(events).await?;
+        };
+        self.send(vec![self.watcher.error_event(end)?]).await
+    }
+
+    async fn send(&self, mut pieces: Vec<Bytes>) -> Option<()> {
+        pieces.insert(0, Kind::Data.header(self.id, size(&pieces)));
+        self.out.send(pieces).await.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,155 @@
+//! Carries a client's watches in one request, if the server supports that.
+//!
+//! A stream starts with its first watch and ends with its last. It resumes nothing itself: when it
+//! breaks, its watches end and their callers open them again. Those calls wait for the next stream,
+//! which sends them together.
+
+mod driver;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use knarr_sync::lock;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout};
+
+use crate::ClientError;
+use crate::frames::{CREDIT, MAX_TARGET};
+use crate::remote::{RESPONSE_TIMEOUT, Remote};
+
+/// How long a server that has refused a stream is not asked again.
+const PROBE_INTERVAL: Duration = Duration::from_mins(5);
+
+#[derive(Default)]
+pub(crate) struct Multiplexer {
+    /// The stream for new watches.
+    current: Mutex<Option<Stream>>,
+    last_id: AtomicU64,
+}
+
+struct Stream {
+    commands: mpsc::WeakUnboundedSender<Command>,
+    state: Arc<Mutex<State>>,
+}
+
+enum State {
+    /// With the error of the last attempt.
+    Connecting(Option<String>),
+    /// With the server's URL.
+    Open(String),
+    /// This server refused the stream at this time.
+    Unsupported(String, Instant),
+}
+
+/// The queue of commands is bounded by the number of watches, and their credit.
+enum Command {
+    Watch(u64, Entry),
+    Credit(u64),
+    Cancel(u64),
+}
+
+/// The driver's side of a watch.
+struct Entry {
+    /// The target and the waiting caller, until the server has answered.
+    pending: Option<(String, oneshot::Sender<Outcome>)>,
+    /// Bounded by [`crate::frames::WINDOW`].
+    data: mpsc::UnboundedSender<Bytes>,
+}
+
+enum Outcome {
+    Granted,
+    Refused(ClientError),
+    UseStandardWatch,
+}
+
+impl Multiplexer {
+    /// Makes the next watch start a new stream. Open watches stay on theirs.
+    pub(crate) fn reset(&self) {
+        *lock(&self.current) = None;
+    }
+
+    /// Asks the server for a stream again, because it may be restarting with another release.
+    pub(crate) fn forget_refusal(&self) {
+        let is_refused = |it: &mut Stream| matches!(*lock(&it.state), State::Unsupported(..));
+        lock(&self.current).take_if(is_refused);
+    }
+
+    /// Opens a watch. `None` if it must be a standard one.
+    pub(crate) async fn watch(
+        &self,
+        remote: &Arc<Remote>,
+        target: &str,
+    ) -> Result<Option<Subscription>, ClientError> {
+        let stream = (target.len() <= MAX_TARGET).then(|| self.stream(remote));
+        let Some((commands, state)) = stream.flatten() else { return Ok(None) };
+        let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let ((reply, outcome), (send, data)) = (oneshot::channel(), mpsc::unbounded_channel());
+        let entry = Entry { pending: Some((target.to_owned(), reply)), data: send };
+        commands.send(Command::Watch(id, entry)).ok();
+        let subscription = Subscription { id, commands, data, consumed: 0 };
+        match (timeout(RESPONSE_TIMEOUT, outcome).await, &*lock(&state)) {
+            (Ok(Ok(Outcome::Granted)), _) => Ok(Some(subscription)),
+            (Ok(Ok(Outcome::Refused(error))), _) => Err(error),
+            (Ok(Ok(Outcome::UseStandardWatch)), _) | (_, State::Unsupported(..)) => Ok(None),
+            (_, State::Connecting(Some(why))) => Err(ClientError::Unknown(why.clone())),
+            (Ok(Err(_)), _) => Err(ClientError::Unknown("the watch stream ended".to_owned())),
+            (Err(_), _) => Err(ClientError::Unknown("request timed out".to_owned())),
+        }
+    }
+
+    /// The stream to the current server; `None` if that server has recently refused one.
+    fn stream(
+        &self,
+        remote: &Arc<Remote>,
+    ) -> Option<(mpsc::UnboundedSender<Command>, Arc<Mutex<State>>)> {
+        let (server, mut current) = (remote.servers.current().url, lock(&self.current));
+        if let Some(Stream { commands, state }) = &*current {
+            let is_usable = match &*lock(state) {
+                State::Connecting(_) => true,
+                State::Open(url) => *url == server,
+                State::Unsupported(url, at) if *url == server && at.elapsed() < PROBE_INTERVAL => {
+                    return None;
+                }
+                State::Unsupported(..) => false,
+            };
+            if let Some(commands) = commands.upgrade().filter(|it| is_usable && !it.is_closed()) {
+                return Some((commands, state.clone()));
+            }
+        }
+        let (commands, receiver) = mpsc::unbounded_channel();
+        let state = Arc::new(Mutex::new(State::Connecting(None)));
+        *current = Some(Stream { commands: commands.downgrade(), state: state.clone() });
+        tokio::spawn(driver::run(remote.clone(), receiver, state.clone()));
+        Some((commands, state))
+    }
+}
+
+/// The caller's side of a watch. Dropping it closes the watch.
+pub(crate) struct Subscription {
+    id: u64,
+    commands: mpsc::UnboundedSender<Command>,
+    data: mpsc::UnboundedReceiver<Bytes>,
+    /// The bytes that were read and not yet acknowledged.
+    consumed: usize,
+}
+
+impl Subscription {
+    /// The next part of the watch's body; `None` at its end. Cancel safe.
+    pub(crate) async fn read(&mut self) -> Option<Bytes> {
+        let data = self.data.recv().await?;
+        self.consumed += data.len();
+        while self.consumed >= CREDIT {
+            self.consumed -= CREDIT;
+            self.commands.send(Command::Credit(self.id)).ok();
+        }
+        Some(data)
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.commands.send(Command::Cancel(self.id)).ok();
+    }
+}
