@@ -22,6 +22,7 @@ pub mod custom;
 pub mod default_roles;
 pub mod dynamic_admission;
 pub mod exchange;
+mod field_index;
 pub mod history;
 pub mod lookup;
 pub mod metadata;

@@ -28,6 +28,7 @@ use crate::dynamic_admission::mutations::Mutations;
 use crate::dynamic_admission::policy::Policies;
 use crate::dynamic_admission::validations::Validations;
 use crate::dynamic_admission::webhooks::Webhooks;
+use crate::field_index::{EVENT_TYPE, FieldIndex, POD_PHASE};
 use crate::node_authorizer::Placement;
 use crate::object::{Snapshot, key_of, tree};
 use crate::rbac::{self, Rbac, Rule};
@@ -36,6 +37,9 @@ use crate::stored::has_known_version;
 /// The group of webhook configurations and admission policies.
 pub const ADMISSION: &str = "admissionregistration.k8s.io";
 const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
+
+/// A list reads indexed keys without yielding, so with more matches it scans.
+const MAX_INDEXED_KEYS: usize = 5000;
 
 /// Applies an object's change to a view.
 type Put = fn(&mut Views, &Kind, ObjectKey, &Change);
@@ -51,6 +55,10 @@ const SOURCES: &[(GroupResource<'_>, Put)] = &[
         Views::put_definition,
     ),
     (GroupResource { group: "", resource: "pods" }, Views::put_pod),
+    (GroupResource { group: "", resource: "events" }, |views, kind, object, change| {
+        let key = kind.key(&object).into();
+        FieldIndex::put(&mut views.fields, &EVENT_TYPE, key, change.new.as_deref());
+    }),
     (
         GroupResource { group: "apiregistration.k8s.io", resource: "apiservices" },
         |views, _, object, change| {
@@ -155,6 +163,8 @@ pub struct Views {
     pub rbac: Arc<Rbac>,
     /// Which Pods each node runs, and what they refer to.
     pub(crate) placement: Arc<Placement>,
+    /// Pods by phase and Events by type.
+    fields: Arc<FieldIndex>,
     /// The static rules for all nodes.
     pub(crate) node_rules: Arc<[Rule]>,
     /// From MutatingWebhookConfigurations.
@@ -201,6 +211,7 @@ impl Views {
             schema,
             rbac: Arc::default(),
             placement: Arc::default(),
+            fields: Arc::default(),
             node_rules: default_roles::node_rules(features).into(),
             mutating_webhooks: Arc::default(),
             validating_webhooks: Arc::default(),
@@ -264,6 +275,7 @@ impl Views {
         self.lacks_pods = false;
         self.rbac = Arc::default();
         self.placement = Arc::default();
+        self.fields = Arc::default();
         self.definitions = Arc::default();
         self.mutating_webhooks = Arc::default();
         self.validating_webhooks = Arc::default();
@@ -302,7 +314,9 @@ impl Views {
         definitions.insert(object.name, Arc::new(definition));
     }
 
-    fn put_pod(&mut self, _: &Kind, object: ObjectKey, change: &Change) {
+    fn put_pod(&mut self, kind: &Kind, object: ObjectKey, change: &Change) {
+        let key = kind.key(&object).into();
+        FieldIndex::put(&mut self.fields, &POD_PHASE, key, change.new.as_deref());
         self.lacks_pods |= change.new.as_ref().is_some_and(|new| new.starts_with(MARK));
         Placement::put(&mut self.placement, object, change.old.as_deref(), change.new.as_deref());
     }
@@ -314,6 +328,17 @@ impl Views {
         revision: Revision,
     ) -> Option<impl Iterator<Item = &ObjectKey> + use<'_>> {
         (self.revision == revision && !self.lacks_pods).then(|| self.placement.pods_of(node))
+    }
+
+    /// The unsorted keys of the objects at `revision` that may match a field selector, whose
+    /// required values are `exact`; `None` if the views cannot tell.
+    pub fn keys_by_field<'a>(
+        &self,
+        kind: &Kind,
+        exact: impl Fn(&str) -> Option<&'a str>,
+        revision: Revision,
+    ) -> Option<Vec<Bytes>> {
+        (self.revision == revision).then(|| self.fields.keys(kind, exact, MAX_INDEXED_KEYS))?
     }
 
     /// Rebuilds the catalog and the schema from shared parts; nothing is parsed.

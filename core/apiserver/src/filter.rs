@@ -77,8 +77,10 @@ impl Filter {
         kind: &Kind,
         at: Revision,
     ) -> Option<Vec<Bytes>> {
-        let pods = views.pods_of(self.node(kind).filter(|_| kind.plural == "pods")?, at)?;
-        let mut keys: Vec<Bytes> = pods.map(|pod| kind.key(pod).into()).collect();
+        let mut keys: Vec<Bytes> = match self.node(kind).filter(|_| kind.plural == "pods") {
+            Some(node) => views.pods_of(node, at)?.map(|pod| kind.key(pod).into()).collect(),
+            None => views.keys_by_field(kind, |path| self.exact(path), at)?,
+        };
         keys.sort_unstable();
         Some(keys)
     }

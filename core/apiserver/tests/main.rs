@@ -5,6 +5,7 @@ mod advisories;
 mod cluster;
 mod embedded_crds;
 mod expansion;
+mod field_index;
 mod golden;
 mod growth;
 mod namespace_history;

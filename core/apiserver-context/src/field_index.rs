@@ -1,0 +1,78 @@
+//! Indexes for the field selectors that find the few troubled objects among many: Pods by
+//! `status.phase`, and Events by `type`.
+//!
+//! An index leaves out the value that most objects have, so it stays small, and most writes do not
+//! change it.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use knarr_api_core::{Kind, json};
+
+/// An indexed field.
+#[derive(Debug)]
+pub(crate) struct Field {
+    resource: &'static str,
+    /// As a field selector names it.
+    selector: &'static str,
+    path: &'static [&'static str],
+    values: &'static [&'static str],
+}
+
+pub(crate) const POD_PHASE: Field = Field {
+    resource: "pods",
+    selector: "status.phase",
+    path: &["status", "phase"],
+    values: &["Pending", "Failed", "Unknown"],
+};
+pub(crate) const EVENT_TYPE: Field =
+    Field { resource: "events", selector: "type", path: &["type"], values: &["Warning"] };
+
+/// The keys of one value. Sharded, so that copy-on-write copies few keys.
+type Keys = BTreeMap<u8, Arc<BTreeSet<Bytes>>>;
+
+/// The keys of the objects that may have each indexed value.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FieldIndex(BTreeMap<(&'static str, &'static str), Arc<Keys>>);
+
+impl FieldIndex {
+    /// Records an object's stored form; `None` for a deletion. One that cannot be read may
+    /// have any value.
+    pub(crate) fn put(this: &mut Arc<Self>, field: &Field, key: Bytes, stored: Option<&[u8]>) {
+        let is_unreadable = stored.is_some_and(|stored| !stored.starts_with(b"{"));
+        let text = stored.and_then(|stored| json::raw(stored, field.path));
+        let text = text.and_then(|text| text.strip_prefix(b"\"")?.strip_suffix(b"\""));
+        let shard = key.iter().fold(0, |hash: u8, byte| hash.wrapping_mul(31).wrapping_add(*byte));
+        for value in field.values {
+            let keys = this.0.get(&(field.resource, *value)).and_then(|keys| keys.get(&shard));
+            let has_value = is_unreadable || text == Some(value.as_bytes());
+            if keys.is_some_and(|keys| keys.contains(&key)) != has_value {
+                let keys = Arc::make_mut(this).0.entry((field.resource, value)).or_default();
+                let keys = Arc::make_mut(Arc::make_mut(keys).entry(shard).or_default());
+                match has_value {
+                    true => keys.insert(key.clone()),
+                    false => keys.remove(&key),
+                };
+            }
+        }
+    }
+
+    /// The unsorted keys that may match a selector whose required values are `exact`. `None` if it
+    /// requires no indexed value, or there are more than `limit` keys.
+    pub(crate) fn keys<'a>(
+        &self,
+        kind: &Kind,
+        exact: impl Fn(&str) -> Option<&'a str>,
+        limit: usize,
+    ) -> Option<Vec<Bytes>> {
+        let is_of_kind = |field: &&Field| field.resource == kind.plural && !kind.custom;
+        let field = [&POD_PHASE, &EVENT_TYPE].into_iter().find(is_of_kind)?;
+        let wanted = exact(field.selector)?;
+        let value = field.values.iter().find(|value| **value == wanted)?;
+        let shards = self.0.get(&(field.resource, *value)).into_iter().flat_map(|it| it.values());
+        let count: usize = shards.clone().map(|keys| keys.len()).sum();
+        (count <= limit).then(|| shards.flat_map(|keys| keys.iter().cloned()).collect())
+    }
+}
