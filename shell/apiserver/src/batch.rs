@@ -33,11 +33,12 @@ impl Batch {
         self.barrier.insert(result).clone()
     }
 
-    /// Waits for seats, and returns whether they were granted. A request that needs one seat in the
-    /// flow of the previous request gets that request's seat, or its rejection.
+    /// Waits for seats, and returns whether they were granted. A request in the flow of the
+    /// previous request shares its rejection, so that their queue timeouts do not add up. If it
+    /// needs only one seat, it also shares a granted one.
     pub(crate) async fn seat(&mut self, server: &Server, flow: Flow, cost: &Cost) -> bool {
-        let is_shared = self.seat.as_ref().is_some_and(|(held, _)| *held == flow);
-        if !is_shared || *cost != Cost::Seats(1) {
+        let previous = self.seat.as_ref().filter(|(held, _)| *held == flow);
+        if !previous.is_some_and(|(_, seat)| seat.is_err() || *cost == Cost::Seats(1)) {
             (self.seat, self.slot) = (None, None);
             let classes = server.views().flow.clone();
             let seat = server.flow_control.seat(&classes, &flow, cost).await;
@@ -52,5 +53,24 @@ impl Batch {
         if let Some(level) = self.level.as_ref().filter(|_| self.slot.is_none()) {
             self.slot = level.requests(is_remote).enter().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_server;
+
+    #[tokio::test]
+    async fn rejection_applies_to_the_next_requests_of_its_flow_at_any_cost() {
+        let server = test_server::start(&[]).await;
+        let flow = Flow { level: "exempt".to_owned(), ..Flow::default() };
+        let other = Flow { distinguisher: "other".to_owned(), ..flow.clone() };
+        let seat = Some((flow.clone(), Err(Refusal::TimeOut)));
+        let mut batch = Batch { seat, ..Batch::default() };
+        for seats in [1, 5] {
+            assert!(!batch.seat(&server, flow.clone(), &Cost::Seats(seats)).await);
+        }
+        assert!(batch.seat(&server, other, &Cost::Seats(5)).await);
     }
 }
