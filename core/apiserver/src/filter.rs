@@ -70,17 +70,19 @@ impl Filter {
         self.exact(NODE_NAME).filter(|_| !kind.custom)
     }
 
-    /// The sorted keys of all objects that can match at a revision, if an index has them.
+    /// The sorted keys in `range` that can match at a revision, if an index has them.
     pub(crate) fn indexed_keys(
         &self,
         views: &Views,
         kind: &Kind,
+        range: &KeyRange,
         at: Revision,
     ) -> Option<Vec<Bytes>> {
         let mut keys: Vec<Bytes> = match self.node(kind).filter(|_| kind.plural == "pods") {
             Some(node) => views.pods_of(node, at)?.map(|pod| kind.key(pod).into()).collect(),
             None => views.keys_by_field(kind, |path| self.exact(path), at)?,
         };
+        keys.retain(|key| range.contains(key));
         keys.sort_unstable();
         Some(keys)
     }
@@ -235,9 +237,34 @@ impl<'de> DeserializeSeed<'de> for Reader<'_> {
 mod tests {
     use alloc::string::ToString;
 
+    use knarr_apiserver_context_core::history::PastRange;
+    use knarr_mvcc_core::{KeyValue, LeaseId};
+    use knarr_schema_core::Schema;
     use serde_json::json;
 
     use super::*;
+
+    /// The seats of a list are estimated from the number of these keys.
+    #[test]
+    fn indexed_keys_of_other_namespaces_are_left_out() {
+        let revision = Revision(1);
+        let warning = |key: &'static str| KeyValue {
+            key: Bytes::from(key),
+            value: Bytes::from_static(br#"{"type":"Warning"}"#),
+            create_revision: revision,
+            mod_revision: revision,
+            version: 1,
+            lease: LeaseId(0),
+        };
+        let kvs = Vec::from(["/registry/events/x/a", "/registry/events/y/a"].map(warning));
+        let mut views = Views::new(Schema::builtin());
+        views.advance(&PastRange { revision, time: None, kvs }.into_snapshot());
+        let fields = FieldSelector::parse("type=Warning").unwrap();
+        let filter = Filter { fields, ..Filter::default() };
+        let kind = views.catalog.kind("v1", "Event").unwrap();
+        let keys = filter.indexed_keys(&views, kind, &filter.range(kind, "x"), revision);
+        assert_eq!(keys.unwrap(), [Bytes::from("/registry/events/x/a")]);
+    }
 
     #[test]
     fn scanning_filter_agrees_with_the_parsing_filter() {

@@ -85,7 +85,7 @@ fn list_seats(ctx: &Context, info: &RequestInfo) -> u32 {
     let size = snapshot.first(&range).map_or(1, |kv| kv.value.len().max(1));
     let limit = info.query.get("limit").parse().ok().filter(|limit| *limit > 0);
     let limit = MAX_LOADED.div_ceil(size).min(limit.unwrap_or(usize::MAX));
-    let count = match filter.indexed_keys(&ctx.views, kind, at) {
+    let count = match filter.indexed_keys(&ctx.views, kind, &range, at) {
         Some(keys) => keys.len().min(limit),
         None => snapshot.count(&range, at, limit).unwrap_or_default(),
     };

@@ -400,7 +400,7 @@ pub(crate) async fn list(
     let page = page(ctx, info, filter.range(kind, &info.object.namespace))?;
     let limit = if page.limit == 0 { usize::MAX } else { page.limit };
     let (mut objects, mut has_more) = (Vec::<KeyValue>::new(), false);
-    let indexed = filter.indexed_keys(&ctx.views, kind, page.at);
+    let indexed = filter.indexed_keys(&ctx.views, kind, &page.range, page.at);
     let matches = filter.scanner();
     let mut pieces = ctx.snapshot.pieces(&page.range, page.at).only(indexed);
     while !has_more && let Some(piece) = pieces.next() {

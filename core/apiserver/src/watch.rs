@@ -113,7 +113,7 @@ impl WatchSpec {
     /// The stored objects that may match.
     pub fn stored(&self, snapshot: &Snapshot, views: &Views) -> Vec<KeyValue> {
         let at = snapshot.revision();
-        let keys = self.filter.indexed_keys(views, &self.kind, at);
+        let keys = self.filter.indexed_keys(views, &self.kind, &self.range, at);
         let found = keys.and_then(|keys| snapshot.pieces(&self.range, at).only(Some(keys)).next());
         found.and_then(Result::ok).unwrap_or_else(|| snapshot.all(&self.range))
     }
