@@ -23,6 +23,8 @@ use knarr_random_core::{GAMMA, mix};
 use knarr_schema_core::Schema;
 use serde_json::{Value, json};
 
+pub mod pod_life;
+
 /// The revision of the first write of every script.
 const FIRST_REVISION: u64 = 1001;
 
