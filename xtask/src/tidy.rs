@@ -26,6 +26,7 @@ const PURE: &[&str] = &[
     "serde_json",
     "sha2",
     "similar",
+    "smol_str",
     "spin",
     "subtle",
 ];

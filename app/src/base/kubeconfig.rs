@@ -6,9 +6,9 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::{Error, Kubeconfig, Lock, Mode, Sources, System, replace};
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
-use serde_json::{Value, json};
 
 use crate::base::fatal::Fatal;
 use crate::base::selection;

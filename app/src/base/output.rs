@@ -20,7 +20,7 @@ pub(crate) enum Format {
 
 impl Format {
     /// Prints `tree` as JSON or YAML, or else `text`.
-    pub(crate) fn print(self, tree: &serde_json::Value, text: &str) -> Result<(), Fatal> {
+    pub(crate) fn print(self, tree: &knarr_json_core::Value, text: &str) -> Result<(), Fatal> {
         let text = match self {
             Self::Text => text.to_owned(),
             Self::Json => serde_json::to_string_pretty(tree)?,

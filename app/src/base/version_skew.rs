@@ -7,8 +7,8 @@ use bytes::Bytes;
 use knarr_api_core::ip::Cidr;
 use knarr_apiserver_core::Method;
 use knarr_client::Client;
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
-use serde_json::{Value, json};
 
 use crate::base::fatal::Fatal;
 use crate::base::state_format;
@@ -59,7 +59,7 @@ pub(crate) fn check(data: &Path, services: &[Cidr]) -> Result<(), Fatal> {
 pub(crate) fn files(data: &Path) -> Vec<PathBuf> {
     let text = fs::read(file(data)).unwrap_or_default();
     let last: Value = serde_json::from_slice(&text).unwrap_or_default();
-    serde_json::from_value(last["files"].clone()).unwrap_or_default()
+    knarr_json_core::from_value(last["files"].clone()).unwrap_or_default()
 }
 
 /// Records the version and Service range for [`check`], and the configuration files for backups.

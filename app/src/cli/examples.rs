@@ -4,7 +4,7 @@ use std::path::Path;
 use std::{fs, iter, process};
 
 use clap::CommandFactory as _;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use super::{Cli, help, other_tools};
 use crate::config::etcd::sources::CommandLine;

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
+use knarr_json_core::json;
 use knarr_paths::NodePaths;
 use knarr_pki::Validity;
-use serde_json::json;
 
 use crate::base::fatal::Fatal;
 use crate::base::output::Format;

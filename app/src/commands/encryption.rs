@@ -13,9 +13,9 @@ use knarr_apiserver::encryption_config_hash;
 use knarr_client::discovery::{self, Served};
 use knarr_client::{Client, PatchType};
 use knarr_encryption_core::{Configuration, rotation};
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_yaml_core::Document;
-use serde_json::{Value, json};
 
 use crate::base::confirm::{ConfirmFlags, Unattended};
 use crate::base::fatal::Fatal;

@@ -103,7 +103,8 @@ pub(crate) async fn run(flags: HollowFlags, shutdown: ShutdownSignal) -> Result<
         report_interval: flags.report_interval,
         version: VERSION.to_owned(),
     };
-    Ok(knarr_hollow::run(config, shutdown, |report| print_line(serde_json::json!(report))).await?)
+    Ok(knarr_hollow::run(config, shutdown, |report| print_line(knarr_json_core::json!(report)))
+        .await?)
 }
 
 fn read(path: &Path) -> Result<String, Fatal> {

@@ -12,11 +12,11 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use knarr_images::{PullOptions, Puller, Scheme, Store};
+use knarr_json_core::json;
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::cri::Image;
 use knarr_oci_core::reference::Reference;
 use knarr_paths::NodePaths;
-use serde_json::json;
 
 use crate::base::fatal::Fatal;
 use crate::base::output::Format;

@@ -18,10 +18,10 @@ use clap::{Args, Command, Subcommand};
 use knarr_api_core::json::text;
 use knarr_api_core::{Catalog, ObjectKey};
 use knarr_apiserver_core::{Config, bootstrap, uid};
+use knarr_json_core::Value;
 use knarr_k3s_core::objects::{self, Objects, Options, Report};
 use knarr_k3s_core::service::Service;
 use knarr_paths::NodePaths;
-use serde_json::Value;
 
 use self::datastore::Datastore;
 use self::files::{K3s, Plan};

@@ -11,8 +11,8 @@ use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::{Client, retry};
 use knarr_clock::{now, sleep_until};
 use knarr_controller_manager::{ControllerManager, Gauges};
+use knarr_json_core::json;
 use knarr_kubeconfig::Kubeconfig;
-use serde_json::json;
 use tracing::warn;
 
 use crate::base::fatal::Fatal;

@@ -3,8 +3,8 @@
 use clap::Args;
 use knarr_api_core::json::items;
 use knarr_api_core::{Resource, encoded};
+use knarr_json_core::json;
 use knarr_manifests_core::{LABEL, NAMESPACE, State, Status};
-use serde_json::json;
 
 use crate::base::fatal::Fatal;
 use crate::base::output::Format;

@@ -348,7 +348,7 @@ fn request(data: &Path, body: &[u8]) -> Result<Effect, Fatal> {
             data.display()
         ))
     })?;
-    Ok(serde_json::from_value(answer)?)
+    Ok(knarr_json_core::from_value(answer)?)
 }
 
 #[cfg(test)]

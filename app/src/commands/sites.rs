@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use knarr_client::{Client, Method};
+use knarr_json_core::Value;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::socket::Request;
-use serde_json::Value;
 
 use crate::base::fatal::Fatal;
 use crate::base::kubeconfig;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use knarr_client::Client;
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
-use serde_json::{Value, json};
 
 use crate::base::fatal::Fatal;
 use crate::base::output::Format;

@@ -15,9 +15,9 @@ use flate2::write::GzEncoder;
 use jiff::Timestamp;
 use knarr_api_core::Resource;
 use knarr_client::Client;
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_paths::NodePaths;
-use serde_json::{Value, json};
 use tar::{Builder, Header};
 
 use crate::base::fatal::Fatal;

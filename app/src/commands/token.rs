@@ -9,6 +9,7 @@ use knarr_api_core::Reason;
 use knarr_client::Client;
 use knarr_client::discovery;
 use knarr_clock::now;
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::default_tokens;
 use knarr_membership::rotation::absent_members;
@@ -18,7 +19,6 @@ use knarr_membership::token::{
     self, JoinToken, NAMESPACE, Role, SECRET_TYPE, SECRETS, TokenDetails, field, load_default,
 };
 use knarr_pki::rotation::{self, Phase};
-use serde_json::{Value, json};
 
 use crate::base::address;
 use crate::base::fatal::Fatal;

@@ -3,7 +3,7 @@
 use clap::Args;
 use knarr_diagnosis::Connection;
 use knarr_diagnosis_core::HOST;
-use serde_json::json;
+use knarr_json_core::json;
 
 use crate::base::fatal::Fatal;
 use crate::commands::why::DiagnosisFlags;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use knarr_api_core::ObjectKey;
 use knarr_apiserver::Server;
 use knarr_client::PatchType;
-use serde_json::json;
+use knarr_json_core::json;
 use tokio::sync::watch;
 use tracing::warn;
 

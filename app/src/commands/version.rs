@@ -1,7 +1,7 @@
 //! `knarr version`: prints the versions and the commit.
 
 use clap::Args;
-use serde_json::json;
+use knarr_json_core::json;
 
 use crate::base::fatal::Fatal;
 use crate::base::output::Format;

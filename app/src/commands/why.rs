@@ -10,7 +10,7 @@ use clap::{Args, ValueEnum};
 use knarr_client::Client;
 use knarr_diagnosis::Cluster;
 use knarr_diagnosis_core::{Code, Finding, Limits, Selection, Target, connection, denied, why};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::base::fatal::Fatal;
 use crate::base::kubeconfig;

@@ -6,9 +6,9 @@ use knarr_api_core::ip::Cidr;
 use knarr_api_core::{Method, ObjectKey, Reason, Resource};
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::{Client, ClientError};
+use knarr_json_core::{Value, json};
 use knarr_membership::url::ListenUrl;
 use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
-use serde_json::{Value, json};
 use tracing::warn;
 
 use crate::base::address;

@@ -39,7 +39,9 @@ pub(crate) async fn discover(client: &Client, mut config: Config) -> Result<Conf
         let list =
             match client.send(Method::Get, &path, "application/json", Default::default()).await {
                 Err(error) if error.is(Reason::NotFound) => continue,
-                answer => serde_json::from_slice::<serde_json::Value>(&answer?).unwrap_or_default(),
+                answer => {
+                    serde_json::from_slice::<knarr_json_core::Value>(&answer?).unwrap_or_default()
+                }
             };
         let names = items(&list, "/resources").filter_map(|resource| resource["name"].as_str());
         served.extend(names.map(|name| (version, name.to_owned())));

@@ -2,8 +2,8 @@
 
 use knarr_api_core::{ObjectKey, Reason};
 use knarr_client::{Client, ClientError, PatchType};
+use knarr_json_core::json;
 use knarr_network_api_core::ip_pool::{AddressRange, IP_POOLS};
-use serde_json::json;
 
 /// The name of the IPPool that `--load-balancer-ip-range` sets.
 const POOL: &str = "default";

@@ -7,11 +7,11 @@ use std::path::Path;
 
 use knarr_apiserver::Server;
 use knarr_backup::in_place::ENCRYPTED;
+use knarr_json_core::Value;
 use knarr_membership::rotation;
 use knarr_pki::rotation::CatchUp;
 use knarr_store::Store;
 use knarr_store::mvcc::{KeyRange, KeyValue};
-use serde_json::Value;
 use tracing::warn;
 
 use crate::base::fatal::Fatal;

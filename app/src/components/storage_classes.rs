@@ -2,7 +2,7 @@
 
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::{Client, ClientError, START_TIMEOUT, is_transient, retry};
-use serde_json::json;
+use knarr_json_core::json;
 use tracing::warn;
 
 const STORAGE_CLASSES: Resource = Resource::new("storage.k8s.io/v1", "storageclasses");

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use knarr_apiserver_core::PodSecurity;
+use knarr_json_core::Value;
 use knarr_yaml_core::Document;
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::base::fatal::Fatal;
 use crate::base::parse::yaml_file;

@@ -97,7 +97,7 @@ impl Allocator {
             added.insert(flag.to_owned(), value);
         }
         all.extend(added.clone());
-        let text = knarr_yaml_core::to_string(&serde_json::to_value(&all)?);
+        let text = knarr_yaml_core::to_string(&knarr_json_core::to_value(&all)?);
         knarr_pki::write_public(&self.dir.join(ALLOCATIONS_FILE), text.as_bytes())?;
         Ok(added)
     }

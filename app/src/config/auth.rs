@@ -11,9 +11,9 @@ use jsonwebtoken::Algorithm;
 use knarr_apiserver::{AuthenticationConfig, Server};
 use knarr_apiserver_core::Access;
 use knarr_auth_core::{Anonymous, Authorizer, Configuration};
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_yaml_core::Decoder;
-use serde_json::{Value, json};
 use tracing::{info, warn};
 
 use crate::base::fatal::Fatal;
@@ -158,7 +158,7 @@ impl AuthFlags {
                 (read(flag, file, |tree| Configuration::read(tree, own))?, ALGORITHMS.to_vec())
             }
             (None, Some(issuer)) => {
-                let parsed = Configuration::read(self.openid_connect(issuer)?, own);
+                let parsed = Configuration::read(&self.openid_connect(issuer)?, own);
                 let parsed = parsed.map_err(|why| Fatal(format!("--oidc-*: {why}")))?;
                 (parsed, self.oidc_signing_algs.clone())
             }
@@ -257,7 +257,7 @@ impl AuthFlags {
     fn authorizers(&self) -> Result<Vec<Authorizer>, Fatal> {
         match &self.authorization_config {
             Some(file) => read("--authorization-config", file, |tree| Authorizer::read(tree)),
-            None => Authorizer::read(self.modes()?)
+            None => Authorizer::read(&self.modes()?)
                 .map_err(|why| Fatal(format!("--authorization-mode: {why}"))),
         }
     }

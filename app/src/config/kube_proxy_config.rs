@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use knarr_json_core::{Value, json};
 use knarr_yaml_core::{Error, Node};
-use serde_json::{Value, json};
 
 pub(crate) const KIND: &str = "KubeProxyConfiguration";
 const VERSION: &str = "kubeproxy.config.k8s.io/v1alpha1";
@@ -71,7 +71,7 @@ fn is_unset(path: &str, value: &Value) -> bool {
 /// A value in flag syntax.
 fn text(value: &Value) -> String {
     match value {
-        Value::String(text) => text.clone(),
+        Value::String(text) => text.to_string(),
         Value::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(","),
         Value::Object(pairs) => {
             let pairs = pairs.iter().map(|(key, value)| format!("{key}={}", text(value)));

@@ -8,8 +8,8 @@ mod fixed_fields;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use knarr_json_core::{Str, Value, json};
 use knarr_yaml_core::{Error, Node, Position};
-use serde_json::Value;
 
 use crate::base::parse::duration_or_zero;
 use crate::config::feature_gates;
@@ -197,7 +197,7 @@ fn convert_with(root: &Node, more_fields: &'static [Field]) -> Converted {
 fn words(typed: &Value) -> Vec<String> {
     match typed {
         Value::Null => Vec::new(),
-        Value::String(text) => vec![text.clone()],
+        Value::String(text) => vec![text.to_string()],
         Value::Array(items) => items.iter().flat_map(words).collect(),
         other => vec![other.to_string()],
     }
@@ -221,7 +221,7 @@ fn typed(form: Form, value: &Value) -> Option<Value> {
             _ => Some(value.clone()),
         },
         Form::Pairs(separator) => {
-            let pair = |(name, value): (&String, &Value)| {
+            let pair = |(name, value): (&Str, &Value)| {
                 let value = value.as_str().filter(|value| !value.contains(','))?;
                 Some(format!("{name}{separator}{value}"))
             };
@@ -229,7 +229,7 @@ fn typed(form: Form, value: &Value) -> Option<Value> {
             Some(pairs.collect::<Option<Vec<_>>>()?.join(",").into())
         }
         Form::Gates => {
-            let gate = |(name, on): (&String, &Value)| Some(format!("{name}={}", on.as_bool()?));
+            let gate = |(name, on): (&Str, &Value)| Some(format!("{name}={}", on.as_bool()?));
             value.as_object()?.iter().map(gate).collect::<Option<Vec<_>>>().map(Value::from)
         }
         Form::ReservedMemory => {
@@ -325,7 +325,7 @@ fn untyped(form: Form, values: &[String]) -> Option<Value> {
             let node = |value: &String| {
                 let (node, limits) = value.split_once(':')?;
                 let limits = untyped(Form::Pairs('='), &[limits.to_owned()])?;
-                Some(serde_json::json!({"numaNode": node.parse::<u64>().ok()?, "limits": limits}))
+                Some(json!({"numaNode": node.parse::<u64>().ok()?, "limits": limits}))
             };
             values.iter().filter_map(node).collect()
         }
@@ -333,7 +333,7 @@ fn untyped(form: Form, values: &[String]) -> Option<Value> {
             let period = |pair: &str| {
                 let (priority, seconds) = pair.split_once('=')?;
                 let (priority, seconds) = (priority.parse::<i64>(), seconds.parse::<i64>());
-                Some(serde_json::json!({PRIORITY: priority.ok()?, GRACE_SECONDS: seconds.ok()?}))
+                Some(json!({PRIORITY: priority.ok()?, GRACE_SECONDS: seconds.ok()?}))
             };
             first.split(',').filter_map(period).collect()
         }
@@ -341,7 +341,7 @@ fn untyped(form: Form, values: &[String]) -> Option<Value> {
             let taint = |text: &String| {
                 let (name, effect) = text.rsplit_once(':')?;
                 let (key, value) = name.split_once('=').unwrap_or((name, ""));
-                Some(serde_json::json!({"key": key, "value": value, "effect": effect}))
+                Some(json!({"key": key, "value": value, "effect": effect}))
             };
             values.iter().filter_map(taint).collect()
         }
@@ -350,8 +350,6 @@ fn untyped(form: Form, values: &[String]) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::cli::{self, Cli};
 

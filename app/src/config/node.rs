@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use knarr_api_core::ip::Cidr;
 use knarr_host_network::FirewallMode;
+use knarr_json_core::Value;
 use knarr_kubelet::{
     CloudConfig, CpuManagerConfig, CredentialProviderConfig, EvictionConfig, GracePeriod,
     ImageConfig, ImageGcPolicy, LogRotationPolicy, MemoryManagerConfig, Reservations, SwapBehavior,
@@ -15,7 +16,6 @@ use knarr_kubelet::{
 use knarr_oci_core::cri::SecurityProfile;
 use knarr_paths::NodePaths;
 use knarr_routes::Encryption;
-use serde_json::Value;
 
 use crate::base::fatal::Fatal;
 use crate::config::container_runtime::RuntimeConfig;

@@ -1,7 +1,7 @@
 //! Parses the labels and taints that a node registers with.
 
 use knarr_api_core::names::{label_value, qualified_name};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::base::fatal::Fatal;
 

@@ -2,9 +2,9 @@
 //! until the flag's parser makes it one.
 
 use clap::{Arg, Command};
+use knarr_json_core::Number;
 use knarr_yaml_core::Node;
 use knarr_yaml_core::resolve::{Resolved, parse_bool_ignoring_case, resolve};
-use serde_json::Number;
 
 /// One value of a flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,8 +70,8 @@ fn former(text: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use knarr_json_core::Value;
     use knarr_yaml_core::Document;
-    use serde_json::Value;
 
     use super::*;
 

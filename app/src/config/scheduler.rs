@@ -1,8 +1,8 @@
 //! Scheduler flags.
 
 use clap::Args;
+use knarr_json_core::Value;
 use knarr_scheduler_core::Configuration;
-use serde_json::Value;
 use tracing::warn;
 
 use crate::base::fatal::Fatal;

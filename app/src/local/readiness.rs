@@ -6,7 +6,7 @@ use knarr_api_core::Resource;
 use knarr_apiserver::Server;
 use knarr_apiserver_core::User;
 use knarr_client::{Client, START_TIMEOUT, StreamItem, is_transient, retry};
-use serde_json::Value;
+use knarr_json_core::Value;
 use tokio::sync::watch;
 
 use crate::base::fatal::Fatal;

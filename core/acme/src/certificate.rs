@@ -9,8 +9,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use knarr_api_core::{ObjectKey, names, pem};
+use knarr_json_core::{Value, json};
 use knarr_x509_core::x509;
-use serde_json::{Value, json};
 
 use crate::{Ownership, Request, Requester};
 

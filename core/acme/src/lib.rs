@@ -75,7 +75,7 @@ pub enum Ownership {
 }
 
 /// Why the [`OPT_IN`] in these annotations or TLS options is ignored.
-pub fn invalid_opt_in(options: &serde_json::Value) -> Option<alloc::string::String> {
+pub fn invalid_opt_in(options: &knarr_json_core::Value) -> Option<alloc::string::String> {
     let value = options[OPT_IN].as_str().filter(|value| !["true", "false"].contains(value))?;
     Some(alloc::format!("{OPT_IN} is ignored: its value is {value:?}, and must be \"true\""))
 }

@@ -6,7 +6,7 @@ use alloc::format;
 use knarr_api_core::{Cause, Status};
 use knarr_apiserver_context_core::references::containers;
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 const ALWAYS: &str = "Always";
 const LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];

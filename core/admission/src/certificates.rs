@@ -10,7 +10,7 @@ use knarr_api_core::Status;
 use knarr_apiserver_context_core::object::{remove, text};
 use knarr_apiserver_context_core::signers::{certificate_request, may_use_signer};
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 const GROUP: &str = "certificates.k8s.io";
 const REQUESTS: &str = "certificatesigningrequests";

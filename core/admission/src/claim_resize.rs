@@ -7,7 +7,7 @@ use knarr_api_core::quantity::Quantity;
 use knarr_api_core::{GroupResource, ObjectKey, Status};
 use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 pub(crate) fn validate(
     ctx: &Context,

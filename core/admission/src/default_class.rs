@@ -7,7 +7,7 @@ use core::cmp::Reverse;
 use knarr_api_core::{GroupResource, Status};
 use knarr_apiserver_context_core::object::{set, text, tree};
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 pub(crate) fn storage(
     ctx: &Context,

@@ -4,7 +4,7 @@
 use knarr_api_core::Status;
 use knarr_apiserver_context_core::object::{set, text};
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 const SECONDS: i64 = 300;
 

@@ -7,8 +7,8 @@ use knarr_api_core::Status;
 use knarr_apiserver_context_core::object::set;
 use knarr_apiserver_context_core::references::containers;
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use knarr_json_core::{Value, json};
 use knarr_strategies_core::is_extended;
-use serde_json::{Value, json};
 
 pub(crate) fn admit(
     _: &Context,

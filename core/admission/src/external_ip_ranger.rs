@@ -15,8 +15,8 @@ use knarr_apiserver_context_core::lookup::find;
 use knarr_apiserver_context_core::object::{strings, tree};
 use knarr_apiserver_context_core::references::items;
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use knarr_json_core::Value;
 use knarr_network_api_core::ip_pool::AddressRange;
-use serde_json::Value;
 
 pub(crate) fn validate(
     ctx: &Context,

@@ -49,8 +49,8 @@ use knarr_api_core::Status;
 use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::views::ADMISSION;
 use knarr_apiserver_context_core::{Attributes, Context, Exchange};
+use knarr_json_core::Value;
 use knarr_strategies_core::warnings;
-use serde_json::Value;
 
 use reinvocation::Round;
 

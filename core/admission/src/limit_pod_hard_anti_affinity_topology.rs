@@ -7,7 +7,7 @@ use knarr_api_core::Status;
 use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::references::items;
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 

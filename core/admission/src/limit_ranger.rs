@@ -14,7 +14,7 @@ use knarr_api_core::resources::{
 use knarr_apiserver_context_core::lookup::core;
 use knarr_apiserver_context_core::object::{set, text, tree};
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::Value;
+use knarr_json_core::{Str, Value};
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 /// The limit on a Pod's container count times the number of LimitRange entries.
@@ -55,7 +55,7 @@ pub(crate) fn admit(
     let limits = limits(ctx, attributes);
     check_size(attributes, object, &limits)?;
     let of_containers = || limits.iter().filter(|limit| limit["type"] == "Container");
-    let defaults = |field: &str| -> BTreeMap<&String, &Value> {
+    let defaults = |field: &str| -> BTreeMap<&Str, &Value> {
         of_containers().filter_map(|limit| limit[field].as_object()).flatten().collect()
     };
     let filled = [
@@ -104,10 +104,10 @@ fn check_size(attributes: &Attributes<'_>, pod: &Value, limits: &[Value]) -> Res
 fn fill<'a>(
     container: &mut Value,
     requirement: Requirement,
-    defaults: &BTreeMap<&'a String, &Value>,
+    defaults: &BTreeMap<&'a Str, &Value>,
 ) -> Vec<&'a str> {
     let own = &container["resources"][requirement.field()];
-    let missing: Vec<(&String, &Value)> = defaults
+    let missing: Vec<(&Str, &Value)> = defaults
         .iter()
         .filter(|(name, _)| own.get(name).is_none())
         .map(|(n, v)| (*n, *v))

@@ -12,7 +12,7 @@ use knarr_apiserver_context_core::dynamic_admission::matching::FailurePolicy;
 use knarr_apiserver_context_core::dynamic_admission::mutations::{Mutation, Mutations};
 use knarr_apiserver_context_core::dynamic_admission::policy::{BUDGET, Invocation, Policies, Uses};
 use knarr_apiserver_context_core::{Attributes, Context, Exchange, Operation};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::reinvocation::{Reinvocation, Round};
 use crate::variables::policy_variables;

@@ -6,8 +6,8 @@ use alloc::format;
 use knarr_api_core::{GroupResource, ObjectKey, Status};
 use knarr_apiserver_context_core::lookup::{core, find_field};
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use knarr_json_core::{Value, json};
 use knarr_mvcc_core::KeyRange;
-use serde_json::{Value, json};
 
 /// Namespaces that may not be deleted.
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];

@@ -5,7 +5,7 @@
 
 use alloc::collections::BTreeSet;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{GroupResource, Reason, Status, node_key};
@@ -15,8 +15,8 @@ use knarr_apiserver_context_core::object::{remove, strings, text};
 use knarr_apiserver_context_core::references::{self, items};
 use knarr_apiserver_context_core::signers::certificate_request;
 use knarr_apiserver_context_core::{Attributes, Context, Operation, rbac};
+use knarr_json_core::Value;
 use knarr_pod_api_core::storage::volume_claim;
-use serde_json::Value;
 
 use crate::service_account::{MIRROR, is_mirror};
 
@@ -493,7 +493,7 @@ fn filled(value: Option<&Value>) -> Option<&Value> {
 /// The reserved labels that were added, changed or removed, separated by commas.
 fn forbidden_labels(new: &Value, old: &Value) -> String {
     let keys = |labels: &Value| -> BTreeSet<String> {
-        labels.as_object().into_iter().flatten().map(|(key, _)| key.clone()).collect()
+        labels.as_object().into_iter().flatten().map(|(key, _)| key.to_string()).collect()
     };
     let all: BTreeSet<String> = keys(new).union(&keys(old)).cloned().collect();
     let changed = all.into_iter().filter(|key| new.get(key) != old.get(key));

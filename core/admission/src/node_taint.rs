@@ -3,7 +3,7 @@
 use knarr_api_core::Status;
 use knarr_apiserver_context_core::object::set;
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 pub(crate) fn admit(
     _: &Context,

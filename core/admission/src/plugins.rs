@@ -7,7 +7,7 @@ use alloc::string::String;
 use knarr_api_core::Status;
 use knarr_apiserver_context_core::config::Plugins;
 use knarr_apiserver_context_core::{Attributes, Context};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::{
     always_pull_images, certificates, claim_resize, default_class, default_toleration_seconds,

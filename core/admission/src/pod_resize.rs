@@ -10,7 +10,7 @@ use knarr_api_core::resources::{Requirement, add, pod_total, resource_list};
 use knarr_apiserver_context_core::lookup::find;
 use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 /// Converts a quantity to the number shown in errors.
 type Shown = fn(&Quantity) -> i64;

@@ -7,7 +7,7 @@ use alloc::format;
 use knarr_api_core::Status;
 use knarr_apiserver_context_core::references::{self, items};
 use knarr_apiserver_context_core::{Attributes, Operation};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 const MAX_ENTRIES: usize = 1000;
 

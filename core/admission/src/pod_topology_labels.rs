@@ -4,7 +4,7 @@ use knarr_api_core::Status;
 use knarr_apiserver_context_core::lookup::find_labels;
 use knarr_apiserver_context_core::object::{set, text};
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 const LABELS: [&str; 2] = ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"];
 

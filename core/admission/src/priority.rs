@@ -7,7 +7,7 @@ use alloc::format;
 use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
 use knarr_apiserver_context_core::object::{field, set, text, tree};
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 const GROUP: &str = "scheduling.k8s.io";
 

@@ -4,7 +4,7 @@
 use alloc::collections::BTreeSet;
 
 use knarr_apiserver_context_core::dynamic_admission::policy::ReinvocationPolicy;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// Whether plugins see a request for the first time.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -10,9 +10,9 @@ use knarr_api_core::{ObjectKey, Status};
 use knarr_apiserver_context_core::lookup::core;
 use knarr_apiserver_context_core::object::{key_of, tree};
 use knarr_apiserver_context_core::{Attributes, Context, Exchange, stored};
+use knarr_json_core::Value;
 use knarr_quota_core::{Evaluator, shown};
 use knarr_strategies_core::ip_port_allocation::Charge;
-use serde_json::Value;
 
 /// The charges of a write to the namespace's quotas. Fails if one would be exceeded.
 pub async fn charges(

@@ -11,7 +11,7 @@ use knarr_api_core::{GroupResource, ObjectKey, Status};
 use knarr_apiserver_context_core::object::{set, text};
 use knarr_apiserver_context_core::references::items;
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 const DIFFERS: &str = "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
 const UNFOUNDED: &str =

@@ -11,7 +11,7 @@ use knarr_apiserver_context_core::metadata::generated_name;
 use knarr_apiserver_context_core::object::{set, text};
 use knarr_apiserver_context_core::references::{self, items};
 use knarr_apiserver_context_core::{Attributes, Context, Exchange, Operation};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 const DEFAULT: &str = "default";
 /// How often to poll for a new namespace's default ServiceAccount.

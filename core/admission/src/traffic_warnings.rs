@@ -15,7 +15,7 @@ use knarr_corefile_core as corefile;
 use knarr_ingress_annotations_core::{
     Review, class, is_served, missing_class, unhonoured_settings,
 };
-use serde_json::Value;
+use knarr_json_core::Value;
 
 const NETWORKING: &str = "networking.k8s.io";
 

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use knarr_apiserver_context_core::workloads::pod_template;
 use knarr_apiserver_context_core::{Attributes, Operation};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 const TABLES: [&str; 2] =
     [include_str!("../data/unimplemented_fields.txt"), include_str!("../data/deprecated.txt")];

@@ -13,8 +13,8 @@ use knarr_apiserver_context_core::dynamic_admission::matching::FailurePolicy;
 use knarr_apiserver_context_core::dynamic_admission::policy::{BUDGET, Policy};
 use knarr_apiserver_context_core::dynamic_admission::validations::{Validation, Validations};
 use knarr_apiserver_context_core::{Attributes, Exchange};
+use knarr_json_core::{Value, json};
 use serde::Serialize;
-use serde_json::{Value, json};
 
 use crate::variables::policy_variables;
 use crate::versions::Versions;

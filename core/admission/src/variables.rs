@@ -6,7 +6,7 @@ use knarr_apiserver_context_core::dynamic_admission::matching::NAMESPACES;
 use knarr_apiserver_context_core::dynamic_admission::policy::Uses;
 use knarr_apiserver_context_core::lookup::find;
 use knarr_apiserver_context_core::{Attributes, Context};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::webhook::review;
 

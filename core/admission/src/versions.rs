@@ -11,8 +11,8 @@ use knarr_api_core::{Kind, Status};
 use knarr_apiserver_context_core::convert::convert;
 use knarr_apiserver_context_core::object::{remove, set};
 use knarr_apiserver_context_core::{Attributes, Context, Exchange, custom};
+use knarr_json_core::Value;
 use knarr_schema_core::{Decoded, TypeId};
-use serde_json::Value;
 
 /// The object and the old object in one version; `Null` if absent.
 pub(crate) type Trees = Arc<[Value; 2]>;

@@ -3,7 +3,7 @@
 use alloc::string::{String, ToString};
 use core::fmt;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::{ObjectKey, Reason, Resource, Status};
 

@@ -6,7 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::mem;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::SelectorError;
 
@@ -152,7 +152,7 @@ fn aliased(path: &str) -> Option<&'static [&'static str]> {
 fn text_at(object: &Value, path: &str) -> Option<String> {
     match path.split('.').try_fold(object, |at, step| at.get(step))? {
         Value::Null => None,
-        Value::String(text) => (!text.is_empty()).then(|| text.clone()),
+        Value::String(text) => (!text.is_empty()).then(|| text.to_string()),
         other => Some(other.to_string()),
     }
 }

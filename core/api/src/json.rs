@@ -2,30 +2,17 @@
 
 use core::slice::Iter;
 
+use knarr_json_core::Value;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
-
-/// The value at a JSON pointer. Unlike [`Value::pointer`], it allocates only for escapes.
-pub fn at<'a>(tree: &'a Value, pointer: &str) -> Option<&'a Value> {
-    if pointer.is_empty() || pointer.contains('~') {
-        return tree.pointer(pointer);
-    }
-    let mut tokens = pointer.strip_prefix('/')?.split('/');
-    let found = tokens.try_fold(tree, |value, token| match value {
-        Value::Array(_) => Err(tree.pointer(pointer)),
-        _ => value.get(token).ok_or(None),
-    });
-    found.map_or_else(|result| result, Some)
-}
 
 /// The string at a JSON pointer.
 pub fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    at(tree, pointer).and_then(Value::as_str).unwrap_or_default()
+    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// The elements of the array at a JSON pointer.
 pub fn items<'a>(tree: &'a Value, pointer: &str) -> Iter<'a, Value> {
-    at(tree, pointer).map(elements).unwrap_or_default()
+    tree.pointer(pointer).map(elements).unwrap_or_default()
 }
 
 /// The elements of an array.
@@ -53,13 +40,47 @@ pub fn raw<'a>(json: &'a [u8], path: &[&str]) -> Option<&'a [u8]> {
     Some(&start[..value_length(start)?])
 }
 
+/// Like [`raw`] for several members of one object, which is scanned once.
+pub fn raw_members<'a, const N: usize>(json: &'a [u8], names: [&str; N]) -> [Option<&'a [u8]>; N] {
+    let (mut found, mut rest) = ([None; N], json.trim_ascii_start().strip_prefix(b"{"));
+    while let Some((key, start)) = rest.and_then(split_key)
+        && let Some((value, after)) = value_length(start).map(|length| start.split_at(length))
+    {
+        if let Some(at) = names.iter().position(|name| name.as_bytes() == key) {
+            found[at] = Some(value);
+        }
+        rest = after.trim_ascii_start().strip_prefix(b",").filter(|_| found.contains(&None));
+    }
+    found
+}
+
+/// Whether a name occurs twice in an object of `json`, whose parsed form is `tree`.
+pub fn has_duplicate_names(json: &[u8], tree: &Value) -> bool {
+    let (mut at, mut colons) = (0, 0);
+    while let Some(byte) = json.get(at) {
+        match byte {
+            b'"' => at += string_length(&json[at + 1..]).unwrap_or(json.len()) + 1,
+            b':' => colons += 1,
+            _ => {}
+        }
+        at += 1;
+    }
+    colons != count_members(tree)
+}
+
+fn count_members(tree: &Value) -> usize {
+    match tree {
+        Value::Array(items) => items.iter().map(count_members).sum(),
+        Value::Object(members) => members.values().map(|value| 1 + count_members(value)).sum(),
+        _ => 0,
+    }
+}
+
 /// The rest of the input, starting at the value of the named member.
 fn member<'a>(object: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let mut rest = object.trim_ascii_start().strip_prefix(b"{")?;
     loop {
-        let key = rest.trim_ascii_start().strip_prefix(b"\"")?;
-        let (key, after) = key.split_at(string_length(key)?);
-        let value = after[1..].trim_ascii_start().strip_prefix(b":")?.trim_ascii_start();
+        let (key, value) = split_key(rest)?;
         if key == name.as_bytes() {
             return Some(value);
         }
@@ -67,16 +88,40 @@ fn member<'a>(object: &'a [u8], name: &str) -> Option<&'a [u8]> {
     }
 }
 
+/// The name of the member that starts the input, and the rest from its value on.
+fn split_key(member: &[u8]) -> Option<(&[u8], &[u8])> {
+    let key = member.trim_ascii_start().strip_prefix(b"\"")?;
+    let (key, after) = key.split_at(string_length(key)?);
+    Some((key, after[1..].trim_ascii_start().strip_prefix(b":")?.trim_ascii_start()))
+}
+
 /// The offset of a string's closing quote. The input starts after the opening quote.
 fn string_length(content: &[u8]) -> Option<usize> {
     let mut at = 0;
     loop {
+        while let Some(word) = content.get(at..)?.first_chunk() {
+            let plain = plain_bytes(*word);
+            at += plain;
+            if plain < word.len() {
+                break;
+            }
+        }
         match content.get(at)? {
             b'"' => return Some(at),
             b'\\' => at += 2,
             _ => at += 1,
         }
     }
+}
+
+/// The number of bytes before the first quote or backslash, without a branch per byte.
+fn plain_bytes(word: [u8; 8]) -> usize {
+    const ONES: u64 = u64::MAX / 255;
+    let equal_to = |byte: u8| {
+        let difference = u64::from_le_bytes(word) ^ (ONES * u64::from(byte));
+        difference.wrapping_sub(ONES) & !difference & (ONES << 7)
+    };
+    (equal_to(b'"') | equal_to(b'\\')).trailing_zeros() as usize / 8
 }
 
 fn value_length(value: &[u8]) -> Option<usize> {
@@ -116,7 +161,7 @@ mod tests {
         let leaf = prop_oneof![
             Just(Value::Null),
             any::<i32>().prop_map(Value::from),
-            r#"[a"\\{}\[\],: é]{0,6}"#.prop_map(Value::from),
+            r#"[a"\\{}\[\],: é]{0,12}"#.prop_map(Value::from),
         ];
         leaf.prop_recursive(4, 40, 3, |inner| {
             prop_oneof![
@@ -142,14 +187,23 @@ mod tests {
         }
 
         #[test]
-        fn raw_lookup_returns_a_substring_of_arbitrary_input(json in r#"[a"\\{}\[\],: ]{0,20}"#) {
-            let found = raw(json.as_bytes(), &["a"]).unwrap_or_default();
-            prop_assert!(json.contains(str::from_utf8(found).unwrap()));
+        fn lookup_of_several_members_agrees_with_single_lookups(tree in tree()) {
+            let (json, names) = (alloc::format!("{tree:#}"), ["b", "0"]);
+            let expected = names.map(|name| raw(json.as_bytes(), &[name]));
+            prop_assert_eq!(raw_members(json.as_bytes(), names), expected);
         }
 
         #[test]
-        fn at_agrees_with_json_pointer(tree in tree(), pointer in "a?(/[ab0~]?){0,3}") {
-            prop_assert_eq!(at(&tree, &pointer), tree.pointer(&pointer));
+        fn duplicate_names_are_found_at_any_depth(tree in tree(), name in NAME) {
+            let json = alloc::format!(r#"[{{"a": {tree}, "{name}": {tree}}}]"#);
+            let parsed: Value = parse(json.as_bytes()).unwrap();
+            prop_assert_eq!(has_duplicate_names(json.as_bytes(), &parsed), name == "a");
+        }
+
+        #[test]
+        fn raw_lookup_returns_a_substring_of_arbitrary_input(json in r#"[a"\\{}\[\],: ]{0,20}"#) {
+            let found = raw(json.as_bytes(), &["a"]).unwrap_or_default();
+            prop_assert!(json.contains(str::from_utf8(found).unwrap()));
         }
     }
 }

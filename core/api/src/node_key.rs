@@ -10,7 +10,7 @@ use alloc::string::String;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// The annotation that holds the key. An empty value lets the next machine take the name.
 pub const ANNOTATION: &str = "knarr.io/node-key";
@@ -50,7 +50,7 @@ pub fn name_taken(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

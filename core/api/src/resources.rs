@@ -1,9 +1,9 @@
 //! Resource lists (core/v1 ResourceList) and the total requests and limits of a Pod.
 
 use alloc::collections::BTreeMap;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::quantity::Quantity;
 
@@ -32,7 +32,7 @@ impl Requirement {
 /// Parses a ResourceList, skipping invalid quantities.
 pub fn resource_list(tree: &Value) -> ResourceList {
     let entries = tree.as_object().into_iter().flatten();
-    entries.filter_map(|(name, amount)| Some((name.clone(), quantity(amount)?))).collect()
+    entries.filter_map(|(name, amount)| Some((name.to_string(), quantity(amount)?))).collect()
 }
 
 fn quantity(amount: &Value) -> Option<Quantity> {
@@ -149,8 +149,7 @@ fn total(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloc::string::ToString;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     #[test]
     fn pod_requests_are_the_maximum_of_init_and_regular_containers() {

@@ -7,7 +7,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::names;
 
@@ -98,7 +98,7 @@ impl LabelSelector {
             selector.get("matchLabels").and_then(Value::as_object).into_iter().flatten()
         {
             requirements.push(Requirement {
-                key: key.clone(),
+                key: key.to_string(),
                 operator: Operator::In,
                 values: [value.as_str()?.to_owned()].into(),
             });
@@ -115,7 +115,7 @@ impl LabelSelector {
         let pairs = labels.as_object().into_iter().flatten();
         let wanted = pairs.filter_map(|(key, value)| {
             let values = [value.as_str()?.to_owned()].into();
-            Some(Requirement { key: key.clone(), operator: Operator::In, values })
+            Some(Requirement { key: key.to_string(), operator: Operator::In, values })
         });
         Self(wanted.collect())
     }
@@ -260,7 +260,7 @@ fn parse_requirement(part: &str) -> Result<Requirement, SelectorError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     #[test]
     fn label_selector_strings_match_labels() {

@@ -8,7 +8,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
 
-use serde_json::{Map, Value, json};
+use knarr_json_core::{Map, Value, json};
 
 use crate::{GroupResource, Kind};
 
@@ -291,7 +291,7 @@ impl Status {
         if let Some(reason) = &self.own_reason {
             object["reason"] = reason.as_str().into();
         } else if self.reason != Reason::Unknown {
-            object["reason"] = Value::String(format!("{:?}", self.reason));
+            object["reason"] = Value::from(format!("{:?}", self.reason));
         }
         if let Some(details) = &self.details {
             object["details"] = details.clone();
@@ -300,10 +300,10 @@ impl Status {
     }
 }
 
-fn details(group: &str, kind: &str, name: &str) -> Map<String, Value> {
+fn details(group: &str, kind: &str, name: &str) -> Map {
     let parts = [("name", name), ("group", group), ("kind", kind)];
     let set = parts.iter().filter(|(_, value)| !value.is_empty());
-    set.map(|(key, value)| ((*key).to_owned(), Value::String((*value).to_owned()))).collect()
+    set.map(|(key, value)| ((*key).to_owned(), Value::from(*value))).collect()
 }
 
 #[cfg(test)]

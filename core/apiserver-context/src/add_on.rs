@@ -1,8 +1,8 @@
 //! The built-in replacements for cluster add-ons, which `--disable` switches off.
 
 use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_json_core::Value;
 use knarr_pod_api_core::storage::LOCAL_PATH_PROVISIONER;
-use serde_json::Value;
 
 /// The set of bootstrap objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,9 +11,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use knarr_api_core::{GroupResource, ObjectKey, Status};
+use knarr_json_core::{Value, json};
 use knarr_schema_core::filter_paths;
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::object::text;

@@ -5,7 +5,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Features, GroupResource, Kind, ObjectKey, Status};
-use serde_json::Value;
+use knarr_json_core::Value;
 use spin::Mutex;
 
 use crate::object::text;

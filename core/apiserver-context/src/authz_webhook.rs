@@ -12,7 +12,7 @@ use core::mem;
 
 use knarr_api_core::{Status, User};
 use knarr_auth_core::Webhook;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use spin::Mutex;
 
 use crate::rbac::Attributes;

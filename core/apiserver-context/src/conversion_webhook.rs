@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use knarr_api_core::{Kind, Reason, Status};
+use knarr_json_core::{Value, json};
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use crate::exchange::Exchange;
 use crate::metadata;

@@ -8,9 +8,9 @@ use alloc::string::String;
 
 use bytes::Bytes;
 use knarr_api_core::Kind;
+use knarr_json_core::Value;
 use knarr_mvcc_core::KeyValue;
 use knarr_schema_core::Schema;
-use serde_json::Value;
 
 use crate::custom;
 use crate::object::tree;
@@ -138,7 +138,7 @@ pub fn served_builtin(kind: &Kind, value: &Bytes) -> Bytes {
 mod tests {
     use super::*;
     use knarr_api_core::Catalog;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     #[test]
     fn objects_round_trip_between_served_and_stored_versions() {

@@ -9,8 +9,8 @@ use alloc::vec::Vec;
 use knarr_api_core::{
     DefinitionVersion, Kind, PrinterColumn, ScalePaths, Scope, Subresource, compare_versions,
 };
+use knarr_json_core::Value;
 use knarr_schema_core::CustomType;
-use serde_json::Value;
 
 use crate::object::{strings, text};
 

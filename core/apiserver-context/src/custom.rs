@@ -15,9 +15,9 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
+use knarr_json_core::Value;
 use knarr_mvcc_core::{Compare, CompareOp, CompareTarget, KeyRange, KeyValue, Revision};
 use knarr_schema_core::Schema;
-use serde_json::Value;
 
 use crate::context::Context;
 use crate::conversion_webhook::convert;

@@ -2,11 +2,11 @@
 
 use alloc::borrow::ToOwned;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{Feature, Features};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::rbac::Rule;
 
@@ -123,7 +123,7 @@ fn subject(word: &str) -> Value {
 fn fill_aggregated(objects: &mut [Value]) {
     let selected = |role: &Value| -> Option<String> {
         let labels = role.pointer("/aggregationRule/clusterRoleSelectors/0/matchLabels")?;
-        labels.as_object()?.keys().next().cloned()
+        labels.as_object()?.keys().next().map(ToString::to_string)
     };
     for name in ["view", "edit", "admin"] {
         let is =

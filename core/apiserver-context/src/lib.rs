@@ -40,6 +40,7 @@ pub mod usage;
 pub mod views;
 pub mod webhook;
 pub mod workloads;
+pub mod written;
 
 pub use attributes::{Attributes, Operation};
 pub use context::Context;

@@ -1,8 +1,8 @@
 //! Looks up objects of the core group by resource and name.
 
 use knarr_api_core::{GroupResource, Kind, ObjectKey};
+use knarr_json_core::Value;
 use knarr_network_api_core::reserved_ports::{NAME, NAMESPACE, ReservedPorts};
-use serde_json::Value;
 
 use crate::context::Context;
 

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::{Cause, names};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 const MAX_ANNOTATIONS: usize = 256 * 1024;
 const MAX_NAME_LEN: usize = 63;

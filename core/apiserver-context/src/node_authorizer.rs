@@ -11,12 +11,12 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{Feature, GroupResource, ObjectKey, json};
 use knarr_encryption_core::MARK;
+use knarr_json_core::Value;
 use knarr_network_api_core::bgp_peer::PASSWORDS;
 use knarr_pod_api_core::storage::volume_claim;
-use serde_json::Value;
 
 use crate::context::Context;
-use crate::object::{node_name, set, text};
+use crate::object::{field, node_name, set, text};
 use crate::proxy::{TUNNEL_PATH, WATCH_STREAM_PATH};
 use crate::rbac::Attributes;
 use crate::references::{self, items};
@@ -52,17 +52,19 @@ fn shard_of(node: &str) -> u8 {
     node.bytes().fold(0, |hash, byte| (hash * 31 + u32::from(byte)) % SHARDS) as u8
 }
 
-/// The parts of a Pod that [`references`] reads.
-const REFERRING_PARTS: [&[&str]; 5] = [
-    &["metadata", "annotations"],
-    &["metadata", "name"],
+/// The parts of a Pod that [`references`] reads, besides its name.
+const REFERRING_PARTS: [&[&str]; 4] = [
     &["spec"],
+    &["metadata", "annotations"],
     &["status", "resourceClaimStatuses"],
     &["status", "extendedResourceClaimStatus"],
 ];
 
-fn referring_parts(stored: &[u8]) -> [Option<&[u8]>; 5] {
-    REFERRING_PARTS.map(|path| json::raw(stored, path))
+fn referring_parts(stored: &[u8]) -> [Option<&[u8]>; 4] {
+    let [metadata, spec, status] = json::raw_members(stored, ["metadata", "spec", "status"]);
+    let names = [REFERRING_PARTS[2][1], REFERRING_PARTS[3][1]];
+    let [claims, extended] = json::raw_members(status.unwrap_or_default(), names);
+    [spec, metadata.and_then(|metadata| json::raw(metadata, &["annotations"])), claims, extended]
 }
 
 fn references(pod: &Value) -> References {
@@ -108,19 +110,20 @@ impl Placement {
             };
             return nodes.iter().for_each(|node| Self::remove(this, node, &key));
         };
-        let Some(node) = node_name(new) else { return };
         let parts = referring_parts(new);
-        let known = this.node(&node).and_then(|pods| pods.get(&key));
+        let node = field(parts[0].unwrap_or_default(), &["nodeName"]);
+        let Some(node) = node.as_str().filter(|node| !node.is_empty()) else { return };
+        let known = this.node(node).and_then(|pods| pods.get(&key));
         if known.is_some() && old.is_some_and(|old| referring_parts(old) == parts) {
             return;
         }
-        let mut pod = Value::Null;
+        let mut pod = knarr_json_core::json!({"metadata": {"name": key.name}});
         for (path, part) in REFERRING_PARTS.into_iter().zip(parts) {
             set(&mut pod, path, part.and_then(|part| json::parse(part).ok()).unwrap_or_default());
         }
         let references = references(&pod);
         if known.is_none_or(|known| **known != references) {
-            let pods = Self::shard_mut(this, &node).entry(node.into()).or_default();
+            let pods = Self::shard_mut(this, node).entry(node.into()).or_default();
             Arc::make_mut(pods).insert(key, references.into());
         }
     }
@@ -411,7 +414,7 @@ mod tests {
     use alloc::string::ToString;
 
     use super::*;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     fn pod(node: &str, secret: &str, phase: &str) -> Vec<u8> {
         json!({"spec": {"nodeName": node, "serviceAccountName": "default",

@@ -10,9 +10,9 @@ use core::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use knarr_api_core::{Kind, ObjectKey, Status, json};
 use knarr_encryption_core::MARK;
+use knarr_json_core::Value;
 use knarr_mvcc_core::{Compacted, Event, KeyRange, KeyValue, Keyspace, ReadError, Revision};
 use knarr_schema_core::Schema;
-use serde_json::Value;
 
 use crate::convert::{served, served_builtin};
 
@@ -266,8 +266,7 @@ pub fn defaulted_tree(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Result<Val
     if let Some(id) = schema.kind_type(&kind.group, &kind.version, &kind.kind)
         && !kind.custom
     {
-        schema.default(id, &mut tree);
-        schema.normalize(id, &mut tree);
+        schema.complete(id, &mut tree);
     }
     Ok(tree)
 }
@@ -275,7 +274,7 @@ pub fn defaulted_tree(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Result<Val
 /// Sets `metadata.resourceVersion`.
 pub fn set_revision(tree: &mut Value, revision: Revision) {
     if let Some(metadata) = tree.get_mut("metadata").and_then(Value::as_object_mut) {
-        metadata.insert("resourceVersion".to_owned(), Value::String(revision.0.to_string()));
+        metadata.insert("resourceVersion", Value::from(revision.0.to_string()));
     }
 }
 
@@ -315,7 +314,7 @@ pub fn set(tree: &mut Value, path: &[&str], value: Value) {
     let mut at = tree;
     for step in path {
         if !at.get(*step).is_some_and(Value::is_object) {
-            at[*step] = Value::Object(serde_json::Map::new());
+            at[*step] = Value::Object(knarr_json_core::Map::new());
         }
         at = &mut at[*step];
     }
@@ -326,7 +325,7 @@ pub fn set(tree: &mut Value, path: &[&str], value: Value) {
 pub fn remove(tree: &mut Value, path: &[&str]) -> Option<Value> {
     let [path @ .., last] = path else { return None };
     let parent = path.iter().try_fold(tree, |at, step| at.get_mut(*step))?;
-    parent.as_object_mut()?.remove(*last)
+    parent.as_object_mut()?.remove(last)
 }
 
 /// The strings of the list at a JSON pointer.

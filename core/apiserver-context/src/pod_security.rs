@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use knarr_api_core::Cause;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// The prefix of a namespace's labels that PodSecurity reads.
 const PREFIX: &str = "pod-security.kubernetes.io/";

@@ -7,8 +7,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names};
+use knarr_json_core::json;
 use serde::{Deserialize, Deserializer};
-use serde_json::json;
 
 use crate::pod_security::{Level, LevelVersion, Policy, Version};
 
@@ -145,7 +145,7 @@ fn validate_exemptions(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
+    use knarr_json_core::Value;
 
     use super::*;
 

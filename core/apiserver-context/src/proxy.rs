@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use knarr_api_core::ip::Class;
 use knarr_api_core::{GroupResource, ObjectKey, Reason, Status};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::context::Context;
 use crate::object::text;

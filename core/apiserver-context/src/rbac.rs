@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use knarr_api_core::{FieldSelector, GroupResource, LabelSelector, ObjectKey, Status};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::object::{strings, text};
 use crate::request::{RequestInfo, User};
@@ -416,7 +416,7 @@ impl fmt::Display for Rule {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     fn wanted(verb: &str, resource: &str, namespace: &str, name: &str) -> Attributes {
         Attributes {

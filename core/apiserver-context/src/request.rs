@@ -11,8 +11,8 @@ use bytes::Bytes;
 use knarr_api_core::{Catalog, FieldSelector, Kind, Method, ObjectKey, RequestAttributes, Status};
 use knarr_audit_core::Trail;
 use knarr_gostd_core::percent;
+use knarr_json_core::Value;
 use knarr_mvcc_core::Revision;
-use serde_json::Value;
 
 use crate::credential::Credential;
 
@@ -67,6 +67,12 @@ impl Request {
         }
     }
 
+    /// Whether the path is below `/api` or `/apis`, in any spelling that [`RequestInfo`] accepts.
+    pub fn is_for_api(&self) -> bool {
+        let first = self.path.split('/').find(|part| !part.is_empty());
+        first.is_some_and(|first| percent::decode(first).starts_with("api"))
+    }
+
     /// Whether a possibly stale state at `have` can serve this request. That holds for reads that
     /// name an older revision, and for pages about the process, which show no objects. Every other
     /// request must see all earlier writes, if only for its authorization.
@@ -74,7 +80,7 @@ impl Request {
         if self.path.starts_with("/at/") || !self.at.is_empty() {
             return false;
         }
-        if !self.path.starts_with("/api") {
+        if !self.is_for_api() {
             return self.path != "/readyz";
         }
         let reads = matches!(self.method, Method::Get | Method::Head);
@@ -291,7 +297,7 @@ fn plain_verb(method: Method) -> &'static str {
 
 /// A user as authentication.k8s.io/v1 UserInfo.
 pub fn user_info(user: &User) -> Value {
-    serde_json::to_value(user).expect("plain words have a JSON form")
+    knarr_json_core::to_value(user).expect("plain words have a JSON form")
 }
 
 #[cfg(test)]
@@ -328,6 +334,14 @@ mod tests {
         ];
         for (method, target, expected) in cases {
             assert_eq!(shown(method, target), expected, "{target}");
+        }
+    }
+
+    #[test]
+    fn no_spelling_of_an_api_path_accepts_a_stale_state() {
+        for path in ["/api/v1/pods", "//api/v1/pods", "/%61pi/v1/pods", "///apis/apps/v1"] {
+            let request = Request::new(Method::Get, path, Credential::None);
+            assert!(!request.accepts_stale(Revision(1)), "{path}");
         }
     }
 }

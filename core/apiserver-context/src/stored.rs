@@ -12,9 +12,9 @@ use core::fmt;
 
 use bytes::Bytes;
 use knarr_api_core::{Catalog, Kind, ObjectKey, Status};
+use knarr_json_core::Value;
 use knarr_mvcc_core::KeyValue;
 use knarr_schema_core::{Envelope, Schema, from_cbor};
-use serde_json::Value;
 
 use crate::convert::{self, storage_version};
 use crate::object::{text, tree};

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::ObjectKey;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 /// The group of the resource metrics API.
 pub const GROUP: &str = "metrics.k8s.io";

@@ -16,9 +16,9 @@ use bytes::Bytes;
 use knarr_api_core::{Catalog, Features, GroupResource, Kind, ObjectKey};
 use knarr_encryption_core::MARK;
 use knarr_flowcontrol_core::Classes;
+use knarr_json_core::Value;
 use knarr_mvcc_core::{Event, KeyRange, Revision};
 use knarr_schema_core::Schema;
-use serde_json::Value;
 
 use crate::api_services::ApiServices;
 use crate::convert::served_builtin;
@@ -33,6 +33,7 @@ use crate::node_authorizer::Placement;
 use crate::object::{Snapshot, key_of, tree};
 use crate::rbac::{self, Rbac, Rule};
 use crate::stored::has_known_version;
+use crate::written::WrittenTrees;
 
 /// The group of webhook configurations and admission policies.
 pub const ADMISSION: &str = "admissionregistration.k8s.io";
@@ -179,6 +180,8 @@ pub struct Views {
     pub api_services: Arc<ApiServices>,
     /// Classifies requests by priority level and flow.
     pub flow: Arc<Classes>,
+    /// Shared by the views of all revisions.
+    pub written: Arc<WrittenTrees>,
 }
 
 impl Views {
@@ -219,6 +222,7 @@ impl Views {
             validating_policies: Arc::default(),
             api_services: Arc::default(),
             flow: Classes::mandatory().into(),
+            written: Arc::default(),
         }
     }
 

@@ -12,8 +12,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use knarr_api_core::{GroupResource, ObjectKey};
+use knarr_json_core::Value;
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::context::Context;
 use crate::exchange::Exchange;

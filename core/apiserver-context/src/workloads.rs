@@ -3,7 +3,7 @@
 use alloc::borrow::ToOwned;
 use alloc::format;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::attributes::Attributes;
 use crate::object::{set, text};

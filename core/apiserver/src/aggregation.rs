@@ -23,7 +23,7 @@ use knarr_apiserver_context_core::request::Request;
 use knarr_apiserver_context_core::views::Views;
 use knarr_apiserver_context_core::webhook::ServiceReference;
 use knarr_apiserver_context_core::{Context, User};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::response::Response;
 use crate::streams::{is_proxy, proxied};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use knarr_apiserver_context_core::request::RequestInfo;
 use knarr_apiserver_context_core::{Context, User, rbac};
 use knarr_audit_core::{Level, MAX_OBJECT};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::response::{Body, Response};
 
@@ -79,7 +79,7 @@ pub(crate) fn answered(ctx: &Context, response: &Response) {
         // Only a single-chunk body can be a Status: stored objects come in several chunks.
         let status = matches!(&chunks[..], [chunk] if says_status(chunk)).then(body).flatten();
         if let Some(status) = status.filter(|status| status["kind"] == "Status") {
-            let status = serde_json::from_value(status);
+            let status = knarr_json_core::from_value(status);
             record.response_status(status.unwrap_or_default());
         }
     });

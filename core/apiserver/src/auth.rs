@@ -16,7 +16,7 @@ use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::rbac::Attributes;
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
 use knarr_apiserver_context_core::{Context, Exchange, User};
-use serde_json::Value;
+use knarr_json_core::Value;
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq;
 
@@ -176,9 +176,9 @@ mod tests {
     use alloc::sync::Arc;
     use knarr_apiserver_context_core::config::Config;
     use knarr_apiserver_context_core::object::Snapshot;
+    use knarr_json_core::json;
     use knarr_mvcc_core::{Command, Keyspace, LeaseId, Op, Txn};
     use knarr_schema_core::Schema;
-    use serde_json::json;
 
     fn put(keyspace: &mut Keyspace, key: &str, object: &Value) {
         let (key, value) = (key.as_bytes().to_vec().into(), object.to_string().into());

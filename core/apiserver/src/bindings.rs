@@ -15,7 +15,7 @@ use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::{remove, set, strings, text};
 use knarr_apiserver_context_core::request::{Request, RequestInfo, user_info};
 use knarr_apiserver_context_core::{Attributes, Context, Exchange, User, attributes};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::delete::DeleteOptions;
 use crate::options::{dry_run, options};
@@ -117,19 +117,17 @@ async fn body(
     let object = serde_json::from_slice(&body.json)
         .map_err(|error| Status::bad_request(format!("{error}")))?;
     let object = typed(object, kind, &info.subresource)?;
-    if info.subresource.is_empty() {
-        check_types(&exchange.context(), kind, &body.json)?;
-    }
+    check_types(&exchange.context(), &object, &body.json)?;
     audit::request_object(&exchange.context(), || Some(object.clone()));
     review(exchange, info, kind, user, object).await
 }
 
 /// Refuses a body in which a value does not have its field's type.
-fn check_types(ctx: &Context, kind: &Kind, body: &[u8]) -> Result<(), Status> {
-    let schema = ctx.schema();
-    let id = schema.kind_type(&kind.group, &kind.version, &kind.kind);
-    match id.map(|id| schema.decode(id, body)) {
-        Some(Err(why)) => Err(decode_errors::of_body(&kind.api_version(), &kind.kind, body, &why)),
+fn check_types(ctx: &Context, object: &Value, body: &[u8]) -> Result<(), Status> {
+    let (api_version, kind) = (text(object, "/apiVersion"), text(object, "/kind"));
+    let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+    match ctx.schema().kind_type(group, version, kind).map(|id| ctx.schema().decode(id, body)) {
+        Some(Err(why)) => Err(decode_errors::of_body(api_version, kind, body, &why)),
         _ => Ok(()),
     }
 }
@@ -221,7 +219,7 @@ pub(crate) fn bound(
     remove(&mut pod, &["status", "nominatedNodeName"]);
     for words in ["labels", "annotations"] {
         for (key, value) in binding["metadata"][words].as_object().into_iter().flatten() {
-            set(&mut pod, &["metadata", words, key], value.clone());
+            set(&mut pod, &["metadata", words, key], value.as_str().unwrap_or_default().into());
         }
     }
     let mut conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();

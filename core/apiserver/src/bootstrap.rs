@@ -14,8 +14,8 @@ use knarr_api_core::ip::{Class, Family};
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_apiserver_context_core::config::Config;
 use knarr_apiserver_context_core::default_roles;
+use knarr_json_core::{Value, json};
 use knarr_pod_api_core::storage::LOCAL_PATH_PROVISIONER;
-use serde_json::{Value, json};
 
 pub use crate::bootstrap_update::updated;
 pub use knarr_apiserver_context_core::add_on::{AddOn, Scope};

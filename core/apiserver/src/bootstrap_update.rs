@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_apiserver_context_core::default_roles::AUTOUPDATE;
 use knarr_apiserver_context_core::references::items;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// The `live` object with the missing parts of a bootstrap object; `None` if nothing is missing.
 pub fn updated(live: &Value, wanted: &Value) -> Option<Value> {
@@ -44,6 +44,6 @@ fn add_items(live: &mut Value, wanted: &Value, list: &str) {
 fn add_fields(live: &mut Value, wanted: &Value) {
     let (Value::Object(live), Value::Object(wanted)) = (live, wanted) else { return };
     for (name, value) in wanted {
-        add_fields(live.entry(name).or_insert_with(|| value.clone()), value);
+        add_fields(live.entry(name.clone()).or_insert_with(|| value.clone()), value);
     }
 }

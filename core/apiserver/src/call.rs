@@ -183,7 +183,7 @@ pub(crate) fn unserved(kind: &Kind, info: &RequestInfo) -> Status {
     }
     let text = "the server does not allow this method on the requested resource";
     let mut status = Status::new(Reason::MethodNotAllowed, text);
-    status.details = Some(serde_json::json!({}));
+    status.details = Some(knarr_json_core::json!({}));
     status
 }
 

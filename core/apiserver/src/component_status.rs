@@ -8,8 +8,8 @@ use knarr_api_core::{Kind, ObjectKey, Status};
 use knarr_apiserver_context_core::Context;
 use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
+use knarr_json_core::{Value, json};
 use knarr_tables_core::table;
-use serde_json::{Value, json};
 
 use crate::filter::Filter;
 use crate::read::Rendering;

@@ -5,8 +5,8 @@ use alloc::string::{String, ToString};
 use core::fmt::Display;
 
 use knarr_api_core::{Cause, Status};
+use knarr_json_core::Value;
 use knarr_schema_core::{DecodeError, go_fmt};
-use serde_json::Value;
 
 /// The most bytes of a body that an error quotes.
 const MAX_EXCERPT: usize = 30;

@@ -10,8 +10,8 @@ use knarr_api_core::{Cause, GroupResource, Kind, Status};
 use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::{set, strings, text};
 use knarr_apiserver_context_core::request::RequestInfo;
+use knarr_json_core::{Value, json};
 use knarr_strategies_core::Strategy;
-use serde_json::{Value, json};
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
@@ -253,7 +253,7 @@ pub(crate) fn finished(kind: &Kind, tree: &Value) -> bool {
 mod tests {
     use super::*;
     use knarr_api_core::Catalog;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     fn deletion_of(kind: &str, live: Value, options: &DeleteOptions) -> Option<Value> {
         let catalog = Catalog::builtin();

@@ -13,10 +13,10 @@ use knarr_apiserver_context_core::convert::stored_version;
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
 use knarr_apiserver_context_core::views::Views;
 use knarr_gostd_core::fnv::fnv64a;
+use knarr_json_core::{Value, json};
 use knarr_schema_core::{ApiKind, ApiSubresource, Scope};
 use knarr_strategies_core::Strategy;
 use serde::Serialize;
-use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::response::Response;
@@ -299,7 +299,7 @@ fn discovered_sub(sub: &Subresource) -> Value {
 
 /// `/openapi/v3`: a hash per document, so that clients cache.
 fn openapi_index(ctx: &Context) -> Value {
-    let mut paths = serde_json::Map::new();
+    let mut paths = knarr_json_core::Map::new();
     for (group, versions) in group_versions(ctx) {
         for version in versions {
             let path = match group {

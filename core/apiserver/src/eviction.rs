@@ -11,8 +11,8 @@ use knarr_api_core::{GroupResource, Kind, LabelSelector, Reason, Status};
 use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::{key_of, set, text, tree};
 use knarr_apiserver_context_core::{Context, stored};
+use knarr_json_core::{Value, json};
 use knarr_strategies_core::ip_port_allocation::Charge;
-use serde_json::{Value, json};
 
 const BUDGETS: GroupResource<'_> =
     GroupResource { group: "policy", resource: "poddisruptionbudgets" };
@@ -74,7 +74,7 @@ fn allow(kind: &Kind, name: &str, budget: &Value) -> Result<(), Status> {
         let why = format!("The disruption budget {name} is still being processed by the server.");
         return Err(too_many(&why, Some(10)));
     }
-    let noted = budget["status"]["disruptedPods"].as_object().map_or(0, serde_json::Map::len);
+    let noted = budget["status"]["disruptedPods"].as_object().map_or(0, knarr_json_core::Map::len);
     if noted > MAX_DISRUPTED {
         let why = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
         return Err(Status::forbidden(kind.group_resource(), name, why));

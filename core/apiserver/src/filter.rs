@@ -13,11 +13,11 @@ use knarr_api_core::{FieldSelector, Kind, LabelSelector, ObjectKey, Status, json
 use knarr_apiserver_context_core::object::tree;
 use knarr_apiserver_context_core::request::RequestInfo;
 use knarr_apiserver_context_core::views::Views;
+use knarr_json_core::{Map, Value};
 use knarr_mvcc_core::{KeyRange, Revision};
 use memchr::memmem::Finder;
 use serde::Deserializer as _;
 use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, Visitor};
-use serde_json::{Map, Value};
 
 const NODE_NAME: &str = "spec.nodeName";
 
@@ -188,7 +188,7 @@ impl Fields {
 /// A visitor that extracts fields from one object.
 struct Reader<'a> {
     fields: &'a Fields,
-    found: &'a mut Map<String, Value>,
+    found: &'a mut Map,
     /// Whether fields after this object are wanted too.
     reads_on: bool,
 }
@@ -238,9 +238,9 @@ mod tests {
     use alloc::string::ToString;
 
     use knarr_apiserver_context_core::history::PastRange;
+    use knarr_json_core::json;
     use knarr_mvcc_core::{KeyValue, LeaseId};
     use knarr_schema_core::Schema;
-    use serde_json::json;
 
     use super::*;
 

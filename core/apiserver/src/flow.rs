@@ -12,8 +12,8 @@ use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::request::RequestInfo;
 use knarr_apiserver_context_core::{Context, Exchange};
 use knarr_flowcontrol_core::Flow;
+use knarr_json_core::{Value, json};
 use knarr_mvcc_core::KeyRange;
-use serde_json::{Value, json};
 
 use crate::filter::Filter;
 use crate::response::Response;

@@ -2,8 +2,8 @@
 
 use knarr_api_core::Feature;
 use knarr_apiserver_context_core::Context;
+use knarr_json_core::Value;
 use knarr_schema_core::TypeId;
-use serde_json::Value;
 
 /// Applies the gated defaults. The other defaults must be applied first.
 pub(crate) fn apply(ctx: &Context, id: TypeId, tree: &mut Value) {

@@ -9,7 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::names;
 use knarr_apiserver_context_core::metadata::uid;
 use knarr_apiserver_context_core::object::text;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 /// The path of the Leases.

@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use knarr_api_core::{Kind, Method};
 use knarr_apiserver_context_core::Context;
 use knarr_apiserver_context_core::object::{text, tree};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::aggregation::API_SERVICES;
 

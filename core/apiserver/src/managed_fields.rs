@@ -15,8 +15,8 @@ use knarr_apiserver_context_core::{Context, Exchange, custom, metadata};
 use knarr_fieldmanager_core::{
     self as fieldmanager, FieldManager, Mode, Refusal, ResetFields, Versions,
 };
+use knarr_json_core::{Value, json};
 use knarr_schema_core::TypeId;
-use serde_json::{Value, json};
 use spin::Mutex;
 
 use crate::subresource::Subresource;

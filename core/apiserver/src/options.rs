@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, Status};
 use knarr_apiserver_context_core::request::RequestInfo;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::delete::DeleteOptions;
 use crate::managed_fields;

@@ -5,9 +5,10 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
 
+use knarr_api_core::json::{has_duplicate_names, parse};
 use knarr_api_core::{Kind, Reason, Status};
+use knarr_json_core::{Map, Value};
 use knarr_schema_core::{PatchError, Schema, TypeId};
-use serde_json::{Map, Value};
 
 #[derive(Clone, Debug)]
 pub(crate) enum Patch {
@@ -61,7 +62,7 @@ impl Patch {
             MERGE => Self::Merge,
             _ => Self::Strategic,
         };
-        let tree = serde_json::from_slice(body)
+        let tree = parse(body)
             .map_err(|error| Status::bad_request(format!("error decoding patch: {error}")))?;
         Ok(make(tree))
     }
@@ -88,10 +89,13 @@ impl Patch {
 }
 
 /// Strict decoding errors of the patch itself, in upstream's wording.
-pub(crate) fn issues(schema: &Schema, content_type: &str, body: &[u8]) -> Vec<String> {
+pub(crate) fn issues(schema: &Schema, patch: &Patch, body: &[u8]) -> Vec<String> {
+    if matches!(patch, Patch::Merge(it) | Patch::Strategic(it) if !has_duplicate_names(body, it)) {
+        return Vec::new();
+    }
     let Ok(decoded) = schema.decode_any(body) else { return Vec::new() };
     let twice = decoded.issues.iter().map(ToString::to_string);
-    if !content_type.starts_with("application/json-patch+json") {
+    if !matches!(patch, Patch::Json(_)) {
         return twice.collect();
     }
     let operations = decoded.tree.as_array().into_iter().flatten().enumerate();

@@ -6,14 +6,13 @@
 //! whole Nodes. Fields may be added to a projection, but never removed: older agents read them.
 
 use alloc::format;
-use alloc::string::String;
 
 use bytes::Bytes;
 use knarr_api_core::Status;
 use knarr_apiserver_context_core::object::tree;
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
+use knarr_json_core::{Map, Value, json};
 use knarr_mvcc_core::{Event, KeyValue};
-use serde_json::{Map, Value, json};
 
 use crate::read::Rendering;
 
@@ -76,7 +75,7 @@ pub fn project_event(mut event: Event, project: impl Fn(&KeyValue) -> Bytes) -> 
     (old != new).then_some(event)
 }
 
-fn entries(object: &Value, is_kept: impl Fn(&str) -> bool) -> Map<String, Value> {
+fn entries(object: &Value, is_kept: impl Fn(&str) -> bool) -> Map {
     let kept = object.as_object().into_iter().flatten().filter(|(key, _)| is_kept(key));
     kept.map(|(key, value)| (key.clone(), value.clone())).collect()
 }

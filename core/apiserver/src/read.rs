@@ -17,10 +17,10 @@ use knarr_apiserver_context_core::object::{pieces, served_tree, set_revision, tr
 use knarr_apiserver_context_core::request::{Query, Request, RequestInfo};
 use knarr_apiserver_context_core::stored::readable;
 use knarr_apiserver_context_core::{Context, Exchange};
+use knarr_json_core::{Value, json};
 use knarr_mvcc_core::{KeyRange, KeyValue, ReadError, Revision};
 use knarr_tables_core as tables;
 use knarr_tables_core::{RowObject, TableOptions};
-use serde_json::{Value, json};
 
 use crate::filter::Filter;
 use crate::response::{Body, JSON, Response};

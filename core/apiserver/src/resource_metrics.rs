@@ -13,7 +13,7 @@ use knarr_apiserver_context_core::proxy::{ProxyMode, ProxyTarget};
 use knarr_apiserver_context_core::request::RequestInfo;
 use knarr_apiserver_context_core::usage::{GROUP, ResourceMetrics, Usage, resources};
 use knarr_apiserver_context_core::{Context, Exchange};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::response::Response;
 use crate::streams::server_of;

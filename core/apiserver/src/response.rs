@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use knarr_api_core::Status;
 use knarr_apiserver_context_core::proxy::ProxyTarget;
 use knarr_flowcontrol_core::Flow;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::request_labels::RequestLabels;
 use crate::tunnel::TunnelOffer;

@@ -3,7 +3,7 @@
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, FieldSelector, LabelSelector, Status};
@@ -12,9 +12,9 @@ use knarr_apiserver_context_core::rbac::Attributes;
 use knarr_apiserver_context_core::references::items;
 use knarr_apiserver_context_core::request::RequestInfo;
 use knarr_apiserver_context_core::{Context, User, authz};
+use knarr_json_core::{Value, json};
 use knarr_strategies_core::meta::OTHER_NAMESPACE;
 use knarr_strategies_core::validate_review;
-use serde_json::{Value, json};
 
 use crate::response::Response;
 
@@ -156,7 +156,7 @@ fn fields(selector: &Value) -> FieldSelector {
 fn subject(spec: &Value) -> User {
     let extra = spec["extra"].as_object().into_iter().flatten();
     let extra: BTreeMap<String, Vec<String>> =
-        extra.map(|(key, list)| (key.clone(), strings(list, ""))).collect();
+        extra.map(|(key, list)| (key.to_string(), strings(list, ""))).collect();
     User {
         name: text(spec, "/user").to_owned(),
         uid: text(spec, "/uid").to_owned(),

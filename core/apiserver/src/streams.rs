@@ -15,7 +15,7 @@ use knarr_apiserver_context_core::proxy::{
 };
 use knarr_apiserver_context_core::request::{Query, Request, RequestInfo};
 use knarr_apiserver_context_core::{Context, User};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::auth;
 use crate::response::{Body, Response};

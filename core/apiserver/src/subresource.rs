@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{Kind, LabelSelector, Status};
 use knarr_apiserver_context_core::object::{copy, remove, set};
+use knarr_json_core::{Map, Value, json};
 use knarr_strategies_core::value_at;
-use serde_json::{Map, Value, json};
 
 /// Upstream's marker for unset replicas.
 const UNSET: i64 = i32::MIN as i64;

@@ -11,7 +11,7 @@ use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::{set, strings, text};
 use knarr_apiserver_context_core::request::RequestInfo;
 use knarr_apiserver_context_core::{Context, Exchange};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::response::Response;
 

@@ -16,9 +16,9 @@ use knarr_apiserver_context_core::object::{Snapshot, pieces};
 use knarr_apiserver_context_core::stored::readable;
 use knarr_apiserver_context_core::views::Views;
 use knarr_audit_core::Trail;
+use knarr_json_core::{Value, json};
 use knarr_mvcc_core::{Event, KeyRange, KeyValue, RangeEnd, Revision};
 use knarr_tables_core::{RowObject, table};
-use serde_json::{Value, json};
 
 use crate::filter::{Filter, selectable_fields};
 use crate::read::{Rendering, render};

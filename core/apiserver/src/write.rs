@@ -22,6 +22,7 @@ use knarr_apiserver_context_core::{
     Attributes, Context, Exchange, User, attributes, authz, custom, rbac,
 };
 use knarr_fieldmanager_core::Mode;
+use knarr_json_core::{Value, json};
 use knarr_mvcc_core::{
     Compare, CompareOp, CompareTarget, KeyRange, KeyValue, LeaseId, Op, OpResponse, Query,
     Revision, Txn, TxnResponse,
@@ -29,7 +30,6 @@ use knarr_mvcc_core::{
 use knarr_strategies_core as strategies;
 use knarr_strategies_core::ip_port_allocation::{Charge, Claims};
 use knarr_strategies_core::{Strategy, meta};
-use serde_json::{Value, json};
 
 use crate::delete::{self, DeleteOptions, Deletion};
 use crate::managed_fields::{self, Conversions, ManagedFields};
@@ -158,10 +158,10 @@ impl Write {
             Operation::Delete(deletion) => options(info, Some(deletion)),
             _ => options(info, None),
         };
-        if let (Operation::Patch(_), FieldValidation::Warn | FieldValidation::Strict) =
+        if let (Operation::Patch(patch), FieldValidation::Warn | FieldValidation::Strict) =
             (&write.operation, write.validation)
         {
-            write.body_issues = patch::issues(ctx.schema(), &request.content_type, body);
+            write.body_issues = patch::issues(ctx.schema(), patch, body);
         }
         write.body_issues.extend(write.validation.of_yaml(applies, duplicates)?);
         if let Operation::Create(_) | Operation::Update(_) = write.operation {
@@ -508,6 +508,7 @@ impl Write {
         self.admission_warnings = attributes.into_warnings();
         let stored = self.encode(ctx, None, &mut tree)?;
         let key = self.kind.key(&ObjectKey::new(&*self.target.namespace, name));
+        ctx.views.written.put(&self.kind, &key, &stored, tree);
         let (shown, stored) = (stored.clone(), Some(stored));
         Ok(Decided { shown, stored, code: 201, key, claims })
     }
@@ -614,6 +615,7 @@ impl Write {
         if over {
             claims = self.strategy().release(ctx, &live)?;
         }
+        ctx.views.written.put(&self.kind, &key, &bytes, tree);
         let stored = (!over).then(|| bytes.clone());
         Ok(Decided { stored, shown: bytes, code: 200, key, claims })
     }

@@ -1,7 +1,7 @@
 //! Regression tests for the guards against upstream's security advisories.
 
 use knarr_apiserver_core::Method;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::cluster::{Cluster, Sent};
 

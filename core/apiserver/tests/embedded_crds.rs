@@ -1,6 +1,6 @@
 //! The embedded CRDs of other projects have short descriptions instead of upstream's prose.
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 const CRDS: [&str; 2] = [
     include_str!("../data/cluster-network-policies.json"),

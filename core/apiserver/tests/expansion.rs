@@ -1,7 +1,7 @@
 //! Defaults and references cannot expand a small request without bounds.
 
 use knarr_apiserver_core::Method;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::cluster::{Cluster, Sent};
 

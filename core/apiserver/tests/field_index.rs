@@ -1,8 +1,8 @@
 //! Lists of Pods by phase and of Events by type: they equal a scan, and read only their matches.
 
 use knarr_apiserver_core::Method;
+use knarr_json_core::json;
 use knarr_random_core::Random;
-use serde_json::json;
 
 use crate::cluster::{Cluster, KEYS_READ, Sent};
 

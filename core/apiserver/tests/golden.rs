@@ -19,8 +19,8 @@ use std::fs;
 use std::path::Path;
 
 use knarr_apiserver_core::Method;
+use knarr_json_core::{Value, json};
 use knarr_test_runner::{golden, test_path};
-use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Sent};
 
@@ -507,7 +507,7 @@ fn concurrent_requests_for_one_cluster_ip_or_node_port_conflict() {
 
 fn dual_stack() -> Cluster {
     let mut cluster = Cluster::new();
-    cluster.create(&serde_json::json!({"apiVersion": "networking.k8s.io/v1",
+    cluster.create(&knarr_json_core::json!({"apiVersion": "networking.k8s.io/v1",
         "kind": "ServiceCIDR", "metadata": {"name": "six"}, "spec": {"cidrs": ["fd00:96::/112"]}}));
     cluster
 }
@@ -545,10 +545,12 @@ fn secondary_cluster_ip_is_reallocated_after_a_conflict() {
 fn escalation_check_rejects_a_role_with_too_many_permissions() {
     let mut cluster = Cluster::new();
     let api = "rbac.authorization.k8s.io";
-    let rule = serde_json::json!({"verbs": ["create"], "apiGroups": [api], "resources": ["roles"]});
-    cluster.create(&serde_json::json!({"apiVersion": format!("{api}/v1"), "kind": "ClusterRole",
+    let rule =
+        knarr_json_core::json!({"verbs": ["create"], "apiGroups": [api], "resources": ["roles"]});
+    cluster
+        .create(&knarr_json_core::json!({"apiVersion": format!("{api}/v1"), "kind": "ClusterRole",
         "metadata": {"name": "writer"}, "rules": [rule]}));
-    cluster.create(&serde_json::json!({"apiVersion": format!("{api}/v1"),
+    cluster.create(&knarr_json_core::json!({"apiVersion": format!("{api}/v1"),
         "kind": "ClusterRoleBinding", "metadata": {"name": "writers"},
         "roleRef": {"apiGroup": api, "kind": "ClusterRole", "name": "writer"},
         "subjects": [{"apiGroup": api, "kind": "User", "name": "eve"}]}));
@@ -556,7 +558,7 @@ fn escalation_check_rejects_a_role_with_too_many_permissions() {
     let path = format!("/apis/{api}/v1/namespaces/default/roles");
     let mut sent = Sent::new(Method::Post, &path);
     sent.user = "eve".into();
-    sent.body = serde_json::json!({"metadata": {"name": "huge"},
+    sent.body = knarr_json_core::json!({"metadata": {"name": "huge"},
         "rules": [{"verbs": many, "apiGroups": many, "resources": many}]})
     .to_string();
     let answer = cluster.send(&sent);

@@ -1,7 +1,7 @@
 //! A request reads the same number of keys however many namespaces there are.
 
 use knarr_apiserver_core::Method;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::cluster::{Cluster, KEYS_READ, Sent};
 

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod advisories;
+mod bindings;
 mod cluster;
 mod embedded_crds;
 mod expansion;
@@ -18,3 +19,4 @@ mod tunnel;
 mod unauthenticated;
 mod updates;
 mod upstream_storage;
+mod write_cost;

@@ -1,7 +1,7 @@
 //! Access to a namespace's history after another tenant reuses its name.
 
 use knarr_apiserver_core::{Body, Method};
-use serde_json::json;
+use knarr_json_core::json;
 
 use crate::cluster::{Cluster, Sent};
 

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use knarr_apiserver_core::Method;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::cluster::{Cluster, Sent};
 

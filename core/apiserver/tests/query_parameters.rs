@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use knarr_apiserver_core::{Body, Method, Views, openapi_document};
+use knarr_json_core::{Value, json};
 use knarr_schema_core::Schema;
 use knarr_test_runner::seeds;
-use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Sent, scattered};
 

@@ -1,8 +1,8 @@
 //! Objects as earlier releases stored them, and fields that an update must not lose.
 
 use knarr_apiserver_core::{Method, Storage};
+use knarr_json_core::{Value, json};
 use knarr_mvcc_core::{Event, KeyRange, Revision};
-use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Sent};
 

@@ -4,9 +4,9 @@
 use bytes::Bytes;
 use knarr_api_core::Catalog;
 use knarr_apiserver_core::{Takeover, Tally, Unreadable, canonical, everything};
+use knarr_json_core::{Value, json};
 use knarr_mvcc_core::{Item, KeyRange, KeyValue, Keyspace, LeaseId, Restore, Revision, Version};
 use knarr_schema_core::{Schema, to_cbor};
-use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 

@@ -1,7 +1,7 @@
 //! A node's offer of a tunnel.
 
 use knarr_apiserver_core::{Body, Credential, Method, Request, Response, TunnelOffer, User};
-use serde_json::json;
+use knarr_json_core::json;
 
 use crate::cluster::Cluster;
 

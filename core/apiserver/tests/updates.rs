@@ -1,7 +1,7 @@
 //! Updates that must succeed or write nothing: ratcheting of built-in rules, and repeated applies.
 
 use knarr_apiserver_core::Method;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::cluster::{Cluster, Sent};
 

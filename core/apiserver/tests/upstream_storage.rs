@@ -6,8 +6,8 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use knarr_api_core::{Catalog, Features};
 use knarr_apiserver_core::{Method, Unreadable, canonical, needs_conversion};
+use knarr_json_core::{Value, json};
 use knarr_schema_core::Schema;
-use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Sent};
 

@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::User;
+use knarr_json_core::{Map, Value};
 use serde::{Deserialize, Serialize, Serializer};
-use serde_json::{Map, Value};
 
 use crate::policy::Level;
 
@@ -55,7 +55,7 @@ pub struct ObjectReference {
 #[allow(missing_docs, reason = "upstream's fields")]
 pub struct ResponseStatus {
     #[serde(skip_deserializing)]
-    pub metadata: Map<String, Value>,
+    pub metadata: Map,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub status: String,
     #[serde(skip_serializing_if = "String::is_empty")]

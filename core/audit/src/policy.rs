@@ -5,8 +5,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{RequestAttributes, names};
+use knarr_json_core::Value;
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::Value;
 
 use crate::event::Stage;
 
@@ -203,7 +203,7 @@ mod tests {
 
     fn policy(rules: &str) -> Result<Policy, String> {
         let text = format!("apiVersion: {API_VERSION}\nkind: Policy\nrules: {rules}\n");
-        Policy::read(serde_saphyr::from_str::<Value>(&text).unwrap())
+        Policy::read(&serde_saphyr::from_str::<Value>(&text).unwrap())
     }
 
     /// `VERB [GROUP/]RESOURCE[:SUBRESOURCE] [NAMESPACE/]NAME` or `VERB /PATH`, asked by `ann` of

@@ -8,7 +8,7 @@ use core::mem;
 
 use jiff::Timestamp;
 use knarr_api_core::{RequestAttributes, User};
-use serde_json::Value;
+use knarr_json_core::Value;
 use spin::Mutex;
 
 use crate::event::{AuthenticationMetadata, Event, ObjectReference, ResponseStatus, Stage};

@@ -10,8 +10,8 @@ use core::time::Duration;
 use knarr_api_core::names;
 use knarr_cel_core::{Environment, Program, Type};
 use knarr_gostd_core::duration::parse_lenient;
+use knarr_json_core::Value;
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
 
 use crate::compile;
 
@@ -280,7 +280,7 @@ impl Webhook {
 #[allow(clippy::unwrap_used)] // a test fails by panicking
 mod tests {
     use super::*;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     const WEBHOOK: &str = "{type: Webhook, name: w, webhook: {timeout: 3s, failurePolicy: Deny, \
          subjectAccessReviewVersion: v1, matchConditionSubjectAccessReviewVersion: v1, \
@@ -292,7 +292,7 @@ mod tests {
             "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthorizationConfiguration\n\
              authorizers: {authorizers}\n"
         );
-        Authorizer::read(serde_saphyr::from_str::<Value>(&text).unwrap())
+        Authorizer::read(&serde_saphyr::from_str::<Value>(&text).unwrap())
     }
 
     #[test]

@@ -166,7 +166,8 @@ mod tests {
 
     fn read(rest: &str) -> Result<Configuration, String> {
         let head = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration\n";
-        let tree: serde_json::Value = serde_saphyr::from_str(&format!("{head}{rest}")).unwrap();
+        let tree: knarr_json_core::Value =
+            serde_saphyr::from_str(&format!("{head}{rest}")).unwrap();
         Configuration::read(&tree, "https://own")
     }
 
@@ -179,7 +180,7 @@ mod tests {
 
     #[test]
     fn jwt_claims_are_mapped_to_a_user() {
-        let claims = serde_json::json!({"sub": "ann", "groups": "one", "teams": ["x", "", "y"],
+        let claims = knarr_json_core::json!({"sub": "ann", "groups": "one", "teams": ["x", "", "y"],
             "email": "ann@a", "email_verified": true, "jti": "7", "admin": true});
         for (jwt, expected) in [
             ("ISSUER, claimMappings: {USERNAME}", Ok("a:ann  []")),
@@ -232,7 +233,7 @@ mod tests {
     #[test]
     fn unverified_email_is_rejected_as_a_username() {
         let by_email = "ISSUER, claimMappings: {username: {claim: email, prefix: ''}}";
-        let claims = serde_json::json!({"email": "a@b", "email_verified": false});
+        let claims = knarr_json_core::json!({"email": "a@b", "email_verified": false});
         assert!(with(by_email).unwrap().user(&claims).unwrap_err().contains("email not verified"));
         let unseen = "ISSUER, claimMappings: {username: {expression: claims.email}}";
         assert!(with(unseen).unwrap_err().contains("claims.email_verified must be used"));

@@ -5,8 +5,8 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 
+use knarr_json_core::Value;
 use serde::Deserialize;
-use serde_json::Value;
 
 /// The endpoint of a distributed claim.
 #[derive(Clone, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(crate) fn source(claims: &Value, claim: &str) -> Result<Option<ClaimSource>,
 #[cfg(test)]
 #[allow(clippy::unwrap_used)] // a test fails by panicking
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{User, names};
 use knarr_cel_core::{Environment, Program, Type};
+use knarr_json_core::{Value, json};
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use crate::compile;
 use crate::configuration::Issuer;

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::Value as Json;
+use knarr_json_core::Value as Json;
 
 use crate::value::{Key, Map, Object, Value, whole};
 

@@ -183,20 +183,20 @@ impl From<Map> for Value {
 }
 
 /// JSON without a schema.
-impl From<&serde_json::Value> for Value {
-    fn from(json: &serde_json::Value) -> Self {
+impl From<&knarr_json_core::Value> for Value {
+    fn from(json: &knarr_json_core::Value) -> Self {
         match json {
-            serde_json::Value::Null => Self::Null,
-            serde_json::Value::Bool(value) => Self::Bool(*value),
-            serde_json::Value::Number(number) => match number.as_i64() {
+            knarr_json_core::Value::Null => Self::Null,
+            knarr_json_core::Value::Bool(value) => Self::Bool(*value),
+            knarr_json_core::Value::Number(number) => match number.as_i64() {
                 Some(value) => Self::Int(value),
                 None => Self::Double(number.as_f64().unwrap_or(f64::NAN)),
             },
-            serde_json::Value::String(text) => text.as_str().into(),
-            serde_json::Value::Array(items) => {
+            knarr_json_core::Value::String(text) => text.as_str().into(),
+            knarr_json_core::Value::Array(items) => {
                 items.iter().map(Self::from).collect::<Vec<Self>>().into()
             }
-            serde_json::Value::Object(fields) => {
+            knarr_json_core::Value::Object(fields) => {
                 let fields =
                     fields.iter().map(|(name, value)| (name.as_str().into(), value.into()));
                 fields.collect::<Map>().into()

@@ -9,7 +9,7 @@ use core::net::IpAddr;
 
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::json::text;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::objects::{HOST, PEER, Page, SERVICE_PORT, Target, WEB};
 

@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_gostd_core::spelling::nearest;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::Translation;
 
@@ -92,7 +92,7 @@ impl Translation {
     pub(crate) fn text(&mut self, field: &Field<'_>) -> Option<String> {
         match field.value {
             Value::Null => None,
-            Value::String(text) => Some(text.clone()).filter(|text| !text.is_empty()),
+            Value::String(text) => Some(text.to_string()).filter(|text| !text.is_empty()),
             Value::Bool(_) | Value::Number(_) => Some(field.value.to_string()),
             _ => {
                 self.refuse(field, "expected a single value");

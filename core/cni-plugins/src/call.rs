@@ -7,9 +7,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
 
+use knarr_json_core::{Map, Value, json};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
 
 use crate::result::Success;
 
@@ -136,7 +136,7 @@ pub struct Call {
     /// The caller's CNI version.
     pub version: String,
     /// The complete configuration.
-    pub config: Map<String, Value>,
+    pub config: Map,
 }
 
 /// An attachment that is still in use, as passed to GC.
@@ -219,7 +219,7 @@ impl Call {
     }
 
     fn read_config(&mut self, stdin: &[u8], since: &str) -> Result<(), Failure> {
-        let config: Map<String, Value> = serde_json::from_slice(stdin).map_err(|error| {
+        let config: Map = serde_json::from_slice(stdin).map_err(|error| {
             let why = format!("error unmarshall network config: {error}");
             Failure::new(Failure::DECODING, why)
         })?;
@@ -332,7 +332,7 @@ impl Call {
 /// # Errors
 /// The value does not match the type.
 pub fn parse<T: DeserializeOwned>(tree: Value) -> Result<T, String> {
-    serde_json::from_value(tree).map_err(|error| error.to_string())
+    knarr_json_core::from_value(tree).map_err(|error| error.to_string())
 }
 
 /// `[a-zA-Z0-9][a-zA-Z0-9_.-]*`

@@ -283,7 +283,7 @@ impl DeviceConfig {
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let mut config: Self = call.decode()?;
         let id = call.config.get("runtimeConfig").and_then(|told| told.get("deviceID"));
-        if let Some(id) = id.and_then(serde_json::Value::as_str).filter(|id| !id.is_empty()) {
+        if let Some(id) = id.and_then(knarr_json_core::Value::as_str).filter(|id| !id.is_empty()) {
             config.pci = id.into();
         }
         let known = [&config.device, &config.hwaddr, &config.kernel_path, &config.pci];

@@ -4,8 +4,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
+use knarr_json_core::{Value, json};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::ipnet::IpNet;
 
@@ -134,7 +134,7 @@ impl Dns {
 impl Success {
     /// Encodes the result for a CNI version.
     pub fn encode(&self, version: &str) -> Value {
-        let mut all = serde_json::to_value(self).expect("keys are strings");
+        let mut all = knarr_json_core::to_value(self).expect("keys are strings");
         all["cniVersion"] = version.into();
         if version.starts_with("0.") {
             for ip in all["ips"].as_array_mut().into_iter().flatten() {

@@ -7,7 +7,7 @@ use knarr_cni_plugins_core::{
     Addresses, BridgeConfig, Call, Failure, Limits, PortVlan, Tuning, hash, is_allowed,
     static_addresses, sysctl_path,
 };
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 const ALL: &str = "CNI_COMMAND=ADD CNI_CONTAINERID=c1 CNI_NETNS=/ns CNI_IFNAME=eth0 CNI_PATH=/bin";
 

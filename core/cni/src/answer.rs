@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::list::Refused;
 
@@ -30,7 +30,7 @@ pub(crate) fn in_version(version: &str, mut result: Value) -> Value {
         let Value::Object(ip) = ip else { continue };
         // Only versions before 1.0 have a `version` field in each address.
         if version.starts_with("0.") {
-            ip.insert("version".into(), json!(if v6 { "6" } else { "4" }));
+            ip.insert("version", json!(if v6 { "6" } else { "4" }));
         } else {
             ip.remove("version");
         }

@@ -9,7 +9,7 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::call::Wanted;
 use crate::list::{List, Refused};

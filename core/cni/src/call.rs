@@ -5,9 +5,9 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Map, Value, json};
 use knarr_oci_core::cri::DnsConfig;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
 
 use crate::list::{List, Plugin};
 
@@ -152,7 +152,7 @@ impl Wanted {
     }
 
     /// The `runtimeConfig` for the capabilities that a plugin declares.
-    fn runtime_config(&self, plugin: &Plugin) -> Map<String, Value> {
+    fn runtime_config(&self, plugin: &Plugin) -> Map {
         let mappings = (!self.port_mappings.is_empty()).then(|| json!(self.port_mappings));
         let bandwidth = self.bandwidth.map(|bandwidth| json!(bandwidth));
         let ips = (!self.ips.is_empty()).then(|| json!(self.ips));
@@ -172,17 +172,17 @@ impl Wanted {
             ("dns", dns),
         ];
         let told = known.into_iter().filter(|(capability, _)| plugin.is_capable(capability));
-        told.filter_map(|(capability, value)| Some((capability.into(), value?))).collect()
+        told.filter_map(|(capability, value)| Some((capability, value?))).collect()
     }
 }
 
 impl List {
     /// The configuration that a plugin gets in every call.
-    fn request(&self, plugin: &Plugin) -> Map<String, Value> {
+    fn request(&self, plugin: &Plugin) -> Map {
         let mut config = plugin.config.clone();
         config.remove("cniVersions");
-        config.insert("name".into(), self.name.clone().into());
-        config.insert("cniVersion".into(), self.version.clone().into());
+        config.insert("name", self.name.clone().into());
+        config.insert("cniVersion", self.version.clone().into());
         config
     }
 
@@ -216,7 +216,7 @@ impl Attachment {
         let mut config = self.list.request(plugin);
         let told = self.wanted.runtime_config(plugin);
         if !told.is_empty() {
-            config.insert("runtimeConfig".into(), told.into());
+            config.insert("runtimeConfig", told.into());
         }
         let previous = match verb {
             Verb::Add => true,
@@ -224,7 +224,7 @@ impl Attachment {
             Verb::Status | Verb::Gc => false,
         };
         if let Some(result) = self.result.as_ref().filter(|_| previous) {
-            config.insert("prevResult".into(), result.clone());
+            config.insert("prevResult", result.clone());
         }
         serde_json::to_vec(&config).expect("keys are strings")
     }

@@ -6,8 +6,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
 
+use knarr_json_core::{Map, Value};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 
 /// The supported CNI versions, oldest first.
 const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
@@ -58,11 +58,11 @@ pub struct Plugin {
     /// The program's name.
     pub kind: String,
     /// The complete configuration.
-    pub config: Map<String, Value>,
+    pub config: Map,
 }
 
 impl Plugin {
-    fn new(config: Map<String, Value>) -> Result<Self, Refused> {
+    fn new(config: Map) -> Result<Self, Refused> {
         let kind = text(&config, "type").unwrap_or_default();
         if kind.is_empty() {
             return refuse("a plugin has no type");
@@ -101,7 +101,7 @@ impl List {
     /// # Errors
     /// If it is not JSON, is incomplete, or needs an unsupported version.
     pub fn decode(file: &str, content: &[u8]) -> Result<Self, Refused> {
-        let config: Map<String, Value> = serde_json::from_slice(content)
+        let config: Map = serde_json::from_slice(content)
             .map_err(|error| Refused(format!("error parsing configuration: {error}")))?;
         let name = text(&config, "name").unwrap_or_default();
         if !is_name(name) {
@@ -123,7 +123,7 @@ impl List {
     }
 }
 
-fn plugins(config: &Map<String, Value>) -> Result<Vec<Plugin>, Refused> {
+fn plugins(config: &Map) -> Result<Vec<Plugin>, Refused> {
     let Some(plugins) = config.get("plugins").and_then(Value::as_array) else {
         return refuse("no 'plugins' key");
     };
@@ -138,7 +138,7 @@ fn plugins(config: &Map<String, Value>) -> Result<Vec<Plugin>, Refused> {
 }
 
 /// The newest supported version among those that a configuration lists.
-fn version(config: &Map<String, Value>) -> Result<String, Refused> {
+fn version(config: &Map) -> Result<String, Refused> {
     let offered = config.get("cniVersions").and_then(Value::as_array).into_iter().flatten();
     let offered: Vec<&str> =
         offered.chain(config.get("cniVersion")).filter_map(Value::as_str).collect();
@@ -158,6 +158,6 @@ fn is_name(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
 }
 
-pub(crate) fn text<'a>(config: &'a Map<String, Value>, key: &str) -> Option<&'a str> {
+pub(crate) fn text<'a>(config: &'a Map, key: &str) -> Option<&'a str> {
     config.get(key).and_then(Value::as_str)
 }

@@ -11,8 +11,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::{Map, Value, json};
 use knarr_oci_core::cri::NetworkAttachment;
-use serde_json::{Map, Value, json};
 
 use crate::answer::{addresses, default_gateways};
 use crate::call::Wanted;
@@ -113,10 +113,10 @@ impl List {
         if config.len() > MAX_CONFIG {
             return Err(wrong(&format!("its spec.config has more than {MAX_CONFIG} bytes")));
         }
-        let read: Result<Map<String, Value>, _> = serde_json::from_str(config);
+        let read: Result<Map, _> = serde_json::from_str(config);
         let mut config = read.map_err(|error| wrong(&error.to_string()))?;
         if config.get("name").and_then(Value::as_str).is_none_or(str::is_empty) {
-            config.insert("name".into(), name.clone().into());
+            config.insert("name", name.clone().into());
         }
         let file = if config.contains_key("plugins") { "x.conflist" } else { "x.conf" };
         let text = serde_json::to_vec(&config).expect("keys are strings");

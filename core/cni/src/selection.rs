@@ -6,7 +6,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// The names of configuration files, in the order in which they are tried. Hidden files, such as
 /// an editor's lock `.#10-net.conflist`, would sort first and are left out.

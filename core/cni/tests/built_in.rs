@@ -5,7 +5,7 @@ use knarr_cni_core::{
     BUILT_IN_CONFIG, BUILT_IN_FILE, BuiltInLink, List, Wanted, candidates, delegates_to_built_in,
     is_built_in,
 };
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 fn chain(plugins: &Value) -> Result<Vec<String>, String> {
     let content = json!({"cniVersion": "1.0.0", "name": "knarr", "plugins": plugins}).to_string();

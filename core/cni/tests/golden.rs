@@ -13,9 +13,9 @@ use knarr_cni_core::{
     Attachment, List, Refused, Verb, Wanted, addresses, attachments, candidates, failure, result,
     status,
 };
+use knarr_json_core::Value;
 use knarr_oci_core::cri::{NetworkAttachment, PodSandboxConfig};
 use knarr_test_runner::{golden, test_path};
-use serde_json::Value;
 
 #[derive(Default)]
 struct Fixture {

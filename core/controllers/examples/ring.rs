@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use jiff::Timestamp;
 use knarr_api_core::Resource;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{Change, Config, Engine, KindRow, Outcome, Write};
-use serde_json::{Value, json};
 
 const PODS: Resource = Resource::new("v1", "pods");
 const NODES: Resource = Resource::new("v1", "nodes");

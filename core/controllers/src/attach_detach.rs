@@ -21,12 +21,12 @@ use core::time::Duration;
 use jiff::Timestamp;
 use knarr_api_core::ObjectKey;
 use knarr_csi_core::{CsiDriver, attachment_name, unique_name};
+use knarr_json_core::json;
 use knarr_pod_api_core::storage::{CsiSource, PersistentVolume, PersistentVolumeClaim};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
     Write,
 };
-use serde_json::json;
 
 use crate::facts::{
     ATTACHED_TO, ATTACHMENTS_OF, BY_HANDLE, BY_NODE, BY_VOLUME_CLAIM, Node, Pod, UNMOUNT_AWAITED,

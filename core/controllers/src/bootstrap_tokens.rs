@@ -13,10 +13,10 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use hmac::{Hmac, Mac as _};
 use jiff::Timestamp;
 use knarr_api_core::ObjectKey;
+use knarr_json_core::Value;
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::Value;
 use sha2::Sha256;
 
 use crate::fields::CONFIG_MAPS;

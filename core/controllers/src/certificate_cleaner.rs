@@ -6,8 +6,8 @@ use core::time::Duration;
 
 use jiff::Timestamp;
 use knarr_api_core::Resource;
+use knarr_json_core::Value;
 use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
-use serde_json::Value;
 
 use crate::fields::{items, text, time};
 

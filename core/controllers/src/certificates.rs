@@ -13,11 +13,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::Resource;
 use knarr_api_core::names::node_server_name;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, CachedObject, Controller, Ctx, InformerCache, Key, Plan, Usage, Wake, Watch, Write,
 };
 use knarr_x509_core::pkcs10::Request;
-use serde_json::{Value, json};
 
 use crate::fields::{int, items, stamp, text};
 

@@ -10,6 +10,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::Family;
+use knarr_json_core::json;
 use knarr_network_api_core::cluster_network_policy::{
     CLUSTER_NETWORK_POLICIES, ClusterNetworkPolicy, Peer, SLICES_IN,
 };
@@ -17,7 +18,6 @@ use knarr_reconcile_core::{
     CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan,
     Wake, Watch,
 };
-use serde_json::json;
 
 use crate::facts::{BY_CONTROLLER, BY_LABEL, Node};
 use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, PODS, SERVICES};

@@ -4,10 +4,10 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::LabelSelector;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::fields::{CLUSTER_ROLES, items};
 

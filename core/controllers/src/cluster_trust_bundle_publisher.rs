@@ -6,8 +6,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Feature, ObjectKey, Resource};
+use knarr_json_core::json;
 use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
-use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use crate::fields::NAMESPACES;

@@ -3,8 +3,8 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Ctx;
-use serde_json::{Value, json};
 
 use crate::fields::stamp;
 

@@ -7,8 +7,8 @@
 use alloc::vec::Vec;
 
 use knarr_api_core::{LabelSelector, Resource};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{CachedObject, Delta, InformerCache, Key, Wake, Write};
-use serde_json::{Value, json};
 
 use crate::facts::{ORPHANS, Pod, Workload, controlled_by, selected, selecting};
 

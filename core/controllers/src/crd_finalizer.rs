@@ -9,11 +9,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{ObjectKey, PatchType, Resource};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, DEFINITIONS, Delta, InformerCache, Key, Plan,
     Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::conditions;
 use crate::fields::{items, text};

@@ -10,10 +10,10 @@ use core::time::Duration;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use knarr_cron_core::{Schedule, time_zone};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::controller_ref::controller_reference;
 use crate::facts::{BY_CONTROLLER, Selects, Workload, controlled_by};

@@ -13,12 +13,12 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::SignedDuration;
+use knarr_json_core::{Value, json};
 use knarr_pod_api_core::placement::{RequiredNodeAffinity, Toleration};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use crate::controller_ref::{Owner, keys_of_pod};
 use crate::facts::{BY_CONTROLLER, Node, ORPHANS, Phase, Pod, Selects, Workload};

@@ -12,10 +12,10 @@ mod rollout;
 use alloc::vec::Vec;
 
 use knarr_api_core::{LabelSelector, ObjectKey};
+use knarr_json_core::json;
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::json;
 
 use crate::controller_ref::Owner;
 use crate::facts::{BY_CONTROLLER, ORPHANS, Pod, Selects, Workload, selecting};

@@ -9,11 +9,11 @@ use core::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::ObjectKey;
 use knarr_dra_core::{ClaimName, claim_names, is_for_pod};
+use knarr_json_core::Value;
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Wake,
     Watch, Write,
 };
-use serde_json::Value;
 
 use crate::facts::Pod;
 use crate::fields::{PODS, RESOURCE_CLAIMS as CLAIMS, RESOURCE_SLICES as SLICES, int, items, text};

@@ -11,11 +11,11 @@ use core::time::Duration;
 
 use jiff::SignedDuration;
 use knarr_api_core::{GroupResource, ObjectKey, Resource};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Owner,
     Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::facts::{BY_LABEL, Pod, Selects, Workload, selected, selecting};
 use crate::fields::{

@@ -6,10 +6,10 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::Family;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
 };
-use serde_json::{Value, json};
 
 use crate::facts::{BY_CONTROLLER, BY_LABEL, BY_NODE, Selects, Service, controlled_by, selecting};
 use crate::fields::{ENDPOINT_SLICES, NODES, PODS, SERVICES, items, text};

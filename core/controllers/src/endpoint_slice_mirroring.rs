@@ -5,10 +5,10 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use knarr_api_core::ip::Family;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::facts::{BY_CONTROLLER, Service, controlled_by};
 use crate::fields::{ENDPOINT_SLICES, ENDPOINTS, SERVICES, items, text};

@@ -5,10 +5,10 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ip::Family;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::facts::{BY_LABEL, Selects, Service};
 use crate::fields::{ENDPOINTS, PODS, SERVICES, items};

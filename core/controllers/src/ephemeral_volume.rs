@@ -5,11 +5,11 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_pod_api_core::storage::ephemeral_claim;
 use knarr_reconcile_core::{
     Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::controller_ref::controller_reference;
 use crate::facts::{BY_VOLUME_CLAIM, Pod};

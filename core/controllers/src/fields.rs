@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use knarr_api_core::Resource;
 pub(crate) use knarr_api_core::json::{items, text};
 use knarr_gostd_core::fnv::fnv32a;
+use knarr_json_core::Value;
 use knarr_reconcile_core::Ctx;
-use serde_json::Value;
 
 pub(crate) const NODES: Resource = Resource::new("v1", "nodes");
 pub(crate) const PODS: Resource = Resource::new("v1", "pods");

@@ -9,11 +9,11 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{ObjectKey, Resource};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, Index,
     InformerCache, Key, KindRow, Owner, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::facts::BY_OWNER;
 use crate::fields::{NAMESPACES, items, text, time};

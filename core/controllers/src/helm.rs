@@ -13,11 +13,11 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use knarr_api_core::{ObjectKey, Resource};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, DEFINITIONS, Delta, Event, EventKind,
     InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::fields::{ENDPOINTS, JOBS, NAMESPACES, SERVICE_ACCOUNTS, items, text};
 use job::{Action, BINDING_PREFIX, Run};

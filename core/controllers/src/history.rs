@@ -6,8 +6,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::{Str, Value, json};
 use knarr_reconcile_core::{CachedObject, InformerCache, Plan, Write};
-use serde_json::{Value, json};
 
 use crate::controller_ref::Owner;
 use crate::fields::{CONTROLLER_REVISIONS, fnv, int, safe_encode};
@@ -144,7 +144,7 @@ fn without_alias(template: &Value) -> Value {
 fn is_same(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Object(a), Value::Object(b)) => {
-            let set = |(key, value): &(&String, &Value)| !value.is_null() && *key != "$patch";
+            let set = |(key, value): &(&Str, &Value)| !value.is_null() && *key != "$patch";
             let keys = a.iter().filter(set).count();
             keys == b.iter().filter(set).count()
                 && a.iter().filter(set).all(|(key, a)| b.get(key).is_some_and(|b| is_same(a, b)))

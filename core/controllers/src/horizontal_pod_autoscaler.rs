@@ -11,11 +11,11 @@ use core::cmp::Ordering;
 use core::time::Duration;
 
 use knarr_api_core::{Feature, LabelSelector, ObjectKey, Resource};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
     Write,
 };
-use serde_json::{Value, json};
 
 use crate::facts::{BY_LABEL, selected};
 use crate::fields::{PODS, int, items, stamp, text};

@@ -9,10 +9,10 @@ use knarr_api_core::ObjectKey;
 use knarr_ingress_annotations_core::{
     INGRESS_CLASSES, INGRESSES, Review, class, is_served, missing_class,
 };
+use knarr_json_core::Value;
 use knarr_reconcile_core::{
     Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Wake, Watch,
 };
-use serde_json::Value;
 
 const BY_CLASS: Index =
     Index { name: "class", values: |row| [class(&row.tree()).to_string()].into() };

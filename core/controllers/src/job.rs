@@ -15,11 +15,11 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, EventKind, Index, InformerCache, Key, Plan, Wake, Watch,
     Write,
 };
-use serde_json::{Value, json};
 
 use crate::conditions;
 use crate::controller_ref::{Owner, keys_of_pod};

@@ -12,10 +12,10 @@ use jiff::civil::Date;
 use jiff::tz::Offset;
 use jiff::{SignedDuration, ToSpan};
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::fields::{CONFIG_MAPS, PODS, SERVICE_ACCOUNTS, items, text};
 use crate::service_account_tokens::{SECRETS, token};

@@ -17,6 +17,7 @@ use alloc::vec::Vec;
 use core::ops::ControlFlow;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_pod_api_core::local_volumes::{CreateVolume, NODE_PATH, is_node_path};
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER as PROVISIONER, LOCAL_VOLUME_UNUSED as UNUSED,
@@ -27,7 +28,6 @@ use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
     Write,
 };
-use serde_json::{Value, json};
 
 use self::on_node::PROVISIONING;
 use crate::csi::without_finalizer;

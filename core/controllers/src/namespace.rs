@@ -10,11 +10,11 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use knarr_api_core::Resource;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     API_SERVICES, Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, InformerCache, Key,
     Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::fields::{NAMESPACES, PODS, items, stamp};
 use crate::namespace_aggregated::{Content, aggregated_versions, delete_content};

@@ -6,10 +6,10 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::encoded;
+use knarr_json_core::Value;
 use knarr_reconcile_core::{
     API_SERVICES, Ask, Ctx, InformerCache, aggregated_version, resources_with,
 };
-use serde_json::Value;
 
 use crate::fields::{items, text};
 

@@ -12,6 +12,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ip::Family;
 use knarr_api_core::{LabelSelector, ObjectKey, Resource};
+use knarr_json_core::{Value, json};
 use knarr_network_api_core::network_policy::{
     NETWORK_POLICIES, NetworkPolicy, Numbers, PEERS, PodPeers, Port,
 };
@@ -19,7 +20,6 @@ use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Wake,
     Watch,
 };
-use serde_json::{Value, json};
 
 use crate::facts::{
     BY_CONTROLLER, BY_LABEL, Pod, Service, controlled_by, label_words, selector_word,

@@ -11,10 +11,10 @@ use core::iter;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::{Cidr, Family};
+use knarr_json_core::json;
 use knarr_reconcile_core::{
     Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::json;
 
 use crate::facts::Node;
 use crate::fields::NODES;

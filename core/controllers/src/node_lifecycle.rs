@@ -8,10 +8,10 @@ use core::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{ObjectKey, Resource};
+use knarr_json_core::{Map, Value, json};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Map, Value, json};
 
 use crate::facts::{BY_NODE, Node, Pod};
 use crate::fields::{NODES, PODS, items, stamp, text, time, timestamp};
@@ -92,7 +92,7 @@ fn is_new(row: &CachedObject, ctx: &Ctx<'_>) -> bool {
 }
 
 /// The deprecated OS and architecture labels that differ from the stable ones.
-fn beta_labels(row: &CachedObject) -> Map<String, Value> {
+fn beta_labels(row: &CachedObject) -> Map {
     let labels = &row.meta.labels;
     let outdated = ["kubernetes.io/os", "kubernetes.io/arch"].into_iter().filter_map(|stable| {
         let (value, beta) = (labels.get(stable)?, format!("beta.{stable}"));

@@ -9,6 +9,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_pod_api_core::storage::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, PersistentVolume, PersistentVolumeClaim,
     STORAGE_PROVISIONER, StorageClass,
@@ -17,7 +18,6 @@ use knarr_reconcile_core::{
     Ask, CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake,
     Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::facts::{AVAILABLE, BY_CLAIM, BY_VOLUME_CLAIM, Pod, UNBOUND};
 use crate::fields::{

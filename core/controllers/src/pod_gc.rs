@@ -6,10 +6,10 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::facts::{BY_NODE, Pod};
 use crate::fields::{NODES, PODS};

@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{CachedObject, Ctx, Event, EventKind, Plan, Write};
-use serde_json::{Value, json};
 
 use crate::controller_ref::Owner;
 use crate::fields::{PODS, suffix, text};

@@ -10,10 +10,10 @@ use core::time::Duration;
 
 use jiff::SignedDuration;
 use knarr_api_core::{LabelSelector, Resource};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::controller_ref::{Owner, keys_of_pod};
 use crate::facts::{self, BY_CONTROLLER, ORPHANS, Selects, Workload, controlled_by};

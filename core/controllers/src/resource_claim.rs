@@ -7,11 +7,11 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_dra_core::{ClaimName, FINALIZER, POD_CLAIM_ANNOTATION, claim_names};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan,
     Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::facts::{BY_CONTROLLER, Pod, controlled_by};
 use crate::fields::{

@@ -16,12 +16,12 @@ use core::time::Duration;
 
 use knarr_api_core::resources::resource_list;
 use knarr_api_core::{GroupResource, Resource, json};
+use knarr_json_core::Value;
 use knarr_quota_core::{Evaluator, counted_pod_fields, recount};
 use knarr_reconcile_core::{
     CUSTOM_KINDS, CachedObject, Controller, Ctx, DEFINITIONS, Delta, InformerCache, Key, Plan,
     Wake, Watch, Write,
 };
-use serde_json::Value;
 
 use crate::facts::{Phase, Pod};
 use crate::fields::{PODS, RESOURCE_QUOTAS, drop_missing};

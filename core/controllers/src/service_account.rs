@@ -3,10 +3,10 @@
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::json;
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::json;
 
 use crate::fields::{NAMESPACES, SERVICE_ACCOUNTS, text};
 

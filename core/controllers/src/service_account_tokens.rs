@@ -10,10 +10,10 @@ use alloc::vec::Vec;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::{ObjectKey, Resource};
+use knarr_json_core::Value;
 use knarr_reconcile_core::{
     Ask, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::Value;
 
 use crate::fields::{SERVICE_ACCOUNTS, text};
 

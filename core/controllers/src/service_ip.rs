@@ -11,10 +11,10 @@ use core::time::Duration;
 use jiff::SignedDuration;
 use knarr_api_core::ip::{Cidr, Family};
 use knarr_api_core::{ObjectKey, Resource};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::facts::Service;
 use crate::fields::{SERVICES, items, stamp, text};

@@ -15,12 +15,12 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_network_api_core::ip_pool::{IP_POOLS, IpPool};
 use knarr_reconcile_core::{
     CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache,
     Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::facts::{Node, Service};
 use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, SERVICES, items, text};

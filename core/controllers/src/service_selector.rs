@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 use jiff::Timestamp;
 use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::Family;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{CachedObject, Delta, InformerCache, Key};
-use serde_json::{Value, json};
 
 use crate::facts::{BY_LABEL, Pod, Service, selected, selecting};
 use crate::fields::{PODS, SERVICES, items, text, time};

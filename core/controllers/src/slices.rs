@@ -12,8 +12,8 @@ use alloc::vec::Vec;
 use jiff::Timestamp;
 use knarr_api_core::Resource;
 use knarr_api_core::ip::Family;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{CachedObject, Event, EventKind, InformerCache, Plan, Write};
-use serde_json::{Value, json};
 
 use crate::controller_ref::controller_reference;
 use crate::fields::{ENDPOINT_SLICES, items, suffix, text, timestamp};

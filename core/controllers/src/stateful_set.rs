@@ -11,10 +11,10 @@ use core::time::Duration;
 
 use jiff::SignedDuration;
 use knarr_api_core::{Feature, LabelSelector};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use crate::controller_ref::{Owner, keys_of_pod};
 use crate::facts::{BY_CONTROLLER, ORPHANS, Phase, Pod, Selects, Workload};

@@ -6,11 +6,11 @@ use core::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
     Write,
 };
-use serde_json::{Value, json};
 
 use crate::facts::{BY_NODE, NoExecute, Node, Pod};
 use crate::fields::{NODES, PODS, int, items, stamp, text};

@@ -6,8 +6,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{CachedObject, Delta, Index, InformerCache, Key};
-use serde_json::{Value, json};
 
 use crate::facts::{Node, Service};
 use crate::fields::{NODES, SERVICES, text};

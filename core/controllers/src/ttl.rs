@@ -5,8 +5,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
 
+use knarr_json_core::json;
 use knarr_reconcile_core::{Controller, Ctx, Index, InformerCache, Key, Plan, Wake, Watch, Write};
-use serde_json::json;
 
 use crate::fields::NODES;
 

@@ -4,8 +4,8 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::SignedDuration;
+use knarr_json_core::json;
 use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
-use serde_json::json;
 
 use crate::facts::{BY_CONTROLLER, Selects, Workload};
 use crate::fields::{JOBS, int, items, text, time};

@@ -11,9 +11,9 @@ use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
 use knarr_cel_core::{Environment, PolicyEnvironment, Type};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{Ask, Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
 use knarr_schema_core::declare_kind;
-use serde_json::{Value, json};
 
 use crate::fields::{int, items, text};
 

@@ -7,6 +7,7 @@
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::json;
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER, PersistentVolume, PersistentVolumeClaim,
 };
@@ -14,7 +15,6 @@ use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
     Write,
 };
-use serde_json::json;
 
 use crate::fields::{PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES};
 

@@ -4,11 +4,11 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{ObjectKey, Resource};
+use knarr_json_core::Value;
 use knarr_pod_api_core::storage::{PersistentVolume, volume_claim};
 use knarr_reconcile_core::{
     Ask, CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::Value;
 
 use crate::facts::{BY_VOLUME_CLAIM, Pod};
 use crate::fields::{

@@ -1,9 +1,9 @@
 //! A single-attach volume is never attached to two nodes, however many plans run concurrently.
 
 use knarr_api_core::Resource;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{Config, Controller, WorkItem};
 use proptest::prelude::*;
-use serde_json::{Value, json};
 
 use crate::sim;
 use crate::sim::{Sim, key_of};

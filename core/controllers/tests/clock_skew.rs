@@ -1,7 +1,7 @@
 //! A node's grace period counts from its last heartbeat, whatever the node's clock says.
 
+use knarr_json_core::json;
 use knarr_reconcile_core::Config;
-use serde_json::json;
 
 use crate::sim::Sim;
 

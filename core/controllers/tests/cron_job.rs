@@ -1,6 +1,6 @@
 //! Edits of a CronJob's schedule. The clock starts at midnight UTC.
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::sim::Sim;
 

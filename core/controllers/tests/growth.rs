@@ -1,8 +1,8 @@
 //! Tests that the cost of a change does not depend on the number of other objects.
 
 use knarr_api_core::{ObjectKey, Resource};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Config;
-use serde_json::{Value, json};
 
 use crate::sim;
 use crate::sim::Sim;

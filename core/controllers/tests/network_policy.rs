@@ -1,6 +1,6 @@
 //! Tests the limits on the work that one NetworkPolicy causes.
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::sim::Sim;
 

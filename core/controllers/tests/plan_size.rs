@@ -1,7 +1,7 @@
 //! No number in a spec, and no large template, makes a plan large.
 
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{Config, Plan, Write};
-use serde_json::{Value, json};
 
 use crate::sim::Sim;
 

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use knarr_api_core::{ObjectKey, Resource};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{Change, Config, Controller, Engine, WorkItem};
 use proptest::prelude::*;
-use serde_json::{Value, json};
 
 use crate::sim;
 use crate::sim::Sim;

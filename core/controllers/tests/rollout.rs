@@ -1,8 +1,8 @@
 //! Tests the invariants of a rolling update after every write, over many sizes and bounds.
 
 use knarr_api_core::{ObjectKey, Resource};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Config;
-use serde_json::{Value, json};
 
 use crate::sim;
 use crate::sim::Sim;

@@ -2,8 +2,8 @@
 
 use knarr_api_core::{ClientError, Reason, Status};
 use knarr_controllers_core as controllers;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{Controller, Execution, Step, Write};
-use serde_json::{Value, json};
 
 use crate::sim::{self, Sim};
 
@@ -218,7 +218,7 @@ fn stateful_set_has_upstream_metadata_and_accepts_that_of_earlier_releases() {
     assert_eq!(pod["metadata"].as_object_mut().unwrap().remove("generateName").unwrap(), "a-");
     let labels = revision["metadata"]["labels"].as_object_mut().unwrap();
     let hash = labels.remove("controller.kubernetes.io/hash").unwrap();
-    assert_eq!(labels.insert("controller-revision-hash".into(), hash), None);
+    assert_eq!(labels.insert("controller-revision-hash", hash), None);
     let set = sim.all("statefulsets").remove(0);
     let upgraded = cluster([controllers::stateful_set::controller()], &[set, revision, pod]);
     assert_eq!(upgraded.log, "");

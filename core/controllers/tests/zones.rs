@@ -1,7 +1,7 @@
 //! The eviction rate of a large zone follows the zone's health.
 
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Config;
-use serde_json::{Value, json};
 
 use crate::sim::Sim;
 

@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::{Str, Value};
 use regex::{Regex, RegexBuilder};
-use serde_json::Value;
 
 use crate::acl::{self, Policy};
 use crate::forward::Forward;
@@ -179,8 +179,10 @@ impl<'a> Reader<'a> {
     /// All problems, with the keys that nothing reads.
     pub(crate) fn finish(mut self) -> Vec<String> {
         let keys = self.data.as_object().into_iter().flatten().map(|(key, _)| key);
-        let is_read = |key: &&String| {
-            key.ends_with(".override") || key.ends_with(".server") || self.files.contains(*key)
+        let is_read = |key: &&Str| {
+            key.ends_with(".override")
+                || key.ends_with(".server")
+                || self.files.contains(key.as_str())
         };
         let unread = |key| format!("{key} is ignored: it ends in neither .override nor .server");
         self.problems.extend(Vec::from_iter(keys.filter(|key| !is_read(key)).map(unread)));

@@ -26,7 +26,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use block::{Block, Reader};
 pub use forward::Upstream;

@@ -4,8 +4,8 @@ extern crate std;
 
 use alloc::string::ToString;
 
+use knarr_json_core::json;
 use proptest::prelude::*;
-use serde_json::json;
 
 use super::*;
 

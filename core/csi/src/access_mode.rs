@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 /// `VolumeCapability.AccessMode`, with CSI's numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

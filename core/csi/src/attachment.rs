@@ -3,9 +3,9 @@
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::text;
 
@@ -40,5 +40,5 @@ pub fn publish_context(
         });
     }
     let metadata = status["attachmentMetadata"].as_object().into_iter().flatten();
-    Ok(metadata.map(|(name, value)| (name.clone(), text(value))).collect())
+    Ok(metadata.map(|(name, value)| (name.to_string(), text(value))).collect())
 }

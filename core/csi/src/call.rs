@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use core::fmt;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::text;
 
@@ -107,7 +107,7 @@ impl CallError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     #[test]
     fn driver_and_api_server_errors_map_to_grpc_codes() {

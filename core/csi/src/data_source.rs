@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::expansion::bytes;
 use crate::text;

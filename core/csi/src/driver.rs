@@ -183,10 +183,10 @@ impl Volume {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use knarr_json_core::json;
 
-    fn driver(spec: serde_json::Value) -> CsiDriver {
-        serde_json::from_value(json!({"spec": spec})).expect("a CSIDriver")
+    fn driver(spec: knarr_json_core::Value) -> CsiDriver {
+        knarr_json_core::from_value(json!({"spec": spec})).expect("a CSIDriver")
     }
 
     fn volume(mode: LifecycleMode, fs_type: &str, access: &str) -> Volume {
@@ -219,7 +219,7 @@ mod tests {
     fn controller_mode_is_selected_by_annotation() {
         let of = |annotations| {
             let driver = json!({"metadata": {"annotations": annotations}});
-            serde_json::from_value::<CsiDriver>(driver).expect("a CSIDriver").controller()
+            knarr_json_core::from_value::<CsiDriver>(driver).expect("a CSIDriver").controller()
         };
         let [central, local] = CONTROLLERS.map(|(key, _)| key);
         assert_eq!(of(json!({})), None);

@@ -7,7 +7,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::quantity::Quantity;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::text;
 

@@ -58,8 +58,8 @@ pub use volume::{LifecycleMode, PodInfo, Volume, VolumeRecord};
 
 use alloc::string::String;
 
+use knarr_json_core::Value;
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
 
 /// Treats `null` as absent.
 fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(

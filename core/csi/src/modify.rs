@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::String;
 
 use knarr_api_core::ObjectKey;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::expansion::other;
 use crate::provision::{MODIFY_SECRET, secret_of};

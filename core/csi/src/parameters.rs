@@ -8,7 +8,7 @@ use alloc::string::String;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::names::{dns1123_label, dns1123_subdomain};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::text;
 
@@ -177,10 +177,10 @@ fn expand(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     fn of<T>(all: Value, read: impl Fn(&Parameters<'_>) -> T) -> T {
-        let all = serde_json::from_value(all).expect("texts");
+        let all = knarr_json_core::from_value(all).expect("texts");
         let claim = json!({"metadata": {"namespace": "team", "name": "data",
             "annotations": {"example.com/key": "mine"}}});
         read(&Parameters { all: &all, volume: "pvc-1", claim: &claim })

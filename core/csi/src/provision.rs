@@ -3,12 +3,12 @@
 
 use alloc::collections::BTreeMap;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_pod_api_core::storage::PROVISIONED_BY;
-use serde_json::{Value, json};
 
 use crate::access_mode::{AccessMode, volume_capability};
 use crate::expansion::bytes;
@@ -73,7 +73,7 @@ impl<'a> Provision<'a> {
         (driver, capabilities): (&'a str, &'a DriverCapabilities),
     ) -> Self {
         let parameters = class["parameters"].as_object().into_iter().flatten();
-        let parameters = parameters.map(|(key, value)| (key.clone(), text(value))).collect();
+        let parameters = parameters.map(|(key, value)| (key.to_string(), text(value))).collect();
         let name = provisioned_name(&text(&claim["metadata"]["uid"]));
         Self { claim, class, driver, capabilities, parameters, name }
     }
@@ -293,7 +293,7 @@ pub fn deletion_secret(volume: &Value, class: Option<&Value>) -> Option<ObjectKe
         return secret_of(volume, DELETION_SECRET);
     }
     let all = class?["parameters"].as_object().into_iter().flatten();
-    let all = all.map(|(key, value)| (key.clone(), text(value))).collect();
+    let all = all.map(|(key, value)| (key.to_string(), text(value))).collect();
     let claim = json!({"metadata": volume["spec"]["claimRef"]});
     let parameters = Parameters { all: &all, volume: &text(&metadata["name"]), claim: &claim };
     parameters.secret(PROVISIONER).ok().flatten()

@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::String;
 
 use knarr_api_core::ObjectKey;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::access_mode::capability_of;
 use crate::{CallError, DriverCapabilities, text};

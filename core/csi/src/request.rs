@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::json;
 use serde::Serialize;
-use serde_json::json;
 
 use crate::{AccessMode, CsiDriver, LifecycleMode, PodInfo, Volume};
 
@@ -138,7 +138,7 @@ mod tests {
         let pod = PodInfo { name: "p".into(), ..PodInfo::default() };
         let volume = Volume { mode: LifecycleMode::Ephemeral, ..Volume::default() };
         let told = |spec| {
-            let driver = serde_json::from_value(json!({"spec": spec})).expect("a CSIDriver");
+            let driver = knarr_json_core::from_value(json!({"spec": spec})).expect("a CSIDriver");
             let (token, expiration_timestamp) = ("t".into(), "then".into());
             let tokens = [("vault".into(), Token { token, expiration_timestamp })].into();
             let context = MountContext {

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::quantity::Quantity;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::access_mode::capability_of;
 use crate::expansion::{CONDITIONS, NOT_REQUIRED, bytes, other};

@@ -2,11 +2,11 @@
 
 use alloc::collections::BTreeMap;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// A Secret's data, decoded to strings.
 ///
@@ -17,7 +17,7 @@ pub fn credentials(secret: &Value) -> Result<BTreeMap<String, String>, String> {
     let decoded = entries.map(|(key, value)| {
         let bytes = STANDARD.decode(value.as_str().unwrap_or_default()).ok();
         let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
-        text.map(|text| (key.clone(), text))
+        text.map(|text| (key.to_string(), text))
             .ok_or_else(|| format!("the value of {key} is not UTF-8 text"))
     });
     decoded.collect()

@@ -7,7 +7,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_gostd_core::fnv::fnv32;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::text;
 

@@ -5,8 +5,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::Value;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::names::{attachment_name, ephemeral_handle};
 use crate::{or_default, text};
@@ -217,7 +217,7 @@ impl VolumeRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     #[test]
     fn csi_volume_is_read_from_its_persistent_volume() {
@@ -231,7 +231,7 @@ mod tests {
         assert_eq!(read.stage_secret, Some(ObjectKey::new("n", "s")));
         assert_eq!((read.publish_secret, read.read_only), (None, true));
         let record = VolumeRecord::of_pod(&Volume::persistent("", &volume, false).unwrap(), "n1");
-        let written = serde_json::to_value(&record).expect("written");
+        let written = knarr_json_core::to_value(&record).expect("written");
         assert_eq!(written["specVolID"], "pv");
         assert_eq!(written["volumeLifecycleMode"], "Persistent");
         assert_eq!(written["attachmentID"], attachment_name("d", "h", "n1"));

@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::json::items;
 use knarr_diagnosis_core::{Case, Group, Limits, Selection, Snapshot, Survey};
+use knarr_json_core::Value;
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::Location;
 use crate::problem::Problem;

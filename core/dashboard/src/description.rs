@@ -11,8 +11,8 @@ use knarr_api_core::json::text;
 use knarr_api_core::{ClientError, Reason, Status};
 use knarr_describe_core::{Answers, Events, Line, Reference, Request, outline, requests};
 use knarr_diagnosis_core::{BRIEF, Snapshot, redacted};
+use knarr_json_core::Value;
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::Location;
 use crate::discovery::Kind;

@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 use knarr_api_core::json::{items, text};
 use knarr_api_core::{Resource, encoded};
 use knarr_diagnosis_core::Snapshot;
+use knarr_json_core::Value;
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::log_stream::{LogFormat, LogStream};
 use crate::object::Found;

@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 use knarr_api_core::json::{items, text};
 use knarr_api_core::{FieldSelector, Resource, encoded};
 use knarr_diagnosis_core::{Answer, Revision, Snapshot, Target, event_time, to_yaml};
+use knarr_json_core::Value;
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::discovery::Kind;
 use crate::problem::{Problem, read};

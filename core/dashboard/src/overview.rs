@@ -9,8 +9,8 @@ use knarr_api_core::json::{items, text};
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::resources::{Requirement, pod_total};
 use knarr_diagnosis_core::{BRIEF, NODE_SUMMARIES, Snapshot, sample};
+use knarr_json_core::Value;
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::causes::is_ready;
 use crate::object::reference;

@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 use knarr_api_core::json::{items, text};
 use knarr_api_core::{FieldSelector, encoded};
 use knarr_diagnosis_core::{Snapshot, diagnose};
+use knarr_json_core::Value;
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::Location;
 use crate::causes::is_ready;

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use knarr_api_core::json::{items, text};
 use knarr_api_core::{Resource, encoded};
 use knarr_diagnosis_core::{BRIEF, Snapshot};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::owners::controller;
 use crate::problem::{Problem, read};

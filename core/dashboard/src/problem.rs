@@ -3,8 +3,8 @@
 use alloc::string::String;
 
 use knarr_diagnosis_core::{Answer, Snapshot};
+use knarr_json_core::Value;
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::widgets::{State, notice};
 use crate::{Location, View};

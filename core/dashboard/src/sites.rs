@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
 use knarr_diagnosis_core::{Snapshot, sites};
+use knarr_json_core::Value;
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::Location;
 use crate::problem::{Problem, read};

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use knarr_api_core::encoded;
 use knarr_api_core::json::{items, text};
 use knarr_diagnosis_core::{Snapshot, TABLE};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::problem::{Problem, read};
 
@@ -44,7 +44,7 @@ pub(crate) fn unpinned(token: &str) -> Option<String> {
 fn cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
-        Value::String(text) => text.clone(),
+        Value::String(text) => text.to_string(),
         other => other.to_string(),
     }
 }

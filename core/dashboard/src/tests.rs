@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use knarr_api_core::LabelSelector;
 use knarr_api_core::json::text;
 use knarr_diagnosis_core::{Answer, Change, Projection, Revision, Snapshot, TABLE};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::Location;
 

@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 use knarr_api_core::LabelSelector;
 use knarr_api_core::json::{items, text};
 use knarr_diagnosis_core::{BRIEF, Snapshot};
+use knarr_json_core::Value;
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::causes::is_ready;
 use crate::discovery::Kind;

@@ -8,8 +8,8 @@ use knarr_api_core::quantity::Quantity;
 use knarr_api_core::resources::{Requirement, pod_total};
 use knarr_api_core::{Resource, encoded};
 use knarr_diagnosis_core::Snapshot;
+use knarr_json_core::Value;
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::object::Found;
 use crate::problem::{Problem, read};

@@ -6,8 +6,8 @@ use alloc::string::String;
 use jiff::Timestamp;
 use knarr_api_core::json::text;
 use knarr_diagnosis_core::{Change, Finding, Line, event_time, split_remedy};
+use knarr_json_core::Value;
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::Location;
 

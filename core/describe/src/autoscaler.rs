@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::String;
 
 use knarr_api_core::json::{elements, text};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::Outcome;
 use crate::fields::{is_set, name, namespace};

@@ -8,8 +8,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
+use knarr_json_core::Value;
 use knarr_x509_core::pkcs10;
-use serde_json::Value;
 
 use crate::fields::{bytes, column, is_set};
 use crate::page::{ANNOTATIONS, CREATED, NAME, Page};

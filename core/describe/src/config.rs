@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::Outcome;
 use crate::fields::{bytes, column, members, string};

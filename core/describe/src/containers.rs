@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::json::{elements, text};
 use knarr_gostd_core::percent;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::fields::{self, host_port, is_set, or, plain, quantity, sorted, string, strings};
 use crate::page::Page;

@@ -5,8 +5,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{elements, text};
+use knarr_json_core::Value;
 use knarr_printers_core::cells;
-use serde_json::Value;
 
 use crate::fields::{name, namespace, or};
 use crate::page::Page;

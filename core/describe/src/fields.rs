@@ -10,9 +10,9 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Zoned;
 use knarr_api_core::json::{elements, items, text};
 use knarr_api_core::quantity::Quantity;
+use knarr_json_core::{Str, Value};
 use knarr_jsonpath_core::go_format;
 use knarr_printers_core::cells;
-use serde_json::Value;
 
 const ACCESS_MODES: [(&str, &str); 4] = [
     ("ReadWriteOnce", "RWO"),
@@ -87,7 +87,7 @@ pub(crate) fn column<'a>(array: &'a Value, member: &str) -> Vec<&'a str> {
     elements(array).map(|element| string(&element[member])).collect()
 }
 
-pub(crate) fn members(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+pub(crate) fn members(object: &Value) -> impl Iterator<Item = (&Str, &Value)> {
     object.as_object().into_iter().flatten()
 }
 

@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_jsonpath_core::go_format;
-use serde_json::Value;
 
 use crate::Outcome;
 use crate::fields::members;

@@ -41,7 +41,7 @@ use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use knarr_api_core::ClientError;
 use knarr_api_core::json::text;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::events::Search;
 pub use crate::fields::selector;

@@ -7,7 +7,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{elements, items, text};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::fields::{column, host_port, is_set, name, namespace, or, plain, string};
 use crate::page::{CONDITIONS, NAME, NAMESPACE, Page, Table};

@@ -3,7 +3,7 @@
 use alloc::format;
 
 use knarr_api_core::json::{elements, items};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::Outcome;
 use crate::fields::{is_set, or, selector, strings};

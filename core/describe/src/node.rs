@@ -9,7 +9,7 @@ use knarr_api_core::Reason;
 use knarr_api_core::json::{elements, items, text};
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::resources::{self, Requirement, ResourceList};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::fields::{is_set, members, name, or, sorted, string};
 use crate::page::{CREATED, NAME, Page, Table};

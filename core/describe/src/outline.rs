@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::text;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// An object that a description names. It need not exist, nor be of a kind that is served.
 #[derive(Clone, Debug, PartialEq, Eq)]

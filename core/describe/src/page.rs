@@ -16,8 +16,8 @@ use core::fmt::Display;
 use jiff::{Timestamp, Zoned};
 use knarr_api_core::ClientError;
 use knarr_api_core::json::elements;
+use knarr_json_core::Value;
 use knarr_printers_core::{TabWriter, terminal};
-use serde_json::Value;
 
 use crate::fields::{self, is_set, members, shorten, string};
 use crate::{Answers, Line, Reference, Request, outline};

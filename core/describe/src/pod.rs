@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::json::{elements, text};
 use knarr_api_core::resources::{self, ResourceList};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::containers::{self, Owner};
 use crate::fields::{is_set, plain, sorted, string};

@@ -7,7 +7,7 @@ use alloc::string::{String, ToString};
 use knarr_api_core::Reason;
 use knarr_api_core::json::{elements, items, text};
 use knarr_api_core::quantity::Quantity;
-use serde_json::Value;
+use knarr_json_core::{Str, Value};
 
 use crate::fields::{is_set, members, name, or, quantity, sorted, string, strings};
 use crate::page::{CONDITIONS, NAME, NAMESPACE, Page};
@@ -125,7 +125,7 @@ pub(crate) fn limit_range(page: &mut Page<'_>, range: &Value) -> Outcome {
 fn limits(page: &mut Page<'_>, range: &Value, indent: &str) {
     for item in items(range, "/spec/limits") {
         let amounts = LIMITS.into_iter().flat_map(|field| members(&item[field]));
-        let resources: BTreeSet<&String> = amounts.map(|amount| amount.0).collect();
+        let resources: BTreeSet<&Str> = amounts.map(|amount| amount.0).collect();
         for resource in resources {
             let cells = LIMITS.map(|field| or(string(&item[field][resource]), "-")).join("\t");
             page.line(format!("{indent}{}\t{resource}\t{cells}", text(item, "/type")));

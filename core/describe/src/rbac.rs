@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::items;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::Outcome;
 use crate::fields::strings;

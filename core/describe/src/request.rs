@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{ClientError, FieldSelector};
 use knarr_gostd_core::percent;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// A GET of one object or of a collection.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::String;
 
 use knarr_api_core::json::elements;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::containers::Owner;
 use crate::fields::{is_set, members, shorten, string};

@@ -6,8 +6,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ClientError;
 use knarr_api_core::json::{elements, text};
+use knarr_json_core::Value;
 use knarr_printers_core::cells;
-use serde_json::Value;
 
 use crate::fields::{self, is_controlled_by, is_set, name, namespace, or, sorted};
 use crate::page::{CREATED, NAME, NAMESPACE, Page, Table};

@@ -10,8 +10,8 @@ use jiff::{Timestamp, Zoned};
 use knarr_api_core::json::{items, text};
 use knarr_api_core::{ClientError, LabelSelector, Reason, Status};
 use knarr_describe_core::{Answers, Error, Events, Request, describe, outline, requests};
+use knarr_json_core::{Value, json};
 use knarr_test_runner::{golden, test_path};
-use serde_json::{Value, json};
 
 pub const RECORDINGS: [&str; 5] = ["cluster", "network", "pods", "storage", "workloads"];
 

@@ -6,11 +6,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::json::{items, text};
 use knarr_describe_core::{Answers, Events, describe};
+use knarr_json_core::{Value, json};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use proptest::test_runner::RngSeed;
-use serde_json::{Value, json};
 
 use crate::descriptions::{RECORDINGS, cluster, describe_in, now};
 

@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_acme_core::{NOT_ISSUED, OPT_IN, READY, invalid_opt_in};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::{Code, Finding, Object, Snapshot, events, text};
 

@@ -4,7 +4,7 @@
 use alloc::format;
 
 use knarr_api_core::Resource;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::references::dangling;
 use crate::{Code, Finding, Object, Snapshot, conditions, text, traffic};

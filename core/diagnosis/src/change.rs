@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use similar::{Algorithm, ChangeTag, capture_diff_slices, group_diff_ops};
 
 use crate::finding::visible;

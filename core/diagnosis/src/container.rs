@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::finding::quoted;
 use crate::logs::{self, Run};

@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::finding::quoted;
 use crate::{Code, Finding, NODES, Object, PODS, Snapshot, events, text, volumes};

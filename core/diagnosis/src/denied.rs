@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::quantity::Quantity;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::admission::{POLICIES, WEBHOOKS};
 use crate::finding::quoted;

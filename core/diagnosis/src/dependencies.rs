@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::node::RUNTIME_CLASSES;
 use crate::object::{containers, pairs};

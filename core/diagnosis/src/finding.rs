@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::{Code, Role};
 

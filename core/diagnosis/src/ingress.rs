@@ -9,7 +9,7 @@ use knarr_ingress_annotations_core::{
     CLASS, CONFIG_MAP, DEFAULT_CERTIFICATE, INGRESS_CLASSES, INGRESSES, Review, class, is_served,
     unhonoured_settings,
 };
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::credentials::{covers, key_pair};
 use crate::finding::{quoted, some};

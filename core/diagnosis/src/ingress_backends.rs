@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_kube_proxy_core::{Connection, Direction, Protocol};
-use serde_json::Value;
 
 use crate::listeners::Listeners;
 use crate::logs::{self, Run};

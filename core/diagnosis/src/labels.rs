@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::LabelSelector;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::object::{pairs, strings};
 use crate::references::near_miss;

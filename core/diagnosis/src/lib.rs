@@ -187,7 +187,7 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, String> {
     cluster.take_refusals();
     cluster.missing_facts.take();
     let mut found = problem(target, cluster)?;
-    let tree = cluster.known(&target.path).unwrap_or(&serde_json::Value::Null);
+    let tree = cluster.known(&target.path).unwrap_or(&knarr_json_core::Value::Null);
     let object = Object::new(&target.kind, tree);
     if found.as_ref().is_none_or(|finding| finding.is_suspicion) {
         let suspected = found.unwrap_or_else(|| object.detail(""));
@@ -232,7 +232,7 @@ pub fn problem(target: &Target, cluster: &Snapshot) -> Result<Option<Finding>, S
 /// `kind` are as in [`Target`].
 pub fn diagnose(
     (resource, kind): (&str, &str),
-    tree: &serde_json::Value,
+    tree: &knarr_json_core::Value,
     cluster: &Snapshot,
 ) -> Option<Finding> {
     explain(resource, &Object::new(kind, tree), cluster)

@@ -6,8 +6,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
+use knarr_json_core::Value;
 use knarr_pod_facts_core::Listener;
-use serde_json::Value;
 
 use crate::object::{containers, strings};
 use crate::policies::addresses;

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
 use knarr_ingress_annotations_core::INGRESSES;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::object::{containers, pairs};
 use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, JOBS, REPLICA_SETS, STATEFUL_SETS};

@@ -3,10 +3,10 @@
 use alloc::format;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::{Access, Connection, Direction, Protocol};
 use knarr_network_api_core::network_policy::NETWORK_POLICIES;
 use knarr_pod_facts_core::DroppedConnection;
-use serde_json::{Value, json};
 
 use crate::finding::some;
 use crate::object::strings;

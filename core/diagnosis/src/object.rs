@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 
 use knarr_api_core::Resource;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::finding::quoted;
 use crate::{Code, Finding, Reference, items, text};

@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::container::{self, Container};
 use crate::references::field_or;

@@ -4,9 +4,9 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_kube_proxy_core::{Connection, Direction};
 use knarr_network_api_core::network_policy::NETWORK_POLICIES;
-use serde_json::Value;
 
 use crate::finding::some;
 use crate::network_policy::restricts;

@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Catalog, Resource};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::object::strings;
 use crate::references::{dangling, field_or, near_miss};

@@ -105,7 +105,7 @@ pub(crate) fn dangling(
 
 /// The string at a pointer of a reference, or `default` if it is empty.
 pub(crate) fn field_or<'a>(
-    reference: &'a serde_json::Value,
+    reference: &'a knarr_json_core::Value,
     at: &str,
     default: &'a str,
 ) -> &'a str {

@@ -5,10 +5,10 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_scheduler_core::{
     Configuration, DEFAULT_SCHEDULER, Kind, NodeObjections, Objection, Scheduler,
 };
-use serde_json::Value;
 
 use crate::finding::{quoted, some};
 use crate::object::{containers, pairs};

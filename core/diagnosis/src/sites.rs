@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// Renders the JSON report as the tables of `knarr sites`.
 pub fn text(tree: &Value) -> String {

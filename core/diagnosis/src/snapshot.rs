@@ -8,8 +8,8 @@ use core::cell::{Cell, RefCell};
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{ObjectKey, Resource, encoded};
+use knarr_json_core::Value;
 use knarr_scheduler_core::Scheduler;
-use serde_json::Value;
 
 use crate::{Object, items, text};
 

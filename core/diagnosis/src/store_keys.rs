@@ -8,7 +8,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::Catalog;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::object::strings;
 use crate::target::{built_in, is_kind};

@@ -7,7 +7,7 @@ use core::fmt;
 
 use knarr_api_core::{Catalog, Kind, ObjectKey, Resource, encoded};
 use knarr_gostd_core::spelling::nearest;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::object::{singular, strings};
 use crate::snapshot::Unknown;

@@ -4,7 +4,7 @@
 use alloc::format;
 use alloc::vec::Vec;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::finding::some;
 use crate::listeners::{Listeners, loopback_in_command};

@@ -5,11 +5,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::LabelSelector;
+use knarr_json_core::Value;
 use knarr_kube_proxy_core::Services;
 use knarr_network_api_core::network_policy::PEERS;
 use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_network_api_core::source_ranges;
-use serde_json::Value;
 
 use crate::finding::some;
 use crate::listeners::Listeners;

@@ -5,12 +5,12 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
+use knarr_json_core::Value;
 use knarr_pod_api_core::placement::NodeSelectorTerm;
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER, NO_PROVISIONER, PersistentVolume, PersistentVolumeClaim, SELECTED_NODE,
     volume_claim,
 };
-use serde_json::Value;
 
 use crate::finding::some;
 use crate::object::strings;
@@ -185,8 +185,8 @@ fn no_volume(claim: &Object<'_>, why: &str, cluster: &Snapshot) -> Option<Findin
 
 /// Why a volume cannot be bound to a claim.
 fn mismatch(claim: &Object<'_>, volume: &Object<'_>) -> Option<Finding> {
-    let wanted: PersistentVolumeClaim = serde_json::from_value(claim.tree.clone()).ok()?;
-    let offered: PersistentVolume = serde_json::from_value(volume.tree.clone()).ok()?;
+    let wanted: PersistentVolumeClaim = knarr_json_core::from_value(claim.tree.clone()).ok()?;
+    let offered: PersistentVolume = knarr_json_core::from_value(volume.tree.clone()).ok()?;
     let holder = offered.claim.as_ref().filter(|it| {
         !it.means(&knarr_api_core::ObjectKey::new(claim.namespace(), claim.name()), &wanted.uid)
     });

@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
-use serde_json::json;
+use knarr_json_core::json;
 
 use crate::container::RESTART_MINUTES;
 use crate::references::dangling;

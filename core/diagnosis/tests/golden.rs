@@ -20,10 +20,10 @@ use knarr_diagnosis_core::{
     denied, store_keys, trace, why,
 };
 use knarr_gostd_core::percent;
+use knarr_json_core::{Value, json};
 use knarr_network_api_core::cluster_network_policy::{ClusterNetworkPolicy, Peer, SLICES_IN};
 use knarr_network_api_core::network_policy::{NetworkPolicy, PEERS, PodPeers};
 use knarr_test_runner::{golden, test_path};
-use serde_json::{Value, json};
 
 const NOW: &str = "2027-01-01T00:00:00Z";
 
@@ -217,12 +217,12 @@ fn peers(objects: &[Value]) -> Vec<Value> {
     };
     let mut slices = Vec::new();
     for object in of_kind("NetworkPolicy") {
-        let policy: NetworkPolicy = serde_json::from_value(object.clone()).unwrap();
+        let policy: NetworkPolicy = knarr_json_core::from_value(object.clone()).unwrap();
         let own = &object["metadata"]["namespace"];
         slices.extend(policy.pod_peers().map(|peers| slice(object, own, peers)));
     }
     for object in of_kind("ClusterNetworkPolicy") {
-        let policy: ClusterNetworkPolicy = serde_json::from_value(object.clone()).unwrap();
+        let policy: ClusterNetworkPolicy = knarr_json_core::from_value(object.clone()).unwrap();
         for (_, peer) in policy.peers() {
             let Peer::Pods(peers) = peer else { panic!("only Pods are known here") };
             slices.push(slice(object, &SLICES_IN.into(), peers));

@@ -1,8 +1,8 @@
 //! A container's output, variables and command are a tenant's text.
 
+use knarr_json_core::json;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use serde_json::json;
 
 use crate::golden::Server;
 

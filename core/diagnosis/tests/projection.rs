@@ -1,9 +1,9 @@
 //! Partial decoding of responses.
 
 use knarr_diagnosis_core::{BRIEF, NODE_SUMMARIES, Projection, TABLE};
+use knarr_json_core::{Value, json};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use serde_json::{Value, json};
 
 fn decode(path: &str, response: &Value) -> Value {
     Projection::of(path).0.decode(response.to_string().as_bytes()).unwrap()

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use knarr_dns_core::{
     Code, Found, Query, Reply, Zone, addresses_in, kind, least_ttl, search_path, set_ttls,
 };
+use knarr_json_core::Value;
 use knarr_kube_proxy_core::Services;
 use knarr_reconcile_core::Change;
 use knarr_test_runner::{golden, test_path};
 use proptest::prelude::*;
-use serde_json::Value;
 
 fn zone() -> Zone {
     let ranges = ["10.42.0.0/16", "10.43.0.0/16", "fd43::/112"];
@@ -113,9 +113,11 @@ pub fn headless(count: u8) -> Zone {
         r#"{"metadata":{"name":"s","namespace":"n"},"spec":{"clusterIP":"None","ports":[]}}"#;
     zone.apply(Services::SERVICES, &Change::Put(service.into(), 1)).unwrap();
     let endpoints: Vec<Value> = (0..count)
-        .map(|at| serde_json::json!({"addresses": [format!("10.42.1.{at}")], "conditions": {}}))
+        .map(
+            |at| knarr_json_core::json!({"addresses": [format!("10.42.1.{at}")], "conditions": {}}),
+        )
         .collect();
-    let slice = serde_json::json!({"metadata": {"name": "s-1", "namespace": "n",
+    let slice = knarr_json_core::json!({"metadata": {"name": "s-1", "namespace": "n",
         "labels": {"kubernetes.io/service-name": "s"}}, "addressType": "IPv4",
         "endpoints": endpoints, "ports": []});
     zone.apply(Services::SLICES, &Change::Put(slice.to_string().into(), 1)).unwrap();
@@ -241,9 +243,9 @@ proptest! {
 #[test]
 fn srv_records_of_a_headless_service_are_limited_and_the_reply_is_truncated() {
     let mut zone = headless(0);
-    let port = |n| serde_json::json!({"name": format!("p{n}"), "port": n});
-    let endpoint = |n| serde_json::json!({"addresses": [format!("10.42.1.{n}")]});
-    let slice = serde_json::json!({"metadata": {"name": "s-1", "namespace": "n",
+    let port = |n| knarr_json_core::json!({"name": format!("p{n}"), "port": n});
+    let endpoint = |n| knarr_json_core::json!({"addresses": [format!("10.42.1.{n}")]});
+    let slice = knarr_json_core::json!({"metadata": {"name": "s-1", "namespace": "n",
         "labels": {"kubernetes.io/service-name": "s"}}, "addressType": "IPv4",
         "endpoints": Vec::from_iter((0..200).map(endpoint)),
         "ports": Vec::from_iter((1..=200).map(port))});

@@ -7,8 +7,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::quantity::Quantity;
+use knarr_json_core::Value;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::device::{DeviceId, DeviceToleration, NodeSelector};
 use crate::extended::EXTENDED_CLAIM_ANNOTATION;

@@ -8,9 +8,9 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use knarr_api_core::quantity::Quantity;
+use knarr_json_core::Value;
 use knarr_pod_api_core::placement::NodeSelectorTerm;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use spin::Once;
 
 use crate::selector::DeviceVariable;

@@ -7,8 +7,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
+use knarr_json_core::{Value, json};
 use serde::Serialize;
-use serde_json::{Value, json};
 
 use crate::allocator::Classes;
 use crate::claim::DeviceClass;
@@ -154,7 +154,7 @@ mod tests {
         let class = |name: &str, created: &str, resource: &str| {
             let class = json!({"metadata": {"name": name, "creationTimestamp": created},
                 "spec": {"extendedResourceName": resource}});
-            (name.into(), serde_json::from_value(class).unwrap())
+            (name.into(), knarr_json_core::from_value(class).unwrap())
         };
         let classes: Classes = [
             class("a", "2026-01-01T00:00:00Z", "example.com/gpu"),

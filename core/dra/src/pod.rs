@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// Names the entry of `spec.resourceClaims` that a claim was made for.
 pub const POD_CLAIM_ANNOTATION: &str = "resource.kubernetes.io/pod-claim-name";
@@ -152,7 +152,7 @@ pub fn cdi_devices<'a>(
 mod tests {
     use alloc::vec;
 
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

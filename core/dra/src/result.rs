@@ -5,7 +5,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use serde_json::{Map, Value, json};
+use knarr_json_core::{Map, Value, json};
 
 use crate::allocator::ClaimData;
 use crate::claim::DeviceConfig;
@@ -59,7 +59,7 @@ fn result(
     if let Some(consumed) = &chosen.consumed {
         result["shareID"] = share_id().into();
         let amounts = consumed.iter().map(|(name, amount)| (name.to_string(), amount.to_string()));
-        let amounts: Map<String, Value> = amounts.map(|(name, text)| (name, text.into())).collect();
+        let amounts: Map = amounts.map(|(name, text)| (name, text.into())).collect();
         if !amounts.is_empty() {
             result["consumedCapacity"] = amounts.into();
         }

@@ -6,7 +6,7 @@ use knarr_dra_core::{
     AllocatedState, Allocation, AllocationError, Allocator, Classes, DeviceClass, Node,
     ResourceClaim, ResourceSlices,
 };
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 const CASES: &str = include_str!("allocations.jsonl");
 /// The placeholder for every share ID.
@@ -19,7 +19,7 @@ fn allocated(case: &Value) -> AllocatedState {
         let mut result = json!({"driver": names[0], "pool": names[1], "device": names[2]});
         result.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         let allocation: Allocation =
-            serde_json::from_value(json!({"devices": {"results": [result]}})).unwrap();
+            knarr_json_core::from_value(json!({"devices": {"results": [result]}})).unwrap();
         state.insert(&allocation);
     };
     elements(&case["allocated"]).for_each(|id| take(id.as_str().unwrap(), &json!({})));
@@ -33,14 +33,14 @@ fn allocated(case: &Value) -> AllocatedState {
 fn answer(case: &Value) -> Value {
     let (allocated, mut slices) = (allocated(case), ResourceSlices::default());
     elements(&case["slices"])
-        .for_each(|slice| slices.insert(serde_json::from_value(slice.clone()).unwrap()));
+        .for_each(|slice| slices.insert(knarr_json_core::from_value(slice.clone()).unwrap()));
     let classes = elements(&case["classes"]).map(|class| {
         let name = class["metadata"]["name"].as_str().unwrap();
-        (name.into(), serde_json::from_value::<DeviceClass>(class.clone()).unwrap())
+        (name.into(), knarr_json_core::from_value::<DeviceClass>(class.clone()).unwrap())
     });
     let classes: Classes = classes.collect();
     let claims =
-        elements(&case["claims"]).map(|claim| serde_json::from_value(claim.clone()).unwrap());
+        elements(&case["claims"]).map(|claim| knarr_json_core::from_value(claim.clone()).unwrap());
     let claims: Vec<ResourceClaim> = claims.collect();
     let node = &case["node"];
     let label = |key: &str| node["labels"][key].as_str();

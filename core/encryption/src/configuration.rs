@@ -10,8 +10,8 @@ use core::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use knarr_gostd_core::duration::parse_lenient;
+use knarr_json_core::Map;
 use serde::{Deserialize, Deserializer};
-use serde_json::{Map, Value};
 
 const API_VERSIONS: [&str; 2] = ["apiserver.config.k8s.io/v1", "v1"];
 
@@ -37,7 +37,7 @@ struct Resources {
 #[serde(rename_all = "lowercase")]
 pub enum Provider {
     /// No encryption.
-    Identity(Map<String, Value>),
+    Identity(Map),
     /// AES-GCM with random nonces: keys must change before 200,000 writes.
     Aesgcm(Keys),
     /// AES-CBC with padding.
@@ -299,7 +299,7 @@ mod tests {
              resources: {}\n",
             resources.replace("KEY", KEY)
         );
-        Configuration::read(serde_saphyr::from_str::<Value>(&text).unwrap())
+        Configuration::read(&serde_saphyr::from_str::<knarr_json_core::Value>(&text).unwrap())
     }
 
     #[test]

@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 /// Fits every provider with keys.
 pub type Secret = [u8; 32];
@@ -95,7 +95,7 @@ mod tests {
         promote(&mut config);
         assert_eq!(names(&config), [["key-1000000061", "key-1000000060", "aescbckey"]]);
         prune(&mut config);
-        let read = Configuration::read(config).unwrap();
+        let read = Configuration::read(&config).unwrap();
         let [key] = read.providers("", "secrets")[0].keys() else { panic!("one key") };
         assert_eq!(key.secret, [4; 32]);
     }

@@ -7,8 +7,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use knarr_schema_core::Shape;
-use serde_json::{Value, json};
 
 use crate::compare::{fields_of, is_within, name_members};
 use crate::managers::{self, Entry};

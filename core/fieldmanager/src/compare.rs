@@ -4,7 +4,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use serde_json::Value;
+use knarr_json_core::{Str, Value};
 
 use crate::set::{self, Node, mark, put};
 use crate::typed::{Form, Type, entries, field_element, items};
@@ -18,7 +18,7 @@ pub(crate) struct Comparison {
 }
 
 impl Comparison {
-    fn put(&mut self, element: impl FnOnce() -> String, below: Comparison) {
+    fn put(&mut self, element: impl FnOnce() -> Str, below: Comparison) {
         if below.changed.is_empty() && below.removed.is_empty() {
             return;
         }
@@ -119,7 +119,7 @@ fn compare_items(form: Form<'_>, values: [Option<&Value>; 2], out: &mut Comparis
                 below
             }
         };
-        out.put(|| element, below);
+        out.put(|| element.into(), below);
     }
 }
 
@@ -178,22 +178,26 @@ pub(crate) fn name_members(ty: Option<Type<'_>>, node: &mut Node) {
     }
 }
 
-/// Collapses the ownership below a list or map that has since become atomic.
-pub(crate) fn collapse_atomic(ty: Type<'_>, node: &mut Node) {
-    let form = ty.form(&Value::Null);
-    for (element, below) in node.iter_mut() {
-        let Some(below) = below.as_object_mut().filter(|below| !below.is_empty()) else { continue };
+/// Collapses the ownership below each list or map that has since become atomic. `None` if there is
+/// none, so that the set stays shared.
+pub(crate) fn collapsed_atomic(ty: Type<'_>, node: &Node) -> Option<Node> {
+    let (form, mut out) = (ty.form(&Value::Null), None);
+    for (element, below) in set::children(node).filter(|(_, below)| !below.is_empty()) {
         let inner = match (form, element.split_at_checked(2)) {
             (Form::Struct(def), Some(("f:", name))) => ty.declared(def, name),
             (Form::Map(inner) | Form::List(_, inner), Some(_)) => Some(inner),
             _ => None,
         };
-        match inner.filter(|inner| !inner.is_untyped()) {
-            Some(inner) if matches!(inner.form(&Value::Null), Form::Leaf) => below.clear(),
-            Some(inner) => collapse_atomic(inner, below),
-            None => {}
+        let collapsed = match inner.filter(|inner| !inner.is_untyped()) {
+            Some(inner) if matches!(inner.form(&Value::Null), Form::Leaf) => Some(Node::new()),
+            Some(inner) => collapsed_atomic(inner, below),
+            None => None,
+        };
+        if let Some(collapsed) = collapsed {
+            out.get_or_insert_with(|| node.clone()).insert(element.clone(), collapsed.into());
         }
     }
+    out
 }
 
 /// Whether every member of a set is in another.

@@ -4,7 +4,7 @@
 use alloc::borrow::ToOwned;
 use alloc::string::String;
 
-use serde_json::Value;
+use knarr_json_core::{Str, Value};
 
 use crate::compare::{compare, fields_of};
 use crate::set::{self, Node, go_json};
@@ -44,7 +44,7 @@ pub(crate) fn renew(object: &mut Value, config: &Value) {
     let text: String = go_json(&config) + "\n";
     let Some(annotations) = object["metadata"]["annotations"].as_object_mut() else { return };
     annotations.insert(ANNOTATION.to_owned(), text.into());
-    let size = |(key, value): (&String, &Value)| key.len() + value.as_str().map_or(0, str::len);
+    let size = |(key, value): (&Str, &Value)| key.len() + value.as_str().map_or(0, str::len);
     if annotations.iter().map(size).sum::<usize>() > MAX_ANNOTATIONS {
         annotations.remove(ANNOTATION);
     }

@@ -30,10 +30,10 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Map, Str, Value, json};
 use knarr_schema_core::{Schema, Shape, TypeId};
-use serde_json::{Map, Value, json};
 
-use compare::{Comparison, collapse_atomic, compare};
+use compare::{Comparison, collapsed_atomic, compare};
 use managers::Entry;
 use set::Node;
 use typed::Type;
@@ -186,7 +186,9 @@ impl FieldManager<'_> {
         entries.retain_mut(|entry| {
             let Some(id) = self.versions.kind_type(&entry.api_version) else { return false };
             let shape = Shape::Ref(id);
-            collapse_atomic(Type::new(self.schema, &shape), &mut entry.fields);
+            if let Some(fields) = collapsed_atomic(Type::new(self.schema, &shape), &entry.fields) {
+                entry.fields = fields;
+            }
             true
         });
     }
@@ -260,12 +262,14 @@ impl ResetFields {
 
 /// Removes the fields that no manager may own.
 fn strip(fields: &mut Node) {
-    let nothing = || Value::Object(Node::new());
-    let names = METADATA.iter().map(|name| (typed::field_element(name), nothing()));
-    let mut metadata: Node = names.collect();
-    set::mark(&mut metadata);
-    let top = [("f:apiVersion", nothing()), ("f:kind", nothing()), ("f:metadata", metadata.into())];
-    set::subtract(fields, &top.into_iter().map(|(key, node)| (key.to_owned(), node)).collect());
+    set::edit(fields, "f:apiVersion", |_, _| false);
+    set::edit(fields, "f:kind", |_, _| false);
+    set::edit(fields, "f:metadata", |_, metadata| {
+        for name in METADATA {
+            set::edit(metadata, &typed::field_element(name), |_, _| false);
+        }
+        false
+    });
 }
 
 fn set_managed_fields(object: &mut Value, entries: Vec<Entry>) {
@@ -307,7 +311,7 @@ fn same_but(ignored: &[&str], one: &Value, other: &Value) -> bool {
 fn entries_but<'v>(
     ignored: &'v [&str],
     object: &'v Value,
-) -> impl Iterator<Item = (&'v String, &'v Value)> {
+) -> impl Iterator<Item = (&'v Str, &'v Value)> {
     let entries = object.as_object().into_iter().flatten();
     entries.filter(|(key, _)| !ignored.contains(&key.as_str()))
 }

@@ -7,7 +7,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
 use crate::set::{self, Node};
 
@@ -53,7 +53,7 @@ impl Entry {
     fn trusted(entry: Value) -> Option<Self> {
         let Value::Object(mut entry) = entry else { return None };
         let mut text = |key: &str| match entry.remove(key) {
-            Some(Value::String(text)) => text,
+            Some(Value::String(text)) => text.into(),
             _ => String::new(),
         };
         let out = Self {
@@ -82,9 +82,9 @@ impl Entry {
             ("time", self.time.unwrap_or_default()),
         ];
         for (key, word) in words.into_iter().filter(|(_, word)| !word.is_empty()) {
-            out.insert(key.to_owned(), word.into());
+            out.insert(key, word.into());
         }
-        out.insert("fieldsV1".to_owned(), self.fields.into());
+        out.insert("fieldsV1", self.fields.into());
         out.into()
     }
 }

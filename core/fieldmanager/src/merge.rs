@@ -5,7 +5,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
 use crate::set::{Node, children, is_member};
 use crate::typed::{Form, Type, entries, items};
@@ -31,12 +31,7 @@ pub(crate) fn merge(ty: Type<'_>, live: &Value, applied: &Value) -> Value {
     }
 }
 
-fn merge_entries(
-    ty: Type<'_>,
-    form: Form<'_>,
-    old: &Map<String, Value>,
-    new: &Map<String, Value>,
-) -> Map<String, Value> {
+fn merge_entries(ty: Type<'_>, form: Form<'_>, old: &Map, new: &Map) -> Map {
     let mut out = old.clone();
     for (name, applied) in new {
         let merged = match old.get(name) {

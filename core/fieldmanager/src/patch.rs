@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_schema_core::{Schema, Shape, TypeId};
-use serde_json::Value;
 
 use crate::merge::merge;
 use crate::set::shown;

@@ -4,7 +4,7 @@
 use alloc::borrow::ToOwned;
 use alloc::vec::Vec;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::managers::{self, Entry};
 use crate::{Versions, set};

@@ -9,16 +9,16 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Str, Value};
 
 /// One level of a set.
-pub(crate) type Node = Map<String, Value>;
+pub(crate) type Node = Map;
 
 /// Marks a node with children as a member itself. Leaves also have it while they are built, until
 /// [`put`] normalizes them.
 pub(crate) const SELF: &str = ".";
 
-pub(crate) fn children(node: &Node) -> impl Iterator<Item = (&String, &Node)> {
+pub(crate) fn children(node: &Node) -> impl Iterator<Item = (&Str, &Node)> {
     let below = node.iter().filter(|(element, _)| *element != SELF);
     below.filter_map(|(element, child)| Some((element, child.as_object()?)))
 }
@@ -28,11 +28,11 @@ pub(crate) fn is_member(node: &Node) -> bool {
 }
 
 pub(crate) fn mark(node: &mut Node) {
-    node.insert(SELF.to_owned(), Value::Object(Node::new()));
+    node.insert(SELF, Value::Object(Node::new()));
 }
 
 /// Normalizes a node and adds it to its parent, unless it has no members.
-pub(crate) fn put(parent: &mut Node, element: String, mut node: Node) {
+pub(crate) fn put(parent: &mut Node, element: impl Into<Str>, mut node: Node) {
     if node.is_empty() {
         return;
     }
@@ -44,7 +44,7 @@ pub(crate) fn put(parent: &mut Node, element: String, mut node: Node) {
 
 /// Edits an element, if it exists. `change` gets whether it is a member and its children, and
 /// returns whether it stays a member.
-fn edit(parent: &mut Node, element: &str, change: impl FnOnce(bool, &mut Node) -> bool) {
+pub(crate) fn edit(parent: &mut Node, element: &str, change: impl FnOnce(bool, &mut Node) -> bool) {
     let Some(Value::Object(node)) = parent.get_mut(element) else { return };
     let member = node.is_empty() || node.remove(SELF).is_some();
     match (change(member, node), node.is_empty()) {
@@ -95,7 +95,7 @@ pub(crate) fn intersection(one: &Node, other: &Node) -> Node {
 /// Removes a field and its descendants. `path` is dot-separated.
 pub(crate) fn remove_below(node: &mut Node, path: &str) {
     let (name, rest) = path.split_once('.').unwrap_or((path, ""));
-    edit(node, &format!("f:{name}"), |member, below| {
+    edit(node, &crate::typed::field_element(name), |member, below| {
         if rest.is_empty() {
             below.clear();
             return false;
@@ -170,21 +170,23 @@ pub(crate) fn go_json(value: &Value) -> String {
 
 /// Formats a whole number without a fraction, however it was sent.
 fn scalar(value: &Value) -> String {
+    whole(value.clone()).to_string()
+}
+
+/// Converts a whole float to an integer, as Go writes it.
+fn whole(value: Value) -> Value {
     match value.as_f64() {
-        Some(number) if value.is_f64() && number as i64 as f64 == number => {
-            (number as i64).to_string()
-        }
-        _ => value.to_string(),
+        Some(number) if value.is_f64() && number as i64 as f64 == number => (number as i64).into(),
+        _ => value,
     }
 }
 
 /// The path element of a list item with these keys.
 pub(crate) fn key_element<'k>(keys: impl Iterator<Item = (&'k str, Value)>) -> String {
-    let keys: Map<String, Value> = keys.map(|(name, value)| (name.to_owned(), value)).collect();
-    let keys = keys.iter().map(|(name, value)| {
-        format!("{}:{}", go_json(&Value::from(name.as_str())), go_json(value))
-    });
-    format!("k:{{{}}}", keys.collect::<Vec<_>>().join(","))
+    let keys: Map = keys.map(|(name, value)| (name, whole(value))).collect();
+    let mut element = String::from("k:");
+    Value::Object(keys).write(&mut element);
+    knarr_schema_core::go_escape(element)
 }
 
 /// Parses and normalizes a set from another writer. Unknown kinds of path element are dropped.
@@ -219,7 +221,7 @@ fn read_element(element: &str) -> Result<Option<String>, String> {
         b'f' => Some(element.to_owned()),
         b'v' => Some(format!("v:{}", go_json(&serde_json::from_str(rest).map_err(bad)?))),
         b'k' => {
-            let keys: Map<String, Value> = serde_json::from_str(rest).map_err(bad)?;
+            let keys: Map = serde_json::from_str(rest).map_err(bad)?;
             Some(key_element(keys.iter().map(|(name, value)| (name.as_str(), value.clone()))))
         }
         b'i' => {

@@ -2,11 +2,11 @@
 
 use alloc::borrow::Cow;
 use alloc::format;
-use alloc::string::{String, ToString};
+use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Map, Str, Value};
 use knarr_schema_core::{Field, JsonKind, ListKind, Presence, Schema, Shape, TypeDef};
-use serde_json::{Map, Value};
 
 use crate::set::{go_json, key_element};
 
@@ -152,7 +152,7 @@ fn value_element(item: &Value) -> Result<String, &'static str> {
 }
 
 /// The entries of a value; `None` if there are none.
-pub(crate) fn entries(value: Option<&Value>) -> Option<&Map<String, Value>> {
+pub(crate) fn entries(value: Option<&Value>) -> Option<&Map> {
     value.and_then(Value::as_object).filter(|entries| !entries.is_empty())
 }
 
@@ -162,6 +162,6 @@ pub(crate) fn items(value: Option<&Value>) -> Option<&Vec<Value>> {
 }
 
 /// The path element of a field.
-pub(crate) fn field_element(name: &str) -> String {
-    ["f:", name].concat().to_string()
+pub(crate) fn field_element(name: &str) -> Str {
+    ["f:", name].into_iter().collect()
 }

@@ -7,8 +7,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_schema_core::{JsonKind, Shape};
-use serde_json::Value;
 
 use crate::set::shown;
 use crate::typed::{Form, Type, field_element};

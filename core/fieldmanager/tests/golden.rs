@@ -9,8 +9,8 @@ use std::fmt::Write as _;
 use std::fs;
 
 use knarr_fieldmanager_core::Mode;
+use knarr_json_core::Value;
 use knarr_test_runner::{golden, test_path};
-use serde_json::Value;
 
 use crate::object::Object;
 

@@ -2,10 +2,10 @@
 //! encodings of `managedFields` behave alike.
 
 use knarr_fieldmanager_core::Mode;
+use knarr_json_core::{Value, json};
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
 use proptest::prelude::*;
-use serde_json::{Value, json};
 
 use crate::object::Object;
 

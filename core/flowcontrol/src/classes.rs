@@ -7,8 +7,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::{RequestAttributes, User};
+use knarr_json_core::Value;
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::defaults::{MANDATORY, mandatory};
 

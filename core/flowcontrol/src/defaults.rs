@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 const TABLE: &str = include_str!("../data/defaults.txt");
 /// The mandatory objects, whose specs are always restored.

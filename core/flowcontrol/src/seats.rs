@@ -163,7 +163,7 @@ impl Seats {
 mod tests {
     use alloc::format;
 
-    use serde_json::{Value, json};
+    use knarr_json_core::{Value, json};
 
     use super::*;
 

@@ -4,10 +4,10 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::Key;
 use knarr_reconcile_core::or_default;
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use crate::cluster::{Class, Kind};
 use crate::features::FEATURES;

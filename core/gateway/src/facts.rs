@@ -6,10 +6,10 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::LabelSelector;
+use knarr_json_core::Value;
 use knarr_kube_proxy_core::Key;
 use knarr_reconcile_core::or_default;
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
 
 use crate::objects::Metadata;
 

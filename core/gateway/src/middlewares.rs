@@ -9,9 +9,9 @@ use alloc::vec::Vec;
 use knarr_api_core::ip::Cidr;
 use knarr_gostd_core::percent;
 use knarr_ingress_annotations_core::{is_token, ranges};
+use knarr_json_core::Value;
 use knarr_kube_proxy_core::Key;
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::filters::Headers;
 use crate::objects::Metadata;

@@ -12,9 +12,9 @@ use core::net::{IpAddr, SocketAddr};
 
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{ApiRequest, ObjectKey};
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::{Key, Protocol as Transport, Services};
 use knarr_reconcile_core::Change;
-use serde_json::{Value, json};
 
 use crate::auth_target::AuthProblem;
 use crate::cluster::{Cluster, Id, Kind};

@@ -14,9 +14,9 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::{ApiRequest, Method, ObjectKey, PatchType};
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::Key;
 use knarr_reconcile_core::Change;
-use serde_json::{Value, json};
 
 use crate::cluster::Kind;
 use crate::host::{candidates, hostname};

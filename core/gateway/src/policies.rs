@@ -8,8 +8,8 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::{Key, ServicePort};
-use serde_json::{Value, json};
 
 use crate::checks::Redacted;
 use crate::cluster::{Cluster, Id, Kind};

@@ -12,8 +12,8 @@ use alloc::vec::Vec;
 use knarr_api_core::ObjectKey;
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_ingress_annotations_core::{Review, class, missing_class};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Change;
-use serde_json::{Value, json};
 
 use crate::cluster::Kind;
 use crate::ingress::{IGNORED, SELF_SIGNED};

@@ -6,8 +6,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_json_core::{Map, Value, json};
 use knarr_kube_proxy_core::Key;
-use serde_json::{Map, Value, json};
 
 use crate::cluster::{Cluster, Id, Kind};
 use crate::expressions::Expressions;

@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_api_core::{ApiRequest, ObjectKey, PatchType, Resource};
+use knarr_json_core::{Map, Value, json};
 use knarr_reconcile_core::{Event, EventKind};
-use serde_json::{Map, Value, json};
 
 use crate::ingress::SELF_SIGNED;
 
@@ -118,7 +118,7 @@ fn merged(old: &Value, new: &Value, now: &str) -> Value {
         };
         (key.clone(), value)
     });
-    let mut merged: Map<String, Value> = merged.collect();
+    let mut merged: Map = merged.collect();
     if merged.contains_key("reason") {
         let same = old["status"] == merged["status"] && old["lastTransitionTime"].is_string();
         let time = if same { old["lastTransitionTime"].clone() } else { now.into() };

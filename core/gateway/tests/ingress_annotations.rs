@@ -1,7 +1,7 @@
 //! Tests how annotations interact with other Ingresses, wildcards and unusual paths.
 
 use knarr_gateway_core::Protocol;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::world::Fixture;
 

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use knarr_gateway_core::normalised_path;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::ingress_annotations::{ingress, to, world_of};
 

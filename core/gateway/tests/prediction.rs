@@ -1,7 +1,7 @@
 //! The dry run's prediction for the objects in `prediction.yaml`.
 
 use knarr_gateway_core::{Config, Key, PredictionSettings, predict};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::ingress_annotations::ingress;
 use crate::world::{has_certificate, key_pair};

@@ -1,7 +1,7 @@
 //! Traefik's annotations and Middlewares. Statuses and URLs are those of Traefik 3.7 with k3s's
 //! entry points, except that a router that Traefik drops answers 503 here, and not 404.
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::ingress_annotations::{SERVED, ingress, to, with_tls, world_of};
 use crate::world::Fixture;

@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// The ConfigMap's name in ingress-nginx's manifests and Helm chart.
 pub const CONFIG_MAP: &str = "ingress-nginx-controller";

@@ -21,7 +21,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 pub use config_map::{CONFIG_MAP, unhonoured_settings};
 use knarr_api_core::Resource;

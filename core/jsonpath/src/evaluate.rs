@@ -7,7 +7,7 @@ use alloc::{format, vec};
 use core::cmp::Ordering;
 use core::ops::Range;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::parse::{Comparison, End, Slice, Step};
 use crate::{BYTES_PER_VALUE, Error, JsonPath, MAX_DEPTH, MissingKeys, go_format};

@@ -8,7 +8,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt::Write as _;
 
-use serde_json::{Number, Value};
+use knarr_json_core::{Number, Value};
 
 /// The control characters that have a letter in Go's string literals.
 pub const ESCAPES: [(char, char); 7] = [
@@ -41,7 +41,7 @@ pub fn display(value: &Value) -> String {
         Value::Bool(flag) => flag.to_string(),
         Value::Number(number) if number.is_i64() => number.to_string(),
         Value::Number(number) => float(number.as_f64().unwrap_or_default()),
-        Value::String(text) => text.clone(),
+        Value::String(text) => text.to_string(),
         Value::Array(elements) => format!("[{}]", join(elements.iter().map(display), " ")),
         Value::Object(members) => {
             let members = members.iter().map(|(key, value)| format!("{key}:{}", display(value)));

@@ -23,7 +23,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::go_format::Layout;
 use crate::parse::Step;

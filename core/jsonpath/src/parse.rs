@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::{Error, MAX_DEPTH, go_format};
 

@@ -1,12 +1,12 @@
 //! Properties of the parser, the evaluator and the JSON encoder, on seeded random input.
 
+use knarr_json_core::{Value, json};
 use knarr_jsonpath_core::go_format::{self, Layout};
 use knarr_jsonpath_core::{JsonPath, MissingKeys};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
-use serde_json::{Value, json};
 
 /// Pieces of a template, separated by `|`.
 const TOKENS: &str = r#"}{|{|}|.|..|a|b|é|*|[|]|[?(|)]|[*]|@|==|<|'|"|\|x|,|:|-|0|1| |range |end"#;

@@ -1,7 +1,7 @@
 //! Templates with known results. Those in `recorded.json` are kubectl 1.36.4's.
 
+use knarr_json_core::{Value, json};
 use knarr_jsonpath_core::{Error, JsonPath, MAX_DEPTH, MissingKeys, complete};
-use serde_json::{Value, json};
 
 fn run(case: &Value, object: &Value) -> Result<String, Error> {
     let missing = if case["strict"] == true { MissingKeys::Error } else { MissingKeys::Allow };

@@ -8,7 +8,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::objects::{Objects, Report, annotation, describe, group};
 

@@ -12,8 +12,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
 use knarr_api_core::node_key;
+use knarr_json_core::Value;
 use knarr_pod_api_core::storage::{LOCAL_PATH_PROVISIONER, PROVISIONED_BY};
-use serde_json::Value;
 
 use crate::{ingress_controllers, storage_classes};
 

@@ -6,8 +6,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
+use knarr_json_core::Value;
 use knarr_pod_api_core::storage::LOCAL_PATH_PROVISIONER;
-use serde_json::Value;
 
 use crate::objects::{K3S_PROVISIONER, Objects, describe, is_packaged};
 

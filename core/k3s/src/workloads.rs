@@ -5,9 +5,9 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
+use knarr_json_core::{Value, json};
 use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_pod_api_core::placement::RequiredNodeAffinity;
-use serde_json::{Value, json};
 
 /// Whether an object is a Pod that a kubelet will start again.
 pub fn is_active_pod(object: &Value) -> bool {

@@ -1,7 +1,7 @@
 //! Which objects an import drops, and how it edits the others.
 
+use knarr_json_core::{Value, json};
 use knarr_k3s_core::objects::{self, Objects, Options, Report, keep_default_class};
-use serde_json::{Value, json};
 
 fn adapt(objects: &mut Objects) -> Report {
     objects::adapt(objects, &Options { data_dir: "/k3s", ingress_classes: &[] })
@@ -14,7 +14,7 @@ fn parse(text: &str) -> Objects {
                     objectset.rio.cattle.io/owner-name:";
     let release = "meta.helm.sh/release-name: traefik, meta.helm.sh/release-namespace: kube-system";
     let text = text.replace("PACKAGED", packaged).replace("OF_TRAEFIK", release);
-    serde_json::from_value(knarr_yaml_core::to_json(text.as_bytes()).unwrap()).unwrap()
+    knarr_json_core::from_value(knarr_yaml_core::to_json(text.as_bytes()).unwrap()).unwrap()
 }
 
 #[track_caller]

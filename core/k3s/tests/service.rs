@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use knarr_json_core::json;
 use knarr_k3s_core::service::{Service, environment_file};
 use knarr_random_core::Random;
-use serde_json::json;
 
 fn joined(flags: &[(String, String)]) -> Vec<String> {
     flags.iter().map(|(name, value)| format!("{name}:{value}")).collect()

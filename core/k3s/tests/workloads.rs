@@ -1,7 +1,7 @@
 //! The Pods that the dry run evaluates.
 
+use knarr_json_core::json;
 use knarr_k3s_core::workloads::{may_run_on, template_pod};
-use serde_json::json;
 
 #[test]
 fn workload_stands_for_its_next_pod() {

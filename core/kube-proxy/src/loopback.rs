@@ -8,9 +8,9 @@ use core::net::{IpAddr, SocketAddr};
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::json::text;
+use knarr_json_core::{Value, json};
 use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_reconcile_core::{Change, Event, EventKind};
-use serde_json::{Value, json};
 
 /// The annotation of the gateway's Service that lists its bound TCP ports, each as the listener's
 /// port and the host's: `80=18080,5432=5432`.

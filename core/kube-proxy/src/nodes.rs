@@ -80,7 +80,7 @@ struct RawSpec {
 struct RawStatus {
     addresses: Option<Vec<RawAddress>>,
     #[serde(default, rename = "daemonEndpoints")]
-    daemon_endpoints: serde_json::Value,
+    daemon_endpoints: knarr_json_core::Value,
 }
 
 #[derive(Deserialize)]

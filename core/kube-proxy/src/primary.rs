@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use knarr_api_core::ip::{self, Cidr, Family};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// The Node's first address of each IP family, preferring internal to external ones.
 #[must_use]
@@ -20,7 +20,7 @@ pub fn primary_addresses(node: &Value) -> Vec<Cidr> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

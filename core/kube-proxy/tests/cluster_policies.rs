@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use bytes::Bytes;
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::nft::show_element;
 use knarr_kube_proxy_core::sets::Role;
 use knarr_kube_proxy_core::{
@@ -23,7 +24,6 @@ use knarr_network_api_core::cluster_network_policy::{
 use knarr_network_api_core::network_policy::{NETWORK_POLICIES, NetworkPolicy, PEERS, PodPeers};
 use knarr_reconcile_core::Change;
 use knarr_test_runner::{golden, test_path};
-use serde_json::{Value, json};
 
 fn yaml(text: &str) -> Value {
     serde_saphyr::from_str(text).unwrap()
@@ -68,7 +68,8 @@ impl Fixture {
             "namespace" => {
                 let object = json!({"metadata": {"name": name, "labels": yaml(spec)}});
                 self.node.apply(Policies::NAMESPACES, &put(&object)).unwrap();
-                self.namespaces.insert(name.into(), serde_json::from_value(yaml(spec)).unwrap());
+                self.namespaces
+                    .insert(name.into(), knarr_json_core::from_value(yaml(spec)).unwrap());
             }
             "pod" | "far" => {
                 let pod = pod(name, spec);
@@ -84,14 +85,15 @@ impl Fixture {
             "policy" => {
                 let object = json!({"metadata": {"name": name}, "spec": yaml(spec)});
                 self.node.apply(CLUSTER_NETWORK_POLICIES, &put(&object)).unwrap();
-                self.policies.insert(name.into(), serde_json::from_value(object).unwrap());
+                self.policies.insert(name.into(), knarr_json_core::from_value(object).unwrap());
             }
             "networkpolicy" => {
                 let (namespace, short) = name.split_once('/').unwrap();
                 let metadata = json!({"namespace": namespace, "name": short});
                 let object = json!({"metadata": metadata, "spec": yaml(spec)});
                 self.node.apply(NETWORK_POLICIES, &put(&object)).unwrap();
-                self.networkpolicies.insert(name.into(), serde_json::from_value(object).unwrap());
+                self.networkpolicies
+                    .insert(name.into(), knarr_json_core::from_value(object).unwrap());
             }
             other => panic!("no verb {other}"),
         }
@@ -210,7 +212,7 @@ fn pod(name: &str, spec: &str) -> LocalPod {
     });
     LocalPod {
         namespace: name.split_once('/').unwrap().0.into(),
-        labels: serde_json::from_value(yaml(&spec[..end])).unwrap(),
+        labels: knarr_json_core::from_value(yaml(&spec[..end])).unwrap(),
         ports: ports.collect(),
         addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
     }

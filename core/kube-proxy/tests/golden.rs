@@ -10,11 +10,11 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use bytes::Bytes;
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::nft::{show_element, show_rule};
 use knarr_kube_proxy_core::{Config, Delta, Key, NodeTopology, Nodes, Rules, Services};
 use knarr_reconcile_core::Change;
 use knarr_test_runner::{golden, test_path};
-use serde_json::{Value, json};
 
 #[derive(Default)]
 struct Fixture {

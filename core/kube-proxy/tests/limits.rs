@@ -1,8 +1,8 @@
 //! A Service's ports, addresses and endpoints cannot multiply into a huge table.
 
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::{Key, LocalEndpoints, Rules, Services};
 use knarr_reconcile_core::Change;
-use serde_json::{Value, json};
 
 fn list(count: usize, item: impl Fn(usize) -> Value) -> Vec<Value> {
     (1..=count).map(item).collect()

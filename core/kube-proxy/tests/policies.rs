@@ -8,6 +8,7 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 
 use bytes::Bytes;
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::nft::show_element;
 use knarr_kube_proxy_core::sets::Role;
 use knarr_kube_proxy_core::{
@@ -17,7 +18,6 @@ use knarr_kube_proxy_core::{
 use knarr_network_api_core::network_policy::{NETWORK_POLICIES, NetworkPolicy, PEERS};
 use knarr_reconcile_core::Change;
 use knarr_test_runner::{golden, test_path};
-use serde_json::{Value, json};
 
 fn yaml(text: &str) -> Value {
     serde_saphyr::from_str(text).unwrap()
@@ -59,7 +59,7 @@ fn line(policies: &mut Policies, line: &str) {
             let ports = ports.into_iter().map(port);
             let pod = LocalPod {
                 namespace: "a".to_owned(),
-                labels: serde_json::from_value(labels).unwrap(),
+                labels: knarr_json_core::from_value(labels).unwrap(),
                 ports: ports
                     .map(|(name, number)| NamedPort { name, protocol: Protocol::Tcp, number })
                     .collect(),
@@ -71,7 +71,7 @@ fn line(policies: &mut Policies, line: &str) {
         "peers" => {
             let (peer, words) = split(rest);
             let policy = json!({"spec": {"podSelector": {}, "ingress": [{"from": [peer]}]}});
-            let policy: NetworkPolicy = serde_json::from_value(policy).unwrap();
+            let policy: NetworkPolicy = knarr_json_core::from_value(policy).unwrap();
             let id = policy.pod_peers().next().unwrap().id.clone();
             let (ports, addresses): (Vec<&str>, Vec<&str>) =
                 words.into_iter().partition(|word| word.starts_with('@'));
@@ -263,7 +263,7 @@ fn gateway_is_a_peer_of_ingress_rules_only() {
     let policy = json!({"metadata": {"namespace": "a", "name": "p"},
         "spec": {"podSelector": {}, "ingress": [{"from": peers}], "egress": [{"to": peers}]}});
     policies.apply(NETWORK_POLICIES, &put(&policy)).unwrap();
-    let policy: NetworkPolicy = serde_json::from_value(policy).unwrap();
+    let policy: NetworkPolicy = knarr_json_core::from_value(policy).unwrap();
     let labels = json!({PEERS: policy.pod_peers().next().unwrap().gateway_id});
     let slice = json!({"metadata": {"namespace": "a", "name": "s", "labels": labels},
         "endpoints": [{"addresses": ["192.0.2.1"]}]});

@@ -7,12 +7,12 @@ use std::fmt::Write as _;
 use std::fs;
 
 use bytes::Bytes;
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::{
     Cidr, NodeTable, POD_ROUTERS, PublicKey, WIREGUARD_ENDPOINTS, WIREGUARD_KEY, tunnel_rules,
 };
 use knarr_reconcile_core::Change;
 use knarr_test_runner::{golden, test_path};
-use serde_json::{Value, json};
 
 fn change(line: &str) -> Option<Change> {
     let (line, routers) = line.split_once(" behind ").unwrap_or((line, ""));

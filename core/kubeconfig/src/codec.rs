@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD};
 use base64::{Engine, alphabet};
-use serde_json::{Map, Value, json};
+use knarr_json_core::{Map, Str, Value, json};
 
 use crate::model::{AuthProvider, Config, Exec};
 
@@ -144,7 +144,7 @@ impl<'a> Node<'a> {
     pub(crate) fn text(&self) -> Result<String, String> {
         match self.value {
             Value::Null => Ok(String::new()),
-            Value::String(text) => Ok(text.clone()),
+            Value::String(text) => Ok(text.to_string()),
             _ => Err(self.mismatch("string")),
         }
     }
@@ -188,7 +188,7 @@ impl<'a> Node<'a> {
         read: impl Fn(&Self) -> Result<T, String>,
     ) -> Result<BTreeMap<String, T>, String> {
         let entry =
-            |(key, value): (&String, &'a Value)| Ok((key.clone(), read(&self.with(value))?));
+            |(key, value): (&Str, &'a Value)| Ok((key.to_string(), read(&self.with(value))?));
         match self.value {
             Value::Null => Ok(BTreeMap::new()),
             Value::Object(entries) => entries.iter().map(entry).collect(),

@@ -6,7 +6,7 @@ use alloc::string::{String, ToString};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
-use serde_json::{Map, Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::codec::Node;
 use crate::error::CredentialError;
@@ -178,7 +178,7 @@ fn cluster_info(cluster: &Cluster, ca: &str) -> Value {
         ("config", json!(cluster.extensions.get(EXTENSION))),
     ];
     let set = fields.into_iter().filter(|(_, value)| *value != "" && *value != false);
-    Value::Object(set.map(|(name, value)| (name.to_string(), value)).collect::<Map<_, _>>())
+    set.collect()
 }
 
 /// Spells out control characters, so that a kubeconfig cannot send escapes to the terminal.

@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_yaml_core::{decode_text, to_json};
-use serde_json::Value;
 
 use crate::codec::Node;
 use crate::error::Error;

@@ -8,7 +8,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::client_config::{ClientConfig, has_static_credentials};
 use crate::error::Error;
@@ -104,7 +104,7 @@ fn join_path(dir: &str, file: &str) -> String {
 fn as_name(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
-        Value::String(name) => name.clone(),
+        Value::String(name) => name.to_string(),
         other => other.to_string(),
     }
 }

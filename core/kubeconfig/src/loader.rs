@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::error::{Error, aggregate};
 use crate::host::{FileError, Host};

@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::codec::{Record, Slot};
 

@@ -1,12 +1,12 @@
 //! In-cluster configuration, lenient loading, and the distribution of changes over files.
 
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig_core::kuberc::Kuberc;
 use knarr_kubeconfig_core::{
     ClientConfig, Config, Error, MemoryHost, Overrides, Paths, PluginPolicy, Sources, in_cluster,
     load_leniently, namespace, path, plan_writes, resolve,
 };
 use knarr_random_core::Random;
-use serde_json::{Value, json};
 
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 

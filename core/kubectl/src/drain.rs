@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::json::{items, text};
+use knarr_json_core::Value;
 use knarr_printers_core::cells::timestamp;
-use serde_json::Value;
 
 use crate::cli::Invocation;
 use crate::pods::is_finished;

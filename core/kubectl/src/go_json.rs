@@ -1,7 +1,7 @@
 //! JSON as Go's encoder writes it. Name hashes and the last applied configuration depend on it.
 
+use knarr_json_core::Value;
 pub use knarr_jsonpath_core::go_format::json as encode;
-use serde_json::Value;
 
 /// Turns `2.0` into `2`, which is how a server returns it.
 pub(crate) fn drop_zero_fractions(value: &mut Value) {

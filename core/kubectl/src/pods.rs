@@ -7,7 +7,7 @@ use core::cmp::Reverse;
 
 use knarr_api_core::LabelSelector;
 use knarr_api_core::json::{items, text};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::tree::{go_type, group_kind, name};
 use crate::{Error, Result};

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::resource::{ApiResource, Mapper, Target};
@@ -110,8 +110,7 @@ impl<'m> ApplySet<'m> {
 
     /// Labels an object as a member.
     pub fn adopt(&self, object: &mut Value) -> Result<()> {
-        let old =
-            map_at(object, "/metadata/labels").insert(PART_OF.into(), self.id.as_str().into());
+        let old = map_at(object, "/metadata/labels").insert(PART_OF, self.id.as_str().into());
         Error::when(old.is_some(), &format!("ApplySet label {PART_OF:?} already set in input data"))
     }
 

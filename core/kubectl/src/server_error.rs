@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use knarr_api_core::json::{items, text};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// The code, reason and message that stand for a response without a `Status`.
 const GENERIC: [(u16, &str, &str); 11] = [

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use knarr_api_core::LabelSelector;
 use knarr_api_core::json::{elements, text};
 use knarr_api_core::quantity::Quantity;
-use serde_json::{Map, Value, json};
+use knarr_json_core::{Map, Value, json};
 
 use crate::{Error, Result};
 
@@ -85,7 +85,7 @@ pub(crate) fn labels(spec: &str) -> Result<Value> {
 }
 
 /// `RESOURCE=QUANTITY,...` with canonical quantities.
-pub(crate) fn quantities(spec: &str) -> Result<Map<String, Value>> {
+pub(crate) fn quantities(spec: &str) -> Result<Map> {
     let mut quantities = Map::new();
     for pair in spec.split(',').filter(|_| !spec.is_empty()) {
         let [name, amount] = pair.split('=').collect::<Vec<_>>()[..] else {
@@ -117,7 +117,7 @@ pub(crate) fn selector_object(spec: &str) -> Result<Value> {
             elements(&requirement["values"]).filter_map(Value::as_str).collect();
         values.sort_unstable();
         match (text(requirement, "/operator"), &values[..]) {
-            ("In", [value]) if is_equality(key) => drop(labels.insert(key.into(), json!(value))),
+            ("In", [value]) if is_equality(key) => drop(labels.insert(key, json!(value))),
             (operator, _) => {
                 expressions.push(json!({"key": key, "operator": operator, "values": values}));
             }

@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 
 use knarr_api_core::json::text;
+use knarr_json_core::{Map, Value};
 use knarr_schema_core::{Schema, TypeId};
-use serde_json::{Map, Value};
 
 use crate::Result;
 
@@ -63,14 +63,14 @@ pub fn typed(schema: &Schema, object: &Value) -> Result<Value> {
 }
 
 /// The map at a path such as `/metadata/labels`. Whatever is missing or not a map is replaced.
-pub fn map_at<'a>(mut tree: &'a mut Value, path: &str) -> &'a mut Map<String, Value> {
+pub fn map_at<'a>(mut tree: &'a mut Value, path: &str) -> &'a mut Map {
     for key in path.split('/').skip(1) {
         tree = as_map(tree).entry(key).or_insert(Value::Null);
     }
     as_map(tree)
 }
 
-fn as_map(value: &mut Value) -> &mut Map<String, Value> {
+fn as_map(value: &mut Value) -> &mut Map {
     if !value.is_object() {
         *value = Value::Object(Map::new());
     }

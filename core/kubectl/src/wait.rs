@@ -5,8 +5,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
+use knarr_json_core::Value;
 use knarr_jsonpath_core::{JsonPath, complete, go_format};
-use serde_json::Value;
 
 use crate::{Error, Result};
 

@@ -1,8 +1,8 @@
 //! Decoding of the files of `-f`. The messages are those of upstream's kubectl.
 
+use knarr_json_core::{Value, json};
 use knarr_kubectl_core::resource::{Manifest, documents};
 use knarr_schema_core::Schema;
-use serde_json::{Value, json};
 
 fn config_map(metadata: &Value) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})

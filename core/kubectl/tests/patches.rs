@@ -1,5 +1,6 @@
 //! Properties of created patches, checked with the server's own code for applying them.
 
+use knarr_json_core::{Value, json};
 use knarr_kubectl_core::patch::{
     Conflicts, DiffError, MergeRules, apply_patch, merge_three_way, merge_two_way,
     strategic_three_way, strategic_two_way, with_last_applied,
@@ -7,7 +8,6 @@ use knarr_kubectl_core::patch::{
 use knarr_random_core::Random;
 use knarr_schema_core::{Schema, merge_patch};
 use knarr_test_runner::seeds;
-use serde_json::{Value, json};
 
 fn pod(random: &mut Random) -> Value {
     let mut containers = Vec::new();
@@ -22,7 +22,7 @@ fn pod(random: &mut Random) -> Value {
         containers.push(container);
     }
     let labels = random.sample(&["k", "l"]).into_iter().map(|key| (key.to_owned(), json!("v")));
-    let metadata = json!({"labels": labels.collect::<serde_json::Map<_, _>>()});
+    let metadata = json!({"labels": labels.collect::<knarr_json_core::Map>()});
     let spec = json!({"containers": containers});
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
 }

@@ -10,6 +10,7 @@
 
 use std::path::Path;
 
+use knarr_json_core::Value;
 use knarr_kubeconfig_core::kuberc::Location;
 use knarr_kubeconfig_core::{Host, MemoryHost, Namespace, plan_writes};
 use knarr_kubectl_core::cli::{Action, Invocation, Table, completion_script, dispatch};
@@ -24,7 +25,6 @@ use knarr_kubectl_core::resource::{
 };
 use knarr_kubectl_core::{Error, Result};
 use knarr_schema_core::Schema;
-use serde_json::Value;
 
 fn check(name: &str) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/scripts/{name}.txt"));

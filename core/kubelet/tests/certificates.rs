@@ -1,18 +1,18 @@
 //! The `clusterTrustBundle` and `podCertificate` projected volume sources.
 
 use knarr_api_core::pem;
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::env::{DownwardContext, Sources};
 use knarr_kubelet_core::pod_certificates::{Outcome, PrivateKey, outcome};
 use knarr_kubelet_core::trust_bundles::TrustBundles;
 use knarr_kubelet_core::volumes::{Content, File, Medium, Need, contents};
-use serde_json::{Value, json};
 
 fn files(source: &Value, sources: &Sources) -> Result<Vec<File>, String> {
     let volume = json!({"name": "v", "projected": {"sources": [{}, source]}});
     let container = json!({"name": "c", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
     let pod = json!({"spec": {"containers": [container], "volumes": [volume],
         "securityContext": {"runAsUser": 7}}});
-    let pod = serde_json::from_value(pod).unwrap();
+    let pod = knarr_json_core::from_value(pod).unwrap();
     match contents(&pod, sources, &DownwardContext::default())
         .map_err(|error| error.message)?
         .remove(0)

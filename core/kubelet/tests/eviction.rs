@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::quantity::Quantity;
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::eviction::{
     Candidate, Config, ContainerUsage, DiskUse, Manager, Observation, Observations, PodStats,
     Shortage, Signal, ThresholdConfig, admit, default_hard, node_conditions,
 };
 use knarr_test_runner::{golden, test_path};
 use knarr_typed_core::Pod;
-use serde_json::{Value, json};
 
 const SIGNALS: [(&str, Signal); 7] = [
     ("memory.available", Signal::MemoryAvailable),
@@ -34,7 +34,7 @@ fn number(text: &str) -> i64 {
 fn texts(value: &Value) -> BTreeMap<String, String> {
     let pairs = value.as_object().into_iter().flatten();
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    pairs.map(|(key, value)| (key.clone(), text(value))).collect()
+    pairs.map(|(key, value)| (key.to_string(), text(value))).collect()
 }
 
 fn config(head: &Value) -> Result<Config, String> {
@@ -77,7 +77,7 @@ fn candidate(row: &Value) -> Candidate {
         containers: [("c".to_owned(), usage)].into(),
         volumes: disk("volumes"),
     };
-    let pod = Arc::new(serde_json::from_value(pod).unwrap());
+    let pod = Arc::new(knarr_json_core::from_value(pod).unwrap());
     Candidate { pod, stats: (row["isUnknown"] != true).then_some(stats) }
 }
 
@@ -88,7 +88,7 @@ fn newcomer(class: &str) -> Pod {
         class => (class, 0),
     };
     let spec = json!({"priority": priority, "containers": []});
-    serde_json::from_value(json!({"spec": spec, "status": {"qosClass": class}})).unwrap()
+    knarr_json_core::from_value(json!({"spec": spec, "status": {"qosClass": class}})).unwrap()
 }
 
 struct Node {

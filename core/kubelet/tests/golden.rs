@@ -9,6 +9,7 @@
 use std::fmt::Write as _;
 
 use jiff::{SignedDuration, Timestamp};
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::allocation::{Allocation, PendingReason, PendingResize};
 use knarr_kubelet_core::config::{self, Paths, RunContainerOptions};
 use knarr_kubelet_core::eviction::{Cause, Eviction};
@@ -26,7 +27,6 @@ use knarr_oci_core::cri::{
 use knarr_oci_core::generate::updated;
 use knarr_test_runner::{golden, test_path};
 use knarr_typed_core::Pod;
-use serde_json::{Value, json};
 
 const MIDNIGHT: &str = "2026-01-01T00:00:00Z";
 
@@ -75,7 +75,8 @@ struct Fixture {
 impl Fixture {
     fn new(pod: &str) -> Fixture {
         let pod: Value = serde_saphyr::from_str(pod).unwrap();
-        let rejection = Allowlist::default().reject(&serde_json::from_value(pod.clone()).unwrap());
+        let rejection =
+            Allowlist::default().reject(&knarr_json_core::from_value(pod.clone()).unwrap());
         let node_addresses = vec!["192.0.2.1".to_owned()];
         let observed = Observed { node_addresses, rejection, ..Observed::default() };
         let (memory, last, told) = (Memory::default(), Decision::default(), Vec::new());
@@ -183,7 +184,7 @@ impl Fixture {
 
     /// Applies a spec change to the running Pod, and the node's admission result.
     fn change_spec(&mut self, words: &[&str]) {
-        let pod = || serde_json::from_value(self.pod.clone()).unwrap();
+        let pod = || knarr_json_core::from_value(self.pod.clone()).unwrap();
         match *words {
             ["resize", "pod", list, resource, amount] => {
                 self.pod["spec"]["resources"][list][resource] = json!(amount);
@@ -232,7 +233,7 @@ impl Fixture {
             "fails" => Outcome::Failure(text),
             _ => Outcome::Error(text),
         };
-        let pod = serde_json::from_value(self.pod.clone()).unwrap();
+        let pod = knarr_json_core::from_value(self.pod.clone()).unwrap();
         let name = id.rsplit_once('.').unwrap().0;
         self.heard.extend(self.memory.probes.handle_outcome(&pod, (name, kind, id), &outcome));
     }
@@ -289,7 +290,7 @@ impl Fixture {
 
     /// A container's CRI configuration.
     fn config(&self, name: &str) -> ContainerConfig {
-        let pod: Pod = serde_json::from_value(self.pod.clone()).unwrap();
+        let pod: Pod = knarr_json_core::from_value(self.pod.clone()).unwrap();
         let container = containers(&pod).find(|container| container.name == name);
         container.map_or_else(ContainerConfig::default, |container| {
             let target_id = target_id(&pod, name, &self.observed).unwrap();
@@ -303,7 +304,7 @@ impl Fixture {
 
     fn make_sandbox(&mut self, id: &str) {
         let attempt = id.strip_prefix('s').unwrap().parse().unwrap();
-        let pod: Pod = serde_json::from_value(self.pod.clone()).unwrap();
+        let pod: Pod = knarr_json_core::from_value(self.pod.clone()).unwrap();
         let paths = Paths::default();
         let metadata = PodSandboxMetadata { attempt, ..PodSandboxMetadata::default() };
         self.observed.sandboxes.push(PodSandboxStatus {
@@ -363,7 +364,7 @@ impl Fixture {
     }
 
     fn answer(&mut self) -> String {
-        let pod = serde_json::from_value(self.pod.clone()).unwrap();
+        let pod = knarr_json_core::from_value(self.pod.clone()).unwrap();
         let Some(decision) = decide(&pod, &self.observed, &mut self.memory, time(self.now)) else {
             return "nothing\n".to_owned();
         };
@@ -519,7 +520,7 @@ fn rejected_pod_has_an_observed_generation() {
     let pod = json!({"metadata": {"generation": 3}, "spec": {"containers": [{"name": "a"}]}});
     let rejection = Rejection { reason: "OutOfcpu".into(), message: "no room".into() };
     let observed = Observed { rejection: Some(rejection), ..Observed::default() };
-    let pod = serde_json::from_value(pod).unwrap();
+    let pod = knarr_json_core::from_value(pod).unwrap();
     let status = decide(&pod, &observed, &mut Memory::default(), time(0)).unwrap().status;
     assert_eq!(status["reason"], "OutOfcpu");
     assert_eq!(status["observedGeneration"], 3);

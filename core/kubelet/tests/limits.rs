@@ -1,11 +1,11 @@
 //! References cannot multiply a small Pod into a large configuration.
 
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::config::{RunContainerOptions, container};
 use knarr_kubelet_core::env::{DownwardContext, Sources, environment};
 use knarr_kubelet_core::probes::{self, ProbeKind};
 use knarr_kubelet_core::volumes::contents;
 use knarr_typed_core::Pod;
-use serde_json::{Value, json};
 
 use crate::volume_use::with_mounts;
 
@@ -18,7 +18,7 @@ fn sources() -> Sources {
 }
 
 fn pod(spec: &Value) -> Pod {
-    serde_json::from_value(json!({"spec": with_mounts(spec.clone())})).unwrap()
+    knarr_json_core::from_value(json!({"spec": with_mounts(spec.clone())})).unwrap()
 }
 
 /// The error for the first of `copies` equal containers.

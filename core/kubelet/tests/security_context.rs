@@ -1,13 +1,13 @@
 //! Tests how a container's `securityContext` affects the host files that are mounted into it.
 
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::config::{RunContainerOptions, container};
 use knarr_oci_core::cri;
 use knarr_typed_core::Pod;
-use serde_json::{Value, json};
 
 fn configured(context: &Value, options: &RunContainerOptions) -> cri::ContainerConfig {
     let own = json!({"name": "c", "securityContext": context});
-    let pod: Pod = serde_json::from_value(json!({"spec": {"containers": [own]}})).unwrap();
+    let pod: Pod = knarr_json_core::from_value(json!({"spec": {"containers": [own]}})).unwrap();
     container(&pod, &pod.spec.as_ref().unwrap().containers[0], 0, options).unwrap()
 }
 

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 
 use jiff::Timestamp;
 use knarr_api_core::quantity::Quantity;
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::cpu_manager::{
     CpuInfo, CpuManager, CpuManagerConfig, CpuManagerPolicy, CpuTopology, cpu_list,
 };
@@ -18,7 +19,6 @@ use knarr_kubelet_core::topology_manager::{
     NumaNode, TopologyManager, TopologyManagerConfig, TopologyManagerScope,
 };
 use knarr_typed_core::Pod;
-use serde_json::{Value, json};
 
 const GIB: u64 = 1 << 30;
 const GPU: &str = "test.io/gpu";
@@ -102,7 +102,7 @@ fn pod(uid: &str, containers: &[(u32, u32, u32)]) -> Pod {
     let containers: Vec<Value> = containers.iter().enumerate().map(container).collect();
     let pod = json!({"metadata": {"uid": uid}, "spec": {"containers": containers},
         "status": {"qosClass": "Guaranteed"}});
-    serde_json::from_value(pod).unwrap()
+    knarr_json_core::from_value(pod).unwrap()
 }
 
 const REFUSED: &str = "TopologyAffinityError: Resources cannot be allocated with Topology locality";
@@ -197,9 +197,10 @@ fn init_container_memory_is_reused() {
         };
         let kept = "512Mi".parse().unwrap();
         let mut memory = MemoryManager::new(&config, &[node], &kept).unwrap();
-        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pod: Pod = knarr_json_core::from_value(pod).unwrap();
         TopologyManager::default().admit(&pod, &mut [&mut memory]).unwrap();
-        let state = serde_json::to_value(memory.checkpoint()).unwrap()["machineState"]["0"].take();
+        let state =
+            knarr_json_core::to_value(memory.checkpoint()).unwrap()["machineState"]["0"].take();
         let reserved = &state["memoryMap"]["memory"]["reserved"];
         assert_eq!((reserved, &state["numberOfAssignments"]), (&json!(taken * GIB), &json!(4)));
     }

@@ -1,6 +1,7 @@
 //! Tests a Pod's environment variables, volume contents and CRI configurations.
 
 use jiff::Timestamp;
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::config::{Paths, RunContainerOptions, Seccomp, cgroup, container, sandbox};
 use knarr_kubelet_core::env::{DownwardContext, Sources, environment};
 use knarr_kubelet_core::eviction::is_critical;
@@ -12,7 +13,6 @@ use knarr_kubelet_core::volumes::{
 };
 use knarr_oci_core::cri;
 use knarr_typed_core::{Container, Pod};
-use serde_json::{Value, json};
 
 use crate::volume_use::with_mounts;
 
@@ -21,7 +21,7 @@ fn pod(spec: Value, quality: &str) -> Pod {
     let metadata = json!({"name": "p", "namespace": "d", "uid": "u",
         "labels": {"app": "a\"b", "tier": "x"}});
     let pod = json!({"metadata": metadata, "spec": spec, "status": {"qosClass": quality}});
-    serde_json::from_value(pod).unwrap()
+    knarr_json_core::from_value(pod).unwrap()
 }
 
 fn sources() -> Sources {
@@ -789,7 +789,7 @@ fn static_pod_gets_a_node_suffixed_name_and_a_stable_uid() {
     let mut other = pod.clone();
     other["spec"]["containers"][0]["image"] = "y".into();
     assert_ne!(read(&other, "/a").unwrap().0, uid, "another Pod takes its place");
-    let shown: Pod = serde_json::from_value(mirror).unwrap();
+    let shown: Pod = knarr_json_core::from_value(mirror).unwrap();
     assert_eq!(mirrored_uid(&shown), Some(uid.as_str()));
     let own = static_pod(shown);
     assert_eq!((own.metadata.uid.as_ref(), mirrored_uid(&own)), (Some(&uid), None));

@@ -1,15 +1,15 @@
 //! Which of a Pod's volumes are set up, and what is reported about them.
 
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::env::{DownwardContext, Sources, environment};
 use knarr_kubelet_core::pulls::{already_present, present};
 use knarr_kubelet_core::volume_plugins::local_devices;
 use knarr_kubelet_core::volumes::{Need, contents, csi_volumes, needs};
 use knarr_kubelet_core::{Pull, PullOutcome, containers, used_volumes};
 use knarr_typed_core::Pod;
-use serde_json::{Value, json};
 
 fn pod(spec: Value) -> Pod {
-    serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap()
+    knarr_json_core::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap()
 }
 
 /// Mounts all volumes in the first container, unless it has mounts.

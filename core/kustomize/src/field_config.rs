@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use serde_json::Value;
+use knarr_json_core::{Str, Value};
 
 use crate::context::Context;
 use crate::error::{Result, fail};
@@ -190,7 +190,7 @@ fn from_definitions(definitions: &Value) -> Result<TransformerConfig> {
     Ok(config)
 }
 
-fn properties(definition: &Value) -> impl Iterator<Item = (&String, &Value)> {
+fn properties(definition: &Value) -> impl Iterator<Item = (&Str, &Value)> {
     let schema = definition.get("Schema").unwrap_or(&definition["schema"]);
     schema["properties"].as_object().into_iter().flatten()
 }

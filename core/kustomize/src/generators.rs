@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::context::Context;
 use crate::error::{Error, Result, fail};

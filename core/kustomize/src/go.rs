@@ -4,9 +4,9 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_jsonpath_core::go_format::{Layout, write_json};
 pub(crate) use knarr_jsonpath_core::go_format::{float, json, quote};
-use serde_json::Value;
 
 /// `%v` of a slice.
 pub(crate) fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {

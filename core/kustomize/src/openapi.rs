@@ -6,11 +6,11 @@
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::cell::Cell;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::error::{Result, fail};
 use crate::limits::MAX_DEPTH;
@@ -164,11 +164,11 @@ impl Document {
     fn from_json(swagger: &Value) -> Self {
         let mut document = Self::default();
         for (name, definition) in swagger["definitions"].as_object().into_iter().flatten() {
-            document.definitions.insert(name.clone(), Schema::from_json(definition));
+            document.definitions.insert(name.to_string(), Schema::from_json(definition));
             let kinds = definition[GVK_EXTENSION].as_array().into_iter().flatten();
             document
                 .definition_of_kind
-                .extend(kinds.filter_map(kind_key).map(|k| (k, name.clone())));
+                .extend(kinds.filter_map(kind_key).map(|k| (k, name.to_string())));
         }
         for (path, operations) in swagger["paths"].as_object().into_iter().flatten() {
             if let Some(key) = kind_key(&operations["get"][GVK_EXTENSION]) {
@@ -212,7 +212,9 @@ impl Schema {
         let keys = keys.iter().filter_map(Value::as_str).map(String::from);
         Self {
             reference: schema["$ref"].as_str().map(definition_name),
-            fields: fields.map(|(name, field)| (name.clone(), Self::from_json(field))).collect(),
+            fields: fields
+                .map(|(name, field)| (name.to_string(), Self::from_json(field)))
+                .collect(),
             other_fields: child(&schema["additionalProperties"]),
             items: child(&schema["items"]).filter(|_| schema["type"] == "array"),
             merge_keys: strategy.split(',').any(|part| part == "merge").then(|| keys.collect()),

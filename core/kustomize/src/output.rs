@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_gostd_core::sort::sorted;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::context::Context;
 use crate::error::{Result, fail};
@@ -109,7 +109,7 @@ fn reread(value: &mut Value) -> Result<()> {
             if text.contains(is_forbidden) {
                 fail!("yaml: control characters are not allowed");
             }
-            *text = fold_next_lines(text);
+            *text = fold_next_lines(text).into();
         }
         _ => {}
     }

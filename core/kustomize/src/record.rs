@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
 use crate::error::{Error, Result, fail};
 use crate::go;
@@ -57,7 +57,7 @@ impl Decoder {
         child
     }
 
-    pub fn fields<'a, T: Field>(&self, value: &'a Value) -> Result<&'a Map<String, Value>> {
+    pub fn fields<'a, T: Field>(&self, value: &'a Value) -> Result<&'a Map> {
         value.as_object().ok_or_else(|| self.mismatch::<T>(value))
     }
 
@@ -110,7 +110,7 @@ macro_rules! records {
             }
 
             fn decode(
-                value: &serde_json::Value,
+                value: &knarr_json_core::Value,
                 decoder: &mut $crate::record::Decoder,
             ) -> $crate::error::Result<Self> {
                 let mut record = Self::default();
@@ -125,9 +125,9 @@ macro_rules! records {
                 Ok(record)
             }
 
-            fn encode(&self) -> serde_json::Value {
+            fn encode(&self) -> knarr_json_core::Value {
                 let fields = [$($crate::record::encode_field($key, &self.$field),)*];
-                serde_json::Value::from_iter(fields.into_iter().flatten())
+                knarr_json_core::Value::from_iter(fields.into_iter().flatten())
             }
         }
     )*};
@@ -141,7 +141,7 @@ impl Field for String {
 
     fn decode(value: &Value, decoder: &mut Decoder) -> Result<Self> {
         match value {
-            Value::String(text) => Ok(text.clone()),
+            Value::String(text) => Ok(text.to_string()),
             Value::Bool(_) | Value::Number(_) if decoder.mode == Mode::Lenient => {
                 Ok(value.to_string())
             }
@@ -238,7 +238,7 @@ impl<T: Field> Field for BTreeMap<String, T> {
         let fields = decoder.fields::<Self>(value)?;
         fields
             .iter()
-            .map(|(key, value)| Ok((key.clone(), decoder.child::<T>(key, value)?)))
+            .map(|(key, value)| Ok((key.to_string(), decoder.child::<T>(key, value)?)))
             .collect()
     }
 

@@ -1,9 +1,9 @@
 //! Seeded property tests of the parsers and the YAML writer.
 
+use knarr_json_core::{Value, json};
 use knarr_kustomize_core::Repository;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use serde_json::{Value, json};
 
 use crate::host::{CONFIG_MAP, Memory};
 

@@ -13,13 +13,13 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use knarr_api_core::Resource;
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::{NodeTable, Services};
 use knarr_lb_speaker_core::{Cluster, Duties, Heartbeat, INTERVAL, Layer2, Peers, Time};
 use knarr_network_api_core::bgp_peer::BGP_PEERS;
 use knarr_network_api_core::ip_pool::IP_POOLS;
 use knarr_reconcile_core::Change;
 use knarr_test_runner::{golden, test_path};
-use serde_json::{Value, json};
 
 /// The cluster as each of its nodes sees it.
 #[derive(Default)]

@@ -15,9 +15,9 @@ use core::fmt;
 
 use knarr_api_core::json::{items, text};
 use knarr_gostd_core::fnv::fnv64a;
+use knarr_json_core::{Value, json};
 use knarr_kubectl_core::resource::documents;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 /// The field manager of all files, so that an object can move between them.
 pub const FIELD_MANAGER: &str = "knarr-manifests";

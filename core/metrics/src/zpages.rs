@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::{Feature, Features, kubernetes_version};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 const GROUP: &str = "config.k8s.io";
 const TEXT: &str = "text/plain; charset=utf-8";

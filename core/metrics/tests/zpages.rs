@@ -2,8 +2,8 @@
 
 use jiff::Timestamp;
 use knarr_api_core::{Feature, Features, kubernetes_version};
+use knarr_json_core::{Value, json};
 use knarr_metrics_core::zpages::{Component, Process, ZPage};
-use serde_json::{Value, json};
 
 fn get(features: Features, path: &str, accept: &str) -> Option<ZPage> {
     let flags = [(Component::PROXY, [("v".to_owned(), "2".to_owned())].into())].into();

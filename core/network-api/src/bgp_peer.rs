@@ -3,8 +3,8 @@
 use alloc::string::String;
 use core::net::IpAddr;
 
+use knarr_json_core::Value;
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
 
 use knarr_api_core::{LabelSelector, Resource};
 

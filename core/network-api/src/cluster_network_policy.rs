@@ -8,8 +8,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Map, Value, json};
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
 
 use crate::network_policy::{Numbers, PodPeers, Port, id};
 use knarr_api_core::ip::Cidr;
@@ -137,7 +137,7 @@ struct Object {
     spec: Spec,
 }
 
-type Choice = Map<String, Value>;
+type Choice = Map;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -274,7 +274,7 @@ mod tests {
     fn policy(egress: &Value) -> ClusterNetworkPolicy {
         let spec = json!({"tier": "Admin", "priority": 7, "subject": {"namespaces": {}},
             "egress": egress});
-        serde_json::from_value(json!({"spec": spec})).expect("a policy")
+        knarr_json_core::from_value(json!({"spec": spec})).expect("a policy")
     }
 
     #[test]

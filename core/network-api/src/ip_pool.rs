@@ -9,8 +9,8 @@ use core::fmt;
 use core::net::IpAddr;
 use core::str::FromStr;
 
+use knarr_json_core::Value;
 use serde::Deserialize;
-use serde_json::Value;
 
 use knarr_api_core::ip::{self, Cidr, Class, Family};
 use knarr_api_core::{LabelSelector, Resource};

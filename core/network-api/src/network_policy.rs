@@ -11,8 +11,8 @@ use alloc::vec::Vec;
 use core::net::Ipv4Addr;
 
 use knarr_gostd_core::fnv::fnv64a;
+use knarr_json_core::{Value, json};
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{LabelSelector, Resource};

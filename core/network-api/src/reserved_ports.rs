@@ -11,7 +11,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 
 use knarr_api_core::json::elements;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use knarr_api_core::ObjectKey;
 

@@ -3,7 +3,7 @@
 
 use alloc::vec::Vec;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::spec::{ContainerSpec, MountFlag, MountKind, MountSpec, SandboxSpec};
 

@@ -15,9 +15,9 @@ pub mod stored;
 use alloc::format;
 use alloc::string::{String, ToString};
 
+use knarr_json_core::{Value, json};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::cri::{ContainerConfig, PodSandboxConfig};
 use crate::spec::{ContainerSpec, SandboxSpec};
@@ -66,7 +66,7 @@ fn parse<T: DeserializeOwned>(tree: Value) -> Result<T, String> {
         Some(version) if version > VERSION.into() => {
             Err(format!("record version {version} is from a newer knarr; this one reads {VERSION}"))
         }
-        _ => serde_json::from_value(tree).map_err(|error| error.to_string()),
+        _ => knarr_json_core::from_value(tree).map_err(|error| error.to_string()),
     }
 }
 

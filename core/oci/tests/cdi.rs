@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use knarr_json_core::{Value, json};
 use knarr_oci_core::cdi::{Spec, edits};
 use knarr_oci_core::cri::{ContainerConfig, PodSandboxConfig};
 use knarr_oci_core::generate::{ContainerRequest, container_spec};
 use knarr_oci_core::image::ImageConfig;
 use knarr_oci_core::spec::{ContainerSpec, Hook, MountKind, Rootfs};
-use serde_json::{Value, json};
 
 /// Applies CDI devices from these spec directories to a container.
 fn with(devices: &[&str], folders: &[&[Value]]) -> Result<ContainerSpec, String> {
-    let read = |file: &Value| serde_json::from_value::<Spec>(file.clone()).unwrap();
+    let read = |file: &Value| knarr_json_core::from_value::<Spec>(file.clone()).unwrap();
     let folders: Vec<Vec<Spec>> =
         folders.iter().map(|files| files.iter().map(read).collect()).collect();
     let devices: Vec<String> = devices.iter().map(|&name| name.to_owned()).collect();

@@ -1,11 +1,11 @@
 //! Image documents are decoded as Go decodes them, and platforms chosen as containerd chooses.
 
+use knarr_json_core::json;
 use knarr_oci_core::credentials::{ConfigForm, Keyring};
 use knarr_oci_core::go_json;
 use knarr_oci_core::image::{ExecutionConfig, ImageConfig, Index, Platform};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use serde_json::json;
 
 /// Which of the offered `architecture[/variant]` entries a machine selects.
 fn chosen(machine: &str, offered: &[&str]) -> Result<String, String> {

@@ -4,12 +4,12 @@ use knarr_oci_core::challenge::Challenge;
 use knarr_oci_core::credentials::{ConfigForm, Keyring};
 
 fn keyring(keys: &[&str]) -> Keyring {
-    let auths: serde_json::Map<String, serde_json::Value> = keys
+    let auths: knarr_json_core::Map = keys
         .iter()
-        .map(|key| ((*key).to_owned(), serde_json::json!({"username": key, "password": "p"})))
+        .map(|key| ((*key).to_owned(), knarr_json_core::json!({"username": key, "password": "p"})))
         .collect();
     let mut ring = Keyring::default();
-    ring.add(serde_json::json!({ "auths": auths }).to_string().as_bytes(), ConfigForm::Json)
+    ring.add(knarr_json_core::json!({ "auths": auths }).to_string().as_bytes(), ConfigForm::Json)
         .unwrap();
     ring
 }

@@ -5,8 +5,8 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use knarr_api_core::LabelSelector;
 

@@ -7,8 +7,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use serde::{Deserialize, Deserializer};
-use serde_json::{Value, json};
 
 use crate::placement::RequiredNodeAffinity;
 use knarr_api_core::quantity::Quantity;

@@ -4,8 +4,8 @@ use alloc::borrow::ToOwned;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_pod_facts_core::PathSource;
-use serde_json::Value;
 
 use crate::{MAX_PATH, base_name, items, log_paths, shell_words, text};
 

@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_pod_facts_core::{ExecError, FileFacts, Inode};
-use serde_json::Value;
 
 use crate::binfmt::Handler;
 use crate::candidates::{Candidate, Usage};

@@ -19,7 +19,7 @@ pub mod secrets;
 mod shell_words;
 pub mod sockets;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// The longest path or name that is examined or reported, in bytes.
 pub const MAX_PATH: usize = 512;

@@ -4,7 +4,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use core::net::IpAddr;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::{items, text};
 

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use knarr_gostd_core::fnv::fnv64a;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::{containers, items, text};
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use knarr_json_core::json;
 use knarr_pod_facts_core::{ExecError, FileFacts, PathSource};
 use knarr_pod_inspection_core::binfmt::Handler;
 use knarr_pod_inspection_core::candidates::{Candidate, Usage};
@@ -9,7 +10,6 @@ use knarr_pod_inspection_core::files::{Examiner, Mount};
 use knarr_pod_inspection_core::root::{Entry, FileKind, Root, Storage, Tree, Unknown, User};
 use knarr_random_core::Random;
 use knarr_test_runner::seeds;
-use serde_json::json;
 
 /// The image's files by path, and those of the volume at `/v` under `volume`.
 struct Files(BTreeMap<String, (FileKind, u32, Vec<u8>)>);

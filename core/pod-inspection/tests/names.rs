@@ -1,12 +1,12 @@
 //! Failed lookups, the disclosure of peers, and redaction.
 
+use knarr_json_core::json;
 use knarr_pod_inspection_core::lookups::Lookups;
 use knarr_pod_inspection_core::peers::Owners;
 use knarr_pod_inspection_core::redaction::Redactor;
 use knarr_pod_inspection_core::secrets;
 use knarr_random_core::Random;
 use knarr_test_runner::seeds;
-use serde_json::json;
 
 const SEARCH: [&str; 3] = ["shop.svc.cluster.local", "svc.cluster.local", "cluster.local"];
 

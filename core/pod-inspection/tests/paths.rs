@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use knarr_json_core::{Value, json};
 use knarr_pod_facts_core::PathSource;
 use knarr_pod_inspection_core::sockets::{self, Protocol};
 use knarr_pod_inspection_core::{MAX_PATH, candidates};
 use knarr_random_core::Random;
 use knarr_test_runner::seeds;
-use serde_json::{Value, json};
 
 fn found(source: PathSource, spec: &Value, args: &[&str], log: &str) -> Vec<String> {
     let args = Vec::from_iter(args.iter().map(|word| word.to_string()));

@@ -20,8 +20,8 @@ use core::fmt;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use base64::{DecodeError, Engine as _};
 use gotmpl::{MissingKey, Template, TemplateError, Value as Data};
+use knarr_json_core::Value;
 use knarr_jsonpath_core::{MAX_OUTPUT_BYTES, MissingKeys, go_format};
-use serde_json::Value;
 
 use crate::Error;
 use crate::go_template_check::check;

@@ -2,8 +2,8 @@
 
 use alloc::string::String;
 
+use knarr_json_core::Value;
 use knarr_jsonpath_core::go_format::{self, Layout};
-use serde_json::Value;
 
 use crate::yaml::escape_letter;
 use crate::yaml::resolve::{Resolved, resolve};

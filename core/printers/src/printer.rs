@@ -6,9 +6,9 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::text;
+use knarr_json_core::{Value, json};
 use knarr_jsonpath_core::JsonPath;
 use knarr_jsonpath_core::go_format::{self, Layout};
-use serde_json::{Value, json};
 
 use crate::custom_columns::CustomColumns;
 use crate::go_template::GoTemplate;

@@ -10,8 +10,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::quantity::Quantity;
 use knarr_gostd_core::sort::sorted;
+use knarr_json_core::Value;
 use knarr_jsonpath_core::{JsonPath, complete, go_format};
-use serde_json::Value;
 
 use crate::Error;
 

@@ -7,8 +7,8 @@ use alloc::{format, vec};
 
 use jiff::Timestamp;
 use knarr_api_core::json::{elements, text};
+use knarr_json_core::Value;
 use knarr_jsonpath_core::go_format;
-use serde_json::Value;
 
 use crate::{TabWriter, cells, printer, terminal};
 

@@ -3,8 +3,8 @@
 use alloc::borrow::Cow;
 use alloc::string::String;
 
+use knarr_json_core::Value;
 use knarr_jsonpath_core::go_format;
-use serde_json::Value;
 
 /// Replaces ESC with `^[` and CR with `\r`, as upstream does in tables and descriptions.
 pub fn escape(text: &str) -> Cow<'_, str> {

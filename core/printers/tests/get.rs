@@ -5,11 +5,11 @@
 
 use jiff::Timestamp;
 use knarr_api_core::json::elements;
+use knarr_json_core::Value;
 use knarr_printers_core::{
     Error, GetOutput, MissingKeys, OutputFlags, Printer, SortBy, TableOptions, TablePrinter,
 };
 use knarr_test_runner::{golden, test_path};
-use serde_json::Value;
 
 struct Call<'a> {
     arguments: Vec<String>,

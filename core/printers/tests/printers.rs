@@ -1,9 +1,9 @@
 //! Cases beyond the recorded calls of `get`: other commands, files, limits and helpers.
 
+use knarr_json_core::{Value, json};
 use knarr_printers_core::{
     Error, GetOutput, MissingKeys, OutputFlags, Printer, SortBy, TabWriter, cells, terminal,
 };
-use serde_json::{Value, json};
 
 fn read(path: &str) -> Result<String, String> {
     match path {

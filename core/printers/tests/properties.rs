@@ -1,11 +1,11 @@
 //! Properties of the encoders and the template parsers, on seeded random input.
 
+use knarr_json_core::{Value, json};
 use knarr_printers_core::{OutputFlags, TabWriter};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
-use serde_json::{Value, json};
 
 const FORMATS: &[&str] = &["custom-columns=", "jsonpath=", "go-template={{", "json", ""];
 

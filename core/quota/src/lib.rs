@@ -24,7 +24,7 @@ use knarr_api_core::json::{items, text};
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::resources::{ResourceList, add, resource_list};
 use knarr_api_core::{GroupResource, LabelSelector};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 /// How objects of one resource are counted.
 #[derive(Clone, Copy)]

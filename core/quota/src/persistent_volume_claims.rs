@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::resources::{ResourceList, raise, resource_list};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::{one, selects, text};
 

@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::resources::{
     Requirement, ResourceList, add, has_pod_level, resized_pod_total, resource_list,
 };
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::{one, selects, text};
 

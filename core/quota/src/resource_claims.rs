@@ -5,7 +5,7 @@ use alloc::format;
 
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::resources::{ResourceList, add};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::text;
 

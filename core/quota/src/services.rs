@@ -4,7 +4,7 @@ use alloc::borrow::ToOwned;
 
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::resources::ResourceList;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 pub(crate) const NAMES: [&str; 3] = ["services", "services.nodeports", "services.loadbalancers"];
 

@@ -5,7 +5,7 @@ use alloc::string::String;
 
 use knarr_api_core::Resource;
 use knarr_api_core::json::{items, text};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// The APIService resource.
 pub const API_SERVICES: Resource = Resource::new("apiregistration.k8s.io/v1", "apiservices");

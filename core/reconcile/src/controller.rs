@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Features, ObjectKey, Resource};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::plan::{Ask, Plan};
 use crate::view::{Delta, Index, InformerCache};

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{ApiRequest, Method, ObjectKey, PatchType, Resource, names};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::plan::Event;
 

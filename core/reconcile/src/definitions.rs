@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::json::text;
 use knarr_api_core::{ObjectKey, Resource};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::aggregated::resources_with;
 use crate::controller::KindRow;

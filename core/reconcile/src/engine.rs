@@ -7,7 +7,7 @@ use core::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::Resource;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::controller::{Config, Controller, Ctx, Key, KindRow, Wake};
 use crate::definitions::{CUSTOM_KINDS, DEFINITIONS, Definitions};

@@ -6,7 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{ClientError, ObjectKey, Reason, Resource};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::engine::{Outcome, WorkItem};
 use crate::gate::Written;

@@ -12,9 +12,9 @@ use core::any::Any;
 use bytes::Bytes;
 use jiff::Timestamp;
 use knarr_api_core::{ObjectKey, json};
+use knarr_json_core::Value;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
 use spin::Once;
 
 /// An owner reference.

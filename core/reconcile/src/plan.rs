@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use knarr_api_core::{ApiRequest, Method, ObjectKey, PatchType, Resource};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::object::CachedObject;
 

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::Resource;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::controller::Key;
 use crate::gate::{Gate, Pending, Written};

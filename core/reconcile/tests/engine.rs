@@ -2,11 +2,11 @@
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{ObjectKey, Resource};
+use knarr_json_core::json;
 use knarr_reconcile_core::{
     Ask, CachedObject, Change, Config, Controller, Ctx, Delta, Engine, Index, InformerCache, Key,
     Outcome, Plan, Wake, Watch, WorkItem, Write, Written,
 };
-use serde_json::json;
 
 const THINGS: Resource = Resource::new("v1", "configmaps");
 

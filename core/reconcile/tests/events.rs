@@ -2,8 +2,8 @@
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::Method;
+use knarr_json_core::json;
 use knarr_reconcile_core::{Event, EventCorrelator, EventKind, EventSource, Recording};
-use serde_json::json;
 
 struct Source {
     correlator: EventCorrelator,

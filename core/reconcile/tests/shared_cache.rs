@@ -5,9 +5,9 @@ use std::iter::from_fn;
 
 use bytes::Bytes;
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{Change, SharedCache, SubscriberId, Subset};
 use knarr_test_runner::seeds;
-use serde_json::{Value, json};
 
 /// An object at an odd revision has the label `odd`.
 fn object(name: &str, revision: u64) -> Bytes {

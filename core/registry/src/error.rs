@@ -84,7 +84,7 @@ impl Code {
 impl Error {
     /// The JSON body of the response.
     pub fn body(&self) -> String {
-        let error = serde_json::json!({"code": self.code.wire().1, "message": self.message});
-        serde_json::json!({"errors": [error]}).to_string()
+        let error = knarr_json_core::json!({"code": self.code.wire().1, "message": self.message});
+        knarr_json_core::json!({"errors": [error]}).to_string()
     }
 }

@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 /// The ConfigMap's namespace.
 pub const NAMESPACE: &str = "kube-public";

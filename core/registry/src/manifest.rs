@@ -134,7 +134,7 @@ pub fn deleted_with(
 mod tests {
     use alloc::string::ToString;
 
-    use serde_json::{Value, json};
+    use knarr_json_core::{Value, json};
 
     use super::*;
 

@@ -163,7 +163,7 @@ impl TagPage {
         let has_more = tags.len() > limit;
         tags.truncate(limit);
         let link = |last| format!("</v2/{name}/tags/list?n={limit}&last={last}>; rel=\"next\"");
-        let body = serde_json::json!({"name": name.to_string(), "tags": tags});
+        let body = knarr_json_core::json!({"name": name.to_string(), "tags": tags});
         (body.to_string(), tags.last().filter(|_| has_more).map(link))
     }
 }

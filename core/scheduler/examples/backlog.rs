@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use std::time::{Instant, UNIX_EPOCH};
 
 use jiff::Timestamp;
+use knarr_json_core::{Value, json};
 use knarr_scheduler_core::{Action, BindingOutcome, Configuration, Kind, Scheduler};
-use serde_json::{Value, json};
 
 /// The number of concurrent bindings.
 const IN_FLIGHT: usize = 64;

@@ -6,8 +6,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
 
 use crate::extender::Extender;
 use crate::known_fields;

@@ -6,8 +6,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::LabelSelector;
 use knarr_api_core::quantity::Quantity;
+use knarr_json_core::Value;
 use serde::Deserialize;
-use serde_json::Value;
 
 #[derive(Deserialize)]
 #[serde(from = "NodeObject")]

@@ -14,8 +14,8 @@ use core::time::Duration;
 
 use knarr_api_core::ObjectKey;
 use knarr_gostd_core::duration::parse_lenient;
+use knarr_json_core::{Value, json};
 use serde::{Deserialize, Deserializer};
-use serde_json::{Value, json};
 
 use crate::cache::{Cache, NodeIndex};
 use crate::framework::{CycleState, MAX_NODE_SCORE, Status};
@@ -376,7 +376,7 @@ impl ExtenderResponses {
                     return Err(format!("expected at least one victim pod on node {node:?}"));
                 }
                 let violations = field(victims, "NumPDBViolations").as_i64().unwrap_or(0);
-                next.insert(node.clone(), NodeVictims { pods, violations });
+                next.insert(node.to_string(), NodeVictims { pods, violations });
             }
             left = next.clone();
             Ok(Subject::Victims(next))

@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_gostd_core::spelling::nearest;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// The top-level fields. In knarr, those from `leaderElection` on are process flags or unused.
 const TOP: &str = "apiVersion kind profiles extenders percentageOfNodesToScore \

@@ -5,10 +5,10 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{LabelSelector, ObjectKey, Resource};
+use knarr_json_core::Value;
 use knarr_pod_api_core::storage::{PersistentVolume, PersistentVolumeClaim, StorageClass};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::Value;
 
 use crate::csi::{CsiDriver, CsiNode, CsiStorageCapacity};
 use crate::dra_manager::DraManager;

@@ -15,11 +15,11 @@ use jiff::Timestamp;
 use knarr_api_core::ObjectKey;
 use knarr_api_core::quantity::Quantity;
 use knarr_dra_core::{ExtendedRequests, is_extended_resource};
+use knarr_json_core::Value;
 use knarr_pod_api_core::placement::Toleration;
 use knarr_pod_api_core::storage::ephemeral_claim;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::listers::Kind;
 use crate::node_info::Taint;

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::ObjectKey;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::framework::ClusterEvent;
 use crate::listers::Kind;

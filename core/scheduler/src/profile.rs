@@ -9,7 +9,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use knarr_gostd_core::duration::parse_lenient;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::framework::{MAX_NODE_SCORE, PluginSet};
 use crate::plugins::PLUGINS;

@@ -12,8 +12,8 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use crate::algorithm::{SchedulingAlgorithm, Unplaced};
 use crate::cache::{Cache, CachedPod, NodeChange, NodeIndex, PodChange};

@@ -1,8 +1,8 @@
 //! Tests a node's admission of the Pods bound to it.
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_scheduler_core::NodeAdmission;
-use serde_json::{Value, json};
 
 fn admission() -> NodeAdmission {
     let mut admission = NodeAdmission::default();

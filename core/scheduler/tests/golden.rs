@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::Value;
 use knarr_scheduler_core::{
     Action, BindingOutcome, Configuration, ExtenderCall, Kind, PodRef, PreBindRequest, Verb,
 };
 use knarr_test_runner::{golden, test_path};
-use serde_json::Value;
 
 use crate::cluster::Cluster;
 

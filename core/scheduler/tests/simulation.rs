@@ -7,9 +7,9 @@
 use std::fmt::Write;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::Value;
 use knarr_scheduler_core::{Action, BindingOutcome, Kind, PodRef};
 use knarr_test_runner::seeds;
-use serde_json::Value;
 
 use crate::cluster;
 use crate::cluster::random::Generator;

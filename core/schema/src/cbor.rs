@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use jiff::Timestamp;
-use serde_json::{Map, Number, Value};
+use knarr_json_core::{Map, Number, Value};
 
 /// The self-described CBOR tag.
 const SELF_DESCRIBED: [u8; 3] = [0xd9, 0xd9, 0xf7];
@@ -338,7 +338,7 @@ fn from_half(bits: u16) -> f64 {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)] // a test fails by panicking
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

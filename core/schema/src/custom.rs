@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use core::sync::atomic::{AtomicU32, Ordering};
 
 use knarr_api_core::Cause;
-use serde_json::Value;
+use knarr_json_core::Value;
 use spin::Once;
 
 use crate::table::{
@@ -141,12 +141,12 @@ impl Builder {
         for (property, inner) in schema["properties"].as_object().into_iter().flatten() {
             let shape = self.shape(&format!("{name}.{property}"), inner, depth + 1);
             if let Some(default) = inner.get("default").filter(|value| !value.is_null()) {
-                defaults.push((Text::from(property.clone()), default.clone()));
+                defaults.push((Text::from(property.to_string()), default.clone()));
             }
             let nullable = inner["nullable"] == true;
             let presence = if nullable { Presence::Given } else { Presence::Pointer };
             let extra = merging(inner).map(Box::new);
-            def.fields.push(Field { presence, extra, ..field(property.clone(), shape) });
+            def.fields.push(Field { presence, extra, ..field(property.to_string(), shape) });
         }
         def.index();
         self.table.types[id.index as usize] = def;

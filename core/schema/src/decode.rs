@@ -6,13 +6,14 @@
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use core::fmt;
+use core::fmt::{self, Write};
 
 use knarr_api_core::FeatureGate;
+use knarr_json_core::{Map, Str, Value, json};
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde_json::{Map, Value, json};
 use spin::Once;
 
+use crate::mark::Stage;
 use crate::scalar;
 use crate::table::{Field, JsonKind, Presence, Schema, Shape, TypeDef, TypeId};
 
@@ -101,7 +102,7 @@ impl Schema {
 
     /// Like [`Self::decode`], for a value that is already parsed (YAML, a patched object).
     pub fn decode_value(&self, id: TypeId, value: &Value) -> Result<Decoded, DecodeError> {
-        let mut cx = Cx::new(self);
+        let mut cx = Cx { source: Some(value), ..Cx::new(self) };
         let tree = Seed { cx: &mut cx, shape: &Shape::Ref(id), go: None }.deserialize(value);
         if self.get(id).custom {
             cx.issues.sort();
@@ -143,6 +144,8 @@ fn syntax(error: &serde_json::Error, json: &[u8]) -> DecodeError {
 /// The decoder's current path and the issues found.
 struct Cx<'s> {
     schema: &'s Schema,
+    /// The value at the current path, if the input is a tree.
+    source: Option<&'s Value>,
     issues: Vec<(Finder, FieldIssue)>,
     error: Option<Found>,
     /// `spec.containers[0]`, for strict issues.
@@ -172,6 +175,7 @@ impl<'s> Cx<'s> {
     fn new(schema: &'s Schema) -> Self {
         Cx {
             schema,
+            source: None,
             issues: vec![],
             error: None,
             strict_path: String::new(),
@@ -235,21 +239,27 @@ impl<'s> Cx<'s> {
 
     /// Runs `f` one step deeper in the strict path.
     fn step<T>(&mut self, key: Step<'_>, f: impl FnOnce(&mut Self) -> T) -> T {
-        let length = self.strict_path.len();
+        let (length, parent) = (self.strict_path.len(), self.source);
+        self.source = parent.and_then(|parent| match key {
+            Step::Key(key) => parent.get(key),
+            Step::Index(index) => parent.get(index),
+        });
         match key {
             Step::Key(key) if length > 0 => {
                 self.strict_path.push('.');
                 self.strict_path.push_str(key);
             }
             Step::Key(key) => self.strict_path.push_str(key),
-            Step::Index(index) => self.strict_path.push_str(&format!("[{index}]")),
+            Step::Index(index) => write!(self.strict_path, "[{index}]").expect("a string grows"),
         }
         let result = f(self);
         self.strict_path.truncate(length);
+        self.source = parent;
         result
     }
 }
 
+#[derive(Clone, Copy)]
 enum Step<'a> {
     Key(&'a str),
     Index(usize),
@@ -265,7 +275,19 @@ struct Seed<'c, 's, 'a> {
 impl<'de> DeserializeSeed<'de> for Seed<'_, '_, '_> {
     type Value = Value;
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<Value, D::Error> {
-        input.deserialize_any(self)
+        match self.cx.source.filter(|source| is_decoded(self.shape, source)) {
+            Some(source) => input.deserialize_ignored_any(IgnoredAny).map(|_| source.clone()),
+            None => input.deserialize_any(self),
+        }
+    }
+}
+
+/// Whether decoding would only copy the value.
+fn is_decoded(shape: &Shape, value: &Value) -> bool {
+    match (shape, value) {
+        (Shape::Ref(id), Value::Object(object)) => Stage::Complete.is_reached(*id, object),
+        (Shape::Json(kind), _) => *kind != JsonKind::Free,
+        _ => false,
     }
 }
 
@@ -286,7 +308,7 @@ impl Seed<'_, '_, '_> {
             }
     }
 
-    fn number(self, number: serde_json::Number) -> Value {
+    fn number(self, number: knarr_json_core::Number) -> Value {
         if self.keeps() {
             return whole(number);
         }
@@ -356,7 +378,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
     }
 
     fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<Value, E> {
-        let number = serde_json::Number::from_f64(value);
+        let number = knarr_json_core::Number::from_f64(value);
         number.map(|n| self.number(n)).ok_or_else(|| E::custom("number out of range"))
     }
 
@@ -438,7 +460,7 @@ fn string_map<'de, A: MapAccess<'de>>(
     mut map: A,
 ) -> Result<Value, A::Error> {
     let mut entries = Map::new();
-    while let Some(key) = map.next_key::<String>()? {
+    while let Some(key) = map.next_key::<Str>()? {
         if entries.contains_key(&key) {
             cx.issue(FieldIssue::Duplicate, &key);
         }
@@ -449,7 +471,7 @@ fn string_map<'de, A: MapAccess<'de>>(
 }
 
 /// Converts a whole float to an integer, as Go writes 5.0 as 5.
-pub(crate) fn whole(number: serde_json::Number) -> Value {
+pub(crate) fn whole(number: knarr_json_core::Number) -> Value {
     let as_float = number.as_f64().filter(|n| number.is_f64() && n.abs() < 1e15);
     let as_whole = as_float.map(|n| (n, n as i64)).filter(|(n, i)| *n == *i as f64);
     as_whole.map_or(Value::Number(number), |(_, whole)| whole.into())
@@ -474,7 +496,7 @@ fn object<'de, A: MapAccess<'de>>(
     let in_custom = core::mem::replace(&mut cx.custom, def.custom);
     let mut seen: Vec<&str> = Vec::new();
     let mut entries = Map::new();
-    while let Some(key) = map.next_key::<String>()? {
+    while let Some(key) = map.next_key::<Str>()? {
         let Some(field) = def.field(&key) else {
             if def.open {
                 let free = Seed { cx: &mut *cx, shape: &FREE, go: None };
@@ -495,7 +517,7 @@ fn object<'de, A: MapAccess<'de>>(
         cx.fields.pop();
         let is_given = !value.is_null() || field.presence == Presence::Given;
         if is_given && !is_gated_off(field) {
-            entries.insert(key, value);
+            entries.insert(field.key(), value);
         }
     }
     (cx.owner, cx.custom) = (outer, in_custom);

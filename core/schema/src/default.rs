@@ -1,9 +1,10 @@
 //! Defaulting: walks an object and applies the default rules of each type in it.
-use alloc::string::{String, ToString};
+use alloc::string::ToString;
 
 use knarr_api_core::quantity::Quantity;
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
+use crate::mark::Stage;
 use crate::rules::{RESOURCE_LIST, inner_type};
 use crate::table::{Field, Presence, Schema, Shape, TypeId};
 
@@ -21,8 +22,8 @@ impl Schema {
         added <= MAX_DEFAULTED_BYTES
     }
 
-    fn default_object(&self, id: TypeId, object: &mut Map<String, Value>, added: &mut usize) {
-        if *added > MAX_DEFAULTED_BYTES {
+    fn default_object(&self, id: TypeId, object: &mut Map, added: &mut usize) {
+        if *added > MAX_DEFAULTED_BYTES || Stage::Complete.is_reached(id, object) {
             return;
         }
         *added += self.table(id).rules.apply(id, object);
@@ -31,14 +32,14 @@ impl Schema {
         }
     }
 
-    fn default_field(&self, field: &Field, object: &mut Map<String, Value>, added: &mut usize) {
+    fn default_field(&self, field: &Field, object: &mut Map, added: &mut usize) {
         if field.go() == Some(RESOURCE_LIST) {
-            round_to_milli(object.get_mut(&*field.name));
+            round_to_milli(object.get_mut(&field.name));
         }
         if !inner_type(&field.shape).is_some_and(|id| self.table(id).rules.reaches(id)) {
             return;
         }
-        if let Some(value) = object.get_mut(&*field.name) {
+        if let Some(value) = object.get_mut(&field.name) {
             self.default_shape(&field.shape, value, added);
         } else if let Shape::Ref(id) = &field.shape
             && !matches!(field.presence, Presence::Pointer | Presence::Nullable | Presence::Given)
@@ -47,7 +48,7 @@ impl Schema {
             let mut implicit = Map::new();
             self.default_object(*id, &mut implicit, added);
             if !implicit.is_empty() {
-                object.insert(field.name.clone().into_owned(), Value::Object(implicit));
+                object.insert(field.key(), Value::Object(implicit));
             }
         }
     }

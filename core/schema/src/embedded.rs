@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// Validates the embedded resources in the value at `path`.
 pub(crate) fn validate(schema: &Value, value: &Value, path: &str, out: &mut Vec<Cause>) {
@@ -87,7 +87,8 @@ fn metadata(metadata: &Value, path: &str, out: &mut Vec<Cause>) {
         follow(format!("{path}.labels"), key, names::qualified_name);
         follow(format!("{path}.labels"), value.as_str().unwrap_or_default(), names::label_value);
     }
-    for key in metadata["annotations"].as_object().into_iter().flat_map(serde_json::Map::keys) {
+    for key in metadata["annotations"].as_object().into_iter().flat_map(knarr_json_core::Map::keys)
+    {
         follow(format!("{path}.annotations"), &key.to_lowercase(), names::qualified_name);
     }
 }

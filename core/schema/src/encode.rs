@@ -7,9 +7,9 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use serde_json::{Map, Value};
+use knarr_json_core::{Value, write_string};
 
-const METADATA: &[u8] = b",\"metadata\":{";
+const METADATA: &str = ",\"metadata\":{";
 /// Upstream's DaemonSet controller and `kubectl rollout undo` compare this kind's `data` byte by
 /// byte with their own encoding, so it needs Go's escapes.
 const COMPARED_AS_BYTES: &str = "ControllerRevision";
@@ -18,45 +18,32 @@ const COMPARED_AS_BYTES: &str = "ControllerRevision";
 /// `metadata.resourceVersion` is left out, `kind` and `apiVersion` of the tree are ignored.
 /// An object always gets a `metadata`, empty if the tree has none.
 pub fn encode(kind: &str, api_version: &str, tree: &Value) -> Vec<u8> {
-    let mut out = Vec::with_capacity(1024);
-    out.extend_from_slice(b"{\"kind\":");
-    write(&mut out, &Value::from(kind));
-    out.extend_from_slice(b",\"apiVersion\":");
-    write(&mut out, &Value::from(api_version));
-    out.extend_from_slice(METADATA);
-    let metadata = tree.get("metadata").and_then(Value::as_object);
-    write_entries(&mut out, metadata, &["resourceVersion"]);
-    out.push(b'}');
-    let start = out.len();
-    write_entries(&mut out, tree.as_object(), &["kind", "apiVersion", "metadata"]);
-    if out.len() > start {
-        out.insert(start, b',');
-    }
-    out.push(b'}');
-    if kind == COMPARED_AS_BYTES {
-        return crate::go_escape(String::from_utf8(out).expect("JSON is UTF-8")).into_bytes();
-    }
-    out
-}
-
-/// Writes comma-separated entries, except those named in `without`.
-fn write_entries(out: &mut Vec<u8>, entries: Option<&Map<String, Value>>, without: &[&str]) {
-    let mut first = true;
-    for (key, value) in entries.into_iter().flatten() {
-        if without.contains(&key.as_str()) {
-            continue;
-        }
-        if !core::mem::take(&mut first) {
-            out.push(b',');
-        }
-        write(out, &Value::from(key.as_str()));
-        out.push(b':');
-        write(out, value);
+    let mut out = String::with_capacity(4096);
+    out.push_str("{\"kind\":");
+    write_string(kind, &mut out);
+    out.push_str(",\"apiVersion\":");
+    write_string(api_version, &mut out);
+    out.push_str(METADATA);
+    write_entries(&mut out, &tree["metadata"], &["resourceVersion"], "");
+    out.push('}');
+    write_entries(&mut out, tree, &["kind", "apiVersion", "metadata"], ",");
+    out.push('}');
+    // The copy has no spare capacity, which a stored object would keep.
+    match kind {
+        COMPARED_AS_BYTES => crate::go_escape(out).as_bytes().to_vec(),
+        _ => out.as_bytes().to_vec(),
     }
 }
 
-fn write(out: &mut Vec<u8>, value: &Value) {
-    out.extend(serde_json::to_vec(value).expect("a tree has a JSON form"));
+/// Writes an object's entries, except those named in `without`. `separator` precedes the first.
+fn write_entries(out: &mut String, object: &Value, without: &[&str], mut separator: &str) {
+    let entries = object.as_object().into_iter().flatten();
+    for (key, value) in entries.filter(|(key, _)| !without.contains(&key.as_str())) {
+        out.push_str(core::mem::replace(&mut separator, ","));
+        write_string(key, out);
+        out.push(':');
+        value.write(out);
+    }
 }
 
 /// The offset for the resourceVersion in canonical bytes: right after `"metadata":{`. `None` if the
@@ -66,7 +53,7 @@ pub fn resource_version_offset(canonical: &[u8]) -> Option<usize> {
     let kind = rest.iter().position(|b| *b == b'"')? + 1;
     let rest = rest[kind..].strip_prefix(b",\"apiVersion\":\"")?;
     let version = rest.iter().position(|b| *b == b'"')? + 1;
-    let rest = rest[version..].strip_prefix(METADATA)?;
+    let rest = rest[version..].strip_prefix(METADATA.as_bytes())?;
     Some(canonical.len() - rest.len())
 }
 

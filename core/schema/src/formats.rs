@@ -8,7 +8,7 @@ use knarr_api_core::ip::{self, Cidr};
 use knarr_api_core::names;
 use knarr_cel_core::go_regex;
 use knarr_gostd_core::duration::parse_nanos;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::time::{Precision, moment};
 

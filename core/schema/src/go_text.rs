@@ -3,7 +3,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// A value as Go's `%v` prints it: `map[a:1 b:[x y]]`.
 pub fn go_fmt(value: &Value) -> String {
@@ -11,7 +11,7 @@ pub fn go_fmt(value: &Value) -> String {
         Value::Null => "<nil>".to_string(),
         Value::Bool(value) => value.to_string(),
         Value::Number(value) => value.to_string(),
-        Value::String(value) => value.clone(),
+        Value::String(value) => value.to_string(),
         Value::Array(items) => {
             let items: Vec<String> = items.iter().map(go_fmt).collect();
             format!("[{}]", items.join(" "))

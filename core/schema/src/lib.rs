@@ -20,6 +20,7 @@ mod embedded;
 mod encode;
 mod formats;
 mod go_text;
+mod mark;
 mod normalize;
 mod openapi;
 mod order;

@@ -1,6 +1,7 @@
 //! Emulates a round trip through Go structs: drops empty fields and adds required zero values.
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
+use crate::mark::Stage;
 use crate::scalar;
 use crate::table::{Field, Presence, Schema, Shape, TypeId};
 
@@ -9,23 +10,40 @@ impl Schema {
     /// presence rules, and adds zero values for fields without `omitempty`. Values of the wrong
     /// type are left alone.
     pub fn normalize(&self, id: TypeId, tree: &mut Value) {
+        self.normalize_to(Stage::Normalized, id, tree);
+    }
+
+    /// Defaults and normalizes a stored object of a built-in type. Decoding, defaulting and
+    /// normalizing then skip each of its subtrees until that is changed, so its values must have
+    /// their fields' types.
+    pub fn complete(&self, id: TypeId, stored: &mut Value) {
+        self.default(id, stored);
+        self.normalize_to(Stage::Complete, id, stored);
+    }
+
+    fn normalize_to(&self, stage: Stage, id: TypeId, tree: &mut Value) {
         let Value::Object(entries) = tree else { return };
+        if stage.is_reached(id, entries) {
+            return;
+        }
         let def = self.get(id);
         entries.retain(|name, value| {
             let Some(field) = def.field(name) else { return def.open };
-            self.written(field, Some(value.take())).map(|written| *value = written).is_some()
+            let written = self.written(stage, field, Some(value.take()));
+            written.map(|written| *value = written).is_some()
         });
         for field in def.fields.iter().filter(|field| !is_optional(field)) {
-            if !entries.contains_key(&*field.name)
-                && let Some(value) = self.written(field, None)
+            if !entries.contains_key(&field.name)
+                && let Some(value) = self.written(Stage::Normalized, field, None)
             {
-                entries.insert(field.name.clone().into_owned(), value);
+                entries.insert(field.key(), value);
             }
         }
+        stage.mark(id, entries);
     }
 
     /// The value to serialize for a field, if any.
-    fn written(&self, field: &Field, value: Option<Value>) -> Option<Value> {
+    fn written(&self, stage: Stage, field: &Field, value: Option<Value>) -> Option<Value> {
         if field.presence == Presence::Given && value.as_ref().is_none_or(Value::is_null) {
             return value;
         }
@@ -36,7 +54,7 @@ impl Schema {
             _ if is_pointer => Value::Null,
             _ => implicit(field),
         };
-        self.normalize_shape(&field.shape, &mut value);
+        self.normalize_shape(stage, &field.shape, &mut value);
         let leave_out = match field.presence {
             Presence::Always | Presence::Nullable | Presence::Pointer | Presence::Given => false,
             Presence::OmitEmpty => is_empty(&field.shape, &value),
@@ -45,21 +63,21 @@ impl Schema {
         (!leave_out).then_some(value)
     }
 
-    fn normalize_shape(&self, shape: &Shape, value: &mut Value) {
+    fn normalize_shape(&self, stage: Stage, shape: &Shape, value: &mut Value) {
         match (shape, value) {
-            (Shape::Ref(id), value @ Value::Object(_)) => self.normalize(*id, value),
+            (Shape::Ref(id), value @ Value::Object(_)) => self.normalize_to(stage, *id, value),
             (Shape::List(element), Value::Array(items)) => {
-                items.iter_mut().for_each(|item| self.normalize_shape(element, item));
+                items.iter_mut().for_each(|item| self.normalize_shape(stage, element, item));
             }
-            (Shape::Map(element), Value::Object(entries)) => {
-                entries.values_mut().for_each(|item| self.normalize_shape(element, item));
+            (Shape::Map(element), Value::Object(entries)) if **element != Shape::String => {
+                entries.values_mut().for_each(|item| self.normalize_shape(stage, element, item));
             }
             (
                 Shape::SchemaOrArray(id) | Shape::SchemaOrBool(id) | Shape::SchemaOrStrings(id),
                 value @ Value::Object(_),
-            ) => self.normalize(*id, value),
+            ) => self.normalize_to(stage, *id, value),
             (Shape::SchemaOrArray(id), Value::Array(items)) => {
-                items.iter_mut().for_each(|item| self.normalize(*id, item));
+                items.iter_mut().for_each(|item| self.normalize_to(stage, *id, item));
             }
             _ => {}
         }

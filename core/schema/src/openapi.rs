@@ -8,7 +8,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use serde_json::{Map, Value, json};
+use knarr_json_core::{Map, Value, json};
 
 use crate::table::{Field, JsonKind, ListKind, Schema, Shape, TypeDef, TypeId};
 
@@ -96,19 +96,13 @@ impl Schema {
         add(&mut all["components"]["schemas"], self.components(group, version, kinds, Form::V2));
     }
 
-    fn paths(&self, group: &str, version: &str, kinds: &[ApiKind]) -> Map<String, Value> {
+    fn paths(&self, group: &str, version: &str, kinds: &[ApiKind]) -> Map {
         let mut paths = Map::new();
         kinds.iter().for_each(|kind| paths::add(self, group, version, kind, &mut paths));
         paths
     }
 
-    fn components(
-        &self,
-        group: &str,
-        version: &str,
-        kinds: &[ApiKind],
-        form: Form,
-    ) -> Map<String, Value> {
+    fn components(&self, group: &str, version: &str, kinds: &[ApiKind], form: Form) -> Map {
         let (done, out) = (BTreeSet::new(), Map::new());
         let mut components = Components { schema: self, form, done, out };
         kinds.iter().for_each(|kind| components.add_kind(group, version, kind));
@@ -177,7 +171,7 @@ struct Components<'s> {
     schema: &'s Schema,
     form: Form,
     done: BTreeSet<TypeId>,
-    out: Map<String, Value>,
+    out: Map,
 }
 
 impl Components<'_> {
@@ -255,7 +249,7 @@ impl Components<'_> {
 
     fn property(&mut self, field: &Field) -> Value {
         let mut out = self.shape(&field.shape);
-        let mut extensions = extensions(field);
+        let extensions = extensions(field);
         if let Some(reference) = out.get("$ref").cloned() {
             if extensions.is_empty() {
                 return out;
@@ -263,7 +257,7 @@ impl Components<'_> {
             out = json!({"allOf": [{"$ref": reference}]});
         }
         if let Value::Object(out) = &mut out {
-            out.append(&mut extensions);
+            out.extend(extensions);
         }
         out
     }
@@ -323,7 +317,7 @@ fn special_component(shape: &Shape) -> (String, Value) {
 }
 
 /// A field's extensions: list and map semantics, merge keys and default.
-fn extensions(field: &Field) -> Map<String, Value> {
+fn extensions(field: &Field) -> Map {
     let mut out = Map::new();
     let mut add = |key: &str, value: Option<Value>| {
         out.extend(value.map(|value| (key.to_string(), value)));

@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
 
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
 /// The maximum number of operations in a JSON patch.
 pub const MAX_OPERATIONS: usize = 10_000;
@@ -82,7 +82,7 @@ struct Budget {
 
 impl Budget {
     /// Counts the depth an operation may have added; measures only when the limit may be reached.
-    fn check_depth(&mut self, doc: &Value, op: &Map<String, Value>) -> Result<(), String> {
+    fn check_depth(&mut self, doc: &Value, op: &Map) -> Result<(), String> {
         let path = op.get("path").and_then(Value::as_str).unwrap_or_default();
         self.depth += path.matches('/').count();
         if self.depth > MAX_DEPTH {
@@ -100,7 +100,7 @@ fn depth(value: &Value) -> usize {
     }
 }
 
-fn operations(patch: &Value) -> Result<Vec<&Map<String, Value>>, String> {
+fn operations(patch: &Value) -> Result<Vec<&Map>, String> {
     let wrong = |value: &Value, go_type| {
         let kind = json_kind(value);
         format!("json: cannot unmarshal {kind} into Go value of type jsonpatch.{go_type}")
@@ -121,7 +121,7 @@ fn json_kind(value: &Value) -> &'static str {
     }
 }
 
-fn apply(doc: &mut Value, op: &Map<String, Value>, budget: &mut Budget) -> Result<(), String> {
+fn apply(doc: &mut Value, op: &Map, budget: &mut Budget) -> Result<(), String> {
     let kind = op.get("op").and_then(Value::as_str).unwrap_or("unknown");
     let value = op.get("value").cloned().unwrap_or(Value::Null);
     match kind {
@@ -135,7 +135,7 @@ fn apply(doc: &mut Value, op: &Map<String, Value>, budget: &mut Budget) -> Resul
     }
 }
 
-fn pointer<'a>(op: &'a Map<String, Value>, name: &str, kind: &str) -> Result<&'a str, String> {
+fn pointer<'a>(op: &'a Map, name: &str, kind: &str) -> Result<&'a str, String> {
     op.get(name).and_then(Value::as_str).ok_or_else(|| {
         let why = match (name, kind) {
             ("from", _) => "operation, missing from field: ",
@@ -180,7 +180,7 @@ fn replace(doc: &mut Value, path: &str, value: Value) -> Result<(), String> {
     Ok(())
 }
 
-fn move_value(doc: &mut Value, op: &Map<String, Value>) -> Result<(), String> {
+fn move_value(doc: &mut Value, op: &Map) -> Result<(), String> {
     let from = pointer(op, "from", "move")?;
     let (source, key) = find(doc, from).ok_or_else(|| {
         format!("move operation does not apply: doc is missing from path: {from}: missing value")
@@ -195,7 +195,7 @@ fn move_value(doc: &mut Value, op: &Map<String, Value>) -> Result<(), String> {
     insert(target, &key, value).map_err(|e| format!("error in move for path: '{path}': {e}"))
 }
 
-fn copy(doc: &mut Value, op: &Map<String, Value>, budget: &mut Budget) -> Result<(), String> {
+fn copy(doc: &mut Value, op: &Map, budget: &mut Budget) -> Result<(), String> {
     let from = pointer(op, "from", "copy")?;
     let (source, key) = find(doc, from).ok_or_else(|| {
         format!("copy operation does not apply: doc is missing from path: {from}: missing value")
@@ -313,7 +313,7 @@ pub fn merge_patch(doc: &mut Value, patch: Value) -> Result<(), PatchError> {
     }
 }
 
-fn merge(doc: &mut Value, patch: Map<String, Value>) {
+fn merge(doc: &mut Value, patch: Map) {
     if !doc.is_object() {
         *doc = Value::Object(Map::new());
     }

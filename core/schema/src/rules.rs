@@ -1,10 +1,10 @@
 //! Parses the defaulting rules in `data/defaults.txt` once, and applies them to objects.
 use alloc::collections::BTreeMap;
 use alloc::format;
-use alloc::string::{String, ToString};
+use alloc::string::ToString;
 use alloc::vec::Vec;
 
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
 use crate::table::{BUILTIN, Presence, Schema, Shape, Text, TypeId};
 
@@ -22,7 +22,7 @@ pub(crate) struct Rules {
 
 #[derive(Clone, Debug)]
 enum Rule {
-    Call(fn(&mut Map<String, Value>)),
+    Call(fn(&mut Map)),
     Assign(Assign),
     /// A `default=` of the type table.
     Field(Text, Value, Zero),
@@ -126,14 +126,14 @@ impl Rules {
 
     /// Applies the rules of one type, not those of nested ones. Returns the bytes of JSON that a
     /// CRD's defaults added.
-    pub(crate) fn apply(&self, id: TypeId, object: &mut Map<String, Value>) -> usize {
+    pub(crate) fn apply(&self, id: TypeId, object: &mut Map) -> usize {
         let mut added = 0;
         for rule in self.by_type.get(&id).into_iter().flatten() {
             match rule {
                 Rule::Call(function) => function(object),
                 Rule::Assign(assign) => assign.apply(object),
-                Rule::Field(name, value, zero) if is_nothing(object.get(&**name), *zero) => {
-                    object.insert(name.clone().into_owned(), value.clone());
+                Rule::Field(name, value, zero) if is_nothing(object.get(name), *zero) => {
+                    object.insert(&**name, value.clone());
                     if id.table != BUILTIN {
                         added += r#""":,"#.len() + name.len() + value.to_string().len();
                     }
@@ -276,7 +276,7 @@ impl Schema {
 }
 
 impl Assign {
-    fn apply(&self, object: &mut Map<String, Value>) {
+    fn apply(&self, object: &mut Map) {
         let (each, rest) = match self.target.steps.iter().rposition(|s| matches!(s, Step::Each)) {
             Some(at) => self.target.steps.split_at(at + 1),
             None => (&[][..], &self.target.steps[..]),
@@ -300,7 +300,7 @@ impl Assign {
         });
     }
 
-    fn source(&self, root: &Map<String, Value>, element: &Map<String, Value>) -> Option<Value> {
+    fn source(&self, root: &Map, element: &Map) -> Option<Value> {
         match &self.how {
             How::Set(Source::Json(value)) | How::Force(Source::Json(value)) => Some(value.clone()),
             How::Set(Source::Copy(path)) | How::Force(Source::Copy(path)) | How::Fill(path) => {
@@ -310,7 +310,7 @@ impl Assign {
         }
     }
 
-    fn write(&self, steps: &[Step], object: &mut Map<String, Value>, source: Option<Value>) {
+    fn write(&self, steps: &[Step], object: &mut Map, source: Option<Value>) {
         let Some(source) = source else { return };
         let Some((parent, key)) = parent(steps, object) else { return };
         match (&self.how, source) {
@@ -318,10 +318,10 @@ impl Assign {
                 parent.remove(key);
             }
             (How::Force(_), value) => {
-                parent.insert(key.into(), value);
+                parent.insert(key, value);
             }
             (How::Set(_), value) if is_nothing(parent.get(key), self.zero) => {
-                parent.insert(key.into(), value);
+                parent.insert(key, value);
             }
             (How::Fill(_), Value::Object(source)) => fill(parent, key, source),
             _ => {}
@@ -329,7 +329,7 @@ impl Assign {
     }
 }
 
-fn fill(parent: &mut Map<String, Value>, key: &str, source: Map<String, Value>) {
+fn fill(parent: &mut Map, key: &str, source: Map) {
     let target = parent.entry(key).or_insert_with(|| Value::Object(Map::new()));
     if let Value::Object(target) = target {
         source.into_iter().for_each(|(key, value)| {
@@ -339,10 +339,7 @@ fn fill(parent: &mut Map<String, Value>, key: &str, source: Map<String, Value>) 
 }
 
 /// The object that holds the last step, made if missing, and that step's key.
-fn parent<'a, 'p>(
-    steps: &'p [Step],
-    object: &'a mut Map<String, Value>,
-) -> Option<(&'a mut Map<String, Value>, &'p str)> {
+fn parent<'a, 'p>(steps: &'p [Step], object: &'a mut Map) -> Option<(&'a mut Map, &'p str)> {
     let (last, steps) = steps.split_last()?;
     let mut at = object;
     for step in steps {
@@ -360,13 +357,9 @@ fn parent<'a, 'p>(
 }
 
 /// Calls `f` on every object that the path reaches; it ends in `Each`.
-fn for_each(
-    steps: &[Step],
-    object: &mut Map<String, Value>,
-    f: &mut dyn FnMut(&mut Map<String, Value>),
-) {
+fn for_each(steps: &[Step], object: &mut Map, f: &mut dyn FnMut(&mut Map)) {
     let Some((Step::Key(key), rest)) = steps.split_first() else { return };
-    let Some(value) = object.get_mut(*key) else { return };
+    let Some(value) = object.get_mut(key) else { return };
     match (rest, value) {
         ([Step::Each], Value::Array(items)) => {
             items.iter_mut().filter_map(Value::as_object_mut).for_each(f);
@@ -380,11 +373,7 @@ fn for_each(
 }
 
 impl Path {
-    fn get<'a>(
-        &self,
-        root: &'a Map<String, Value>,
-        element: &'a Map<String, Value>,
-    ) -> Option<&'a Value> {
+    fn get<'a>(&self, root: &'a Map, element: &'a Map) -> Option<&'a Value> {
         let mut keys = self.steps.iter().filter_map(|step| match step {
             Step::Key(key) => Some(*key),
             Step::Each => None,
@@ -397,7 +386,7 @@ impl Path {
 }
 
 impl Condition {
-    fn holds(&self, root: &Map<String, Value>, element: &Map<String, Value>) -> bool {
+    fn holds(&self, root: &Map, element: &Map) -> bool {
         let value = self.path.get(root, element);
         let is_set = value.is_some_and(|v| *v != "" && v.as_array().is_none_or(|a| !a.is_empty()));
         match &self.test {

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use knarr_api_core::quantity::Quantity;
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
 use crate::table::Shape;
 use crate::time::{Precision, canonical_time};

@@ -8,7 +8,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
 
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Str, Value};
 
 use crate::go_text::{go_fmt, go_type_of};
 use crate::order;
@@ -20,7 +20,7 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM_LIST: &str = "$deleteFromPrimitiveList";
 const SET_ORDER: &str = "$setElementOrder";
 
-type Object = Map<String, Value>;
+type Object = Map;
 
 impl Schema {
     /// Applies a strategic merge patch to an object of type `id`.
@@ -92,7 +92,7 @@ impl<'s> Merger<'s> {
     fn merge_entry(
         &self,
         original: &mut Object,
-        key: String,
+        key: Str,
         value: Value,
         shape: &Shape,
     ) -> Result<(), PatchError> {
@@ -185,7 +185,7 @@ impl<'s> Merger<'s> {
         patch: &mut Object,
         shape: &Shape,
     ) -> Result<(), PatchError> {
-        let directives: Vec<String> =
+        let directives: Vec<Str> =
             patch.keys().filter(|key| key.starts_with(SET_ORDER)).cloned().collect();
         for directive in directives {
             let wanted = patch.remove(&directive).unwrap_or_default();
@@ -224,7 +224,7 @@ impl<'s> Merger<'s> {
         };
         element_type?;
         let arranged = order::arrange(merged.list, &wanted, &merged.before, meta.merge_key)?;
-        original.insert(key.into(), Value::Array(arranged));
+        original.insert(key, Value::Array(arranged));
         patch.remove(key);
         Ok(())
     }

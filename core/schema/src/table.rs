@@ -10,11 +10,16 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 
+use knarr_json_core::Str;
+
 use crate::custom::{CustomType, custom_type_name};
 use crate::rules::Rules;
 use crate::validation::Validator;
 
 const TYPES: &str = include_str!("../data/types.txt");
+
+/// Up to this number a scan, which mostly compares lengths, is faster than a binary search.
+const MAX_SCANNED_FIELDS: usize = 48;
 
 /// A static or an owned string.
 pub(crate) type Text = Cow<'static, str>;
@@ -258,6 +263,11 @@ impl TypeDef {
 
     /// The field with this JSON name.
     pub fn field(&self, name: &str) -> Option<&Field> {
+        if self.fields.len() <= MAX_SCANNED_FIELDS {
+            let first = name.as_bytes().first();
+            let is_it = |own: &str| own.as_bytes().first() == first && own == name;
+            return self.fields.iter().find(|f| f.name.len() == name.len() && is_it(&f.name));
+        }
         let found = self.fields.binary_search_by(|f| f.name.as_ref().cmp(name));
         found.ok().map(|at| &self.fields[at])
     }
@@ -275,6 +285,14 @@ impl TypeDef {
 }
 
 impl Field {
+    /// The name as the key of an object. That of a built-in field points into the table.
+    pub(crate) fn key(&self) -> Str {
+        match &self.name {
+            Cow::Borrowed(name) => Str::new_static(name),
+            Cow::Owned(name) => name.into(),
+        }
+    }
+
     /// The feature gate that guards the field.
     pub(crate) fn gate(&self) -> Option<&str> {
         self.extra.as_ref()?.gate.as_deref()

@@ -2,7 +2,7 @@
 use alloc::format;
 use alloc::string::{String, ToString};
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Precision {

@@ -11,8 +11,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::Cause;
 use knarr_cel_core::go_regex;
+use knarr_json_core::Value;
 use regex::Regex;
-use serde_json::Value;
 use spin::Once;
 
 use crate::cel::Rules;
@@ -530,7 +530,7 @@ fn repeated(schema: &Value, value: &Value, path: &str, out: &mut Vec<Cause>) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

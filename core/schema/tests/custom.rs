@@ -1,9 +1,9 @@
 //! Property tests of custom types: any schema compiles, and encoding its objects reaches a
 //! fixpoint.
 
+use knarr_json_core::{Map, Value, json};
 use knarr_schema_core::{Schema, TypeId, encode};
 use proptest::prelude::*;
-use serde_json::{Map, Value, json};
 
 use crate::grow::SCHEMA;
 
@@ -48,7 +48,7 @@ fn tree() -> impl Strategy<Value = Value> {
         prop_oneof![
             proptest::collection::vec(inner.clone(), 0..4).prop_map(Value::from),
             proptest::collection::btree_map("[a-d]", inner, 0..4)
-                .prop_map(|fields| Value::Object(fields.into_iter().collect::<Map<_, _>>())),
+                .prop_map(|fields| Value::Object(fields.into_iter().collect::<Map>())),
         ]
     })
 }

@@ -1,8 +1,8 @@
 //! Fuzzes the protobuf and CBOR decoders, and their encoders with what was decoded.
 
 use knarr_fuzz::{Element, Framing, with_memory_limit};
+use knarr_json_core::{Value, json};
 use knarr_schema_core::{from_cbor, to_cbor};
-use serde_json::{Value, json};
 
 use crate::grow::SCHEMA;
 

@@ -1,12 +1,12 @@
 //! Golden scripts: each case names an operation, gives its inputs line by line and, after `=> `,
 //! what comes out. `KNARR_BLESS=1` rewrites the outputs.
 
+use knarr_json_core::Value;
 use knarr_schema_core::{
     PatchError, Schema, TypeId, encode, json_patch, merge_patch, resource_version_offset,
     strict_error, with_resource_version,
 };
 use knarr_test_runner::{golden, test_path};
-use serde_json::Value;
 use std::fmt::Write as _;
 use std::fs;
 

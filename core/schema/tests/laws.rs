@@ -1,12 +1,12 @@
 //! Property tests: the type table is consistent, decoding and encoding reach a fixpoint, patches
 //! never panic, and the OpenAPI documents have no dangling references.
 
+use knarr_json_core::{Value, json};
 use knarr_schema_core::{
     ApiKind, ListKind, Presence, Scope, Shape, encode, json_patch, merge_patch,
     resource_version_offset, with_resource_version,
 };
 use proptest::prelude::*;
-use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 use crate::grow::{SCHEMA, every_kind, object};

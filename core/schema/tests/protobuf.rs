@@ -1,8 +1,8 @@
 //! Property tests of the protobuf codec: it round-trips and never panics.
 
+use knarr_json_core::{Map, Value, json};
 use knarr_schema_core::{Envelope, ProtobufError, Schema, Shape, TypeId};
 use proptest::prelude::*;
-use serde_json::{Map, Value, json};
 
 use crate::grow::{SCHEMA, object};
 

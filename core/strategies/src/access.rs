@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names};
 use knarr_apiserver_context_core::rbac::GROUP;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::part::Part;
 

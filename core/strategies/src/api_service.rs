@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use knarr_api_core::{Cause, names};
 use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::set;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::part::Part;
 

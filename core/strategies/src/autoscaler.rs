@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, Feature, names};
 use knarr_apiserver_context_core::Attributes;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::formats;
 use crate::part::Part;

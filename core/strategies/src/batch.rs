@@ -10,7 +10,7 @@ use knarr_api_core::{Cause, LabelSelector, names};
 use knarr_apiserver_context_core::object::{set, text};
 use knarr_apiserver_context_core::workloads::{JOB_NAME, JOB_UID, select_job_pods};
 use knarr_cron_core::{Schedule, time_zone};
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
 use crate::formats;
 use crate::part::Part;

@@ -12,7 +12,7 @@ use knarr_apiserver_context_core::object::{set, text};
 use knarr_apiserver_context_core::references::items;
 use knarr_apiserver_context_core::signers::certificate_request;
 use knarr_apiserver_context_core::{Attributes, User};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::part::Part;
 

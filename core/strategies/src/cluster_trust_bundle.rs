@@ -6,8 +6,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names, pem};
+use knarr_json_core::Value;
 use knarr_x509_core::x509::Certificate;
-use serde_json::Value;
 
 use crate::certificate::signer_name;
 use crate::part::Part;

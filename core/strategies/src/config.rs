@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::Cause;
 use knarr_api_core::names::config_key;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::part::Part;
 

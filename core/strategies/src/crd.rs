@@ -10,8 +10,8 @@ use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::{set, strings, text};
 use knarr_apiserver_context_core::references::items;
 use knarr_apiserver_context_core::{Attributes, Context};
+use knarr_json_core::{Value, json};
 use knarr_mvcc_core::KeyRange;
-use serde_json::{Value, json};
 
 use crate::part::Part;
 use crate::{definition, definition_status};

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use knarr_api_core::{Cause, Status};
 use knarr_apiserver_context_core::object::strings;
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::meta::STANDARD_FINALIZERS;
 

@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 use knarr_api_core::{Cause, names};
 use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::{Attributes, crd};
+use knarr_json_core::Value;
 use knarr_schema_core::unknown_formats;
-use serde_json::Value;
 
 use crate::open_api;
 use crate::part::Part;

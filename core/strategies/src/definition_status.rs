@@ -14,7 +14,7 @@ use knarr_apiserver_context_core::crd::{conditions, is_true};
 use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::{set, strings, text};
 use knarr_apiserver_context_core::views::Definition;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::definition::{Approval, approval_state};
 use crate::part::Part;

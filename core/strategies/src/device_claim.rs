@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names};
 use knarr_dra_core::{CheckError, Selector};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::formats;
 use crate::part::Part;

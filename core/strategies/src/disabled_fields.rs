@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use knarr_api_core::{Feature, Features};
 use knarr_apiserver_context_core::Attributes;
 use knarr_apiserver_context_core::workloads::template_path;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// Fields of Pods and Pod templates. `[]` is every element of a list.
 const POD: [&str; 3] = [

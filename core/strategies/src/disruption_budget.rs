@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::Cause;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::formats::{count_or_percent, percent};
 use crate::part::Part;

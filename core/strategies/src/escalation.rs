@@ -11,7 +11,7 @@ use knarr_api_core::{GroupResource, ObjectKey, Status};
 use knarr_apiserver_context_core::object::{remove, text};
 use knarr_apiserver_context_core::rbac::{self, GROUP, Rule, quoted};
 use knarr_apiserver_context_core::{Attributes, Context, Operation, User, authz};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// Metadata that the garbage collector may change without an escalation check.
 const COLLECTORS: [&str; 4] = ["ownerReferences", "finalizers", "selfLink", "managedFields"];

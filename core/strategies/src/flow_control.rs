@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::part::Part;
 
@@ -36,7 +36,7 @@ pub(crate) fn schema(tree: &Value, out: &mut Vec<Cause>) {
     let method = spec.get("distinguisherMethod").get("type");
     let methods = ["ByNamespace", "ByUser"];
     if spec.get("distinguisherMethod").is_set() && !methods.contains(&method.text()) {
-        let shown = serde_json::json!({"Type": method.text()});
+        let shown = knarr_json_core::json!({"Type": method.text()});
         out.push(Cause::not_supported(method.path(), &shown, &methods));
     }
     let level = spec.get("priorityLevelConfiguration").get("name");

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use knarr_api_core::Cause;
 use knarr_api_core::names::{self, Verdict};
 use knarr_api_core::quantity::Quantity;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::part::Part;
 

@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::Cause;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::batch::{count_indexes, index_interval};
 use crate::part::Part;

@@ -75,7 +75,7 @@ use jiff::Timestamp;
 use knarr_api_core::{Cause, Kind, Status, names};
 use knarr_apiserver_context_core::object::{set, strings, text};
 use knarr_apiserver_context_core::{Attributes, Context, convert, rbac};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use ip_port_allocation::Claims;
 use meta::{BARE_FINALIZER, STANDARD_FINALIZERS};

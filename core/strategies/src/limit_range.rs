@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::resources::resource_list;
 use knarr_api_core::{Cause, names};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::formats::{is_overcommitted, resource_name, standard_resource_name};
 use crate::part::Part;

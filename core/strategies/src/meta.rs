@@ -12,7 +12,7 @@ use knarr_apiserver_context_core::metadata::{
     generated_name, seconds, uid, validate_labels_and_annotations,
 };
 use knarr_apiserver_context_core::object::{remove, set, strings, text};
-use serde_json::{Value, json};
+use knarr_json_core::{Str, Value, json};
 
 use crate::{Generation, Strategy};
 
@@ -85,7 +85,7 @@ pub fn count_generation(kind: &Kind, tree: &mut Value, live: &Value) {
 }
 
 /// The object without type, metadata and status.
-fn desired(tree: &Value) -> Vec<(&String, &Value)> {
+fn desired(tree: &Value) -> Vec<(&Str, &Value)> {
     let parts = tree.as_object().into_iter().flatten();
     parts
         .filter(|(key, _)| !["metadata", "status", "kind", "apiVersion"].contains(&key.as_str()))

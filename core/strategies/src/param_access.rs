@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use knarr_api_core::{Cause, GroupResource, Kind, ObjectKey, Status};
 use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::{Attributes, Context, User, authz, rbac};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::ADMISSION;
 

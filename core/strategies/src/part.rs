@@ -6,7 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 static NOTHING: Value = Value::Null;
 
@@ -49,7 +49,7 @@ impl<'v> Part<'v> {
 
     pub(crate) fn entries(&self) -> impl Iterator<Item = (&'v str, Part<'v>)> {
         let this = self.clone();
-        let keys = self.value.as_object().into_iter().flat_map(serde_json::Map::keys);
+        let keys = self.value.as_object().into_iter().flat_map(knarr_json_core::Map::keys);
         keys.map(move |key| (key.as_str(), this.key(key)))
     }
 

@@ -2,7 +2,6 @@
 
 use alloc::borrow::ToOwned;
 use alloc::format;
-use alloc::string::String;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
@@ -10,7 +9,7 @@ use knarr_api_core::quantity::Quantity;
 use knarr_api_core::{Cause, names};
 use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::{remove, set, text};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::part::Part;
 use crate::volume_source::{self, Owner};
@@ -197,7 +196,7 @@ pub(crate) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let fixed = |tree: &Value| {
         let fields = tree["spec"].as_object().cloned().unwrap_or_default();
         let fixed = fields.into_iter().filter(|(name, _)| !free.contains(&name.as_str()));
-        fixed.collect::<serde_json::Map<String, Value>>()
+        fixed.collect::<knarr_json_core::Map>()
     };
     if fixed(live) != fixed(tree) {
         let why = "spec is immutable after creation except resources.requests and \
@@ -277,13 +276,13 @@ fn data_sources(spec: &Part<'_>, out: &mut Vec<Cause>) {
     reference.get("namespace").if_set_follows(names::dns1123_label, out);
     if source.is_set() && !reference.get("namespace").is_empty() {
         let why = "may not be specified when dataSourceRef.namespace is specified";
-        return spec.invalid_as(&serde_json::json!({}), why, out);
+        return spec.invalid_as(&knarr_json_core::json!({}), why, out);
     }
     let same = |field: &str| source.get(field).value == reference.get(field).value;
     let is_same = ["apiGroup", "kind", "name"].iter().all(|field| same(field));
     if source.is_set() && reference.is_set() && !is_same {
         // Upstream shows a value without exported fields here.
-        spec.invalid_as(&serde_json::json!({}), "must match dataSourceRef", out);
+        spec.invalid_as(&knarr_json_core::json!({}), "must match dataSourceRef", out);
     }
 }
 

@@ -9,8 +9,8 @@ use knarr_api_core::{Cause, names};
 use knarr_apiserver_context_core::Attributes;
 use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::{copy, text};
+use knarr_json_core::{Value, json};
 use knarr_pod_api_core::placement::apply_match_label_keys;
-use serde_json::{Value, json};
 
 use crate::part::Part;
 use crate::{pod_resize, pod_spec, pod_update};

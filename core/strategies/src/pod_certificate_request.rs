@@ -9,8 +9,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::{Cause, names};
 use knarr_apiserver_context_core::{Attributes, Context};
+use knarr_json_core::Value;
 use knarr_x509_core::x509::{PublicKey, Scheme, Signed, VerifySignature};
-use serde_json::Value;
 
 use crate::certificate::signer_name;
 use crate::part::Part;

@@ -8,8 +8,8 @@ use knarr_api_core::{Cause, pem};
 use knarr_apiserver_context_core::object::{copy, text};
 use knarr_apiserver_context_core::signers::may_use_signer;
 use knarr_apiserver_context_core::{Attributes, Context};
+use knarr_json_core::Value;
 use knarr_x509_core::x509::{Certificate, PublicKey, Signed};
-use serde_json::Value;
 
 use crate::part::Part;
 use crate::pod_certificate_request::{MIN_SECONDS, bytes};

@@ -1,11 +1,10 @@
 //! Validation of in-place Pod resize (`pods/resize`): upstream's `ValidatePodResize`.
 
-use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::Cause;
 use knarr_apiserver_context_core::object::text;
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
 use crate::part::Part;
 use crate::pod::{MIRROR, qos_class};
@@ -133,7 +132,7 @@ fn fixed(container: &Value) -> Value {
 
 /// Requests and limits other than CPU and memory.
 fn others(resources: &Value) -> Value {
-    let list = |name: &str| -> Map<String, Value> {
+    let list = |name: &str| -> Map {
         let amounts = resources[name].as_object().into_iter().flatten();
         let others = amounts.filter(|(name, _)| !matches!(name.as_str(), "cpu" | "memory"));
         others.map(|(name, amount)| (name.clone(), amount.clone())).collect()

@@ -7,7 +7,7 @@ use knarr_api_core::Cause;
 use knarr_api_core::resources::{
     Requirement, ResourceList, containers_total, is_pod_level, pod_level,
 };
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::part::Part;
 use crate::{container, formats};

@@ -36,7 +36,7 @@ pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
     placement::validate(spec, out);
     placement::claims(spec, out);
     // Overhead is validated as a container's limits.
-    let overhead = serde_json::json!({"limits": spec.get("overhead").value});
+    let overhead = knarr_json_core::json!({"limits": spec.get("overhead").value});
     container::resources(&Part::root(&overhead).shown_at(spec.get("overhead").path()), out);
     security::host_users(spec, out);
     words_of(spec, out);

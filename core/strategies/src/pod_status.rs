@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ip::{self, Family};
 use knarr_api_core::{Cause, names};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::networking;
 use crate::part::Part;

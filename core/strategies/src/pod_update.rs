@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::Cause;
 use knarr_apiserver_context_core::object::text;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::part::Part;
 

@@ -8,7 +8,7 @@ use knarr_api_core::{Cause, names};
 use knarr_apiserver_context_core::dynamic_admission::expression::compile;
 use knarr_apiserver_context_core::dynamic_admission::mutations::patch_type;
 use knarr_cel_core::{Environment, PolicyEnvironment, Type};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::part::Part;
 use crate::webhook::{match_conditions, rule};

@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, ObjectKey};
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::{Strategy, meta};
 

@@ -11,7 +11,7 @@ use knarr_api_core::json::items;
 use knarr_api_core::{Cause, GroupResource, ObjectKey, Status, names};
 use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::{Attributes, Context, authz, rbac};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::device_claim::{
     self, RequestNames, configuration, driver_name, itself, json_object, list, pool_name, set,
@@ -205,7 +205,7 @@ fn is_on_node(attributes: &Attributes<'_>, tree: &Value) -> bool {
     let terms = &tree["status"]["allocation"]["nodeSelector"]["nodeSelectorTerms"];
     let nodes = attributes.user.extra.get(NODE_NAME);
     let Some([node]) = nodes.map(Vec::as_slice) else { return false };
-    let alone = serde_json::json!([{"matchFields": [
+    let alone = knarr_json_core::json!([{"matchFields": [
         {"key": "metadata.name", "operator": "In", "values": [node]},
     ]}]);
     attributes.user.service_account().is_some() && *terms == alone

@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, GroupResource};
 use knarr_apiserver_context_core::object::strings;
+use knarr_json_core::Value;
 use knarr_quota_core::Evaluator;
-use serde_json::Value;
 
 use crate::formats::{is_extended, is_quota_resource_name, quantity, standard_resource_name};
 use crate::part::Part;

@@ -10,7 +10,7 @@ use knarr_api_core::{Cause, names};
 use knarr_apiserver_context_core::Attributes;
 use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::{set as put, text};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::device_claim::{driver_name, list, name_of, pool_name, qualified_name, set, taint};
 use crate::formats::quantity;

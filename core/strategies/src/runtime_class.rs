@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::part::Part;
 use crate::{container, pod_spec};

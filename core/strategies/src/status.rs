@@ -6,8 +6,8 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names};
+use knarr_json_core::Value;
 use knarr_jsonpath_core::JsonPath;
-use serde_json::Value;
 
 use crate::networking;
 use crate::part::Part;

@@ -6,7 +6,7 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use knarr_api_core::Cause;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::part::Part;
 

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::{Cause, names};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::part::Part;
 use crate::persistent_volume::claim_spec;

@@ -11,7 +11,7 @@ use knarr_api_core::names;
 use knarr_api_core::quantity::Quantity;
 use knarr_apiserver_context_core::workloads::pod_template;
 use knarr_apiserver_context_core::{Attributes, Operation};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::part::Part;
 

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use knarr_api_core::{Cause, names};
 use knarr_apiserver_context_core::dynamic_admission::expression::compile;
 use knarr_cel_core::{Environment, Type, admission_environment};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::part::Part;
 

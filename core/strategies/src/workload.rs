@@ -9,7 +9,7 @@ use knarr_api_core::{Cause, LabelSelector, names};
 use knarr_apiserver_context_core::Attributes;
 use knarr_apiserver_context_core::metadata::validate_labels_and_annotations;
 use knarr_apiserver_context_core::object::set;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::formats::{count_or_percent, percent};
 use crate::part::Part;

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_apiserver_context_core::object::{strings, text};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::{field, human, items, joined, names, number, pairs, since};
 
@@ -421,7 +421,7 @@ fn hpa_targets(object: &Value) -> String {
         };
         let cell = |value: &Value, missing: &str| match value {
             Value::Null => missing.to_owned(),
-            Value::String(amount) => amount.clone(),
+            Value::String(amount) => amount.to_string(),
             percent => format!("{percent}%"),
         };
         let name = if is_resource { format!("{}: ", text(source, "/name")) } else { String::new() };
@@ -436,7 +436,7 @@ fn hpa_targets(object: &Value) -> String {
 }
 
 fn data(object: &Value) -> usize {
-    let count = |key: &str| object[key].as_object().map_or(0, serde_json::Map::len);
+    let count = |key: &str| object[key].as_object().map_or(0, knarr_json_core::Map::len);
     count("data") + count("binaryData")
 }
 

@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::{Kind, PrinterColumn};
+use knarr_json_core::{Value, json};
 use knarr_jsonpath_core::{JsonPath, to_text};
-use serde_json::{Value, json};
 
 use crate::since;
 

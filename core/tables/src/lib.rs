@@ -21,7 +21,7 @@ use knarr_api_core::json::items;
 use knarr_api_core::{Kind, Status};
 use knarr_apiserver_context_core::convert;
 use knarr_apiserver_context_core::object::text;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 const COLUMNS: &str = include_str!("../data/columns.txt");
 const FALLBACK: &str = "Name=.metadata.name Created_At:d=.metadata.creationTimestamp";

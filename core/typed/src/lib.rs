@@ -9,7 +9,7 @@ extern crate alloc;
 use core::fmt;
 
 use alloc::string::{String, ToString};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 pub use k8s_openapi;
 pub use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
@@ -51,7 +51,7 @@ macro_rules! typed {
             }
 
             fn to_tree(&self) -> Value {
-                serde_json::to_value(self).expect("an object has a JSON form")
+                knarr_json_core::to_value(self).expect("an object has a JSON form")
             }
         }
     )*};

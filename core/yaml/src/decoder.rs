@@ -175,13 +175,13 @@ impl<'de> Deserializer<'de> for Decoder<'_> {
     type Error = DecodeError;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
-        use serde_json::Value;
+        use knarr_json_core::Value;
         self.located(match &self.node.content {
             Content::List(_) => self.list(visitor),
             Content::Map(_) => visitor.visit_map(self.entries()),
             Content::Plain(_) | Content::Str(_) => match self.node.to_json() {
                 Ok(Value::Bool(value)) => visitor.visit_bool(value),
-                Ok(Value::String(text)) => visitor.visit_string(text),
+                Ok(Value::String(text)) => visitor.visit_string(text.into()),
                 Ok(Value::Number(number)) => match (number.as_u64(), number.as_i64()) {
                     (Some(number), _) => visitor.visit_u64(number),
                     (_, Some(number)) => visitor.visit_i64(number),

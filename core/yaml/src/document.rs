@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::builder::next_document;
 use crate::events::{NO_BREAK_INDENTATION, NO_BREAK_SPACE, events};

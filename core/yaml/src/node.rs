@@ -7,8 +7,8 @@ use alloc::format;
 use alloc::string::ToString;
 use alloc::sync::Arc;
 
+use knarr_json_core::{Number, Value};
 use knarr_jsonpath_core::go_format;
-use serde_json::{Number, Value};
 
 use crate::resolve::{Resolved, resolve_v2};
 use crate::{Error, Position};

@@ -5,8 +5,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_gostd_core::sort::sorted;
+use knarr_json_core::{Map, Str, Value};
 use knarr_jsonpath_core::go_format;
-use serde_json::{Map, Value};
 
 use crate::resolve::needs_quotes;
 use crate::writer::document;
@@ -75,7 +75,7 @@ fn float(value: &Value) -> String {
 }
 
 /// The members in the order of output: letters after other characters, and numbers by value.
-pub fn sorted_members(members: &Map<String, Value>) -> Vec<(&String, &Value)> {
+pub fn sorted_members(members: &Map) -> Vec<(&Str, &Value)> {
     sorted(members, |left, right| is_key_less(left.0, right.0))
 }
 

@@ -1,8 +1,8 @@
 //! Fuzzes the reader, and the writer with what was read.
 
 use knarr_fuzz::with_memory_limit;
+use knarr_json_core::Value;
 use knarr_yaml_core::{Document, to_json, to_string};
-use serde_json::Value;
 
 const CORPUS: [&str; 7] = [
     "kind: Pod # note\nspec:\n  args:\n  - 'it''s'\n  - \"\\u00e9\\t\\x41\\N\\L\"\n  - - a: b\n",

@@ -1,11 +1,11 @@
 //! Properties of the reader, on seeded random input.
 
+use knarr_json_core::Value;
 use knarr_yaml_core::{Document, to_json, to_string};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
-use serde_json::Value;
 
 const SECRET: &str = "hunter2";
 const TOKENS: &[&str] = &[

@@ -1,7 +1,7 @@
 //! Documents, encodings, limits and errors.
 
+use knarr_json_core::{Value, json};
 use knarr_yaml_core::{Document, MAX_DEPTH, to_json};
-use serde_json::{Value, json};
 
 fn error(text: impl AsRef<[u8]>) -> String {
     to_json(text.as_ref()).unwrap_err().to_string()

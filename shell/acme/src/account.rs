@@ -8,7 +8,7 @@ use knarr_api_core::ObjectKey;
 use knarr_api_core::json::text;
 use knarr_gostd_core::fnv::fnv64a;
 use knarr_http_client::BoxError;
-use serde_json::json;
+use knarr_json_core::json;
 use tracing::info;
 
 use crate::https::Https;

@@ -5,7 +5,7 @@ use knarr_api_core::{ApiRequest, Method, ObjectKey, Reason, Resource};
 use knarr_client::{Client, ClientError};
 use knarr_http_client::BoxError;
 use knarr_informer::now;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 pub(crate) const SECRETS: Resource = Resource::new("v1", "secrets");
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use knarr_acme_core::{NOT_ISSUED, READY, Requester};
 use knarr_client::Client;
 use knarr_informer::{Recorder, RecorderTask};
+use knarr_json_core::json;
 use knarr_reconcile_core::{Event, EventKind, EventSource};
-use serde_json::json;
 
 /// A warning is repeated within the default lifetime of an Event.
 const REPEAT: Duration = Duration::from_secs(1500);

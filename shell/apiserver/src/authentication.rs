@@ -12,9 +12,9 @@ use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, DecodingKey, Header, Validation};
 use knarr_api_core::User;
 use knarr_auth_core::{Authenticator, ClaimSource};
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_pki::PkiError;
-use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -166,7 +166,7 @@ async fn review(webhook: &ConfiguredWebhook, token: &str) -> Result<Option<User>
         name: word("username"),
         uid: word("uid"),
         groups: strings(&user["groups"]),
-        extra: extra.map(|(key, list)| (key.clone(), strings(list))).collect(),
+        extra: extra.map(|(key, list)| (key.to_string(), strings(list))).collect(),
     })))
 }
 
@@ -266,7 +266,7 @@ impl Signer {
         let found = self.get(document["jwks_uri"].as_str().ok_or("no jwks_uri")?).await?;
         let found = found["keys"].as_array().into_iter().flatten();
         // Skip unsupported key types.
-        let found = found.filter_map(|key| serde_json::from_value(key.clone()).ok());
+        let found = found.filter_map(|key| knarr_json_core::from_value(key.clone()).ok());
         self.keys.store(Arc::new(found.collect()));
         Ok(())
     }

@@ -4,9 +4,9 @@ use std::collections::HashMap;
 
 use knarr_apiserver_core::{Question, Verdict};
 use knarr_auth_core::{Authorizer, Webhook};
+use knarr_json_core::Value;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_pki::PkiError;
-use serde_json::Value;
 
 use crate::ttl_cache::Remembered;
 use crate::webhooks::ConfiguredWebhook;

@@ -69,7 +69,7 @@ impl Server {
     }
 
     /// Creates (POST) or replaces a bootstrap object: see [`Request::is_bootstrap`].
-    async fn write(self: &Arc<Self>, method: Method, object: &serde_json::Value) -> Response {
+    async fn write(self: &Arc<Self>, method: Method, object: &knarr_json_core::Value) -> Response {
         let path = match method {
             Method::Post => self.collection_path(object),
             _ => self.object_path(object),
@@ -77,7 +77,7 @@ impl Server {
         self.call(Request { is_bootstrap: true, ..Self::own_request(method, path, object) }).await
     }
 
-    async fn put_bootstrap(self: &Arc<Self>, object: &serde_json::Value) -> Response {
+    async fn put_bootstrap(self: &Arc<Self>, object: &knarr_json_core::Value) -> Response {
         let created = self.write(Method::Post, object).await;
         if created.code == 409 { self.write(Method::Put, object).await } else { created }
     }
@@ -85,7 +85,7 @@ impl Server {
     /// Creates the objects that do not exist yet, and returns their number.
     async fn create_all(
         self: &Arc<Self>,
-        objects: &[&serde_json::Value],
+        objects: &[&knarr_json_core::Value],
         refusals: &mut Vec<String>,
     ) -> usize {
         let mut made = 0;
@@ -100,7 +100,7 @@ impl Server {
                     // Admission runs before the conflict check, so it may refuse an object that
                     // already exists.
                     let path = self.object_path(object);
-                    match self.send(Method::Get, path, &serde_json::Value::Null).await.code {
+                    match self.send(Method::Get, path, &knarr_json_core::Value::Null).await.code {
                         200 => refusals.extend(self.update(object).await),
                         _ => refusals.push(text),
                     }
@@ -111,9 +111,9 @@ impl Server {
     }
 
     /// Updates a bootstrap object with this release's additions. Returns the refusal, if any.
-    async fn update(self: &Arc<Self>, wanted: &serde_json::Value) -> Option<String> {
+    async fn update(self: &Arc<Self>, wanted: &knarr_json_core::Value) -> Option<String> {
         let path = self.object_path(wanted);
-        let live = self.send(Method::Get, path.clone(), &serde_json::Value::Null).await;
+        let live = self.send(Method::Get, path.clone(), &knarr_json_core::Value::Null).await;
         let live = serde_json::from_slice(&live.bytes().filter(|_| live.code == 200)?).ok()?;
         let new = bootstrap::updated(&live, wanted)?;
         let code = self.write(Method::Put, &new).await.code;

@@ -6,11 +6,11 @@ use http::HeaderMap;
 use knarr_api_core::{Feature, Features};
 use knarr_apiserver_core::{Credential, User};
 use knarr_gostd_core::percent;
+use knarr_json_core::{Value, json};
 use knarr_pki::{Authority, PkiError, Roots, Signed, Trust, Usage};
 use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
-use serde_json::{Value, json};
 
 use crate::token_keys::TokenKeys;
 

@@ -6,8 +6,8 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 use knarr_api_core::{Kind, Reason, Status};
 use knarr_apiserver_core::{Body, Content, Request, RequestInfo, Response};
+use knarr_json_core::Value;
 use knarr_schema_core::{Schema, event_to_cbor, from_cbor, to_cbor};
-use serde_json::Value;
 
 use crate::server::Server;
 
@@ -204,7 +204,8 @@ mod tests {
 
     #[test]
     fn yaml_response_is_equivalent_to_json() {
-        let tree = serde_json::json!({"yes": "no", "b": ["1", 1, null, true, "~", "a: b", "x\n"],
+        let tree = knarr_json_core::json!({"yes": "no",
+            "b": ["1", 1, null, true, "~", "a: b", "x\n"],
             "c": {"#": "", "- ": "0x1"}, "d": {}, "e": []});
         let json = tree.to_string();
         let written = Encoding::Yaml.written(&Schema::builtin(), json.as_bytes());

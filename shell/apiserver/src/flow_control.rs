@@ -251,7 +251,7 @@ mod tests {
     async fn queued_request_times_out_and_leaves_no_state() {
         let control = FlowControl::with_patience(1, Duration::from_millis(50));
         let mut classes = Classes::default();
-        let spec = serde_json::json!({"spec": {"type": "Limited", "limited": {
+        let spec = knarr_json_core::json!({"spec": {"type": "Limited", "limited": {
             "nominalConcurrencyShares": 1, "limitResponse": {"type": "Queue",
             "queuing": {"queues": 1, "handSize": 1, "queueLengthLimit": 9}}}}});
         classes.put_level("a", Some(&spec));

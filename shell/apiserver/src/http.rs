@@ -73,6 +73,8 @@ struct Peer {
     address: SocketAddr,
     /// A permit for each multiplexed watch that the connection may still open.
     watches: Arc<Semaphore>,
+    /// The same for watch streams.
+    streams: Arc<Semaphore>,
 }
 
 /// The connection and headers of a multiplexed watch stream, which its watches inherit.
@@ -99,6 +101,11 @@ impl StreamHead {
     /// `None` if the connection has reached its limit.
     pub(crate) fn watch_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.0.watches.clone().try_acquire_owned().ok()
+    }
+
+    /// `None` if the connection has reached its limit.
+    pub(crate) fn stream_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.0.streams.clone().try_acquire_owned().ok()
     }
 }
 
@@ -154,7 +161,8 @@ async fn connection(
     let expires = validity.map(|validity| validity.not_after);
     let identity = server.peer_tls.load().identify(chain, server.pipeline().features);
     let watches = Arc::new(Semaphore::new(multiplex::MAX_WATCHES));
-    let peer = Peer { identity, expires, address, watches };
+    let streams = Arc::new(Semaphore::new(multiplex::MAX_STREAMS));
+    let peer = Peer { identity, expires, address, watches, streams };
     let closing = drain.clone();
     let handle = move |request| handle(server.clone(), peer.clone(), request, closing.clone());
     let result = knarr_http::serve_connection(stream, handle, drained(&mut drain)).await;
@@ -177,12 +185,12 @@ async fn handle(
     let path = request.uri().path().to_owned();
     let (request, body, arrived) = receive(&server, &peer, request);
     let mut encoding = Encoding::Json;
-    let is_pretty = path.starts_with("/api") && request.as_ref().is_ok_and(pretty::is_wanted);
+    let is_pretty = request.as_ref().is_ok_and(|it| it.is_for_api() && pretty::is_wanted(it));
     let response = match request {
         Ok(mut request) => {
             let content_type = request.content_type.clone();
             // Only API responses have several encodings.
-            if path.starts_with("/api") {
+            if request.is_for_api() {
                 encoding = Encoding::negotiate(&mut request, &server);
             }
             let body = read_body(&server, &content_type, body);

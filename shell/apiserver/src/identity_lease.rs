@@ -6,7 +6,7 @@ use std::time::Duration;
 use knarr_api_core::Feature;
 use knarr_apiserver_core::identity_lease::{PATH, QUERY, expired, lease, name};
 use knarr_apiserver_core::{Method, Request, Response};
-use serde_json::Value;
+use knarr_json_core::Value;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
@@ -84,7 +84,7 @@ fn log_failure(operation: &str, response: &Response) {
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
     use crate::test_server;

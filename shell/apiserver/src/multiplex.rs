@@ -8,9 +8,10 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{FutureExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use http::uri::PathAndQuery;
 use http_body_util::{BodyExt, StreamBody};
 use knarr_api_core::Status;
@@ -27,11 +28,13 @@ use crate::audit::Open;
 use crate::batch::Batch;
 use crate::encoding::Encoding;
 use crate::http::{FRAME, OutBody, StreamHead, drained};
-use crate::server::Server;
+use crate::server::{Server, random};
 use crate::watcher::{DEFAULT_TIMEOUT, Watcher};
 
 /// The most multiplexed watches of a connection; as many as its HTTP/2 streams.
 pub(crate) const MAX_WATCHES: usize = if cfg!(test) { 100 } else { 1000 };
+/// The most streams of a connection. Each has a write queue that a stalled client keeps full.
+pub(crate) const MAX_STREAMS: usize = 8;
 /// The most watches that are admitted on one seat.
 const MAX_BATCH: usize = 64;
 /// The capacity of a stream's write queue. A message has up to [`FRAME`] bytes and one more object.
@@ -49,19 +52,30 @@ pub(crate) fn serve(
 ) -> OutBody {
     let (out, messages) = mpsc::channel(MAX_MESSAGES);
     let (open, mut is_cut_off) = (Open(server.clone(), audit), server.is_cut_off.subscribe());
-    let (server, watches) = (server.clone(), HashMap::new());
+    let (server, watches, permit) = (server.clone(), HashMap::new(), head.stream_permit());
+    let body = match permit {
+        Some(_) => body.ok_or_else(|| "the path must not have a prefix".to_owned()),
+        None => Err(format!("the connection has {MAX_STREAMS} streams already")),
+    };
     let stream = Stream { server, head, watches, out: out.clone(), began: Instant::now() };
     tokio::spawn(async move {
         let _open = open;
         tokio::select! {
             () = stream.run(body) => {}
             () = out.closed() => {}
-            () = sleep(DEFAULT_TIMEOUT) => {}
+            () = sleep(lifetime()) => {}
             () = drained(&mut drain) => {}
             () = drained(&mut is_cut_off) => {}
         }
     });
-    BodyExt::boxed(StreamBody::new(stream::unfold(messages, next_write)))
+    // The queue outlives the task, so the response holds the permit.
+    let writes = stream::unfold(messages, next_write).inspect(move |_| _ = &permit);
+    BodyExt::boxed(StreamBody::new(writes))
+}
+
+/// Random, so that streams that opened together after a restart do not end together.
+fn lifetime() -> Duration {
+    DEFAULT_TIMEOUT - Duration::from_secs((random() % (15 * 60)) as u64)
 }
 
 /// Joins the messages that are ready, after the watches that woke together have had their turn.
@@ -101,7 +115,7 @@ struct Handle {
 
 impl Stream {
     /// Runs until the client breaks the protocol, or its body and all its watches have ended.
-    async fn run(mut self, body: Option<LingeringBody>) {
+    async fn run(mut self, body: Result<LingeringBody, String>) {
         if let Err(why) = self.read(body).await {
             let mut frame = Vec::new();
             let status = Status::bad_request(format!("invalid watch stream: {why}"));
@@ -114,8 +128,8 @@ impl Stream {
         }
     }
 
-    async fn read(&mut self, body: Option<LingeringBody>) -> Result<(), String> {
-        let mut body = body.ok_or("the path must not have a prefix")?;
+    async fn read(&mut self, body: Result<LingeringBody, String>) -> Result<(), String> {
+        let mut body = body?;
         let mut decoder = Decoder::new(MAX_TARGET);
         while let Some(chunk) = body.frame().await {
             let chunk = chunk.map_err(|error| error.to_string())?;

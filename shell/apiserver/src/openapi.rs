@@ -94,8 +94,8 @@ fn unpack(packed: &[u8]) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use knarr_json_core::Value;
     use knarr_schema_core::Schema;
-    use serde_json::Value;
 
     use super::*;
 

@@ -66,7 +66,7 @@ fn copy_string(json: &mut impl Iterator<Item = u8>, out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use knarr_apiserver_core::{Credential, Method};
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

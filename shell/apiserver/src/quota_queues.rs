@@ -38,7 +38,7 @@ impl QuotaQueues {
 mod tests {
     use futures_util::future::join_all;
     use knarr_apiserver_core::Method;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use crate::test_server::{self, NAMESPACES, pod};
 

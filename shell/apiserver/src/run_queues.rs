@@ -115,7 +115,7 @@ mod tests {
     use std::time::Duration;
 
     use knarr_apiserver_core::{Body, Credential, Method, Request, User};
-    use serde_json::json;
+    use knarr_json_core::json;
     use tokio::task::JoinSet;
 
     use super::*;

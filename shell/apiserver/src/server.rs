@@ -59,7 +59,7 @@ const POLICY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Renders a JSON page on each request.
-pub type Page = Box<dyn Fn() -> BoxFuture<'static, serde_json::Value> + Send + Sync>;
+pub type Page = Box<dyn Fn() -> BoxFuture<'static, knarr_json_core::Value> + Send + Sync>;
 
 /// The API server's configuration.
 pub struct ServerConfig {
@@ -283,12 +283,12 @@ impl Server {
     }
 
     /// Creates an object as the server itself.
-    pub async fn create(self: &Arc<Self>, object: &serde_json::Value) -> Response {
+    pub async fn create(self: &Arc<Self>, object: &knarr_json_core::Value) -> Response {
         self.send(Method::Post, self.collection_path(object), object).await
     }
 
     /// Creates or replaces an object.
-    pub(crate) async fn put(self: &Arc<Self>, object: &serde_json::Value) -> Response {
+    pub(crate) async fn put(self: &Arc<Self>, object: &knarr_json_core::Value) -> Response {
         let made = self.create(object).await;
         if made.code != 409 {
             return made;
@@ -296,7 +296,7 @@ impl Server {
         self.send(Method::Put, self.object_path(object), object).await
     }
 
-    pub(crate) fn object_path(&self, object: &serde_json::Value) -> String {
+    pub(crate) fn object_path(&self, object: &knarr_json_core::Value) -> String {
         let name = object.pointer("/metadata/name").and_then(|name| name.as_str());
         format!("{}/{}", self.collection_path(object), name.unwrap_or_default())
     }
@@ -305,12 +305,16 @@ impl Server {
         self: &Arc<Self>,
         method: Method,
         path: String,
-        object: &serde_json::Value,
+        object: &knarr_json_core::Value,
     ) -> Response {
         self.call(Self::own_request(method, path, object)).await
     }
 
-    pub(crate) fn own_request(method: Method, path: String, object: &serde_json::Value) -> Request {
+    pub(crate) fn own_request(
+        method: Method,
+        path: String,
+        object: &knarr_json_core::Value,
+    ) -> Request {
         let user = User::new("system:apiserver", &["system:masters"]);
         let mut request = Request::new(method, path, Credential::Component(user));
         if method == Method::Patch {
@@ -322,7 +326,7 @@ impl Server {
     }
 
     /// The path of an object's collection.
-    pub(crate) fn collection_path(&self, object: &serde_json::Value) -> String {
+    pub(crate) fn collection_path(&self, object: &knarr_json_core::Value) -> String {
         let word = |pointer: &str| object.pointer(pointer).and_then(|v| v.as_str()).unwrap_or("");
         let (api_version, namespace) = (word("/apiVersion"), word("/metadata/namespace"));
         let views = self.views();
@@ -417,7 +421,7 @@ impl Server {
         batch: &mut Batch,
     ) -> Response {
         // A corrupt member serves no objects, even for stale reads.
-        let shows_objects = request.path.starts_with("/api") || request.path == frames::PATH;
+        let shows_objects = request.is_for_api() || request.path == frames::PATH;
         let is_withheld = shows_objects && self.store.is_corrupt();
         let is_remote = !matches!(request.credential, Credential::Component(_));
         // The pipeline labels its own responses for metrics, but not if a store failure aborted it.
@@ -431,7 +435,7 @@ impl Server {
         {
             return failed(&error);
         }
-        let accept = (!request.path.starts_with("/api")).then(|| request.accept.clone());
+        let accept = (!request.is_for_api()).then(|| request.accept.clone());
         match self.pump(Call::new(request), body, is_remote, timer, batch).await {
             Ok(Response { body: Body::Watch(_) | Body::WatchStream, .. })
                 if *self.is_cut_off.borrow() =>

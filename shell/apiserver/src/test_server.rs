@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use knarr_apiserver_core::Config;
+use knarr_json_core::{Value, json};
 use knarr_pki::Authority;
 use knarr_store::Store;
-use serde_json::{Value, json};
 
 use crate::{Credentials, Server, ServerConfig};
 

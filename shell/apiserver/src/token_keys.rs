@@ -12,8 +12,8 @@ use aws_lc_rs::signature::{
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use jsonwebtoken::{Algorithm, DecodingKey};
+use knarr_json_core::{Value, json};
 use knarr_pki::PkiError;
-use serde_json::{Value, json};
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
 use x509_parser::public_key::PublicKey as Parsed;
@@ -167,7 +167,7 @@ impl PublicKey {
         jwk["use"] = "sig".into();
         jwk["alg"] = json!(algorithm);
         jwk["kid"] = BASE64.encode(digest(&SHA256, der)).into();
-        let key = DecodingKey::from_jwk(&serde_json::from_value(jwk.clone()).ok()?).ok()?;
+        let key = DecodingKey::from_jwk(&knarr_json_core::from_value(jwk.clone()).ok()?).ok()?;
         Some(Self { algorithm, key, jwk })
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use aws_lc_rs::digest::{SHA256, digest};
 use jsonwebtoken::Validation;
 use knarr_apiserver_core::{Claims, Method, TokenPolicy};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::server::{Server, now};

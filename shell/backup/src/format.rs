@@ -260,7 +260,7 @@ fn is_allowed_path(name: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use knarr_json_core::{Value, json};
 
     use super::*;
 

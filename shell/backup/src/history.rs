@@ -11,9 +11,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jiff::Timestamp;
 use knarr_apiserver_core::{Moment, pieces};
+use knarr_json_core::Value;
 use knarr_store::mvcc::{Event, Item, KeyRange, KeyValue, Revision};
 use knarr_store::{Clock as _, ExpiredRenewals, Past, PastError, ReadDisk, SystemClock};
-use serde_json::Value;
 
 use crate::Error;
 

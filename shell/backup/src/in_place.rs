@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use knarr_apiserver::Server;
 use knarr_etcd::EtcdServer;
+use knarr_json_core::{Value, json};
 use knarr_store::group::KNOWS_ADVANCE;
 use knarr_store::mvcc::{
     Command, Item, Keyspace, Op, Refusal, Restore, RevertPolicy, Revision, Txn, Version,
@@ -16,7 +17,6 @@ use knarr_store::mvcc::{
 use knarr_store::{
     Clock as _, EtcdSnapshot, HashCheck, Store, StoreError, SystemClock, read_etcd_snapshot,
 };
-use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use knarr_api_core::json::{items, text};
 use knarr_api_core::{Method, Reason, encoded};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::{Client, ClientError, JSON};
 

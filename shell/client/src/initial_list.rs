@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use knarr_api_core::{EventType, Resource, encoded};
-use serde_json::Value;
+use knarr_json_core::Value;
 use tracing::debug;
 
 use crate::{Client, ClientError, StreamItem, WatchError, WatchStream};

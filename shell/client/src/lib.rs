@@ -28,9 +28,9 @@ use std::time::Instant;
 use async_trait::async_trait;
 use bytes::Bytes;
 use knarr_api_core::{ApiRequest, ObjectKey, Resource};
+use knarr_json_core::Value;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_pki::PkiError;
-use serde_json::Value;
 
 pub use backoff::Backoff;
 pub use knarr_api_core::{ClientError, EventType, Method, PatchType};

@@ -170,7 +170,7 @@ pub(crate) fn remove(call: &Call) -> Result<(), Failure> {
 }
 
 fn masquerades(call: &Call) -> bool {
-    call.config.get("ipMasq").and_then(serde_json::Value::as_bool) == Some(true)
+    call.config.get("ipMasq").and_then(knarr_json_core::Value::as_bool) == Some(true)
 }
 
 /// Removes the rules and addresses of containers that no longer exist.

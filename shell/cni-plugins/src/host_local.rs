@@ -194,7 +194,7 @@ fn resolver(text: &str) -> Dns {
 /// Opens the store. It reads only `dataDir`, so that DEL also works after ADD refused the ranges.
 fn store(call: &Call) -> Result<Store, Failure> {
     let dir = call.config.get("ipam").and_then(|ipam| ipam.get("dataDir"));
-    Store::open(call, dir.and_then(serde_json::Value::as_str).unwrap_or_default())
+    Store::open(call, dir.and_then(knarr_json_core::Value::as_str).unwrap_or_default())
 }
 
 fn del(call: &Call) -> Result<(), Failure> {

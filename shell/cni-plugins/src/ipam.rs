@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command as Program, Stdio};
 
 use knarr_cni_plugins_core::{Call, Command, Failure, Success, parse};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::{Plugin, find};
 

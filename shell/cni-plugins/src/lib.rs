@@ -144,7 +144,7 @@ impl Plugin {
         &self,
         variable: impl Fn(&str) -> String,
         stdin: &[u8],
-    ) -> Result<Option<serde_json::Value>, Failure> {
+    ) -> Result<Option<knarr_json_core::Value>, Failure> {
         let call = &Call::read(variable, stdin, self.since)?;
         let act = match call.command {
             Command::Version => return Ok(Some(Call::versions(self.since))),

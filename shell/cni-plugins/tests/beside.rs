@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use knarr_cni_plugins::find;
+use knarr_json_core::{Value, json};
 use knarr_net::Namespace;
-use serde_json::{Value, json};
 
 const REFERENCE: &str = "/usr/lib/cni";
 

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use knarr_cni_plugins::find;
+use knarr_json_core::{Value, json};
 use knarr_net::Namespace;
 use knarr_test_runner::wait::{PATIENCE, eventually};
-use serde_json::{Value, json};
 
 const REFERENCE: &str = "/usr/lib/cni";
 /// The variable that makes this program the daemon, with its socket path.

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use knarr_cni::{Cni, Config, List, Wanted};
+use knarr_json_core::{Value, json};
 use knarr_oci_core::cri::NetworkAttachment;
-use serde_json::{Value, json};
 
 struct Place(tempfile::TempDir);
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use knarr_cni::{Cni, CniError, Config, PATIENCE, unpublish};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 const FILE: &str = "80-knarr.conflist";
 

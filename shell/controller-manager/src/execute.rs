@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures_util::future::{FutureExt, join_all};
 use knarr_api_core::{ObjectKey, Reason, Status};
 use knarr_client::{Client, ClientError};
+use knarr_json_core::Value;
 use knarr_pki::Signer;
 use knarr_reconcile_core::{
     Ask, EventSource, Execution, Finished, Outcome, Step, Usage, Verdict, WorkItem, Write, judge,
 };
-use serde_json::Value;
 use tracing::{debug, warn};
 
 use crate::call_limits::Callees;

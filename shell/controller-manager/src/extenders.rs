@@ -13,10 +13,10 @@ use http::header::CONTENT_TYPE;
 use http_body_util::Full;
 use knarr_client::Client;
 use knarr_http_client::{Connector, Options, Pool, read_body};
+use knarr_json_core::Value;
 use knarr_pki::{Signed, Trust};
 use knarr_scheduler_core::{Extender, ExtenderCall, ExtenderTls};
 use rustls::pki_types::ServerName;
-use serde_json::Value;
 
 /// The default timeout of an extender call.
 const TIMEOUT: Duration = Duration::from_secs(5);

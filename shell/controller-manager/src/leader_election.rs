@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::{Client, ClientError};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{info, warn};

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use knarr_api_core::{Reason, Resource};
 use knarr_client::{Client, ClientError, PatchType};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{Change, EventSource};
 use knarr_scheduler_core::{
     Action, BindingOutcome, Configuration, DEFAULT_SCHEDULER, Event, EventKind, ExtenderCall, Kind,
     PodRef, PreBindRequest, Scheduler, Verb,
 };
-use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use knarr_api_core::Resource;
 use knarr_informer::Recorder;
+use knarr_json_core::json;
 use knarr_reconcile_core::{Event, EventKind, EventSource};
-use serde_json::json;
 
 use crate::cluster;
 

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use knarr_json_core::{Value, json};
 use prost::Message;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;

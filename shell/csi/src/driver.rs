@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_csi_core::{Capabilities, DriverCapabilities, MountRequest, NodeInfo};
-use serde_json::Value;
+use knarr_json_core::Value;
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use knarr_api_core::json::text;
 use knarr_api_core::{Status, encoded};
 use knarr_diagnosis_core::{Answer, FACTS, LOG, LOOKUP, Projection, TABLE};
-use serde_json::Value;
+use knarr_json_core::Value;
 use tokio::time::error::Elapsed;
 
 use crate::{Cluster, Error};

@@ -7,7 +7,7 @@ use knarr_diagnosis_core::{
     Bisection, Breakage, Change, Outcome, Revision, Snapshot, Trace, changes, owner_revision,
     suspects, trace,
 };
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::{Cluster, Error, Moment};
 

@@ -8,7 +8,7 @@ use knarr_api_core::json::text;
 use knarr_diagnosis_core::{
     Bisection, Edit, Finding, Outcome, Revision, Target, configuration, suspects, works,
 };
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::history::{refused, version};
 use crate::{Cluster, Error};

@@ -321,9 +321,9 @@ fn messages(response: Response<Body>) -> impl Stream<Item = Result<Bytes, Status
     })
 }
 
-fn problem(status: &Status) -> serde_json::Value {
+fn problem(status: &Status) -> knarr_json_core::Value {
     let (code, message) = (status.code() as i32, status.message());
-    serde_json::json!({ "error": message, "code": code, "message": message })
+    knarr_json_core::json!({ "error": message, "code": code, "message": message })
 }
 
 fn failure(status: &Status) -> Response<Body> {

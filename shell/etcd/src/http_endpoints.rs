@@ -45,7 +45,7 @@ impl EtcdServer {
         let (root, check) = path.split_once('/').unwrap_or((path, ""));
         Some(match (root, check) {
             ("version", "") => {
-                let versions = serde_json::json!({
+                let versions = knarr_json_core::json!({
                     "etcdserver": ETCD_VERSION, "etcdcluster": ETCD_CLUSTER_VERSION,
                 });
                 json(versions.to_string())
@@ -87,7 +87,8 @@ impl EtcdServer {
         let ill = usize::from(reason.is_some());
         self.metrics.healthy[ill].fetch_add(1, Ordering::Relaxed);
         let health = if reason.is_none() { "true" } else { "false" };
-        let body = serde_json::json!({ "health": health, "reason": reason.unwrap_or_default() });
+        let body =
+            knarr_json_core::json!({ "health": health, "reason": reason.unwrap_or_default() });
         ([200, 503][ill], "application/json", body.to_string())
     }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use std::{process, thread};
 
 use knarr_test_runner::seeds;
-pub use memory::with_memory_limit;
+pub use memory::{count_allocations, with_memory_limit};
 use mutator::Mutator;
 pub use mutator::{Element, Framing};
 

@@ -1,4 +1,4 @@
-//! A global allocator that measures a thread's peak heap usage.
+//! A global allocator that measures a thread's peak heap usage, and counts its allocations.
 #![allow(unsafe_code, reason = "an allocator hands out raw memory")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -11,6 +11,7 @@ const ABORT_BYTES: usize = 1 << 30;
 thread_local! {
     /// The current and the peak usage in bytes, during a measurement.
     static USAGE: Cell<Option<(usize, usize)>> = const { Cell::new(None) };
+    static ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Calls `parse`. Calls must not be nested.
@@ -25,6 +26,12 @@ pub fn with_memory_limit<T>(limit: usize, parse: impl FnOnce() -> T) -> T {
     result
 }
 
+/// The result of `work`, and the number of blocks that it allocated or resized.
+pub fn count_allocations<T>(work: impl FnOnce() -> T) -> (T, usize) {
+    let before = ALLOCATIONS.get();
+    (work(), ALLOCATIONS.get() - before)
+}
+
 struct Measuring;
 
 #[global_allocator]
@@ -33,6 +40,7 @@ static ALLOCATOR: Measuring = Measuring;
 // SAFETY: every block comes from the system's allocator and is returned to it.
 unsafe impl GlobalAlloc for Measuring {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
         if let Some((current, peak)) = USAGE.take() {
             let current = current + layout.size();
             if current > ABORT_BYTES {

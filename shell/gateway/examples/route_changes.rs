@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use knarr_gateway_core::Kind;
-use serde_json::json;
+use knarr_json_core::json;
 use world::{Gateway, echo, read_answer};
 
 /// The same allocator as the server's.

@@ -12,7 +12,7 @@ use knarr_gateway_core::Kind;
 use knarr_ingress_annotations_core::{
     INGRESS_CLASSES, SERVED_CLASS, is_served, unhonoured_settings,
 };
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use tracing::warn;
 
 use crate::definitions::created;

@@ -3,7 +3,7 @@
 //! `gateway-api.json.zst` is a JSON array of the release's CRDs without their descriptions, written
 //! by `scripts/import-crds`. `descriptions.txt` has shorter ones for `kubectl explain`.
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 const PACKED: &[u8] = include_bytes!("gateway-api.json.zst");
 const DESCRIPTIONS: &str = include_str!("descriptions.txt");

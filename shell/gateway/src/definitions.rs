@@ -7,7 +7,7 @@ use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_api_core::{Method, Reason, Resource};
 use knarr_client::{Client, ClientError};
 use knarr_gateway_core::Kind;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use tracing::warn;
 
 const DEFINITIONS: Resource = Resource::new("apiextensions.k8s.io/v1", "customresourcedefinitions");

@@ -11,7 +11,7 @@ use knarr_api_core::{Method, ObjectKey, PatchType, Reason};
 use knarr_client::{Client, ClientError};
 use knarr_gateway_core::{BOUND_PORTS, Kind, LocalPort, Protocol, Router};
 use knarr_ingress_annotations_core::DEFAULT_CERTIFICATE;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use tokio::sync::watch;
 use tracing::warn;
 

@@ -12,9 +12,9 @@ use knarr_api_core::ObjectKey;
 use knarr_client::Client;
 use knarr_gateway_core::{Kind, RouteName};
 use knarr_informer::Recorder;
+use knarr_json_core::json;
 use knarr_reconcile_core::{Event, EventKind, EventSource};
 use knarr_sync::lock;
-use serde_json::json;
 use tokio::sync::Notify;
 
 use crate::exchange::TIMED_OUT;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use knarr_api_core::{ApiRequest, ObjectKey, Resource};
 use knarr_client::{Backoff, Client, ClientError, Method, PatchType};
-use serde_json::Value;
+use knarr_json_core::Value;
 use tokio::time::Instant;
 
 use crate::stats::Stats;

@@ -6,12 +6,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::Method;
+use knarr_json_core::{Value, json};
 use knarr_pki::{Identity, PkiError, Signed};
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
     KeyUsagePurpose,
 };
-use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::StartError;

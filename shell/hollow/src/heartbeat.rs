@@ -7,7 +7,7 @@ use std::time::Duration;
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::{ClientError, PatchType};
 use knarr_informer::now;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use crate::HOLLOW;

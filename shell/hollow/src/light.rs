@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use knarr_api_core::Reason;
 use knarr_client::PatchType;
 use knarr_informer::now;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::api::Request;
 use crate::node::{Node, RUNTIME};

@@ -9,9 +9,9 @@ use knarr_api_core::ip::Cidr;
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::{Client, ClientError, PatchType};
 use knarr_informer::now;
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_kubelet_core::eviction::node_conditions;
-use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::api::{Api, BACKOFF, Request};

@@ -9,8 +9,8 @@ use jiff::Timestamp;
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::EventType;
 use knarr_informer::{Scope, now};
+use knarr_json_core::json;
 use serde::Deserialize;
-use serde_json::json;
 
 use crate::addresses::IpPool;
 use crate::api::Request;

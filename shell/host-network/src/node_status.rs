@@ -8,10 +8,10 @@ use jiff::Timestamp;
 use knarr_api_core::ObjectKey;
 use knarr_client::{Client, ClientError, PatchType};
 use knarr_informer::Recorder;
+use knarr_json_core::json;
 use knarr_kube_proxy_core::NodeTable;
 use knarr_net::{HostNetwork, Notice, PolicyTables};
 use knarr_reconcile_core::{Event, EventKind, EventSource};
-use serde_json::json;
 use tokio::sync::broadcast;
 use tracing::{debug, warn};
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use http::HeaderMap;
 use knarr_api_core::Resource;
 use knarr_client::{Client, ClientError};
+use knarr_json_core::{Value, json};
 use knarr_sync::lock;
-use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 const TOKEN_REVIEWS: Resource = Resource::new("authentication.k8s.io/v1", "tokenreviews");

@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use tar::{Builder, EntryType, Header};
 
 use crate::blobs::{Hashing, digest_of};

@@ -495,8 +495,8 @@ async fn response_error(method: &Method, path: &str, answer: Answer) -> Registry
     let Answer { response, url } = answer;
     let status = response.status();
     let text = body(response, MAX_COMPLAINT, "an error").await.unwrap_or_default();
-    let tree: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
-    let message = tree.pointer("/errors/0/message").and_then(serde_json::Value::as_str);
+    let tree: knarr_json_core::Value = serde_json::from_slice(&text).unwrap_or_default();
+    let message = tree.pointer("/errors/0/message").and_then(knarr_json_core::Value::as_str);
     let message =
         message.map(|text| format!(": {}", text.chars().take(MAX_MESSAGE).collect::<String>()));
     let why = format!("{method} {}{}", without_query(&url), message.unwrap_or_default());

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::pull::{Fixture, as_user, fixture};
 use crate::support::{Fake, Image, Reply, architecture, digest, tar_of};

@@ -75,7 +75,7 @@ fn docker(name: &str, layers: &[Vec<u8>]) -> Vec<u8> {
     let config = config_of(layers);
     let names: Vec<String> = (0..layers.len()).map(|n| format!("{n}/layer.tar")).collect();
     let manifest =
-        serde_json::json!([{"Config": "config.json", "RepoTags": [name], "Layers": names}]);
+        knarr_json_core::json!([{"Config": "config.json", "RepoTags": [name], "Layers": names}]);
     let manifest = manifest.to_string();
     let mut all: Vec<(&str, &[u8])> =
         vec![("config.json", &config), ("manifest.json", manifest.as_bytes())];
@@ -89,15 +89,15 @@ fn oci(name: &str, layers: &[Vec<u8>], stored: &[Vec<u8>]) -> Vec<u8> {
     let blob = |bytes: &[u8]| format!("blobs/sha256/{}", sha(bytes));
     let describe = |bytes: &[u8]| {
         let digest = format!("sha256:{}", sha(bytes));
-        serde_json::json!({"mediaType": "x", "digest": digest, "size": bytes.len()})
+        knarr_json_core::json!({"mediaType": "x", "digest": digest, "size": bytes.len()})
     };
     let layers: Vec<_> = stored.iter().map(|bytes| describe(bytes)).collect();
     let manifest =
-        serde_json::json!({"schemaVersion": 2, "config": describe(&config), "layers": layers});
+        knarr_json_core::json!({"schemaVersion": 2, "config": describe(&config), "layers": layers});
     let manifest = manifest.to_string().into_bytes();
     let mut entry = describe(&manifest);
-    entry["annotations"] = serde_json::json!({"org.opencontainers.image.ref.name": name});
-    let index = serde_json::json!({"schemaVersion": 2, "manifests": [entry]}).to_string();
+    entry["annotations"] = knarr_json_core::json!({"org.opencontainers.image.ref.name": name});
+    let index = knarr_json_core::json!({"schemaVersion": 2, "manifests": [entry]}).to_string();
     let mut named: Vec<(String, &[u8])> =
         vec![("oci-layout".into(), b"{}"), (blob(&config), &config), (blob(&manifest), &manifest)];
     named.extend(stored.iter().map(|bytes| (blob(bytes), bytes.as_slice())));

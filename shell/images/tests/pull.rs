@@ -311,12 +311,12 @@ async fn index_resolves_to_the_image_for_the_host_platform() {
     let fixture = fixture();
     let (own, other) = (Image::new(&[("own", b"1")]), Image::new(&[("other", b"2")]));
     let row = |image: &Image, architecture: &str| {
-        serde_json::json!({"mediaType": "application/vnd.oci.image.manifest.v1+json",
+        knarr_json_core::json!({"mediaType": "application/vnd.oci.image.manifest.v1+json",
             "digest": digest(&image.manifest), "size": image.manifest.len(),
             "platform": {"os": "linux", "architecture": architecture}})
     };
-    let index = |rows: Vec<serde_json::Value>| {
-        serde_json::json!({"schemaVersion": 2, "manifests": rows,
+    let index = |rows: Vec<knarr_json_core::Value>| {
+        knarr_json_core::json!({"schemaVersion": 2, "manifests": rows,
             "mediaType": "application/vnd.oci.image.index.v1+json"})
         .to_string()
         .into_bytes()

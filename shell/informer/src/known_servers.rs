@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::Client;
+use knarr_json_core::Value;
 use knarr_reconcile_core::Change;
-use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
@@ -118,7 +118,7 @@ fn union(first: &str, second: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

@@ -15,9 +15,9 @@ use std::pin::Pin;
 
 use knarr_api_core::ip::Cidr;
 use knarr_informer::{Informers, Recorder, Scope};
+use knarr_json_core::json;
 use knarr_kube_proxy_core::{Key, MAX_SERVICE_SIZE, Services};
 use knarr_reconcile_core::{Event, EventKind, EventSource};
-use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;

@@ -6,8 +6,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
+use knarr_json_core::Value;
 use knarr_kubeconfig_core::{Config, Error, Paths, Sources, plan_writes};
-use serde_json::Value;
 
 use crate::System;
 use crate::system::file_error;

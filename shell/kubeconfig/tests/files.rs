@@ -4,10 +4,10 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::process::Command;
 
+use knarr_json_core::Value;
 use knarr_kubeconfig::{Error, Kubeconfig, Sources, modify};
 use knarr_kubeconfig_core::Paths;
 use knarr_pki::Signed;
-use serde_json::Value;
 
 #[test]
 fn current_context_is_used_and_paths_are_relative_to_the_file() {

@@ -16,11 +16,11 @@ use hyper::body::Incoming;
 use knarr_api_core::encoded;
 use knarr_client::{Session, http_options};
 use knarr_http_client::{Connector, Options, Pool};
+use knarr_json_core::Value;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_kubectl_core::{Error, Result, ServerError, go_json};
 use knarr_pki::PkiError;
 use knarr_sync::lock;
-use serde_json::Value;
 use tokio::runtime::Runtime;
 
 use crate::{console, files, watch};

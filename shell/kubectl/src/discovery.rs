@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use http::header::ACCEPT;
 use knarr_api_core::json::{items, text};
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::System;
 use knarr_kubectl_core::resource::{ApiResource, Mapper};
 use knarr_kubectl_core::{Error, Result};
 use knarr_sync::lock;
-use serde_json::{Value, json};
 
 use crate::api::{Api, Request};
 use crate::console;

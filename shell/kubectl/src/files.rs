@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::{fs, io};
 
+use knarr_json_core::Value;
 use knarr_kubeconfig::{Host, System};
 use knarr_kubectl_core::resource::{Input, documents};
 use knarr_kubectl_core::{Error, Result};
-use serde_json::Value;
 
 use crate::download::download_with_retries;
 use crate::{console, kustomize};

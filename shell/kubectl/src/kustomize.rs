@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use knarr_json_core::Value;
 use knarr_kubectl_core::cli::Invocation;
 use knarr_kubectl_core::{Error, Result};
 use knarr_kustomize_core::{
     Entry, FetchError, HelmOptions, Host, LoadRestrictor, Options, Output, Reorder, Repository,
     Warning,
 };
-use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::console;

@@ -1,10 +1,10 @@
 //! Prints the objects that commands return, in the format of `-o`.
 
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::{Host, System};
 use knarr_kubectl_core::Result;
 use knarr_kubectl_core::cli::Invocation;
 use knarr_printers_core::{MissingKeys, OutputFlags, Printer};
-use serde_json::{Value, json};
 
 use crate::{console, files};
 

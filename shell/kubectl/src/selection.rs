@@ -5,6 +5,7 @@
 use std::sync::LazyLock;
 
 use knarr_api_core::json::text;
+use knarr_json_core::Value;
 use knarr_kubeconfig::System;
 use knarr_kubectl_core::cli::Validation;
 use knarr_kubectl_core::resource::{
@@ -12,7 +13,6 @@ use knarr_kubectl_core::resource::{
 };
 use knarr_kubectl_core::tree::name;
 use knarr_kubectl_core::{Error, Result};
-use serde_json::Value;
 
 use crate::api::Request;
 use crate::context::{Context, SCHEMA};

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use knarr_api_core::FieldSelector;
 use knarr_api_core::json::text;
+use knarr_json_core::Value;
 use knarr_kubectl_core::resource::Target;
 use knarr_kubectl_core::{Error, Result, ServerError};
-use serde_json::Value;
 
 use crate::api::{self, Api, Body, Request};
 use crate::console;

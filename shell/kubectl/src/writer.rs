@@ -1,12 +1,12 @@
 //! Requests that change objects, with `--dry-run`, `--field-manager` and `--validate`.
 
 use http::Method;
+use knarr_json_core::{Value, json};
 use knarr_kubectl_core::cli::{DryRun, Validation};
 use knarr_kubectl_core::patch::Patch;
 use knarr_kubectl_core::resource::Target;
 use knarr_kubectl_core::tree::map_at;
 use knarr_kubectl_core::{Error, Result};
-use serde_json::{Value, json};
 
 use crate::api::{JSON, Request};
 use crate::context::Context;

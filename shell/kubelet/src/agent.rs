@@ -11,6 +11,7 @@ use std::time::Duration;
 use knarr_client::{Backoff, Client, ClientError};
 use knarr_cri::{CgroupManager, CriError, ImageService, RuntimeService};
 use knarr_informer::{Informers, Scope};
+use knarr_json_core::Value;
 use knarr_kubelet_core::ConfigError;
 use knarr_kubelet_core::PodEndpoints;
 use knarr_kubelet_core::cloud_provider::CloudConfig;
@@ -33,7 +34,6 @@ use knarr_oci_core::cri::{ContainerState, RuntimeFeatures, SecurityProfile, Vers
 use knarr_scheduler_core::NodeAdmission;
 use knarr_sync::lock;
 use knarr_typed_core::Pod;
-use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -74,7 +74,7 @@ pub struct NodeConfig {
     /// Labels that a new Node gets.
     pub labels: Vec<(String, String)>,
     /// Taints that a new Node gets, in the format of its spec.
-    pub taints: Vec<serde_json::Value>,
+    pub taints: Vec<knarr_json_core::Value>,
     /// Distinguishes this instance's cgroups from others on the machine.
     pub instance: String,
     /// The kubelet's state directory.

@@ -4,7 +4,7 @@
 use http::Method;
 use knarr_client::Client;
 use knarr_http::{Authorizer, Refusal};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 /// A request's authorization attributes: its verb, and the subresources of `nodes`, of which any
 /// one suffices.

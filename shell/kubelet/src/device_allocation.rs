@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use knarr_json_core::Value;
 use knarr_kubelet_core::Rejection;
 use knarr_kubelet_core::topology_manager::unexpected;
 use knarr_typed_core::Pod;
-use serde_json::Value;
 
 use crate::agent::Node;
 use crate::pod_workers::AdmittedPod;

@@ -17,9 +17,9 @@ use knarr_dra_core::{
     ClaimName, EXTENDED_CLAIM, HealthInfo, PreparedDevice, claim_names, drivers_to_prepare,
     extended_claim_name,
 };
+use knarr_json_core::Value;
 use knarr_sync::lock;
 use knarr_typed_core::{Container, ContainerExtendedResourceRequest, Pod};
-use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};

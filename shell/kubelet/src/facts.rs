@@ -21,6 +21,7 @@ use jiff::Timestamp;
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{ObjectKey, Reason};
 use knarr_dns::LookupLog;
+use knarr_json_core::Value;
 use knarr_kubelet_core::config;
 use knarr_network_policy::DropLog;
 use knarr_oci_core::cri::{ContainerStatus, PodSandboxState, PodSandboxStatus};
@@ -29,7 +30,6 @@ use knarr_pod_inspection_core::lookups::Lookups;
 use knarr_pod_inspection_core::text;
 use knarr_sync::lock;
 use knarr_typed_core::{Pod, Typed};
-use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::PatchType;
 use knarr_csi_core::volume_size;
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::volumes::Content;
 use knarr_mount::quota;
 use knarr_pod_api_core::local_volumes::is_volume_name;
@@ -16,7 +17,6 @@ use knarr_pod_api_core::storage::{
     LOCAL_VOLUMES_AVAILABLE, LOCAL_VOLUMES_DIR, LOCAL_VOLUMES_RELEASED,
 };
 use rustix::fs::statvfs;
-use serde_json::{Value, json};
 use tokio::time::Instant;
 use tracing::{info, warn};
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jiff::SignedDuration;
+use knarr_json_core::Value;
 use knarr_kubelet_core::static_pods::is_static;
 use knarr_kubelet_core::stats::{self, NodeStats, StartLatency};
 use knarr_metrics::{Page, component_page, count, kubelet, observe};
 use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
 use knarr_typed_core::{Pod, Typed};
-use serde_json::Value;
 
 use crate::agent::Node;
 use crate::now;

@@ -3,10 +3,10 @@
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_cni_core::{NETWORK_STATUS, NETWORKS, attachments};
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::config;
 use knarr_oci_core::cri::{NetworkAttachment, PodSandboxStatus};
 use knarr_typed_core::Pod;
-use serde_json::{Value, json};
 
 use crate::agent::Node;
 
@@ -67,7 +67,7 @@ mod tests {
         for (length, fits) in [(room, true), (room + 1, false)] {
             let others = json!({"a": "x".repeat(length), NETWORK_STATUS: "an old one"});
             let pod = json!({"metadata": {"annotations": others}});
-            let pod: Pod = serde_json::from_value(pod).expect("it is a Pod");
+            let pod: Pod = knarr_json_core::from_value(pod).expect("it is a Pod");
             let told = metadata(&pod, None, &[sandbox.clone()]);
             assert_eq!(told["annotations"][NETWORK_STATUS] == "[]", fits);
         }

@@ -10,6 +10,7 @@ use knarr_api_core::{ObjectKey, Reason, node_key};
 use knarr_client::{ClientError, PatchType, is_transient};
 use knarr_cri::CriError;
 use knarr_informer::Scope;
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::cloud_provider::PROVIDED_NODE_IP;
 use knarr_kubelet_core::eviction::node_conditions;
 use knarr_kubelet_core::image_gc::reported;
@@ -22,7 +23,6 @@ use knarr_oci_core::cri::{
 };
 use knarr_reconcile_core::{Change, Event, EventKind, EventSource};
 use knarr_typed_core::Pod;
-use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc;

@@ -11,6 +11,7 @@ use knarr_api_core::{Feature, ObjectKey, Resource};
 use knarr_client::ClientError;
 use knarr_csi::{CLAIMS_DIR, PluginError};
 use knarr_csi_core::pod_volumes_dir;
+use knarr_json_core::Value;
 use knarr_kubelet_core::config::Paths;
 use knarr_kubelet_core::env::{DownwardContext, Sources};
 use knarr_kubelet_core::pod_certificates;
@@ -26,7 +27,6 @@ use knarr_kubelet_core::{
     DriverMounts, FailureReason, OrFail, Rejection, StepError, node_mounts, used_volumes,
 };
 use knarr_typed_core::{Container, Pod};
-use serde_json::Value;
 use tokio::sync::watch;
 use tracing::{info, warn};
 

@@ -107,7 +107,8 @@ impl PullRecords {
                 continue;
             }
             let record = fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-            let record: serde_json::Value = record.map_err(|error| unreadable(&file, &error))?;
+            let record: knarr_json_core::Value =
+                record.map_err(|error| unreadable(&file, &error))?;
             let id = record["imageRef"].as_str().unwrap_or_default().to_owned();
             let mut records = lock(&self.records);
             let grants = records.grants.entry(id).or_default();
@@ -115,7 +116,7 @@ impl PullRecords {
                 record["credentialMapping"].as_object().into_iter().flatten()
             {
                 if access["nodePodsAccessible"] == true {
-                    grants.entry(repository.clone()).or_insert(Grant::All);
+                    grants.entry(repository.to_string()).or_insert(Grant::All);
                 }
             }
         }

@@ -13,13 +13,13 @@ use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::{
     Backoff, Client, ClientError, EventType, KnownVersion, StreamItem, WatchStream,
 };
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::pod_certificates::Credential;
 use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::trust_bundles::TrustBundles;
 use knarr_kubelet_core::volumes::Need;
 use knarr_sync::lock;
 use knarr_typed_core::Pod;
-use serde_json::{Value, json};
 use tokio::sync::watch;
 use tracing::debug;
 

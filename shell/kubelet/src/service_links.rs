@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use knarr_api_core::Resource;
 use knarr_informer::Scope;
+use knarr_json_core::Value;
 use knarr_kubelet_core::PodEndpoints;
 use knarr_kubelet_core::services::{Services, UNREAD};
 use knarr_reconcile_core::Change;
 use knarr_typed_core::Pod;
-use serde_json::Value;
 use tokio::sync::mpsc;
 use tracing::warn;
 

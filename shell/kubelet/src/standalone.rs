@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::SpecError;
 use knarr_kubelet_core::static_pods::{qos_class, static_pod};
 use knarr_schema_core::Schema;
 use knarr_typed_core::{Pod, Typed};
-use serde_json::{Value, json};
 use tracing::warn;
 
 use crate::agent::Node;

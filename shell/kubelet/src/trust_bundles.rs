@@ -2,8 +2,8 @@
 
 use knarr_api_core::{Feature, Resource};
 use knarr_client::{EventType, StreamItem, WatchStream};
+use knarr_json_core::Value;
 use knarr_kubelet_core::trust_bundles::TrustBundles;
-use serde_json::Value;
 use tokio::sync::watch;
 
 use crate::secret_configmap_manager::{CachedObject, publish};

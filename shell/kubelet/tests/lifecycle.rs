@@ -13,6 +13,7 @@ use knarr_apiserver::{Credentials, Server, ServerConfig};
 use knarr_apiserver_core::{Config, User};
 use knarr_client::{Client, EventType, PatchType, StreamItem};
 use knarr_informer::Informers;
+use knarr_json_core::{Value, json};
 use knarr_kubelet::{Cri, EvictionConfig, ImageConfig, LogRotationPolicy, NodeConfig};
 use knarr_kubelet_core::eviction::ThresholdConfig;
 use knarr_network_policy::{NewPod, SandboxEvent};
@@ -20,7 +21,6 @@ use knarr_pki::{Authority, Usage};
 use knarr_store::sim::{SimClock, SimDisk};
 use knarr_store::{Store, StoreConfig};
 use knarr_test_runner::eventually;
-use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 
 use crate::support::FakeRuntime;

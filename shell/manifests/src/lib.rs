@@ -11,11 +11,11 @@ use knarr_api_core::json::items;
 use knarr_api_core::{Method, ObjectKey, Reason, Resource, encoded};
 use knarr_client::discovery::{self, Served};
 use knarr_client::{Client, ClientError};
+use knarr_json_core::{Value, json};
 use knarr_manifests_core::{
     FIELD_MANAGER, LABEL, NAMESPACE, Reference, State, Status, annotated, is_prunable, parse,
 };
 use knarr_paths::read_file;
-use serde_json::{Value, json};
 use tokio::sync::watch;
 use tracing::{info, warn};
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use knarr_api_core::json::{items, text};
 use knarr_client::{Client, PatchType};
-use serde_json::json;
+use knarr_json_core::json;
 use tracing::info;
 
 use crate::Error;

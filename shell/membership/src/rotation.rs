@@ -6,10 +6,10 @@ use std::path::Path;
 
 use knarr_api_core::json::{items, text};
 use knarr_backup::in_place::ENCRYPTED;
+use knarr_json_core::Value;
 use knarr_pki::rotation::{self, CatchUp, Phase};
 use knarr_pki::{PkiError, split_certificates};
 use knarr_store::mvcc::KeyValue;
-use serde_json::Value;
 
 /// The members of a `/sites` report that hold keys, and that are not running or not up to date. No
 /// key or CA may be retired while there are any.

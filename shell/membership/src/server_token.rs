@@ -14,9 +14,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::Client;
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_pki::rotation::{self, Phase};
-use serde_json::{Value, json};
 
 use crate::Error;
 use crate::token::{

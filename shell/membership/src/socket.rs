@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use knarr_apiserver::Page;
 use knarr_backup::in_place;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tracing::warn;

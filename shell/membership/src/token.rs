@@ -14,7 +14,7 @@ use base64::prelude::BASE64_STANDARD;
 use jiff::Timestamp;
 use knarr_api_core::{ClientError, ObjectKey, Reason, Resource};
 use knarr_client::Client;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use tracing::warn;
 
 use crate::Error;

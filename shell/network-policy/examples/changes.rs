@@ -5,12 +5,12 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{LocalPod, Policies, Services};
 use knarr_net::Table;
 use knarr_network_api_core::network_policy::{NETWORK_POLICIES, NetworkPolicy, PEERS};
 use knarr_reconcile_core::Change;
-use serde_json::{Value, json};
 
 const PODS: usize = 1_000;
 const POLICIES: usize = 10_000;
@@ -54,7 +54,7 @@ fn filled(share: usize) -> Policies {
     for n in 0..POLICIES {
         let (namespace, n) = (n % NAMESPACES, n / NAMESPACES);
         let object = policy(namespace, n, 8000 + n);
-        let known: NetworkPolicy = serde_json::from_value(object.clone()).expect("a policy");
+        let known: NetworkPolicy = knarr_json_core::from_value(object.clone()).expect("a policy");
         let peer = known.pod_peers().next().expect("it has one").id.clone();
         let friends = (0..PODS).filter(|pod| pod % NAMESPACES == namespace);
         let friends = friends.filter(|pod| app(*pod) == (n + 1) % APPS);

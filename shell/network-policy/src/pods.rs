@@ -123,8 +123,8 @@ fn has_ended(pod: &Pod) -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use knarr_json_core::{Value, json};
     use knarr_network_api_core::network_policy::NETWORK_POLICIES;
-    use serde_json::{Value, json};
 
     use super::*;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use knarr_api_core::Resource;
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{LocalPod, Policies, Services};
 use knarr_net::{BridgeFilter, Table};
@@ -17,7 +18,6 @@ use knarr_network_api_core::cluster_network_policy::{
 use knarr_network_api_core::network_policy::{NETWORK_POLICIES, PEERS};
 use knarr_network_policy::DropLog;
 use knarr_reconcile_core::Change;
-use serde_json::{Value, json};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::namespaces::{Namespace, block_on, ip, nft, open};
@@ -99,7 +99,7 @@ impl Fixture {
         spec.as_object_mut().expect("a map").extend(rules.as_object().expect("a map").clone());
         let object = json!({"metadata": {"name": name}, "spec": spec});
         let policy: ClusterNetworkPolicy =
-            serde_json::from_value(object.clone()).expect("a policy");
+            knarr_json_core::from_value(object.clone()).expect("a policy");
         for (id, _) in policy.peers() {
             let slice = json!({"metadata": {"namespace": SLICES_IN, "name": id,
                 "labels": {PEERS: id}}});

@@ -13,10 +13,10 @@ use knarr_api_core::{ObjectKey, Reason, node_key};
 use knarr_client::{Client, PatchType, START_TIMEOUT, is_transient, retry};
 use knarr_clock::now;
 use knarr_informer::KnownServers;
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_metrics::{Metric, add, count, kubelet};
 use knarr_pki::{Clients, Signed, Signer, Validity};
-use serde_json::{Value, json};
 use tokio::sync::watch;
 use tracing::{info, warn};
 

@@ -2,7 +2,7 @@
 
 use knarr_api_core::{ObjectKey, Reason, Status, node_key};
 use knarr_client::{Client, ClientError, PatchType};
-use serde_json::json;
+use knarr_json_core::json;
 
 use crate::NODES;
 

@@ -9,9 +9,9 @@ use knarr_api_core::names::node_server_name;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::{Client, StreamItem};
 use knarr_informer::now;
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_pki::{Identity, PkiError, Signed, Signer, Usage};
-use serde_json::{Value, json};
 use tracing::info;
 
 use crate::RequestError;

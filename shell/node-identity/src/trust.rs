@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use knarr_api_core::{Method, ObjectKey, pem};
 use knarr_client::{Client, PatchType};
+use knarr_json_core::json;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_pki::{is_signed_by, rotation, split_certificates};
-use serde_json::json;
 use tracing::debug;
 
 use crate::{Error, Identity, NODES, file};

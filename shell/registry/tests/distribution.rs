@@ -5,8 +5,8 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 
+use knarr_json_core::{Value, json};
 use knarr_registry::{Registry, Writers};
-use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256, Sha512};
 use tokio::runtime::Runtime;
 

@@ -11,12 +11,12 @@ use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::Cidr;
 use knarr_client::{Client, ClientError, PatchType};
 use knarr_informer::{Informers, Scope};
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::{
     LINKS, NodeTable, POD_ROUTERS, PodRoute, PublicKey, RoutePlan, WIREGUARD_ENDPOINTS,
     WIREGUARD_KEY,
 };
 use knarr_net::{HostNetwork, NetError, Network, RouteWatch};
-use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};

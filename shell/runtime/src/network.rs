@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use knarr_cni::{BUILT_IN, BuiltInLink, Cni, List, Wanted};
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{Cidr, source_rules};
 use knarr_net::{
@@ -19,7 +20,6 @@ use knarr_oci_core::cri::{
     NETWORK_READY, PodSandboxConfig, PodSandboxNetworkStatus, PodSandboxState, RuntimeCondition,
 };
 use knarr_sync::lock;
-use serde_json::{Value, json};
 use tracing::{info, warn};
 
 use crate::host_ports::PortRules;

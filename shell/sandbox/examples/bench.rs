@@ -83,8 +83,8 @@ fn crun(dir: &Path, layer: &Path, count: usize) -> Outcome<Vec<Duration>> {
     fs::create_dir_all(&bundle)?;
     Command::new("crun").arg("spec").current_dir(&bundle).status()?;
     let text = fs::read_to_string(bundle.join("config.json"))?;
-    let mut spec: serde_json::Value = serde_json::from_str(&text)?;
-    spec["process"]["args"] = serde_json::json!(["/bin/program"]);
+    let mut spec: knarr_json_core::Value = serde_json::from_str(&text)?;
+    spec["process"]["args"] = knarr_json_core::json!(["/bin/program"]);
     spec["process"]["terminal"] = false.into();
     spec["root"]["path"] = layer.to_string_lossy().into_owned().into();
     fs::write(bundle.join("config.json"), spec.to_string())?;

@@ -220,7 +220,7 @@ pub(crate) fn send_request(
 }
 
 /// Receives a request. It may come in a file, whose read can block: the sender must be trusted.
-pub(crate) fn receive_request(socket: impl AsFd) -> Received<serde_json::Value> {
+pub(crate) fn receive_request(socket: impl AsFd) -> Received<knarr_json_core::Value> {
     let Some((mut bytes, mut fds)) = receive_bytes(socket, RecvFlags::empty())? else {
         return Ok(None);
     };

@@ -156,7 +156,7 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
 /// Reads a record of any version, if it has been written.
 pub(crate) fn read_record<T>(
     path: &Path,
-    parse: fn(serde_json::Value) -> Result<T, String>,
+    parse: fn(knarr_json_core::Value) -> Result<T, String>,
 ) -> io::Result<Option<T>> {
     let invalid = |why| crate::named(path, io::Error::new(io::ErrorKind::InvalidData, why));
     match read(path) {

@@ -4,13 +4,13 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::Path;
 
+use knarr_json_core::json;
 use knarr_oci_core::cdi::{self, ContainerEdits};
 use knarr_oci_core::cri::{ContainerConfig, Device, Mount, NamespaceMode, UserNamespace};
 use knarr_oci_core::image::ImageConfig;
 use knarr_oci_core::spec::{NetworkNs, Rootfs};
 use knarr_sandbox::CreateContainer;
 use rustix::fs::{CWD, FileType, Mode};
-use serde_json::json;
 
 use crate::support::{Fixture, probe};
 
@@ -119,7 +119,7 @@ fn devices_keep_their_owner_and_group() {
         {"path": "/dev/given", "hostPath": host, "uid": 3, "gid": 44, "fileMode": 0o600}]);
     let spec = json!({"kind": "a.io/b",
         "devices": [{"name": "c", "containerEdits": {"deviceNodes": nodes}}]});
-    let specs = [vec![serde_json::from_value(spec).unwrap()]];
+    let specs = [vec![knarr_json_core::from_value(spec).unwrap()]];
     for users in BOTH {
         let stats = ["/dev/plugin", "/dev/cdi", "/dev/given"].map(|path| ["stat", path]).concat();
         let mut config = probe(&[&stats[..], &["cat", "/dev/plugin"]].concat());

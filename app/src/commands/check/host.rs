@@ -8,10 +8,10 @@ use knarr_api_core::ip::Cidr;
 use knarr_check::host::{
     Finding, Severity, bridge_netfilter, firewall, mount_propagation, node, overlaps, port,
 };
+use knarr_json_core::json;
 use knarr_paths::NodePaths;
 use knarr_rootless::Machine;
 use rustix::fs::Access;
-use serde_json::json;
 
 use crate::base::fatal::Fatal;
 use crate::base::output::Format;

@@ -8,12 +8,12 @@ use std::{fs, io};
 use knarr_api_core::Catalog;
 use knarr_apiserver_core::{Takeover, canonical, everything, note_of_a_server};
 use knarr_encryption_core::{Configuration, MARK, Provider, StorageKeys};
+use knarr_json_core::Value;
 use knarr_k3s_core::kine;
 use knarr_k3s_core::objects::Objects;
 use knarr_schema_core::Schema;
 use knarr_store::mvcc::{Item, KeyValue, LeaseId, Meta, Revision};
 use knarr_store::{HashCheck, read_etcd_snapshot};
-use serde_json::Value;
 
 use crate::base::fatal::Fatal;
 use crate::commands::store::new_store::{read_file, state};

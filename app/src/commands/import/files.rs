@@ -10,11 +10,11 @@ use std::{fs, io};
 use clap::{ArgAction, Command};
 use knarr_api_core::pem;
 use knarr_encryption_core::Configuration;
+use knarr_json_core::{Map, Value, json};
 use knarr_k3s_core::objects::{PACKAGED, is_own_chart};
 use knarr_paths::NodePaths;
 use knarr_pki::{Signed, Signer, rotation};
 use knarr_yaml_core::Document;
-use serde_json::{Map, Value, json};
 
 use super::value;
 use crate::base::fatal::Fatal;
@@ -108,7 +108,7 @@ fn is_below(path: &Path, dir: &Path) -> bool {
 }
 
 /// The contents of [`DROP_IN`].
-pub(super) fn drop_in(config: Map<String, Value>) -> Vec<u8> {
+pub(super) fn drop_in(config: Map) -> Vec<u8> {
     let text = knarr_yaml_core::to_string(&Value::Object(config));
     format!("# Written by `knarr import k3s`.\n{text}").into()
 }
@@ -124,7 +124,7 @@ pub(super) struct Plan<'a> {
     /// A line for each file with which knarr does not start.
     pub(super) obstacles: Vec<String>,
     /// The settings for `knarr up`.
-    pub(super) config: Map<String, Value>,
+    pub(super) config: Map,
 }
 
 impl<'a> Plan<'a> {
@@ -175,7 +175,7 @@ impl<'a> Plan<'a> {
         // The keys after the first verify tokens from before a rotation.
         if tokens.len() > 1 {
             let file = pki.join("sa-all.key");
-            self.config.insert("service-account-key-file".into(), json!(file));
+            self.config.insert("service-account-key-file", json!(file));
             self.files.insert(file, tokens.concat().into());
         }
         let own = self.k3s.server().join("cred/encryption-config.json");

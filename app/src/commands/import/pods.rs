@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use knarr_api_core::json::text;
 use knarr_api_core::{Method, Resource, encoded};
 use knarr_client::{Client, discovery};
+use knarr_json_core::{Value, json};
 use knarr_k3s_core::objects::describe;
 use knarr_k3s_core::workloads::{is_active_pod, may_run_on, template_pod};
 use knarr_kubelet_core::env::{DownwardContext, Sources};
 use knarr_kubelet_core::{Rejection, apparmor, platform, volumes};
 use knarr_oci_core::cri::RuntimeFeatures;
 use knarr_typed_core::{Pod, Typed as _};
-use serde_json::{Value, json};
 
 use crate::config::container_runtime::RuntimeConfig;
 use crate::config::node::KubeletSettings;

@@ -14,12 +14,12 @@ use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::{Client, discovery};
 use knarr_controllers_core::helm;
 use knarr_gateway::{Effect, PredictionSettings};
+use knarr_json_core::Value;
 use knarr_k3s_core::objects::describe;
 use knarr_k3s_core::workloads::unforwarded_ports;
 use knarr_manifests_core::State;
 use knarr_store::sim::SimDisk;
 use knarr_store::{Store, StoreConfig, SystemClock};
-use serde_json::Value;
 use tracing::subscriber::{NoSubscriber, with_default};
 
 use super::datastore::Datastore;

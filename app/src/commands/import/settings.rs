@@ -11,11 +11,11 @@ use std::{fs, io};
 use clap::Command;
 use knarr_api_core::json::{items, text};
 use knarr_apiserver_core::bootstrap::AddOn;
+use knarr_json_core::{Value, json};
 use knarr_k3s_core::objects::Report;
 use knarr_k3s_core::service::{Service, environment_file};
 use knarr_schema_core::merge_patch;
 use knarr_yaml_core::Document;
-use serde_json::{Value, json};
 
 use super::files::{K3s, Plan};
 use super::{datastore, value};

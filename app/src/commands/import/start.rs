@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use clap::{Command, FromArgMatches as _};
 use knarr_apiserver::{Credentials, ServerConfig};
+use knarr_json_core::Value;
 use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_pki::Authority;
-use serde_json::Value;
 
 use super::files::{CONFIG, DROP_IN, Plan, drop_in};
 use crate::base::fatal::Fatal;
@@ -78,8 +78,8 @@ impl Stage {
     fn redirect(&self, value: &mut Value, plan: &Plan<'_>) {
         match value {
             Value::Array(all) => all.iter_mut().for_each(|value| self.redirect(value, plan)),
-            Value::String(path) if plan.files.contains_key(Path::new(path)) => {
-                *path = self.path(Path::new(path)).display().to_string();
+            Value::String(path) if plan.files.contains_key(Path::new(path.as_str())) => {
+                *path = self.path(Path::new(path.as_str())).display().to_string().into();
             }
             _ => {}
         }

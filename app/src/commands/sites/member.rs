@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use knarr_json_core::Value;
 use knarr_membership::socket::{self, Request};
-use serde_json::Value;
 
 use crate::base::fatal::Fatal;
 

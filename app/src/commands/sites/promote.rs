@@ -7,9 +7,9 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::path::Path;
 
 use clap::Args;
+use knarr_json_core::Value;
 use knarr_membership::group::UNDO;
 use knarr_membership::socket::Request;
-use serde_json::Value;
 
 use crate::base::confirm::ConfirmFlags;
 use crate::base::fatal::Fatal;
@@ -107,7 +107,7 @@ fn text(outlook: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

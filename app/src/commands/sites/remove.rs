@@ -6,10 +6,10 @@ use std::path::Path;
 use clap::Args;
 use knarr_client::Client;
 use knarr_diagnosis_core::sites::address;
+use knarr_json_core::Value;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::socket::Request;
 use knarr_membership::{default_tokens, server_token};
-use serde_json::Value;
 
 use crate::base::confirm::{ConfirmFlags, Unattended};
 use crate::base::fatal::Fatal;
@@ -148,7 +148,7 @@ fn plan<'a>(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

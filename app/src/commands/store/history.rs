@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 use knarr_backup::history::{Encoding, ManagedFields, diff, log, past, show};
 use knarr_diagnosis_core::{StoreKey, TargetError, store_keys};
+use knarr_json_core::Value;
 use knarr_store::mvcc::KeyRange;
-use serde_json::Value;
 
 use crate::base::fatal::Fatal;
 

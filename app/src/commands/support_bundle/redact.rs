@@ -1,6 +1,6 @@
 //! Redacts the fields and URLs that commonly hold secrets.
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 pub(crate) use crate::config::settings::is_secret_flag;
 
@@ -53,7 +53,7 @@ pub(crate) fn object(tree: &mut Value) {
             fields.values_mut().for_each(object);
         }
         Value::Array(list) => list.iter_mut().for_each(object),
-        Value::String(text) => *text = urls(text),
+        Value::String(text) => *text = urls(text).into(),
         _ => {}
     }
 }
@@ -95,7 +95,7 @@ pub(crate) fn urls(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

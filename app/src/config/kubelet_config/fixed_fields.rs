@@ -1,8 +1,8 @@
 //! The fields of a KubeletConfiguration that knarr cannot change. Generated files spell out their
 //! zero values and defaults, which `fixed_fields.txt` lists.
 
+use knarr_json_core::{Value, json};
 use knarr_yaml_core::{Error, Node};
-use serde_json::{Value, json};
 
 use super::{Converted, FIELDS, KUBELET_FIELDS};
 use crate::base::parse::duration_or_zero;

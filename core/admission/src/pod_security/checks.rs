@@ -10,8 +10,8 @@ use alloc::vec::Vec;
 
 use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::pod_security::{Level, LevelVersion};
+use knarr_json_core::{Str, Value};
 use knarr_pod_api_core::sysctl::SAFE;
-use serde_json::Value;
 
 /// A Pod or a Pod template.
 #[derive(Clone, Copy)]
@@ -499,7 +499,7 @@ fn restricted_volumes(pod: PodLike<'_>) -> Option<Violation> {
         let sources = volume.as_object().into_iter().flatten();
         let mut sources =
             sources.filter(|(key, value)| *key != "name" && !value.is_null()).map(|(key, _)| key);
-        let source = sources.next().map_or("unknown", String::as_str);
+        let source = sources.next().map_or("unknown", Str::as_str);
         if !ALLOWED.contains(&source) {
             names.push(text(volume, "/name"));
             types.insert(source.into());

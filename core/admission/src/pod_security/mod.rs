@@ -17,7 +17,7 @@ use knarr_apiserver_context_core::pod_security::{Level, LevelVersion, Policy};
 use knarr_apiserver_context_core::pod_security_config::PodSecurity;
 use knarr_apiserver_context_core::workloads::pod_template;
 use knarr_apiserver_context_core::{Attributes, Context, Operation};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use checks::{PodLike, Violation, evaluate};
 

@@ -11,7 +11,7 @@ use knarr_apiserver_context_core::dynamic_admission::matching::FailurePolicy;
 use knarr_apiserver_context_core::dynamic_admission::webhooks::{Webhook, is_exempt};
 use knarr_apiserver_context_core::webhook::{WebhookRequest, post};
 use knarr_apiserver_context_core::{Attributes, Context, Exchange, metadata};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::reinvocation::{Reinvocation, Round};
 use crate::variables::variables;

@@ -12,8 +12,8 @@ use knarr_apiserver_context_core::Attributes;
 use knarr_apiserver_context_core::dynamic_admission::matching::NAMESPACES;
 use knarr_apiserver_context_core::dynamic_admission::webhooks::Webhook;
 use knarr_apiserver_context_core::request::user_info;
+use knarr_json_core::{Value, json};
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 const V1: &str = "admission.k8s.io/v1";
 const V1BETA1: &str = "admission.k8s.io/v1beta1";

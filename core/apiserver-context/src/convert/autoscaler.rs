@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use serde_json::{Map, Value, json};
+use knarr_json_core::{Map, Str, Value, json};
 
 use crate::object::{remove, set};
 
@@ -147,7 +147,7 @@ fn items(value: Option<Value>) -> Vec<Value> {
 fn renamed(value: &Value, letter: fn(&char) -> char) -> Value {
     let name = |name: &str| {
         let mut letters = name.chars();
-        letters.next().as_ref().map(letter).into_iter().chain(letters).collect()
+        letters.next().as_ref().map(letter).into_iter().chain(letters).collect::<Str>()
     };
     match value {
         Value::Object(fields) => {

@@ -5,7 +5,7 @@
 //! update always applies all defaults to the stored object.
 
 use knarr_api_core::Kind;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::workloads::{select_job_pods, template_path};
 

@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 use knarr_api_core::json::raw;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::object::{remove, tree};
 

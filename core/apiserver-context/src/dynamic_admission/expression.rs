@@ -8,7 +8,7 @@ use alloc::string::String;
 
 use knarr_api_core::{FieldSelector, LabelSelector};
 use knarr_cel_core::{Activation, Decision, Environment, Error, Extension, Program, Scope, Type};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::attributes::Attributes;
 use crate::context::Context;

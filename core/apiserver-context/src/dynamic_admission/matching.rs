@@ -7,8 +7,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Catalog, GroupResource, Kind, LabelSelector, Status};
+use knarr_json_core::Value;
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
 
 use crate::attributes::{Attributes, Operation};
 use crate::context::Context;

@@ -4,8 +4,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_cel_core::{PolicyEnvironment, Type};
+use knarr_json_core::Value;
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::dynamic_admission::expression::Expression;
 use crate::dynamic_admission::policy::{ReinvocationPolicy, Rules};

@@ -10,8 +10,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{Kind, LabelSelector, ObjectKey};
 use knarr_cel_core::PolicyEnvironment;
+use knarr_json_core::Value;
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::attributes::Attributes;
 use crate::context::Context;

@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::Reason;
 use knarr_cel_core::{PolicyEnvironment, Type};
+use knarr_json_core::Value;
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::dynamic_admission::expression::Expression;
 use crate::dynamic_admission::policy::Rules;

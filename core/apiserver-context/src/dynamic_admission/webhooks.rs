@@ -6,8 +6,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::Kind;
+use knarr_json_core::Value;
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::dynamic_admission::match_conditions::MatchConditions;
 use crate::dynamic_admission::matching::{FailurePolicy, MatchResources};

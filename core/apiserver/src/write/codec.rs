@@ -6,12 +6,12 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 use knarr_api_core::{Kind, Reason, Status};
-use knarr_apiserver_context_core::object::{defaulted_tree, remove, text};
+use knarr_apiserver_context_core::object::{defaulted_tree, remove, set_revision, text};
 use knarr_apiserver_context_core::{Context, stored};
 use knarr_fieldmanager_core::restore_timestamps;
+use knarr_json_core::Value;
 use knarr_mvcc_core::KeyValue;
 use knarr_schema_core::{FieldIssue, TypeId};
-use serde_json::Value;
 
 use crate::options::FieldValidation;
 use crate::patch::Patch;
@@ -38,8 +38,16 @@ impl Write {
 
     /// The stored object with current defaults, so that a newly added default is not a spec change.
     pub(super) fn defaulted(&self, ctx: &Context, stored: &KeyValue) -> Result<Value, Status> {
-        let mut live = defaulted_tree(ctx.schema(), &self.kind, stored)?;
-        gated_defaults::apply(ctx, self.object_type(ctx)?, &mut live);
+        let id = self.object_type(ctx)?;
+        let mut live = match ctx.views.written.take(&self.kind, &stored.key, &stored.value) {
+            Some(mut live) => {
+                set_revision(&mut live, stored.mod_revision);
+                ctx.schema().complete(id, &mut live);
+                live
+            }
+            None => defaulted_tree(ctx.schema(), &self.kind, stored)?,
+        };
+        gated_defaults::apply(ctx, id, &mut live);
         Ok(live)
     }
 

@@ -16,12 +16,12 @@ use knarr_apiserver_core::{
     choose_plugins,
 };
 use knarr_audit_core::{Origin, Trail};
+use knarr_json_core::{Value, json};
 use knarr_mvcc_core::{
     Command, Compacted, Event, KeyRange, KeyValue, Keyspace, LeaseId, Op, ReadError, Revision, Txn,
 };
 use knarr_random_core::{GAMMA, mix};
 use knarr_schema_core::Schema;
-use serde_json::{Value, json};
 
 pub mod pod_life;
 
@@ -141,7 +141,7 @@ impl Storage for Shared {
 
 pub struct Cluster {
     keyspace: Shared,
-    views: Arc<Views>,
+    pub views: Arc<Views>,
     config: Arc<Config>,
     now: Timestamp,
     seed: u64,

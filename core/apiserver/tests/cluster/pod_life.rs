@@ -2,7 +2,7 @@
 //! them.
 
 use knarr_apiserver_core::Method;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::{Cluster, Sent};
 

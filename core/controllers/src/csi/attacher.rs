@@ -10,12 +10,12 @@ use knarr_csi_core::{
     CallError, NODE_ID, attached, attacher_finalizer, node_id, publish_request, publish_secret,
     unpublish_request, volume_error,
 };
+use knarr_json_core::{Value, json};
 use knarr_pod_api_core::storage::PersistentVolume;
 use knarr_reconcile_core::{
     CachedObject, Controller as ControllerRow, Ctx, Delta, Index, InformerCache, Key, Plan, Wake,
     Watch, Write,
 };
-use serde_json::{Value, json};
 
 use super::{
     BY_DRIVER, CSI_NODES, Controller, FIRST_RETRY, answered, changed_drivers, read_secret, secret,

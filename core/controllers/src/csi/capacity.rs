@@ -10,12 +10,12 @@ use knarr_api_core::{ObjectKey, Resource};
 use knarr_csi_core::{
     CallError, CsiDriver, Segments, capacity_name, place, size_of, topology_keys,
 };
+use knarr_json_core::{Value, json};
 use knarr_pod_api_core::storage::StorageClass;
 use knarr_reconcile_core::{
     Ask, CachedObject, Controller as ControllerRow, Ctx, Delta, Index, InformerCache, Key, Plan,
     Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use super::{BY_DRIVER, CSI_NODES, Callee, Controller, FIRST_RETRY, changed_drivers};
 use crate::fields::{CSI_DRIVERS, NODES, STORAGE_CLASSES, text};

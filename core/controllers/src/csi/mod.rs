@@ -22,9 +22,9 @@ use knarr_api_core::{LabelSelector, ObjectKey, Resource};
 use knarr_csi_core::{
     CallError, ControllerMode, CsiDriver, DriverCapabilities, call_path, capabilities, credentials,
 };
+use knarr_json_core::Value;
 use knarr_pod_api_core::storage::PersistentVolume;
 use knarr_reconcile_core::{Ask, CachedObject, Ctx, Delta, Index, InformerCache};
-use serde_json::Value;
 
 use crate::facts::Node;
 use crate::fields::{CSI_DRIVERS, NODES};

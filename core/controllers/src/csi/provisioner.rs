@@ -13,6 +13,7 @@ use knarr_csi_core::{
     ProvisionInputs, Segments, Strictness, clone_source, deletion_secret, place, provisioned_name,
     snapshot_source, topology_keys,
 };
+use knarr_json_core::{Value, json};
 use knarr_pod_api_core::storage::{
     PersistentVolume, PersistentVolumeClaim, SELECTED_NODE, StorageClass,
 };
@@ -20,7 +21,6 @@ use knarr_reconcile_core::{
     Ask, CachedObject, Controller as ControllerRow, Ctx, Delta, Event, EventKind, Index,
     InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use super::{
     ATTRIBUTES_CLASSES, BY_DRIVER, CSI_NODES, Callee, Controller, FIRST_RETRY, HOPELESS, answered,

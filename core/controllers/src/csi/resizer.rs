@@ -6,12 +6,12 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_csi_core::{CallError, Resize, bytes_of, size_of};
+use knarr_json_core::{Value, json};
 use knarr_pod_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
 use knarr_reconcile_core::{
     CachedObject, Controller as ControllerRow, Ctx, Delta, Event, EventKind, Index, InformerCache,
     Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
 
 use super::{
     BY_DRIVER, CSI_NODES, Controller, FIRST_RETRY, HOPELESS, answered, changed_drivers,

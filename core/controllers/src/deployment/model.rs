@@ -5,8 +5,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
+use knarr_json_core::Value;
 use knarr_reconcile_core::{CachedObject, Ctx, Event, EventKind, Plan, Write, WriteEvent};
-use serde_json::Value;
 
 use crate::fields::{REPLICA_SETS, int, scaled_up, text};
 

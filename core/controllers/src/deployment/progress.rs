@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::SignedDuration;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{Plan, Write};
-use serde_json::{Value, json};
 
 use super::model::Rollout;
 use super::rollout::failure;

@@ -6,8 +6,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{EventKind, InformerCache, Plan, Write};
-use serde_json::{Value, json};
 
 use super::model::{DESIRED, HASH, MAX, REVISION, Rollout, Set};
 use crate::conditions;
@@ -35,7 +35,9 @@ impl Rollout<'_> {
     fn passed_on(&self) -> Vec<(String, String)> {
         let annotations = self.deployment.tree["metadata"]["annotations"].as_object();
         let passed = annotations.into_iter().flatten().filter(|(key, _)| !OWN.contains(&&***key));
-        passed.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
+        passed
+            .filter_map(|(key, value)| Some((key.to_string(), value.as_str()?.to_owned())))
+            .collect()
     }
 
     /// Updates the new ReplicaSet's annotations and the Deployment's revision.

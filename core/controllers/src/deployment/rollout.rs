@@ -2,8 +2,8 @@
 
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_reconcile_core::{InformerCache, Plan, Write};
-use serde_json::Value;
 
 use super::model::{DESIRED, MAX, Rollout, Set};
 use crate::facts::{Pod, controlled_by};

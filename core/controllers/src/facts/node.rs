@@ -9,9 +9,9 @@ use core::net::IpAddr;
 use jiff::Timestamp;
 use knarr_api_core::quantity::Quantity;
 use knarr_csi_core::MANAGED_ATTACH;
+use knarr_json_core::Value;
 use knarr_reconcile_core::{CachedObject, or_default, timestamp};
 use serde::Deserialize;
-use serde_json::Value;
 
 const NOT_READY: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 

@@ -9,9 +9,9 @@ use core::net::IpAddr;
 use knarr_api_core::LabelSelector;
 use knarr_api_core::ip::Family;
 use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_json_core::Value;
 use knarr_reconcile_core::{CachedObject, or_default};
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::Selects;
 

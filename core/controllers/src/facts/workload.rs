@@ -3,9 +3,9 @@
 use alloc::string::String;
 
 use knarr_api_core::LabelSelector;
+use knarr_json_core::Value;
 use knarr_reconcile_core::{CachedObject, or_default};
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::Selects;
 

@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::CachedObject;
-use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::spec::{Inputs, Values, archive, secret_names};

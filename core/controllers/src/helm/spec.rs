@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::fields::{items, text};
 
@@ -129,7 +129,7 @@ fn set_flag(key: &str, value: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

@@ -4,9 +4,9 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
+use knarr_json_core::Value;
 use knarr_reconcile_core::CachedObject;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::PERIOD;
 use super::replicas::ceil;

@@ -7,8 +7,8 @@ use alloc::string::{String, ToString};
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::{LabelSelector, encoded};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Config;
-use serde_json::{Value, json};
 
 use super::replicas::{Calculator, Goal, Proposal, Sample, Samples, Usage};
 use crate::fields::{items, text, time};

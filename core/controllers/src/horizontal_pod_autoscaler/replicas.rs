@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::resources::{Requirement, add, pod_level, pod_total, resource_list};
+use knarr_json_core::Value;
 use knarr_reconcile_core::CachedObject;
-use serde_json::Value;
 
 use crate::facts::{Phase, Pod as PodFacts};
 use crate::fields::{items, text, time};

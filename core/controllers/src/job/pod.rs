@@ -5,8 +5,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
+use knarr_json_core::Value;
 use knarr_reconcile_core::CachedObject;
-use serde_json::Value;
 
 use super::{FINALIZER, IGNORED_FAILURES, INDEX, INDEX_FAILURES};
 use crate::facts::{Phase, Pod};

@@ -10,12 +10,12 @@ use core::ops::ControlFlow::{self, Break, Continue};
 use core::time::Duration;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::json;
 use knarr_pod_api_core::local_volumes::{
     CREATE_PATH, CloneSource, CreateVolume, Creation, is_node_path,
 };
 use knarr_pod_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
 use knarr_reconcile_core::{Ask, CachedObject, Ctx, EventKind, InformerCache, Plan, Write};
-use serde_json::json;
 
 use super::{
     CLAIMS, NODES, UNUSED, VOLUMES, annotation, event, failure, host_of, hostname, is_ours,
@@ -82,7 +82,7 @@ pub(super) fn create(
     let ask = Ask::Post { path, body: json!(request) };
     let Some(answer) = ctx.answer(&ask) else { return Break(Plan::ask([ask].into())) };
     let failed = |why: &str| failure(row, &format!("node {node:?}: {why}"));
-    Break(match serde_json::from_value(answer.clone()) {
+    Break(match knarr_json_core::from_value(answer.clone()) {
         Ok(Creation::Ready(path)) if is_directory_of(&request.name, &path) => {
             return Continue(path);
         }

@@ -11,9 +11,9 @@ use core::net::IpAddr;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::Family;
+use knarr_json_core::json;
 use knarr_network_api_core::network_policy::{NetworkPolicy, Peer, PodPeers};
 use knarr_reconcile_core::{CachedObject, Delta, Index, InformerCache};
-use serde_json::json;
 
 use super::put;
 use crate::facts::{Node, Service};

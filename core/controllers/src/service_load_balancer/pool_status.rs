@@ -8,9 +8,9 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::ip::Cidr;
+use knarr_json_core::{Value, json};
 use knarr_network_api_core::ip_pool::{AddressRange, IP_POOLS, IpPool};
 use knarr_reconcile_core::{CachedObject, Ctx, InformerCache, Plan, Write};
-use serde_json::{Value, json};
 
 use crate::conditions;
 use crate::fields::items;

@@ -6,8 +6,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{CachedObject, Event, EventKind, Plan, Write};
-use serde_json::{Value, json};
 
 use super::Set;
 use crate::controller_ref::controller_reference;

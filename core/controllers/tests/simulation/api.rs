@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 
 use knarr_api_core::{ApiRequest, ClientError, Method, Resource};
 use knarr_apiserver_core::{Body, EventType, Seen, WatchSpec, WatchStart};
+use knarr_json_core::Value;
 use knarr_mvcc_core::Revision;
 use knarr_reconcile_core::{Change, Cursor, WatchItem};
-use serde_json::Value;
 
 use super::cluster::{Cluster, Sent};
 

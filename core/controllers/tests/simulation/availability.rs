@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use knarr_api_core::json::text;
+use knarr_json_core::Value;
 use knarr_mvcc_core::{KeyRange, Revision};
-use serde_json::Value;
 
 use super::check::controller;
 use super::cluster::Cluster;

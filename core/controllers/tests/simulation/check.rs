@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use knarr_api_core::json::text;
 use knarr_api_core::{LabelSelector, Resource};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use super::api::list;
 use super::cluster::Cluster;

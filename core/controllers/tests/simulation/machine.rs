@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{ApiRequest, ClientError, Method, ObjectKey, PatchType, Reason, Resource};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Change;
-use serde_json::{Value, json};
 
 use super::api::{Reflector, request};
 use super::cluster::Cluster;

@@ -23,11 +23,11 @@ use std::fmt::Display;
 use bytes::Bytes;
 use jiff::SignedDuration;
 use knarr_api_core::{ApiRequest, Method, PatchType, Resource};
+use knarr_json_core::{Value, json};
 use knarr_mvcc_core::{KeyRange, Revision};
 use knarr_random_core::Random;
 use knarr_reconcile_core::{Config, KindRow};
 use knarr_test_runner::seeds;
-use serde_json::{Value, json};
 
 use cluster::Cluster;
 use machine::{Machine, NODES, key_of};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use knarr_api_core::{ApiRequest, ClientError, Resource};
+use knarr_json_core::Value;
 use knarr_random_core::Random;
 use knarr_reconcile_core::{Config, Engine, Execution, Finished, Outcome, Step, WorkItem};
-use serde_json::Value;
 
 use super::Log;
 use super::api::{Reflector, request};

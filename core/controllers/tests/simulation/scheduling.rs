@@ -2,12 +2,12 @@
 
 use jiff::Timestamp;
 use knarr_api_core::{ApiRequest, ClientError, Method, PatchType, Reason};
+use knarr_json_core::json;
 use knarr_random_core::Random;
 use knarr_reconcile_core::Change;
 use knarr_scheduler_core::{
     Action, BindingOutcome, Configuration, Kind, PreBindRequest, Scheduler,
 };
-use serde_json::json;
 
 use super::Log;
 use super::api::{Reflector, request};

@@ -6,9 +6,9 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_network_api_core::network_policy::NETWORK_POLICIES;
 use knarr_pod_facts_core::DroppedConnection;
-use serde_json::Value;
 
 use super::addresses::{self, Address, LOOKUP_FAILURES};
 use super::environment::Variable;

@@ -18,8 +18,8 @@ mod variables;
 use alloc::format;
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_pod_facts_core::ContainerFacts;
-use serde_json::Value;
 
 pub(crate) use self::addresses::Address;
 use self::connections::dropped_clients;

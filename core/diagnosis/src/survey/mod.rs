@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 use core::fmt;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 pub use self::selection::Selection;
 use crate::finding::{some, visible};

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
 use knarr_api_core::json::{items, text};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::snapshot::or_nothing;
 use crate::{BRIEF, Snapshot, event_time};

@@ -6,7 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{Resource, encoded};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use super::{Limits, Survey, sample};
 use crate::object::singular;

@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{LabelSelector, ObjectKey, encoded};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use super::scan::Scan;
 use super::{Limits, Survey};

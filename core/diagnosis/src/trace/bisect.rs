@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::{Answer, Change, Revision, Snapshot, Trace, items, text};
 

@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_kube_proxy_core::{Key, Protocol, Services};
-use serde_json::Value;
 
 use crate::inspection::Address;
 use crate::snapshot::Unknown;

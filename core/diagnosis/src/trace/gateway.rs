@@ -12,7 +12,7 @@ use knarr_gateway_core::{
     Rule, normalised_path,
 };
 use knarr_ingress_annotations_core::{CLASS, INGRESSES, Review};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use super::{Client, Step};
 use crate::finding::some;

@@ -9,10 +9,10 @@ use core::net::IpAddr;
 
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{ObjectKey, encoded};
+use knarr_json_core::Value;
 use knarr_kube_proxy_core::{
     Access, Connection, Direction, LINKS, TUNNEL_PORT, Target, WIREGUARD_PORT, Way,
 };
-use serde_json::Value;
 
 use super::service::endpoint;
 use super::{Client, Step, names};

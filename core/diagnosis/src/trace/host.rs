@@ -6,8 +6,8 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use knarr_api_core::ip::Cidr;
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::Key;
-use serde_json::{Value, json};
 
 use super::gateway::Request;
 use super::{Client, Step, Wanted, names};

@@ -24,8 +24,8 @@ use core::net::IpAddr;
 use knarr_api_core::ObjectKey;
 use knarr_dns_core::Zone;
 use knarr_ingress_annotations_core::INGRESSES;
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::{Key, NodeTable, Protocol, Services};
-use serde_json::{Value, json};
 
 use self::destination::{Destination, Wanted};
 use self::gateway::Request;

@@ -8,9 +8,9 @@ use core::net::IpAddr;
 use knarr_api_core::ObjectKey;
 use knarr_dns_core::custom::{self, Action, Custom, Decision, Question, Rcode};
 use knarr_dns_core::{Found, HostName, Record, Zone, kind};
+use knarr_json_core::Value;
 use knarr_kube_proxy_core::{Access, Connection, Direction, Key, Protocol};
 use knarr_kubelet_core::dns_config::{ClusterDns, resolv_conf};
-use serde_json::Value;
 
 use super::{Client, Step};
 use crate::names::{self, Resolution};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use knarr_fieldmanager_core::{FieldManager, Mode, Refusal, ResetFields, Versions};
+use knarr_json_core::{Value, json};
 use knarr_schema_core::{Schema, TypeId};
-use serde_json::{Value, json};
 
 const GROUP: &str = "example.com";
 const KIND: &str = "Thing";

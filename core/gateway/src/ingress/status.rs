@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::Key;
-use serde_json::{Value, json};
 
 use crate::auth_target::AuthProblem;
 use crate::model::{Claim, Config, Offer, Role};

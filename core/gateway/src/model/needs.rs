@@ -5,8 +5,8 @@ use alloc::borrow::Cow;
 use alloc::sync::Arc;
 
 use knarr_acme_core::Demand;
+use knarr_json_core::Value;
 use knarr_kube_proxy_core::{Key, Protocol as Transport, ServicePort, ServiceType};
-use serde_json::Value;
 
 use super::Model;
 use crate::cluster::{Id, Kind};

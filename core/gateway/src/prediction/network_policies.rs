@@ -3,9 +3,9 @@
 use alloc::format;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use knarr_network_api_core::network_policy::{NetworkPolicy, Peer, Rule};
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::{Effect, PredictionSettings, Problem, is, text};
 

@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_ingress_annotations_core::{Review, class, unhonoured_settings};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use super::{Effect, PredictionSettings, Problem, group, is, items, text};
 use crate::facts::GROUP;

@@ -10,8 +10,8 @@ use knarr_gateway_core::{
     Check, Config, Denial, Kind, Model, NoRoute, PathStep, Place, Protocol, RequestHead, Router,
     StatusUpdate, UrlRedirect, normalised,
 };
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Change;
-use serde_json::{Value, json};
 
 const KINDS: [(&str, Kind); 22] = [
     ("middleware", Kind::Middleware),

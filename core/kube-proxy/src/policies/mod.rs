@@ -374,7 +374,7 @@ impl Direction {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use knarr_json_core::{Value, json};
 
     use super::*;
 

@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_kubeconfig_core::{Config, Host, Paths, Sources};
-use serde_json::Value;
 
 use super::{config_entries, config_property};
 use crate::cli::Invocation;

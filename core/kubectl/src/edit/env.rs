@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
 use knarr_api_core::quantity::Quantity;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::set::containers;
 use super::{Change, Edit, NO_OBJECTS, Report};
@@ -112,7 +112,7 @@ impl Edit<'_> {
         };
         let (wanted, prefix) = (self.flags.list("keys"), self.flags.text("prefix"));
         let keys = source["data"].as_object().into_iter().flat_map(|data| data.keys());
-        for key in keys.filter(|key| wanted.is_empty() || wanted.contains(key)) {
+        for key in keys.filter(|key| wanted.is_empty() || wanted.iter().any(|it| it == *key)) {
             let variable = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_").to_uppercase();
             if variable != *key {
                 warnings.push(format!("Warning: key {key} transferred to {variable}"));

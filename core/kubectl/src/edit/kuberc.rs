@@ -5,8 +5,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::json::elements;
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig_core::PluginPolicy;
-use serde_json::{Value, json};
 
 use crate::cli::Invocation;
 use crate::tree::map_at;

@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::names;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use super::{CHANGE_CAUSE, Change, NO_OBJECTS, Report};
 use crate::cli::Invocation;

@@ -21,8 +21,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
+use knarr_json_core::{Map, Value};
 use knarr_schema_core::Schema;
-use serde_json::{Map, Value};
 
 use crate::cli::Invocation;
 use crate::patch::{DiffError, MergeRules, Patch};
@@ -56,7 +56,7 @@ enum Change {
     Env(env::Env),
     Images(BTreeMap<String, String>),
     /// `limits` and `requests`.
-    Resources([(&'static str, Map<String, Value>); 2]),
+    Resources([(&'static str, Map); 2]),
     Selector(Value),
     ServiceAccount(String),
     Subjects(Vec<Value>),

@@ -6,7 +6,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{elements, items, text};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::cli::Invocation;
 use crate::tree::map_at;
@@ -86,7 +86,9 @@ fn with_metadata(live: &Value, wanted: &Value) -> Value {
     let mut object = live.clone();
     for field in ["labels", "annotations"] {
         for (key, value) in wanted["metadata"][field].as_object().into_iter().flatten() {
-            map_at(&mut object, &format!("/metadata/{field}")).entry(key).or_insert(value.clone());
+            map_at(&mut object, &format!("/metadata/{field}"))
+                .entry(key.clone())
+                .or_insert(value.clone());
         }
     }
     let [own, new] = [live, wanted].map(|it| &it["aggregationRule"]["clusterRoleSelectors"]);

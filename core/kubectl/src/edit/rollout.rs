@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use jiff::Timestamp;
 use knarr_api_core::PatchType;
 use knarr_api_core::json::{items, text};
-use serde_json::{Map, Value, json};
+use knarr_json_core::{Map, Value, json};
 
 use super::CHANGE_CAUSE;
 use crate::patch::{LAST_APPLIED, Patch};

@@ -6,7 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
 use super::{Change, NO_OBJECTS, Report};
 use crate::cli::Invocation;
@@ -73,7 +73,7 @@ pub(super) fn parse_resources(flags: &Invocation<'_>) -> Result<Change> {
 
 pub(super) fn resources(
     flags: &Invocation<'_>,
-    amounts: &[(&str, Map<String, Value>)],
+    amounts: &[(&str, Map)],
     object: &mut Value,
     report: &mut Report,
 ) -> Result<&'static str> {

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::json::items;
 use knarr_api_core::names;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::Change;
 use crate::cli::Invocation;

@@ -5,7 +5,7 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use knarr_api_core::quantity::Quantity;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::{Generator, object};
 use crate::resource::Target;

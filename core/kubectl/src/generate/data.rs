@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::names;
+use knarr_json_core::{Map, Value, json};
 use knarr_kubeconfig_core::{FileKind, Host, path};
-use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
 use super::{Generator, object};
@@ -141,7 +141,7 @@ impl Generator<'_> {
 
     fn secret(&self, name: &str, kind: &str, entries: Entries<'_>) -> Value {
         let encoded = entries.data.into_iter().map(|(key, it)| (key, STANDARD.encode(it).into()));
-        let data: Map<String, Value> = encoded.collect();
+        let data: Map = encoded.collect();
         self.with_hash("Secret", name, json!({"type": kind, "data": data}))
     }
 

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::PatchType;
 use knarr_api_core::json::{elements, items, text};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::run::is_image_reference;
 use super::{Generator, object};
@@ -211,7 +211,7 @@ impl Generator<'_> {
         let spec = map_at(&mut copy, "/spec");
         spec.remove("ephemeralContainers");
         if flags.is_set("share-processes") {
-            spec.insert("shareProcessNamespace".into(), flags.is_on("share-processes").into());
+            spec.insert("shareProcessNamespace", flags.is_on("share-processes").into());
         }
         if !flags.is_on("same-node") {
             spec.remove("nodeName");
@@ -221,7 +221,7 @@ impl Generator<'_> {
             spec.get_mut("containers").and_then(Value::as_array_mut).into_iter().flatten()
         {
             if let Some(image) = images.get(text(container, "/name")).or(images.get("*")) {
-                map_at(container, "").insert("image".into(), image.as_str().into());
+                map_at(container, "").insert("image", image.as_str().into());
             }
         }
         copy

@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{elements, items};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::{Generator, object};
 use crate::syntax::{int_or_string, labels, port};

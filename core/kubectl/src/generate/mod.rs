@@ -17,9 +17,9 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig_core::{Host, Namespace};
 use knarr_schema_core::{Schema, json_patch, merge_patch};
-use serde_json::{Value, json};
 
 use crate::cli::Invocation;
 use crate::edit::record_change_cause;

@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::names;
-use serde_json::{Map, Value, json};
+use knarr_json_core::{Map, Value, json};
 
 use super::{Generator, object};
 use crate::{Error, Result};

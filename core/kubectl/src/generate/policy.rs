@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::vec::Vec;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::{Generator, object};
 use crate::syntax::{int_or_string, quantities, selector_object};

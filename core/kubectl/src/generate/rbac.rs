@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::{Generator, object};
 use crate::cli::Invocation;

@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use regex::Regex;
-use serde_json::{Value, json};
 
 use super::{Generator, object};
 use crate::cli::{DryRun, Invocation};

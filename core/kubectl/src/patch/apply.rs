@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::ToString;
 
 use knarr_api_core::PatchType;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::{Conflicts, DiffError, MergeRules, Patch, merge_three_way, strategic_three_way};
 use crate::go_json;

@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::string::ToString;
 
 use knarr_api_core::PatchType;
+use knarr_json_core::Value;
 use knarr_schema_core::{Schema, json_patch, merge_patch};
-use serde_json::Value;
 
 use super::{MergeRules, Patch};
 use crate::Result;

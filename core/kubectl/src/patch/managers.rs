@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::PatchType;
 use knarr_api_core::json::{items, text};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::merge::overlay;
 use super::{LAST_APPLIED, Patch, last_applied};

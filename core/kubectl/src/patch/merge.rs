@@ -1,15 +1,13 @@
 //! Creates JSON merge patches (RFC 7396).
 
-use alloc::string::String;
-
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
 /// The patch that turns `old` into `new`.
 pub fn merge_two_way(old: &Value, new: &Value) -> Value {
     let (Value::Object(old), Value::Object(new)) = (old, new) else { return new.clone() };
-    let removed = old.keys().filter(|key| !new.contains_key(*key));
-    let mut patch: Map<String, Value> = removed.map(|key| (key.clone(), Value::Null)).collect();
-    for (key, value) in new.iter().filter(|(key, value)| old.get(*key) != Some(*value)) {
+    let removed = old.keys().filter(|key| !new.contains_key(key));
+    let mut patch: Map = removed.map(|key| (key.clone(), Value::Null)).collect();
+    for (key, value) in new.iter().filter(|(key, value)| old.get(key) != Some(*value)) {
         patch.insert(key.clone(), merge_two_way(old.get(key).unwrap_or(&Value::Null), value));
     }
     patch.into()
@@ -32,7 +30,7 @@ fn keep_leaves(value: Value, keep: &dyn Fn(&Value) -> bool) -> Option<Value> {
         Value::Object(fields) if !fields.is_empty() => {
             let kept =
                 fields.into_iter().filter_map(|(key, it)| Some((key, keep_leaves(it, keep)?)));
-            Some(kept.collect::<Map<_, _>>()).filter(|kept| !kept.is_empty()).map(Value::Object)
+            Some(kept.collect::<Map>()).filter(|kept| !kept.is_empty()).map(Value::Object)
         }
         leaf => keep(&leaf).then_some(leaf),
     }

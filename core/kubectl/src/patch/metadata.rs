@@ -2,8 +2,8 @@
 
 use knarr_api_core::PatchType;
 use knarr_api_core::json::{items, text};
+use knarr_json_core::Value;
 use knarr_schema_core::{Schema, Shape, TypeId};
-use serde_json::Value;
 
 use crate::tree::{split_api_version, type_of};
 

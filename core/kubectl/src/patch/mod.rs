@@ -12,7 +12,7 @@ mod strategic;
 use alloc::string::String;
 
 use knarr_api_core::PatchType;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 pub use apply::{LAST_APPLIED, apply_patch, last_applied, with_last_applied, without_last_applied};
 pub use local::{mask_secrets, remove_nulls};

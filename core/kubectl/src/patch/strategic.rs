@@ -9,13 +9,13 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
+use knarr_json_core::{Map, Value, json};
 use knarr_schema_core::go_fmt;
-use serde_json::{Map, Value, json};
 
 use super::DiffError;
 use super::metadata::{FieldRules, MergeRules};
 
-type Object = Map<String, Value>;
+type Object = Map;
 type Result<T> = core::result::Result<T, DiffError>;
 
 /// A three-way patch's handling of fields that others have changed since the last `apply`.
@@ -92,7 +92,7 @@ impl Diff {
         for (key, value) in new {
             self.field(rules.field(key), key, (old.get(key), value), &mut patch)?;
         }
-        let removed = || old.iter().filter(|(key, _)| !new.contains_key(*key));
+        let removed = || old.iter().filter(|(key, _)| !new.contains_key(key));
         if self.has_deletions {
             patch.extend(removed().map(|(key, _)| (key.clone(), Value::Null)));
         }

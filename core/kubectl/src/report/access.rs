@@ -6,7 +6,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{elements, items, text};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::align;
 use crate::cli::Invocation;

@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 
 use knarr_api_core::json::text;
+use knarr_json_core::{Value, json};
 use knarr_printers_core::yaml;
-use serde_json::{Value, json};
 
 /// The release whose output `knarr-kustomize-core` reproduces.
 const KUSTOMIZE: &str = "v5.8.1";

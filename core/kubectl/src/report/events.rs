@@ -5,9 +5,9 @@ use alloc::string::String;
 
 use jiff::Timestamp;
 use knarr_api_core::json::text;
+use knarr_json_core::Value;
 use knarr_printers_core::cells::{age, timestamp};
 use knarr_printers_core::terminal::escape;
-use serde_json::Value;
 
 /// The columns after the optional `NAMESPACE`.
 pub const HEADER: &str = "LAST SEEN\tTYPE\tREASON\tOBJECT\tMESSAGE\n";

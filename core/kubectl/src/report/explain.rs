@@ -6,8 +6,8 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
+use knarr_json_core::Value;
 use knarr_jsonpath_core::go_format;
-use serde_json::Value;
 
 use crate::Result;
 use crate::resource::ApiResource;

@@ -4,7 +4,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::align;
 use crate::cli::Invocation;

@@ -4,7 +4,7 @@ use alloc::string::String;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::tree::{group_kind, map_at};
 

@@ -7,7 +7,7 @@ use core::cmp::Reverse;
 
 use knarr_api_core::json::{items, text};
 use knarr_api_core::quantity::Quantity;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use super::align;
 use crate::cli::Invocation;

@@ -5,8 +5,8 @@ use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_yaml_core::{decode_text, to_json};
-use serde_json::Value;
 
 /// The documents of a file, without empty ones. An error is the last element.
 pub fn documents(bytes: &[u8]) -> Vec<Result<Value, String>> {

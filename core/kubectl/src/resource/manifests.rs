@@ -6,9 +6,9 @@ use alloc::vec::Vec;
 
 use knarr_api_core::LabelSelector;
 use knarr_api_core::json::text;
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig_core::{FileError, FileKind, Host, Namespace, path};
 use knarr_schema_core::Schema;
-use serde_json::{Value, json};
 
 use super::mapper::Mapper;
 use super::query::Target;

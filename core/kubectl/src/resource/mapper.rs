@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::encoded;
 use knarr_api_core::json::{items, text};
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::tree::{qualified, split_api_version};
 use crate::{Error, Result};

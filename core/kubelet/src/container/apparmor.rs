@@ -55,7 +55,7 @@ pub fn reject(pod: &Pod, is_enabled: bool) -> Option<Rejection> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use knarr_json_core::{Value, json};
 
     use super::*;
 
@@ -67,7 +67,7 @@ mod tests {
             let spec = json!({"securityContext": context(pod), "containers": [container]});
             let annotation = json!({format!("{ANNOTATION}a"): annotation});
             let pod = json!({"metadata": {"annotations": annotation}, "spec": spec});
-            let pod: Pod = serde_json::from_value(pod).expect("a Pod");
+            let pod: Pod = knarr_json_core::from_value(pod).expect("a Pod");
             let container = &pod.spec.as_ref().expect("a spec").containers[0];
             (profile(&pod, container), reject(&pod, false).is_some(), reject(&pod, true).is_some())
         };

@@ -8,9 +8,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_gostd_core::fnv::fnv32a;
+use knarr_json_core::Value;
 use knarr_oci_core::cri::ContainerStatus;
 use knarr_typed_core::Container;
-use serde_json::Value;
 
 /// The CRI annotation that records the image name from the container's spec.
 const IMAGE: &str = "io.knarr.image";

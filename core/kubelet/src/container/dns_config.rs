@@ -264,13 +264,13 @@ fn own_names(pod: &Pod, cluster: &ClusterDns) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::{Value, json};
+    use knarr_json_core::{Value, json};
 
     const HOST: &str = "nameserver 192.0.2.1\nsearch corp.example\noptions timeout:1\n";
 
     fn pod(spec: Value) -> Pod {
         let tree = json!({"metadata": {"name": "p", "namespace": "a"}, "spec": spec});
-        serde_json::from_value(tree).expect("a Pod")
+        knarr_json_core::from_value(tree).expect("a Pod")
     }
 
     fn cluster() -> ClusterDns {

@@ -90,10 +90,10 @@ fn id_of(ended: &ContainerStateTerminated) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use knarr_json_core::json;
     use knarr_typed_core::Typed;
-    use serde_json::json;
 
-    fn asked(status: serde_json::Value, run: Run) -> String {
+    fn asked(status: knarr_json_core::Value, run: Run) -> String {
         let mut status = status;
         status["name"] = "main".into();
         for (field, value) in [("image", "i"), ("imageID", "i")] {

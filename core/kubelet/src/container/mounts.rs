@@ -6,10 +6,10 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use knarr_oci_core::cri;
 use knarr_typed_core::k8s_openapi::api::core::v1::{VolumeDevice, VolumeMount};
 use knarr_typed_core::{Container, Pod};
-use serde_json::{Value, json};
 
 use crate::container::config::RunContainerOptions;
 use crate::error::SpecError;

@@ -3,10 +3,10 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use knarr_oci_core::cri::{
     Container, ContainerState, PodSandbox, PodSandboxMetadata, PodSandboxState,
 };
-use serde_json::{Value, json};
 
 /// A PodList of the Pods with a ready sandbox or a running container. As upstream, a Pod has only
 /// its name, namespace and UID, and the names and images of its running containers.

@@ -79,7 +79,7 @@ impl SwapBehavior {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use knarr_json_core::{Value, json};
 
     use super::*;
 
@@ -92,7 +92,7 @@ mod tests {
     }
 
     fn typed(pod: Value) -> Pod {
-        serde_json::from_value(pod).unwrap()
+        knarr_json_core::from_value(pod).unwrap()
     }
 
     /// On a node with 8 GiB of memory.

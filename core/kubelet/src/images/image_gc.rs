@@ -11,8 +11,8 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
+use knarr_json_core::{Value, json};
 use knarr_oci_core::cri;
-use serde_json::{Value, json};
 
 /// When to collect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 use sha2::{Digest, Sha256};
 
 /// How many peers are asked for a layer.
@@ -86,7 +86,7 @@ pub fn proof(digest: &str, asker: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

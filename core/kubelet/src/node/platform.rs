@@ -36,13 +36,14 @@ pub fn reject(pod: &Pod, runtime: &RuntimeFeatures) -> Option<Rejection> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use knarr_json_core::{Value, json};
 
     use super::*;
 
     fn reason(labels: Value, mut spec: Value, has_groups_policy: bool) -> Option<Value> {
         spec["containers"] = json!([]);
-        let pod = serde_json::from_value(json!({"metadata": {"labels": labels}, "spec": spec}));
+        let pod =
+            knarr_json_core::from_value(json!({"metadata": {"labels": labels}, "spec": spec}));
         let runtime = RuntimeFeatures { supplemental_groups_policy: has_groups_policy };
         reject(&pod.expect("a Pod"), &runtime).map(|rejection| json!(rejection.reason))
     }

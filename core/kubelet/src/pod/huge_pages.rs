@@ -82,14 +82,14 @@ pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<i64, String> {
 mod tests {
     use alloc::borrow::ToOwned;
 
-    use serde_json::{Value, json};
+    use knarr_json_core::{Value, json};
 
     use super::*;
 
     fn pod(requests: &Value) -> Pod {
         let resources = json!({"requests": requests, "limits": requests});
         let spec = json!({"containers": [{"name": "a", "resources": resources}, {"name": "b"}]});
-        serde_json::from_value(json!({"spec": spec})).expect("a Pod")
+        knarr_json_core::from_value(json!({"spec": spec})).expect("a Pod")
     }
 
     #[test]

@@ -11,9 +11,9 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::quantity::Quantity;
+use knarr_json_core::{Value, json};
 use knarr_oci_core::cri::PodSandbox;
 use knarr_typed_core::{Pod, Typed};
-use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::error::SpecError;

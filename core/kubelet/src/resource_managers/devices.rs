@@ -12,10 +12,10 @@ use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::quantity::Quantity;
+use knarr_json_core::{Value, json};
 use knarr_oci_core::cri;
 use knarr_typed_core::{Container, Pod};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::error::DeviceError;
 use crate::pod::Rejection;
@@ -576,7 +576,7 @@ impl DeviceManager {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 
@@ -605,7 +605,7 @@ mod tests {
             own.map(container).collect::<Vec<_>>()
         };
         let spec = json!({"initContainers": list(true), "containers": list(false)});
-        serde_json::from_value(json!({"metadata": {"uid": uid}, "spec": spec})).expect("a Pod")
+        knarr_json_core::from_value(json!({"metadata": {"uid": uid}, "spec": spec})).expect("a Pod")
     }
 
     /// Allocates each container's devices, and returns them or the error.

@@ -233,7 +233,7 @@ mod tests {
     use alloc::string::ToString;
     use alloc::vec::Vec;
 
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
     use crate::node::eviction::ThresholdConfig;
@@ -322,7 +322,7 @@ mod tests {
             let resources = json!({"requests": {"cpu": cpu}});
             let spec = json!({"containers": [{"name": "c", "resources": resources}]});
             let pod = json!({"spec": spec, "status": {"qosClass": class}});
-            serde_json::from_value::<Pod>(pod).expect("a Pod")
+            knarr_json_core::from_value::<Pod>(pod).expect("a Pod")
         };
         let pods = [pod("Burstable", "500m"), pod("Burstable", "1500m"), pod("Guaranteed", "4")];
         let [whole, above, burstable, best_effort] =

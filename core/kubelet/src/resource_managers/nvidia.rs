@@ -125,9 +125,9 @@ fn allocated(devices: &DeviceOptions) -> Vec<String> {
 mod tests {
     use alloc::string::ToString;
 
+    use knarr_json_core::{Value, json};
     use knarr_oci_core::cri::Mount;
     use knarr_typed_core::Typed;
-    use serde_json::{Value, json};
 
     use super::*;
 
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn allocation_becomes_cdi_devices_only_with_the_handler() {
         let spec = json!({"containers": [{"name": "c"}]});
-        let answer = |answer| serde_json::from_value::<DeviceOptions>(answer).unwrap();
+        let answer = |answer| knarr_json_core::from_value::<DeviceOptions>(answer).unwrap();
         let visible = |list: &str| json!({VISIBLE_DEVICES: list});
         let gpu = "k8s.device-plugin.nvidia.com/gpu=GPU-1";
         let mount =

@@ -258,7 +258,7 @@ impl CpuRates {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use knarr_json_core::{Value, json};
 
     use super::*;
 
@@ -267,7 +267,7 @@ mod tests {
         let measure = |source: Value| {
             let mut volume = source;
             volume["name"] = "v".into();
-            let volume = serde_json::from_value(volume).expect("a volume");
+            let volume = knarr_json_core::from_value(volume).expect("a volume");
             super::measure(&Pod::default(), &volume)
         };
         assert_eq!(measure(json!({"emptyDir": {"medium": ""}})), Some(Measure::Files));

@@ -2,9 +2,9 @@
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::json::items;
+use knarr_json_core::Value;
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
-use serde_json::Value;
 
 /// The start latency of a Pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ fn is_stateless(volume: &Volume) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 
@@ -61,7 +61,7 @@ mod tests {
             let status = json!({"phase": "Running", "initContainerStatuses": [{"state": init}],
                 "containerStatuses": [{"state": {state: {}}}]});
             let (pod, pulling) =
-                (serde_json::from_value(pod).unwrap(), SignedDuration::from_secs(4));
+                (knarr_json_core::from_value(pod).unwrap(), SignedDuration::from_secs(4));
             let found = StartLatency::of(&pod, &status, pulling, at(10).parse().unwrap())?;
             Some((found.total.as_secs(), found.sli.map(|sli| sli.as_secs())))
         };

@@ -3,8 +3,8 @@
 use alloc::string::{String, ToString};
 
 use jiff::Timestamp;
+use knarr_json_core::{Value, json};
 use knarr_oci_core::cgroup_stats::{InterfaceStats, Stall, StallTime};
-use serde_json::{Value, json};
 
 use super::{ContainerStats, FsStats, FsUsage, GroupStats, NodeStats, PodStats, VolumeStats};
 

@@ -78,7 +78,7 @@ pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     #[test]
     fn ephemeral_storage_limits_apply_per_volume_container_and_pod() {
@@ -87,7 +87,7 @@ mod tests {
                 {"name": "free", "emptyDir": {}}],
             "containers": [{"name": "a", "resources": limit("10Mi")},
                 {"name": "b", "resources": limit("20Mi")}]}});
-        let pod: Pod = serde_json::from_value(pod).expect("a Pod");
+        let pod: Pod = knarr_json_core::from_value(pod).expect("a Pod");
         let mi = |count: i64| count << 20;
         let said_of = |v: i64, free: i64, a: i64, b: i64, files: i64| {
             let named = |list: [(&str, i64); 2]| list.map(|(name, n)| (name.into(), mi(n))).into();

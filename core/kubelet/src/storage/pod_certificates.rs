@@ -11,9 +11,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{Feature, pem};
+use knarr_json_core::{Value, json};
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::PodCertificateProjection;
-use serde_json::{Value, json};
 
 use crate::pod::volumes;
 

@@ -6,8 +6,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_typed_core::Pod;
-use serde_json::Value;
 
 /// The Service that every container gets variables for.
 const MASTER: (&str, &str) = ("default", "kubernetes");
@@ -152,7 +152,7 @@ impl Service {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     fn service(namespace: &str, name: &str, ip: &str, ports: Value) -> Value {
         json!({"metadata": {"namespace": namespace, "name": name},
@@ -174,7 +174,7 @@ mod tests {
     fn environment_text(services: &Services, namespace: &str, links: bool) -> String {
         let pod = json!({"metadata": {"namespace": namespace, "name": "p"},
             "spec": {"enableServiceLinks": links, "containers": []}});
-        let pod = serde_json::from_value(pod).expect("a Pod");
+        let pod = knarr_json_core::from_value(pod).expect("a Pod");
         let all = services.variables(&pod);
         all.into_iter().map(|(key, value)| format!("{key}={value}\n")).collect()
     }

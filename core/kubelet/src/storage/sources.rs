@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::Feature;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::storage::pod_certificates::Credential;
 use crate::storage::trust_bundles::TrustBundles;

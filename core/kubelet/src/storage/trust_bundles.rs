@@ -8,8 +8,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::{LabelSelector, pem};
+use knarr_json_core::Value;
 use knarr_typed_core::k8s_openapi::api::core::v1::ClusterTrustBundleProjection;
-use serde_json::Value;
 
 /// The cluster's ClusterTrustBundles by name. Clones share the bundles.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -62,7 +62,8 @@ impl TrustBundles {
         if let Some(name) = &source.name {
             return self.0.get(name).into_iter().collect();
         }
-        let selector = source.label_selector.as_ref().and_then(|it| serde_json::to_value(it).ok());
+        let selector =
+            source.label_selector.as_ref().and_then(|it| knarr_json_core::to_value(it).ok());
         let selector = selector.as_ref().and_then(LabelSelector::from_object);
         let is_selected = |bundle: &&Arc<Bundle>| {
             source.signer_name.as_ref() == Some(&bundle.signer)

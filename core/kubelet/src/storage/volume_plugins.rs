@@ -11,9 +11,9 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::String;
 
+use knarr_json_core::Value;
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
-use serde_json::Value;
 
 use crate::pod::volumes;
 use crate::storage::env::Sources;
@@ -97,7 +97,7 @@ pub fn with_existing(mut directories: Directories, entries: &[String]) -> Direct
 mod tests {
     use alloc::vec::Vec;
 
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 
@@ -110,7 +110,7 @@ mod tests {
             let volume = json!({"metadata": {"name": format!("pv-{claim}")}, "spec": {kind: {}}});
             sources.volumes.insert(claim.into(), volume);
         }
-        let all = directories(&serde_json::from_value(pod).unwrap(), &sources);
+        let all = directories(&knarr_json_core::from_value(pod).unwrap(), &sources);
         let entries: Vec<String> = entries.iter().map(|&name| name.into()).collect();
         assert_eq!(with_existing(all, &entries).into_values().collect::<Vec<_>>(), expected);
     }

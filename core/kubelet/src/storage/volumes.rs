@@ -3,11 +3,12 @@
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::quantity::Quantity;
 use knarr_csi_core::{self as csi, PodInfo};
+use knarr_json_core::{Value, json};
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER, LOCAL_VOLUME_UNUSED, PROVISIONED_BY, ephemeral_claim,
 };
@@ -15,7 +16,6 @@ use knarr_typed_core::k8s_openapi::api::core::v1::{
     DownwardAPIVolumeFile, EmptyDirVolumeSource, KeyToPath, Volume, VolumeProjection,
 };
 use knarr_typed_core::{Container, Pod};
-use serde_json::{Value, json};
 
 use crate::error::SpecError;
 use crate::pod::used_volumes;
@@ -206,7 +206,7 @@ pub fn csi_volumes(pod: &Pod, sources: &Sources) -> Vec<csi::Volume> {
 
 fn csi_volume(pod: &Pod, volume: &Volume, sources: &Sources) -> Option<csi::Volume> {
     if volume.csi.is_some() {
-        let tree = serde_json::to_value(volume).unwrap_or_default();
+        let tree = knarr_json_core::to_value(volume).unwrap_or_default();
         return csi::Volume::ephemeral(&pod_info(pod), &tree);
     }
     let persistent = sources.volumes.get(&claim_name(pod, volume)?)?;
@@ -343,9 +343,9 @@ fn unserved(volume: &Volume) -> Option<String> {
         "downwardAPI",
         "projected",
     ];
-    let tree = serde_json::to_value(volume).unwrap_or_default();
+    let tree = knarr_json_core::to_value(volume).unwrap_or_default();
     let mut kinds = tree.as_object()?.keys().filter(|key| *key != "name");
-    kinds.find(|kind| !SERVED.contains(&kind.as_str())).cloned()
+    kinds.find(|kind| !SERVED.contains(&kind.as_str())).map(ToString::to_string)
 }
 
 fn nfs_folder(server: &str, path: &str, read_only: bool, options: &[String]) -> Content {

@@ -180,18 +180,18 @@ pub(crate) fn delay_until(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use knarr_json_core::json;
 
     fn at(millis: i64) -> Timestamp {
         Timestamp::from_millisecond(millis).expect("a time")
     }
 
-    fn slice(name: &str, endpoints: serde_json::Value) -> Vec<u8> {
+    fn slice(name: &str, endpoints: knarr_json_core::Value) -> Vec<u8> {
         let tree = json!({"metadata": {"namespace": "a", "name": name}, "endpoints": endpoints});
         serde_json::to_vec(&tree).expect("a tree")
     }
 
-    fn endpoint(uid: &str, ready: bool, terminating: bool) -> serde_json::Value {
+    fn endpoint(uid: &str, ready: bool, terminating: bool) -> knarr_json_core::Value {
         json!({"targetRef": {"uid": uid}, "conditions": {"ready": ready,
             "terminating": terminating}})
     }
@@ -218,8 +218,8 @@ mod tests {
 
     #[test]
     fn drain_delay_is_bounded_by_a_limit_and_the_grace_period() {
-        let pod = |containers: serde_json::Value| -> Pod {
-            serde_json::from_value(json!({"metadata": {}, "spec": {"containers": containers}}))
+        let pod = |containers: knarr_json_core::Value| -> Pod {
+            knarr_json_core::from_value(json!({"metadata": {}, "spec": {"containers": containers}}))
                 .expect("a Pod")
         };
         let plain = pod(json!([{"name": "c"}]));

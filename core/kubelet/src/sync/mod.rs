@@ -18,8 +18,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
+use knarr_json_core::Value;
 use knarr_oci_core::cri;
-use serde_json::Value;
 
 pub use draining::{EndpointState, PodEndpoints};
 pub use failure::{Failure, FailureReason, OrFail, StepError};

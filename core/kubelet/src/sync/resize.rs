@@ -8,13 +8,13 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::{Value, json};
 use knarr_oci_core::cri::{
     ContainerState, ContainerStatus, LinuxContainerResources, PodSandboxStatus,
 };
 use knarr_oci_core::generate::updated;
 use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
 use knarr_typed_core::{Container, Pod};
-use serde_json::{Value, json};
 
 use crate::container::config;
 use crate::pod::allocation::{PendingReason, PendingResize};

@@ -7,12 +7,12 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
+use knarr_json_core::{Value, json};
 use knarr_oci_core::cri::{ContainerState, ContainerStatus};
 use knarr_typed_core::Container;
 use knarr_typed_core::k8s_openapi::api::core::v1::{
     ContainerState as ApiContainerState, ContainerStatus as ApiContainerStatus,
 };
-use serde_json::{Value, json};
 
 use crate::container::mounts;
 use crate::node::eviction::{Cause, Eviction};
@@ -267,7 +267,7 @@ fn default_wait(view: &PodView<'_>, container: &Container) -> &'static str {
 
 /// The final status of a container that is gone from the runtime and will not restart.
 fn final_reported_status(view: &PodView<'_>, container: &Container) -> Option<Value> {
-    let mut status = serde_json::to_value(view.reported(&container.name)?).ok()?;
+    let mut status = knarr_json_core::to_value(view.reported(&container.name)?).ok()?;
     let is_lost = view.lost_exit_code(&container.name).is_some();
     let is_final = is_lost && view.deleting() || view.final_exit_code(container).is_some();
     if !is_final && view.final_phase().is_none() {
@@ -477,7 +477,7 @@ fn gates(view: &PodView<'_>) -> Result<(), (&'static str, String)> {
 fn foreign(view: &PodView<'_>) -> impl Iterator<Item = Value> {
     let told = view.pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let foreign = told.filter(|condition| !OWN_CONDITIONS.contains(&condition.type_.as_str()));
-    foreign.filter_map(|condition| serde_json::to_value(condition).ok())
+    foreign.filter_map(|condition| knarr_json_core::to_value(condition).ok())
 }
 
 /// A condition; its transition time is kept while its status is.

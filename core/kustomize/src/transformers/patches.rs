@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_schema_core::json_patch;
-use serde_json::Value;
 
 use super::{Config, Transformer};
 use crate::context::Context;

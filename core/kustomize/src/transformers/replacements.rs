@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use super::{Config, Transformer};
 use crate::context::Context;

@@ -6,9 +6,9 @@
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_json_core::{Map, Value};
 use knarr_yaml_core::resolve::{Resolved, resolve, resolve_v2};
 use knarr_yaml_core::{allows_block, sorted_members, string_style};
-use serde_json::{Map, Value};
 
 use super::{Layout, Node, Scalar, Style, Tag, parse};
 use crate::error::{Result, fail};
@@ -79,7 +79,7 @@ fn to_json(node: &Node, outer: Layout) -> Result<Value> {
         Node::List(items, layout) => items.iter().map(|v| to_json(v, inner(*layout))).collect(),
         Node::Map(entries, layout) => {
             map_to_json(entries, inner(*layout), |key| match scalar_to_json(key, inner(*layout))? {
-                Value::String(name) => Ok(name),
+                Value::String(name) => Ok(name.into()),
                 Value::Number(number) if !number.is_f64() => Ok(number.to_string()),
                 _ => fail!("json: object member name must be a string, not {}", key.text),
             })
@@ -173,7 +173,7 @@ fn config_node(node: &Node) -> Result<Value> {
         Node::Map(entries, _) => {
             let fields = entries.iter().map(|(key, value)| {
                 let key = match config_scalar(key)? {
-                    Value::String(key) => key,
+                    Value::String(key) => key.into(),
                     other => other.to_string(),
                 };
                 Ok((key, config_node(value)?))

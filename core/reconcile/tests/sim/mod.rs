@@ -15,12 +15,12 @@ use knarr_api_core::{
     ClientError, Feature, Features, GroupResource, LabelSelector, ObjectKey, PatchType, Reason,
     Resource, Status,
 };
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, Change, Config, Controller, Engine, EventKind, Execution, Finished, KindRow, Outcome,
     Plan, Step, WorkItem, Write,
 };
 use knarr_test_runner::golden;
-use serde_json::{Value, json};
 
 /// Kinds that scripts may use: apiVersion, kind, plural, namespaced.
 const KINDS: [(&str, &str, &str, bool); 36] = [

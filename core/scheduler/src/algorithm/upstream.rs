@@ -22,7 +22,7 @@ use std::io::Write;
 
 use clusters::Cluster;
 use knarr_gostd_core::fnv::fnv64a;
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::*;
 use crate::configuration::Configuration;

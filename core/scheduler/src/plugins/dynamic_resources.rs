@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_dra_core::{Allocation, AllocationError, ConsumerReference, FINALIZER, ResourceClaim};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::cache::NodeIndex;
 use crate::dra_manager::DraManager;
@@ -251,7 +251,7 @@ pub(crate) fn requests(
             if !is_new && !claim.finalizers.iter().any(|own| **own == *FINALIZER) {
                 request("", json!({"metadata": {"finalizers": [FINALIZER]}}));
             }
-            let read = serde_json::from_value::<Allocation>(allocation.clone());
+            let read = knarr_json_core::from_value::<Allocation>(allocation.clone());
             assumed.push((key.clone(), read.map_err(|error| format!("{error}"))?));
             allocation["allocationTimestamp"] = now.into();
             status["allocation"] = allocation;

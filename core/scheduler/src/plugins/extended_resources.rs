@@ -11,7 +11,7 @@ use knarr_api_core::ObjectKey;
 use knarr_dra_core::{
     EXTENDED_CLAIM_ANNOTATION, ExtendedClaim, FINALIZER, ResourceClaim, class_of_resource,
 };
-use serde_json::json;
+use knarr_json_core::json;
 
 use crate::dra_manager::DraManager;
 use crate::listers::Kind;
@@ -58,7 +58,7 @@ pub(super) fn new_claim(
     let key = ObjectKey::new(&*pod.namespace, alloc::format!("{base}{suffix}"));
     let claim = json!({"metadata": {"name": key.name, "namespace": key.namespace},
         "spec": {"devices": {"requests": written.requests}}});
-    let claim = serde_json::from_value(claim).ok()?;
+    let claim = knarr_json_core::from_value(claim).ok()?;
     Some(NewClaim { key, claim, written })
 }
 

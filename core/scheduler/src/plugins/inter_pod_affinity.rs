@@ -8,7 +8,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::LabelSelector;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 use crate::cache::{Cache, NodeIndex};
 use crate::framework::{ClusterEvent, CycleState, MAX_NODE_SCORE, Plugin, QueueingHint, Status};

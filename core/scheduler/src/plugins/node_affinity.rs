@@ -4,8 +4,8 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_pod_api_core::placement::{NodeSelectorTerm, RequiredNodeAffinity};
-use serde_json::Value;
 
 use crate::framework::{ClusterEvent, CycleState, Plugin, QueueingHint, Status, normalize};
 use crate::node_info::{Node, NodeInfo};

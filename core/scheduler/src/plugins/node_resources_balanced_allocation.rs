@@ -61,7 +61,7 @@ mod tests {
     use alloc::string::ToString;
 
     use knarr_api_core::ObjectKey;
-    use serde_json::{Value, json};
+    use knarr_json_core::{Value, json};
 
     use super::*;
     use crate::configuration::Configuration;

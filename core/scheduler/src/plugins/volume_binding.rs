@@ -8,12 +8,12 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_pod_api_core::local_volumes::NODE_PATH;
 use knarr_pod_api_core::storage::{
     BOUND_BY_CONTROLLER, LOCAL_PATH_PROVISIONER, NO_PROVISIONER, PersistentVolume,
     PersistentVolumeClaim, SELECTED_NODE, StorageClass,
 };
-use serde_json::{Value, json};
 
 use crate::csi::CsiStorageCapacity;
 use crate::framework::{ClusterEvent, Code, CycleState, Plugin, QueueingHint, Status};

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::ObjectKey;
+use knarr_json_core::{Value, json};
 use knarr_scheduler_core::{Configuration, Kind, PodRef, PreBindRequest, Scheduler, Verb};
-use serde_json::{Value, json};
 
 pub enum Item {
     Restarted,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use knarr_api_core::json::items;
 use knarr_api_core::quantity::Quantity;
-use serde_json::Value;
+use knarr_json_core::Value;
 
 const WEIGHT_TAINTS: i64 = 3;
 const WEIGHT_AFFINITY: i64 = 2;

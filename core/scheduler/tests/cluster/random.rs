@@ -1,7 +1,7 @@
 //! Random nodes and Pods, from a seed.
 
+use knarr_json_core::{Value, json};
 use knarr_random_core::Random;
-use serde_json::{Value, json};
 
 pub struct Generator(pub Random);
 

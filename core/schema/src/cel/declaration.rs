@@ -13,7 +13,7 @@ use core::mem;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use knarr_cel_core::{Environment, Estimate, Key, List, Map, Merge, Type, Value, parse_timestamp};
-use serde_json::{Value as Json, json};
+use knarr_json_core::{Str, Value as Json, json};
 use spin::Once;
 
 use super::{MAX_REQUEST, Rule};
@@ -158,12 +158,11 @@ impl Declaration {
             }
             (Inner::Map(element), Json::Object(entries)) => {
                 let entries = entries.iter();
-                let entry =
-                    |(name, value): (&String, _)| (name.as_str().into(), element.value(value));
+                let entry = |(name, value): (&Str, _)| (name.as_str().into(), element.value(value));
                 entries.map(entry).collect::<Map>().into()
             }
             (Inner::Object(fields), Json::Object(entries)) => {
-                let entry = |(name, value): (&String, &Json)| {
+                let entry = |(name, value): (&Str, &Json)| {
                     let key = field_key(name);
                     match fields.get(&key) {
                         Some((_, field)) => (Key::String(key), field.value(value)),

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 
 use knarr_api_core::Cause;
-use serde_json::{Value as Json, json};
+use knarr_json_core::{Value as Json, json};
 
 use super::declaration::{Declaration, Inner, field_key};
 use super::{MAX_REQUEST, RULES, Rule, Rules, paths};

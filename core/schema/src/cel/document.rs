@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_cel_core::{Environment, Type};
-use serde_json::{Map, Value as Json, json};
+use knarr_json_core::{Map, Str, Value as Json, json};
 
 use super::declaration::Declaration;
 
@@ -27,7 +27,7 @@ pub fn declare_kind(document: &Json, kind: &Json, environment: &mut Environment)
 }
 
 /// Inlines a schema's references. A recursive one ends in an object without fields.
-fn resolve(schema: &Json, schemas: &Map<String, Json>, path: &mut Vec<String>) -> Json {
+fn resolve(schema: &Json, schemas: &Map, path: &mut Vec<String>) -> Json {
     // A reference with a description is wrapped in `allOf`, because `$ref` allows no siblings.
     let reference = schema["$ref"].as_str().or_else(|| schema["allOf"][0]["$ref"].as_str());
     let Some(name) = reference.and_then(|reference| reference.strip_prefix(REFERENCE)) else {
@@ -42,14 +42,13 @@ fn resolve(schema: &Json, schemas: &Map<String, Json>, path: &mut Vec<String>) -
     resolved.unwrap_or_default()
 }
 
-fn resolve_parts(schema: &Json, schemas: &Map<String, Json>, path: &mut Vec<String>) -> Json {
+fn resolve_parts(schema: &Json, schemas: &Map, path: &mut Vec<String>) -> Json {
     let mut resolved = Map::new();
     for (key, value) in schema.as_object().into_iter().flatten() {
         let value = match (&**key, value) {
             ("description", _) => continue,
             ("properties", Json::Object(all)) => {
-                let resolve =
-                    |(name, one): (&String, _)| (name.clone(), resolve(one, schemas, path));
+                let resolve = |(name, one): (&Str, _)| (name.clone(), resolve(one, schemas, path));
                 Json::Object(all.iter().map(resolve).collect())
             }
             ("items" | "additionalProperties", Json::Object(_)) => resolve(value, schemas, path),
@@ -59,7 +58,7 @@ fn resolve_parts(schema: &Json, schemas: &Map<String, Json>, path: &mut Vec<Stri
     }
     // Quantity and IntOrString.
     if schema["type"].is_null() && schema["oneOf"].is_array() {
-        resolved.insert(EITHER.into(), true.into());
+        resolved.insert(EITHER, true.into());
     }
     resolved.into()
 }

@@ -9,7 +9,7 @@ use core::ops::ControlFlow;
 
 use knarr_api_core::Cause;
 use knarr_cel_core::{Error, Key, Value};
-use serde_json::Value as Json;
+use knarr_json_core::Value as Json;
 
 use super::declaration::{Declaration, Inner};
 use super::{Expression, Rule, Rules};

@@ -4,7 +4,7 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
 
-use serde_json::Value as Json;
+use knarr_json_core::Value as Json;
 
 /// The field path for error reports, if the schema has the field.
 pub fn field_path(text: &str, mut schema: &Json) -> Option<String> {
@@ -71,7 +71,7 @@ fn unescape(text: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

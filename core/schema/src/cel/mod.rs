@@ -15,7 +15,7 @@ use alloc::vec::Vec;
 use core::mem;
 
 use knarr_cel_core::{Environment, Program, Type};
-use serde_json::Value as Json;
+use knarr_json_core::Value as Json;
 
 use declaration::{Declaration, Inner};
 

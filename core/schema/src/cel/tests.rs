@@ -4,7 +4,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_cel_core::Environment;
-use serde_json::{Value as Json, json};
+use knarr_json_core::{Value as Json, json};
 
 use super::{Rules, declare_kind};
 use crate::validation::Validator;

@@ -1,9 +1,8 @@
 //! OpenAPI components for custom resources: the CRD's schema plus the standard object fields.
 
 use alloc::format;
-use alloc::string::String;
 
-use serde_json::{Map, Value, json};
+use knarr_json_core::{Map, Value, json};
 
 use super::{META, reference};
 
@@ -57,8 +56,8 @@ fn nested(schema: &Value, form: Form) -> Value {
 }
 
 /// Removes what OpenAPI v2 or kubectl does not support (upstream's `ToStructuralOpenAPIV2`).
-fn older(schema: &Value, out: &mut Map<String, Value>) {
-    let mut leave_out = |names: &[&str]| names.iter().for_each(|name| drop(out.remove(*name)));
+fn older(schema: &Value, out: &mut Map) {
+    let mut leave_out = |names: &[&str]| names.iter().for_each(|name| drop(out.remove(name)));
     leave_out(&["allOf", "anyOf", "oneOf", "not", "default", "nullable"]);
     let (is_nullable, is_free) = (schema["nullable"] == true, schema[PRESERVE] == true);
     if is_nullable || is_free {
@@ -82,14 +81,14 @@ fn older(schema: &Value, out: &mut Map<String, Value>) {
 }
 
 /// Expresses `x-kubernetes-int-or-string` as `anyOf`.
-fn unfold(out: &mut Map<String, Value>) {
+fn unfold(out: &mut Map) {
     let either = json!([{"type": "integer"}, {"type": "string"}]);
     let first = out.get("allOf").and_then(|all| all.get(0)).map(|first| &first["anyOf"]);
     if out.get("anyOf") == Some(&either) || first == Some(&either) {
         return;
     }
     if !out.contains_key("anyOf") {
-        out.insert("anyOf".into(), either);
+        out.insert("anyOf", either);
         return;
     }
     let all = out.entry("allOf").or_insert_with(|| json!([]));
@@ -99,7 +98,7 @@ fn unfold(out: &mut Map<String, Value>) {
 }
 
 /// Adds `apiVersion`, `kind` and `metadata` to a schema.
-fn embed(out: &mut Map<String, Value>) {
+fn embed(out: &mut Map) {
     let more = |text: &str, at: &str| format!("{text} More info: {CONVENTIONS}#{at}");
     let version = "apiVersion defines the versioned schema of this representation of an object.";
     let kind = "kind is a string value representing the type of this object. In CamelCase.";

@@ -7,7 +7,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::mem::take;
 
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Str, Value};
 
 const DEFINITION: &str = "#/definitions/";
 const KINDS: &str = "x-kubernetes-group-version-kind";
@@ -21,7 +21,7 @@ pub fn filter_paths(document: &mut Value, prefix: &str) {
     }
     let now = used(document);
     if let Some(definitions) = document.get_mut("definitions").and_then(Value::as_object_mut) {
-        definitions.retain(|name, _| now.contains(name) || !before.contains(name));
+        definitions.retain(|name, _| now.contains(&**name) || !before.contains(&**name));
     }
 }
 
@@ -63,7 +63,7 @@ pub fn merge_document(ours: &mut Value, mut theirs: Value) {
     }
     let Some(all) = ours["definitions"].as_object_mut() else { return };
     for (name, schema) in definitions {
-        let name = renamed.get(&name).cloned().unwrap_or(name);
+        let name = renamed.get(&*name).map_or(name, Str::from);
         match all.get_mut(&name) {
             Some(own) => merge_kinds(own, &schema),
             None => drop(all.insert(name, schema)),
@@ -71,7 +71,7 @@ pub fn merge_document(ours: &mut Value, mut theirs: Value) {
     }
 }
 
-fn taken(document: &mut Value, field: &str) -> Map<String, Value> {
+fn taken(document: &mut Value, field: &str) -> Map {
     match document.get_mut(field) {
         Some(Value::Object(fields)) => take(fields),
         _ => Map::new(),
@@ -80,7 +80,7 @@ fn taken(document: &mut Value, field: &str) -> Map<String, Value> {
 
 /// New names for the other document's definitions that conflict with ours. A definition that an
 /// earlier merge renamed gets the same name again.
-fn rename(ours: &Value, theirs: &Map<String, Value>) -> BTreeMap<String, String> {
+fn rename(ours: &Value, theirs: &Map) -> BTreeMap<String, String> {
     let mut renamed = BTreeMap::new();
     for (name, schema) in theirs {
         if ours.get(name).is_none_or(|own| is_same(own, schema)) {
@@ -91,7 +91,7 @@ fn rename(ours: &Value, theirs: &Map<String, Value>) -> BTreeMap<String, String>
             Some(own) => is_same(own, schema),
             None => !theirs.contains_key(new) && renamed.values().all(|taken| taken != new),
         });
-        renamed.extend(free.map(|free| (name.clone(), free)));
+        renamed.extend(free.map(|free| (name.to_string(), free)));
     }
     renamed
 }
@@ -141,7 +141,7 @@ fn merge_kinds(own: &mut Value, other: &Value) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

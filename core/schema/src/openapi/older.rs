@@ -2,16 +2,15 @@
 //! server cannot, such as a `v1 List`; client generators read it too.
 
 use alloc::format;
-use alloc::string::String;
 use alloc::vec::Vec;
 
-use serde_json::{Map, Value, json};
+use knarr_json_core::{Map, Str, Value, json};
 
 /// Converts the paths and components of an OpenAPI v3 document to v2.
 pub fn openapi_v2(document: &Value) -> Value {
     let each = |path: &str, older: fn(&Value) -> Value| {
         let entries = document.pointer(path).and_then(Value::as_object).into_iter().flatten();
-        entries.map(|(name, value)| (name.clone(), older(value))).collect::<Map<String, Value>>()
+        entries.map(|(name, value)| (name.clone(), older(value))).collect::<Map>()
     };
     json!({
         "swagger": "2.0",
@@ -22,7 +21,7 @@ pub fn openapi_v2(document: &Value) -> Value {
 }
 
 fn path_item(item: &Value) -> Value {
-    let older = |(key, value): (&String, &Value)| match key.as_str() {
+    let older = |(key, value): (&Str, &Value)| match key.as_str() {
         "parameters" => (key.clone(), parameters(value).into()),
         _ => (key.clone(), operation(value)),
     };
@@ -82,14 +81,14 @@ fn older(schema: &Value) -> Value {
             "$ref" => drop(out.insert(key.clone(), reference(value))),
             "allOf" => {
                 let only = value.get(0).and_then(|only| only.get("$ref"));
-                out.extend(only.map(|only| ("$ref".into(), reference(only))));
+                out.extend(only.map(|only| ("$ref", reference(only))));
             }
-            "oneOf" => drop(out.insert("type".into(), "string".into())),
+            "oneOf" => drop(out.insert("type", "string".into())),
             "items" | "additionalProperties" => drop(out.insert(key.clone(), older(value))),
             "properties" => {
                 let properties = value.as_object().into_iter().flatten();
                 let properties = properties.map(|(name, schema)| (name.clone(), older(schema)));
-                out.insert(key.clone(), properties.collect::<Map<String, Value>>().into());
+                out.insert(key.clone(), properties.collect::<Map>().into());
             }
             _ => drop(out.insert(key.clone(), value.clone())),
         }

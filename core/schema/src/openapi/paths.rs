@@ -3,7 +3,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use serde_json::{Map, Value, json};
+use knarr_json_core::{Map, Value, json};
 
 use super::{ApiKind, ApiSubresource, META, Scope, gvk, reference};
 use crate::table::{Field, Schema, Shape, TypeId};
@@ -169,13 +169,7 @@ struct Target<'a> {
 }
 
 /// Adds every path of a kind.
-pub(super) fn add(
-    schema: &Schema,
-    group: &str,
-    version: &str,
-    kind: &ApiKind,
-    paths: &mut Map<String, Value>,
-) {
+pub(super) fn add(schema: &Schema, group: &str, version: &str, kind: &ApiKind, paths: &mut Map) {
     let root = match group {
         "" => format!("/api/{version}"),
         _ => format!("/apis/{group}/{version}"),
@@ -216,7 +210,7 @@ impl<'a> Served<'a> {
         &self,
         ApiSubresource { name, gvk: (group, version, kind), verbs }: &'a ApiSubresource,
         item: Target<'a>,
-        paths: &mut Map<String, Value>,
+        paths: &mut Map,
     ) {
         let path = format!("{}/{name}", item.path);
         let streams = kind.ends_with("Options");
@@ -243,13 +237,7 @@ impl<'a> Served<'a> {
     }
 
     /// Adds one path with the operations that are served.
-    fn add(
-        &self,
-        verbs: &[&Verb],
-        served: &[String],
-        target: Target<'_>,
-        paths: &mut Map<String, Value>,
-    ) {
+    fn add(&self, verbs: &[&Verb], served: &[String], target: Target<'_>, paths: &mut Map) {
         let mut item = Map::new();
         for verb in verbs.iter().filter(|verb| served.iter().any(|s| s == verb.name)) {
             item.insert(verb.method.to_string(), self.operation(verb, &target));
@@ -284,8 +272,8 @@ impl<'a> Served<'a> {
             };
             (code.0.to_string(), json!({"description": code.1, "content": body}))
         };
-        let mut responses: Map<String, Value> = verb.codes().iter().map(answered).collect();
-        responses.insert("401".into(), json!({"description": "Unauthorized"}));
+        let mut responses: Map = verb.codes().iter().map(answered).collect();
+        responses.insert("401", json!({"description": "Unauthorized"}));
         let mut out = json!({
             "operationId": self.operation_id(verb, target),
             "tags": [format!("{}_{}", self.group_word(), self.version)],

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
 use super::wire::{Reader, Wire};
 use super::{Envelope, MAGIC, ProtobufError, refused};
@@ -39,8 +39,8 @@ fn enveloped(schema: &Schema, bytes: &[u8], depth: usize) -> Result<Value> {
     let id = schema.enveloped_type(envelope.api_version, envelope.kind)?;
     let mut tree = Map::new();
     Message { schema, id, depth }.read([0; 3], envelope.raw, &mut tree)?;
-    tree.insert("kind".into(), envelope.kind.into());
-    tree.insert("apiVersion".into(), envelope.api_version.into());
+    tree.insert("kind", envelope.kind.into());
+    tree.insert("apiVersion", envelope.api_version.into());
     Ok(tree.into())
 }
 
@@ -74,7 +74,7 @@ impl TypeDef {
 }
 
 impl Message<'_> {
-    fn read(self, path: [u16; 3], bytes: &[u8], tree: &mut Map<String, Value>) -> Result<()> {
+    fn read(self, path: [u16; 3], bytes: &[u8], tree: &mut Map) -> Result<()> {
         if self.depth > MAX_DEPTH {
             return Err(ProtobufError::Depth);
         }
@@ -89,8 +89,8 @@ impl Message<'_> {
         Ok(())
     }
 
-    fn field(self, field: &Field, wire: Wire<'_>, tree: &mut Map<String, Value>) -> Result<()> {
-        let old = tree.remove(&*field.name).unwrap_or_default();
+    fn field(self, field: &Field, wire: Wire<'_>, tree: &mut Map) -> Result<()> {
+        let old = tree.remove(&field.name).unwrap_or_default();
         let value = self.value(&field.shape, wire, old)?;
         let is_pointer = matches!(field.presence, Presence::Pointer | Presence::Nullable);
         if !value.is_null() && (is_pointer || value != scalar::zero(&field.shape)) {
@@ -238,7 +238,7 @@ fn read_scalar(shape: &Shape, wire: Wire<'_>) -> Result<Value> {
         Shape::Int32 => (wire.varint()? as i32).into(),
         Shape::Int64 => (wire.varint()? as i64).into(),
         Shape::Float64 => {
-            let number = serde_json::Number::from_f64(f64::from_bits(wire.fixed64()?));
+            let number = knarr_json_core::Number::from_f64(f64::from_bits(wire.fixed64()?));
             whole(number.ok_or_else(|| refused("json: unsupported value"))?)
         }
         Shape::Bytes => STANDARD.encode(wire.bytes()?).into(),

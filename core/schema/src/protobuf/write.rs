@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Map, Value};
+use knarr_json_core::{Map, Value};
 
 use super::wire::{put_bytes, put_double, put_message, put_varint};
 use crate::table::{Field, JsonKind, Presence, Schema, Shape, TypeDef, TypeId};
@@ -34,7 +34,7 @@ impl Schema {
         def: &TypeDef,
         mut range: &[u16],
         level: usize,
-        tree: Option<&Map<alloc::string::String, Value>>,
+        tree: Option<&Map>,
         out: &mut Vec<u8>,
     ) {
         let field = |at: u16| &def.fields[usize::from(at)];
@@ -47,7 +47,7 @@ impl Schema {
                     self.put_fields(def, group, level + 1, tree, out);
                 });
             } else {
-                let value = tree.and_then(|tree| tree.get(&*first.name));
+                let value = tree.and_then(|tree| tree.get(&first.name));
                 self.put_field(first, number, value.unwrap_or(&NOTHING), out);
             }
             range = rest;

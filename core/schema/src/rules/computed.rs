@@ -1,10 +1,10 @@
 //! Computed defaults, which depend on image tags, sums over containers or other names.
-use alloc::string::{String, ToString};
+use alloc::string::ToString;
 
 use knarr_api_core::resources::{Requirement, containers_total};
-use serde_json::{Map, Value, json};
+use knarr_json_core::{Map, Value, json};
 
-type Object = Map<String, Value>;
+type Object = Map;
 
 const MAX_IMAGE_NAME: usize = 255;
 
@@ -34,7 +34,7 @@ fn volume_pull_policy(volume: &mut Object) {
 fn pull_policy(object: &mut Object, image: &str, policy: &str) {
     if text(object.get(policy)).is_empty() {
         let value = if is_latest(text(object.get(image))) { "Always" } else { "IfNotPresent" };
-        object.insert(policy.into(), value.into());
+        object.insert(policy, value.into());
     }
 }
 
@@ -87,13 +87,13 @@ fn first_of_list(object: &mut Object, [single, list]: [&str; 2], key: Option<&st
         "" => (single, first.into()),
         given => (list, key.map_or_else(|| json!([given]), |key| json!([{key: given}]))),
     };
-    object.insert(name.into(), value);
+    object.insert(name, value);
 }
 
 /// A volume without a source defaults to emptyDir.
 fn empty_dir(volume: &mut Object) {
     if volume.keys().all(|key| key == "name") {
-        volume.insert("emptyDir".into(), json!({}));
+        volume.insert("emptyDir", json!({}));
     }
 }
 
@@ -152,16 +152,16 @@ fn crd_names(crd: &mut Object) {
     if let Some(names) = spec.get_mut("names").and_then(Value::as_object_mut) {
         let kind = text(names.get("kind")).to_string();
         if text(names.get("singular")).is_empty() {
-            names.insert("singular".into(), kind.to_lowercase().into());
+            names.insert("singular", kind.to_lowercase().into());
         }
         if text(names.get("listKind")).is_empty() && !kind.is_empty() {
-            names.insert("listKind".into(), (kind + "List").into());
+            names.insert("listKind", (kind + "List").into());
         }
     }
     let Some(stored) = stored else { return };
     let status = crd.entry("status").or_insert_with(|| json!({}));
     let has_stored = status["storedVersions"].as_array().is_some_and(|v| !v.is_empty());
     if let (Value::Object(status), false) = (status, has_stored) {
-        status.insert("storedVersions".into(), json!([stored]));
+        status.insert("storedVersions", json!([stored]));
     }
 }

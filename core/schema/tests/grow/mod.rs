@@ -1,8 +1,8 @@
 //! Generates random values that conform to the types of the table.
 
+use knarr_json_core::{Map, Value, json};
 use knarr_schema_core::{Schema, Shape, TypeId};
 use proptest::prelude::*;
-use serde_json::{Map, Value, json};
 use std::sync::LazyLock;
 
 pub static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::builtin);

@@ -14,7 +14,7 @@ use knarr_api_core::{Cause, GroupResource, Kind, ObjectKey, Status};
 use knarr_apiserver_context_core::Context;
 use knarr_apiserver_context_core::lookup::reserved_ports;
 use knarr_apiserver_context_core::object::{set, strings, text, tree};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::ip_port_allocation::{Claims, Taken};
 use crate::service::{PROTOCOLS, families, intent};

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use knarr_api_core::Cause;
 use knarr_api_core::ip::{Family, parse};
 use knarr_apiserver_context_core::object::{set, strings, text};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use crate::service::intent::{is_headless, needs_cluster_ip};
 

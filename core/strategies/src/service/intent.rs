@@ -5,7 +5,7 @@ use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};
 
 use knarr_apiserver_context_core::object::{remove, set, text};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 /// Whether a Service of this type has cluster IPs.
 pub(super) fn needs_cluster_ip(service: &Value) -> bool {

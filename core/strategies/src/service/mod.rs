@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 use knarr_api_core::ip::{self, Cidr, Family};
 use knarr_api_core::{Cause, names};
 use knarr_apiserver_context_core::object::text;
+use knarr_json_core::Value;
 use knarr_network_api_core::source_ranges;
-use serde_json::Value;
 
 use crate::formats;
 use crate::part::Part;

@@ -428,7 +428,7 @@ mod tests {
 
         let kms = format!("apiVersion: v2\nname: a\nendpoint: unix://{}\n", path.display());
         let kms: Kms =
-            serde_json::from_value(knarr_yaml_core::to_json(kms.as_bytes()).unwrap()).unwrap();
+            knarr_json_core::from_value(knarr_yaml_core::to_json(kms.as_bytes()).unwrap()).unwrap();
         let (ours, theirs) = (Service::start(&kms).await, Service::start(&kms).await);
         let sealed = theirs.seal(b"/a", b"a secret").expect("sealed");
         for _ in 0..3 {

@@ -7,9 +7,9 @@ use futures_util::future::join_all;
 use knarr_api_core::{EventType, Method, Reason, Resource};
 use knarr_client::frames::{MEDIA_TYPE, PATH};
 use knarr_client::{Client, ClientError, KnownVersion, StreamItem, WatchError, WatchStream};
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_pki::{Authority, Clients, Identity, Usage};
-use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::*;
@@ -279,4 +279,14 @@ async fn invalid_frames_and_targets_get_status_400() {
         assert_eq!((frame.kind, frame.id, answer.len()), (Kind::Status, id, 0), "{text}");
         assert!(text.starts_with("400{") && text.contains(message), "{text}");
     }
+}
+
+#[tokio::test]
+async fn connection_has_a_limited_number_of_streams() {
+    let fixture = Fixture::start().await;
+    let (client, target) = (fixture.node(), "/api/v1/services?watch=true");
+    let body = Bytes::from(format!("watch 1 {}\n{target}", target.len()));
+    let open = |_| Box::pin(client.send(Method::Post, PATH, MEDIA_TYPE, body.clone()));
+    let (first_to_end, ..) = futures_util::future::select_all((0..=MAX_STREAMS).map(open)).await;
+    assert!(String::from_utf8_lossy(&first_to_end.unwrap()).contains("has 8 streams already"));
 }

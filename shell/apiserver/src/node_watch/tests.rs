@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use knarr_api_core::EventType;
 use knarr_apiserver_core::{Body, Credential, Method, Request, Response, User};
+use knarr_json_core::{Value, json};
 use knarr_mvcc_core::{LeaseId, Op, Txn};
-use serde_json::{Value, json};
 
 use super::*;
 use crate::test_server::{self, NAMESPACES, pod};

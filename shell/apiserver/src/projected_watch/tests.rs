@@ -6,7 +6,7 @@ use std::task::{Context, Wake, Waker};
 use futures_util::FutureExt;
 use knarr_api_core::EventType::{self, Added, Deleted, Modified};
 use knarr_apiserver_core::{Body, Credential, Method, Request, Response, User};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 
 use super::*;
 use crate::{Next, Watcher, WatcherEnd, test_server};

@@ -1,6 +1,6 @@
 //! Field-level differences between two JSON values.
 
-use serde_json::Value;
+use knarr_json_core::Value;
 
 /// One line per differing field: `path: old -> new`, with `nothing` for an absent value.
 pub(crate) fn fields(old: &Value, new: &Value) -> Vec<String> {
@@ -13,7 +13,7 @@ fn compare(path: &str, old: Option<&Value>, new: Option<&Value>, lines: &mut Vec
     match (old, new) {
         (old, new) if old == new => {}
         (Some(Value::Object(old)), Some(Value::Object(new))) => {
-            let added = new.keys().filter(|key| !old.contains_key(*key));
+            let added = new.keys().filter(|key| !old.contains_key(key));
             for key in old.keys().chain(added) {
                 compare(&step(path, key), old.get(key), new.get(key), lines);
             }
@@ -42,7 +42,7 @@ fn step(path: &str, key: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use knarr_json_core::Value;
 use knarr_store::mvcc::{Keyspace, Op, Revert, Revision};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 /// The outcome of a restore or of its preview.
 #[derive(Debug, Default, Deserialize, Serialize)]
@@ -100,8 +100,8 @@ pub fn directory(volume: &[u8]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use knarr_json_core::json;
     use knarr_store::mvcc::{Command, LeaseId, Txn};
-    use serde_json::json;
 
     use super::*;
     use crate::in_place::Objects;

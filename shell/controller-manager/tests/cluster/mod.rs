@@ -6,10 +6,10 @@ use knarr_api_core::Resource;
 use knarr_apiserver::{Credentials, Server, ServerConfig};
 use knarr_apiserver_core::{Config, User};
 use knarr_client::Client;
+use knarr_json_core::json;
 use knarr_pki::Authority;
 use knarr_store::sim::{SimClock, SimDisk};
 use knarr_store::{Store, StoreConfig};
-use serde_json::json;
 
 const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
 

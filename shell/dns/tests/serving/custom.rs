@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use knarr_dns_core::custom::Custom;
 use knarr_dns_core::{Code, Query, Record, Reply, addresses_in, kind, renamed};
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Change;
 use knarr_test_runner::wait::PATIENCE;
 use knarr_test_runner::{golden, test_path};
-use serde_json::{Value, json};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
@@ -160,7 +160,7 @@ mod long {
         let mount = format!("{}/", dir.path().display());
         for (key, text) in keys(corp.address).as_object().unwrap() {
             let text = text.as_str().unwrap().replace(":53 ", " ");
-            std::fs::write(dir.path().join(key), text.replace("/etc/coredns/custom/", &mount))
+            std::fs::write(dir.path().join(&**key), text.replace("/etc/coredns/custom/", &mount))
                 .unwrap();
         }
         let corefile =

@@ -9,13 +9,13 @@ use http_body_util::Full;
 use hyper::Request;
 use knarr_etcd::EtcdConfig;
 use knarr_etcdpb::etcdserverpb as pb;
+use knarr_json_core::{Value, json};
 use knarr_store::{Store, StoreConfig};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use prost::Message as _;
-use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -79,9 +79,8 @@ fn nearly() -> impl Strategy<Value = String> {
     let value = scalar.prop_recursive(5, 30, 4, move |inner| {
         prop_oneof![
             vec(inner.clone(), 0..4).prop_map(|all| json!(all)),
-            vec((name.clone(), inner), 0..4).prop_map(|all| Value::Object(
-                all.into_iter().map(|(k, v)| (k.into(), v)).collect()
-            )),
+            vec((name.clone(), inner), 0..4)
+                .prop_map(|all| Value::Object(all.into_iter().collect())),
         ]
     });
     value.prop_map(|value| value.to_string())

@@ -1,8 +1,8 @@
 //! Tests that reads and watches of history that is no longer in memory are served from disk.
 
+use knarr_json_core::json;
 use knarr_mvcc_core::{LeaseId, Op, Revision, Txn};
 use knarr_store::StoreConfig;
-use serde_json::json;
 
 use super::served::{ByHand, Served, quick};
 
@@ -29,7 +29,8 @@ async fn history_evicted_from_memory_is_served_from_disk() {
     let mut watched = client.post("watch", body).await.unwrap();
     let mut next = 3;
     while next < 40 {
-        let line: serde_json::Value = serde_json::from_str(&watched.line().await.unwrap()).unwrap();
+        let line: knarr_json_core::Value =
+            serde_json::from_str(&watched.line().await.unwrap()).unwrap();
         for event in line["result"]["events"].as_array().into_iter().flatten() {
             assert_eq!(event["kv"]["mod_revision"], json!(next.to_string()));
             next += 1;
@@ -42,6 +43,7 @@ async fn history_evicted_from_memory_is_served_from_disk() {
     let body = json!({"create_request": {"key": "YQ==", "start_revision": "9"}}).to_string();
     let mut watched = client.post("watch", body).await.unwrap();
     watched.line().await.unwrap();
-    let line: serde_json::Value = serde_json::from_str(&watched.line().await.unwrap()).unwrap();
+    let line: knarr_json_core::Value =
+        serde_json::from_str(&watched.line().await.unwrap()).unwrap();
     assert_eq!(line["result"]["compact_revision"], "10", "from where it can begin");
 }

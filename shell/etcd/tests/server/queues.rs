@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use knarr_json_core::{Value, json};
 use knarr_mvcc_core::{KeyRange, LeaseId, Op, Revision, Txn};
 use knarr_store::{Store, StoreConfig};
-use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 

@@ -18,11 +18,11 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use knarr_etcd::EtcdConfig;
+use knarr_json_core::Value;
 use knarr_mvcc_core::{LeaseId, Op, Revision, Txn};
 use knarr_store::sim::{SimClock, SimDisk};
 use knarr_store::{Store, StoreConfig};
 use knarr_test_runner::golden;
-use serde_json::Value;
 
 use super::etcd::Etcd;
 use super::served::{Client, Served, quick};
@@ -207,7 +207,7 @@ impl Played {
 
     async fn log_in(&mut self, rest: &str) -> String {
         let (name, password) = rest.split_once(' ').unwrap();
-        let body = serde_json::json!({ "name": name, "password": password });
+        let body = knarr_json_core::json!({ "name": name, "password": password });
         let (code, answer) = self.client("-").await.ask("auth/authenticate", &body).await;
         match answer["token"].as_str() {
             None => show(code, &answer.to_string()),
@@ -262,7 +262,7 @@ fn show(code: u16, text: &str) -> String {
     strip(&mut answer);
     if let Some(Value::String(why)) = answer.get_mut("cancel_reason") {
         // etcd 3.4 adds a prefix.
-        *why = why.rsplit(" desc = ").next().unwrap().to_owned();
+        *why = why.rsplit(" desc = ").next().unwrap().into();
     }
     each_bytes(&mut answer, "", &|text| {
         String::from_utf8_lossy(&BASE64_STANDARD.decode(text).unwrap()).into_owned()
@@ -292,7 +292,7 @@ fn each_bytes(value: &mut Value, path: &str, turn: &impl Fn(&str) -> String) {
                     Value::String(text)
                         if BYTES.contains(&name.as_str()) || queue && name == "name" =>
                     {
-                        *text = turn(text);
+                        *text = turn(text).into();
                     }
                     value => each_bytes(value, path, turn),
                 }

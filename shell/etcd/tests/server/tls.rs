@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use knarr_etcd::{TlsFiles, TlsKeeper};
 use knarr_etcdpb::etcdserverpb as pb;
+use knarr_json_core::{Value, json};
 use knarr_pki::{Authority, Identity, Signed, Trust, Usage, client_config};
 use knarr_store::Store;
 use pb::kv_client::KvClient;
-use serde_json::{Value, json};
 use tempfile::TempDir;
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig};

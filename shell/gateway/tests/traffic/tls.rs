@@ -8,12 +8,12 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use knarr_gateway_core::Kind;
+use knarr_json_core::{Value, json};
 use rcgen::{BasicConstraints, Certificate, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned,
 };
-use serde_json::{Value, json};
 
 use super::{Client, DAMAGED, TO_ECHO, demand, route, serve_tls};
 use crate::world::{Gateway, PATIENCE, echo, endpoint, free_port, read_answer, read_head};

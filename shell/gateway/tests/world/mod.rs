@@ -15,8 +15,8 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use knarr_gateway::{Config, Current, KeyPair, Model, Sockets, has_certificate, read_key_pair};
 use knarr_gateway_core::Kind;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Change;
-use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 pub const PATIENCE: Duration = Duration::from_secs(60);

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 use knarr_api_core::{ApiRequest, Reason};
 use knarr_client::ClientError;
 use knarr_informer::now;
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::PodEvent;
 use knarr_reconcile_core::{Event, EventKind, EventSource, Recording};
 use knarr_sync::lock;
 use knarr_typed_core::Pod;
-use serde_json::{Value, json};
 use tokio::sync::Notify;
 
 use super::worker::key;

@@ -14,10 +14,10 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 
+use knarr_json_core::Value;
 use knarr_kubelet_core::image_gc;
 use knarr_oci_core::cri::Image;
 use knarr_sync::lock;
-use serde_json::Value;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 

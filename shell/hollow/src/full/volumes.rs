@@ -10,13 +10,13 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::{ClientError, EventType, Method};
 use knarr_informer::now;
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::env::Sources;
 use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::volumes::{Need, needs};
 use knarr_sync::lock;
 use knarr_typed_core::Pod;
 use serde::Deserialize;
-use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 

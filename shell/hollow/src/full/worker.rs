@@ -13,6 +13,7 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{ObjectKey, Reason};
 use knarr_client::PatchType;
 use knarr_informer::now;
+use knarr_json_core::json;
 use knarr_kubelet_core::config::{self, RunContainerOptions};
 use knarr_kubelet_core::env::{self, DownwardContext};
 use knarr_kubelet_core::probes::Outcome;
@@ -24,7 +25,6 @@ use knarr_kubelet_core::{
 use knarr_oci_core::cri::ContainerConfig;
 use knarr_typed_core::{Container, Pod, Typed};
 use serde::Deserialize;
-use serde_json::json;
 use serde_json::value::RawValue;
 use tokio::sync::watch;
 
@@ -215,7 +215,7 @@ impl Worker {
         decision.events.iter().for_each(|event| self.record(pod, event));
         self.retry_status = None;
         let mut hasher = DefaultHasher::new();
-        decision.status.hash(&mut hasher);
+        decision.status.to_string().hash(&mut hasher);
         let hash = Some(hasher.finish());
         let never_ran = self.reported.is_none() && decision.actions.contains(&Action::Forget);
         if hash == self.reported || never_ran {

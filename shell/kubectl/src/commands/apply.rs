@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use knarr_api_core::json::text;
+use knarr_json_core::Value;
 use knarr_kubectl_core::cli::DryRun;
 use knarr_kubectl_core::edit::record_change_cause;
 use knarr_kubectl_core::patch::{
@@ -12,7 +13,6 @@ use knarr_kubectl_core::patch::{
 use knarr_kubectl_core::resource::{NoName, Target};
 use knarr_kubectl_core::{Error, Result, go_json};
 use knarr_printers_core::yaml;
-use serde_json::Value;
 
 use super::delete::Deleter;
 use super::prune::Pruner;

@@ -1,13 +1,13 @@
 //! `kubectl auth` and `kubectl certificate`.
 
 use knarr_api_core::json::{items, text};
+use knarr_json_core::{Value, json};
 use knarr_kubectl_core::cli::DryRun;
 use knarr_kubectl_core::edit::rbac::{self, Operation};
 use knarr_kubectl_core::report::access;
 use knarr_kubectl_core::resource::{Manifest, NoName};
 use knarr_kubectl_core::tree::{go_type, group_kind, map_at, qualified, typed};
 use knarr_kubectl_core::{Error, Result};
-use serde_json::{Value, json};
 
 use crate::api::Request;
 use crate::console;
@@ -172,7 +172,7 @@ pub(super) fn decide_certificate<'a>(cx: &'a Context<'a>) -> Result<()> {
             } else if !flags.is_on("force") {
                 return Ok(request);
             }
-            map_at(&mut request, "/status").insert("conditions".into(), conditions.into());
+            map_at(&mut request, "/status").insert("conditions", conditions.into());
             writer.replace(format!("{}/approval", info.target.path()?), &request)
         })?;
         output.print(request, &done)

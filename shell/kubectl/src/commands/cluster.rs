@@ -5,12 +5,12 @@ use std::path::Path;
 
 use knarr_api_core::Resource;
 use knarr_api_core::json::{items, text};
+use knarr_json_core::{Value, json};
 use knarr_kubectl_core::report::explain::{self, Depth};
 use knarr_kubectl_core::report::{cluster, resources};
 use knarr_kubectl_core::resource::{ApiResource, Mapper};
 use knarr_kubectl_core::tree::name;
 use knarr_kubectl_core::{Error, Result};
-use serde_json::{Value, json};
 
 use crate::api::Request;
 use crate::context::{Context, platform};

@@ -3,11 +3,11 @@
 use std::process::{Command, Stdio};
 
 use knarr_api_core::json::{items, text};
+use knarr_json_core::Value;
 use knarr_kubectl_core::cli::{Completion, Lookup};
 use knarr_kubectl_core::resource::ApiResource;
 use knarr_kubectl_core::tree::{group_kind, name};
 use knarr_kubectl_core::{Result, pods};
-use serde_json::Value;
 
 use crate::api::Request;
 use crate::console;

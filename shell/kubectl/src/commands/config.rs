@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use knarr_json_core::{Value, json};
 use knarr_kubeconfig::{Host, Mode, System};
 use knarr_kubeconfig_core::kuberc::Location;
 use knarr_kubeconfig_core::path;
@@ -10,7 +11,6 @@ use knarr_kubectl_core::edit::{config, kuberc};
 use knarr_kubectl_core::report::align;
 use knarr_kubectl_core::{Error, Result};
 use knarr_printers_core::yaml;
-use serde_json::{Value, json};
 
 use crate::console;
 use crate::context::Context;

@@ -4,12 +4,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Method;
 use knarr_api_core::json::text;
+use knarr_json_core::Value;
 use knarr_kubectl_core::edit::record_change_cause;
 use knarr_kubectl_core::patch::with_last_applied;
 use knarr_kubectl_core::resource::{Manifest, NoName};
 use knarr_kubectl_core::{Error, Result, tree};
 use knarr_pki::Signed;
-use serde_json::Value;
 
 use crate::api::Request;
 use crate::console;
@@ -133,7 +133,7 @@ pub(super) fn for_objects<'a>(cx: &'a Context<'a>) -> Result<()> {
         };
         if !writer.is_local() && !info.target.namespace.is_empty() {
             tree::map_at(&mut object, "/metadata")
-                .insert("namespace".into(), info.target.namespace.into());
+                .insert("namespace", info.target.namespace.into());
         }
         output.print(submit(&writer, object)?, operation)
     })

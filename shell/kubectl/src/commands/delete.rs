@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use http::Method;
 use knarr_api_core::json::{items, text};
+use knarr_json_core::Value;
 use knarr_kubectl_core::cli::{DryRun, Invocation};
 use knarr_kubectl_core::resource::{NoName, Target};
 use knarr_kubectl_core::tree::qualified;
 use knarr_kubectl_core::{Error, Result};
-use serde_json::Value;
 
 use crate::context::Context;
 use crate::selection::{Fetch, Info, ignore_not_found};

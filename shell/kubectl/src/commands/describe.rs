@@ -3,10 +3,10 @@
 use jiff::tz::TimeZone;
 use knarr_api_core::{ClientError, Reason, Status};
 use knarr_describe_core::{Answers, Events, Request as Lookup};
+use knarr_json_core::{Value, json};
 use knarr_kubectl_core::resource::{NoName, Target, Targets};
 use knarr_kubectl_core::{Error, Result, tree};
 use knarr_printers_core::colour;
-use serde_json::{Value, json};
 
 use crate::api::Request;
 use crate::console;

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use knarr_json_core::Value;
 use knarr_kubeconfig::{Host, System};
 use knarr_kubectl_core::cli::DryRun;
 use knarr_kubectl_core::patch::mask_secrets;
@@ -10,7 +11,6 @@ use knarr_kubectl_core::resource::{NoName, Target};
 use knarr_kubectl_core::tree::map_at;
 use knarr_kubectl_core::{Error, Result};
 use knarr_printers_core::yaml;
-use serde_json::Value;
 
 use super::apply;
 use super::prune::Pruner;

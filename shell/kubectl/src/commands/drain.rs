@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use knarr_api_core::json::items;
 use knarr_api_core::{LabelSelector, PatchType};
+use knarr_json_core::{Value, json};
 use knarr_kubectl_core::cli::DryRun;
 use knarr_kubectl_core::patch::Patch;
 use knarr_kubectl_core::resource::Target;
 use knarr_kubectl_core::{Error, Result, drain};
-use serde_json::{Value, json};
 
 use crate::api::Request;
 use crate::context::{Context, parallel};

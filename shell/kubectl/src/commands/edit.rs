@@ -4,12 +4,12 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::json::text;
+use knarr_json_core::Value;
 use knarr_kubectl_core::cli::Invocation;
 use knarr_kubectl_core::edit::{Circumstances, Edit, Edited, downward_value};
 use knarr_kubectl_core::resource::NoName;
 use knarr_kubectl_core::tree::qualified;
 use knarr_kubectl_core::{Error, Result};
-use serde_json::Value;
 
 use crate::console;
 use crate::context::{Context, SCHEMA};

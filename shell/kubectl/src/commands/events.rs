@@ -2,10 +2,10 @@
 
 use knarr_api_core::FieldSelector;
 use knarr_api_core::json::text;
+use knarr_json_core::{Value, json};
 use knarr_kubectl_core::report::events;
 use knarr_kubectl_core::{Error, Result};
 use knarr_printers_core::TabWriter;
-use serde_json::{Value, json};
 
 use crate::api::Request;
 use crate::console;

@@ -1,11 +1,11 @@
 //! `kubectl exec` and `kubectl attach`.
 
 use knarr_api_core::json::{items, text};
+use knarr_json_core::Value;
 use knarr_kubectl_core::detach::DetachKeys;
 use knarr_kubectl_core::pods::is_finished;
 use knarr_kubectl_core::tree::name;
 use knarr_kubectl_core::{Error, Result};
-use serde_json::Value;
 
 use super::pods;
 use crate::console;

@@ -2,12 +2,12 @@
 
 use http::Method;
 use http::header::ACCEPT;
+use knarr_json_core::Value;
 use knarr_kubectl_core::report::secrets;
 use knarr_kubectl_core::resource::{ApiResource, NoName, Targets};
 use knarr_kubectl_core::tree::qualified;
 use knarr_kubectl_core::{Error, Result};
 use knarr_printers_core::{GetOutput, Printer, SortBy, TableOptions, TablePrinter, colour};
-use serde_json::Value;
 
 use crate::api::Request;
 use crate::context::Context;

@@ -1,11 +1,11 @@
 //! `kubectl apply view-last-applied` and `set-last-applied`.
 
 use knarr_api_core::PatchType;
+use knarr_json_core::{Value, json};
 use knarr_kubectl_core::patch::{LAST_APPLIED, Patch, last_applied};
 use knarr_kubectl_core::resource::NoName;
 use knarr_kubectl_core::{Error, Result, go_json};
 use knarr_printers_core::yaml;
-use serde_json::{Value, json};
 
 use crate::console;
 use crate::context::Context;

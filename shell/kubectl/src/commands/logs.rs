@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use knarr_api_core::json::text;
+use knarr_json_core::Value;
 use knarr_kubectl_core::cli::Invocation;
 use knarr_kubectl_core::pods::forget_missing_default;
 use knarr_kubectl_core::tree::name;
 use knarr_kubectl_core::{Error, Result};
-use serde_json::Value;
 
 use super::pods;
 use crate::api::Request;

@@ -3,10 +3,10 @@
 use std::ops::ControlFlow;
 
 use knarr_api_core::json::text;
+use knarr_json_core::Value;
 use knarr_kubectl_core::resource::Target;
 use knarr_kubectl_core::tree::{group_kind, name};
 use knarr_kubectl_core::{Error, Result, pods};
-use serde_json::Value;
 
 use crate::api::Request;
 use crate::context::Context;

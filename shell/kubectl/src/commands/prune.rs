@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use knarr_api_core::json::text;
+use knarr_json_core::Value;
 use knarr_kubectl_core::patch::last_applied;
 use knarr_kubectl_core::prune::{ApplySet, Extent, PARENT_TYPE, allowlist};
 use knarr_kubectl_core::resource::{ApiResource, Target};
 use knarr_kubectl_core::{Error, Result};
-use serde_json::Value;
 
 use crate::api::Request;
 use crate::console;

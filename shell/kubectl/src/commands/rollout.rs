@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use knarr_describe_core::pod_template;
+use knarr_json_core::Value;
 use knarr_kubectl_core::edit::CHANGE_CAUSE;
 use knarr_kubectl_core::edit::rollout::{self, Progress, Revision};
 use knarr_kubectl_core::patch::{LAST_APPLIED, last_applied};
@@ -10,7 +11,6 @@ use knarr_kubectl_core::resource::NoName;
 use knarr_kubectl_core::tree::{group_kind, map_at, qualified};
 use knarr_kubectl_core::{Error, Result, pods};
 use knarr_printers_core::TabWriter;
-use serde_json::Value;
 
 use crate::api::Request;
 use crate::context::Context;
@@ -93,8 +93,7 @@ pub(super) fn history<'a>(cx: &'a Context<'a>) -> Result<()> {
 fn revision_template(revision: &Revision<'_>) -> String {
     let mut template = revision.template.clone();
     if !revision.cause.is_empty() && revision.record["kind"] == "ReplicaSet" {
-        map_at(&mut template, "/metadata/annotations")
-            .insert(CHANGE_CAUSE.into(), revision.cause.into());
+        map_at(&mut template, "/metadata/annotations").insert(CHANGE_CAUSE, revision.cause.into());
     }
     pod_template(&template)
 }

@@ -1,12 +1,12 @@
 //! `kubectl run` and `kubectl debug`, which start a container and may attach to it.
 
 use knarr_api_core::json::text;
+use knarr_json_core::Value;
 use knarr_kubectl_core::generate::{DebugPlan, DebugRequest};
 use knarr_kubectl_core::pods::{container_status, is_finished, is_ready};
 use knarr_kubectl_core::resource::Manifest;
 use knarr_kubectl_core::tree::name;
 use knarr_kubectl_core::{Error, Result};
-use serde_json::Value;
 
 use super::create::submit;
 use super::delete::Deleter;

@@ -1,9 +1,9 @@
 //! `kubectl top`.
 
+use knarr_json_core::Value;
 use knarr_kubectl_core::report::top;
 use knarr_kubectl_core::resource::{ApiResource, Target};
 use knarr_kubectl_core::{Error, Result};
-use serde_json::Value;
 
 use crate::api::Request;
 use crate::console;

@@ -5,12 +5,12 @@ use std::time::Duration;
 use http::Method;
 use knarr_api_core::PatchType;
 use knarr_api_core::json::text;
+use knarr_json_core::{Value, json};
 use knarr_kubectl_core::edit::record_change_cause;
 use knarr_kubectl_core::patch::Patch;
 use knarr_kubectl_core::resource::{NoName, Target};
 use knarr_kubectl_core::tree::map_at;
 use knarr_kubectl_core::{Error, Result};
-use serde_json::{Value, json};
 
 use super::create::annotated;
 use super::delete::Deleter;
@@ -142,7 +142,7 @@ fn overwrite(writer: &Writer<'_>, target: &Target<'_>, mut object: Value) -> Res
         && let Ok(live) = writer.cx.get(target)
     {
         map_at(&mut object, "/metadata")
-            .insert("resourceVersion".into(), live["metadata"]["resourceVersion"].clone());
+            .insert("resourceVersion", live["metadata"]["resourceVersion"].clone());
     }
     writer.replace(writer.cx.path(target)?, &object)
 }

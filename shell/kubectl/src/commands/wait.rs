@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use knarr_api_core::json::text;
+use knarr_json_core::Value;
 use knarr_kubectl_core::resource::NoName;
 use knarr_kubectl_core::wait::Condition;
 use knarr_kubectl_core::{Error, Result};
-use serde_json::Value;
 
 use crate::context::Context;
 use crate::output::Output;

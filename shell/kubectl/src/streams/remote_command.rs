@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use knarr_api_core::json::{items, text};
+use knarr_json_core::Value;
 use knarr_kubectl_core::{Error, Result};
-use serde_json::Value;
 
 use super::link::{CHUNK, Link};
 use super::spdy::{self, Piece, Session};

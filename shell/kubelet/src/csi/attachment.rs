@@ -10,7 +10,7 @@ use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::{ClientError, PatchType};
 use knarr_csi::PluginError;
 use knarr_csi_core::{Volume, attachment_name, is_attached_to, publish_context, unique_name};
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use tracing::warn;
 
 use super::InUse;

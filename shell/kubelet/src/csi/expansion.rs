@@ -9,7 +9,7 @@ use knarr_csi::PluginError;
 use knarr_csi_core::{
     Capabilities, CsiDriver, Expansion, LifecycleMode, MountContext, MountRequest, volume_size,
 };
-use serde_json::Value;
+use knarr_json_core::Value;
 use tracing::warn;
 
 use super::pod_mounts::VolumeMounter;

@@ -186,7 +186,7 @@ impl VolumeMounter {
     async fn driver(&self) -> Result<CsiDriver, PluginError> {
         let found = self.node.client.get(DRIVERS, &ObjectKey::new("", &*self.volume.driver)).await;
         let driver = match found {
-            Ok(found) => CsiDriver::deserialize(found).map_err(PluginError::spec)?,
+            Ok(found) => CsiDriver::deserialize(&found).map_err(PluginError::spec)?,
             Err(error) if error.is(Reason::NotFound) => CsiDriver::default(),
             Err(error) => return Err(PluginError::api(error)),
         };

@@ -9,7 +9,7 @@ use knarr_csi_core::{
     CAPABILITIES, MANAGED_ATTACH, NodeInfo, csi_node, is_owned_by, node_patch, with_capabilities,
     with_driver, without_driver,
 };
-use serde_json::{Value, json};
+use knarr_json_core::{Value, json};
 use tokio::sync::mpsc;
 use tracing::warn;
 

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use knarr_cri::{ContainerDetails, ImageDetails, OomRecord};
+use knarr_json_core::Value;
 use knarr_oci_core::cgroup_stats::CgroupStats;
 use knarr_oci_core::cri::{ContainerState, ContainerStatus};
 use knarr_oci_core::spec::MountKind;
@@ -13,7 +14,6 @@ use knarr_pod_inspection_core::files::{failed_to_create, is_suspect};
 use knarr_pod_inspection_core::{containers, text};
 use knarr_sync::lock;
 use knarr_typed_core::Pod;
-use serde_json::Value;
 
 use super::files::{Examination, Findings};
 use super::planned::{self, unreadable};

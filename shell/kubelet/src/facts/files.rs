@@ -5,13 +5,13 @@ use std::path::Path;
 use std::time::Instant;
 
 use knarr_cri::ContainerDetails;
+use knarr_json_core::Value;
 use knarr_oci_core::spec::{MountFlag, MountSpec};
 use knarr_pod_facts_core::{FileFacts, PathSource};
 use knarr_pod_inspection_core::binfmt::Handler;
 use knarr_pod_inspection_core::candidates;
 use knarr_pod_inspection_core::files::{Examiner, Mount};
 use knarr_pod_inspection_core::root::{Root, User};
-use serde_json::Value;
 
 use super::storage::HostStorage;
 use crate::logs::{Log, LogOptions};

@@ -1,11 +1,11 @@
 //! The layout of a container that could not be created, from its spec and its image.
 
 use knarr_cri::{ContainerDetails, ImageDetails};
+use knarr_json_core::Value;
 use knarr_oci_core::generate::DEFAULT_PATH;
 use knarr_oci_core::image::ExecutionConfig;
 use knarr_oci_core::spec::{MountKind, MountSpec, Process};
 use knarr_pod_inspection_core::{items, text};
-use serde_json::Value;
 
 use super::files::CAP_DAC_OVERRIDE;
 
@@ -68,7 +68,7 @@ fn search_path<'a>(spec: &'a Value, image: &'a ExecutionConfig) -> Option<&'a st
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

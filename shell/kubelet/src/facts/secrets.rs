@@ -1,13 +1,13 @@
 //! Collects the Secret values that must not appear in a Pod's facts.
 
 use knarr_api_core::{ObjectKey, Reason};
+use knarr_json_core::Value;
 use knarr_kubelet_core::env::Sources;
 use knarr_oci_core::cri::ContainerStatus;
 use knarr_pod_inspection_core::redaction::Redactor;
 use knarr_pod_inspection_core::secrets::{self, Secrets, VERSIONS_ANNOTATION};
 use knarr_pod_inspection_core::{containers, text};
 use knarr_typed_core::Container;
-use serde_json::Value;
 
 use super::Subject;
 use crate::secret_configmap_manager::SECRETS;
@@ -21,7 +21,8 @@ pub(crate) fn annotation(container: &Container, sources: &Sources) -> Option<(St
     if sources.secrets.is_empty() {
         return None;
     }
-    let versions = secrets::versions(&serde_json::to_value(container).ok()?, &sources.secrets)?;
+    let versions =
+        secrets::versions(&knarr_json_core::to_value(container).ok()?, &sources.secrets)?;
     Some((VERSIONS_ANNOTATION.to_owned(), versions))
 }
 

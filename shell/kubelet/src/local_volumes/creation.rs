@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Limited};
 use knarr_http::LingeringBody;
+use knarr_json_core::json;
 use knarr_pod_api_core::local_volumes::{CreateVolume, Creation, is_node_path, is_volume_name};
-use serde_json::json;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};

@@ -2,10 +2,10 @@
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_client::PatchType;
+use knarr_json_core::{Value, json};
 use knarr_kubelet_core::static_pods::is_static;
 use knarr_kubelet_core::{Action, Decision, Observed};
 use knarr_typed_core::Pod;
-use serde_json::{Value, json};
 use tracing::debug;
 
 use crate::agent::Node;

@@ -13,10 +13,10 @@ use std::time::Duration;
 use knarr_backup::history;
 use knarr_clock::now;
 use knarr_etcd::{EtcdServer, Placed};
+use knarr_json_core::{Value, json};
 use knarr_peers::{Address, Admitted, Peers};
 use knarr_store::group::{Kept, copy_shared_state};
 use knarr_store::{Disk, ReadDisk, Store, StoreConfig};
-use serde_json::{Value, json};
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 
@@ -118,7 +118,7 @@ impl Superseded {
             text => text?,
         };
         let mut tree: Value = serde_json::from_str(&text)?;
-        let members = serde_json::from_value(tree["members"].take())?;
+        let members = knarr_json_core::from_value(tree["members"].take())?;
         let dir = PathBuf::from(tree["dir"].as_str().unwrap_or_default());
         let (old, aside) = (knarr_paths::store(data), knarr_paths::store(&dir));
         if old.exists() && !aside.exists() {

@@ -1,9 +1,9 @@
 //! The server side of `knarr sites remove` and `knarr sites demote`.
 
 use knarr_etcd::EtcdServer;
+use knarr_json_core::{Value, json};
 use knarr_store::Store;
 use knarr_store::group::consensus::{Member, Role};
-use serde_json::{Value, json};
 
 /// Removes the member with an id, given in hex.
 pub async fn remove(server: &EtcdServer, id: &str) -> Value {

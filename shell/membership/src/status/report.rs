@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use knarr_etcd::Placed;
+use knarr_json_core::{Value, json};
 use knarr_peers::Outsider;
 use knarr_store::group::ClusterStatus;
 use knarr_store::group::consensus::{Alarm, Loss, MemberStatus, Role};
-use serde_json::{Value, json};
 
 use super::{members_by_site, site};
 

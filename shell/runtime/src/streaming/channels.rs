@@ -4,8 +4,8 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Bytes, BytesMut};
+use knarr_json_core::{Value, json};
 use knarr_wsstream::Encoding;
-use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
 pub(crate) const STDIN: u8 = 0;

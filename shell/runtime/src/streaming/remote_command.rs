@@ -155,7 +155,7 @@ async fn relay_session(
     protocol: Protocol,
     client: &Client,
     source: &mut SplitStream<Socket>,
-) -> Option<serde_json::Value> {
+) -> Option<knarr_json_core::Value> {
     let output = pump(session.output.take(), streams.stdout.then_some(STDOUT), client);
     let error = pump(session.error.take(), streams.stderr.then_some(STDERR), client);
     let control = session.control().try_clone_to_owned().ok()?;
@@ -194,7 +194,7 @@ async fn listen(
     protocol: Protocol,
     client: &Client,
     source: &mut SplitStream<Socket>,
-) -> Option<serde_json::Value> {
+) -> Option<knarr_json_core::Value> {
     let input = session.input.take();
     let mut input = input.and_then(|fd| pipe::Sender::from_owned_fd_unchecked(fd).ok());
     while let Some(Ok(message)) = source.next().await {

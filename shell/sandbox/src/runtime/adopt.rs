@@ -147,7 +147,7 @@ mod tests {
     use crate::runtime::{Config, CreateContainer, Runtime};
 
     /// The `container.json` that a shim of some version gets for an image with a volume.
-    fn written_for(version: u32) -> serde_json::Value {
+    fn written_for(version: u32) -> knarr_json_core::Value {
         let state_dir = tempfile::tempdir().unwrap();
         let dir = SandboxDir::new(state_dir.path(), "old");
         std::fs::create_dir_all(dir.0.join("containers")).unwrap();

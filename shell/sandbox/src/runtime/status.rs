@@ -27,7 +27,7 @@ impl Runtime {
 
     /// The `info` of a container's or a sandbox's verbose status; `None` for an unknown ID.
     #[must_use]
-    pub fn inspect(&self, id: &str) -> Option<serde_json::Value> {
+    pub fn inspect(&self, id: &str) -> Option<knarr_json_core::Value> {
         let state = self.inner.lock();
         if let Some(Container { record, sandbox, pid, .. }) = state.containers.get(id) {
             return Some(inspect::container(&record.spec, sandbox, *pid));

@@ -8,9 +8,9 @@
 
 use std::{fs, io};
 
+use knarr_json_core::Value;
 use knarr_oci_core::cri::{self, PodSandboxConfig};
 use knarr_oci_core::record::SandboxRecord;
-use serde_json::Value;
 
 use super::Inner;
 use crate::state::{self, SandboxDir};
@@ -58,7 +58,7 @@ impl Inner {
         let unreadable = Unreadable { config, cause: cause.to_string() };
         tracing::error!(pod = unreadable.config.metadata.name, "{}", unreadable.error(id));
         let mut state = self.lock();
-        let users = serde_json::from_value(tree["spec"]["users"].clone()).ok();
+        let users = knarr_json_core::from_value(tree["spec"]["users"].clone()).ok();
         state.users.extend(users.map(|range| (id.to_string(), range)));
         state.sandboxes.remove(id);
         state.containers.retain(|_, container| container.sandbox != id);

@@ -29,11 +29,11 @@ pub(super) fn run(hooks: &[Hook], dir: &ContainerDir, root: &Path) -> Result<(),
     if hooks.is_empty() {
         return Ok(());
     }
-    let config = serde_json::json!({"ociVersion": VERSION, "root": {"path": root}});
+    let config = knarr_json_core::json!({"ociVersion": VERSION, "root": {"path": root}});
     std::fs::write(dir.0.join("config.json"), config.to_string())
         .doing(|| "write config.json".into())?;
     let id = dir.0.file_name().unwrap_or_default().to_string_lossy();
-    let state = serde_json::json!({"ociVersion": VERSION, "id": id, "status": "creating",
+    let state = knarr_json_core::json!({"ociVersion": VERSION, "id": id, "status": "creating",
         "pid": std::process::id(), "bundle": dir.0});
     let run = |hook: &Hook| run_one(hook, &state.to_string());
     hooks

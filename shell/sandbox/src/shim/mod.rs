@@ -227,7 +227,7 @@ impl Shim {
     fn read_request(&mut self, client: ClientId) {
         let Some(socket) = self.clients.get(&client) else { return };
         match protocol::receive_request(socket) {
-            Ok(Some((value, fds))) => match serde_json::from_value(value) {
+            Ok(Some((value, fds))) => match knarr_json_core::from_value(value) {
                 Ok(request) => self.answer(client, request, fds),
                 Err(error) => {
                     let why = format!("protocol version {}: {error}", protocol::VERSION);

@@ -14,12 +14,12 @@ use std::fs;
 use std::path::Path;
 
 use knarr_encryption_core::rotation as keys;
+use knarr_json_core::{Value, json};
 use knarr_membership::rotation::{absent_members, catch_up_ca, key_name, missing_keys};
 use knarr_pki::rotation::{self as ca, CatchUp, Phase};
 use knarr_pki::{Authority, split_certificates};
 use knarr_store::Clock as _;
 use knarr_store::mvcc::*;
-use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::chaos::Seen;

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use knarr_backup::history;
 use knarr_ingress_annotations_core as ingress_annotations;
+use knarr_json_core::Value;
 use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_store::Past;
 use knarr_store::mvcc::KeyRange;
-use serde_json::Value;
 
 use crate::base::fatal::Fatal;
 
@@ -133,7 +133,7 @@ fn lost_schema(crd: &Value) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::*;
 

@@ -243,7 +243,7 @@ impl TokenAttributes {
 mod tests {
     use alloc::borrow::ToOwned;
 
-    use serde_json::Value;
+    use knarr_json_core::Value;
 
     use super::*;
 

@@ -10,9 +10,9 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 
 use jiff::{SignedDuration, Timestamp};
+use knarr_json_core::{Value, json};
 use knarr_oci_core::credentials::{AuthConfig, matches};
 use serde::{Deserialize, Deserializer};
-use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use config::{CacheType, duration};

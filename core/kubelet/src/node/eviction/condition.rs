@@ -102,7 +102,7 @@ pub fn admit(pod: &Pod, held: &BTreeSet<NodeConditionType>) -> Result<(), Reject
 fn tolerates_memory_pressure(pod: &Pod) -> bool {
     let tolerations = pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten());
     let mut tolerations = tolerations.filter_map(|toleration| {
-        serde_json::from_value::<Toleration>(serde_json::to_value(toleration).ok()?).ok()
+        knarr_json_core::from_value::<Toleration>(knarr_json_core::to_value(toleration).ok()?).ok()
     });
     tolerations.any(|one| one.tolerates("node.kubernetes.io/memory-pressure", "", "NoSchedule"))
 }

@@ -130,7 +130,7 @@ mod tests {
     fn written_cpu_checkpoint_matches_the_upstream_format() {
         let own = CpuCheckpoint::new("none", &CpuSet::new(), &Assignments::new());
         assert_eq!(
-            serde_json::to_value(own).map(|own| own.to_string()).expect("JSON"),
+            knarr_json_core::to_value(own).map(|own| own.to_string()).expect("JSON"),
             r#"{"checksum":1353318690,"defaultCpuSet":"","policyName":"none"}"#
         );
     }

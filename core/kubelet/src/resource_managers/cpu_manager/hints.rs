@@ -109,7 +109,7 @@ mod tests {
     use alloc::collections::BTreeMap;
     use alloc::string::String;
 
-    use serde_json::json;
+    use knarr_json_core::json;
 
     use super::super::cpu_set::parse_cpus;
     use super::super::options::PolicyOptions;
@@ -158,7 +158,7 @@ mod tests {
             (11, "", "0,3,6,9", ""),
         ] {
             let resources = json!({"requests": {"cpu": alloc::format!("{count}")}});
-            let pod: Pod = serde_json::from_value(json!({
+            let pod: Pod = knarr_json_core::from_value(json!({
                 "metadata": {"uid": "own"},
                 "spec": {"containers": [{"name": "main", "resources": resources}]},
                 "status": {"qosClass": "Guaranteed"},

@@ -392,8 +392,8 @@ mod tests {
     use alloc::string::ToString;
     use alloc::vec::Vec;
 
+    use knarr_json_core::{Value, json};
     use knarr_oci_core::cri::{ContainerState, ContainerStatus};
-    use serde_json::{Value, json};
 
     use super::topology::tests::machine;
     use super::*;
@@ -433,7 +433,7 @@ mod tests {
         let spec = json!({"initContainers": list(true), "containers": list(false)});
         let status = json!({"qosClass": class});
         let pod = json!({"metadata": {"uid": uid}, "spec": spec, "status": status});
-        serde_json::from_value(pod).expect("a Pod")
+        knarr_json_core::from_value(pod).expect("a Pod")
     }
 
     /// The cases of upstream's `TestStaticPolicyAdd`.
@@ -550,7 +550,7 @@ mod tests {
             }
             let file = json!({"policyName": "static", "defaultCpuSet": shared, "entries": entries,
                 "checksum": 0});
-            let restored = node.restore(&serde_json::from_value(file).expect("a checkpoint"));
+            let restored = node.restore(&knarr_json_core::from_value(file).expect("a checkpoint"));
             let restored = restored.map(|()| cpu_list(&node.shared));
             assert_eq!(restored, expected.map(ToString::to_string).map_err(ConfigError::from));
         }

@@ -1,0 +1,28 @@
+//! Marks on objects that a walk has finished. A write changes few subtrees of the live object, and
+//! the others keep their marks, so decoding, defaulting and normalizing skip them.
+use knarr_json_core::Map;
+
+use crate::table::{BUILTIN, TypeId};
+
+/// The walks that would leave an object unchanged. Each stage includes those before it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Stage {
+    Normalized = 1,
+    /// Decoded, defaulted and normalized.
+    Complete = 2,
+}
+
+impl Stage {
+    /// Marks an object of a built-in type. A custom type can be redefined under its id.
+    pub(crate) fn mark(self, id: TypeId, object: &Map) {
+        if id.table == BUILTIN {
+            object.set_mark(u64::from(id.index) << 2 | self as u64);
+        }
+    }
+
+    /// Whether the object has reached this stage as a value of the type.
+    pub(crate) fn is_reached(self, id: TypeId, object: &Map) -> bool {
+        let mark = object.mark();
+        id.table == BUILTIN && mark >> 2 == u64::from(id.index) && mark & 3 >= self as u64
+    }
+}
