@@ -8,6 +8,7 @@ mod bench;
 mod doc_links;
 mod feature_gates;
 mod feature_tests;
+mod field_names;
 mod image;
 mod kinds;
 mod sim;
@@ -27,6 +28,7 @@ type Chore = (&'static str, &'static str, fn(&[String]) -> Result<(), String>);
 
 const CHORES: &[Chore] = &[
     ("tidy", "check the rules that no compiler checks", tidy::run),
+    ("fields", "check the field names in code against the API schema", field_names::run),
     ("test", "build and run the tests of one crate: DIRECTORY [nextest arguments]", test::run),
     ("suite", "run the built tests; use scripts/test, which builds them first", suite::run),
     ("bench", "measure the release binary: [NAME…] [--knarr PATH] [--json FILE]", bench::run),

@@ -100,6 +100,7 @@ fn check(root: &Path) -> Vec<String> {
     broken.extend(crate::app_layers::check(root));
     broken.extend(crate::test_layout::check(root));
     broken.extend(crate::unimplemented_fields::check(root));
+    broken.extend(crate::field_names::check(root));
     broken.extend(crate::feature_tests::check(root));
     broken.extend(crate::doc_links::check(root));
     broken.extend(crate::suite::check(root));

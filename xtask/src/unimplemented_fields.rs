@@ -1,10 +1,11 @@
 //! Checks that no Pod field is silently ignored: each is either read somewhere or listed in
 //! `unimplemented_fields.txt`, and the README's "Not yet" matches that list.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use crate::field_names::schema::{Types, element, types};
 use crate::tidy::rust_files;
 
 /// The directories whose code acts on Pod fields.
@@ -27,9 +28,6 @@ const EXCUSED: &[(&str, &str)] = &[
     ("windowsOptions", "for nodes of another system"),
     ("seLinuxChangePolicy", "files are always relabelled one by one, which both values allow"),
 ];
-
-/// Types by name, each with its fields: (name, type).
-type Types = BTreeMap<String, Vec<(String, String)>>;
 
 /// Returns the violations.
 pub(crate) fn check(root: &Path) -> Vec<String> {
@@ -84,27 +82,6 @@ fn words(root: &Path) -> BTreeSet<String> {
     texts.flat_map(split).collect()
 }
 
-fn types(text: &str) -> Types {
-    let (mut package, mut current, mut types) = (String::new(), String::new(), Types::new());
-    for line in text.lines().filter(|line| !line.starts_with('#')) {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        match (line.starts_with(' '), words.as_slice()) {
-            (false, ["package", name]) => package = (*name).to_owned(),
-            (false, ["type", name, ..]) => current = format!("{package}.{name}"),
-            (true, [name, _, kind, ..]) => {
-                let bare = kind.trim_start_matches("[]").trim_start_matches("{}");
-                let kind = match bare.contains('.') {
-                    true => bare.to_owned(),
-                    false => format!("{package}.{bare}"),
-                };
-                types.entry(current.clone()).or_default().push(((*name).to_owned(), kind));
-            }
-            _ => {}
-        }
-    }
-    types
-}
-
 struct Sweep<'a> {
     types: &'a Types,
     words: &'a BTreeSet<String>,
@@ -129,7 +106,7 @@ impl Sweep<'_> {
             if !known {
                 self.unread.push(path);
             } else if !is_volume || self.words.contains(&snake(name)) {
-                self.visit(kind, &path, seen);
+                self.visit(element(kind), &path, seen);
             }
         }
     }
