@@ -109,7 +109,8 @@ impl<'a> Checker<'a> {
                 (!missing.is_empty()).then_some((name, why))
             }
             Use::Literal(text) => {
-                let why = format!("{text:?} is no API field, but {:?} is", self.schema.similar(text)?);
+                let why =
+                    format!("{text:?} is no API field, but {:?} is", self.schema.similar(text)?);
                 (!self.is_declared(file, text)).then_some((text, why))
             }
         }
@@ -119,7 +120,9 @@ impl<'a> Checker<'a> {
         let at = self.schema.first_unknown(path)?;
         match self.is_declared(file, path[at]) {
             true => self.path_fault(file, &path[at + 1..]),
-            false => Some((path[at], format!("no API type has the field {}", path[..=at].join(".")))),
+            false => {
+                Some((path[at], format!("no API type has the field {}", path[..=at].join("."))))
+            }
         }
     }
 

@@ -8,6 +8,7 @@ use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::quantity::Quantity;
+use knarr_pod_api_core::taint::Taint;
 
 use crate::base::parse::duration_or_zero;
 use crate::config::credential_providers::CredentialProviderFlags;
@@ -17,7 +18,7 @@ use crate::config::host_network::HostNetworkFlags;
 use crate::config::kubelet_config::KubeletConfiguration;
 use crate::config::node_resources::NodeResourceFlags;
 use crate::config::publish::Published;
-use crate::config::registration::{Label, Taint};
+use crate::config::registration::{Label, parse_taint};
 
 /// Parses a quantity such as `10Mi` to bytes.
 fn bytes(text: &str) -> Result<i64, String> {
@@ -67,7 +68,7 @@ pub(crate) struct NodeFlags {
     #[arg(long, value_name = "LABEL", value_delimiter = ',', value_parser = Label::parse)]
     pub(crate) node_labels: Vec<Label>,
     /// Taints to register the node with, as KEY=VALUE:EFFECT.
-    #[arg(long, value_name = "TAINT", value_delimiter = ',', value_parser = Taint::parse)]
+    #[arg(long, value_name = "TAINT", value_delimiter = ',', value_parser = parse_taint)]
     pub(crate) register_with_taints: Vec<Taint>,
     /// Forward a host port to Ingresses or a Service, as [IP:]PORT:SERVICE-PORT[@NODE].
     ///

@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use knarr_kubelet::NodeMount;
+use knarr_pod_api_core::taint::Taint;
 
 use crate::base::fatal::Fatal;
 use crate::config::kubelet::NodeFlags;
 use crate::config::local::UpFlags;
-use crate::config::registration::{Label, Taint};
+use crate::config::registration::{Label, parse_taint};
 use crate::config::remembered::Remembered;
 
 /// One more value of a flag, for one node.
@@ -32,7 +33,7 @@ impl PerNode {
         let number = number.parse().ok().filter(|number| *number > 0).ok_or(form)?;
         let value = match setting.split_once('=').ok_or(form)? {
             ("node-labels", value) => Value::Label(Label::parse(value)?),
-            ("register-with-taints", value) => Value::Taint(Taint::parse(value)?),
+            ("register-with-taints", value) => Value::Taint(parse_taint(value)?),
             ("mount", value) => Value::Mount(value.parse()?),
             _ => return Err("expected the flag node-labels, register-with-taints or mount".into()),
         };

@@ -2,6 +2,7 @@
 
 use knarr_api_core::names::{label_value, qualified_name};
 use knarr_json_core::{Value, json};
+use knarr_pod_api_core::taint::Taint;
 
 use crate::base::fatal::Fatal;
 
@@ -25,35 +26,18 @@ impl Label {
     }
 }
 
-/// A taint, `KEY[=VALUE]:EFFECT`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Taint {
-    key: String,
-    value: String,
-    effect: String,
-}
-
-impl Taint {
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let (rest, effect) = text.split_once(':').ok_or("must be KEY[=VALUE]:EFFECT")?;
-        let (key, value) = rest.split_once('=').unwrap_or((rest, ""));
-        if !["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect) {
-            return Err(format!(
-                "invalid effect {effect:?}: expected NoSchedule, PreferNoSchedule or NoExecute"
-            ));
-        }
-        qualified_name(key).map_err(|why| format!("{key:?}: {why}"))?;
-        label_value(value).map_err(|why| format!("{value:?}: {why}"))?;
-        Ok(Self { key: key.to_owned(), value: value.to_owned(), effect: effect.to_owned() })
+/// Parses `KEY[=VALUE]:EFFECT`.
+pub(crate) fn parse_taint(text: &str) -> Result<Taint, String> {
+    let (rest, effect) = text.split_once(':').ok_or("must be KEY[=VALUE]:EFFECT")?;
+    let (key, value) = rest.split_once('=').unwrap_or((rest, ""));
+    if !["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect) {
+        return Err(format!(
+            "invalid effect {effect:?}: expected NoSchedule, PreferNoSchedule or NoExecute"
+        ));
     }
-
-    /// Formats the taint in flag syntax.
-    pub(crate) fn text(&self) -> String {
-        match &*self.value {
-            "" => format!("{}:{}", self.key, self.effect),
-            value => format!("{}={value}:{}", self.key, self.effect),
-        }
-    }
+    qualified_name(key).map_err(|why| format!("{key:?}: {why}"))?;
+    label_value(value).map_err(|why| format!("{value:?}: {why}"))?;
+    Ok(Taint::new(key, value, effect))
 }
 
 /// Converts taints to API objects. Rejects two with the same key and effect.
@@ -61,8 +45,7 @@ pub(crate) fn taints(given: &[Taint]) -> Result<Vec<Value>, Fatal> {
     for (at, taint) in given.iter().enumerate() {
         let is_same = |other: &&Taint| (&other.key, &other.effect) == (&taint.key, &taint.effect);
         if given[..at].iter().any(|other| is_same(&other)) {
-            let text = taint.text();
-            return Err(Fatal(format!("--register-with-taints: duplicate taint {text}")));
+            return Err(Fatal(format!("--register-with-taints: duplicate taint {taint}")));
         }
     }
     let tree = |taint: &Taint| match &*taint.value {
@@ -90,7 +73,7 @@ mod tests {
 
     #[test]
     fn node_taints_are_parsed_like_upstream() {
-        let read = |text: &str| Taint::parse(text).and_then(|t| taints(&[t]).map_err(|e| e.0));
+        let read = |text: &str| parse_taint(text).and_then(|t| taints(&[t]).map_err(|e| e.0));
         let taint = json!({"key": "gpu", "value": "yes", "effect": "NoSchedule"});
         assert_eq!(read("gpu=yes:NoSchedule"), Ok(vec![taint]));
         let taint = json!({"key": "gpu", "effect": "NoExecute"});
@@ -98,7 +81,7 @@ mod tests {
         for bad in ["gpu", "gpu=yes", "gpu:Never", "gpu=a=b:NoExecute", ":NoExecute"] {
             assert!(read(bad).is_err(), "{bad}");
         }
-        let two = ["a=1:NoSchedule", "a=2:NoSchedule"].map(|t| Taint::parse(t).expect("one"));
+        let two = ["a=1:NoSchedule", "a=2:NoSchedule"].map(|t| parse_taint(t).expect("one"));
         assert!(taints(&two).is_err());
     }
 }

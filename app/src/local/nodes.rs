@@ -186,7 +186,7 @@ impl ChildConfig<'_> {
         }
         command.args(node.mount.iter().map(|mount| format!("--mount={mount}")));
         for taint in &node.register_with_taints {
-            command.arg("--register-with-taints").arg(taint.text());
+            command.arg("--register-with-taints").arg(taint.to_string());
         }
         for (flag, is_on) in [
             ("--seccomp-default", node.seccomp_default),

@@ -115,9 +115,9 @@ impl Placement {
             return Fit::No;
         }
         let repelled = |effect: &str| {
-            let mut taints = Node::of(node).taints.iter().filter(|[.., of]| **of == *effect);
-            taints.any(|[key, value, _]| {
-                !self.tolerations.iter().any(|one| one.tolerates(key, value, effect))
+            let mut taints = Node::of(node).taints.iter().filter(|taint| taint.effect == effect);
+            taints.any(|taint| {
+                !self.tolerations.iter().any(|one| one.tolerates(&taint.key, &taint.value, effect))
             })
         };
         match (repelled("NoExecute"), repelled("NoSchedule")) {

@@ -27,7 +27,7 @@ pub(crate) const BY_HEALTH: Index = Index {
             _ if node.ready => return Vec::from([READY.to_string(), zone]),
             None => format!("{zone} {WAITING}"),
             Some(taint) => {
-                format!("{zone} {EVICTED} {}", taint.added.map(timestamp).unwrap_or_default())
+                format!("{zone} {EVICTED} {}", taint.time_added.map(timestamp).unwrap_or_default())
             }
         };
         Vec::from([state, format!("{zone} {SILENT}"), zone])
@@ -84,7 +84,7 @@ pub(crate) fn eviction(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>)
     }
     let [from, to] = ["", "~"].map(|end| format!("{zone} {EVICTED} {end}"));
     let last = view.by_index_range(NODES, &BY_HEALTH, &from..=&to).next_back();
-    let last = last.and_then(|last| Node::of(last).eviction()?.added);
+    let last = last.and_then(|last| Node::of(last).eviction()?.time_added);
     let turn = last.map_or(ctx.now, |last| later(last, interval));
     match Duration::try_from(turn.duration_since(ctx.now)) {
         // Recheck at the normal interval: if the zone loses its last Ready node, that rate applies.

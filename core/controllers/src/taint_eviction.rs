@@ -7,12 +7,13 @@ use core::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Value, json};
+use knarr_pod_api_core::taint::Taint;
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
     Write,
 };
 
-use crate::facts::{BY_NODE, NoExecute, Node, Pod};
+use crate::facts::{BY_NODE, Node, Pod};
 use crate::fields::{NODES, PODS, int, items, stamp, text};
 
 /// The controller's definition.
@@ -31,8 +32,8 @@ pub fn controller() -> Controller {
 /// The Pods of a node whose NoExecute taints changed.
 fn on(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let node = delta.latest();
-    let is_tainted = delta.rows().any(|node| !Node::of(node).no_execute.is_empty());
-    if !is_tainted || !delta.differs(|node| &Node::of(node).no_execute) {
+    let is_tainted = delta.rows().any(|node| Node::of(node).no_execute().next().is_some());
+    if !is_tainted || !delta.differs(|node| Vec::from_iter(Node::of(node).no_execute())) {
         return Vec::new();
     }
     let pods = view.by_index(PODS, &BY_NODE, &node.key.name);
@@ -46,9 +47,9 @@ fn on_tainted(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The NoExecute taints of a Pod's node.
-fn taints<'a>(view: &'a InformerCache, pod: &CachedObject) -> &'a [NoExecute] {
+fn taints<'a>(view: &'a InformerCache, pod: &CachedObject) -> Vec<&'a Taint> {
     let node = view.get(NODES, &ObjectKey::new("", &*Pod::of(pod).node));
-    node.map_or(&[], |node| &Node::of(node).no_execute)
+    node.into_iter().flat_map(|node| Node::of(node).no_execute()).collect()
 }
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
@@ -75,8 +76,8 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// When a taint evicts a Pod; `None` if never.
-fn leaves_at(pod: &Value, taint: &NoExecute, ctx: &Ctx<'_>) -> Option<Timestamp> {
-    let added = taint.added.unwrap_or(ctx.now);
+fn leaves_at(pod: &Value, taint: &Taint, ctx: &Ctx<'_>) -> Option<Timestamp> {
+    let added = taint.time_added.unwrap_or(ctx.now);
     let mut patience = None;
     let mut tolerated = false;
     for toleration in items(pod, "/spec/tolerations").filter(|t| tolerates(t, taint)) {
@@ -91,7 +92,7 @@ fn leaves_at(pod: &Value, taint: &NoExecute, ctx: &Ctx<'_>) -> Option<Timestamp>
     }
 }
 
-fn tolerates(toleration: &Value, taint: &NoExecute) -> bool {
+fn tolerates(toleration: &Value, taint: &Taint) -> bool {
     let word = |key| text(toleration, key);
     let effect = word("/effect");
     let key = word("/key");

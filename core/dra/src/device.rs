@@ -10,6 +10,7 @@ use core::fmt;
 use knarr_api_core::quantity::Quantity;
 use knarr_json_core::Value;
 use knarr_pod_api_core::placement::NodeSelectorTerm;
+use knarr_pod_api_core::taint::Taint;
 use serde::{Deserialize, Serialize};
 use spin::Once;
 
@@ -208,14 +209,6 @@ pub(crate) struct Counter {
     pub(crate) value: Quantity,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct DeviceTaint {
-    pub(crate) key: Box<str>,
-    pub(crate) value: Box<str>,
-    pub(crate) effect: Box<str>,
-}
-
 /// A toleration of a taint.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -233,11 +226,11 @@ pub struct DeviceToleration {
 }
 
 impl DeviceToleration {
-    pub(crate) fn tolerates(&self, taint: &DeviceTaint) -> bool {
-        (self.effect.is_empty() || self.effect == taint.effect)
-            && (self.key.is_empty() || self.key == taint.key)
+    pub(crate) fn tolerates(&self, taint: &Taint) -> bool {
+        (self.effect.is_empty() || *self.effect == *taint.effect)
+            && (self.key.is_empty() || *self.key == *taint.key)
             && match &*self.operator {
-                "" | "Equal" => self.value == taint.value,
+                "" | "Equal" => *self.value == *taint.value,
                 operator => operator == "Exists",
             }
     }
@@ -261,7 +254,7 @@ pub(crate) struct DeviceFields {
     pub(crate) attributes: BTreeMap<Box<str>, Attribute>,
     pub(crate) capacity: BTreeMap<Box<str>, DeviceCapacity>,
     pub(crate) consumes_counters: Vec<Counters>,
-    pub(crate) taints: Vec<DeviceTaint>,
+    pub(crate) taints: Vec<Taint>,
     pub(crate) binds_to_node: bool,
     pub(crate) binding_conditions: Vec<Box<str>>,
     pub(crate) binding_failure_conditions: Vec<Box<str>>,

@@ -290,7 +290,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         let (device, request) = (candidate.device, self.request(at).request);
         let fields = &device.fields;
         let is_tainted = fields.taints.iter().any(|taint| {
-            matches!(&*taint.effect, "NoSchedule" | "NoExecute")
+            taint.forbids()
                 && !request.tolerations.iter().any(|toleration| toleration.tolerates(taint))
         });
         let mut shares = self.shares(&device.id);

@@ -1,5 +1,5 @@
-//! Node affinity, tolerations, persistent volumes and sysctls, as the API server, the controllers,
-//! the scheduler and the kubelet all read them.
+//! Node affinity, taints, tolerations, persistent volumes and sysctls, as the API server, the
+//! controllers, the scheduler and the kubelet all read them.
 #![no_std]
 
 extern crate alloc;
@@ -8,3 +8,4 @@ pub mod local_volumes;
 pub mod placement;
 pub mod storage;
 pub mod sysctl;
+pub mod taint;

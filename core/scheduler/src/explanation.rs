@@ -11,7 +11,7 @@ use knarr_api_core::quantity::Quantity;
 
 use crate::algorithm::{NamedNodes, pre_filter};
 use crate::framework::{CycleState, Plugin, Rejection};
-use crate::node_info::{NodeInfo, Taint};
+use crate::node_info::NodeInfo;
 use crate::plugins::PLUGINS;
 use crate::plugins::node_resources_fit::lacking;
 use crate::pod_info::Pod;
@@ -107,7 +107,7 @@ fn plugin(state: &CycleState<'_>, node: &NodeInfo, row: &Plugin) -> Vec<Objectio
             // The NodeUnschedulable plugin reports that taint.
             let taints = taints.filter(|taint| *taint.key != *CORDONED);
             let taints = taints.filter(|taint| !state.pod.tolerates(taint));
-            taints.map(|taint| Objection::UntoleratedTaint(text(taint))).collect()
+            taints.map(|taint| Objection::UntoleratedTaint(taint.to_string())).collect()
         }
         plugin => {
             let filters = [row.filter, row.cluster_filter].into_iter().flatten();
@@ -127,13 +127,5 @@ fn amount(resource: &str, missing: i64) -> String {
             format!("{}Mi", (missing + (1 << 20) - 1) >> 20)
         }
         _ => missing.to_string(),
-    }
-}
-
-fn text(taint: &Taint) -> String {
-    let Taint { key, value, effect } = taint;
-    match &**value {
-        "" => format!("{key}:{effect}"),
-        value => format!("{key}={value}:{effect}"),
     }
 }

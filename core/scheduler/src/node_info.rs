@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_pod_api_core::storage::LOCAL_VOLUMES_AVAILABLE;
+use knarr_pod_api_core::taint::Taint;
 use serde::Deserialize;
 
 use crate::pod_info::{HostPort, PodInfo};
@@ -32,20 +33,6 @@ impl Interner {
         let new: Arc<str> = Arc::from(text);
         self.strings.insert(new.clone());
         new
-    }
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Taint {
-    pub(crate) key: Arc<str>,
-    pub(crate) value: Arc<str>,
-    pub(crate) effect: Arc<str>,
-}
-
-impl Taint {
-    /// Whether the taint is a hard constraint, not only a preference.
-    pub(crate) fn forbids(&self) -> bool {
-        matches!(&*self.effect, "NoSchedule" | "NoExecute")
     }
 }
 
@@ -94,15 +81,7 @@ struct ObjectMeta {
 #[serde(default)]
 struct NodeSpec {
     unschedulable: bool,
-    taints: Option<Vec<TaintObject>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct TaintObject {
-    key: String,
-    value: String,
-    effect: String,
+    taints: Option<Vec<Taint>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -132,12 +111,7 @@ impl Node {
         let labels = metadata.labels.iter().map(|(key, value)| (intern(key), intern(value)));
         let labels = labels.collect();
         let topology = [HOSTNAME, ZONE].map(|key| metadata.labels.get(key).map(&mut intern));
-        let taints = spec.taints.iter().flatten().map(|taint| Taint {
-            key: intern(&taint.key),
-            value: intern(&taint.value),
-            effect: intern(&taint.effect),
-        });
-        let taints = taints.collect();
+        let taints = spec.taints.unwrap_or_default();
         let images = status.images.iter().flatten();
         let images = images.flat_map(|image| image.names.iter().map(move |name| (name, image)));
         let available = metadata.annotations.get(LOCAL_VOLUMES_AVAILABLE);

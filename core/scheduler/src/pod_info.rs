@@ -18,11 +18,11 @@ use knarr_dra_core::{ExtendedRequests, is_extended_resource};
 use knarr_json_core::Value;
 use knarr_pod_api_core::placement::Toleration;
 use knarr_pod_api_core::storage::ephemeral_claim;
+use knarr_pod_api_core::taint::Taint;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::listers::Kind;
-use crate::node_info::Taint;
 use crate::plugins::inter_pod_affinity::PodAffinity;
 use crate::plugins::node_affinity::NodeConstraints;
 use crate::plugins::pod_topology_spread::TopologySpreadConstraint;
@@ -302,13 +302,13 @@ impl PodInfo {
     }
 
     pub(crate) fn tolerates(&self, taint: &Taint) -> bool {
-        let Taint { key, value, effect } = taint;
+        let Taint { key, value, effect, .. } = taint;
         self.tolerations.iter().any(|toleration| toleration.tolerates(key, value, effect))
     }
 
     /// Whether a taint would evict the Pod.
     pub(crate) fn is_evicted_by(&self, taint: &Taint) -> bool {
-        &*taint.effect == "NoExecute" && !self.tolerates(taint)
+        taint.evicts() && !self.tolerates(taint)
     }
 }
 

@@ -12,7 +12,8 @@ use crate::tidy::files_with_extension;
 /// The type of a value about which nothing is known.
 const ANY: &str = "json";
 /// The types in `types.txt` whose content has no schema.
-const OPAQUE: [&str; 6] = [ANY, "fields", "raw", "schemaorarray", "schemaorbool", "schemaorstrings"];
+const OPAQUE: [&str; 6] =
+    [ANY, "fields", "raw", "schemaorarray", "schemaorbool", "schemaorstrings"];
 
 /// Types by their full name, each with the names and types of its fields. A type starts with `[]`
 /// for a list, and with `{}` for a map.
@@ -98,7 +99,8 @@ impl Schema {
         for (name, kind) in types.values().flatten() {
             by_name.entry(name.clone()).or_default().insert(kind.clone());
         }
-        let by_spelling = by_name.keys().flat_map(|name| spellings(name).map(|it| (it, name.clone())));
+        let by_spelling =
+            by_name.keys().flat_map(|name| spellings(name).map(|it| (it, name.clone())));
         Ok(Self { by_spelling: by_spelling.collect(), types, by_name })
     }
 

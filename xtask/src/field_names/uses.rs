@@ -43,7 +43,9 @@ pub(super) fn find<'a>(tokens: &[Token<'a>], callee: &str, uses: &mut Vec<Use<'a
             [Punct('&'), Group('[', keys), ..] if PATH_ACCESSORS.contains(&callee) => {
                 uses.push(Use::Path(split(keys).map(key).collect()));
             }
-            [Punct('.' | '?') | Group('[', _), ..] if is_operand(previous) && step(rest).is_some() => {
+            [Punct('.' | '?') | Group('[', _), ..]
+                if is_operand(previous) && step(rest).is_some() =>
+            {
                 length = chain(rest, uses);
             }
             [Group(bracket, inner), ..] => match (previous, bracket) {
@@ -64,7 +66,9 @@ fn is_cfg_test(attribute: &[Token<'_>]) -> bool {
 /// Whether a `[` after this token is an index, and not an array.
 fn is_operand(token: Option<&Token<'_>>) -> bool {
     match token {
-        Some(Word(word)) => !["break", "else", "in", "let", "match", "mut", "return"].contains(word),
+        Some(Word(word)) => {
+            !["break", "else", "in", "let", "match", "mut", "return"].contains(word)
+        }
         other => matches!(other, Some(Group('(' | '[', _) | Punct('?'))),
     }
 }
@@ -124,7 +128,8 @@ fn json<'a>(value: &[Token<'a>], path: &[&'a str], uses: &mut Vec<Use<'a>>) {
         [Group('{', members)] => {
             for member in split(members) {
                 let colon = member.iter().rposition(|token| *token == Punct(':'));
-                let colon = if matches!(member, [Text(_), Punct(':'), ..]) { Some(1) } else { colon };
+                let colon =
+                    if matches!(member, [Text(_), Punct(':'), ..]) { Some(1) } else { colon };
                 let Some(colon) = colon else { continue };
                 let path = [path, &[key(&member[..colon])]].concat();
                 json(&member[colon + 1..], &path, uses);

@@ -12,7 +12,7 @@ mod volume;
 mod workload;
 
 pub(crate) use attachment::{ATTACHED_TO, ATTACHMENTS_OF, UNMOUNT_AWAITED, VolumeAttachment};
-pub(crate) use node::{NoExecute, Node};
+pub(crate) use node::Node;
 pub(crate) use pod::{Phase, Pod};
 pub(crate) use selector::{
     BY_LABEL, ORPHANS, Selects, label_words, selected, selecting, selector_word,

@@ -6,22 +6,14 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use jiff::Timestamp;
 use knarr_api_core::quantity::Quantity;
 use knarr_csi_core::MANAGED_ATTACH;
 use knarr_json_core::Value;
-use knarr_reconcile_core::{CachedObject, or_default, timestamp};
+use knarr_pod_api_core::taint::Taint;
+use knarr_reconcile_core::{CachedObject, or_default};
 use serde::Deserialize;
 
 const NOT_READY: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
-
-/// A taint with the effect NoExecute.
-#[derive(Debug, PartialEq)]
-pub(crate) struct NoExecute {
-    pub(crate) key: Box<str>,
-    pub(crate) value: Box<str>,
-    pub(crate) added: Option<Timestamp>,
-}
 
 /// The fields of a Node that controllers read.
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -31,9 +23,7 @@ pub(crate) struct Node {
     pub(crate) ready: bool,
     /// `spec.podCIDRs`.
     pub(crate) pod_cidrs: Vec<String>,
-    pub(crate) no_execute: Vec<NoExecute>,
-    /// Key, value and effect of each taint.
-    pub(crate) taints: Vec<[Box<str>; 3]>,
+    pub(crate) taints: Vec<Taint>,
     /// All its addresses.
     pub(crate) addresses: Vec<IpAddr>,
     /// Its ExternalIPs, or else its InternalIPs.
@@ -55,12 +45,17 @@ impl Node {
 
     /// Whether it has the `out-of-service` taint.
     pub(crate) fn is_out_of_service(&self) -> bool {
-        self.taints.iter().any(|[key, ..]| &**key == "node.kubernetes.io/out-of-service")
+        self.taints.iter().any(|taint| taint.key == "node.kubernetes.io/out-of-service")
+    }
+
+    /// Its taints with the effect NoExecute.
+    pub(crate) fn no_execute(&self) -> impl Iterator<Item = &Taint> {
+        self.taints.iter().filter(|taint| taint.evicts())
     }
 
     /// Its `not-ready` or `unreachable` NoExecute taint.
-    pub(crate) fn eviction(&self) -> Option<&NoExecute> {
-        self.no_execute.iter().find(|taint| NOT_READY.contains(&&*taint.key))
+    pub(crate) fn eviction(&self) -> Option<&Taint> {
+        self.no_execute().find(|taint| NOT_READY.contains(&&*taint.key))
     }
 }
 
@@ -96,17 +91,6 @@ struct Spec {
     pod_cidrs: Vec<String>,
     #[serde(deserialize_with = "or_default")]
     taints: Vec<Taint>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct Taint {
-    key: Box<str>,
-    #[serde(deserialize_with = "or_default")]
-    value: Box<str>,
-    effect: String,
-    #[serde(deserialize_with = "timestamp")]
-    time_added: Option<Timestamp>,
 }
 
 #[derive(Default, Deserialize)]
@@ -182,20 +166,10 @@ impl From<Object> for Node {
         pod_cidrs.retain(|cidr| !cidr.is_empty());
         pod_cidrs.sort();
         pod_cidrs.dedup();
-        let all = spec.taints.iter();
-        let all = all.map(|taint| [&*taint.key, &taint.value, &taint.effect].map(Box::from));
-        let all = all.collect();
-        let taints = spec.taints.into_iter().filter(|taint| taint.effect == "NoExecute");
-        let no_execute = taints.map(|taint| NoExecute {
-            key: taint.key,
-            value: taint.value,
-            added: taint.time_added,
-        });
         Self {
             ready: status.conditions.iter().any(|c| c.kind == "Ready" && c.status == "True"),
             pod_cidrs,
-            no_execute: no_execute.collect(),
-            taints: all,
+            taints: spec.taints,
             addresses: status.addresses.iter().filter_map(|it| it.address.parse().ok()).collect(),
             entry_addresses: status.entry_addresses(),
             allocatable_millicores: status.allocatable_millicores().unwrap_or(0),

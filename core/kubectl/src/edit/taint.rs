@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use knarr_api_core::json::items;
 use knarr_api_core::names;
 use knarr_json_core::{Value, json};
+use knarr_pod_api_core::taint::Taint;
 
 use super::Change;
 use crate::cli::Invocation;
@@ -20,44 +21,35 @@ pub(super) struct Taints {
     remove: Vec<Taint>,
 }
 
-/// An empty effect matches every effect.
-#[derive(Clone, Debug)]
-struct Taint {
-    key: String,
-    value: String,
-    effect: String,
+/// `KEY[=VALUE]:EFFECT` or `KEY`.
+fn parse_taint(spec: &str) -> core::result::Result<Taint, String> {
+    let invalid = format!("invalid taint spec: {spec}");
+    let (key, value, effect) = match spec.split(':').collect::<Vec<_>>()[..] {
+        [key] => (key, "", ""),
+        [pair, effect @ ("NoSchedule" | "PreferNoSchedule" | "NoExecute")] => {
+            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+            (key, value, effect)
+        }
+        [_, effect] => {
+            return Err(format!("invalid taint effect: {effect}, unsupported taint effect"));
+        }
+        _ => return Err(invalid),
+    };
+    if value.contains('=') {
+        return Err(invalid);
+    }
+    let verdict = names::label_value(value).and_then(|()| names::qualified_name(key));
+    verdict.map_err(|why| format!("{invalid}, {}", why.replace('\n', "; ")))?;
+    Ok(Taint::new(key, value, effect))
 }
 
-impl Taint {
-    /// `KEY[=VALUE]:EFFECT` or `KEY`.
-    fn parse(spec: &str) -> core::result::Result<Self, String> {
-        let invalid = format!("invalid taint spec: {spec}");
-        let (key, value, effect) = match spec.split(':').collect::<Vec<_>>()[..] {
-            [key] => (key, "", ""),
-            [pair, effect @ ("NoSchedule" | "PreferNoSchedule" | "NoExecute")] => {
-                let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-                (key, value, effect)
-            }
-            [_, effect] => {
-                return Err(format!("invalid taint effect: {effect}, unsupported taint effect"));
-            }
-            _ => return Err(invalid),
-        };
-        if value.contains('=') {
-            return Err(invalid);
-        }
-        let verdict = names::label_value(value).and_then(|()| names::qualified_name(key));
-        verdict.map_err(|why| format!("{invalid}, {}", why.replace('\n', "; ")))?;
-        Ok(Self { key: key.to_string(), value: value.to_string(), effect: effect.to_string() })
-    }
+/// An empty effect matches every effect.
+fn matches(taint: &Taint, other: &Value) -> bool {
+    other["key"] == *taint.key && (taint.effect.is_empty() || other["effect"] == *taint.effect)
+}
 
-    fn matches(&self, taint: &Value) -> bool {
-        taint["key"] == self.key && (self.effect.is_empty() || taint["effect"] == self.effect)
-    }
-
-    fn to_json(&self) -> Value {
-        json!({"key": self.key, "value": self.value, "effect": self.effect})
-    }
+fn to_json(taint: &Taint) -> Value {
+    json!({"key": taint.key, "value": taint.value, "effect": taint.effect})
 }
 
 pub(super) fn parse<'a>(flags: &'a Invocation<'_>) -> Result<(&'a [String], Change)> {
@@ -73,7 +65,7 @@ pub(super) fn parse<'a>(flags: &'a Invocation<'_>) -> Result<(&'a [String], Chan
         .iter()
         .try_for_each(|spec| taints.add_spec(spec))
         .map_err(|why| flags.usage_error(why))?;
-    let is_added = |taint: &&Taint| taints.add.iter().any(|added| taint.matches(&added.to_json()));
+    let is_added = |taint: &&Taint| taints.add.iter().any(|added| matches(taint, &to_json(added)));
     let both = taints.remove.iter().filter(is_added).map(|it| format!("{}={}", it.key, it.effect));
     let both = both.collect::<Vec<_>>().join(", ");
     let problem = "can not both modify and remove the following taint(s) in the same command";
@@ -91,14 +83,14 @@ pub(super) fn parse<'a>(flags: &'a Invocation<'_>) -> Result<(&'a [String], Chan
 impl Taints {
     fn add_spec(&mut self, spec: &str) -> core::result::Result<(), String> {
         if let Some(removed) = spec.strip_suffix('-') {
-            self.remove.push(Taint::parse(removed)?);
+            self.remove.push(parse_taint(removed)?);
             return Ok(());
         }
-        let taint = Taint::parse(spec)?;
-        let Taint { key, value, effect } = &taint;
+        let taint = parse_taint(spec)?;
+        let Taint { key, value, effect, .. } = &taint;
         if effect.is_empty() {
             return Err(format!("invalid taint spec: {spec}"));
-        } else if self.add.iter().any(|other| other.matches(&taint.to_json())) {
+        } else if self.add.iter().any(|other| matches(other, &to_json(&taint))) {
             let problem = "duplicated taints with the same key and effect";
             return Err(format!("{problem}: {{{key} {value} {effect} <nil>}}"));
         }
@@ -111,22 +103,21 @@ impl Taints {
         let problem = format!("invalid resource type {kind}, only node types are supported");
         Error::when(kind != "node", &problem)?;
         let old = || items(node, "/spec/taints");
-        let existing = self.add.iter().filter(|taint| old().any(|it| taint.matches(it)));
+        let existing = self.add.iter().filter(|taint| old().any(|it| matches(taint, it)));
         let existing = existing.map(|taint| taint.key.as_str()).collect::<Vec<_>>().join(",");
         let problem = "taint(s) with same effect(s) and --overwrite is false";
         let problem = format!("node {} already has {existing} {problem}", name(node));
         Error::when(!existing.is_empty() && !overwrite, &problem)?;
-        let kept = old().filter(|it| !self.add.iter().any(|taint| taint.matches(it)));
-        let mut taints: Vec<Value> =
-            self.add.iter().map(Taint::to_json).chain(kept.cloned()).collect();
+        let kept = old().filter(|it| !self.add.iter().any(|taint| matches(taint, it)));
+        let mut taints: Vec<Value> = self.add.iter().map(to_json).chain(kept.cloned()).collect();
         let has_added = taints.len() != old().len();
         let mut missing = Vec::new();
         for taint in &self.remove {
-            if !taints.iter().any(|it| taint.matches(it)) {
+            if !taints.iter().any(|it| matches(taint, it)) {
                 let shown = format!("{}:{}", taint.key, taint.effect);
                 missing.push(format!("taint {:?} not found", shown.trim_end_matches(':')));
             }
-            taints.retain(|it| !taint.matches(it));
+            taints.retain(|it| !matches(taint, it));
         }
         Error::any(missing)?;
         map_at(node, "/spec").insert("taints".to_string(), taints.into());
