@@ -158,6 +158,36 @@ fn preinstalled_crd_is_replaced_without_conflicts() {
     });
 }
 
+/// The server does not validate them when it creates them.
+#[test]
+fn built_in_crds_are_valid() {
+    alone(|machine| {
+        let _server = machine.server();
+        machine.wait("crd/gatewayclasses.gateway.networking.k8s.io", "create");
+        // The class is created after the last CRD.
+        machine.wait("gatewayclass/knarr", "create");
+        let mut copies = machine.json("get crd");
+        let mut groups = std::collections::BTreeSet::new();
+        for crd in copies["items"].as_array_mut().unwrap() {
+            let group = crd["spec"]["group"].as_str().unwrap().to_owned();
+            crd["spec"]["names"]["plural"] = "copies".into();
+            crd["metadata"] = serde_json::json!({"name": format!("copies.{group}"),
+                "annotations": crd["metadata"]["annotations"]});
+            groups.insert(group);
+        }
+        assert_eq!(groups.len(), 5, "{groups:?}");
+        let file = machine.path("copies.json");
+        let flags = "--dry-run=server --validate=false --warnings-as-errors";
+        let create = |list: &str| {
+            std::fs::write(&file, list).unwrap();
+            machine.try_kubectl(&format!("create {flags} -f {}", file.display()))
+        };
+        create(&copies.to_string()).success();
+        let refusal = create(&copies.to_string().replace("self.", "other.")).failure();
+        assert!(refusal.contains("undeclared reference to 'other'"), "{refusal}");
+    });
+}
+
 #[test]
 fn deleting_a_manifest_that_starts_with_its_namespace_succeeds() {
     alone(|machine| {

@@ -57,6 +57,7 @@ fn has_taken_step(dir: &Path, loaded: Phase) -> bool {
 }
 
 /// The inputs from which the control plane's certificates are issued.
+#[derive(Clone)]
 pub(crate) struct Certificates {
     authority: Arc<Authority>,
     data_dir: PathBuf,
@@ -67,6 +68,7 @@ pub(crate) struct Certificates {
 }
 
 /// The API server's URLs.
+#[derive(Clone)]
 pub(crate) struct Urls {
     /// The API server address for the controller manager and the scheduler.
     pub(crate) own: String,
@@ -115,6 +117,28 @@ impl Certificates {
         Ok(self.authority.issue_to(&dir, file, &identity, Usage::Client)?)
     }
 
+    fn admin(&self) -> Result<Signed, Fatal> {
+        // The same name as kubeadm's.
+        let identity = Identity {
+            name: "kubernetes-admin".to_owned(),
+            groups: vec!["system:masters".to_owned()],
+            ..Identity::default()
+        };
+        let dir = knarr_paths::pki(&self.data_dir);
+        Ok(self.authority.issue_to(&dir, "admin", &identity, Usage::Client)?)
+    }
+
+    /// Issues the certificates for [`Self::write_kubeconfigs`] on another thread, so that their
+    /// fsyncs overlap with other work.
+    pub(crate) async fn issue_client_certificates(self) -> Result<(), Fatal> {
+        let issued = tokio::task::spawn_blocking(move || {
+            self.client(controller_manager::USER)?;
+            self.client(scheduler::USER)?;
+            self.admin().map(drop)
+        });
+        issued.await.map_err(|error| Fatal(error.to_string()))?
+    }
+
     /// Writes the kubeconfigs of the admin, the controller manager and the scheduler.
     pub(crate) fn write_kubeconfigs(&self) -> Result<(), Fatal> {
         let write = |path: &Path, url: &str, name: &str, client: Signed| {
@@ -127,16 +151,8 @@ impl Certificates {
             let path = self.data_dir.join(format!("{file}.kubeconfig"));
             write(&path, &self.urls.own, user, self.client(user)?)?;
         }
-        // The same name as kubeadm's.
-        let identity = Identity {
-            name: "kubernetes-admin".to_owned(),
-            groups: vec!["system:masters".to_owned()],
-            ..Identity::default()
-        };
-        let dir = knarr_paths::pki(&self.data_dir);
-        let client = self.authority.issue_to(&dir, "admin", &identity, Usage::Client)?;
         let path = knarr_paths::kubeconfig(&self.data_dir);
-        Ok(write(&path, &self.urls.endpoint, &self.name, client)?)
+        Ok(write(&path, &self.urls.endpoint, &self.name, self.admin()?)?)
     }
 
     /// Whether a certificate has to be renewed.

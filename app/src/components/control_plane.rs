@@ -33,6 +33,7 @@ use crate::components::bootstrap::{self, NodeSettings};
 use crate::components::certificates::{self, Certificates, LocalNodes, Urls};
 use crate::components::cluster_info::{ClusterInfo, DOMAIN, server_ports};
 use crate::components::credentials::CredentialSources;
+use crate::components::kubelet::optional;
 use crate::components::virtual_ip::VirtualIpHolder;
 use crate::components::{
     backup_schedule, connection, controller_manager, etcd, gateway, health, missed_rotation,
@@ -147,7 +148,9 @@ impl ControlPlane {
             reserved: server_ports(config, local_nodes, port, &joined.known_urls().concat()),
             discovery: (endpoint.clone(), authority.bundle()),
         });
-        bootstrap::maintain_objects(&server, settings, restored.clone()).await?;
+        let issue = sources.own.clone().map(Certificates::issue_client_certificates);
+        let objects = bootstrap::maintain_objects(&server, settings, restored.clone());
+        tokio::try_join!(optional(issue), objects)?;
         storage::record_etcd(&config.backend, data)?;
         let pool = config.load_balancer_ranges.clone();
         tokio::spawn(bootstrap::ensure_pool(Arc::downgrade(&server), pool).await?);

@@ -247,8 +247,10 @@ async fn filter_pod_traffic(
     ended.map_err(|error| Fatal(format!("network policies need nftables: {error}")))
 }
 
-/// Runs a component, if there is one.
-async fn optional<E>(component: Option<impl Future<Output = Result<(), E>>>) -> Result<(), E> {
+/// Runs a component or a step, if there is one.
+pub(super) async fn optional<E>(
+    component: Option<impl Future<Output = Result<(), E>>>,
+) -> Result<(), E> {
     match component {
         Some(component) => component.await,
         None => Ok(()),

@@ -49,6 +49,8 @@ pub struct Attributes<'a> {
     pub options: &'a Value,
     /// The enabled feature gates.
     pub features: Features,
+    /// Whether this creates an object with [`crate::Request::is_bootstrap`].
+    pub is_bootstrap: bool,
     warnings: Mutex<Vec<String>>,
 }
 
@@ -75,6 +77,7 @@ impl<'a> Attributes<'a> {
             user,
             options,
             features,
+            is_bootstrap: false,
             warnings,
         }
     }

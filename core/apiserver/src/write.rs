@@ -483,6 +483,7 @@ impl Write {
             (&user, &options),
             exchange.context().config.features,
         );
+        attributes.is_bootstrap = exchange.is_bootstrap;
         admission::admit(exchange, &attributes, &mut tree).await?;
         let ctx = &exchange.context();
         (self.strategy().authorize)(ctx, &attributes, &tree)?;

@@ -41,6 +41,9 @@ pub(crate) fn prepare(ctx: &Context, attributes: &Attributes<'_>, crd: &mut Valu
     stored.extend(storage);
     set(crd, &["status", "storedVersions"], stored.into());
     definition_status::update(crd, &ctx.views.definitions, ctx.now);
+    if !attributes.is_bootstrap {
+        definition_status::update_structural(crd, ctx.now);
+    }
 }
 
 /// Whether a CRD is preinstalled, has its original versions, and has no objects. Upstream would not

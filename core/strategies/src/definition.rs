@@ -23,7 +23,16 @@ const MAX_SELECTABLE_FIELDS: usize = 8;
 const MAX_WARNING: usize = 256;
 const APPROVAL: &str = "api-approved.kubernetes.io";
 
-pub(crate) fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+/// Validates a CRD, unless it is built in. Compiling the rules and patterns of those would be a
+/// fifth of a first start, so the test `built_in_crds_are_valid` does it.
+pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
+    if !attributes.is_bootstrap {
+        warn(attributes, tree);
+        definition(tree, attributes.old, out);
+    }
+}
+
+fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let (name, spec) = (root.get("metadata").get("name"), root.get("spec"));
     let (group, plural) = (spec.get("group"), spec.get("names").get("plural"));
@@ -73,7 +82,7 @@ pub(crate) fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
 }
 
 /// Warns of unknown formats that the write adds to a CRD.
-pub(crate) fn warn(attributes: &Attributes<'_>, tree: &Value) {
+fn warn(attributes: &Attributes<'_>, tree: &Value) {
     let unknown = |tree: &Value| -> BTreeSet<String> {
         let versions = tree["spec"]["versions"].as_array().into_iter().flatten();
         versions.flat_map(|v| unknown_formats(&v["schema"]["openAPIV3Schema"])).collect()

@@ -61,12 +61,11 @@ pub(crate) fn update(crd: &mut Value, others: &BTreeMap<String, Arc<Definition>>
             "message": message});
         set_condition(crd, condition, now);
     }
-    schema(crd, now);
     approval(crd, now);
 }
 
 /// Updates the NonStructuralSchema condition. Only CRDs from older clusters have such schemas.
-fn schema(crd: &mut Value, now: Timestamp) {
+pub(crate) fn update_structural(crd: &mut Value, now: Timestamp) {
     let mut causes = Vec::new();
     let spec = Part::root(crd).get("spec");
     if spec.value["preserveUnknownFields"] == true {

@@ -426,10 +426,7 @@ static STRATEGIES: &[Strategy] = &[
     Strategy {
         mark_deleted: Some(crd::mark_deleted),
         prepare: crd::prepare,
-        validate: |attributes, tree, out| {
-            definition::warn(attributes, tree);
-            definition::definition(tree, attributes.old, out);
-        },
+        validate: definition::validate,
         validate_status: |status, _, out| definition::accepted_names(status, out),
         ..extension("apiextensions.k8s.io", "customresourcedefinitions")
     },

@@ -6,11 +6,19 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures_util::future::join_all;
 use knarr_apiserver_core::{Method, Request, Response, bootstrap};
+use knarr_json_core::Value;
+use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use crate::server::{Server, StartError};
+
+/// The request that is likely to suffice for a bootstrap object.
+#[derive(Clone, Copy, PartialEq)]
+enum FirstRequest {
+    Get,
+    Create,
+}
 
 impl Server {
     /// Creates the missing bootstrap objects. Returns whether all exist.
@@ -19,15 +27,16 @@ impl Server {
     /// When one of them is refused in a new cluster, or none can be read.
     pub async fn bootstrap(self: &Arc<Self>) -> Result<bool, StartError> {
         let objects = bootstrap::objects(self.pipeline());
-        let (grounds, others): (Vec<_>, Vec<_>) = objects.iter().partition(|object| {
+        let (grounds, others): (Vec<_>, Vec<_>) = objects.into_iter().partition(|object| {
             ["Namespace", "ServiceCIDR"].iter().any(|kind| object["kind"] == *kind)
         });
         // Create namespaces and ServiceCIDRs before their contents. The rest is written
-        // concurrently, to share fsyncs.
-        let mut refusals = Vec::new();
-        let mut made = self.create_all(&grounds, &mut refusals).await;
-        let is_new = made + refusals.len() == grounds.len();
-        made += self.create_all(&others, &mut refusals).await;
+        // in parallel, to share fsyncs.
+        let (mut refusals, count) = (Vec::new(), grounds.len());
+        let mut made = self.ensure_all(grounds, FirstRequest::Get, &mut refusals).await;
+        let is_new = made + refusals.len() == count;
+        let first = if is_new { FirstRequest::Create } else { FirstRequest::Get };
+        made += self.ensure_all(others, first, &mut refusals).await;
         match refusals.first() {
             Some(refusal) if is_new => return Err(StartError::Bootstrap(refusal.clone())),
             Some(refusal) => warn!(refusal, "failed to create a bootstrap object; will retry"),
@@ -69,7 +78,7 @@ impl Server {
     }
 
     /// Creates (POST) or replaces a bootstrap object: see [`Request::is_bootstrap`].
-    async fn write(self: &Arc<Self>, method: Method, object: &knarr_json_core::Value) -> Response {
+    async fn write(self: &Arc<Self>, method: Method, object: &Value) -> Response {
         let path = match method {
             Method::Post => self.collection_path(object),
             _ => self.object_path(object),
@@ -77,50 +86,59 @@ impl Server {
         self.call(Request { is_bootstrap: true, ..Self::own_request(method, path, object) }).await
     }
 
-    async fn put_bootstrap(self: &Arc<Self>, object: &knarr_json_core::Value) -> Response {
+    async fn put_bootstrap(self: &Arc<Self>, object: &Value) -> Response {
         let created = self.write(Method::Post, object).await;
         if created.code == 409 { self.write(Method::Put, object).await } else { created }
     }
 
-    /// Creates the objects that do not exist yet, and returns their number.
-    async fn create_all(
+    /// Creates or updates objects, each in its own task. Returns the number of new ones.
+    async fn ensure_all(
         self: &Arc<Self>,
-        objects: &[&knarr_json_core::Value],
+        objects: Vec<Value>,
+        first: FirstRequest,
         refusals: &mut Vec<String>,
     ) -> usize {
-        let mut made = 0;
-        let responses = join_all(objects.iter().map(|it| self.write(Method::Post, it))).await;
-        for (object, response) in objects.iter().zip(responses) {
-            match response.code {
-                201 => made += 1,
-                409 => refusals.extend(self.update(object).await),
-                _ => {
-                    let text =
-                        String::from_utf8_lossy(&response.bytes().unwrap_or_default()).into();
-                    // Admission runs before the conflict check, so it may refuse an object that
-                    // already exists.
-                    let path = self.object_path(object);
-                    match self.send(Method::Get, path, &knarr_json_core::Value::Null).await.code {
-                        200 => refusals.extend(self.update(object).await),
-                        _ => refusals.push(text),
-                    }
-                }
-            }
-        }
+        let tasks = objects.into_iter().map(|object| self.clone().ensure(object, first));
+        let results = tasks.collect::<JoinSet<_>>().join_all().await;
+        let made = results.iter().filter(|result| **result == Ok(true)).count();
+        refusals.extend(results.into_iter().filter_map(Result::err));
         made
     }
 
-    /// Updates a bootstrap object with this release's additions. Returns the refusal, if any.
-    async fn update(self: &Arc<Self>, wanted: &knarr_json_core::Value) -> Option<String> {
-        let path = self.object_path(wanted);
-        let live = self.send(Method::Get, path.clone(), &knarr_json_core::Value::Null).await;
-        let live = serde_json::from_slice(&live.bytes().filter(|_| live.code == 200)?).ok()?;
-        let new = bootstrap::updated(&live, wanted)?;
-        let code = self.write(Method::Put, &new).await.code;
-        if code == 200 {
-            info!(path, "bootstrap object updated");
+    /// Creates or updates an object. Returns whether it is new, or the refusal.
+    async fn ensure(self: Arc<Self>, wanted: Value, first: FirstRequest) -> Result<bool, String> {
+        if first == FirstRequest::Get
+            && let Some(live) = self.get_bootstrap(&wanted).await
+        {
+            return self.update(&live, &wanted).await.map(|()| false);
         }
-        // A conflict means that another server is doing the same.
-        (![200, 409].contains(&code)).then(|| format!("failed to update {path}: status {code}"))
+        let response = self.write(Method::Post, &wanted).await;
+        if response.code == 201 {
+            return Ok(true);
+        }
+        // Admission runs before the conflict check, so it may refuse an object that already exists.
+        match self.get_bootstrap(&wanted).await {
+            Some(live) => self.update(&live, &wanted).await.map(|()| false),
+            None if response.code == 409 => Ok(false),
+            None => Err(String::from_utf8_lossy(&response.bytes().unwrap_or_default()).into()),
+        }
+    }
+
+    async fn get_bootstrap(self: &Arc<Self>, wanted: &Value) -> Option<Value> {
+        let live = self.send(Method::Get, self.object_path(wanted), &Value::Null).await;
+        serde_json::from_slice(&live.bytes().filter(|_| live.code == 200)?).ok()
+    }
+
+    /// Updates a bootstrap object with this release's additions.
+    async fn update(self: &Arc<Self>, live: &Value, wanted: &Value) -> Result<(), String> {
+        let Some(new) = bootstrap::updated(live, wanted) else { return Ok(()) };
+        let path = self.object_path(wanted);
+        match self.write(Method::Put, &new).await.code {
+            200 => info!(path, "bootstrap object updated"),
+            // Another server is doing the same.
+            409 => {}
+            code => return Err(format!("failed to update {path}: status {code}")),
+        }
+        Ok(())
     }
 }

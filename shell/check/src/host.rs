@@ -40,6 +40,16 @@ fn other_kubelet(paths: &NodePaths) -> Finding {
 pub async fn node(paths: &NodePaths, is_embedded: bool, pods: &[Cidr]) -> Vec<Finding> {
     // Read first: the overlayfs check modifies this directory.
     let written = paths.state.metadata().and_then(|state| state.modified()).ok();
+    let paths = paths.clone();
+    let others = tokio::task::spawn_blocking(move || cgroups_and_runtime(&paths, is_embedded));
+    let network = network(pods).await;
+    let mut findings = others.await.expect("the checks do not panic");
+    findings.extend(network);
+    findings.push(clock(since_epoch(SystemTime::now()), written.map(since_epoch)));
+    findings
+}
+
+fn cgroups_and_runtime(paths: &NodePaths, is_embedded: bool) -> Vec<Finding> {
     let mut findings = vec![cgroups(paths)];
     if UserNamespace::current().is_some() {
         findings.push(warning("user IDs", limitations().users()));
@@ -49,9 +59,13 @@ pub async fn node(paths: &NodePaths, is_embedded: bool, pods: &[Cidr]) -> Vec<Fi
         findings
             .extend([kernel(&rustix::system::uname().release().to_string_lossy()), overlay(paths)]);
     }
+    findings
+}
+
+async fn network(pods: &[Cidr]) -> Vec<Finding> {
     let remedy = "enable namespaces in the kernel; in a container, run it privileged";
     match Scratch::new() {
-        Ok(scratch) => findings.extend([
+        Ok(scratch) => vec![
             Finding::of("namespaces", Ok::<_, &str>(()), remedy),
             Finding::of("links", scratch.try_links().await, "run `modprobe -a veth bridge`"),
             Finding::of(
@@ -59,11 +73,9 @@ pub async fn node(paths: &NodePaths, is_embedded: bool, pods: &[Cidr]) -> Vec<Fi
                 scratch.try_nftables(pods),
                 "install the kernel's netfilter modules, or reboot if the kernel was upgraded",
             ),
-        ]),
-        Err(error) => findings.push(Finding::of("namespaces", Err(error), remedy)),
+        ],
+        Err(error) => vec![Finding::of("namespaces", Err(error), remedy)],
     }
-    findings.push(clock(since_epoch(SystemTime::now()), written.map(since_epoch)));
-    findings
 }
 
 fn since_epoch(time: SystemTime) -> Duration {

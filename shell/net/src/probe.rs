@@ -59,9 +59,15 @@ impl Scratch {
     pub fn try_nftables(&self, cluster_cidrs: &[Cidr]) -> Result<(), NetError> {
         let config = Config { cluster_cidrs: cluster_cidrs.into(), ..Config::default() };
         let rules = Rules::new(config).everything();
-        let load = || Table::open("check", TableKind::Services)?.replace(&rules);
+        let load = || {
+            let mut table = Table::open("check", TableKind::Services)?;
+            table.replace(&rules).map(|()| table)
+        };
         let loaded = inside(&self.0, load).map_err(during("enter a namespace"))?;
-        loaded.map_err(during("load nftables rules"))
+        let table = loaded.map_err(during("load nftables rules"))?;
+        // Closing the socket after a transaction waits for an RCU grace period, about 10 ms.
+        std::thread::spawn(move || drop(table));
+        Ok(())
     }
 }
 
