@@ -45,7 +45,7 @@ fn parse_taint(spec: &str) -> core::result::Result<Taint, String> {
 
 /// An empty effect matches every effect.
 fn matches(taint: &Taint, other: &Value) -> bool {
-    other["key"] == *taint.key && (taint.effect.is_empty() || other["effect"] == *taint.effect)
+    other["key"] == taint.key && (taint.effect.is_empty() || other["effect"] == taint.effect)
 }
 
 fn to_json(taint: &Taint) -> Value {
