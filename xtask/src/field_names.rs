@@ -99,15 +99,7 @@ impl<'a> Checker<'a> {
     fn fault<'s>(&mut self, file: &str, used: &Use<'s>) -> Option<(&'s str, String)> {
         match used {
             Use::Path(path) => self.path_fault(file, path),
-            Use::Struct(name, keys) => {
-                let mut missing = self.schema.missing(keys);
-                if missing.is_empty() || self.is_declared(file, "Deserialize") {
-                    return None;
-                }
-                missing.retain(|key| !self.is_declared(file, key));
-                let why = format!("the API type most like `{name}` has no field {missing:?}");
-                (!missing.is_empty()).then_some((name, why))
-            }
+            Use::Struct(name, keys) => self.struct_fault(file, name, keys).map(|why| (*name, why)),
             Use::Literal(text) => {
                 let why =
                     format!("{text:?} is no API field, but {:?} is", self.schema.similar(text)?);
@@ -124,6 +116,15 @@ impl<'a> Checker<'a> {
                 Some((path[at], format!("no API type has the field {}", path[..=at].join("."))))
             }
         }
+    }
+
+    fn struct_fault(&mut self, file: &str, name: &str, keys: &[String]) -> Option<String> {
+        if self.schema.missing(keys).is_empty() || self.is_declared(file, "Deserialize") {
+            return None;
+        }
+        let keys = Vec::from_iter(keys.iter().filter(|key| !self.is_declared(file, key)).cloned());
+        let missing = self.schema.missing(&keys);
+        (!missing.is_empty()).then(|| format!("the API type most like `{name}` lacks {missing:?}"))
     }
 
     fn unused(&self) -> impl Iterator<Item = String> {

@@ -134,11 +134,18 @@ impl Schema {
 
     /// The keys that the best matching type lacks.
     pub(super) fn missing<'k>(&self, keys: &'k [String]) -> Vec<&'k str> {
-        let missing = |fields: &Vec<(String, String)>| -> Vec<&'k str> {
-            let keys = keys.iter().filter(|key| fields.iter().all(|(name, _)| name != *key));
-            keys.map(String::as_str).collect()
-        };
-        self.types.values().map(missing).min_by_key(Vec::len).unwrap_or_default()
+        let mut fewest = Vec::from_iter(keys.iter().map(String::as_str));
+        for fields in self.types.values() {
+            let missing = keys.iter().filter(|key| fields.iter().all(|(name, _)| name != *key));
+            let missing = Vec::from_iter(missing.take(fewest.len()).map(String::as_str));
+            if missing.len() < fewest.len() {
+                fewest = missing;
+            }
+            if fewest.is_empty() {
+                break;
+            }
+        }
+        fewest
     }
 
     /// The field that a string in camel case looks like a misspelling of.

@@ -166,7 +166,8 @@ fn derived<'a>(item: &[Token<'a>]) -> Option<Use<'a>> {
     }
     let is_camel_case = option(head, "rename_all") == Some("camelCase");
     let keys = split(body).filter_map(|field| field_key(field, is_camel_case));
-    Some(Use::Struct(name, keys.collect()))
+    // A key with a slash is that of a label or an annotation.
+    Some(Use::Struct(name, keys.filter(|key| !key.contains('/')).collect()))
 }
 
 /// The key that serde reads a field from. The rest of a type after a comma has none.
