@@ -148,9 +148,7 @@ impl ControlPlane {
             reserved: server_ports(config, local_nodes, port, &joined.known_urls().concat()),
             discovery: (endpoint.clone(), authority.bundle()),
         });
-        let issue = sources.own.clone().map(Certificates::issue_client_certificates);
-        let objects = bootstrap::maintain_objects(&server, settings, restored.clone());
-        tokio::try_join!(optional(issue), objects)?;
+        create_objects(&server, settings, sources.own.clone(), restored.clone()).await?;
         storage::record_etcd(&config.backend, data)?;
         let pool = config.load_balancer_ranges.clone();
         tokio::spawn(bootstrap::ensure_pool(Arc::downgrade(&server), pool).await?);
@@ -336,6 +334,17 @@ impl ControlPlane {
         self.server.store().close().await;
         self.others.shutdown().await;
     }
+}
+
+/// Creates the bootstrap objects, and meanwhile the client certificates.
+async fn create_objects(
+    server: &Arc<Server>,
+    settings: Option<NodeSettings>,
+    certificates: Option<Certificates>,
+    restored: watch::Receiver<()>,
+) -> Result<(), Fatal> {
+    let issue = optional(certificates.map(Certificates::issue_client_certificates));
+    tokio::try_join!(issue, bootstrap::maintain_objects(server, settings, restored)).map(drop)
 }
 
 fn start_reconcilers(
