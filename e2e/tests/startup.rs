@@ -160,3 +160,19 @@ fn oversized_objects_are_reported_and_can_be_deleted_after_a_restart() {
         machine.kubectl("delete statefulset,pod,service large --timeout=60s");
     });
 }
+
+#[test]
+fn detached_process_keeps_only_the_inherited_descriptors_that_its_flags_name() {
+    alone(|machine| {
+        let script = r#"echo 'node-labels: [from=file]' >config
+            "$0" "$@" --detach --config /dev/fd/8 7>lock 8<config
+            readlink /proc/$(cat data/pid)/fd/[78]"#;
+        let up = machine.command(UP);
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-ec", script]).arg(up.get_program()).args(up.get_args());
+        shell.env("HOME", machine.path("home")).current_dir(machine.path(""));
+        let output = knarr_e2e::Outcome::of(&mut shell).success();
+        assert!(!output.contains(machine.path("lock").to_str().unwrap()), "{output}");
+        assert_eq!(machine.value("node/node-1", ".metadata.labels.from"), "file");
+    });
+}

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use knarr_paths::NodePaths;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::Access;
+use rustix::fs::{Access, OFlags};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use crate::base::fatal::Fatal;
@@ -70,6 +70,7 @@ pub(crate) fn run(flags: &UpFlags) -> Result<(), Fatal> {
     fs::create_dir_all(log.parent().unwrap_or(Path::new("/"))).map_err(cannot)?;
     let file = OpenOptions::new().create(true).append(true).open(&log).map_err(cannot)?;
     let socket = Socket::open()?;
+    close_inherited_descriptors()?;
     let mut child = Command::new(std::env::current_exe()?)
         .args(std::env::args_os().skip(1))
         .arg(BACKGROUND)
@@ -113,6 +114,27 @@ pub(crate) fn run(flags: &UpFlags) -> Result<(), Fatal> {
             }
         }
     }
+}
+
+/// Otherwise the detached process would hold the caller's pipes and locks until it stops. It reads
+/// its settings again, so a descriptor that one of them names, as in `--token-file <(…)`, stays.
+fn close_inherited_descriptors() -> io::Result<()> {
+    let settings = std::env::args_os().chain(std::env::vars_os().map(|(_, value)| value));
+    let named: Vec<i32> =
+        settings.filter_map(|text| text.to_str()?.rsplit_once("/fd/")?.1.parse().ok()).collect();
+    for entry in fs::read_dir("/proc/self/fdinfo")? {
+        let entry = entry?;
+        let Ok(fd) = entry.file_name().to_string_lossy().parse::<i32>() else { continue };
+        let info = fs::read_to_string(entry.path()).unwrap_or_default();
+        let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
+        let flags = flags.and_then(|flags| u32::from_str_radix(flags.trim(), 8).ok());
+        // Every descriptor that this process owns is close-on-exec.
+        let is_inherited = flags.is_some_and(|flags| flags & OFlags::CLOEXEC.bits() == 0);
+        if fd > 2 && is_inherited && !named.contains(&fd) {
+            nix::unistd::close(fd)?;
+        }
+    }
+    Ok(())
 }
 
 fn still_running(why: &str, log: &Path) -> Fatal {
