@@ -407,12 +407,35 @@ def print_glibc_version(args: argparse.Namespace) -> None:
     print(library.version)
 
 
+def conjuncts(expression: str) -> list[str]:
+    """The operands of an SPDX expression's outermost AND. A choice is sorted and in parentheses."""
+    if "(" not in expression and " AND " not in expression and " OR " in expression:
+        expression = f"({expression})"
+    if " OR " in re.sub(r"\([^()]*\)", "", expression) or re.search(r"\([^()]*\(", expression):
+        return [f"({expression})"]
+    parts = re.split(r" AND (?![^()]*\))", expression)
+    return [f"({' OR '.join(sorted(it[1:-1].split(' OR ')))})" if "(" in it else it for it in parts]
+
+
+def print_expression(args: argparse.Namespace) -> None:
+    bom = json.loads(read(args.sbom))
+    components = [bom["metadata"]["component"], *bom["components"]]
+    only_in_image = ca_certificates()
+    linked = [it for it in components if it["purl"] != only_in_image.purl]
+    expressions = [it["licenses"][0]["expression"] for it in linked]
+    parts = {part for expression in expressions for part in conjuncts(expression)}
+    print(" AND ".join(sorted(parts, key=lambda part: ("(" in part, part))))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("target", help="Rust's target triple")
     commands = parser.add_subparsers(required=True)
     version = commands.add_parser("glibc-version", help="print the version of glibc's source")
     version.set_defaults(run=print_glibc_version)
+    expression = commands.add_parser("expression", help="print the binary's licence expression")
+    expression.set_defaults(run=print_expression)
+    expression.add_argument("sbom", type=Path)
     files = commands.add_parser("write", help="write the licence texts and the SBOM")
     files.set_defaults(run=write)
     files.add_argument("--strict", action="store_true", help="fail if a text is missing")

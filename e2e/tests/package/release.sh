@@ -50,6 +50,8 @@ done
 for component in pkg:cargo/tokio@ pkg:generic/aws-lc@ pkg:deb/debian/glibc@; do
     grep -qF "\"purl\": \"$component" "$first/$name.cdx.json"
 done
+license=$(rpm --query --package --queryformat '%{LICENSE}' "$first"/*.rpm)
+[[ $license = *'WITH GCC-exception-3.1'*Unicode-DFS-2016* && $license != *MPL* ]]
 refused '' grep -F pkg:cargo/proptest@ "$first/$name.cdx.json"
 [ "$(grep -c 'BEGIN CERTIFICATE' image/etc/ssl/certs/ca-certificates.crt)" = \
     "$(find /usr/share/ca-certificates/mozilla -name '*.crt' | wc -l)" ]
@@ -59,6 +61,7 @@ tar -xzf "$first/knarr-$version-source.tar.gz"
 (cd "knarr-$version" && CARGO_HOME=$PWD/empty cargo tree --frozen --package knarr >/dev/null)
 
 release() { checkout/scripts/release --arch amd64 "$@"; }
+[[ $(release --help) = *'scripts/release [OPTIONS]'* ]]
 refused 'has a finished release' release --binary amd64=stand-in
 refused 'is not statically linked' release --out other --binary amd64=/bin/sh
 refused 'arm64.tar.gz is missing' release --arch arm64 index
