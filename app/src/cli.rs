@@ -44,6 +44,7 @@ use crate::commands::store::{self, StoreFlags};
 use crate::commands::support_bundle::{self, SupportFlags};
 use crate::commands::token::{self, TokenFlags};
 use crate::commands::trace::{self, TraceFlags};
+use crate::commands::upgrade::{self, UpgradeFlags};
 use crate::commands::version::{self, VersionFlags};
 use crate::commands::why::{self, WhyFlags};
 use crate::commands::{etcd, kubelet, server, up};
@@ -182,6 +183,11 @@ pub(crate) enum Command {
     Backup(BackupFlags),
     /// Restore a backup, or roll back a running cluster.
     Restore(RestoreFlags),
+    /// Install another release on this machine, and restart its services.
+    ///
+    /// Verifies the release, checks and backs up the state, and rolls back if a service does not
+    /// become ready. Containers keep running. Needs root, and refuses a binary from a package.
+    Upgrade(UpgradeFlags),
     /// Inspect the store's history, or create a store from an etcd snapshot.
     Store(StoreFlags),
     /// Collect logs and diagnostics in an archive, without Secrets.
@@ -326,6 +332,7 @@ fn dispatch(command: Command) -> Result<(), Fatal> {
         Command::Cni(flags) => cni::run(&flags),
         Command::Backup(flags) => backup::run(&flags),
         Command::Restore(flags) => restore::run(&flags),
+        Command::Upgrade(flags) => upgrade::run(&flags),
         Command::Store(flags) => store::run(flags),
         Command::SupportBundle(flags) => {
             process::run(|_| support_bundle::run(flags, Cli::command()))

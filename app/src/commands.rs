@@ -34,5 +34,6 @@ pub(crate) mod support_bundle;
 pub(crate) mod token;
 pub(crate) mod trace;
 pub(crate) mod up;
+pub(crate) mod upgrade;
 pub(crate) mod version;
 pub(crate) mod why;

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use knarr_e2e::{Machine, Outcome, alone};
 
 /// The pages, each with a test of its own below.
-const PAGES: [&str; 42] = [
+const PAGES: [&str; 43] = [
     "../README",
     "README",
     "add-ons",
@@ -51,6 +51,7 @@ const PAGES: [&str; 42] = [
     "traffic",
     "troubleshooting",
     "tutorial",
+    "upgrading",
     "windows",
 ];
 /// The pages whose `text` blocks are the output of their commands.

@@ -92,6 +92,7 @@ mod streams;
 mod tokens;
 mod two_cities;
 mod upgrade;
+mod upgrade_command;
 mod upkeep;
 mod vendor_plugins;
 mod volumes;

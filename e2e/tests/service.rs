@@ -30,11 +30,11 @@ exec unshare --cgroup --pid --fork --kill-child --mount --mount-proc sh -ec '
         SYSTEMD_GENERATOR_PATH=/nowhere /lib/systemd/systemd --unit=multi-user.target' "$0" "$1"
 "#;
 
-struct Systemd(Running);
+pub(crate) struct Systemd(Running);
 
 impl Systemd {
     /// Boots with the units of a folder, and waits until all that is enabled has started.
-    fn boot(machine: &Machine, units: &Path) -> Self {
+    pub(crate) fn boot(machine: &Machine, units: &Path) -> Self {
         let socket = machine.path("booted");
         let booted = UnixDatagram::bind(&socket).unwrap();
         booted.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -48,17 +48,23 @@ impl Systemd {
         systemd
     }
 
-    fn pid(&self) -> Pid {
-        let unshare = self.0.pid().as_raw_nonzero();
-        let children = fs::read_to_string(format!("/proc/{unshare}/task/{unshare}/children"));
+    /// The process that `unshare` or `nsenter` has forked.
+    pub(crate) fn child_of(parent: &Running) -> Pid {
+        let parent = parent.pid().as_raw_nonzero();
+        let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"));
         Pid::from_raw(children.unwrap().trim().parse().unwrap()).unwrap()
     }
 
-    fn ctl(&self, args: &str) -> String {
+    /// A command in systemd's namespaces.
+    pub(crate) fn enter(&self, program: impl AsRef<Path>) -> Command {
         let mut command = Command::new("nsenter");
-        command.arg(format!("--target={}", self.pid().as_raw_nonzero()));
-        command.args(["--pid", "--mount", "systemctl"]);
-        Outcome::of(command.args(args.split(' '))).success()
+        command.arg(format!("--target={}", Self::child_of(&self.0).as_raw_nonzero()));
+        command.args(["--pid", "--mount"]).arg(program.as_ref());
+        command
+    }
+
+    pub(crate) fn ctl(&self, args: &str) -> String {
+        Outcome::of(self.enter("systemctl").args(args.split(' '))).success()
     }
 
     fn property(&self, name: &str) -> String {
@@ -66,25 +72,22 @@ impl Systemd {
     }
 }
 
-/// Enables the unit as it is installed, with what `systemctl edit knarr` would add to it.
-fn enable(machine: &Machine, units: &Path) {
-    let bin = machine.binary().parent().unwrap().display().to_string();
-    let unit = include_str!("../../scripts/packaging/knarr.service")
-        .replace("@BIN@", &bin)
-        .replace("@ROLE@", "up");
+/// Enables a unit, with what `systemctl edit` would add to it and more variables.
+pub(crate) fn enable(machine: &Machine, units: &Path, name: &str, variables: &str) {
     let at = machine.path("").display().to_string();
     let more = format!(
         "[Service]\nStandardOutput=append:{at}log\nStandardError=inherit\nWatchdogSec=10\n\
          Environment=KNARR_DATA_DIR={at}data KNARR_ROOT_DIR={at}root KNARR_NODE_NAME=node-1 \
          KNARR_KUBECONFIG={at}admin.kubeconfig KNARR_BIND_ADDRESS=127.0.0.1 \
-         KNARR_EVICTION_HARD=memory.available<100Mi\n"
+         KNARR_EVICTION_HARD=memory.available<100Mi {variables}\n"
     );
-    for folder in ["knarr.service.d", "multi-user.target.wants"] {
-        fs::create_dir_all(units.join(folder)).unwrap();
+    let (drop_ins, wants) =
+        (units.join(format!("{name}.service.d")), units.join("multi-user.target.wants"));
+    for folder in [&drop_ins, &wants] {
+        fs::create_dir_all(folder).unwrap();
     }
-    fs::write(units.join("knarr.service"), unit).unwrap();
-    fs::write(units.join("knarr.service.d/override.conf"), more).unwrap();
-    symlink("../knarr.service", units.join("multi-user.target.wants/knarr.service")).unwrap();
+    fs::write(drop_ins.join("override.conf"), more).unwrap();
+    symlink(format!("../{name}.service"), wants.join(format!("{name}.service"))).unwrap();
     for target in
         ["basic", "multi-user", "shutdown", "sysinit"].map(|name| format!("{name}.target"))
     {
@@ -96,7 +99,11 @@ fn enable(machine: &Machine, units: &Path) {
 fn systemd_service_starts_at_boot_and_restarts_keep_pods_running() {
     alone(|machine| {
         let units = machine.path("units");
-        enable(machine, &units);
+        enable(machine, &units, "knarr", "");
+        let unit = include_str!("../../scripts/packaging/knarr.service")
+            .replace("@BIN@", &machine.binary().parent().unwrap().display().to_string())
+            .replace("@ROLE@", "up");
+        fs::write(units.join("knarr.service"), unit).unwrap();
         let systemd = Systemd::boot(machine, &units);
         // Units ordered after the service find a Ready node.
         let is_ready = ".status.conditions[?(@.type==\"Ready\")].status";

@@ -179,6 +179,13 @@ save_settings() { # FILE
     mv "$1.new" "$1"
 }
 
+# Saves the default of a flag of `knarr upgrade`. The URL may have a password.
+record() { # FLAG VALUE
+    (umask 022 && mkdir -p "$prefix/libexec/knarr")
+    (umask 077 && printf '%s\n' "$2" >"$prefix/libexec/knarr/$1.new")
+    mv "$prefix/libexec/knarr/$1.new" "$prefix/libexec/knarr/$1"
+}
+
 start() { # UNIT
     verb=start
     [ -z "$settings" ] || save_settings "/etc/default/$1"
@@ -203,6 +210,8 @@ trap 'exit 1' HUP INT TERM
 download_and_verify
 tar -xzf "$work/$name.tar.gz" -C "$work"
 (umask 022 && "$work/$name/install.sh" --no-hints)
+record release-url "$url"
+[ -z "$key" ] || record release-public-key "$key"
 echo "Installed knarr $version in $prefix/bin."
 for unit in $units; do start "$unit"; done
 case $units in

@@ -6,9 +6,10 @@
 #   ./install.sh --start      the same, and start the service now and at each boot
 #   ./install.sh --no-hints   install or upgrade, and leave the next steps to the caller
 #   knarr-uninstall           remove the program; containers are stopped, the cluster's state stays
-#   knarr-uninstall --purge   remove the cluster's state, too
+#   knarr-uninstall --purge   remove the cluster's state and /etc/default/UNIT, too
 #
-# PREFIX=/usr/local and DESTDIR= say where to.
+# PREFIX=/usr/local and DESTDIR= say where to. Earlier releases' `knarr upgrade` runs this script
+# with both and without arguments, and installs the regular files that it leaves in DESTDIR.
 set -eu
 
 prefix=${PREFIX:-/usr/local}
@@ -56,6 +57,8 @@ install() {
         "$here/knarr" version >/dev/null || fail "$here/knarr does not run on this machine"
         # Before anything is touched: no downgrade, and no minor version left out.
         each_cluster "$here/knarr" check upgrade
+        # A rollback of an earlier `knarr upgrade` would undo this installation too.
+        rm -rf "$to/libexec/knarr/previous"
     fi
     put 755 "$here/knarr" "$to/bin/knarr"
     if [ -z "${DESTDIR:-}" ] && ! has_kubectl; then ln -s knarr "$to/bin/kubectl"; fi
@@ -110,7 +113,10 @@ uninstall() {
         "$to/share/bash-completion/completions/knarr" "$to/share/zsh/site-functions/_knarr" \
         "$to/share/fish/vendor_completions.d/knarr.fish" \
         "$to/share/man/man1/knarr.1" "$to/share/man/man1"/knarr-*.1
-    rm -rf "$to/share/doc/knarr"
+    rm -rf "$to/share/doc/knarr" "$to/libexec/knarr"
+    if [ "${1:-}" = --purge ]; then
+        for service in $services; do rm -f "${DESTDIR:-}/etc/default/${service%.service}"; done
+    fi
     if systemd; then systemctl daemon-reload; fi
     echo "Removed knarr."
     [ "${1:-}" = --purge ] || [ ! -d /var/lib/knarr ] || echo "State is left in /var/lib/knarr."

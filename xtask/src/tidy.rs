@@ -22,6 +22,7 @@ const PURE: &[&str] = &[
     "regex",
     "regex-automata",
     "regex-syntax",
+    "semver",
     "serde",
     "serde_json",
     "sha2",

@@ -21,7 +21,17 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Several machines", &["server", "agent", "token", "sites"]),
     (
         "Operations",
-        &["backup", "restore", "certificate", "encryption", "manifests", "store", "import", "cni"],
+        &[
+            "backup",
+            "restore",
+            "upgrade",
+            "certificate",
+            "encryption",
+            "manifests",
+            "store",
+            "import",
+            "cni",
+        ],
     ),
     (
         "Components",

@@ -28,7 +28,7 @@ pub(crate) fn run(flags: &VersionFlags) -> Result<(), Fatal> {
 }
 
 /// The architecture's `GOARCH` name, as images and Nodes use it.
-fn architecture() -> &'static str {
+pub(crate) fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",

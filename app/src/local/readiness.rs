@@ -14,8 +14,8 @@ use crate::base::output::print_line;
 use crate::base::sd_notify;
 
 pub(crate) const NODES: Resource = Resource::new("v1", "nodes");
-const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
-const NODE_LEASES: &str = "kube-node-lease";
+pub(crate) const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
+pub(crate) const NODE_LEASES: &str = "kube-node-lease";
 
 /// Distinguishes this run's node status from a stale one.
 pub(crate) struct Readiness {
@@ -110,7 +110,7 @@ pub(crate) fn is_ready(node: &Value) -> bool {
 }
 
 /// Why a node is not Ready.
-fn not_ready(node: &Value) -> &str {
+pub(crate) fn not_ready(node: &Value) -> &str {
     let failed = ready_condition(node).filter(|it| it["status"] != "True");
     failed.and_then(|it| it["message"].as_str()).unwrap_or(match node.pointer("/spec/podCIDR") {
         Some(_) => "no status reported yet",

@@ -113,9 +113,11 @@ install -D <(echo 'server: https://127.0.0.1:6443') /etc/knarr/config.yaml
 refused 'names a server' get
 rm /etc/knarr/config.yaml
 starts 'start knarr' "$with_minisign" "INSTALL_KNARR_VERSION=v$version"
+[ "$(cat "$prefix/libexec/knarr/release-url")" = http://127.0.0.1:8080/good ]
 [ -e /run/enabled/knarr ]
 refused 'cannot run beside knarr' get KNARR_SERVER=https://127.0.0.1:6443
 get "$https/unsigned" INSTALL_KNARR_PUBLIC_KEY= 2>&1 | grep 'only the checksum is verified'
+[ "$(cat "$prefix/libexec/knarr/release-public-key")" = "$key" ]
 
 forget_services
 agent=(KNARR_SERVER=https://127.0.0.1:6443 "KNARR_TOKEN=a'b\"c\$d\\e")
@@ -139,6 +141,8 @@ refused 'select one with INSTALL_KNARR_ROLE' get KNARR_SITE=b
 touch /run/failing
 refused 'knarr-server is not ready' get
 [ -z "$(find "$prefix" -name '.knarr-download*')" ]
+PREFIX=$prefix env "$with_minisign" "$prefix/bin/knarr-uninstall" --purge
+[ -z "$(find "$prefix" /etc/default -name '*knarr*')" ]
 
 mkdir usr-bin usr-bin-work
 cp stand-in usr-bin/knarr

@@ -1,0 +1,114 @@
+//! Goes back to the previous release, after a failed upgrade or with `knarr upgrade --rollback`.
+//! The state is not restored, so no write is lost.
+
+use knarr_upgrade::{Installation, program, systemd};
+use knarr_upgrade_core::group;
+use knarr_upgrade_core::plan::Record;
+
+use super::services::Services;
+use super::{UpgradeFlags, cluster, confirm};
+use crate::base::fatal::Fatal;
+use crate::base::output::print_line;
+
+/// `knarr upgrade --rollback`.
+pub(super) async fn run(flags: &UpgradeFlags, installation: &Installation) -> Result<(), Fatal> {
+    let none = "no previous version is kept: use --to or --file with --allow-downgrade";
+    let record = installation.record()?.ok_or_else(|| Fatal(none.to_owned()))?;
+    // A binary that does not run is a reason to go back.
+    if let Ok(installed) = program::build_of(&installation.binary()).await {
+        record.check_installed(&installed.version)?;
+    }
+    let services = Services::find(flags, installation, Some(&record)).await?;
+    check(installation, &services, &record).await?;
+    services.check_quorum().await?;
+    let mut effect = vec![format!("This goes back from {} to {}:", record.to, record.from.version)];
+    effect.push(format!("restore {} and its other files", installation.binary().display()));
+    effect.extend(services.describe());
+    if confirm(flags, &effect)? {
+        print_line(roll_back(installation, &services, record).await?);
+    }
+    Ok(())
+}
+
+/// Rolls a failed upgrade back, and returns the error that says which version is installed now.
+pub(super) async fn after_failure(
+    installation: &Installation,
+    services: &Services,
+    record: Record,
+    cause: Fatal,
+) -> Fatal {
+    let failure = format!("the upgrade to {} failed: {cause}", record.to);
+    print_line("The upgrade failed.");
+    let outcome = async {
+        if let Err(why) = check(installation, services, &record).await {
+            installation.write_record(&Record { is_pending: false, ..record })?;
+            return Err(why);
+        }
+        roll_back(installation, services, record).await
+    };
+    Fatal(format!("{failure}\n{}", outcome.await.unwrap_or_else(|Fatal(why)| why)))
+}
+
+/// Fails unless the previous binary accepts the present state.
+async fn check(
+    installation: &Installation,
+    services: &Services,
+    record: &Record,
+) -> Result<(), Fatal> {
+    let checked = async {
+        // A member that does not answer is a reason to go back.
+        if let Ok(Some(status)) = cluster::group(&services.place.data_dir).await {
+            group::check_rollback(&status, record.group_version)?;
+        }
+        cluster::check_state(&installation.previous_binary(), &services.place).await
+    };
+    checked.await.map(drop).map_err(|why| {
+        let backups = record.backups.iter().map(|file| format!("\nThe backup is {file}"));
+        Fatal(format!(
+            "cannot go back to {}, so {} stays installed: {why}\nThe previous binary is {}{}",
+            record.from.version,
+            record.to,
+            installation.previous_binary().display(),
+            backups.collect::<String>()
+        ))
+    })
+}
+
+/// Returns the message of a success.
+async fn roll_back(
+    installation: &Installation,
+    services: &Services,
+    record: Record,
+) -> Result<String, Fatal> {
+    let record = Record { is_pending: true, services: services.names.clone(), ..record };
+    let old = record.from.version.clone();
+    let unfinished = |why: Fatal| {
+        let previous = installation.previous_binary();
+        Fatal(format!(
+            "the rollback is incomplete: {why}; repeat it with `{} upgrade --rollback`",
+            previous.display()
+        ))
+    };
+    // An upgrade that has failed is pending already, and its disk may be full.
+    if installation.record()?.as_ref() != Some(&record) {
+        installation.write_record(&record)?;
+    }
+    services.stop().await.map_err(unfinished)?;
+    // The new version could convert the state until it stopped.
+    if let Err(why) = check(installation, services, &record).await {
+        services.request_start().await?;
+        installation.write_record(&Record { is_pending: false, ..record })?;
+        return Err(why);
+    }
+    let restored = async {
+        installation.restore(&record)?;
+        systemd::reload().await
+    };
+    restored.await.map_err(|why| unfinished(why.into()))?;
+    let started = services.restart().await;
+    // The services after one that has failed are still stopped.
+    services.request_start().await?;
+    installation.discard_previous()?;
+    started.map_err(|why| Fatal(format!("knarr {old} is installed again, but {why}")))?;
+    Ok(format!("Rolled back to knarr {old}. {}", services.outcome()))
+}

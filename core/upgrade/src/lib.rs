@@ -1,0 +1,31 @@
+//! The decisions of `knarr upgrade`: which files are acceptable, whether an upgrade may start, and
+//! whether a restarted service is ready.
+//!
+//! The installed release performs the upgrade, so every later release must keep what is read here:
+//! the layout of a release, the keys of `knarr version -o json`, and [`plan::Record`].
+#![no_std]
+
+extern crate alloc;
+
+pub mod archive;
+pub mod group;
+pub mod plan;
+pub mod release;
+pub mod service;
+
+use alloc::string::String;
+use core::fmt;
+
+pub use semver::Version;
+
+/// A failed or refused step, with its cause and remedy. No caller retries one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Error(pub String);
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl core::error::Error for Error {}
