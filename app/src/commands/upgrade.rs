@@ -169,9 +169,14 @@ async fn upgrade(flags: &UpgradeFlags, installation: &Installation) -> Result<()
     let files = installation.stage(&package, &staging).await?;
     let upgrade = Upgrade { flags, installation, services, staging };
     match pending {
-        Some(record) => upgrade.resume(record).await,
+        Some(record) => upgrade.resume(record, &package.build).await,
         None => upgrade.begin(from, &package.build, files).await,
     }
+}
+
+fn conversion_warning(from: &Build, to: &Build) -> Option<String> {
+    let warning = format!("no rollback once {} has converted the state, at its start", to.version);
+    to.converts_state_of(from).then_some(warning)
 }
 
 /// An upgrade whose release is verified and staged.
@@ -194,9 +199,7 @@ impl Upgrade<'_> {
         effect.extend(omitted);
         effect.push(format!("install {} and {} other files", binary.display(), files.len() - 1));
         effect.extend(services.describe());
-        if to.converts_state_of(&from) {
-            effect.push(format!("no rollback once {new} has converted the state, at its start"));
-        }
+        effect.extend(conversion_warning(&from, to));
         if !confirm(flags, &effect)? {
             return Ok(());
         }
@@ -223,10 +226,14 @@ impl Upgrade<'_> {
     }
 
     /// Keeps the first attempt's backups and previous files: the new version may have run since.
-    async fn resume(self, record: Record) -> Result<(), Fatal> {
+    async fn resume(self, record: Record, to: &Build) -> Result<(), Fatal> {
+        // The services need not be ready: the first attempt may have left them in any state.
+        self.services.check_quorum().await?;
         let (old, new) = (&record.from.version, &record.to);
         let mut effect = vec![format!("This repeats the interrupted upgrade from {old} to {new}:")];
+        effect.push("make no new backup".to_owned());
         effect.extend(self.services.describe());
+        effect.extend(conversion_warning(&record.from, to));
         if confirm(self.flags, &effect)? { self.finish(record, None).await } else { Ok(()) }
     }
 

@@ -85,7 +85,8 @@ async fn roll_back(
     let unfinished = |why: Fatal| {
         let previous = installation.previous_binary();
         Fatal(format!(
-            "the rollback is incomplete: {why}; repeat it with `{} upgrade --rollback`",
+            "the rollback is incomplete, and the services may be stopped: {why}; repeat it with \
+             `{} upgrade --rollback`",
             previous.display()
         ))
     };
@@ -107,8 +108,9 @@ async fn roll_back(
     restored.await.map_err(|why| unfinished(why.into()))?;
     let started = services.restart().await;
     // The services after one that has failed are still stopped.
-    services.request_start().await?;
-    installation.discard_previous()?;
+    services.request_start().await.map_err(unfinished)?;
+    let discarded = installation.discard_previous();
+    let started = started.and(discarded.map_err(Fatal::from));
     started.map_err(|why| Fatal(format!("knarr {old} is installed again, but {why}")))?;
     Ok(format!("Rolled back to knarr {old}. {}", services.outcome()))
 }
