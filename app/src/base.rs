@@ -5,6 +5,7 @@ pub(crate) mod confirm;
 pub(crate) mod fatal;
 pub(crate) mod host_loopback;
 pub(crate) mod init;
+pub(crate) mod invocation;
 pub(crate) mod journal;
 pub(crate) mod kubeconfig;
 pub(crate) mod log_file;

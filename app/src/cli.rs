@@ -1,6 +1,7 @@
 //! The top-level command line: global flags, the list of subcommands, and dispatch.
 
 mod help;
+mod invocation;
 mod other_tools;
 mod rootless;
 mod zpages;
@@ -157,7 +158,7 @@ pub(crate) enum Command {
     /// Stop knarr and delete the cluster's data on this machine.
     #[command(visible_alias = "delete")]
     Reset(ResetFlags),
-    /// Check a host, the Pod network or an upgrade.
+    /// Check a host, the Pod network, security or an upgrade.
     Check(CheckFlags),
     /// Inspect certificates, or rotate the CA.
     ///
@@ -238,7 +239,10 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
     if let Some(process) = zpages::process(Cli::command(), &completed.args) {
         knarr_metrics::set_process(process);
     }
-    dispatch(cli.command).map(|()| ExitCode::SUCCESS)
+    if matches!(cli.command, Command::Up(_) | Command::Server(_) | Command::Agent(_)) {
+        invocation::of(&completed, &std::env::args().collect::<Vec<_>>()).publish();
+    }
+    dispatch(cli.command, cli.config).map(|()| ExitCode::SUCCESS)
 }
 
 /// Exits after a usage error.
@@ -288,7 +292,7 @@ fn prepare_cluster(cli: &mut Cli, completed: &mut Completed) -> Result<(), Fatal
     Ok(())
 }
 
-fn dispatch(command: Command) -> Result<(), Fatal> {
+fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
     match command {
         Command::Up(flags) => process::run(|shutdown| up::run(flags, shutdown)),
         Command::Server(flags) => process::run(|shutdown| server::run(flags, shutdown)),
@@ -317,7 +321,7 @@ fn dispatch(command: Command) -> Result<(), Fatal> {
         Command::Dashboard(flags) => process::run(|shutdown| dashboard::run(flags, shutdown)),
         Command::Down(flags) => process::run(|_| down::run(flags)),
         Command::Reset(flags) => process::run(|_| reset::run(flags)),
-        Command::Check(flags) => check::run(flags),
+        Command::Check(flags) => check::run(flags, &invocation::Parser { config }),
         Command::Certificate(flags) => certificate::run(&flags),
         Command::Encryption(flags) => process::run(|_| encryption::run(flags)),
         Command::Manifests(flags) => process::run(|_| manifests::run(flags)),

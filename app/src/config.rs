@@ -44,6 +44,7 @@ pub(crate) mod retention;
 pub(crate) mod runtime_config;
 pub(crate) mod scalar;
 pub(crate) mod scheduler;
+pub(crate) mod security;
 pub(crate) mod server;
 pub(crate) mod service_addresses;
 pub(crate) mod settings;

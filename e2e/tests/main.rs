@@ -14,6 +14,7 @@ mod backups;
 mod certificates;
 mod changes;
 mod check_host;
+mod check_security;
 mod cluster;
 mod cni;
 mod cri;

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs knarr from the folder that this script is in: binary, systemd units, completions, manual
-# pages, licences, and a link named kubectl if the machine has none. Needs root, and only a shell.
+# pages, licences, examples, and a link named kubectl if there is none. Needs root, and only a shell.
 #
 #   ./install.sh              install, or upgrade what is installed; a running service is restarted
 #   ./install.sh --start      the same, and start the service now and at each boot
@@ -72,6 +72,9 @@ install() {
     for text in LICENSE NOTICE THIRD-PARTY-LICENSES; do
         put 644 "$here/$text" "$to/share/doc/knarr/$text"
     done
+    for example in "$here"/hardened/*.yaml; do
+        put 644 "$example" "$to/share/knarr/hardened/${example##*/}"
+    done
     mkdir -p "$units"
     unit knarr up "control plane and node"
     unit knarr-server server "control plane"
@@ -113,7 +116,8 @@ uninstall() {
         "$to/share/bash-completion/completions/knarr" "$to/share/zsh/site-functions/_knarr" \
         "$to/share/fish/vendor_completions.d/knarr.fish" \
         "$to/share/man/man1/knarr.1" "$to/share/man/man1"/knarr-*.1
-    rm -rf "$to/share/doc/knarr" "$to/libexec/knarr"
+    rm -rf "$to/share/doc/knarr" "$to/share/knarr/hardened" "$to/libexec/knarr"
+    rmdir "$to/share/knarr" 2>/dev/null || true
     if [ "${1:-}" = --purge ]; then
         for service in $services; do rm -f "${DESTDIR:-}/etc/default/${service%.service}"; done
     fi

@@ -19,7 +19,7 @@ use rustix::process::{
 };
 
 use crate::base::fatal::Fatal;
-use crate::base::process;
+use crate::base::{invocation, process};
 
 /// How long to wait for a process after each signal.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -76,9 +76,9 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> Fatal {
     move |error| Fatal(format!("{}: {error}", path.display()))
 }
 
-/// Locks a directory until this process ends, and writes its pid there.
+/// Locks a directory until this process ends, and writes its pid and its flags there.
 pub(crate) fn write_pid(dir: &Path) -> Result<(), Fatal> {
-    lock_and(dir, |file| write(file, std::process::id()))
+    lock_and(dir, |file| write(file, std::process::id()).inspect(|()| invocation::record(dir)))
 }
 
 /// Locks a directory until this process ends. Needs no disk space if the pid file exists.

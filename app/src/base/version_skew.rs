@@ -88,16 +88,30 @@ fn check_upgrade(before: &str, now: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Rejects a node version that the API server does not support.
-pub(crate) async fn check_node(server: &str, ca: &str) -> Result<(), Fatal> {
-    let config = Kubeconfig::new(server, ca);
-    // `/version` is public by default. If it is denied, the check is skipped.
-    let asked = Client::connect(&config)?;
-    let answer = asked.send(Method::Get, "/version", "application/json", Bytes::new()).await;
-    let version: Value = serde_json::from_slice(&answer.unwrap_or_default()).unwrap_or_default();
-    let version = version["gitVersion"].as_str().unwrap_or_default();
-    check_skew(version, KUBERNETES)
-        .map_err(|why| Fatal(format!("the API server {} runs {version}: {why}", config.server)))
+/// Rejects a node version that the API server does not support. The first of the `configs` that
+/// may read `/version` is used; if none may, the check is skipped with a warning.
+pub(crate) async fn check_node(configs: &[Kubeconfig]) -> Result<(), Fatal> {
+    let mut error = String::new();
+    for config in configs {
+        match server_version(config).await {
+            Ok(version) => {
+                return check_skew(&version, KUBERNETES).map_err(|why| {
+                    Fatal(format!("the API server {} runs {version}: {why}", config.server))
+                });
+            }
+            Err(why) => error = why,
+        }
+    }
+    tracing::warn!(%error, "skipping the version skew check: failed to read /version");
+    Ok(())
+}
+
+async fn server_version(config: &Kubeconfig) -> Result<String, String> {
+    let client = Client::connect(config).map_err(|error| error.to_string())?;
+    let answer = client.send(Method::Get, "/version", "application/json", Bytes::new()).await;
+    let body = answer.map_err(|error| error.to_string())?;
+    let version: Value = serde_json::from_slice(&body).unwrap_or_default();
+    Ok(version["gitVersion"].as_str().unwrap_or_default().to_owned())
 }
 
 fn check_skew(server: &str, node: &str) -> Result<(), String> {

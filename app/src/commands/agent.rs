@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use knarr_api_core::ip::Cidr;
 use knarr_informer::KnownServers;
+use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::token::{JoinToken, TokenSource};
 use knarr_node_identity::{Identity, NO_TOKEN, hashes, is_own_cluster, stored_ca};
 use tracing::warn;
@@ -86,7 +87,8 @@ async fn join(
     let servers =
         KnownServers::new(&flags.server, Some(knarr_node_identity::file(&state, "servers"))).urls();
     let ca = cluster_ca(&servers, &token, &state).await?;
-    version_skew::check_node(&servers, &ca).await?;
+    let configs = version_configs(&servers, &ca, &token, &state);
+    version_skew::check_node(&configs).await?;
     let name =
         node_name(flags.node.node_name.as_deref(), flags.node.former_node_name.as_deref(), &state)?;
     // Read once, so that later changes to the files cannot stop a running node.
@@ -110,6 +112,17 @@ async fn join(
     let joined = bootstrap.join().await?;
     let node = bootstrap.prepare(joined, flags.node.kubelet(credential_providers)?).await?;
     Ok((bootstrap, node))
+}
+
+/// The credentials to ask for the server's version with: none, the node's certificate, then the
+/// join token. A server may reject anonymous requests, and either of the others may have expired.
+fn version_configs(servers: &str, ca: &str, token: &TokenSource, state: &Path) -> Vec<Kubeconfig> {
+    let anonymous = Kubeconfig::new(servers, ca);
+    let stored = Kubeconfig::read(&knarr_node_identity::file(state, "kubeconfig")).ok();
+    let as_node = stored.and_then(|it| it.client).map(|client| anonymous.with_client(client));
+    let token = token.read().ok().flatten().and_then(|text| JoinToken::parse(&text).ok());
+    let as_joiner = token.map(|token| anonymous.with_token(token.bootstrap));
+    [Some(anonymous), as_node, as_joiner].into_iter().flatten().collect()
 }
 
 /// The CAs of the cluster to join: the stored ones, unless the token names another cluster.

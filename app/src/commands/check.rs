@@ -1,7 +1,8 @@
-//! `knarr check`: dispatches to the host, network and upgrade checks.
+//! `knarr check`: dispatches to the host, network, security and upgrade checks.
 
 mod host;
 mod network;
+pub(crate) mod security;
 mod upgrade;
 
 use clap::{Args, Subcommand};
@@ -10,6 +11,7 @@ use crate::base::fatal::Fatal;
 use crate::base::process;
 use crate::commands::check::host::HostFlags;
 use crate::commands::check::network::{NetworkFlags, ProbeFlags};
+use crate::commands::check::security::{CommandLines, SecurityFlags};
 use crate::config::instance::InstanceFlags;
 
 /// Flags of `knarr check`.
@@ -33,15 +35,23 @@ pub(crate) enum CheckCommand {
     /// Run inside the Pods of `knarr check network`.
     #[command(hide = true)]
     Probe(ProbeFlags),
+    /// Check the configuration against the topics of the CIS Kubernetes Benchmark.
+    ///
+    /// Examines the settings of the server or agent that runs on this machine, the modes and owners
+    /// of its files, and on a server the cluster's RBAC and Pod Security. It changes nothing.
+    ///
+    /// Exits with 1 if a check fails, and with 3 if none fails but something could not be read.
+    Security(SecurityFlags),
     /// Check that this version can use the existing state.
     Upgrade(InstanceFlags),
 }
 
-pub(crate) fn run(flags: CheckFlags) -> Result<(), Fatal> {
+pub(crate) fn run(flags: CheckFlags, parser: &dyn CommandLines) -> Result<(), Fatal> {
     match flags.command {
         CheckCommand::Host(flags) => process::run(|_| host::run(flags)),
         CheckCommand::Network(flags) => process::run(|shutdown| network::run(flags, shutdown)),
         CheckCommand::Probe(flags) => network::run_probe(&flags),
+        CheckCommand::Security(flags) => security::run(&flags, parser),
         CheckCommand::Upgrade(flags) => upgrade::run(&flags),
     }
 }

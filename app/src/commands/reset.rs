@@ -47,8 +47,16 @@ const SERVER_ENTRIES: [&str; 6] = [
     TOMBSTONE,
 ];
 /// The files that a data directory can have before any of those exists.
-const EARLY_ENTRIES: [&str; 7] =
-    ["pid", "format", "pki", "chosen.yaml", "root", "registries.yaml", "lost+found"];
+const EARLY_ENTRIES: [&str; 8] = [
+    "pid",
+    crate::base::invocation::FILE,
+    "format",
+    "pki",
+    "chosen.yaml",
+    "root",
+    "registries.yaml",
+    "lost+found",
+];
 
 /// Whether a name is one of [`EARLY_ENTRIES`], or the `NAME.PID.tmp` file of an unfinished first
 /// write.

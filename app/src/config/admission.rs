@@ -35,6 +35,14 @@ struct AdmissionPluginConfiguration {
 
 /// The PodSecurity configuration; the defaults if there is no file or no entry for it.
 pub(crate) fn pod_security(file: Option<&Path>) -> Result<PodSecurity, Fatal> {
+    pod_security_with(file, &mut |file| yaml_file(file))
+}
+
+/// As [`pod_security`], with the function that reads each file.
+pub(super) fn pod_security_with(
+    file: Option<&Path>,
+    yaml_file: &mut dyn FnMut(&Path) -> Result<Document, String>,
+) -> Result<PodSecurity, Fatal> {
     let Some(file) = file else { return Ok(PodSecurity::default()) };
     let bad =
         |why: String| Fatal(format!("--admission-control-config-file {}: {why}", file.display()));

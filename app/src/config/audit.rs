@@ -19,26 +19,26 @@ pub(crate) struct AuditFlags {
     ///
     /// Without it, nothing is audited.
     #[arg(long, value_name = "FILE")]
-    audit_policy_file: Option<PathBuf>,
+    pub(super) audit_policy_file: Option<PathBuf>,
     /// Path of the audit log; `-` for standard output.
     #[arg(long, value_name = "FILE", requires = "audit_policy_file")]
-    audit_log_path: Option<PathBuf>,
+    pub(super) audit_log_path: Option<PathBuf>,
     /// Format of the audit log.
     #[arg(long, value_enum, default_value_t = Format::Json, value_name = "FORMAT")]
     audit_log_format: Format,
     /// Days to keep rotated audit logs; 0 keeps them forever.
     #[arg(long, value_name = "DAYS", default_value_t = 366)]
-    audit_log_maxage: u64,
+    pub(super) audit_log_maxage: u64,
     /// Number of rotated audit logs to keep; 0 keeps all.
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
-    audit_log_maxbackup: usize,
+    pub(super) audit_log_maxbackup: usize,
     /// Size at which the audit log is rotated.
     #[arg(long, value_name = "MEGABYTES", default_value_t = 100)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
-    audit_log_maxsize: u64,
+    pub(super) audit_log_maxsize: u64,
     /// Path to the kubeconfig of the audit webhook.
     #[arg(long, value_name = "FILE", requires = "audit_policy_file")]
-    audit_webhook_config_file: Option<PathBuf>,
+    pub(super) audit_webhook_config_file: Option<PathBuf>,
     /// Delay before the first retry of a failed webhook request.
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "10s")]
     audit_webhook_initial_backoff: Duration,
@@ -62,12 +62,17 @@ impl AuditFlags {
         [&self.audit_policy_file, &self.audit_webhook_config_file]
     }
 
-    /// Reads the files. Returns `None` without a policy.
-    pub(crate) fn read(&self) -> Result<Option<AuditConfig>, Fatal> {
+    /// Reads the policy, if there is one.
+    pub(super) fn policy(&self) -> Result<Option<Policy>, Fatal> {
         let Some(file) = &self.audit_policy_file else { return Ok(None) };
         let bad = |why: String| Fatal(format!("--audit-policy-file {}: {why}", file.display()));
         let document = yaml_file(file).map_err(bad)?;
-        let policy = document.decode_with(|tree| Policy::read(tree)).map_err(bad)?;
+        document.decode_with(|tree| Policy::read(tree)).map(Some).map_err(bad)
+    }
+
+    /// Reads the files. Returns `None` without a policy.
+    pub(crate) fn read(&self) -> Result<Option<AuditConfig>, Fatal> {
+        let Some(policy) = self.policy()? else { return Ok(None) };
         let format = match self.audit_log_format {
             Format::Json => AuditFormat::Json,
             Format::Legacy => AuditFormat::Legacy,

@@ -45,7 +45,7 @@ pub(crate) struct AuthFlags {
     ///
     /// It lists JWT issuers and maps their claims to users. Changes apply without a restart.
     #[arg(long, value_name = "FILE", conflicts_with = "oidc_issuer_url")]
-    authentication_config: Option<PathBuf>,
+    pub(super) authentication_config: Option<PathBuf>,
     /// URL of an OpenID Connect issuer, https://HOST.
     #[arg(long, value_name = "URL", requires = "oidc_client_id")]
     oidc_issuer_url: Option<String>,
@@ -74,10 +74,10 @@ pub(crate) struct AuthFlags {
     oidc_signing_algs: Vec<Algorithm>,
     /// CA certificate to verify the OIDC issuer with [default: the system's CAs].
     #[arg(long, value_name = "FILE", requires = "oidc_issuer_url")]
-    oidc_ca_file: Option<PathBuf>,
+    pub(super) oidc_ca_file: Option<PathBuf>,
     /// Path to the kubeconfig of a token authentication webhook.
     #[arg(long, value_name = "FILE")]
-    authentication_token_webhook_config_file: Option<PathBuf>,
+    pub(super) authentication_token_webhook_config_file: Option<PathBuf>,
     /// Time to cache responses of the token webhook.
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "2m")]
     authentication_token_webhook_cache_ttl: Duration,
@@ -91,7 +91,7 @@ pub(crate) struct AuthFlags {
     /// Changes apply without a restart.
     #[arg(long, value_name = "FILE", conflicts_with = "authorization_mode")]
     #[arg(help_heading = "Authorization")]
-    authorization_config: Option<PathBuf>,
+    pub(super) authorization_config: Option<PathBuf>,
     /// Path to the kubeconfig of the authorization webhook, for the mode Webhook.
     #[arg(long, value_name = "FILE")]
     #[arg(help_heading = "Authorization")]

@@ -107,13 +107,13 @@ pub(crate) struct MemberFlags {
     linearizable_reads: Reads,
     /// Peer certificate (PEM), used as server and as client.
     #[arg(long, value_name = "FILE", requires = "peer_key_file")]
-    peer_cert_file: Option<PathBuf>,
+    pub(super) peer_cert_file: Option<PathBuf>,
     /// Private key of --peer-cert-file (PEM).
     #[arg(long, value_name = "FILE", requires = "peer_cert_file")]
-    peer_key_file: Option<PathBuf>,
+    pub(super) peer_key_file: Option<PathBuf>,
     /// CA for peer certificates (PEM); if set, every peer needs one.
     #[arg(long, value_name = "FILE", requires = "peer_cert_file")]
-    peer_trusted_ca_file: Option<PathBuf>,
+    pub(super) peer_trusted_ca_file: Option<PathBuf>,
     /// Require peer certificates signed by --peer-trusted-ca-file.
     #[arg(long, requires_if("true", "peer_trusted_ca_file"))]
     #[arg(value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]

@@ -90,6 +90,8 @@ pub(crate) struct Completed {
     pub(crate) args: Vec<String>,
     /// The flags that were added, with their sources.
     pub(crate) added: Settings,
+    /// The configuration files and their drop-in directory.
+    pub(crate) files: Vec<PathBuf>,
     /// Warnings to log.
     pub(crate) notes: Vec<String>,
     /// Remarks for standard error about the selected cluster.
@@ -195,7 +197,7 @@ impl Completed {
             this.start = Some(start);
         }
         this.selection = selected.selection;
-        this.added = files.settings;
+        (this.added, this.files) = (files.settings, files.paths);
         this.added.extend(of_cluster);
         if line.top == "up" && this.selection.rootless.is_some() {
             for (flag, value) in ROOTLESS_DEFAULTS {

@@ -73,7 +73,7 @@ pub(crate) struct StorageFlags {
     /// --role server`. Needed only for the first start.
     #[arg(long, value_name = "FILE", requires = "join", conflicts_with = "token")]
     #[arg(help_heading = "High availability")]
-    token_file: Option<PathBuf>,
+    pub(super) token_file: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) group: MemberFlags,
 }

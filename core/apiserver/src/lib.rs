@@ -69,6 +69,7 @@ pub use knarr_apiserver_context_core::object::{Snapshot, Storage, node_name, pie
 pub use knarr_apiserver_context_core::pod_security::{Level, LevelVersion, Policy, Version};
 pub use knarr_apiserver_context_core::pod_security_config::PodSecurity;
 pub use knarr_apiserver_context_core::proxy::{ProxyMode, ProxyTarget, Transport};
+pub use knarr_apiserver_context_core::rbac::Rule;
 pub use knarr_apiserver_context_core::request::{Request, RequestInfo};
 pub use knarr_apiserver_context_core::stored::{
     Stored, Unreadable, needs_conversion, note_of_a_server,
@@ -76,7 +77,7 @@ pub use knarr_apiserver_context_core::stored::{
 pub use knarr_apiserver_context_core::usage::{ResourceMetrics, Usage};
 pub use knarr_apiserver_context_core::views::Views;
 pub use knarr_apiserver_context_core::webhook::{WebhookRequest, WebhookResponse};
-pub use knarr_apiserver_context_core::{Context, User};
+pub use knarr_apiserver_context_core::{Context, User, default_roles};
 pub use local_api_services::local_api_service_writes;
 pub use projection::{project_event, project_node};
 pub use request_labels::{RequestLabels, RequestLine};

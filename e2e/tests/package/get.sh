@@ -107,6 +107,7 @@ done
 starts '' INSTALL_KNARR_ROLE=none "INSTALL_KNARR_URL=file://$PWD/good/"
 cmp stand-in "$prefix/bin/knarr"
 [ -s "$prefix/share/doc/knarr/THIRD-PARTY-LICENSES" ]
+[ -s "$prefix/share/knarr/hardened/config.yaml" ]
 refused 'no service is enabled' get
 rm "$prefix/bin/knarr"
 install -D <(echo 'server: https://127.0.0.1:6443') /etc/knarr/config.yaml

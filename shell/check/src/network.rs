@@ -97,8 +97,10 @@ impl Check {
 
     /// Creates the namespace and waits for its default ServiceAccount.
     async fn create_namespace(&self) -> Result<(), CheckError> {
+        // Some of the Pods use the host's network, whatever the default level is.
+        let labels = json!({"pod-security.kubernetes.io/enforce": "privileged"});
         let object = json!({"apiVersion": "v1", "kind": "Namespace",
-            "metadata": {"name": self.namespace}});
+            "metadata": {"name": self.namespace, "labels": labels}});
         self.client.create(NAMESPACES, "", &object).await?;
         let exists = |all: &BTreeMap<String, Value>| Ok(all.contains_key("default"));
         self.wait_for(ACCOUNTS, "the default ServiceAccount", exists).await.map(drop)

@@ -34,6 +34,8 @@ const OTHER_KINDS: [(&str, &str); 7] = [
 #[derive(Default)]
 pub(super) struct Files {
     pub(super) settings: Settings,
+    /// The files and drop-in directories that were read.
+    pub(super) paths: Vec<PathBuf>,
     /// A line for each file or key that cannot be used.
     pub(super) errors: Vec<String>,
     /// Whether an error may have dropped one of the [`SELECTING`] flags.
@@ -108,7 +110,10 @@ impl Files {
         let mut dir = file.as_os_str().to_owned();
         dir.push(".d");
         match list(Path::new(&dir)) {
-            Ok(paths) => paths.iter().for_each(|path| files.add_drop_in(&flags, path)),
+            Ok(paths) => {
+                files.paths.push(dir.clone().into());
+                paths.iter().for_each(|path| files.add_drop_in(&flags, path));
+            }
             Err(error) if is_away(&error) => {}
             Err(error) => files.refuse(Path::new(&dir), &unreadable(&error)),
         }
@@ -129,6 +134,7 @@ impl Files {
     }
 
     fn add(&mut self, flags: &[&Arg], file: &Path, read: io::Result<Vec<u8>>) {
+        self.paths.push(file.to_owned());
         let root = match read.map_err(|error| unreadable(&error)).and_then(|it| parse(&it)) {
             Ok(root) => root,
             Err(why) => return self.refuse(file, &why),

@@ -43,7 +43,9 @@ fn need(line: &Line<'_>) -> Option<Need> {
         ("check", "host") => Need::Inspects,
         ("down" | "reset", _) => Need::Stops,
         ("backup", _) => Need::Exists,
-        ("status" | "support-bundle", _) | ("check", "upgrade") | (_, "sites") => Need::Reports,
+        ("status" | "support-bundle", _) | ("check", "security" | "upgrade") | (_, "sites") => {
+            Need::Reports
+        }
         ("why" | "trace" | "dashboard", _) => Need::Connects,
         ("check", "network")
         | ("certificate" | "encryption" | "images" | "kubeconfig" | "manifests", _)

@@ -1,0 +1,111 @@
+//! Converts between command lines and the [`Invocation`] that `knarr check security` examines.
+
+use std::path::PathBuf;
+
+use clap::{CommandFactory as _, Parser as _};
+
+use super::{Cli, Command};
+use crate::base::fatal::Fatal;
+use crate::base::invocation::Invocation;
+use crate::commands::check::security::{CommandLines, Role};
+use crate::commands::support_bundle::redact;
+use crate::config::named_clusters::Caller;
+use crate::config::remembered::is_secret;
+use crate::config::settings::{Completed, environment};
+
+/// The invocation of a merged command line. `typed` is the command line before the merge.
+pub(super) fn of(completed: &Completed, typed: &[String]) -> Invocation {
+    let absolute = completed.files.iter().flat_map(std::path::absolute);
+    let files: Vec<_> = absolute.map(|it| it.display().to_string()).collect();
+    let secrets = completed.added.iter().filter(|(name, setting)| {
+        setting.values.iter().any(|value| is_credential(name, &value.text))
+    });
+    let origins: Vec<_> = secrets.filter_map(|(_, it)| it.origin.rsplit_once(", line ")).collect();
+    Invocation {
+        args: redacted(&completed.args),
+        started: None,
+        directory: std::env::current_dir().unwrap_or_default().display().to_string(),
+        secret_files: origins.into_iter().map(|(file, _)| file.to_owned()).collect(),
+        files,
+        has_secret_argument: redacted(typed) != typed,
+    }
+}
+
+/// etcd's `--initial-cluster-token` only names a group.
+fn is_credential(flag: &str, value: &str) -> bool {
+    flag != "initial-cluster-token" && is_secret(flag, &[value.to_owned()])
+}
+
+/// Replaces tokens and passwords, so that the command line still parses.
+fn redacted(args: &[String]) -> Vec<String> {
+    let mut previous = "";
+    let word = |arg: &'_ String, previous: &str| {
+        let (flag, value) = match arg.strip_prefix("--") {
+            Some(long) => long.split_once('=').unwrap_or(("", "")),
+            None => {
+                (previous.strip_prefix("--").filter(|it| !it.contains('=')).unwrap_or(""), &**arg)
+            }
+        };
+        let value_redacted = match value.contains("://") {
+            _ if !is_credential(flag, value) => return arg.clone(),
+            true => value.split(",http").map(redact::urls).collect::<Vec<_>>().join(",http"),
+            false => "REDACTED".to_owned(),
+        };
+        format!("{}{value_redacted}", &arg[..arg.len() - value.len()])
+    };
+    args.iter().map(|arg| word(arg, std::mem::replace(&mut previous, arg))).collect()
+}
+
+/// Reads command lines as [`super::run`] does.
+pub(super) struct Parser {
+    /// The value of `--config`.
+    pub(super) config: Option<PathBuf>,
+}
+
+impl CommandLines for Parser {
+    fn merge(&self, words: &[String], own: Vec<(String, String)>) -> Result<Invocation, Fatal> {
+        let args = [&["knarr".to_owned()], words].concat();
+        let config = self.config.iter().map(|it| ("KNARR_CONFIG".into(), it.display().to_string()));
+        let variables = environment().chain(config).chain(own);
+        let caller = Caller::of_this_process();
+        Ok(of(&Completed::of(Cli::command(), args.clone(), variables, &caller)?, &args))
+    }
+
+    fn parse(&self, invocation: &Invocation) -> Result<Role, Fatal> {
+        let cli = Cli::try_parse_from(&invocation.args).map_err(|error| {
+            let error = error.to_string();
+            let cause = error.trim_start_matches("error: ").split("\n\n").next().unwrap_or("");
+            Fatal(format!("invalid command line to check: {cause}"))
+        })?;
+        match cli.command {
+            Command::Up(flags) => Ok(Role::Up(flags)),
+            Command::Server(flags) => Ok(Role::Server(flags)),
+            Command::Agent(flags) => Ok(Role::Agent(flags)),
+            _ => Err(Fatal("only `up`, `server` and `agent` can be checked".to_owned())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recorded_command_line_has_no_secrets_and_parses() {
+        for (line, expected) in [
+            ("--token hunter2 --server https://a", "--token REDACTED --server https://a"),
+            ("--token=hunter2 --server=https://a", "--token=REDACTED --server=https://a"),
+            (
+                "--server https://a,https://u:hunter2@b --token-file token",
+                "--server https://a,https://REDACTED@b --token-file token",
+            ),
+        ] {
+            let args = format!("knarr agent {line}").split(' ').map(str::to_owned).collect();
+            let completed = Completed { args, ..Completed::default() };
+            let invocation = of(&completed, &completed.args);
+            assert_eq!(invocation.args[2..].join(" "), expected);
+            assert!(invocation.has_secret_argument);
+            assert!(matches!(Parser { config: None }.parse(&invocation), Ok(Role::Agent(_))));
+        }
+    }
+}

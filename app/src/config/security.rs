@@ -1,0 +1,284 @@
+//! Converts the flags of a server or a node to the facts of `knarr check security`, with the code
+//! that loads them at a start.
+
+use std::fs;
+use std::io::ErrorKind::NotFound;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_apiserver::encryption_config_hash;
+use knarr_apiserver_core::Access;
+use knarr_apiserver_core::bootstrap::AddOn;
+use knarr_auth_core::Authorizer;
+use knarr_encryption_core::Configuration;
+use knarr_paths::NodePaths;
+use knarr_security_check_core::facts::{Audit, Cipher, Node, Readable, Rotation, Server, Store};
+use knarr_security_check_core::files::{File, Kind};
+use knarr_yaml_core::Document;
+
+use crate::base::fatal::Fatal;
+use crate::base::parse::{read_file, yaml_file};
+use crate::config::admission;
+use crate::config::kubelet::NodeFlags;
+use crate::config::pki::PkiFiles;
+use crate::config::server::ServerFlags;
+use crate::config::storage::own_encryption_file;
+
+/// The depth to which directories are examined. It ends loops of symbolic links.
+const MAX_DEPTH: usize = 4;
+
+/// Collects the facts of one process. Relative paths start at the working directory.
+pub(crate) struct Inspector {
+    /// The user that the process runs as.
+    pub(crate) user: u32,
+    /// The time of its start, in seconds and nanoseconds; `None` if it does not run.
+    pub(crate) started: Option<(i64, i64)>,
+    pub(crate) files: Vec<File>,
+    /// The hash of an encryption configuration that is newer than the process. It counts only if
+    /// the API server reports that hash.
+    pub(crate) unconfirmed_encryption: Option<String>,
+}
+
+impl Inspector {
+    /// Adds a file or a directory, unless it is absent or a device such as `/dev/null`.
+    pub(crate) fn add(&mut self, kind: Kind, path: &Path) {
+        let metadata = match fs::metadata(path) {
+            Err(error) if error.kind() == NotFound => return,
+            Ok(found) if !found.is_file() && !found.is_dir() => return,
+            found => found.map(|it| (it.mode(), it.uid())).map_err(|error| error.to_string()),
+        };
+        self.push(kind, path, metadata);
+    }
+
+    /// Adds a directory of configuration files and its contents.
+    pub(crate) fn add_configuration_dir(&mut self, dir: &Path) {
+        self.add_tree(&|_| Kind::Configuration, dir, 0);
+    }
+
+    /// Adds a configuration file, which must be private if it has one of the words.
+    pub(crate) fn add_by_content(&mut self, file: &Path, secret_words: &[&str]) {
+        let is_secret = secret_words.iter().any(|word| contains(file, word));
+        self.add(if is_secret { Kind::Token } else { Kind::Configuration }, file);
+    }
+
+    fn push(&mut self, kind: Kind, path: &Path, metadata: Readable<(u32, u32)>) {
+        let path = std::path::absolute(path).unwrap_or_else(|_| path.into()).display().to_string();
+        self.files.push(File { kind, path, user: self.user, metadata });
+    }
+
+    fn add_each(&mut self, kind: Kind, paths: &[&Option<PathBuf>]) {
+        paths.iter().copied().flatten().for_each(|path| self.add(kind, path));
+    }
+
+    /// Adds a directory and its contents.
+    fn add_tree(&mut self, kind_of: &dyn Fn(&Path) -> Kind, path: &Path, depth: usize) {
+        self.add(kind_of(path), path);
+        if depth == MAX_DEPTH || !path.is_dir() {
+            return;
+        }
+        let list = || fs::read_dir(path)?.map(|it| Ok(it?.path())).collect::<std::io::Result<_>>();
+        let entries: Vec<PathBuf> = list().unwrap_or_else(|error| {
+            self.push(kind_of(path), path, Err(error.to_string()));
+            Vec::new()
+        });
+        entries.iter().for_each(|entry| self.add_tree(kind_of, entry, depth + 1));
+    }
+
+    fn is_newer_than_process(&self, path: &Path) -> bool {
+        let found = [fs::metadata(path), fs::symlink_metadata(path)].into_iter().flatten();
+        found
+            .map(|it| (it.ctime(), it.ctime_nsec()))
+            .any(|it| self.started.is_some_and(|at| it > at))
+    }
+
+    /// Fails unless a policy file is what the process has read, or would read.
+    fn require_unchanged(&mut self, file: Option<&Path>) -> Readable<()> {
+        let Some(file) = file else { return Ok(()) };
+        self.add(Kind::Configuration, file);
+        require_file(file)?;
+        match self.is_newer_than_process(file) {
+            true => Err(format!("{} changed after knarr started; restart knarr.", file.display())),
+            false => Ok(()),
+        }
+    }
+
+    /// The facts of a control plane. `root` is that of the node in the same process.
+    pub(crate) fn server(&mut self, flags: &ServerFlags, root: Option<&Path>) -> Server {
+        let pki = PkiFiles { flags: flags.pki.clone(), existing: Default::default() };
+        for file in pki.certificates().iter().chain(pki.token_keys()) {
+            self.add(key_or_certificate(file), file);
+        }
+        if let Some(dir) = flags.add_ons.manifests(root, &flags.data_dir) {
+            self.add_configuration_dir(&dir);
+        }
+        let admission_file = flags.admission_control_config_file.as_deref();
+        let pod_security = admission::pod_security_with(admission_file, &mut |file| {
+            self.require_unchanged(Some(file)).and_then(|()| yaml_file(file))
+        });
+        let (tokens, controllers) =
+            (pki.token_policy(), flags.controllers.config(flags.features()));
+        Server {
+            access: self.access(flags, &tokens.issuers),
+            enabled_plugins: flags.enable_admission_plugins.clone(),
+            disabled_plugins: flags.disable_admission_plugins.clone(),
+            pod_security: pod_security.map_err(|Fatal(why)| why),
+            audit: self.audit(flags),
+            secrets_provider: self.secrets_provider(flags),
+            extends_token_expiration: tokens.extends_expiration,
+            collects_terminated_pods: controllers.terminated_pod_threshold.is_some(),
+            enforces_network_policies: !flags.add_ons.disabled().contains(&AddOn::NetworkPolicy),
+        }
+    }
+
+    fn access(&mut self, flags: &ServerFlags, issuers: &[String]) -> Readable<Access> {
+        let auth = &flags.access;
+        self.add_each(Kind::Certificate, &[&auth.oidc_ca_file]);
+        self.add_each(Kind::Kubeconfig, &[&auth.authentication_token_webhook_config_file]);
+        let files = [&auth.authentication_config, &auth.authorization_config];
+        let [first, second] = files.map(|file| self.require_unchanged(file.as_deref()));
+        first.and(second)?;
+        auth.files().into_iter().flatten().try_for_each(|file| require_file(file))?;
+        // The error could quote a webhook's credentials.
+        let invalid = "The authentication or authorization settings are invalid or unreadable.";
+        let (access, _) = auth.read(issuers).map_err(|_| invalid)?;
+        for authorizer in &access.authorizers {
+            if let Authorizer::Webhook(webhook) = authorizer {
+                self.add(Kind::Kubeconfig, webhook.config.as_ref());
+            }
+        }
+        Ok(access)
+    }
+
+    fn audit(&mut self, flags: &ServerFlags) -> Audit {
+        let audit = &flags.audit;
+        let file = audit.audit_log_path.clone().filter(|path| path != Path::new("-"));
+        self.add_each(Kind::AuditLog, &[&file]);
+        self.add_each(Kind::Kubeconfig, &[&audit.audit_webhook_config_file]);
+        let policy = self.require_unchanged(audit.audit_policy_file.as_deref());
+        let policy = policy.and_then(|()| audit.policy().map_err(|Fatal(why)| why));
+        Audit {
+            policy: policy.map(|policy| policy.map(Arc::new)),
+            is_forwarded: audit.audit_webhook_config_file.is_some() || audit.audit_log_path != file,
+            rotation: file.map(|_| Rotation {
+                max_age: Duration::from_secs(audit.audit_log_maxage.saturating_mul(24 * 3600)),
+                max_backups: audit.audit_log_maxbackup,
+                max_size: audit.audit_log_maxsize,
+            }),
+        }
+    }
+
+    fn secrets_provider(&mut self, flags: &ServerFlags) -> Readable<Cipher> {
+        let own = own_encryption_file(&flags.data_dir);
+        let file = match flags.backend.encryption() {
+            Some(config) => config.file,
+            None if own.try_exists().unwrap_or(true) => own,
+            None if !flags.backend.secrets_encryption => return Ok(Cipher::Identity),
+            // The start creates the file.
+            None if self.started.is_none() => return Ok(Cipher::Other("secretbox")),
+            None => own,
+        };
+        self.add(Kind::Key, &file);
+        require_file(&file)?;
+        let text = read_file(&file).map_err(|error| format!("{}: {error}", file.display()))?;
+        // The error could quote a key.
+        let invalid = || format!("{} is not a valid EncryptionConfiguration.", file.display());
+        let document = Document::strict(&text).map_err(|_| invalid())?;
+        let config =
+            document.decode_with(|tree| Configuration::read(tree)).map_err(|_| invalid())?;
+        self.unconfirmed_encryption =
+            self.is_newer_than_process(&file).then(|| encryption_config_hash(&text));
+        Ok(Cipher::of(&config.providers("", "secrets")))
+    }
+
+    /// The facts of a server's or a witness's datastore, and the files of its data directory.
+    pub(crate) fn store(&mut self, flags: &ServerFlags) -> Result<Store, Fatal> {
+        let (backend, group) = (&flags.backend, &flags.backend.group);
+        for data in knarr_paths::servers(&flags.data_dir).iter().chain([&flags.data_dir]) {
+            self.add_data_dir(data);
+        }
+        self.add_each(Kind::Token, &[&backend.token_file]);
+        self.add_each(Kind::Key, &[&backend.etcd_keyfile, &group.peer_key_file]);
+        self.add_each(Kind::Certificate, &[&backend.etcd_cafile, &backend.etcd_certfile]);
+        self.add_each(Kind::Certificate, &[&group.peer_cert_file, &group.peer_trusted_ca_file]);
+        if !backend.etcd_servers.is_empty() {
+            let has_certificates = backend.etcd_cafile.is_some() && backend.etcd_certfile.is_some();
+            return Ok(Store::External { urls: backend.etcd_servers.clone(), has_certificates });
+        }
+        let mut member = group.config()?;
+        member.default_peer_urls(flags.bind_address);
+        let listened = member.listen_peer_urls.iter().map(ToString::to_string);
+        Ok(Store::Embedded {
+            client_urls: flags
+                .etcd
+                .etcd_listen_client_urls
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            allows_registry_writes: flags.etcd.unsafe_registry_writes,
+            peer_urls: listened.chain(member.initial_advertise_peer_urls.clone()).collect(),
+        })
+    }
+
+    fn add_data_dir(&mut self, data: &Path) {
+        for dir in [data, &knarr_paths::store(data)] {
+            self.add(Kind::State, dir);
+        }
+        self.add_tree(&key_or_certificate, &knarr_paths::pki(data), 0);
+        for name in ["admin", "controller-manager", "scheduler"] {
+            self.add(Kind::Kubeconfig, &data.join(format!("{name}.kubeconfig")));
+        }
+        for token in [knarr_paths::token(data), knarr_paths::server_token(data)] {
+            self.add(Kind::Token, &token);
+        }
+    }
+
+    /// The facts of a node, and the files of it and of its child nodes.
+    pub(crate) fn node(&mut self, flags: &NodeFlags) -> Node {
+        let paths = flags.paths();
+        self.add_node_state(&paths);
+        paths.child_nodes().values().for_each(|child| self.add_node_state(child));
+        self.add_tree(&|_| Kind::Cni, flags.cni_conf_dir.as_ref().unwrap_or(&paths.cni), 0);
+        for dir in flags.resources.pod_manifest_path.iter().chain([&paths.certs]) {
+            self.add_configuration_dir(dir);
+        }
+        self.add_by_content(&flags.registries_file(), &["auth:", "\"auth\""]);
+        Node {
+            has_seccomp_default: flags.seccomp_default,
+            pod_pids_limit: flags.resources.pod_pids_limit(),
+        }
+    }
+
+    fn add_node_state(&mut self, paths: &NodePaths) {
+        self.add(Kind::State, &paths.state);
+        for (kind, name) in [
+            (Kind::Kubeconfig, "kubeconfig"),
+            (Kind::Key, "name.key"),
+            (Kind::Key, "serving.key"),
+            (Kind::Certificate, "serving.crt"),
+        ] {
+            self.add(kind, &knarr_node_identity::file(&paths.state, name));
+        }
+    }
+}
+
+/// Refuses a pipe, whose content only the process got and whose reading would block.
+fn require_file(path: &Path) -> Readable<()> {
+    match fs::metadata(path) {
+        Ok(found) if found.is_file() => Ok(()),
+        Ok(_) => Err(format!("{} is not a regular file.", path.display())),
+        Err(error) => Err(format!("{}: {error}", path.display())),
+    }
+}
+
+/// True for an unreadable file, so that the stricter rule applies to it.
+fn contains(file: &Path, word: &str) -> bool {
+    file.is_file() && read_file(file).map_or(true, |it| String::from_utf8_lossy(&it).contains(word))
+}
+
+/// A PEM file may hold a key beside its certificates.
+fn key_or_certificate(file: &Path) -> Kind {
+    let is_key = contains(file, "PRIVATE KEY") || file.ends_with("encryption.json");
+    if is_key { Kind::Key } else { Kind::Certificate }
+}
