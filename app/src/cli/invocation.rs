@@ -10,7 +10,7 @@ use crate::base::invocation::Invocation;
 use crate::commands::check::security::{CommandLines, Role};
 use crate::commands::support_bundle::redact;
 use crate::config::named_clusters::Caller;
-use crate::config::remembered::is_secret;
+use crate::config::security::is_credential;
 use crate::config::settings::{Completed, environment};
 
 /// The invocation of a merged command line. `typed` is the command line before the merge.
@@ -29,11 +29,6 @@ pub(super) fn of(completed: &Completed, typed: &[String]) -> Invocation {
         files,
         has_secret_argument: redacted(typed) != typed,
     }
-}
-
-/// etcd's `--initial-cluster-token` only names a group.
-fn is_credential(flag: &str, value: &str) -> bool {
-    flag != "initial-cluster-token" && is_secret(flag, &[value.to_owned()])
 }
 
 /// Replaces tokens and passwords, so that the command line still parses.

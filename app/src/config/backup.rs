@@ -11,6 +11,9 @@ use knarr_cron_core::Schedule;
 
 use crate::base::fatal::Fatal;
 
+/// The default of `--backup-dir`, in the data directory.
+const DEFAULT_DIR: &str = "backups";
+
 /// Backup encryption flags.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct EncryptFlags {
@@ -97,6 +100,12 @@ pub(crate) struct BackupSchedule {
 }
 
 impl ScheduleFlags {
+    /// The local directories that may hold backups. The default one may have earlier backups.
+    pub(crate) fn directories(&self, data_dir: &Path) -> Vec<PathBuf> {
+        let given = self.backup_dir.iter().filter(|dir| !dir.contains("://"));
+        given.map(PathBuf::from).chain([data_dir.join(DEFAULT_DIR)]).collect()
+    }
+
     /// `server` distinguishes this server's backups from others at the same destination.
     pub(crate) fn config(
         &self,
@@ -105,7 +114,7 @@ impl ScheduleFlags {
     ) -> Result<Option<BackupSchedule>, Fatal> {
         let Some(schedule) = self.backup_schedule.clone() else { return Ok(None) };
         encryptor(&self.backup_recipient, None)?;
-        let default = || data_dir.join("backups").display().to_string();
+        let default = || data_dir.join(DEFAULT_DIR).display().to_string();
         let destination = self.backup_dir.clone().unwrap_or_else(default);
         if destination.contains("://") && !destination.starts_with("s3://") {
             return Err(Fatal("--backup-dir takes a directory, or s3://BUCKET/FOLDER".into()));

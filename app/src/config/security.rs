@@ -12,6 +12,7 @@ use knarr_apiserver::encryption_config_hash;
 use knarr_apiserver_core::Access;
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_auth_core::Authorizer;
+use knarr_controllers_core::selection::is_enabled;
 use knarr_encryption_core::Configuration;
 use knarr_paths::NodePaths;
 use knarr_security_check_core::facts::{Audit, Cipher, Node, Readable, Rotation, Server, Store};
@@ -23,11 +24,16 @@ use crate::base::parse::{read_file, yaml_file};
 use crate::config::admission;
 use crate::config::kubelet::NodeFlags;
 use crate::config::pki::PkiFiles;
+use crate::config::remembered::is_secret;
+use crate::config::scalar::Scalar;
 use crate::config::server::ServerFlags;
 use crate::config::storage::own_encryption_file;
 
 /// The depth to which directories are examined. It ends loops of symbolic links.
 const MAX_DEPTH: usize = 4;
+/// The controllers that resolve the peers of network policies.
+const POLICY_CONTROLLERS: [&str; 2] =
+    ["network-policy-controller", "cluster-network-policy-controller"];
 
 /// Collects the facts of one process. Relative paths start at the working directory.
 pub(crate) struct Inspector {
@@ -63,6 +69,20 @@ impl Inspector {
         self.add(if is_secret { Kind::Token } else { Kind::Configuration }, file);
     }
 
+    /// Adds a file of settings, or its drop-in directory. A credential counts even if it is
+    /// overridden or ignored, as it may still be valid.
+    pub(crate) fn add_settings(&mut self, path: &Path) {
+        self.add_yaml(path, has_credential_setting);
+    }
+
+    /// Adds a configuration file, which must also be private if it has a secret or is unreadable.
+    fn add_yaml(&mut self, file: &Path, has_secret: fn(&Document) -> bool) {
+        self.add(Kind::Configuration, file);
+        if file.is_file() && yaml_file(file).ok().is_none_or(|it| has_secret(&it)) {
+            self.add(Kind::Token, file);
+        }
+    }
+
     fn push(&mut self, kind: Kind, path: &Path, metadata: Readable<(u32, u32)>) {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.into()).display().to_string();
         self.files.push(File { kind, path, user: self.user, metadata });
@@ -78,12 +98,31 @@ impl Inspector {
         if depth == MAX_DEPTH || !path.is_dir() {
             return;
         }
-        let list = || fs::read_dir(path)?.map(|it| Ok(it?.path())).collect::<std::io::Result<_>>();
-        let entries: Vec<PathBuf> = list().unwrap_or_else(|error| {
-            self.push(kind_of(path), path, Err(error.to_string()));
+        for entry in self.entries(kind_of(path), path) {
+            self.add_tree(kind_of, &entry, depth + 1);
+        }
+    }
+
+    /// Lists a directory. One that cannot be listed is added with the error.
+    fn entries(&mut self, kind: Kind, dir: &Path) -> Vec<PathBuf> {
+        let list = || fs::read_dir(dir)?.map(|it| Ok(it?.path())).collect::<std::io::Result<_>>();
+        list().unwrap_or_else(|error| {
+            self.push(kind, dir, Err(error.to_string()));
             Vec::new()
-        });
-        entries.iter().for_each(|entry| self.add_tree(kind_of, entry, depth + 1));
+        })
+    }
+
+    /// Adds a directory and the backups in it, which hold keys. Its other files are not knarr's.
+    fn add_backups(&mut self, dir: &Path) {
+        self.add(Kind::Configuration, dir);
+        if !dir.is_dir() {
+            return;
+        }
+        for file in self.entries(Kind::Key, dir) {
+            if file.is_file() && file.extension().is_some_and(|end| end == "knarr") {
+                self.add(Kind::Key, &file);
+            }
+        }
     }
 
     fn is_newer_than_process(&self, path: &Path) -> bool {
@@ -128,7 +167,8 @@ impl Inspector {
             secrets_provider: self.secrets_provider(flags),
             extends_token_expiration: tokens.extends_expiration,
             collects_terminated_pods: controllers.terminated_pod_threshold.is_some(),
-            enforces_network_policies: !flags.add_ons.disabled().contains(&AddOn::NetworkPolicy),
+            enforces_network_policies: !flags.add_ons.disabled().contains(&AddOn::NetworkPolicy)
+                && runs_policy_controllers(&controllers.controllers),
         }
     }
 
@@ -136,9 +176,9 @@ impl Inspector {
         let auth = &flags.access;
         self.add_each(Kind::Certificate, &[&auth.oidc_ca_file]);
         self.add_each(Kind::Kubeconfig, &[&auth.authentication_token_webhook_config_file]);
-        let files = [&auth.authentication_config, &auth.authorization_config];
-        let [first, second] = files.map(|file| self.require_unchanged(file.as_deref()));
-        first.and(second)?;
+        // The server reloads these two, so an edit after its start counts.
+        let reloaded = [&auth.authentication_config, &auth.authorization_config];
+        self.add_each(Kind::Configuration, &reloaded);
         auth.files().into_iter().flatten().try_for_each(|file| require_file(file))?;
         // The error could quote a webhook's credentials.
         let invalid = "The authentication or authorization settings are invalid or unreadable.";
@@ -198,6 +238,7 @@ impl Inspector {
         for data in knarr_paths::servers(&flags.data_dir).iter().chain([&flags.data_dir]) {
             self.add_data_dir(data);
         }
+        flags.backups.directories(&flags.data_dir).iter().for_each(|dir| self.add_backups(dir));
         self.add_each(Kind::Token, &[&backend.token_file]);
         self.add_each(Kind::Key, &[&backend.etcd_keyfile, &group.peer_key_file]);
         self.add_each(Kind::Certificate, &[&backend.etcd_cafile, &backend.etcd_certfile]);
@@ -243,7 +284,7 @@ impl Inspector {
         for dir in flags.resources.pod_manifest_path.iter().chain([&paths.certs]) {
             self.add_configuration_dir(dir);
         }
-        self.add_by_content(&flags.registries_file(), &["auth:", "\"auth\""]);
+        self.add_yaml(&flags.registries_file(), has_registry_credentials);
         Node {
             has_seccomp_default: flags.seccomp_default,
             pod_pids_limit: flags.resources.pod_pids_limit(),
@@ -261,6 +302,33 @@ impl Inspector {
             self.add(kind, &knarr_node_identity::file(&paths.state, name));
         }
     }
+}
+
+/// Whether a flag's value is a secret. `--initial-cluster-token` only names a group, and
+/// `--kubelet-client-key` a file.
+pub(crate) fn is_credential(flag: &str, value: &str) -> bool {
+    !matches!(flag, "initial-cluster-token" | "kubelet-client-key")
+        && is_secret(flag, &[value.to_owned()])
+}
+
+fn has_credential_setting(settings: &Document) -> bool {
+    settings.root.entries().into_iter().flatten().any(|(key, value)| {
+        let flag = key.text().unwrap_or_default().trim_end_matches('+');
+        let values = Scalar::all(value).unwrap_or_default();
+        values.iter().any(|it| !it.text.is_empty() && is_credential(flag, &it.text))
+    })
+}
+
+/// Whether a `registries.yaml` has a value in `configs.HOST.auth`.
+fn has_registry_credentials(registries: &Document) -> bool {
+    let configs = registries.root.get("configs").and_then(|it| it.entries());
+    let auths = configs.into_iter().flatten().filter_map(|(_, it)| it.get("auth")?.entries());
+    auths.flatten().any(|(_, value)| !value.is_null() && value.text() != Some(""))
+}
+
+/// `chosen` is the value of `--controllers`.
+fn runs_policy_controllers(chosen: &[String]) -> bool {
+    POLICY_CONTROLLERS.iter().all(|name| is_enabled(name, chosen))
 }
 
 /// Refuses a pipe, whose content only the process got and whose reading would block.
@@ -281,4 +349,77 @@ fn contains(file: &Path, word: &str) -> bool {
 fn key_or_certificate(file: &Path) -> Kind {
     let is_key = contains(file, "PRIVATE KEY") || file.ends_with("encryption.json");
     if is_key { Kind::Key } else { Kind::Certificate }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        server: ServerFlags,
+    }
+
+    /// The inspector of a process that is older than all files.
+    fn inspector() -> Inspector {
+        let started = Some((0, 0));
+        Inspector { user: 0, started, files: Vec::new(), unconfirmed_encryption: None }
+    }
+
+    #[test]
+    fn settings_with_a_credential_are_secret() {
+        for (text, expected) in [
+            ("token: hunter2", true),
+            ("server: https://u:hunter2@a", true),
+            ("token: ''\ntoken-file: /a\ninitial-cluster-token: a", false),
+            ("", false),
+        ] {
+            let settings = Document::strict(text.as_bytes()).unwrap();
+            assert_eq!(has_credential_setting(&settings), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn registries_are_secret_only_with_a_value_in_auth() {
+        for (text, expected) in [
+            ("configs: {a: {'auth' : {password: hunter2}}}", true),
+            ("configs: {a: {auth: {password: ''}}, b: null}", false),
+            ("# auth: none\nmirrors: {a: {endpoint: ['https://auth:5000']}}", false),
+        ] {
+            let registries = Document::strict(text.as_bytes()).unwrap();
+            assert_eq!(has_registry_credentials(&registries), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn backups_are_keys_and_other_files_are_skipped() {
+        let (dir, mut inspector) = (tempfile::tempdir().unwrap(), inspector());
+        for name in ["a.knarr", "notes"] {
+            fs::write(dir.path().join(name), "").unwrap();
+        }
+        inspector.add_backups(dir.path());
+        let kinds: Vec<_> = inspector.files.iter().map(|file| file.kind).collect();
+        assert_eq!(kinds, [Kind::Configuration, Kind::Key]);
+    }
+
+    #[test]
+    fn network_policies_need_their_controllers() {
+        assert!(runs_policy_controllers(&["*".into()]));
+        assert!(!runs_policy_controllers(&["*".into(), "-network-policy-controller".into()]));
+    }
+
+    #[test]
+    fn authorization_config_that_is_newer_than_the_process_is_read() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthorizationConfiguration\n\
+                    authorizers: [{type: RBAC, name: rbac}]";
+        fs::write(file.path(), text).unwrap();
+        let flag = format!("--authorization-config={}", file.path().display());
+        let flags = Line::parse_from(["knarr", flag.as_str()]).server;
+        let access = inspector().access(&flags, &["https://own".into()]).unwrap();
+        assert!(matches!(access.authorizers[..], [Authorizer::Rbac]));
+    }
 }

@@ -99,7 +99,10 @@ pub(crate) const CHECKS: &[Check] = &[
         controls: "1.2.4 1.2.5 1.2.22 1.2.24 1.2.25 1.2.29 1.3.4 1.3.5",
         title: "The control plane has certificates, signing keys and strong ciphers",
         remedy: "",
-        test: Test::Fixed("knarr creates its CA and keys, and its TLS cipher suites are fixed."),
+        test: Test::Fixed(
+            "knarr creates the certificates and keys that are not supplied, and its TLS cipher \
+             suites are fixed. The strength of supplied ones is not examined.",
+        ),
     },
     Check {
         id: "api-timeout",

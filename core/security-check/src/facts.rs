@@ -53,7 +53,7 @@ pub struct Server {
     pub extends_token_expiration: bool,
     /// Whether `--terminated-pod-gc-threshold` is positive.
     pub collects_terminated_pods: bool,
-    /// Whether the add-on `network-policy` is on.
+    /// Whether the add-on `network-policy` and its controllers are on.
     pub enforces_network_policies: bool,
 }
 

@@ -13,7 +13,7 @@ use crate::{Check, Outcome, Test};
 pub enum Kind {
     /// A directory of state.
     State,
-    /// A private key or an encryption key.
+    /// A private key, an encryption key, or a backup, which holds both.
     Key,
     /// A certificate or a public key.
     Certificate,

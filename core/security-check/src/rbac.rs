@@ -116,6 +116,8 @@ pub(crate) const CHECKS: &[Check] = &[
             let is_default = |it: &str| {
                 it.starts_with("ServiceAccount ") && it.ends_with("/default")
                     || it.starts_with("User system:serviceaccount:") && it.ends_with(":default")
+                    || it == "Group system:serviceaccounts"
+                    || it.starts_with("Group system:serviceaccounts:")
             };
             let found = grants(cluster, &|subject, _| is_default(subject))?;
             Ok(Fail.for_any("These bindings give one:", lines(&found)).unwrap_or_else(none))

@@ -47,9 +47,13 @@ pub(crate) const CHECKS: &[Check] = &[
         id: "network-policy-enforcement",
         controls: "5.3.1",
         title: "The built-in enforcement of network policies is on",
-        remedy: "Remove network-policy from `disable`, unless a CNI provider enforces them.",
+        remedy: "Remove network-policy from `disable`, and keep its controllers in `controllers`, \
+                 unless a CNI provider enforces them.",
         test: Test::Server(|server| {
-            let (met, unmet) = ("The add-on is enabled.", "The add-on is disabled.");
+            let (met, unmet) = (
+                "The add-on and its controllers are enabled.",
+                "The add-on or a controller is disabled.",
+            );
             Ok(Manual.unless(server.enforces_network_policies, met, unmet))
         }),
     },

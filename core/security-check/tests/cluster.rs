@@ -76,8 +76,12 @@ fn each_permission_of_a_namespaced_role_has_its_check() {
 
 #[test]
 fn default_service_accounts_have_no_role_and_no_token() {
-    for (kind, name) in [("ServiceAccount", "default"), ("User", "system:serviceaccount:a:default")]
-    {
+    for (kind, name) in [
+        ("ServiceAccount", "default"),
+        ("User", "system:serviceaccount:a:default"),
+        ("Group", "system:serviceaccounts"),
+        ("Group", "system:serviceaccounts:a"),
+    ] {
         changes(|it| bind(it, "view", kind, name), "account-default-roles=fail");
     }
     for (mounts, expected) in [(json!(false), ""), (json!(null), "account-default-tokens=manual")] {

@@ -224,7 +224,7 @@ impl Subject {
 
 /// Adds the configuration files, and the command's systemd unit with its drop-ins and variables.
 fn add_configuration(inspector: &mut Inspector, invocation: &Invocation, command: &str) {
-    invocation.files.iter().for_each(|file| inspector.add(Kind::Configuration, file.as_ref()));
+    invocation.files.iter().for_each(|file| inspector.add_settings(file.as_ref()));
     invocation.secret_files.iter().for_each(|file| inspector.add(Kind::Token, file.as_ref()));
     let unit = if command == "up" { "knarr".to_owned() } else { format!("knarr-{command}") };
     for dir in UNIT_DIRS {
