@@ -51,10 +51,10 @@ impl<'a> Host<'a> {
 
     /// Runs `knarr upgrade` with the binary below the prefix.
     fn command(&self, binary: &str, args: &str) -> Command {
-        let url = format!("--release-url file://@releases {args}");
+        let url = format!("file://{}", self.machine.path("releases").display());
         let mut command = self.systemd.enter(self.machine.path("prefix").join(binary));
-        command.args(self.machine.command(&format!("upgrade {url}")).get_args());
-        command.env("HOME", self.machine.path("home"));
+        command.args(self.machine.command(&format!("upgrade {args}")).get_args());
+        command.env("HOME", self.machine.path("home")).env("INSTALL_KNARR_URL", url);
         command
     }
 
@@ -119,6 +119,7 @@ fn service_is_upgraded_or_rolled_back_while_its_pod_keeps_running() {
         rustix::process::kill_process(Systemd::child_of(&interrupted), Signal::KILL).unwrap();
         interrupted.wait();
         assert_has(&host.previous("--to 9.0.0").failure(), "was interrupted");
+        assert_has(&host.previous("--to 9.0.1 --dry-run").success(), "back up to");
         assert_has(&host.previous("--to 9.0.1").success(), "Installed knarr 9.0.1. Ready");
         host.assert_installed("9.0.1");
 
@@ -132,6 +133,7 @@ fn service_is_upgraded_or_rolled_back_while_its_pod_keeps_running() {
         let converted = host.upgrade("9.0.2", converts, "").failure();
         assert_has(&converted, &format!("cannot go back to {VERSION}, so 9.0.2 stays installed"));
         host.assert_installed("9.0.2");
+        assert_has(&host.previous("--to 9.0.0").failure(), "was interrupted");
         let backup = converted.split_once("The backup is ").unwrap().1.trim();
         machine.knarr(&format!("restore --check {backup}")).success();
         assert_eq!(machine.container_process(&id), process);

@@ -72,6 +72,27 @@ pub(crate) struct UpgradeFlags {
 }
 
 impl UpgradeFlags {
+    /// Refuses a typed flag that would have no effect. The parser cannot: it also gets the flags
+    /// from the configuration and the environment, which are only defaults.
+    fn refuse_unused(&self) -> Result<(), Fatal> {
+        let is_typed = |flag: &str| {
+            std::env::args_os().any(|arg| arg.to_string_lossy().split('=').next() == Some(flag))
+        };
+        let unused = [
+            ("--release-url", "--file", self.file.is_some()),
+            ("--release-url", "--rollback", self.rollback),
+            ("--release-public-key", "--rollback", self.rollback),
+            ("--release-public-key", "--sha256", self.sha256.is_some()),
+            ("--wait", "--no-restart", self.no_restart),
+        ];
+        match unused.into_iter().find(|&(flag, _, is_unused)| is_unused && is_typed(flag)) {
+            Some((flag, other, _)) => {
+                Err(Fatal(format!("{flag} has no effect with {other}: remove one of them")))
+            }
+            None => Ok(()),
+        }
+    }
+
     fn source(&self, installation: &Installation) -> Result<Source, Fatal> {
         let Some(version) = self.to.clone() else {
             return Ok(Source::File(self.file.clone().unwrap_or_default()));
@@ -114,6 +135,7 @@ fn setting(
 }
 
 pub(crate) fn run(flags: &UpgradeFlags) -> Result<(), Fatal> {
+    flags.refuse_unused()?;
     if !rustix::process::geteuid().is_root() {
         return Err(Fatal("an upgrade needs root: run it with sudo".to_owned()));
     }
@@ -137,10 +159,13 @@ fn confirm(flags: &UpgradeFlags, effect: &[String]) -> Result<bool, Fatal> {
 }
 
 async fn upgrade(flags: &UpgradeFlags, installation: &Installation) -> Result<(), Fatal> {
-    let pending = installation.record()?.filter(|record| record.is_pending);
+    let installed = program::build_of(&installation.binary()).await;
+    let version = installed.as_ref().ok().map(|build| &build.version);
+    let pending = installation.record()?.filter(|record| record.is_pending_for(version));
+    // An interrupted upgrade can be repeated although the installed binary does not run.
     let from = match &pending {
-        Some(record) => record.from.clone(),
-        None => program::build_of(&installation.binary()).await?,
+        Some(record) if installed.is_err() => record.from.clone(),
+        _ => installed.clone()?,
     };
     let downgrade = if flags.allow_downgrade { Downgrade::Allow } else { Downgrade::Refuse };
     let is_installed = |to: &Version| -> Result<bool, Fatal> {
@@ -168,9 +193,9 @@ async fn upgrade(flags: &UpgradeFlags, installation: &Installation) -> Result<()
     print!("{}", report.map_err(|why| Fatal(format!("knarr {to} cannot take over: {why}")))?);
     let files = installation.stage(&package, &staging).await?;
     let upgrade = Upgrade { flags, installation, services, staging };
-    match pending {
-        Some(record) => upgrade.resume(record, &package.build).await,
-        None => upgrade.begin(from, &package.build, files).await,
+    match pending.filter(|record| record.to == *to) {
+        Some(record) => upgrade.resume(record, &package).await,
+        None => upgrade.begin(installed?, &package.build, files).await,
     }
 }
 
@@ -188,15 +213,25 @@ struct Upgrade<'a> {
 }
 
 impl Upgrade<'_> {
+    /// The clusters to back up, with their files. Adds their lines to `effect`.
+    fn plan_backups(
+        &self,
+        version: &Version,
+        effect: &mut Vec<String>,
+    ) -> Vec<(InstanceFlags, PathBuf)> {
+        let (backups, omitted) = cluster::plan_backups(&self.services.place, version);
+        let backups = if self.flags.no_backup { Vec::new() } else { backups };
+        effect.extend(backups.iter().map(|(_, file)| format!("back up to {}", file.display())));
+        effect.extend(omitted);
+        backups
+    }
+
     async fn begin(self, from: Build, to: &Build, files: Vec<String>) -> Result<(), Fatal> {
         let Self { flags, installation, services, .. } = &self;
         services.check_ready().await?;
         let (binary, (old, new)) = (installation.binary(), (&from.version, &to.version));
         let mut effect = vec![format!("This replaces knarr {old} with {new}:")];
-        let (backups, omitted) = cluster::plan_backups(&services.place, old);
-        let backups = if flags.no_backup { Vec::new() } else { backups };
-        effect.extend(backups.iter().map(|(_, file)| format!("back up to {}", file.display())));
-        effect.extend(omitted);
+        let backups = self.plan_backups(old, &mut effect);
         effect.push(format!("install {} and {} other files", binary.display(), files.len() - 1));
         effect.extend(services.describe());
         effect.extend(conversion_warning(&from, to));
@@ -213,10 +248,10 @@ impl Upgrade<'_> {
             from,
             to: to.version.clone(),
             is_pending: true,
+            is_rollback_refused: false,
             services: services.names.clone(),
             data_dir: std::path::absolute(data_dir)?.display().to_string(),
             root_dir: std::path::absolute(root_dir)?.display().to_string(),
-            group_version: cluster::group(data_dir).await?.and_then(|it| it["version"].as_u64()),
             backups: backups.iter().map(|(_, file)| file.display().to_string()).collect(),
             files,
         };
@@ -226,15 +261,30 @@ impl Upgrade<'_> {
     }
 
     /// Keeps the first attempt's backups and previous files: the new version may have run since.
-    async fn resume(self, record: Record, to: &Build) -> Result<(), Fatal> {
+    async fn resume(self, mut record: Record, package: &Package) -> Result<(), Fatal> {
         // The services need not be ready: the first attempt may have left them in any state.
         self.services.check_quorum().await?;
         let (old, new) = (&record.from.version, &record.to);
         let mut effect = vec![format!("This repeats the interrupted upgrade from {old} to {new}:")];
-        effect.push("make no new backup".to_owned());
+        // The previous binary makes the backup for as long as it can use the state.
+        let previous = self.installation.previous_binary();
+        let is_usable = cluster::check_state(&previous, &self.services.place).await.is_ok();
+        let (binary, version) = if is_usable { (previous, old) } else { (package.binary(), new) };
+        let backups = self.plan_backups(version, &mut effect);
         effect.extend(self.services.describe());
-        effect.extend(conversion_warning(&record.from, to));
-        if confirm(self.flags, &effect)? { self.finish(record, None).await } else { Ok(()) }
+        effect.extend(conversion_warning(&record.from, &package.build));
+        if !confirm(self.flags, &effect)? {
+            return Ok(());
+        }
+        for (place, file) in &backups {
+            cluster::back_up(&binary, place, file).await?;
+            record.backups.extend(is_usable.then(|| file.display().to_string()));
+        }
+        // The prompt and the backups may have taken long.
+        self.services.check_quorum().await?;
+        record.is_rollback_refused = false;
+        self.installation.write_record(&record)?;
+        self.finish(record, None).await
     }
 
     /// `untouched` stands for the services until the first restart: a rollback that early need

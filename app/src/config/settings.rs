@@ -31,6 +31,8 @@ pub(crate) const FILE: &str = "/etc/knarr/config.yaml";
 const NO_VALUE: &str = "\0";
 /// The subcommand that has its own variables and file.
 const SELF_CONFIGURED: &str = "etcd";
+/// Flags that no key or variable sets: each overrides a safeguard of one `knarr upgrade`.
+const COMMAND_LINE_ONLY: [&str; 3] = ["sha256", "no-backup", "allow-downgrade"];
 /// Commands that fail if the configuration exists but is unreadable: it may hold security settings.
 const SERVING: [&str; 4] = ["up", "server", "kube-apiserver", "agent"];
 /// The other commands that run until they are stopped.
@@ -219,6 +221,7 @@ impl Completed {
         }
         add_derived(command, own, added);
         added.retain(|name, _| !own.values.contains_key(name) && line.takes(name));
+        added.retain(|name, _| !COMMAND_LINE_ONLY.contains(&name.as_str()));
         if line.takes("disable") {
             keep_disabled(implied, added);
         }
@@ -306,7 +309,8 @@ fn flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
 /// The flags of all commands that read the configuration.
 fn all_flags(command: &Command) -> Vec<&Arg> {
     let inner = command.get_subcommands().filter(|inner| inner.get_name() != SELF_CONFIGURED);
-    command.get_arguments().chain(inner.flat_map(all_flags)).collect()
+    let is_setting = |arg: &&Arg| arg.get_long().is_none_or(|it| !COMMAND_LINE_ONLY.contains(&it));
+    command.get_arguments().filter(is_setting).chain(inner.flat_map(all_flags)).collect()
 }
 
 /// The flags on the command line, by canonical name.
@@ -462,6 +466,16 @@ mod tests {
         let args = merge("up", &[("c", own), ("c.d/k.yaml", kubelet)], &[]).unwrap().args;
         for gate in ["ClusterTrustBundle", "PodCertificateRequest"] {
             assert!(args.contains(&format!("--feature-gates={gate}=true")), "{args:?}");
+        }
+    }
+
+    #[test]
+    fn safeguards_of_an_upgrade_are_overridden_only_on_the_command_line() {
+        for flag in COMMAND_LINE_ONLY {
+            assert!(with("upgrade", &format!("{flag}: true")).unwrap_err().contains(flag));
+            let variable = format!("KNARR_{}=true", flag.to_uppercase().replace('-', "_"));
+            let completed = merge("upgrade", &[("c", b"v: 1")], &[&variable]).unwrap();
+            assert!(!completed.added.contains_key(flag), "{flag}");
         }
     }
 

@@ -51,16 +51,6 @@ pub fn check_quorum(status: &Value) -> Result<(), Error> {
     )))
 }
 
-/// Fails if the group version has risen, after which the group refuses the previous release.
-pub fn check_rollback(status: &Value, before: Option<u64>) -> Result<(), Error> {
-    match before.zip(status["version"].as_u64()) {
-        Some((before, now)) if now > before => {
-            Err(Error(format!("the group version has risen from {before} to {now}")))
-        }
-        _ => Ok(()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use knarr_json_core::json;
@@ -108,11 +98,5 @@ mod tests {
         let mut leaderless = status("vvv");
         leaderless["leader"] = Value::Null;
         assert!(check_member(&leaderless).is_err());
-    }
-
-    #[test]
-    fn rollback_is_refused_after_the_group_version_has_risen() {
-        assert_eq!(check_rollback(&status("vvv"), Some(3)), Ok(()));
-        assert!(check_rollback(&status("vvv"), Some(2)).is_err());
     }
 }

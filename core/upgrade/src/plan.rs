@@ -19,14 +19,15 @@ pub struct Record {
     pub to: Version,
     /// Whether the upgrade, or its rollback, has not ended.
     pub is_pending: bool,
+    /// Whether the previous binary's check has failed. Another version may then be installed.
+    #[serde(default)]
+    pub is_rollback_refused: bool,
     /// The units that were running.
     pub services: Vec<String>,
     /// The data directory of their cluster.
     pub data_dir: String,
     /// The root directory of their node.
     pub root_dir: String,
-    /// The group version before the upgrade, for a member of a group.
-    pub group_version: Option<u64>,
     /// The backups that were made.
     pub backups: Vec<String>,
     /// The paths of the new release's files.
@@ -34,6 +35,12 @@ pub struct Record {
 }
 
 impl Record {
+    /// Whether it is pending, and no other version has been installed by other means. `installed`
+    /// is `None` for a binary that does not run.
+    pub fn is_pending_for(&self, installed: Option<&Version>) -> bool {
+        self.is_pending && installed.is_none_or(|version| self.check_installed(version).is_ok())
+    }
+
     /// Refuses a rollback over a version that was installed by other means.
     pub fn check_installed(&self, installed: &Version) -> Result<(), Error> {
         match *installed == self.to || *installed == self.from.version {
@@ -56,7 +63,8 @@ pub enum Downgrade {
     Refuse,
 }
 
-/// Whether `to` has to be installed. An interrupted upgrade can only be repeated.
+/// Whether `to` has to be installed. An interrupted upgrade can only be repeated, unless its
+/// rollback was refused.
 pub fn is_needed(
     from: &Version,
     to: &Version,
@@ -65,10 +73,15 @@ pub fn is_needed(
 ) -> Result<bool, Error> {
     match pending {
         Some(record) if record.to == *to => Ok(true),
+        Some(record)
+            if record.is_rollback_refused && (*to > record.to || downgrade == Downgrade::Allow) =>
+        {
+            Ok(true)
+        }
         Some(record) => Err(Error(format!(
-            "the upgrade from {from} to {} was interrupted: repeat it, or run `knarr upgrade \
+            "the upgrade from {} to {} was interrupted: repeat it, or run `knarr upgrade \
              --rollback`",
-            record.to
+            record.from.version, record.to
         ))),
         None if to < from && downgrade == Downgrade::Refuse => Err(Error(format!(
             "{to} is older than the installed knarr {from}: add --allow-downgrade to install it"
@@ -84,7 +97,7 @@ mod tests {
     /// As release 0.3.0 writes it. Later releases must read it.
     const RECORD: &str = r#"{"to": "2.0.0", "isPending": true, "services": ["knarr.service"],
         "from": {"knarrVersion": "1.0.0", "kubernetesVersion": "v1.36.2", "stateFormat": "4"},
-        "dataDir": "/var/lib/knarr", "rootDir": "/", "groupVersion": null, "backups": [],
+        "dataDir": "/var/lib/knarr", "rootDir": "/", "backups": [],
         "files": ["/usr/local/bin/knarr"]}"#;
 
     fn version(major: u64) -> Version {
@@ -105,6 +118,22 @@ mod tests {
         let record: Record = serde_json::from_str(RECORD).unwrap();
         let check = |to| is_needed(&version(1), &version(to), Some(&record), Downgrade::Allow).ok();
         assert_eq!([1, 2, 3].map(check), [None, Some(true), None]);
+    }
+
+    #[test]
+    fn upgrade_whose_rollback_was_refused_is_repeated_or_superseded() {
+        let mut record: Record = serde_json::from_str(RECORD).unwrap();
+        record.is_rollback_refused = true;
+        let check = |to| is_needed(&version(2), &version(to), Some(&record), Downgrade::Refuse);
+        assert_eq!([1, 2, 3].map(check).map(Result::ok), [None, Some(true), Some(true)]);
+    }
+
+    #[test]
+    fn record_is_not_pending_over_a_third_version() {
+        let record: Record = serde_json::from_str(RECORD).unwrap();
+        let check = |installed| record.is_pending_for(Some(&version(installed)));
+        assert_eq!([1, 2, 3].map(check), [true, true, false]);
+        assert!(record.is_pending_for(None));
     }
 
     #[test]

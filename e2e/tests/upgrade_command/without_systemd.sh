@@ -54,7 +54,11 @@ refused 'add --allow-downgrade' upgrade --to 0.0.1
 refused 'no previous version' upgrade --rollback
 refused 'plain HTTP needs' from $http/good
 refused 'is not an installed binary' "$real" upgrade --to 9.0.0
-refused 'another upgrade is running' flock prefix/bin prefix/bin/knarr upgrade --to 9.0.0
+refused 'another upgrade is running' flock "$own/lock" prefix/bin/knarr upgrade --to 9.0.0
+[ "$(stat -c %a "$own/lock")" = 600 ]
+KNARR_ALLOW_DOWNGRADE=true refused 'add --allow-downgrade' upgrade --to 0.0.1
+refused 'no effect with --rollback' upgrade --rollback --release-url $http/good
+refused 'no effect with --no-restart' upgrade --to 9.0.0 --no-restart --wait=1m
 [ ! -s server.log ]
 prints 'only the checksum' from $https/unsigned --dry-run
 SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt refused 'certificate' from $https/good
@@ -108,7 +112,7 @@ HOME=$PWD/rpm rpmbuild -bb --quiet rpm/knarr.spec
 HOME=$PWD/rpm rpm --install --justdb --nodeps rpm/rpmbuild/RPMS/*/*.rpm
 HOME=$PWD/rpm refused 'rpm -U' upgrade --to 9.0.0
 [ "$(files)" = "$before" ]
-[ "$(ls "$own")" = $'release-public-key\nrelease-url' ]
+[ "$(ls "$own")" = $'lock\nrelease-public-key\nrelease-url' ]
 
 # A file that cannot be replaced, after the binary has been.
 mount --bind -o ro prefix/share/zsh prefix/share/zsh
@@ -123,12 +127,14 @@ read -r _ <&4
 refused 'add --no-restart' upgrade --to 9.0.0
 ln -sf /dev/null /etc/systemd/system/knarr-agent.service
 before=$(files)
-(umask 077 && prints 'Installed knarr 9.0.0' upgrade --file "good/v9.0.0/$name.tar.gz" --no-restart)
+(umask 077 && KNARR_VOLUMES_ONLY=true \
+    prints 'Installed knarr 9.0.0' upgrade --file "good/v9.0.0/$name.tar.gz" --no-restart)
 cmp prefix/bin/knarr "good/v9.0.0/$name/knarr"
 [ "$(stat -c %a prefix/bin/knarr prefix/share/man/man1/knarr-9.0.0.1)" = $'755\n644' ]
 grep -q 'release 9.0.0' /etc/systemd/system/knarr.service
 [ -L /etc/systemd/system/knarr-agent.service ]
-"$real" restore --check "/var/lib/knarr/backups/before-upgrade-from-$version.knarr"
+prints 'state at revision' \
+    "$real" restore --check "/var/lib/knarr/backups/before-upgrade-from-$version"-*.knarr
 kill $knarr
 wait $knarr
 prints "Rolled back to knarr $version" "$own/previous/knarr" upgrade --rollback
@@ -142,4 +148,4 @@ cmp prefix/bin/knarr "good/v9.0.0/$name/knarr"
 
 # The backup of 9.0.0 sends SIGHUP, as a lost SSH connection does.
 prints 'Installed knarr 0.0.1' "$own/previous/knarr" upgrade --to 0.0.1 --allow-downgrade
-[ -s /var/lib/knarr/backups/before-upgrade-from-9.0.0.knarr ]
+"$real" restore --check /var/lib/knarr/backups/before-upgrade-from-9.0.0-*.knarr

@@ -145,6 +145,11 @@ impl Past {
         EtcdSnapshot::new(Items::new(self.keyspace.clone(), usize::MAX).map(whole))
     }
 
+    /// The version that the store's group has agreed on, if any.
+    pub fn group_version(&self) -> Option<u32> {
+        group::agreed(&read_lock(&self.keyspace))
+    }
+
     /// The newest revision.
     pub fn newest(&self) -> Revision {
         read_lock(&self.keyspace).revision()

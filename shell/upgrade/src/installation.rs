@@ -1,7 +1,8 @@
 //! The installed files below a prefix, and the previous release that an upgrade keeps.
 //!
 //! ```text
-//! PREFIX/bin/knarr                             the binary; its directory is the lock
+//! PREFIX/bin/knarr                             the binary
+//! PREFIX/libexec/knarr/lock                    private, as any reader could hold the lock
 //! PREFIX/libexec/knarr/release-url             written by get.sh, as is release-public-key
 //! PREFIX/libexec/knarr/staging/                the work of a running upgrade
 //! PREFIX/libexec/knarr/previous/knarr          the previous binary
@@ -11,9 +12,9 @@
 //!
 //! `previous` counts only while it has a record, which is written last and removed first.
 
-use std::fs::{self, DirBuilder, File, TryLockError};
+use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use knarr_upgrade_core::Error;
@@ -59,7 +60,6 @@ impl Drop for Staging {
     fn drop(&mut self) {
         // The next upgrade removes what is left.
         let _ = files::remove(&self.0);
-        let _ = self.0.parent().map(fs::remove_dir);
     }
 }
 
@@ -77,11 +77,14 @@ impl Installation {
             ))
         })?;
         refuse_package(prefix).await?;
-        let dir = prefix.join("bin");
-        let lock = File::open(&dir).map_err(failed("open", &dir))?;
+        let dir = prefix.join(OWN_DIR);
+        fs::create_dir_all(&dir).map_err(failed("create", &dir))?;
+        let file = dir.join("lock");
+        let lock = OpenOptions::new().append(true).create(true).mode(0o600).open(&file);
+        let lock = lock.map_err(failed("open", &file))?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => Error("another upgrade is running: wait for it".to_owned()),
-            TryLockError::Error(error) => failed("lock", &dir)(error),
+            TryLockError::Error(error) => failed("lock", &file)(error),
         })?;
         Ok(Self { prefix: prefix.to_owned(), _lock: lock })
     }
@@ -123,8 +126,7 @@ impl Installation {
     /// Creates an empty staging directory.
     pub fn staging(&self) -> Result<Staging, Error> {
         let dir = self.prefix.join(OWN_DIR).join("staging");
-        fs::create_dir_all(self.prefix.join(OWN_DIR))
-            .and_then(|()| files::remove(&dir))
+        files::remove(&dir)
             .and_then(|()| DirBuilder::new().mode(0o700).create(&dir))
             .map_err(failed("create", &dir))?;
         Ok(Staging(dir))

@@ -13,8 +13,17 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Runs a program, and returns its standard output. The error has its standard error.
 pub async fn run<A: AsRef<OsStr>>(program: impl AsRef<Path>, args: &[A]) -> Result<String, Error> {
-    let mut command = Command::new(program.as_ref());
-    command.args(args);
+    run_with(program.as_ref(), args, &[]).await
+}
+
+/// Like [`run`], with more environment variables.
+pub async fn run_with<A: AsRef<OsStr>>(
+    program: &Path,
+    args: &[A],
+    variables: &[(&str, &str)],
+) -> Result<String, Error> {
+    let mut command = Command::new(program);
+    command.args(args).envs(variables.iter().copied());
     output(command).await
 }
 

@@ -4,6 +4,11 @@ mod objects;
 
 use std::path::Path;
 
+use knarr_backup::history;
+use knarr_store::ReadDisk;
+use knarr_store::group::consensus::Versions;
+use knarr_store::group::{Owner, owner};
+
 use crate::base::fatal::Fatal;
 use crate::base::state_format;
 use crate::base::version::VERSION;
@@ -33,6 +38,7 @@ pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
     }
     check(&place.data_dir, &[])?;
     if knarr_paths::store(&place.data_dir).exists() {
+        check_group_version(&place.data_dir)?;
         let unchecked = |why| vec![format!("stored objects were not checked: {why}")];
         let warnings = objects::warnings(&place.data_dir).unwrap_or_else(unchecked);
         warnings.iter().for_each(|warning| println!("warning: {warning}"));
@@ -48,4 +54,16 @@ pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
     let found: Vec<_> = found.iter().map(|dir| dir.display().to_string()).collect();
     println!("{VERSION} can use the state in {}.", found.join(" and "));
     Ok(())
+}
+
+/// Fails if the store is a member's, and its group version is unsupported or cannot be read.
+fn check_group_version(data: &Path) -> Result<(), Fatal> {
+    let dir = knarr_paths::store(data);
+    // A running store creates and removes files, so only a known non-member is exempt.
+    let found = ReadDisk::open(&dir).ok().and_then(|disk| owner(&disk).ok());
+    if found.is_some_and(|found| !matches!(found, Owner::Member(_))) {
+        return Ok(());
+    }
+    let fits = Versions::OWN.fit(history::past(data)?.group_version());
+    fits.map_err(|why| Fatal(format!("{}: {why}", dir.display())))
 }

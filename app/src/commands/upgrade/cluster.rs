@@ -64,12 +64,13 @@ pub(super) fn plan_backups(
     version: &Version,
 ) -> (Vec<(InstanceFlags, PathBuf)>, Vec<String>) {
     let (mut backups, mut omitted) = (Vec::new(), Vec::new());
+    let time = knarr_clock::now().strftime("%Y%m%dT%H%M%SZ").to_string();
     for place in all(selected) {
         let (data, dir) = (&place.data_dir, place.data_dir.display());
         if knarr_paths::members(data).exists() {
             omitted.push(format!("no backup or quorum check for the witness in {dir}"));
         } else if knarr_paths::store(data).exists() {
-            let file = data.join(format!("backups/before-upgrade-from-{version}.knarr"));
+            let file = data.join(format!("backups/before-upgrade-from-{version}-{time}.knarr"));
             backups.push((place, file));
         } else if version_skew::file(data).exists() {
             omitted.push(format!("no backup of the external etcd of {dir}"));
@@ -78,15 +79,15 @@ pub(super) fn plan_backups(
     (backups, omitted)
 }
 
-/// Makes a backup with the installed binary, which must be able to restore it. One of an earlier
-/// attempt is replaced only by a complete one.
+/// Makes a backup with the binary that must be able to restore it. The configuration applies, so
+/// that it is encrypted if other backups are, but cannot omit the state.
 pub(super) async fn back_up(binary: &Path, place: &InstanceFlags, to: &Path) -> Result<(), Fatal> {
-    let (dir, partial) = (to.parent().unwrap_or(to), to.with_extension("partial"));
+    let (dir, partial) = (to.parent().unwrap_or(to), to.with_file_name("before-upgrade.partial"));
     let made = async {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         knarr_pki::remove_file(&partial)?;
         let args = [arguments(&["backup"], place), vec![partial.clone().into()]].concat();
-        program::run(binary, &args).await?;
+        program::run_with(binary, &args, &[("KNARR_VOLUMES_ONLY", "false")]).await?;
         fs::rename(&partial, to)?;
         Ok(fs::File::open(dir)?.sync_all()?)
     };

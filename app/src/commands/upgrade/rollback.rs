@@ -2,7 +2,6 @@
 //! The state is not restored, so no write is lost.
 
 use knarr_upgrade::{Installation, program, systemd};
-use knarr_upgrade_core::group;
 use knarr_upgrade_core::plan::Record;
 
 use super::services::Services;
@@ -19,6 +18,12 @@ pub(super) async fn run(flags: &UpgradeFlags, installation: &Installation) -> Re
         record.check_installed(&installed.version)?;
     }
     let services = Services::find(flags, installation, Some(&record)).await?;
+    if let Some(name) = services.left_stopped.first() {
+        return Err(Fatal(format!(
+            "{name} is stopped since an interrupted upgrade or rollback, and --no-restart would \
+             leave it so: repeat the command without that flag"
+        )));
+    }
     check(installation, &services, &record).await?;
     services.check_quorum().await?;
     let mut effect = vec![format!("This goes back from {} to {}:", record.to, record.from.version)];
@@ -41,12 +46,22 @@ pub(super) async fn after_failure(
     print_line("The upgrade failed.");
     let outcome = async {
         if let Err(why) = check(installation, services, &record).await {
-            installation.write_record(&Record { is_pending: false, ..record })?;
-            return Err(why);
+            return Err(refused(installation, record, &why));
         }
         roll_back(installation, services, record).await
     };
     Fatal(format!("{failure}\n{}", outcome.await.unwrap_or_else(|Fatal(why)| why)))
+}
+
+/// Records a failed check. The upgrade stays pending: files or restarts may be missing, and the
+/// failure may be temporary.
+fn refused(installation: &Installation, record: Record, why: &Fatal) -> Fatal {
+    let written = installation.write_record(&Record { is_rollback_refused: true, ..record });
+    let unwritten = written.err().map(|error| format!("\n{error}")).unwrap_or_default();
+    Fatal(format!(
+        "the upgrade is unfinished: repeat it or its rollback, or install a newer \
+         version\n{why}{unwritten}"
+    ))
 }
 
 /// Fails unless the previous binary accepts the present state.
@@ -55,14 +70,8 @@ async fn check(
     services: &Services,
     record: &Record,
 ) -> Result<(), Fatal> {
-    let checked = async {
-        // A member that does not answer is a reason to go back.
-        if let Ok(Some(status)) = cluster::group(&services.place.data_dir).await {
-            group::check_rollback(&status, record.group_version)?;
-        }
-        cluster::check_state(&installation.previous_binary(), &services.place).await
-    };
-    checked.await.map(drop).map_err(|why| {
+    let checked = cluster::check_state(&installation.previous_binary(), &services.place).await;
+    checked.map(drop).map_err(|why| {
         let backups = record.backups.iter().map(|file| format!("\nThe backup is {file}"));
         Fatal(format!(
             "cannot go back to {}, so {} stays installed: {why}\nThe previous binary is {}{}",
@@ -78,9 +87,13 @@ async fn check(
 async fn roll_back(
     installation: &Installation,
     services: &Services,
-    record: Record,
+    mut record: Record,
 ) -> Result<String, Fatal> {
-    let record = Record { is_pending: true, services: services.names.clone(), ..record };
+    // An attempt that restarts nothing must not forget the services of an unfinished one.
+    if !record.is_pending || !services.names.is_empty() {
+        record.services.clone_from(&services.names);
+    }
+    record.is_pending = true;
     let old = record.from.version.clone();
     let unfinished = |why: Fatal| {
         let previous = installation.previous_binary();
@@ -98,8 +111,7 @@ async fn roll_back(
     // The new version could convert the state until it stopped.
     if let Err(why) = check(installation, services, &record).await {
         services.request_start().await?;
-        installation.write_record(&Record { is_pending: false, ..record })?;
-        return Err(why);
+        return Err(refused(installation, record, &why));
     }
     let restored = async {
         installation.restore(&record)?;

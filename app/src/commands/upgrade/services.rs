@@ -20,7 +20,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The units to restart, in order.
 pub(super) struct Services {
     pub(super) names: Vec<String>,
-    /// Their cluster.
+    /// The units that an interrupted upgrade has stopped, and that `--no-restart` does not start.
+    pub(super) left_stopped: Vec<String>,
+    /// The cluster of the units.
     pub(super) place: InstanceFlags,
     wait: Duration,
     is_restart_skipped: bool,
@@ -38,28 +40,33 @@ impl Services {
         for (name, unit) in &started {
             check_unit(name, unit, &installation.binary(), &place)?;
         }
-        let mut names = Vec::new();
-        if !flags.no_restart {
+        let pending = earlier.filter(|record| record.is_pending);
+        let is_started = |name: &String| started.iter().any(|(unit, _)| unit == name);
+        let is_wanted = |name: &String| {
+            is_started(name) || pending.is_some_and(|record| record.services.contains(name))
+        };
+        let wanted = UNITS.map(str::to_owned).into_iter().filter(is_wanted);
+        let (names, left_stopped): (Vec<_>, Vec<_>) = if flags.no_restart {
+            (Vec::new(), wanted.filter(|name| !is_started(name)).collect())
+        } else {
             refuse_unmanaged(&place, &started)?;
-            let pending = earlier.filter(|record| record.is_pending);
-            let is_wanted = |name: &String| {
-                started.iter().any(|(unit, _)| unit == name)
-                    || pending.is_some_and(|record| record.services.contains(name))
-            };
-            names.extend(UNITS.map(str::to_owned).into_iter().filter(is_wanted));
-        }
-        Ok(Self { names, place, wait: flags.wait, is_restart_skipped: flags.no_restart })
+            (wanted.collect(), Vec::new())
+        };
+        let (wait, is_restart_skipped) = (flags.wait, flags.no_restart);
+        Ok(Self { names, left_stopped, place, wait, is_restart_skipped })
     }
 
     /// The same cluster, as with `--no-restart`.
     pub(super) fn without_restart(&self) -> Self {
-        Self { names: Vec::new(), place: self.place.clone(), is_restart_skipped: true, ..*self }
+        let (left_stopped, place) = (self.left_stopped.clone(), self.place.clone());
+        Self { names: Vec::new(), left_stopped, place, is_restart_skipped: true, ..*self }
     }
 
     /// Their lines in the list of effects.
     pub(super) fn describe(&self) -> Vec<String> {
         let lines =
             self.names.iter().map(|name| format!("restart {name}; containers keep running"));
+        let lines = lines.chain(self.left_stopped.iter().map(|it| format!("leave {it} stopped")));
         lines.chain(self.names.is_empty().then(|| "restart nothing".to_owned())).collect()
     }
 
