@@ -186,7 +186,7 @@ mod tests {
         };
         let mut crd = json!({"spec": {"group": "example.com", "names": {"plural": "a"},
             "versions": versions(json!({"properties": {"a": {}}}))}});
-        update(&mut crd, &BTreeMap::new(), Timestamp::UNIX_EPOCH);
+        update_structural(&mut crd, Timestamp::UNIX_EPOCH);
         let found = crd::condition(&crd, "NonStructuralSchema").expect("it violates the rules");
         let at = "spec.versions[0].schema.openAPIV3Schema";
         let message = format!(
@@ -195,7 +195,7 @@ mod tests {
         );
         assert_eq!(found["message"], message);
         crd["spec"]["versions"] = versions(json!({"type": "object"}));
-        update(&mut crd, &BTreeMap::new(), Timestamp::UNIX_EPOCH);
+        update_structural(&mut crd, Timestamp::UNIX_EPOCH);
         assert!(crd::condition(&crd, "NonStructuralSchema").is_none());
     }
 }
