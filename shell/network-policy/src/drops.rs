@@ -78,9 +78,7 @@ impl DropLog {
 
     /// Copies the newest connections before the table is removed, as when an isolated Job fails.
     pub(crate) fn retain(&self) {
-        // Not at a start, when closing the socket would block the node for an RCU grace period.
-        let is_recording = lock(&self.state).recording == DropRecording::On;
-        if is_recording && let Ok(Some(all)) = self.read() {
+        if let Ok(Some(all)) = self.read() {
             lock(&self.state).retained = all.into_iter().take(MAX_RETAINED).collect();
         }
     }
