@@ -206,7 +206,10 @@ fn series_follow_the_deletion_of_a_large_namespace_and_of_a_crd() {
         assert_eq!(series(&["apiserver_resource_objects", "widgets"]), ["41"]);
         machine.kubectl("delete namespace large");
         assert_eq!(series(&["apiserver_storage_objects", "widgets.example.com"]), ["1"]);
-        let deletes = |scope| series(&["apiserver_request_total", "widgets", "DELETE", scope]);
+        // A controller whose cache lags may also try objects that are already gone.
+        let deletes = |scope| {
+            series(&["apiserver_request_total", "widgets", "DELETE", "code=\"200\"", scope])
+        };
         assert_eq!(deletes("scope=\"resource\""), [""; 0]);
         assert_eq!(deletes("scope=\"namespace\"").len(), 1);
         machine.kubectl("delete crd widgets.example.com");
