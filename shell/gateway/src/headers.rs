@@ -51,13 +51,15 @@ pub(crate) struct Forwarded {
     client: HeaderValue,
     /// The port that the client has connected to.
     pub(crate) port: u16,
+    port_header: HeaderValue,
     scheme: &'static str,
 }
 
 impl Forwarded {
     pub(crate) fn new(client: IpAddr, port: u16, scheme: &'static str) -> Self {
         let client = HeaderValue::try_from(client.to_string());
-        Self { client: client.expect("addresses are written in ASCII"), port, scheme }
+        let client = client.expect("addresses are written in ASCII");
+        Self { client, port, port_header: port.into(), scheme }
     }
 
     /// The values for a client of a trusted proxy, which has sent `X-Forwarded-Proto` as `proto`.
@@ -83,7 +85,7 @@ impl Forwarded {
         });
         headers.insert(FORWARDED_FOR, self.client.clone());
         headers.insert(REAL_IP, self.client.clone());
-        headers.insert(FORWARDED_PORT, self.port.into());
+        headers.insert(FORWARDED_PORT, self.port_header.clone());
         headers.insert(FORWARDED_PROTO, HeaderValue::from_static(self.scheme));
         headers.insert(FORWARDED_HOST, host.clone());
         headers.insert(HOST, host.clone());

@@ -32,6 +32,7 @@ mod query_escaping;
 mod rejections;
 mod resolver;
 mod sessions;
+mod small_writes;
 mod sockets;
 mod statuses;
 mod upload;

@@ -16,7 +16,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use knarr_http::LingeringBody;
 use knarr_http_client::{Filtered, UncleanClose};
 use knarr_sync::lock;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, join};
 
 use crate::backend_tls::{Trust, Trusts};
 use crate::body::{Error, RequestBody, TimedBody};
@@ -24,6 +24,7 @@ use crate::client_certificates::Verifiers;
 use crate::dial::Target;
 use crate::limits::Permit;
 use crate::resolver::Resolver;
+use crate::small_writes::SmallWrites;
 
 /// Shorter than the usual idle timeouts of endpoints, so that none closes a connection as it is
 /// reused.
@@ -138,7 +139,10 @@ impl Pool {
     ) -> std::io::Result<Sender> {
         let stream = endpoint.target.tcp(timeout).await?;
         match &endpoint.trust {
-            None => self.handshake(endpoint, stream).await,
+            None => {
+                let (reader, writer) = stream.into_split();
+                self.handshake(endpoint, join(reader, SmallWrites(writer))).await
+            }
             Some(trust) => {
                 let begun = self.trusts.connect(trust, endpoint.is_http2, stream);
                 let stream = tokio::time::timeout(timeout, begun).await??;

@@ -11,13 +11,16 @@ use tokio::io::{AsyncReadExt, Chain, Join, join};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
+use crate::small_writes::SmallWrites;
+
 /// The maximum number of bytes read before routing: the largest TLS ClientHello.
 const MAX_OPENING: usize = 16 << 10;
 /// The read size, usually enough for the first packet.
 const READ_SIZE: usize = 2 << 10;
 
 /// A connection whose already read bytes are replayed.
-pub(crate) type Replayed = Join<Chain<Cursor<BytesMut>, OwnedReadHalf>, OwnedWriteHalf>;
+pub(crate) type Replayed =
+    Join<Chain<Cursor<BytesMut>, OwnedReadHalf>, SmallWrites<OwnedWriteHalf>>;
 
 /// A connection, and what has been read of it.
 pub(crate) struct Opening {
@@ -33,7 +36,7 @@ impl Opening {
     /// The connection with all read bytes replayed, except a PROXY protocol header.
     pub(crate) fn replay(self) -> Replayed {
         let (reader, writer) = self.stream.into_split();
-        join(AsyncReadExt::chain(Cursor::new(self.read), reader), writer)
+        join(AsyncReadExt::chain(Cursor::new(self.read), reader), SmallWrites(writer))
     }
 
     /// Reads more bytes; `None` at the end of the stream or at the size limit.
