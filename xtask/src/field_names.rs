@@ -52,7 +52,10 @@ pub(crate) fn check(root: &Path) -> Vec<String> {
     for file in ["app", "core", "shell"].iter().flat_map(|dir| rust_files(&root.join(dir))) {
         let name = file.strip_prefix(root).unwrap_or(&file).display().to_string();
         if name.contains("/src/") && !name.contains("/tests/") && !name.ends_with("tests.rs") {
-            broken.extend(checker.check(&name, &fs::read_to_string(&file).unwrap_or_default()));
+            match fs::read_to_string(&file) {
+                Ok(source) => broken.extend(checker.check(&name, &source)),
+                Err(error) => broken.push(format!("{name}: {error}")),
+            }
         }
     }
     broken.extend(checker.unused());
@@ -163,6 +166,7 @@ mod tests {
             (r#"pod.get("status")?.get_mut("phase")"#, "phase", "phaze"),
             (r#"text(pod, "/spec/containers/0/image")"#, "spec", "spek"),
             (r#"format!("/spec/containers/{at}/image")"#, "image", "imge"),
+            (r#"text(slice, &format!("/ports/{at}/port"))"#, "/port\"", "/prot\""),
             (r#"set(pod, &["status", "phase"], value)"#, "phase", "phaze"),
             (r#"json!({"spec": {"ports": [{"port": 80}]}})"#, "\"port\"", "\"prot\""),
             (r#"for list in ["containers", "initContainers"] {}"#, "initC", "intiC"),

@@ -5,8 +5,9 @@ use super::tokens::Token::{self, Group, Punct, Text, Word};
 /// Methods that take a key.
 const LOOKUPS: [&str; 4] = ["contains_key", "get", "get_mut", "remove"];
 /// Functions that take a JSON pointer.
-const POINTER_ACCESSORS: &str = "at count field_or int is items list map_at names number pointer \
-                                 pointer_mut remove_at same strings text text_at value_at word";
+const POINTER_ACCESSORS: &str = "at count field_or has int is items list map_at names number \
+                                 pointer pointer_mut remove_at same strings text text_at texts \
+                                 value_at word words";
 /// Strings that start like this are JSON pointers wherever they occur.
 const POINTER_ROOTS: [&str; 3] = ["/metadata/", "/spec/", "/status/"];
 /// Functions that take a slice of keys.
@@ -40,6 +41,10 @@ pub(super) fn find<'a>(tokens: &[Token<'a>], callee: &str, uses: &mut Vec<Use<'a
                 length = 2;
             }
             [Word("json"), Punct('!'), Group(_, value), ..] => json(value, &[], uses),
+            [Word("format"), Punct('!'), Group(_, arguments), ..] => {
+                find(arguments, callee, uses);
+                length = 3;
+            }
             [Punct('&'), Group('[', keys), ..] if PATH_ACCESSORS.contains(&callee) => {
                 uses.push(Use::Path(split(keys).map(key).collect()));
             }
