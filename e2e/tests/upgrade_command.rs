@@ -11,6 +11,7 @@ use rustix::process::Signal;
 use crate::service::{Systemd, enable};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+const PREVIOUS: &str = "libexec/knarr/previous/knarr";
 /// Installs the binary `$0` in `prefix`, with private directories for units and state.
 const INSTALL: &str = r#"
 mkdir units lib
@@ -51,9 +52,13 @@ impl<'a> Host<'a> {
 
     /// Runs `knarr upgrade` with the binary below the prefix.
     fn command(&self, binary: &str, args: &str) -> Command {
+        self.knarr(binary, &format!("upgrade {args}"))
+    }
+
+    fn knarr(&self, binary: &str, line: &str) -> Command {
         let url = format!("file://{}", self.machine.path("releases").display());
         let mut command = self.systemd.enter(self.machine.path("prefix").join(binary));
-        command.args(self.machine.command(&format!("upgrade {args}")).get_args());
+        command.args(self.machine.command(line).get_args());
         command.env("HOME", self.machine.path("home")).env("INSTALL_KNARR_URL", url);
         command
     }
@@ -65,7 +70,7 @@ impl<'a> Host<'a> {
     }
 
     fn previous(&self, args: &str) -> Outcome {
-        Outcome::of(&mut self.command("libexec/knarr/previous/knarr", args))
+        Outcome::of(&mut self.command(PREVIOUS, args))
     }
 
     #[track_caller]
@@ -135,9 +140,29 @@ fn service_is_upgraded_or_rolled_back_while_its_pod_keeps_running() {
         host.assert_installed("9.0.2");
         assert_has(&host.previous("--to 9.0.0").failure(), "was interrupted");
         let backup = converted.split_once("The backup is ").unwrap().1.trim();
-        machine.knarr(&format!("restore --check {backup}")).success();
         assert_eq!(machine.container_process(&id), process);
+
+        go_back_with_the_backup(&host, backup);
+        host.assert_installed(VERSION);
+        machine.kubectl("get configmap written-by-the-new-version");
+        let runs = || machine.try_kubectl("exec pod -- true").status.success();
+        eventually(PATIENCE, "the Pod runs again", runs);
     });
+}
+
+/// The steps of "Going back after a refused rollback" in docs/upgrading.md.
+fn go_back_with_the_backup(host: &Host<'_>, backup: &str) {
+    let run = |binary, line: &str| Outcome::of(&mut host.knarr(binary, line)).success();
+    run(PREVIOUS, &format!("restore --check {backup}"));
+    host.systemd.ctl("stop knarr");
+    assert_has(&host.previous("--rollback --no-restart").failure(), "would leave it so");
+    run("bin/knarr", "down --stop-containers @data @root");
+    let (data, aside) = (host.machine.path("data"), host.machine.path("converted"));
+    fs::rename(&data, &aside).unwrap();
+    fs::create_dir(&data).unwrap();
+    let backup = aside.join(Path::new(backup).strip_prefix(&data).unwrap());
+    run(PREVIOUS, &format!("restore {} @data", backup.display()));
+    assert_has(&host.previous("--rollback").success(), "Ready: knarr.service");
 }
 
 #[test]
