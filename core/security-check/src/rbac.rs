@@ -102,7 +102,7 @@ pub(crate) const CHECKS: &[Check] = &[
     Check {
         id: "rbac-masters",
         controls: "5.1.7",
-        title: "Nobody works as a member of system:masters",
+        title: "The group system:masters is not used for routine work",
         remedy: "Give people their own identity and role. Rotate the CA if admin.kubeconfig was \
                  shared.",
         test: Test::Review("admin.kubeconfig is in that group. Its copies cannot be listed."),

@@ -144,7 +144,7 @@ fn pod_security_default(server: &Server) -> Readable<Outcome> {
     Ok(review(users.chain(classes).collect(), "These are exempt in every namespace:", &reason))
 }
 
-/// Fails for a namespace that is weak by default. A label or an exemption is somebody's decision.
+/// Fails for a namespace that is weak by default. A label or an exemption counts as deliberate.
 fn pod_security(cluster: &Cluster, server: &Server, level: Level) -> Readable<Outcome> {
     if !server.has_plugin("PodSecurity")? {
         return Ok(Fail.because(PLUGIN_OFF));

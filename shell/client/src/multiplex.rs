@@ -19,7 +19,7 @@ use crate::ClientError;
 use crate::frames::{CREDIT, MAX_TARGET};
 use crate::remote::{RESPONSE_TIMEOUT, Remote};
 
-/// How long a server that has refused a stream is not asked again.
+/// The retry interval for a server that has refused a stream.
 const PROBE_INTERVAL: Duration = Duration::from_mins(5);
 
 #[derive(Default)]
