@@ -21,7 +21,7 @@ const EXPECTED: [&str; 12] = [
     "clusternetworkpolicies",
     "configmaps fieldSelector=metadata.name%3Dcoredns-custom",
     "csidrivers",
-    "endpointslices",
+    "endpointslices knarr.io/allow-coalescing=true",
     "ippools",
     "namespaces",
     "networkpolicies",

@@ -19,6 +19,7 @@ mod bindings;
 pub mod bootstrap;
 mod bootstrap_update;
 mod call;
+mod coalescing;
 mod component_status;
 mod decode_errors;
 mod delete;
@@ -52,6 +53,7 @@ mod watch;
 mod write;
 
 pub use aggregation::{Availability, availability, discovery_check, is_proxied, openapi_request};
+pub use coalescing::coalesce;
 pub use discovery::PLATFORM;
 pub use discovery::{OPENAPI_V2_PROTOBUF, openapi_document};
 pub use driver::{Call, Step};

@@ -520,6 +520,7 @@ fn watch(
         timeout: timeout.map(|seconds| seconds.clamp(0, MAX_WATCH_SECONDS).unsigned_abs()),
         audit: ctx.audit.clone(),
         is_projected: crate::projection::is_requested(info),
+        allows_coalescing: query.flag(crate::coalescing::PARAMETER) && filter.is_empty(),
         kind: kind.clone(),
         filter,
         rendering,

@@ -81,6 +81,9 @@ pub struct WatchSpec {
     /// Whether the shell must pass objects through [`project_node`](crate::project_node), and
     /// events through [`project_event`](crate::project_event), before any other step.
     pub is_projected: bool,
+    /// Whether the shell may [`coalesce`](crate::coalesce) events. Never with a selector: a client
+    /// that resumes after a skipped version would not learn that the object has stopped matching.
+    pub allows_coalescing: bool,
     pub(crate) kind: Arc<Kind>,
     pub(crate) filter: Filter,
     pub(crate) rendering: Rendering,

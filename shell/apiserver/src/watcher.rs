@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::poll_immediate;
 use knarr_api_core::Status;
-use knarr_apiserver_core::{Seen, WatchSpec, WatchStart};
+use knarr_apiserver_core::{Seen, WatchSpec, WatchStart, coalesce};
 use knarr_flowcontrol_core::Flow;
 use knarr_mvcc_core::{Event, KeyValue, RangeEnd, Revision};
 use knarr_schema_core::Schema;
@@ -31,6 +31,11 @@ pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45 * 60);
 
 /// Objects processed before yielding.
 const PIECE: usize = 500;
+
+/// A watch that coalesces reads ahead until it has reached one of these limits.
+const READ_AHEAD_BATCHES: usize = 16;
+const READ_AHEAD_EVENTS: usize = 256;
+const READ_AHEAD_BYTES: usize = 4 << 20;
 
 /// Why a watch ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -254,6 +259,7 @@ impl Watcher {
                 let after = watch.progress();
                 self.events = batch.map_err(|error| over(error, after))?;
                 self.batch_events().await;
+                self.coalesce_backlog().await;
                 Ok(())
             }
             () = sleep_until(wake) => {
@@ -292,6 +298,26 @@ impl Watcher {
             && let Some(Ok(batch)) = poll_immediate(watch.next(&self.server)).await
         {
             self.events.extend(batch);
+        }
+    }
+
+    /// Reads ahead and drops superseded versions, if the client allows it. An error recurs on the
+    /// next read.
+    async fn coalesce_backlog(&mut self) {
+        let source = self.watch.as_mut().filter(|_| self.spec.allows_coalescing);
+        let Some(Source::Store(watch)) = source else { return };
+        coalesce(&mut self.events);
+        for _ in 0..READ_AHEAD_BATCHES {
+            let versions = self.events.iter().flat_map(|it| it.old.iter().chain(&it.new));
+            let bytes: usize = versions.map(|version| version.value.len()).sum();
+            if self.events.len() >= READ_AHEAD_EVENTS || bytes >= READ_AHEAD_BYTES {
+                return;
+            }
+            let Ok(Some(mut batch)) = watch.try_next().await else { return };
+            self.server.decrypt(&mut batch.events);
+            self.events.extend(batch.events);
+            coalesce(&mut self.events);
+            tokio::task::yield_now().await;
         }
     }
 
@@ -363,5 +389,49 @@ fn over(error: WatchError, after: Revision) -> WatcherEnd {
             WatcherEnd::Expired { after, oldest: after }
         }
         WatchError::Closed => WatcherEnd::Done,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use knarr_api_core::EventType::{Added, Modified};
+    use knarr_apiserver_core::{Body, Credential, Method, Request, User};
+    use knarr_json_core::json;
+
+    use super::*;
+    use crate::test_server;
+
+    const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+    #[tokio::test]
+    async fn backlog_of_several_batches_is_coalesced_only_if_allowed_and_without_selectors() {
+        let server = test_server::start(&[]).await;
+        let after = server.store().durable().0;
+        let map = json!({"apiVersion": "v1", "kind": "ConfigMap",
+            "metadata": {"name": "a", "namespace": "default"}});
+        assert_eq!(server.create(&map).await.code, 201);
+        for digit in ["1", "2", "3", "4", "5"] {
+            let patch = json!({"data": {"key": digit.repeat(300_000)}});
+            assert_eq!(server.send(Method::Patch, format!("{MAPS}/a"), &patch).await.code, 200);
+        }
+        let (newest, all) = (server.store().durable(), [&[Added][..], &[Modified; 5]].concat());
+        for (options, expected) in [
+            ("", &all[..]),
+            ("knarr.io/allow-coalescing=true&labelSelector=!x", &all),
+            ("knarr.io/allow-coalescing=true", &[Added]),
+        ] {
+            let admin = Credential::Component(User::new("admin", &["system:masters"]));
+            let query = format!("watch=true&resourceVersion={after}&{options}");
+            let request = Request { query, ..Request::new(Method::Get, MAPS, admin) };
+            let Body::Watch(spec) = server.call(request).await.body else { panic!("refused") };
+            let (mut watcher, mut events) = (server.watch(spec), Vec::new());
+            while let Ok(Next::Seen(seen)) = watcher.next().await {
+                events.push(seen.event);
+                if seen.revision == newest {
+                    break;
+                }
+            }
+            assert_eq!(events, expected, "{options}");
+        }
     }
 }

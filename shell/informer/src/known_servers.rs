@@ -13,9 +13,9 @@ use knarr_reconcile_core::Change;
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
+use crate::reflector::ENDPOINT_SLICES;
 use crate::{Informers, Scope, Subset, reflect};
 
-const ENDPOINT_SLICES: Resource = Resource::new("discovery.k8s.io/v1", "endpointslices");
 /// Selects the EndpointSlice of the `kubernetes` Service.
 const SELECTOR: &str = "fieldSelector=metadata.name%3Dkubernetes,metadata.namespace%3Ddefault";
 /// Bounds the list of known servers; more than any control plane has.

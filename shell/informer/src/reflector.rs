@@ -10,6 +10,7 @@ use knarr_reconcile_core::{Change, Cursor, WatchItem};
 use tokio::sync::{Notify, mpsc};
 use tracing::warn;
 
+pub(crate) const ENDPOINT_SLICES: Resource = Resource::new("discovery.k8s.io/v1", "endpointslices");
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LAST_RETRY: Duration = Duration::from_secs(10);
 /// A watch that the server closes sooner than this counts as failed.
@@ -24,7 +25,7 @@ pub struct Scope {
     pub resource: Resource,
     /// The namespace; empty for all.
     pub namespace: &'static str,
-    /// An encoded query with selectors or a projection; empty for all objects.
+    /// An encoded query with selectors or options; empty for all objects.
     pub selector: String,
     /// Whether the resource may be undefined, which is treated as having no objects.
     pub is_custom: bool,
@@ -58,6 +59,15 @@ impl Scope {
     pub fn network_of_nodes() -> Self {
         let selector = "knarr.io/projection=network".to_owned();
         Self { selector, ..Self::all(Resource::new("v1", "nodes")) }
+    }
+
+    /// Lets a server that is behind skip superseded versions, if this is the scope of all
+    /// EndpointSlices. The first event of an object can then be a modification.
+    pub fn coalescing_slices(self) -> Self {
+        if self != Self::all(ENDPOINT_SLICES) {
+            return self;
+        }
+        Self { selector: "knarr.io/allow-coalescing=true".to_owned(), ..self }
     }
 }
 

@@ -95,7 +95,7 @@ impl Informer {
         let (notify, changed) = watch::channel(());
         let cache = Arc::<Mutex<SharedCache>>::default();
         let (filled, mut tasks) = (cache.clone(), JoinSet::new());
-        tasks.spawn(reflect(client, scope, Arc::default(), send));
+        tasks.spawn(reflect(client, scope.coalescing_slices(), Arc::default(), send));
         tasks.spawn(async move {
             while let Some((resource, change)) = items.recv().await {
                 let handled = lock(&filled).handle(change);

@@ -27,8 +27,6 @@ const SERVICES: Resource = Resource::new("v1", "services");
 const SLICES: Resource = Resource::new("discovery.k8s.io/v1", "endpointslices");
 const NAMESPACES: Resource = Resource::new("v1", "namespaces");
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
-/// Reduces Nodes to what node networking reads. Other API servers ignore it, and send whole Nodes.
-const NETWORK_PROJECTION: &str = "knarr.io/projection=network";
 
 /// What a node does with the events of a watch.
 #[derive(Clone, Copy)]
@@ -43,9 +41,9 @@ enum Consumer {
 fn table(node: &str) -> [(Scope, Consumer); 10] {
     [
         (Scope::with_field(NODES, "metadata.name", node), Consumer::OwnNode),
-        (Scope { selector: NETWORK_PROJECTION.to_owned(), ..Scope::all(NODES) }, Consumer::Discard),
+        (Scope::network_of_nodes(), Consumer::Discard),
         (Scope::all(SERVICES), Consumer::Services),
-        (Scope::all(SLICES), Consumer::Slices),
+        (Scope::all(SLICES).coalescing_slices(), Consumer::Slices),
         (Scope::all(NAMESPACES), Consumer::Discard),
         (Scope::object(CONFIG_MAPS, "kube-system", "coredns-custom"), Consumer::Discard),
         (Scope::all(NETWORK_POLICIES), Consumer::Discard),
