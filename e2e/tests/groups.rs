@@ -4,9 +4,13 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use knarr_e2e::{Etcd, Machine, Members, Outcome, PATIENCE, Running, alone, eventually, relay};
+use knarr_store::group::VERSION;
+use knarr_store::mvcc::{self, Change};
+use knarr_store::{RealDisk, Store, StoreConfig, SystemClock};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -183,6 +187,28 @@ fn members_are_upgraded_one_by_one() {
         let mut stranger = member(machine, 3, &format!("{all},{joins} {old}"));
         stranger.line("why", |line| line.contains("the group uses version 3"));
         assert!(!stranger.wait().success());
+    });
+}
+
+#[test]
+fn check_upgrade_refuses_a_member_whose_group_has_a_later_version() {
+    alone(|machine| {
+        let disk = Arc::new(RealDisk::open(machine.path("etcd-0/store")).unwrap());
+        let store = Store::open(disk, Arc::new(SystemClock::default()), StoreConfig::default());
+        let (store, entries) = (store.unwrap(), vec![(VERSION, Some("99".into()))]);
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            store.command(mvcc::Command::Settings(Change { expect: 0, entries })).await.unwrap();
+            store.close().await;
+        });
+        let check = || machine.knarr("check upgrade --data-dir @etcd-0 @root");
+        check().success();
+
+        // The start makes the store a member, and then refuses it too.
+        let mut member = member(machine, 0, "m0=http://127.0.0.1:2380 --force-new-cluster");
+        member.line("why it ends", |line| line.contains("the group uses version 99"));
+        assert!(!member.wait().success());
+        let refused = check().failure();
+        assert!(refused.contains("the group uses version 99"), "{refused}");
     });
 }
 
