@@ -180,3 +180,32 @@ fn agent_report_has_its_flags_and_variables_and_no_token() {
         assert!(Outcome::of(&mut as_nobody).failure().contains("Permission denied"));
     });
 }
+
+#[test]
+fn edited_authentication_config_counts_only_once_the_server_has_loaded_it() {
+    alone(|machine| {
+        let write = |rest: &str| {
+            let head = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration";
+            fs::write(machine.path("access.yaml"), format!("{head}\n{rest}")).unwrap();
+        };
+        let has = |status: &str| Report::of(machine, "@data").ids(status).contains("api-anonymous");
+        write("anonymous: {enabled: true}");
+        let flags = "--bind-address 127.0.0.1 --authentication-config @access.yaml";
+        let server = machine.start(&format!("server @data @kubeconfig {flags}"));
+        server.line("Ready", |line| line.starts_with("Ready"));
+        assert!(has("fail"));
+
+        // The file is valid, but the server refuses it because its issuer does not answer.
+        write(
+            "anonymous: {enabled: false}\njwt: [{issuer: {url: 'https://127.0.0.1:1', \
+             audiences: [a]}, claimMappings: {username: {claim: sub, prefix: ''}}}]",
+        );
+        server.line("the refusal", |line| line.contains("keeping the old one"));
+        assert_eq!(anonymous_status(), "200");
+        assert!(has("unknown"));
+
+        write("anonymous: {enabled: false}");
+        eventually(PATIENCE, "the check passes", || has("pass"));
+        assert_eq!(anonymous_status(), "401");
+    });
+}

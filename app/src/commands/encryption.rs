@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use knarr_api_core::json::{items, text};
 use knarr_api_core::{Method, Reason, encoded};
-use knarr_apiserver::encryption_config_hash;
+use knarr_apiserver::config_hash;
 use knarr_client::discovery::{self, Served};
 use knarr_client::{Client, PatchType};
 use knarr_encryption_core::{Configuration, rotation};
@@ -212,7 +212,7 @@ impl Keys {
     /// Waits until each running server reports the file's hash. `command` resumes after a failure.
     async fn wait_for_servers(&self, timeout: Duration, command: &str) -> Result<(), Fatal> {
         let (Cluster { client, config, .. }, deadline) = (&self.cluster, Instant::now() + timeout);
-        let hash = encryption_config_hash(&self.text);
+        let hash = config_hash(&self.text);
         for server in discovery::servers(client, &config.server).await? {
             let client = Client::connect(&Kubeconfig { server: server.clone(), ..config.clone() })?;
             let metrics = || client.send(Method::Get, "/metrics", "text/plain", Default::default());

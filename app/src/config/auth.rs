@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use jsonwebtoken::Algorithm;
-use knarr_apiserver::{AuthenticationConfig, Server};
+use knarr_apiserver::{AccessFiles, AuthenticationConfig, Server, config_hash};
 use knarr_apiserver_core::Access;
 use knarr_auth_core::{Anonymous, Authorizer, Configuration};
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
-use knarr_yaml_core::Decoder;
+use knarr_yaml_core::{Decoder, Document};
 use tracing::{info, warn};
 
 use crate::base::fatal::Fatal;
-use crate::base::parse::{duration, parse_bool, read_file, yaml_file};
+use crate::base::parse::{duration, parse_bool, read_file};
 
 /// The accepted JWT algorithms. All are asymmetric.
 const ALGORITHMS: [Algorithm; 8] = [
@@ -128,12 +128,17 @@ enum Mode {
     AlwaysDeny,
 }
 
+/// Decodes a file, and sets `hash` to that of the same bytes.
 fn read<T>(
     flag: &str,
     file: &Path,
+    hash: &mut Option<String>,
     decode: impl Fn(Decoder<'_>) -> Result<T, String>,
 ) -> Result<T, Fatal> {
-    let decoded = yaml_file(file).and_then(|document| document.decode_with(decode));
+    let decoded = read_file(file).map_err(|error| error.to_string()).and_then(|text| {
+        *hash = Some(config_hash(&text));
+        Document::strict(&text)?.decode_with(decode)
+    });
     decoded.map_err(|why| Fatal(format!("{flag} {}: {why}", file.display())))
 }
 
@@ -151,11 +156,14 @@ impl AuthFlags {
 
     /// Reads the files and builds the configuration. `issuers` are those of ServiceAccount tokens.
     pub(crate) fn read(&self, issuers: &[String]) -> Result<(Access, AuthenticationConfig), Fatal> {
-        let own = &issuers[0];
+        let (own, mut files) = (&issuers[0], AccessFiles::default());
         let (parsed, algorithms) = match (&self.authentication_config, &self.oidc_issuer_url) {
             (Some(file), _) => {
-                let flag = "--authentication-config";
-                (read(flag, file, |tree| Configuration::read(tree, own))?, ALGORITHMS.to_vec())
+                let (flag, hash) = ("--authentication-config", &mut files.authentication);
+                (
+                    read(flag, file, hash, |tree| Configuration::read(tree, own))?,
+                    ALGORITHMS.to_vec(),
+                )
             }
             (None, Some(issuer)) => {
                 let parsed = Configuration::read(&self.openid_connect(issuer)?, own);
@@ -175,7 +183,7 @@ impl AuthFlags {
         let ttl = self.authentication_token_webhook_cache_ttl;
         let webhook =
             file.map(|file| Ok::<_, Fatal>((Kubeconfig::read(file)?, ttl))).transpose()?;
-        let authorizers = self.authorizers()?;
+        let authorizers = self.authorizers(&mut files.authorization)?;
         // With AlwaysAllow, anonymous requests would be allowed everything.
         let allows_all = authorizers.iter().any(|one| matches!(one, Authorizer::AlwaysAllow));
         let anonymous = if allows_all { None } else { parsed.anonymous };
@@ -186,20 +194,21 @@ impl AuthFlags {
             has_other_tokens: webhook.is_some() || !parsed.jwt.is_empty(),
             authorizers,
         };
-        Ok((access, AuthenticationConfig { issuers: parsed.jwt, algorithms, webhook }))
+        Ok((access, AuthenticationConfig { issuers: parsed.jwt, algorithms, webhook, files }))
     }
 
     /// Reloads the two configuration files when they change. An invalid file changes nothing.
     pub(crate) async fn follow(self, own: Vec<String>, server: Weak<Server>) {
-        let files = [&self.authentication_config, &self.authorization_config];
-        let files: Vec<PathBuf> = files.into_iter().flatten().cloned().collect();
-        let read_all = || files.iter().map(|file| read_file(file).ok()).collect::<Vec<_>>();
-        let (mut known, mut refused) = (read_all(), String::new());
-        while !files.is_empty() {
+        let hash = |file: &Option<PathBuf>| Some(config_hash(&read_file(file.as_ref()?).ok()?));
+        let mut refused = String::new();
+        while self.authentication_config.is_some() || self.authorization_config.is_some() {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let Some(server) = server.upgrade() else { return };
-            let found = read_all();
-            if found == known {
+            let found = AccessFiles {
+                authentication: hash(&self.authentication_config),
+                authorization: hash(&self.authorization_config),
+            };
+            if found == server.access_files() {
                 continue;
             }
             let read = self.read(&own).map_err(|Fatal(why)| why);
@@ -213,7 +222,7 @@ impl AuthFlags {
             match replaced {
                 Ok(()) => {
                     info!("reloaded authentication and authorization configuration");
-                    known = found;
+                    refused.clear();
                 }
                 // Retried at the next poll: the issuer may be temporarily unreachable.
                 Err(why) if why != refused => {
@@ -254,9 +263,9 @@ impl AuthFlags {
         }]}))
     }
 
-    fn authorizers(&self) -> Result<Vec<Authorizer>, Fatal> {
+    fn authorizers(&self, hash: &mut Option<String>) -> Result<Vec<Authorizer>, Fatal> {
         match &self.authorization_config {
-            Some(file) => read("--authorization-config", file, |tree| Authorizer::read(tree)),
+            Some(file) => read("--authorization-config", file, hash, |tree| Authorizer::read(tree)),
             None => Authorizer::read(&self.modes()?)
                 .map_err(|why| Fatal(format!("--authorization-mode: {why}"))),
         }

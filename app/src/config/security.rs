@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_apiserver::encryption_config_hash;
+use knarr_apiserver::{AuthenticationConfig, config_hash};
 use knarr_apiserver_core::Access;
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_auth_core::Authorizer;
@@ -36,6 +36,7 @@ const POLICY_CONTROLLERS: [&str; 2] =
     ["network-policy-controller", "cluster-network-policy-controller"];
 
 /// Collects the facts of one process. Relative paths start at the working directory.
+#[derive(Default)]
 pub(crate) struct Inspector {
     /// The user that the process runs as.
     pub(crate) user: u32,
@@ -45,6 +46,8 @@ pub(crate) struct Inspector {
     /// The hash of an encryption configuration that is newer than the process. It counts only if
     /// the API server reports that hash.
     pub(crate) unconfirmed_encryption: Option<String>,
+    /// The same for the authentication and authorization configurations, with their paths.
+    pub(crate) unconfirmed_access: Vec<(PathBuf, String)>,
 }
 
 impl Inspector {
@@ -176,13 +179,17 @@ impl Inspector {
         let auth = &flags.access;
         self.add_each(Kind::Certificate, &[&auth.oidc_ca_file]);
         self.add_each(Kind::Kubeconfig, &[&auth.authentication_token_webhook_config_file]);
-        // The server reloads these two, so an edit after its start counts.
         let reloaded = [&auth.authentication_config, &auth.authorization_config];
         self.add_each(Kind::Configuration, &reloaded);
         auth.files().into_iter().flatten().try_for_each(|file| require_file(file))?;
         // The error could quote a webhook's credentials.
         let invalid = "The authentication or authorization settings are invalid or unreadable.";
-        let (access, _) = auth.read(issuers).map_err(|_| invalid)?;
+        let (access, AuthenticationConfig { files, .. }) =
+            auth.read(issuers).map_err(|_| invalid)?;
+        for (file, hash) in reloaded.into_iter().zip([files.authentication, files.authorization]) {
+            let edited = file.clone().filter(|file| self.is_newer_than_process(file));
+            self.unconfirmed_access.extend(edited.zip(hash));
+        }
         for authorizer in &access.authorizers {
             if let Authorizer::Webhook(webhook) = authorizer {
                 self.add(Kind::Kubeconfig, webhook.config.as_ref());
@@ -227,8 +234,7 @@ impl Inspector {
         let document = Document::strict(&text).map_err(|_| invalid())?;
         let config =
             document.decode_with(|tree| Configuration::read(tree)).map_err(|_| invalid())?;
-        self.unconfirmed_encryption =
-            self.is_newer_than_process(&file).then(|| encryption_config_hash(&text));
+        self.unconfirmed_encryption = self.is_newer_than_process(&file).then(|| config_hash(&text));
         Ok(Cipher::of(&config.providers("", "secrets")))
     }
 
@@ -365,8 +371,7 @@ mod tests {
 
     /// The inspector of a process that is older than all files.
     fn inspector() -> Inspector {
-        let started = Some((0, 0));
-        Inspector { user: 0, started, files: Vec::new(), unconfirmed_encryption: None }
+        Inspector { started: Some((0, 0)), ..Inspector::default() }
     }
 
     #[test]

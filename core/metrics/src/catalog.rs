@@ -134,6 +134,12 @@ catalog! {
             "Times that an APIService became unavailable.";
         Counter apiserver_audit_error_total(&["plugin"]) "Audit events lost, by backend.";
         Counter apiserver_audit_event_total "Audit events generated.";
+        Gauge apiserver_authentication_config_controller_last_config_info
+            (&["hash", "apiserver_id_hash"])
+            "1 for the SHA-256 of the authentication configuration in use.";
+        Gauge apiserver_authorization_config_controller_last_config_info
+            (&["hash", "apiserver_id_hash"])
+            "1 for the SHA-256 of the authorization configuration in use.";
         Gauge apiserver_encryption_config_controller_last_config_info
             (&["hash", "apiserver_id_hash"])
             "1 for the SHA-256 of the encryption configuration in use.";

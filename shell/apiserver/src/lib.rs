@@ -51,10 +51,11 @@ mod websocket_token;
 mod yaml;
 
 pub use audit::{AuditConfig, AuditLog, AuditWebhook, Format as AuditFormat};
-pub use authentication::AuthenticationConfig;
+pub use authentication::{AccessFiles, AuthenticationConfig};
 pub use credentials::Credentials;
-pub use encryption::{EncryptionConfig, encryption_config_hash};
+pub use encryption::EncryptionConfig;
 pub use http::serve;
+pub use metrics::config_hash;
 pub use server::{Page, Server, ServerConfig, StartError};
 pub use signature::verify_signature;
 pub use token_keys::TokenKeys;

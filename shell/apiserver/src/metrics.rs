@@ -4,14 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use knarr_api_core::Catalog;
 use knarr_apiserver_core::{Body, Response};
 use knarr_metrics::{Page, apiserver, component_page, count, observe, replication, retain};
 use knarr_mvcc_core::KeyRange;
 use knarr_store::Store;
 
-use crate::encryption::encryption_config_hash;
+use crate::authentication::AccessFiles;
 use crate::server::Server;
+
+/// The `hash` label under which a server reports a configuration file that it uses.
+pub fn config_hash(text: &[u8]) -> String {
+    let sum = digest(&SHA256, text);
+    sum.as_ref().iter().fold("sha256:".to_owned(), |hex, byte| format!("{hex}{byte:02x}"))
+}
 
 impl Server {
     pub(crate) fn metrics_page(&self) -> String {
@@ -20,21 +27,31 @@ impl Server {
         let catalog = self.views().catalog.clone();
         write_object_counts(self.store(), &catalog, &mut page);
         forget_deleted_resources(&catalog);
-        if let Some(encryption) = &self.encryption {
-            let id = self.id.get().map(|id| encryption_config_hash(id.as_bytes()));
-            let labels = [&*encryption.config_hash(), id.as_deref().unwrap_or_default()];
-            page.sample(
-                apiserver::apiserver_encryption_config_controller_last_config_info,
-                &labels,
-                1,
-            );
-        }
+        self.write_config_hashes(&mut page);
         self.flow_control.write_metrics(&self.views().flow, &mut page);
         let events = self.audit_counts.events.load(Ordering::Relaxed);
         page.sample(apiserver::apiserver_audit_event_total, &[], events);
         self.audit_counts.errors.write(&mut page);
         let gateway = knarr_metrics::recorded(knarr_metrics::gateway::ALL);
         component_page(page.into_text() + &gateway, apiserver::ALL)
+    }
+
+    fn write_config_hashes(&self, page: &mut Page) {
+        let id = self.id.get().map(|id| config_hash(id.as_bytes())).unwrap_or_default();
+        let AccessFiles { authentication, authorization } = self.access_files();
+        let encryption = self.encryption.as_ref().map(|it| it.config_hash());
+        for (metric, hash) in [
+            (
+                apiserver::apiserver_authentication_config_controller_last_config_info,
+                authentication,
+            ),
+            (apiserver::apiserver_authorization_config_controller_last_config_info, authorization),
+            (apiserver::apiserver_encryption_config_controller_last_config_info, encryption),
+        ] {
+            if let Some(hash) = hash {
+                page.sample(metric, &[&hash, &id], 1);
+            }
+        }
     }
 }
 

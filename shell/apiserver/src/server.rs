@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use crate::audit::{Audit, AuditConfig, AuditCounts};
-use crate::authentication::{Authentication, AuthenticationConfig};
+use crate::authentication::{AccessFiles, Authentication, AuthenticationConfig};
 use crate::authorization::Authorization;
 use crate::batch::Batch;
 use crate::credentials::{Credentials, PeerTls};
@@ -156,6 +156,7 @@ struct AccessControl {
     config: Arc<Config>,
     authentication: Authentication,
     authorization: Authorization,
+    files: AccessFiles,
 }
 
 impl AccessControl {
@@ -165,6 +166,7 @@ impl AccessControl {
         old: Option<&Authentication>,
     ) -> Result<Self, StartError> {
         Ok(Self {
+            files: authentication.files.clone(),
             authorization: Authorization::new(&config.access.authorizers)
                 .map_err(StartError::Pki)?,
             authentication: Authentication::new(authentication, old).map_err(StartError::Pki)?,
@@ -244,6 +246,11 @@ impl Server {
                 server.change_views(|views| views.rebuild(&snapshot));
             }
         }
+    }
+
+    /// The authentication and authorization files in effect.
+    pub fn access_files(&self) -> AccessFiles {
+        self.access.load().files.clone()
     }
 
     /// Replaces the authentication and authorization configuration.

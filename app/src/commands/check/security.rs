@@ -194,7 +194,7 @@ impl Subject {
             user: self.user,
             started: invocation.started,
             files: std::mem::take(&mut facts.files),
-            unconfirmed_encryption: None,
+            ..Inspector::default()
         };
         let (command, server, node) = match &self.role {
             Role::Up(up) => {
@@ -246,9 +246,14 @@ fn inspect_server(
         let client = connect(&flags.data_dir).await;
         facts.cluster = read_cluster(&client).await;
         if let Some(hash) = inspector.unconfirmed_encryption.take()
-            && let Err(why) = confirm_encryption(&client, &hash).await
+            && let Err(why) = confirm_loaded(&client, "encryption file", &hash).await
         {
             server.secrets_provider = Err(why);
+        }
+        for (file, hash) in std::mem::take(&mut inspector.unconfirmed_access) {
+            if let Err(why) = confirm_loaded(&client, &file.to_string_lossy(), &hash).await {
+                server.access = Err(why);
+            }
         }
     });
     facts.server = Some(server);
@@ -276,11 +281,12 @@ async fn connect(data: &Path) -> Readable<Client> {
     get(&client, "/version", "reach the API server").await.map(|_| client)
 }
 
-async fn confirm_encryption(client: &Readable<Client>, hash: &str) -> Readable<()> {
-    let metrics = get(client.as_ref()?, "/metrics", "ask the API server for its keys").await?;
+/// Fails unless the server reports that it uses the version of a reloadable file with this hash.
+async fn confirm_loaded(client: &Readable<Client>, file: &str, hash: &str) -> Readable<()> {
+    let metrics = get(client.as_ref()?, "/metrics", "ask the API server for its settings").await?;
     match String::from_utf8_lossy(&metrics).contains(hash) {
         true => Ok(()),
-        false => Err("The API server has not loaded the current encryption file.".to_owned()),
+        false => Err(format!("The API server has not loaded the current {file}; see its log.")),
     }
 }
 

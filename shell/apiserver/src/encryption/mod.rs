@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use knarr_api_core::Catalog;
 use knarr_encryption_core::{Configuration, Key, Kms, MARK, Provider, StorageKeys};
@@ -23,6 +22,7 @@ use tracing::{info, warn};
 
 use self::ciphers::{AesCbc, AesGcm, Cipher, Secretbox};
 use self::kms::Service;
+use crate::metrics::config_hash;
 use crate::server::StartError;
 
 /// The poll interval of the configuration, if reloading is on.
@@ -35,12 +35,6 @@ pub struct EncryptionConfig {
     pub file: PathBuf,
     /// Whether the file is reloaded when it changes.
     pub reload: bool,
-}
-
-/// The `hash` label under which a server reports the configuration file that it uses.
-pub fn encryption_config_hash(text: &[u8]) -> String {
-    let sum = digest(&SHA256, text);
-    sum.as_ref().iter().fold("sha256:".to_owned(), |hex, byte| format!("{hex}{byte:02x}"))
 }
 
 /// Encrypts and decrypts a server's stored values.
@@ -119,7 +113,7 @@ type Run = fn(&[u8], &[u8], &[u8]) -> Result<Vec<u8>, ciphers::Unreadable>;
 impl Encryption {
     /// The hash of the configuration in use.
     pub(crate) fn config_hash(&self) -> String {
-        encryption_config_hash(&self.current.load().text)
+        config_hash(&self.current.load().text)
     }
 
     /// Reads the configuration, and watches it if reloading is on.
