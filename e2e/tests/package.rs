@@ -49,6 +49,11 @@ fn release_of_a_given_binary_is_reproducible_and_complete() {
 }
 
 #[test]
+fn build_uses_thin_lto_on_a_small_machine_but_never_for_a_release() {
+    alone(|machine| run_script(&machine.path(""), "lto.sh", &[]));
+}
+
+#[test]
 fn get_script_installs_only_verified_downloads_and_configures_the_service() {
     alone(|machine| run_script(&machine.path(""), "get.sh", &[]));
 }
