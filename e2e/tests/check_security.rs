@@ -190,10 +190,15 @@ fn edited_authentication_config_counts_only_once_the_server_has_loaded_it() {
         };
         let has = |status: &str| Report::of(machine, "@data").ids(status).contains("api-anonymous");
         write("anonymous: {enabled: true}");
-        let flags = "--bind-address 127.0.0.1 --authentication-config @access.yaml";
+        let flags = "--site a --virtual-ip 198.51.100.99 --authentication-config @access.yaml";
         let server = machine.start(&format!("server @data @kubeconfig {flags}"));
         server.line("Ready", |line| line.starts_with("Ready"));
         assert!(has("fail"));
+        // The check must ask this server, whichever one holds the virtual IP.
+        let admin = machine.path("data/admin.kubeconfig");
+        let text = fs::read_to_string(&admin).unwrap();
+        assert!(text.contains("198.51.100.99:6443"), "{admin:?}");
+        fs::write(&admin, text.replace("198.51.100.99:6443", "127.0.0.1:1")).unwrap();
 
         // The file is valid, but the server refuses it because its issuer does not answer.
         write(

@@ -203,7 +203,7 @@ fn check_upgrade_refuses_a_member_whose_group_has_a_later_version() {
         let check = || machine.knarr("check upgrade --data-dir @etcd-0 @root");
         check().success();
 
-        // The start makes the store a member, and then refuses it too.
+        // A standalone store ignores the group version; --force-new-cluster makes it a member.
         let mut member = member(machine, 0, "m0=http://127.0.0.1:2380 --force-new-cluster");
         member.line("why it ends", |line| line.contains("the group uses version 99"));
         assert!(!member.wait().success());

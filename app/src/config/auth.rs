@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use jsonwebtoken::Algorithm;
-use knarr_apiserver::{AccessFiles, AuthenticationConfig, Server, config_hash};
+use knarr_apiserver::{AuthenticationConfig, ConfigHashes, Server, config_hash};
 use knarr_apiserver_core::Access;
 use knarr_auth_core::{Anonymous, Authorizer, Configuration};
 use knarr_json_core::{Value, json};
@@ -156,10 +156,10 @@ impl AuthFlags {
 
     /// Reads the files and builds the configuration. `issuers` are those of ServiceAccount tokens.
     pub(crate) fn read(&self, issuers: &[String]) -> Result<(Access, AuthenticationConfig), Fatal> {
-        let (own, mut files) = (&issuers[0], AccessFiles::default());
+        let (own, mut hashes) = (&issuers[0], ConfigHashes::default());
         let (parsed, algorithms) = match (&self.authentication_config, &self.oidc_issuer_url) {
             (Some(file), _) => {
-                let (flag, hash) = ("--authentication-config", &mut files.authentication);
+                let (flag, hash) = ("--authentication-config", &mut hashes.authentication);
                 (
                     read(flag, file, hash, |tree| Configuration::read(tree, own))?,
                     ALGORITHMS.to_vec(),
@@ -183,7 +183,7 @@ impl AuthFlags {
         let ttl = self.authentication_token_webhook_cache_ttl;
         let webhook =
             file.map(|file| Ok::<_, Fatal>((Kubeconfig::read(file)?, ttl))).transpose()?;
-        let authorizers = self.authorizers(&mut files.authorization)?;
+        let authorizers = self.authorizers(&mut hashes.authorization)?;
         // With AlwaysAllow, anonymous requests would be allowed everything.
         let allows_all = authorizers.iter().any(|one| matches!(one, Authorizer::AlwaysAllow));
         let anonymous = if allows_all { None } else { parsed.anonymous };
@@ -194,7 +194,7 @@ impl AuthFlags {
             has_other_tokens: webhook.is_some() || !parsed.jwt.is_empty(),
             authorizers,
         };
-        Ok((access, AuthenticationConfig { issuers: parsed.jwt, algorithms, webhook, files }))
+        Ok((access, AuthenticationConfig { issuers: parsed.jwt, algorithms, webhook, hashes }))
     }
 
     /// Reloads the two configuration files when they change. An invalid file changes nothing.
@@ -204,11 +204,12 @@ impl AuthFlags {
         while self.authentication_config.is_some() || self.authorization_config.is_some() {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let Some(server) = server.upgrade() else { return };
-            let found = AccessFiles {
+            let found = ConfigHashes {
                 authentication: hash(&self.authentication_config),
                 authorization: hash(&self.authorization_config),
             };
-            if found == server.access_files() {
+            if found == server.config_hashes() {
+                refused.clear();
                 continue;
             }
             let read = self.read(&own).map_err(|Fatal(why)| why);

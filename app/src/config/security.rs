@@ -35,6 +35,9 @@ const MAX_DEPTH: usize = 4;
 const POLICY_CONTROLLERS: [&str; 2] =
     ["network-policy-controller", "cluster-network-policy-controller"];
 
+/// A path, and the hash of the content that was checked.
+pub(crate) type HashedFile = (PathBuf, String);
+
 /// Collects the facts of one process. Relative paths start at the working directory.
 #[derive(Default)]
 pub(crate) struct Inspector {
@@ -43,11 +46,10 @@ pub(crate) struct Inspector {
     /// The time of its start, in seconds and nanoseconds; `None` if it does not run.
     pub(crate) started: Option<(i64, i64)>,
     pub(crate) files: Vec<File>,
-    /// The hash of an encryption configuration that is newer than the process. It counts only if
-    /// the API server reports that hash.
-    pub(crate) unconfirmed_encryption: Option<String>,
-    /// The same for the authentication and authorization configurations, with their paths.
-    pub(crate) unconfirmed_access: Vec<(PathBuf, String)>,
+    /// The encryption file, which counts only if a running API server reports its hash.
+    pub(crate) encryption_file: Option<HashedFile>,
+    /// The authentication and authorization files, which count under the same condition.
+    pub(crate) access_files: Vec<HashedFile>,
 }
 
 impl Inspector {
@@ -184,12 +186,10 @@ impl Inspector {
         auth.files().into_iter().flatten().try_for_each(|file| require_file(file))?;
         // The error could quote a webhook's credentials.
         let invalid = "The authentication or authorization settings are invalid or unreadable.";
-        let (access, AuthenticationConfig { files, .. }) =
+        let (access, AuthenticationConfig { hashes, .. }) =
             auth.read(issuers).map_err(|_| invalid)?;
-        for (file, hash) in reloaded.into_iter().zip([files.authentication, files.authorization]) {
-            let edited = file.clone().filter(|file| self.is_newer_than_process(file));
-            self.unconfirmed_access.extend(edited.zip(hash));
-        }
+        let files = reloaded.into_iter().zip([hashes.authentication, hashes.authorization]);
+        self.access_files = files.filter_map(|(file, hash)| file.clone().zip(hash)).collect();
         for authorizer in &access.authorizers {
             if let Authorizer::Webhook(webhook) = authorizer {
                 self.add(Kind::Kubeconfig, webhook.config.as_ref());
@@ -234,7 +234,7 @@ impl Inspector {
         let document = Document::strict(&text).map_err(|_| invalid())?;
         let config =
             document.decode_with(|tree| Configuration::read(tree)).map_err(|_| invalid())?;
-        self.unconfirmed_encryption = self.is_newer_than_process(&file).then(|| config_hash(&text));
+        self.encryption_file = Some((file, config_hash(&text)));
         Ok(Cipher::of(&config.providers("", "secrets")))
     }
 

@@ -43,16 +43,16 @@ pub struct AuthenticationConfig {
     pub algorithms: Vec<Algorithm>,
     /// The TokenReview webhook, and the TTL of its cached responses.
     pub webhook: Option<(Kubeconfig, Duration)>,
-    /// The files that this and the authorizers were read from.
-    pub files: AccessFiles,
+    /// The hashes of the authentication and authorization files that were read.
+    pub hashes: ConfigHashes,
 }
 
 /// The [hashes](crate::config_hash) of the reloadable configuration files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AccessFiles {
-    /// That of `--authentication-config`.
+pub struct ConfigHashes {
+    /// SHA-256 of `--authentication-config`.
     pub authentication: Option<String>,
-    /// That of `--authorization-config`.
+    /// SHA-256 of `--authorization-config`.
     pub authorization: Option<String>,
 }
 
@@ -85,7 +85,7 @@ impl Authentication {
     /// Builds the authenticators. An issuer reuses the fetched keys of one in `old` with the same
     /// key source.
     pub(crate) fn new(config: AuthenticationConfig, old: Option<&Self>) -> Result<Self, PkiError> {
-        let AuthenticationConfig { issuers, algorithms, webhook, files: _ } = config;
+        let AuthenticationConfig { issuers, algorithms, webhook, hashes: _ } = config;
         let issuer = |authenticator: Authenticator| {
             let known = old.into_iter().flat_map(|old| &old.issuers).map(|old| &old.signer);
             let known = known.into_iter().find(|old| old.has_keys_of(&authenticator.issuer));

@@ -51,7 +51,7 @@ mod websocket_token;
 mod yaml;
 
 pub use audit::{AuditConfig, AuditLog, AuditWebhook, Format as AuditFormat};
-pub use authentication::{AccessFiles, AuthenticationConfig};
+pub use authentication::{AuthenticationConfig, ConfigHashes};
 pub use credentials::Credentials;
 pub use encryption::EncryptionConfig;
 pub use http::serve;

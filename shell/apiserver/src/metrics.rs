@@ -11,7 +11,7 @@ use knarr_metrics::{Page, apiserver, component_page, count, observe, replication
 use knarr_mvcc_core::KeyRange;
 use knarr_store::Store;
 
-use crate::authentication::AccessFiles;
+use crate::authentication::ConfigHashes;
 use crate::server::Server;
 
 /// The `hash` label under which a server reports a configuration file that it uses.
@@ -38,7 +38,7 @@ impl Server {
 
     fn write_config_hashes(&self, page: &mut Page) {
         let id = self.id.get().map(|id| config_hash(id.as_bytes())).unwrap_or_default();
-        let AccessFiles { authentication, authorization } = self.access_files();
+        let ConfigHashes { authentication, authorization } = self.config_hashes();
         let encryption = self.encryption.as_ref().map(|it| it.config_hash());
         for (metric, hash) in [
             (

@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use crate::audit::{Audit, AuditConfig, AuditCounts};
-use crate::authentication::{AccessFiles, Authentication, AuthenticationConfig};
+use crate::authentication::{Authentication, AuthenticationConfig, ConfigHashes};
 use crate::authorization::Authorization;
 use crate::batch::Batch;
 use crate::credentials::{Credentials, PeerTls};
@@ -156,7 +156,7 @@ struct AccessControl {
     config: Arc<Config>,
     authentication: Authentication,
     authorization: Authorization,
-    files: AccessFiles,
+    hashes: ConfigHashes,
 }
 
 impl AccessControl {
@@ -166,7 +166,7 @@ impl AccessControl {
         old: Option<&Authentication>,
     ) -> Result<Self, StartError> {
         Ok(Self {
-            files: authentication.files.clone(),
+            hashes: authentication.hashes.clone(),
             authorization: Authorization::new(&config.access.authorizers)
                 .map_err(StartError::Pki)?,
             authentication: Authentication::new(authentication, old).map_err(StartError::Pki)?,
@@ -248,9 +248,9 @@ impl Server {
         }
     }
 
-    /// The authentication and authorization files in effect.
-    pub fn access_files(&self) -> AccessFiles {
-        self.access.load().files.clone()
+    /// The hashes of the authentication and authorization files in effect.
+    pub fn config_hashes(&self) -> ConfigHashes {
+        self.access.load().hashes.clone()
     }
 
     /// Replaces the authentication and authorization configuration.

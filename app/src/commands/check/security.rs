@@ -24,7 +24,7 @@ use crate::base::pid_file;
 use crate::commands::agent::AgentFlags;
 use crate::config::instance::InstanceFlags;
 use crate::config::local::UpFlags;
-use crate::config::security::Inspector;
+use crate::config::security::{HashedFile, Inspector};
 use crate::config::server::ServerFlags;
 
 const DEFAULT_DATA_DIR: &str = "/var/lib/knarr";
@@ -243,17 +243,16 @@ fn inspect_server(
     let mut server = inspector.server(flags, root);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let client = connect(&flags.data_dir).await;
+        let client = connect(flags).await;
         facts.cluster = read_cluster(&client).await;
-        if let Some(hash) = inspector.unconfirmed_encryption.take()
-            && let Err(why) = confirm_loaded(&client, "encryption file", &hash).await
-        {
+        if inspector.started.is_none() {
+            return;
+        }
+        if let Err(why) = confirm_loaded(&client, inspector.encryption_file.as_slice()).await {
             server.secrets_provider = Err(why);
         }
-        for (file, hash) in std::mem::take(&mut inspector.unconfirmed_access) {
-            if let Err(why) = confirm_loaded(&client, &file.to_string_lossy(), &hash).await {
-                server.access = Err(why);
-            }
+        if let Err(why) = confirm_loaded(&client, &inspector.access_files).await {
+            server.access = Err(why);
         }
     });
     facts.server = Some(server);
@@ -272,22 +271,34 @@ async fn get(client: &Client, path: &str, what: &str) -> Readable<bytes::Bytes> 
 }
 
 /// A client of a server that has answered, so that an absent one costs one timeout.
-async fn connect(data: &Path) -> Readable<Client> {
-    let file = knarr_paths::kubeconfig(data);
+async fn connect(flags: &ServerFlags) -> Readable<Client> {
+    let data = &flags.data_dir;
     // The error could quote a key.
-    let unreadable = || format!("{} is missing or unusable; start the server.", file.display());
-    let config = Kubeconfig::read(&file).map_err(|_| unreadable())?;
-    let client = Client::connect(&config).map_err(|_| unreadable())?;
+    let unusable =
+        |file: &Path| format!("{} is missing or unusable; start the server.", file.display());
+    let read = |file: &Path| Kubeconfig::read(file).map_err(|_| unusable(file));
+    let file = knarr_paths::kubeconfig(data);
+    let mut config = read(&file)?;
+    // The admin's kubeconfig then has the virtual IP, which another server may hold.
+    if flags.virtual_ip.is_some() || !knarr_paths::servers(data).is_empty() {
+        config.server = read(&data.join("scheduler.kubeconfig"))?.server;
+    }
+    let client = Client::connect(&config).map_err(|_| unusable(&file))?;
     get(&client, "/version", "reach the API server").await.map(|_| client)
 }
 
-/// Fails unless the server reports that it uses the version of a reloadable file with this hash.
-async fn confirm_loaded(client: &Readable<Client>, file: &str, hash: &str) -> Readable<()> {
-    let metrics = get(client.as_ref()?, "/metrics", "ask the API server for its settings").await?;
-    match String::from_utf8_lossy(&metrics).contains(hash) {
-        true => Ok(()),
-        false => Err(format!("The API server has not loaded the current {file}; see its log.")),
+/// Fails unless the server's metrics have the hash of each file.
+async fn confirm_loaded(client: &Readable<Client>, files: &[HashedFile]) -> Readable<()> {
+    for (file, hash) in files {
+        let metrics = get(client.as_ref()?, "/metrics", "read the API server's metrics").await?;
+        if !String::from_utf8_lossy(&metrics).contains(hash) {
+            return Err(format!(
+                "The API server has not loaded the current {}; see its log, or restart knarr.",
+                file.display()
+            ));
+        }
     }
+    Ok(())
 }
 
 async fn read_cluster(client: &Readable<Client>) -> Cluster {
