@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use knarr_e2e::{Machine, Outcome, alone};
 
 /// The pages, each with a test of its own below.
-const PAGES: [&str; 43] = [
+const PAGES: [&str; 47] = [
     "../README",
     "README",
     "add-ons",
@@ -18,6 +18,7 @@ const PAGES: [&str; 43] = [
     "benchmarks",
     "certificates",
     "ci",
+    "cni",
     "coming-from",
     "compatibility",
     "compatible-software",
@@ -26,6 +27,7 @@ const PAGES: [&str; 43] = [
     "dashboard",
     "devices",
     "differences",
+    "dns",
     "drop-in",
     "etcd",
     "faq",
@@ -35,9 +37,11 @@ const PAGES: [&str; 43] = [
     "ingress-annotations",
     "install",
     "kubectl",
+    "load-balancers",
     "local-development",
     "macos",
     "monitoring",
+    "network-policies",
     "networking",
     "nodes",
     "raspberry-pi",
@@ -184,6 +188,11 @@ fn kubectl_page_commands_succeed() {
 #[test]
 fn monitoring_page_commands_succeed() {
     alone(|machine| follow(machine, "monitoring"));
+}
+
+#[test]
+fn network_policies_page_commands_succeed() {
+    alone(|machine| follow(machine, "network-policies"));
 }
 
 #[test]
