@@ -27,8 +27,8 @@ fn get_script_installs_a_server_and_an_agent_on_a_stock_host() {
 /// Runs outside a test machine, because it downloads crates and glibc's source.
 #[test]
 fn two_compiled_releases_are_identical() {
-    let dir = tempfile::tempdir_in("/var/tmp").unwrap().keep();
-    println!("after a failure, both releases stay in {}", dir.display());
+    // After a failure it stays, for diffoscope.
+    let dir = tempfile::TempDir::with_prefix_in("knarr-releases-", "/var/tmp").unwrap().keep();
     run_script(&dir, "reproducible.sh", &[]);
     std::fs::remove_dir_all(dir).unwrap();
 }
