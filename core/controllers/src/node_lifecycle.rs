@@ -66,15 +66,21 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         let message = format!("Node {name} event: {what}");
         Event { kind: EventKind::Normal, reason: reason.into(), message, regarding }
     };
-    // The soft state is the UID of the registered Node.
+    // The soft state has the UID of the registered Node, and whether its Pods were marked.
     let Some(row) = view.get(NODES, &key.object) else {
-        let Some(uid) = ctx.soft_state else { return Plan::none() };
+        let Some(state) = ctx.soft_state else { return Plan::none() };
         let what = format!("Removing Node {} from Controller", key.object.name);
-        return Plan::none().with_event(event(uid, "RemovingNode", what));
+        return Plan::none().with_event(event(&state["uid"], "RemovingNode", what));
     };
-    let mut plan = monitor(view, row, ctx);
     let uid = Value::from(&*row.meta.uid);
-    if ctx.soft_state != Some(&uid) && is_new(row, ctx) {
+    let state = ctx.soft_state.filter(|state| state["uid"] == uid);
+    let (mut plan, is_unreachable) = monitor(view, row, ctx);
+    let mut are_marked = is_unreachable && state.is_some_and(|state| state["marked"] == true);
+    // The Node comes first, so that the scheduler avoids a lost zone before its Pods are written.
+    if is_unreachable && !are_marked && (!plan.has_requests() || ctx.refused.is_some()) {
+        are_marked = !mark_pods_not_ready(&mut plan, view, row, ctx);
+    }
+    if state.is_none() && is_new(row, ctx) {
         // A failed write would drop the Event, so it waits for a plan without writes.
         if plan.has_requests() {
             return plan;
@@ -82,7 +88,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         let what = format!("Registered Node {} in Controller", key.object.name);
         plan.events.push(event(&uid, "RegisteredNode", what));
     }
-    Plan { soft_state: Some(uid), ..plan }
+    Plan { soft_state: Some(json!({"uid": uid, "marked": are_marked})), ..plan }
 }
 
 /// Whether a Node was created while this controller manager ran or started. Upstream registers
@@ -101,13 +107,14 @@ fn beta_labels(row: &CachedObject) -> Map {
     outdated.collect()
 }
 
-fn monitor(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
+/// Plans the Node's own writes, and returns whether its grace period has expired.
+fn monitor(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> (Plan, bool) {
     let tree = row.tree();
     let left = time_until_unreachable(view, row, &tree, ctx);
     if !left.is_positive()
-        && let Some(plan) = declare_unknown(view, row, &tree, ctx)
+        && let Some(plan) = declare_unknown(row, &tree, ctx)
     {
-        return plan;
+        return (plan, true);
     }
     let old: Vec<Value> = items(&tree, "/spec/taints").cloned().collect();
     let is_ready = Node::of(row).ready;
@@ -129,8 +136,8 @@ fn monitor(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
         plan = plan.then([Write::patch_exact(NODES, row, patch)].into());
     }
     match Duration::try_from(left) {
-        Ok(left) if !left.is_zero() => plan.again_after(left),
-        _ => plan,
+        Ok(left) if !left.is_zero() => (plan.again_after(left), false),
+        _ => (plan, true),
     }
 }
 
@@ -187,12 +194,7 @@ fn renew_time(view: &InformerCache, namespace: &str, name: &str) -> Option<Times
 }
 
 /// Sets the conditions of a node without heartbeats to `Unknown`; `None` if they already are.
-fn declare_unknown(
-    view: &InformerCache,
-    row: &CachedObject,
-    tree: &Value,
-    ctx: &Ctx<'_>,
-) -> Option<Plan> {
+fn declare_unknown(row: &CachedObject, tree: &Value, ctx: &Ctx<'_>) -> Option<Plan> {
     let unknown = |kind: &str| {
         let old = items(tree, "/status/conditions").find(|condition| condition["type"] == kind);
         let (reason, message) = match old {
@@ -213,9 +215,7 @@ fn declare_unknown(
     let ready =
         items(tree, "/status/conditions").any(|c| c["type"] == "Ready" && c["status"] == "True");
     let body = json!({"status": {"conditions": conditions}});
-    let write = Write::patch(NODES, row, "status", body);
-    // Pods first: once the Node is Unknown, no later reconcile updates them.
-    let plan = unready_pods(view, row, ctx).then([write].into());
+    let plan = Plan::writes([Write::patch(NODES, row, "status", body)].into());
     if !ready {
         return Some(plan);
     }
@@ -225,8 +225,13 @@ fn declare_unknown(
 }
 
 /// Marks the Pods of an unreachable node not ready, which removes them from Service endpoints.
-fn unready_pods(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>) -> Plan {
-    let mut plan = Plan::none();
+/// Returns whether any Pod is still ready.
+fn mark_pods_not_ready(
+    plan: &mut Plan,
+    view: &InformerCache,
+    node: &CachedObject,
+    ctx: &Ctx<'_>,
+) -> bool {
     let mut writes = Vec::new();
     let pods = view.by_index(PODS, &BY_NODE, &node.key.name);
     for row in pods.filter(|row| Pod::of(row).ready.is_some()) {
@@ -239,7 +244,13 @@ fn unready_pods(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>) -> Pla
         plan.write_events.push(write.reported_by(event));
         writes.push(write);
     }
-    plan.then(writes)
+    let has_ready = !writes.is_empty();
+    // In the first stage, so that a refused write of the Node does not hold them back.
+    match plan.stages.first_mut() {
+        Some(stage) => stage.append(&mut writes),
+        None => plan.stages.extend(has_ready.then_some(writes)),
+    }
+    has_ready
 }
 
 /// The node's desired taints: those for its conditions, and all others that it has.

@@ -13,5 +13,6 @@ mod rollout;
 #[path = "../../reconcile/tests/sim/mod.rs"]
 mod sim;
 mod simulation;
+mod unreachable;
 mod upstream;
 mod zones;
