@@ -41,6 +41,7 @@ pub mod network_policy;
 pub mod node_eviction;
 mod node_ipam;
 pub mod node_lifecycle;
+pub mod node_lifecycle_pods;
 pub mod persistent_volume;
 pub mod pod_certificate_request_cleaner;
 pub mod pod_gc;
@@ -113,6 +114,7 @@ pub fn all(config: &Config) -> Vec<Controller> {
         network_policy::controller(),
         node_ipam::controller(),
         node_lifecycle::controller(),
+        node_lifecycle_pods::controller(),
         persistent_volume::controller(),
         pod_gc::controller(),
         replica_set::controller(),

@@ -1,5 +1,5 @@
-//! The node lifecycle controller: turns node conditions into taints, and marks a node and its Pods
-//! not ready when its heartbeats stop.
+//! The node lifecycle controller: turns node conditions into taints, and marks a node not ready
+//! when its heartbeats stop. [`crate::node_lifecycle_pods`] then marks its Pods.
 
 use alloc::format;
 use alloc::string::String;
@@ -13,8 +13,8 @@ use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
-use crate::facts::{BY_NODE, Node, Pod};
-use crate::fields::{NODES, PODS, items, stamp, text, time, timestamp};
+use crate::facts::Node;
+use crate::fields::{NODES, items, stamp, text, time, timestamp};
 use crate::node_eviction::{BY_HEALTH, Eviction, eviction};
 
 const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
@@ -51,7 +51,6 @@ pub fn controller() -> Controller {
         user: "system:serviceaccount:kube-system:node-controller",
         watches: Vec::from([
             Watch::new(NODES, Wake::Itself).with_indexes(&[BY_HEALTH]),
-            Watch::new(PODS, Wake::Nobody).with_indexes(&[BY_NODE]),
             // Leases are read when a node's grace period expires, so renewals need not queue it.
             Watch::new(LEASES, Wake::Nobody),
         ]),
@@ -66,21 +65,15 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         let message = format!("Node {name} event: {what}");
         Event { kind: EventKind::Normal, reason: reason.into(), message, regarding }
     };
-    // The soft state has the UID of the registered Node, and whether its Pods were marked.
+    // The soft state is the UID of the registered Node.
     let Some(row) = view.get(NODES, &key.object) else {
-        let Some(state) = ctx.soft_state else { return Plan::none() };
+        let Some(uid) = ctx.soft_state else { return Plan::none() };
         let what = format!("Removing Node {} from Controller", key.object.name);
-        return Plan::none().with_event(event(&state["uid"], "RemovingNode", what));
+        return Plan::none().with_event(event(uid, "RemovingNode", what));
     };
+    let mut plan = monitor(view, row, ctx);
     let uid = Value::from(&*row.meta.uid);
-    let state = ctx.soft_state.filter(|state| state["uid"] == uid);
-    let (mut plan, is_unreachable) = monitor(view, row, ctx);
-    let mut are_marked = is_unreachable && state.is_some_and(|state| state["marked"] == true);
-    // The Node comes first, so that the scheduler avoids a lost zone before its Pods are written.
-    if is_unreachable && !are_marked && (!plan.has_requests() || ctx.refused.is_some()) {
-        are_marked = !mark_pods_not_ready(&mut plan, view, row, ctx);
-    }
-    if state.is_none() && is_new(row, ctx) {
+    if ctx.soft_state != Some(&uid) && is_new(row, ctx) {
         // A failed write would drop the Event, so it waits for a plan without writes.
         if plan.has_requests() {
             return plan;
@@ -88,7 +81,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         let what = format!("Registered Node {} in Controller", key.object.name);
         plan.events.push(event(&uid, "RegisteredNode", what));
     }
-    Plan { soft_state: Some(json!({"uid": uid, "marked": are_marked})), ..plan }
+    Plan { soft_state: Some(uid), ..plan }
 }
 
 /// Whether a Node was created while this controller manager ran or started. Upstream registers
@@ -107,14 +100,13 @@ fn beta_labels(row: &CachedObject) -> Map {
     outdated.collect()
 }
 
-/// Plans the Node's own writes, and returns whether its grace period has expired.
-fn monitor(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> (Plan, bool) {
+fn monitor(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let tree = row.tree();
     let left = time_until_unreachable(view, row, &tree, ctx);
     if !left.is_positive()
         && let Some(plan) = declare_unknown(row, &tree, ctx)
     {
-        return (plan, true);
+        return plan;
     }
     let old: Vec<Value> = items(&tree, "/spec/taints").cloned().collect();
     let is_ready = Node::of(row).ready;
@@ -136,8 +128,8 @@ fn monitor(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> (Plan, bo
         plan = plan.then([Write::patch_exact(NODES, row, patch)].into());
     }
     match Duration::try_from(left) {
-        Ok(left) if !left.is_zero() => (plan.again_after(left), false),
-        _ => (plan, true),
+        Ok(left) if !left.is_zero() => plan.again_after(left),
+        _ => plan,
     }
 }
 
@@ -222,35 +214,6 @@ fn declare_unknown(row: &CachedObject, tree: &Value, ctx: &Ctx<'_>) -> Option<Pl
     let message = format!("Node {} status is now: NodeNotReady", row.key.name);
     let kind = EventKind::Normal;
     Some(plan.with_event(Event::about(row, "v1", "Node", kind, "NodeNotReady", message)))
-}
-
-/// Marks the Pods of an unreachable node not ready, which removes them from Service endpoints.
-/// Returns whether any Pod is still ready.
-fn mark_pods_not_ready(
-    plan: &mut Plan,
-    view: &InformerCache,
-    node: &CachedObject,
-    ctx: &Ctx<'_>,
-) -> bool {
-    let mut writes = Vec::new();
-    let pods = view.by_index(PODS, &BY_NODE, &node.key.name);
-    for row in pods.filter(|row| Pod::of(row).ready.is_some()) {
-        let condition =
-            json!({"type": "Ready", "status": "False", "lastTransitionTime": stamp(ctx)});
-        let body = json!({"status": {"conditions": [condition]}});
-        let write = Write::patch(PODS, row, "status", body);
-        let (kind, text) = (EventKind::Warning, "Node is not ready");
-        let event = Event::about(row, "v1", "Pod", kind, "NodeNotReady", text);
-        plan.write_events.push(write.reported_by(event));
-        writes.push(write);
-    }
-    let has_ready = !writes.is_empty();
-    // In the first stage, so that a refused write of the Node does not hold them back.
-    match plan.stages.first_mut() {
-        Some(stage) => stage.append(&mut writes),
-        None => plan.stages.extend(has_ready.then_some(writes)),
-    }
-    has_ready
 }
 
 /// The node's desired taints: those for its conditions, and all others that it has.

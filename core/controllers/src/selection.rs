@@ -43,6 +43,7 @@ legacy-serviceaccount-token-cleaner-controller legacy-service-account-token-clea
 namespace-controller namespace
 node-ipam-controller nodeipam
 node-lifecycle-controller nodelifecycle
+node-lifecycle-pods-controller node-lifecycle-controller nodelifecycle
 persistentvolume-attach-detach-controller attachdetach
 persistentvolume-binder-controller persistentvolume-binder
 persistentvolume-expander-controller persistentvolume-expander

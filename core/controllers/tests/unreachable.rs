@@ -1,30 +1,29 @@
-//! The order of the writes for a node without heartbeats: its status, its taints, then its Pods.
+//! The Pods of a node without heartbeats are marked not ready, and the Node does not wait for them.
 
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{Config, Outcome};
 
 use crate::sim::Sim;
 
-fn ready_pod() -> Value {
-    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "a"},
+fn ready_pod(name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "a"},
         "spec": {"nodeName": "n"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}})
 }
 
-/// A controller whose grace period for the node has just expired.
-fn expired(node: Value) -> Sim {
-    let controllers = knarr_controllers_core::all(&Config::default()).into_iter();
-    let mut sim =
-        Sim::new(controllers.filter(|it| it.name == "node-lifecycle-controller").collect());
-    sim.put(node);
-    sim.put(ready_pod());
-    sim.settle();
-    sim.wait(51);
-    sim
+fn node(ready: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"},
+        "status": {"conditions": [{"type": "Ready", "status": ready}]}})
 }
 
-fn ready_node() -> Value {
-    json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"},
-        "status": {"conditions": [{"type": "Ready", "status": "True"}]}})
+/// What upstream's name for the controller selects, after it has seen `objects`.
+fn started(objects: impl IntoIterator<Item = Value>) -> Sim {
+    let config = Config { controllers: vec!["nodelifecycle".into()], ..Config::default() };
+    let mut sim = Sim::new(knarr_controllers_core::all(&config));
+    for object in objects {
+        sim.put(object);
+    }
+    sim.settle();
+    sim
 }
 
 fn ready_status(sim: &Sim, resource: &str) -> Value {
@@ -32,40 +31,60 @@ fn ready_status(sim: &Sim, resource: &str) -> Value {
 }
 
 #[test]
-fn pods_are_marked_not_ready_once_and_after_the_node_is_tainted() {
-    let mut sim = expired(ready_node());
-    sim.step();
-    assert_eq!(ready_status(&sim, "nodes"), "Unknown");
-    sim.step();
-    assert!(sim.all("nodes")[0]["spec"]["taints"].is_array());
-    assert_eq!(ready_status(&sim, "pods"), "True");
+fn pods_are_marked_not_ready_once() {
+    let mut sim = started([node("True"), ready_pod("p")]);
+    sim.wait(51);
     sim.settle();
     assert_eq!(ready_status(&sim, "pods"), "False");
 
     // Upstream does not undo a later update either.
-    sim.put(ready_pod());
+    sim.put(ready_pod("p"));
     sim.wait(11);
     sim.settle();
     assert_eq!(ready_status(&sim, "pods"), "True");
 }
 
 #[test]
-fn pods_are_marked_after_a_restart_that_followed_the_node_update() {
-    let mut before = expired(ready_node());
-    before.step();
-    let mut after = expired(before.all("nodes").remove(0));
-    after.settle();
-    assert_eq!(ready_status(&after, "pods"), "False");
+fn pods_are_marked_at_once_after_a_restart() {
+    for objects in [[node("Unknown"), ready_pod("p")], [ready_pod("p"), node("Unknown")]] {
+        assert_eq!(ready_status(&started(objects), "pods"), "False");
+    }
 }
 
 #[test]
-fn pods_are_marked_although_the_taint_is_refused() {
-    let mut sim = expired(ready_node());
-    sim.step();
-    let taint = sim.engine.poll(sim.now, 0).unwrap();
-    sim.engine.finish(&taint, Outcome::Failed(Vec::new(), Some("denied".into())), sim.now);
-    sim.wait(1);
-    let retry = sim.engine.poll(sim.now, 0).unwrap();
-    let written: Vec<_> = retry.plan.stages[0].iter().map(|it| it.resource().plural).collect();
-    assert_eq!(written, ["nodes", "pods"]);
+fn taint_is_among_the_first_writes_after_the_node_status() {
+    let pods = (0..100).map(|at| ready_pod(&format!("p{at}")));
+    let mut sim = started(pods.chain([node("True")]));
+    sim.wait(51);
+    for _ in 0..3 {
+        sim.step();
+    }
+    assert!(sim.all("nodes")[0]["spec"]["taints"].is_array());
+}
+
+#[test]
+fn refused_pod_write_does_not_keep_a_recovered_node_tainted() {
+    let mut sim = started([node("True"), ready_pod("p")]);
+    sim.wait(51);
+    let settle_with_pods_refused = |sim: &mut Sim| {
+        while let Some(job) = sim.engine.poll(sim.now, 0) {
+            let (job, outcome) =
+                if job.plan.stages.iter().flatten().any(|it| it.resource().plural == "pods") {
+                    (job, Outcome::Failed(Vec::new(), Some("denied".into())))
+                } else {
+                    let finished = sim.execute(job);
+                    (finished.job, finished.outcome)
+                };
+            sim.engine.finish(&job, outcome, sim.now);
+        }
+    };
+    settle_with_pods_refused(&mut sim);
+    let mut recovered = sim.all("nodes").remove(0);
+    assert!(recovered["spec"]["taints"].is_array());
+
+    recovered["status"]["conditions"] =
+        json!([{"type": "Ready", "status": "True", "lastHeartbeatTime": sim.stamp()}]);
+    sim.put(recovered);
+    settle_with_pods_refused(&mut sim);
+    assert!(sim.all("nodes")[0]["spec"]["taints"].is_null());
 }

@@ -112,7 +112,7 @@ impl Controller {
             "endpointslice-mirroring-controller" => "endpoint-slice-mirroring-controller",
             "ephemeral-volume-controller" => "ephemeral_volume",
             "node-ipam-controller" => "cidrAllocator",
-            "node-lifecycle-controller" => "node-controller",
+            "node-lifecycle-controller" | "node-lifecycle-pods-controller" => "node-controller",
             "persistentvolume-attach-detach-controller" => "attachdetach-controller",
             "persistentvolume-binder-controller" => "persistentvolume-controller",
             "persistentvolume-expander-controller" => "volume_expand",

@@ -21,6 +21,8 @@ const NOT_READY: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.i
 pub(crate) struct Node {
     /// Whether its condition Ready is True.
     pub(crate) ready: bool,
+    /// Whether its condition Ready is Unknown.
+    pub(crate) unreachable: bool,
     /// `spec.podCIDRs`.
     pub(crate) pod_cidrs: Vec<String>,
     pub(crate) taints: Vec<Taint>,
@@ -166,8 +168,10 @@ impl From<Object> for Node {
         pod_cidrs.retain(|cidr| !cidr.is_empty());
         pod_cidrs.sort();
         pod_cidrs.dedup();
+        let ready_is = |is| status.conditions.iter().any(|c| c.kind == "Ready" && c.status == is);
         Self {
-            ready: status.conditions.iter().any(|c| c.kind == "Ready" && c.status == "True"),
+            ready: ready_is("True"),
+            unreachable: ready_is("Unknown"),
             pod_cidrs,
             taints: spec.taints,
             addresses: status.addresses.iter().filter_map(|it| it.address.parse().ok()).collect(),
