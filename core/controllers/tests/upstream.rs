@@ -83,6 +83,7 @@ fn event_sources_are_upstreams() {
     let all = controllers::all(&Default::default());
     let mut renamed: Vec<_> = all.iter().filter(|it| it.event_source() != it.name).collect();
     renamed.sort_by_key(|it| it.event_source());
+    renamed.dedup_by_key(|it| it.event_source());
     let sources: Vec<_> = renamed.iter().map(|it| it.event_source()).collect();
     let expected = "attachdetach-controller cidrAllocator controllermanager \
                     endpoint-slice-controller endpoint-slice-mirroring-controller \
