@@ -130,6 +130,11 @@ impl Drop for Host<'_> {
             eprintln!("{}", self.machine.try_kubectl(get));
             let logs = "journalctl -b -n 150 -u 'knarr*' -u kubelet; docker logs --tail 150 knarr";
             eprintln!("{}", self.guest.try_run(logs).1);
+            let rootless = format!(
+                "runuser -l user -c 'kubectl {get}'
+                 find ~user -name knarr.log -exec tail -n 150 {{}} +"
+            );
+            eprintln!("{}", self.guest.try_run(&rootless).1);
         }
     }
 }
