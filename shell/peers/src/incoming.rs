@@ -129,9 +129,10 @@ async fn serve_handshake(
             None => Reply::Stranger,
         },
     };
-    // A known member that dialled the wrong address is not an outsider.
+    // A known member that dialled the wrong address is not an outsider. That includes this member,
+    // which dials itself if it has taken the address of a removed one.
     let is_foreign = from.cluster != peers.own.cluster;
-    if is_foreign || !peers.lock().links.contains_key(&from.member) {
+    if is_foreign || from != peers.own && !peers.lock().links.contains_key(&from.member) {
         peers.note_outsider(Outsider { urls: caller.urls, is_foreign });
     }
     refused.write_to(&mut stream).await?;

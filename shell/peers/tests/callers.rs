@@ -10,7 +10,7 @@ use knarr_peers::{
 };
 use knarr_store::group::Network as _;
 use rustls::{ClientConfig, ServerConfig};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 const OLD: Versions = Versions { oldest: 1, newest: 1 };
@@ -55,6 +55,19 @@ async fn member(
 /// Waits until a member has an incoming connection from another.
 async fn wait_for_connection(peers: &Peers, from: MemberId) {
     peers.versions().wait_for(|versions| versions.contains_key(&from)).await.unwrap();
+}
+
+#[tokio::test]
+async fn member_at_the_address_of_a_removed_one_is_not_its_own_outsider() {
+    let (peers, address, _) = member(1, NEW).await;
+    // The relay shows when the call has been refused.
+    let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let removed = format!("http://{}", relay.local_addr().unwrap()).parse().unwrap();
+    peers.set(BTreeMap::from([(2, vec![removed])]), []);
+    let (mut caller, _) = relay.accept().await.unwrap();
+    let mut own = TcpStream::connect(address.to_string().replace("http://", "")).await.unwrap();
+    tokio::io::copy_bidirectional(&mut caller, &mut own).await.unwrap();
+    assert_eq!(peers.outsiders(), []);
 }
 
 #[tokio::test]
