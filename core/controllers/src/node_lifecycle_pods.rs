@@ -1,7 +1,7 @@
 //! Marks the Pods of an unreachable node not ready, which removes them from Service endpoints.
 //!
 //! This part of upstream's node lifecycle controller has a queue of its own, so that the status and
-//! taints of a Node never wait for slow or refused writes of Pods.
+//! taints of a Node do not wait behind a backlog or a back-off of Pod writes.
 
 use alloc::vec::Vec;
 

@@ -15,7 +15,7 @@ fn node(ready: &str) -> Value {
         "status": {"conditions": [{"type": "Ready", "status": ready}]}})
 }
 
-/// What upstream's name for the controller selects, after it has seen `objects`.
+/// A simulation of `--controllers=nodelifecycle` that has reconciled `objects`.
 fn started(objects: impl IntoIterator<Item = Value>) -> Sim {
     let config = Config { controllers: vec!["nodelifecycle".into()], ..Config::default() };
     let mut sim = Sim::new(knarr_controllers_core::all(&config));
