@@ -243,7 +243,10 @@ impl ControlPlane {
         let bundle = self.authority().bundle() + &chain;
         let config = controller_manager::config(&bundle, &self.cluster_cidrs, controllers);
         let (server, signer) = (self.server.clone(), self.authority().signer());
-        let lease = Some(Lease { peers, ..Lease::new(controller_manager::LEASE, holder.clone()) });
+        let store = self.server.store().clone();
+        let blocked_at = Arc::new(move || store.blocked_at().map(|revision| revision.0));
+        let lease = Lease::new(controller_manager::LEASE, holder.clone());
+        let lease = Some(Lease { peers, blocked_at, ..lease });
         let client = server.clone().client(connection::user(controller_manager::USER));
         let client = client.named(controller_manager::LEASE);
         let address = addresses.controller_manager;

@@ -39,6 +39,7 @@ pub mod namespace;
 mod namespace_aggregated;
 pub mod network_policy;
 pub mod node_eviction;
+mod node_heartbeat;
 mod node_ipam;
 pub mod node_lifecycle;
 pub mod node_lifecycle_pods;

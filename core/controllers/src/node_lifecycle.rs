@@ -7,26 +7,16 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::{ObjectKey, Resource};
 use knarr_json_core::{Map, Value, json};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
 use crate::facts::Node;
-use crate::fields::{NODES, items, stamp, text, time, timestamp};
+use crate::fields::{NODES, items, stamp, text, timestamp};
 use crate::node_eviction::{BY_HEALTH, Eviction, eviction};
+use crate::node_heartbeat::{Grace, LEASES, grace};
 
-const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
-const LEASE_NAMESPACE: &str = "kube-node-lease";
-/// Upstream's default node monitor grace period.
-const GRACE: SignedDuration = SignedDuration::from_secs(50);
-/// The normal age of the leader's Lease, which is renewed every two seconds.
-const LEADER_LEASE_AGE: SignedDuration = SignedDuration::from_secs(4);
-/// The longest that a lagging cache postpones the detection of a failed node.
-const MAX_LAG: SignedDuration = SignedDuration::from_mins(5);
-/// The resolution of the timestamps in `managedFields`: a smaller clock skew is not measurable.
-const MIN_SKEW: SignedDuration = SignedDuration::from_secs(1);
 /// How long before the controller manager's start a Node may be created and still count as new.
 const STARTUP: SignedDuration = SignedDuration::from_mins(1);
 
@@ -65,23 +55,28 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         let message = format!("Node {name} event: {what}");
         Event { kind: EventKind::Normal, reason: reason.into(), message, regarding }
     };
-    // The soft state is the UID of the registered Node.
+    // The soft state is the UID of the registered Node, and the time of the last plan.
+    let state = ctx.soft_state.cloned().unwrap_or_default();
+    let (mut registered, planned_at) = (state[0].clone(), state[1].as_i64());
     let Some(row) = view.get(NODES, &key.object) else {
-        let Some(uid) = ctx.soft_state else { return Plan::none() };
-        let what = format!("Removing Node {} from Controller", key.object.name);
-        return Plan::none().with_event(event(uid, "RemovingNode", what));
-    };
-    let mut plan = monitor(view, row, ctx);
-    let uid = Value::from(&*row.meta.uid);
-    if ctx.soft_state != Some(&uid) && is_new(row, ctx) {
-        // A failed write would drop the Event, so it waits for a plan without writes.
-        if plan.has_requests() {
-            return plan;
+        if registered.is_null() {
+            return Plan::none();
         }
+        let what = format!("Removing Node {} from Controller", key.object.name);
+        return Plan::none().with_event(event(&registered, "RemovingNode", what));
+    };
+    let planned_at = planned_at.and_then(|time| Timestamp::from_microsecond(time).ok());
+    let mut plan = monitor(view, row, planned_at, ctx);
+    let uid = Value::from(&*row.meta.uid);
+    if registered == uid || !is_new(row, ctx) {
+        registered = uid;
+    } else if !plan.has_requests() {
+        // A failed write would drop the Event, so it waits for a plan without writes.
         let what = format!("Registered Node {} in Controller", key.object.name);
         plan.events.push(event(&uid, "RegisteredNode", what));
+        registered = uid;
     }
-    Plan { soft_state: Some(uid), ..plan }
+    Plan { soft_state: Some(json!([registered, ctx.now.as_microsecond()])), ..plan }
 }
 
 /// Whether a Node was created while this controller manager ran or started. Upstream registers
@@ -100,14 +95,21 @@ fn beta_labels(row: &CachedObject) -> Map {
     outdated.collect()
 }
 
-fn monitor(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
+fn monitor(
+    view: &InformerCache,
+    row: &CachedObject,
+    planned_at: Option<Timestamp>,
+    ctx: &Ctx<'_>,
+) -> Plan {
     let tree = row.tree();
-    let left = time_until_unreachable(view, row, &tree, ctx);
-    if !left.is_positive()
-        && let Some(plan) = declare_unknown(row, &tree, ctx)
-    {
-        return plan;
-    }
+    let left = match grace(view, (row, &tree), planned_at, ctx) {
+        Grace::Left(left) => Some(left),
+        expired => match (declare_unknown(row, &tree, ctx), expired) {
+            (Some(_), Grace::Unconfirmed(read)) => return Plan::ask([read].into()),
+            (Some(plan), _) => return plan,
+            (None, _) => None,
+        },
+    };
     let old: Vec<Value> = items(&tree, "/spec/taints").cloned().collect();
     let is_ready = Node::of(row).ready;
     let eviction = if is_ready { Eviction::Now } else { eviction(view, row, ctx) };
@@ -127,62 +129,10 @@ fn monitor(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     if !patch.is_null() {
         plan = plan.then([Write::patch_exact(NODES, row, patch)].into());
     }
-    match Duration::try_from(left) {
-        Ok(left) if !left.is_zero() => plan.again_after(left),
-        _ => plan,
+    match left {
+        Some(left) => plan.again_after(left),
+        None => plan,
     }
-}
-
-/// Time until the node monitor grace period expires and the node becomes NotReady. It counts from
-/// the last heartbeat (Lease or status), or from the Node's creation if there is none, but never
-/// from before the controllers started.
-fn time_until_unreachable(
-    view: &InformerCache,
-    row: &CachedObject,
-    tree: &Value,
-    ctx: &Ctx<'_>,
-) -> SignedDuration {
-    let renewed = renew_time(view, LEASE_NAMESPACE, &row.key.name);
-    let beats = items(tree, "/status/conditions");
-    let beat = beats.filter_map(|condition| time(text(condition, "/lastHeartbeatTime"))).max();
-    let skew = clock_skew(view, &row.key.name).unwrap_or_default();
-    let heard = renewed.max(beat).and_then(|heard| heard.saturating_add(skew).ok());
-    let heard = heard.or(row.meta.creation_timestamp);
-    let grace = ctx.config.node_monitor_grace_period;
-    let grace = grace.and_then(|grace| grace.try_into().ok()).unwrap_or(GRACE);
-    let until = heard.and_then(|heard| heard.max(ctx.since).saturating_add(grace).ok());
-    let left = until.map_or(grace, |until| until.duration_since(ctx.now));
-    if left.is_positive() {
-        return left;
-    }
-    // The time left does not shrink while the cache is stalled, so wait at least a second.
-    let left = left.saturating_add(cache_lag(view, ctx));
-    if left.is_positive() { left.max(SignedDuration::from_secs(1)) } else { left }
-}
-
-/// A node's clock skew at its last Lease renewal; positive if it is behind the API server, which
-/// records the time of that write in the Lease's `managedFields`.
-fn clock_skew(view: &InformerCache, node: &str) -> Option<SignedDuration> {
-    let lease = view.get(LEASES, &ObjectKey::new(LEASE_NAMESPACE, node))?;
-    let renewed = time(lease.field(&["spec", "renewTime"]).as_str()?)?;
-    let managers = lease.field(&["metadata", "managedFields"]);
-    let owners = managers.as_array()?.iter();
-    let owners = owners.filter(|entry| entry["fieldsV1"]["f:spec"]["f:renewTime"].is_object());
-    let written = owners.filter_map(|entry| time(text(entry, "/time"))).max()?;
-    Some(written.duration_since(renewed)).filter(|skew| skew.abs() > MIN_SKEW)
-}
-
-/// How far the cached Leases are behind, as shown by the controller manager's own Lease. Under
-/// overload, heartbeats of that period may exist that the cache does not show yet.
-fn cache_lag(view: &InformerCache, ctx: &Ctx<'_>) -> SignedDuration {
-    let own = renew_time(view, "kube-system", "kube-controller-manager");
-    let age = own.filter(|own| *own > ctx.since).map(|own| ctx.now.duration_since(own));
-    (age.unwrap_or_default() - LEADER_LEASE_AGE).clamp(SignedDuration::ZERO, MAX_LAG)
-}
-
-fn renew_time(view: &InformerCache, namespace: &str, name: &str) -> Option<Timestamp> {
-    let lease = view.get(LEASES, &ObjectKey::new(namespace, name))?;
-    time(lease.field(&["spec", "renewTime"]).as_str()?)
 }
 
 /// Sets the conditions of a node without heartbeats to `Unknown`; `None` if they already are.
@@ -206,7 +156,9 @@ fn declare_unknown(row: &CachedObject, tree: &Value, ctx: &Ctx<'_>) -> Option<Pl
     }
     let ready =
         items(tree, "/status/conditions").any(|c| c["type"] == "Ready" && c["status"] == "True");
-    let body = json!({"status": {"conditions": conditions}});
+    // The precondition protects a status that the kubelet has posted and the cache lacks.
+    let metadata = json!({"resourceVersion": format!("{}", row.revision)});
+    let body = json!({"metadata": metadata, "status": {"conditions": conditions}});
     let plan = Plan::writes([Write::patch(NODES, row, "status", body)].into());
     if !ready {
         return Some(plan);

@@ -2,11 +2,11 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod attachments;
-mod clock_skew;
 mod cron_job;
 mod golden;
 mod growth;
 mod network_policy;
+mod node_heartbeat;
 mod plan_size;
 mod pools;
 mod rollout;

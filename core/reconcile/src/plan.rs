@@ -8,7 +8,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use knarr_api_core::{ApiRequest, Method, ObjectKey, PatchType, Resource};
+use knarr_api_core::{ApiRequest, Method, ObjectKey, PatchType, Resource, encoded};
 use knarr_json_core::{Value, json};
 
 use crate::object::CachedObject;
@@ -32,6 +32,14 @@ pub enum Ask {
         object: ObjectKey,
         /// The subresource; empty for the object itself.
         subresource: &'static str,
+    },
+    /// A live read of an object of a watched resource; null if it does not exist. It is a list with
+    /// the informers' credentials, so the controller's own role need not allow it.
+    Watched {
+        /// The target resource.
+        resource: Resource,
+        /// The object's namespace and name.
+        object: ObjectKey,
     },
     /// Any one object in a namespace; null if there is none.
     Any {
@@ -103,6 +111,10 @@ impl Ask {
             Self::Get { resource, object, subresource } => {
                 get(resource.object_path(object, subresource))
             }
+            Self::Watched { resource, object } => {
+                let (path, name) = (resource.path(&object.namespace), encoded(&object.name));
+                get(alloc::format!("{path}?fieldSelector=metadata.name%3D{name}"))
+            }
             Self::Any { resource, namespace } => {
                 get(alloc::format!("{}?limit=1", resource.path(namespace)))
             }
@@ -135,7 +147,7 @@ impl Ask {
         let part = match self {
             Self::Get { .. } | Self::Path(_) | Self::Delete(_) => "",
             Self::Post { .. } | Self::Certificate { .. } => "",
-            Self::Any { .. } => "/items/0",
+            Self::Watched { .. } | Self::Any { .. } => "/items/0",
             Self::All { .. } => "/items",
             Self::Access(_) => "/status",
             Self::Token { .. } => "/status/token",

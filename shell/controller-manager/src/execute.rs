@@ -20,6 +20,8 @@ use knarr_informer::Recorder;
 /// Executes the plans of one controller.
 pub(crate) struct PlanExecutor {
     pub(crate) client: Client,
+    /// The informers' client.
+    pub(crate) watcher: Client,
     pub(crate) signer: Option<Arc<Signer>>,
     pub(crate) controller: &'static str,
     pub(crate) event_source: &'static str,
@@ -63,7 +65,9 @@ impl PlanExecutor {
                 Ask::Post { path, .. } => self.callees.acquire_permit(path).await,
                 _ => None,
             };
-            let answer = self.client.request(&request).await;
+            let is_watched = matches!(ask, Ask::Watched { .. });
+            let client = if is_watched { &self.watcher } else { &self.client };
+            let answer = client.request(&request).await;
             if let Err(error) = &answer {
                 debug!(controller = self.controller, target = request.target, %error, "no answer");
             }

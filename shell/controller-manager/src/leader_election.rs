@@ -5,8 +5,11 @@
 //!
 //! A lone server is usually the only candidate, so it takes a long lease and writes it rarely. It
 //! still reads it at every retry period. Candidates, upstream's too, wait for the Lease's duration.
+//! While its store is stalled it renews as any leader does, and so loses the lease: nodes cannot
+//! renew theirs either, and need the new grace period that a restart of the controllers gives them.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use knarr_api_core::{ObjectKey, Reason, Resource};
@@ -26,7 +29,7 @@ const LONE_DURATION: Duration = Duration::from_secs(300);
 const LONE_RENEWAL: Duration = Duration::from_secs(120);
 
 /// A leader election lease.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Lease {
     /// Its namespace and name.
     pub key: ObjectKey,
@@ -36,6 +39,8 @@ pub struct Lease {
     pub timing: LeaseTiming,
     /// The servers that share the candidate's store.
     pub peers: Peers,
+    /// For a lone server: its store's revision, if writes are waiting or failing.
+    pub blocked_at: Arc<dyn Fn() -> Option<u64> + Send + Sync>,
 }
 
 /// A candidate's knowledge of the servers that share its store.
@@ -65,7 +70,8 @@ impl Lease {
     pub fn new(name: &str, holder: String) -> Self {
         let [duration, renew_deadline, retry_period] = [15, 10, 2].map(Duration::from_secs);
         let timing = LeaseTiming { duration, renew_deadline, retry_period };
-        Self { key: ObjectKey::new("kube-system", name), holder, timing, peers: Peers::Unknown }
+        let key = ObjectKey::new("kube-system", name);
+        Self { key, holder, timing, peers: Peers::Unknown, blocked_at: Arc::new(|| None) }
     }
 
     fn duration(&self) -> Duration {
@@ -122,16 +128,23 @@ pub async fn lead<F: Future<Output = ()>>(
 
 /// Renews the lease until a renewal misses its deadline, or another holder has it.
 async fn renew_loop(client: Client, lease: Lease) {
-    let (mut renewed, mut written) = (Instant::now(), Instant::now());
+    let mut renewed = Instant::now();
+    let mut write_at = renewed + LONE_RENEWAL;
     loop {
+        let blocked_at = (lease.blocked_at)();
         tokio::time::sleep(lease.timing.retry_period).await;
+        if blocked_at.is_some() && blocked_at == (lease.blocked_at)() {
+            write_at = Instant::now();
+        }
         let left = lease.timing.renew_deadline.saturating_sub(renewed.elapsed());
         let renew = async {
-            let is_fresh = lease.peers == Peers::None && written.elapsed() < LONE_RENEWAL;
+            let is_fresh = lease.peers == Peers::None && Instant::now() < write_at;
             if is_fresh && is_held(&client, &lease).await? {
                 return Ok(true);
             }
-            acquire(&client, &lease, &mut None).await.inspect(|_| written = Instant::now())
+            acquire(&client, &lease, &mut None)
+                .await
+                .inspect(|_| write_at = Instant::now() + LONE_RENEWAL)
         };
         match tokio::time::timeout(left, renew).await {
             Ok(Ok(true)) => renewed = Instant::now(),

@@ -101,6 +101,7 @@ pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
         {
             let executor = PlanExecutor {
                 client: users[job.controller].clone(),
+                watcher: reflectors.client.clone(),
                 signer: ring.signer.clone(),
                 controller: engine.controllers()[job.controller].name,
                 event_source: engine.controllers()[job.controller].event_source(),

@@ -1,17 +1,20 @@
 //! Leader election between a lone server and other candidates.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_api_core::{PatchType, Resource};
 use knarr_client::Client;
 use knarr_controller_manager::{Lease, LeaseTiming, Peers, lead};
 use knarr_json_core::json;
+use knarr_store::sim::SimDisk;
+use knarr_store::{Store, StoreConfig};
 use knarr_test_runner::wait::PATIENCE;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::cluster;
+use crate::cluster::{cluster, cluster_on};
 
 const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
 const DURATION: Duration = Duration::from_secs(1);
@@ -39,8 +42,11 @@ fn lease(holder: &str, peers: Peers) -> Lease {
 
 impl Candidate {
     fn start(client: &Client, holder: &str, peers: Peers) -> Self {
+        Self::with_lease(client.clone(), lease(holder, peers))
+    }
+
+    fn with_lease(client: Client, lease: Lease) -> Self {
         let ((flag, is_leading), mut task) = (watch::channel(false), JoinSet::new());
-        let (client, lease) = (client.clone(), lease(holder, peers));
         task.spawn(async move {
             let (_running, drain) = watch::channel(false);
             let work = |_| async {
@@ -81,4 +87,33 @@ async fn restored_server_takes_the_lease_of_the_lone_server_in_its_backup() {
         Candidate::start(&client, "knarr_1", Peers::None).until(true).await;
         Candidate::start(&client, "knarr_2", peers).until(true).await;
     }
+}
+
+#[tokio::test]
+async fn lone_server_stops_leading_while_its_store_is_stalled() {
+    let (store, mut pump) =
+        Store::simulated(&SimDisk::default(), &Arc::default(), StoreConfig::default()).unwrap();
+    // The store writes only while this is polled.
+    let mut writer = std::pin::pin!(async {
+        loop {
+            while pump.step() || pump.work() {}
+            sleep(Duration::from_millis(1)).await;
+        }
+    });
+    let start = async {
+        let client = cluster_on(store.clone()).await;
+        let mut lease = lease("knarr_1", Peers::None);
+        lease.timing.renew_deadline = DURATION;
+        lease.blocked_at = Arc::new(move || store.blocked_at().map(|revision| revision.0));
+        let mut lone = Candidate::with_lease(client.clone(), lease);
+        lone.until(true).await;
+        (client, lone)
+    };
+    let (client, mut lone) = tokio::select! { started = start => started, it = &mut writer => it };
+    let heartbeat = json!({"metadata": {"name": "n1"}});
+    tokio::select! {
+        result = client.create(LEASES, "kube-node-lease", &heartbeat) => panic!("{result:?}"),
+        () = lone.until(false) => {}
+    }
+    tokio::select! { () = lone.until(true) => {}, _ = writer => {} }
 }

@@ -591,6 +591,15 @@ impl Store {
         }
     }
 
+    /// The durable revision, if a write is waiting for the local log or its disk is full. Writes
+    /// are stalled for as long as this returns the same revision.
+    pub fn blocked_at(&self) -> Option<Revision> {
+        let Backend::Log(log) = &self.shared.backend else { return None };
+        let is_waiting =
+            log.room.available_permits() < kib(self.shared.config.queue_bytes) as usize;
+        (is_waiting || log.usage.disk_full()).then(|| self.durable())
+    }
+
     /// How many watches there are.
     pub fn watchers(&self) -> usize {
         self.shared.hub.watchers()

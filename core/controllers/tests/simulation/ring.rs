@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use knarr_api_core::{ApiRequest, ClientError, Resource};
 use knarr_json_core::Value;
 use knarr_random_core::Random;
-use knarr_reconcile_core::{Config, Engine, Execution, Finished, Outcome, Step, WorkItem};
+use knarr_reconcile_core::{Ask, Config, Engine, Execution, Finished, Outcome, Step, WorkItem};
 
 use super::Log;
 use super::api::{Reflector, request};
@@ -122,7 +122,11 @@ impl ControllerManager {
         let controller = &self.engine.controllers()[job.controller];
         log.line(format_args!("{} {}: {:?}", controller.name, job.key.object, job.plan));
         let groups = "system:serviceaccounts system:serviceaccounts:kube-system";
-        self.flights.push(Flight::new(format!("{} {groups}", controller.user), job));
+        let user = match job.plan.asks[..] {
+            [Ask::Watched { .. }] => MANAGER.to_owned(),
+            _ => format!("{} {groups}", controller.user),
+        };
+        self.flights.push(Flight::new(user, job));
         true
     }
 

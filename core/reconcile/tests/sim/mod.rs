@@ -308,6 +308,9 @@ impl Sim {
                 }
                 object
             }
+            Ask::Watched { resource, object } => {
+                json!({"items": [self.get(*resource, object).cloned()]})
+            }
             Ask::Path(path) => {
                 let path = path.split('?').next().unwrap();
                 let missing = Status::no_such_path().to_json();
@@ -526,6 +529,7 @@ fn asked(ask: &Ask) -> String {
         Ask::Get { resource, object, subresource } => {
             format!("get {resource} {object} {subresource}")
         }
+        Ask::Watched { resource, object } => format!("watched {resource} {object}"),
         Ask::Any { resource, namespace } => format!("any {resource} {namespace}"),
         Ask::All { resource, namespace } => format!("all {resource} {namespace}"),
         Ask::Path(path) => format!("path {path}"),

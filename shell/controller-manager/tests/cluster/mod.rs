@@ -15,7 +15,10 @@ const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
 
 pub async fn cluster() -> Client {
     let (disk, clock) = (Arc::new(SimDisk::default()), Arc::new(SimClock::default()));
-    let store = Store::open(disk, clock, StoreConfig::default()).unwrap();
+    cluster_on(Store::open(disk, clock, StoreConfig::default()).unwrap()).await
+}
+
+pub async fn cluster_on(store: Store) -> Client {
     let pki = tempfile::tempdir().unwrap();
     let authority = Authority::load_or_create(pki.path()).unwrap();
     let pipeline = Config::new("127.0.0.1:6443", vec!["10.43.0.0/16".parse().unwrap()]);
