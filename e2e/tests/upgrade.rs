@@ -136,6 +136,8 @@ fn reset_stops_a_renamed_server_and_removes_only_knarr_files() {
         answer("y").success();
         assert!(server.wait().success(), "the server was not stopped first");
         assert!(!machine.path("data").exists() && foreign.exists());
+        let effect = machine.knarr("reset @data @root --dry-run").success();
+        assert!(effect.starts_with("There is no cluster"), "{effect}");
     });
 }
 

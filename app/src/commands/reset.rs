@@ -87,7 +87,14 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
         return Ok(());
     }
     let advice = if flags.confirm.yes { "" } else { BACKUP_ADVICE };
-    if !flags.confirm.confirm(&(effect(place, &node) + advice), Unattended::Refuse)? {
+    let effect = match exists {
+        true => effect(place, &node) + advice,
+        false => format!(
+            "There is no cluster in {}. This removes any links, packet rules and logs left by one.",
+            place.data_dir.display()
+        ),
+    };
+    if !flags.confirm.confirm(&effect, Unattended::Refuse)? {
         return Ok(());
     }
     stop(place)?;
