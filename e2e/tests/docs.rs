@@ -171,6 +171,16 @@ fn high_availability_page_commands_succeed() {
 }
 
 #[test]
+fn disaster_recovery_commands_succeed() {
+    alone(|machine| {
+        isolate_default_dirs(machine);
+        let script = blocks("high-availability", "sh sites").concat();
+        let output = typed(machine, &script).success();
+        assert!(output.contains("far is a follower"), "{output}");
+    });
+}
+
+#[test]
 fn images_page_commands_succeed() {
     alone(|machine| follow(machine, "images"));
 }
