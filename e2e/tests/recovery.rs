@@ -58,6 +58,17 @@ fn three_voters(machine: &Machine, flags: &str) -> [Running; 3] {
 }
 
 #[test]
+fn server_warns_that_it_replaces_the_default_peer_url_of_etcd() {
+    alone(|machine| {
+        let server = server(machine, 0, "--listen-peer-urls http://localhost:2380");
+        says(
+            &server,
+            "cannot use the peer URL http://localhost:2380; using https://127.0.0.1:2380",
+        );
+    });
+}
+
+#[test]
 fn servers_returning_after_force_new_cluster_join_the_new_epoch() {
     alone(|machine| {
         let [mut a, mut b, mut c] = three_voters(machine, "");

@@ -152,7 +152,7 @@ mod scenario {
 
 /// The entry point of `cargo xtask sim`.
 #[test]
-#[ignore = "replays what it is told"]
+#[ignore = "run by `cargo xtask sim`"]
 fn replay() {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let from = number("KNARR_SIM_FROM").expect("`cargo xtask sim` says which seeds");

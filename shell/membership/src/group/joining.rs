@@ -82,7 +82,7 @@ impl MemberConfig {
         self.joins = true;
     }
 
-    /// Uses `https://ADDRESS:2380` as the peer URL, unless one was configured.
+    /// Replaces etcd's default peer URL, which has no TLS, with `https://ADDRESS:2380`.
     pub fn default_peer_urls(&mut self, address: IpAddr) {
         let listened = self.listen_peer_urls.iter().map(ListenUrl::to_string);
         if listened

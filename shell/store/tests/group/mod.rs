@@ -93,7 +93,7 @@ fn simulation_is_deterministic_per_seed() {
 
 /// `cargo xtask sim --stores` runs it.
 #[test]
-#[ignore = "replays what it is told"]
+#[ignore = "run by `cargo xtask sim`"]
 fn replay() {
     let from = from_env("KNARR_SIM_FROM").expect("`cargo xtask sim` says which seeds");
     let range = from..from_env("KNARR_SIM_TO").unwrap_or(from + 1);
