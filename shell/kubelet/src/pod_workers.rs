@@ -266,11 +266,15 @@ impl PodWorkers {
 
     async fn handle_change(&mut self, change: Change) {
         match change {
-            Change::Put(bytes, _) => match Pod::decode(&bytes) {
-                Ok(pod) => match &mut self.listed {
-                    Some(listed) => listed.push((pod, bytes)),
-                    None => self.handle_pod(pod, &bytes).await,
-                },
+            Change::Put(bytes, revision) => match Pod::decode(&bytes) {
+                Ok(mut pod) => {
+                    // The bytes of an in-process watch lack the resourceVersion.
+                    pod.metadata.resource_version = Some(revision.to_string());
+                    match &mut self.listed {
+                        Some(listed) => listed.push((pod, bytes)),
+                        None => self.handle_pod(pod, &bytes).await,
+                    }
+                }
                 Err(error) => warn!(%error, "failed to decode a Pod"),
             },
             Change::Deleted(bytes, _) => {

@@ -8,6 +8,7 @@ mod resources;
 mod sandbox;
 mod start_request;
 mod tasks;
+mod written_status;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -129,7 +130,8 @@ impl Worker {
 
     /// The Pod's current version. A new allocation clears earlier resize failures.
     fn latest_admitted(&mut self) -> AdmittedPod {
-        let admitted = self.admitted.borrow_and_update().clone();
+        let mut admitted = self.admitted.borrow_and_update().clone();
+        self.reporter.written.apply(&mut admitted.pod);
         if self.allocated_generation != admitted.allocated_generation {
             self.allocated_generation = admitted.allocated_generation;
             self.failures.clear(FailureReason::ResizeError);

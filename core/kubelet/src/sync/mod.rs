@@ -26,6 +26,7 @@ pub use failure::{Failure, FailureReason, OrFail, StepError};
 pub use pod_actions::decide;
 pub use pod_view::{grace, target_id};
 pub use pulls::{ImageState, Pull, PullOutcome};
+pub use status::is_own_condition;
 
 use crate::container::mounts::RecursiveReadOnly;
 use crate::node::eviction::Eviction;

@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use knarr_json_core::{Value, json};
 use knarr_oci_core::cri::{ContainerState, ContainerStatus};
 use knarr_typed_core::Container;
+use knarr_typed_core::k8s_openapi::api::core::v1::PodCondition;
 use knarr_typed_core::k8s_openapi::api::core::v1::{
     ContainerState as ApiContainerState, ContainerStatus as ApiContainerStatus,
 };
@@ -33,6 +34,8 @@ const OWN_CONDITIONS: [&str; 8] = [
     "PodResizeInProgress",
 ];
 
+/// The reason of a `DisruptionTarget` condition that the kubelet has set.
+const TERMINATION: &str = "TerminationByKubelet";
 /// The message of a Pod that exceeded its active deadline.
 pub(crate) const EXPIRED: &str = "Pod was active on the node longer than the specified deadline";
 /// The prefix of a rejected Pod's status message.
@@ -429,7 +432,7 @@ fn conditions(view: &PodView<'_>, phase: &str, apps: &[Value], inits: &[Value]) 
     let target = "DisruptionTarget";
     let disruption = disruption(view);
     if let Some(why) = disruption {
-        put(target, true, Some(("TerminationByKubelet", why.to_owned())));
+        put(target, true, Some((TERMINATION, why.to_owned())));
     }
     if !over {
         list.extend(resize::conditions(view));
@@ -471,6 +474,13 @@ fn gates(view: &PodView<'_>) -> Result<(), (&'static str, String)> {
         true => Ok(()),
         false => Err(("ReadinessGatesNotReady", unmet.join(", "))),
     }
+}
+
+/// Whether the kubelet has set a Pod condition.
+#[must_use]
+pub fn is_own_condition(condition: &PodCondition) -> bool {
+    OWN_CONDITIONS.contains(&condition.type_.as_str())
+        || condition.reason.as_deref() == Some(TERMINATION)
 }
 
 /// Conditions that other components own, such as `DisruptionTarget`. They are kept unchanged.

@@ -8,6 +8,7 @@ use knarr_kubelet_core::{Action, Decision, Observed};
 use knarr_typed_core::Pod;
 use tracing::debug;
 
+use super::written_status::WrittenStatus;
 use crate::agent::Node;
 use crate::pod_workers::is_transient;
 use crate::{PODS, key, networks};
@@ -28,6 +29,7 @@ pub(super) fn is_final(decision: &Decision) -> bool {
 pub(super) struct StatusReporter {
     /// The last patch that the API server accepted.
     reported: Value,
+    pub(super) written: WrittenStatus,
     /// The last status update failed.
     is_pending: bool,
 }
@@ -61,7 +63,8 @@ impl StatusReporter {
         let key = key(pod);
         let sent = node.client.patch(PODS, &key, "status", PatchType::Merge, &patch).await;
         match sent {
-            Ok(_) => {
+            Ok(response) => {
+                self.written = WrittenStatus::new(&response);
                 crate::metrics::count_terminations(pod, &self.reported["status"], &decision.status);
                 if let Some(rejection) =
                     observed.rejection.as_ref().filter(|_| self.reported.is_null())
