@@ -98,6 +98,28 @@ fn size(pieces: &[Bytes]) -> usize {
     pieces.iter().map(Bytes::len).sum()
 }
 
+/// Decodes a request body. All frames that have arrived form a batch, even if they were sent
+/// separately: otherwise a busy server would open a stream's watches at one per wait.
+fn batches(
+    body: impl futures_util::Stream<Item = hyper::Result<Bytes>> + Unpin,
+) -> impl futures_util::Stream<Item = Result<Vec<Frame>, String>> {
+    let state = (body, Decoder::new(MAX_TARGET), Bytes::new());
+    let frames = stream::try_unfold(state, |(mut body, mut decoder, mut chunk)| async move {
+        loop {
+            if let Some(frame) = decoder.next(&mut chunk)? {
+                return Ok(Some((frame, (body, decoder, chunk))));
+            }
+            tokio::task::coop::consume_budget().await;
+            chunk = match body.next().await {
+                Some(chunk) => chunk.map_err(|error| error.to_string())?,
+                None if decoder.is_between_frames() => return Ok(None),
+                None => return Err("the last frame is incomplete".to_owned()),
+            };
+        }
+    });
+    frames.ready_chunks(MAX_BATCH).map(Result::from_iter)
+}
+
 struct Stream {
     server: Arc<Server>,
     head: StreamHead,
@@ -129,20 +151,11 @@ impl Stream {
     }
 
     async fn read(&mut self, body: Result<LingeringBody, String>) -> Result<(), String> {
-        let mut body = body?;
-        let mut decoder = Decoder::new(MAX_TARGET);
-        while let Some(chunk) = body.frame().await {
-            let chunk = chunk.map_err(|error| error.to_string())?;
-            let (mut chunk, mut frames) = (chunk.into_data().unwrap_or_default(), Vec::new());
-            while let Some(frame) = decoder.next(&mut chunk)? {
-                frames.push(frame);
-                if frames.len() == MAX_BATCH {
-                    self.handle(std::mem::take(&mut frames)).await?;
-                }
-            }
-            self.handle(frames).await?;
+        let mut batches = std::pin::pin!(batches(body?.into_data_stream()));
+        while let Some(frames) = batches.next().await {
+            self.handle(frames?).await?;
         }
-        decoder.is_between_frames().then_some(()).ok_or("the last frame is incomplete".to_owned())
+        Ok(())
     }
 
     async fn handle(&mut self, frames: Vec<Frame>) -> Result<(), String> {

@@ -225,6 +225,14 @@ async fn batch_shares_a_seat_and_watches_beyond_the_limit_are_standard_ones() {
     assert!((4..10).contains(&seats.parse::<usize>().unwrap()), "{seats}");
 }
 
+#[tokio::test]
+async fn frames_that_were_sent_separately_form_batches_without_waiting_for_more() {
+    let chunks = (1..=MAX_BATCH + 2).map(|id| Ok(format!("watch {id} 2\n/a").into()));
+    let body = stream::iter(chunks).chain(stream::pending());
+    let sizes = batches(body).take(2).map(|frames| frames.unwrap().len());
+    assert_eq!(sizes.collect::<Vec<_>>().await, [MAX_BATCH, 2]);
+}
+
 /// Upstream's API server and earlier releases refuse a node's stream in the same way.
 #[tokio::test]
 async fn client_that_is_refused_a_stream_uses_standard_watches() {
