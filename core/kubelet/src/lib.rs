@@ -39,6 +39,6 @@ pub use storage::{
 };
 pub use sync::{
     Action, Decision, DriverMounts, EndpointState, Failure, FailureReason, ImageState, Memory,
-    Observed, OrFail, PodEndpoints, Pull, PullOutcome, StepError, decide, grace, is_own_condition,
-    probes, pulls, resize, target_id,
+    Observed, OrFail, PodEndpoints, Pull, PullOutcome, StepError, WrittenStatus, decide, grace,
+    has_conditions, probes, pulls, resize, status_patch, target_id,
 };

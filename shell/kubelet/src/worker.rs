@@ -8,7 +8,6 @@ mod resources;
 mod sandbox;
 mod start_request;
 mod tasks;
-mod written_status;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -2,6 +2,7 @@
 //! kubelet's CRI calls and the status that it reports.
 
 mod node_interface;
+mod status_updates;
 mod volume_layout;
 
 use std::sync::Arc;

@@ -12,6 +12,8 @@ pub mod resize;
 mod resource_status;
 mod restart;
 mod status;
+mod status_patch;
+mod written_status;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -26,7 +28,8 @@ pub use failure::{Failure, FailureReason, OrFail, StepError};
 pub use pod_actions::decide;
 pub use pod_view::{grace, target_id};
 pub use pulls::{ImageState, Pull, PullOutcome};
-pub use status::is_own_condition;
+pub use status_patch::{has_conditions, status_patch};
+pub use written_status::WrittenStatus;
 
 use crate::container::mounts::RecursiveReadOnly;
 use crate::node::eviction::Eviction;

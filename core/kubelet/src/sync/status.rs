@@ -10,7 +10,6 @@ use jiff::Timestamp;
 use knarr_json_core::{Value, json};
 use knarr_oci_core::cri::{ContainerState, ContainerStatus};
 use knarr_typed_core::Container;
-use knarr_typed_core::k8s_openapi::api::core::v1::PodCondition;
 use knarr_typed_core::k8s_openapi::api::core::v1::{
     ContainerState as ApiContainerState, ContainerStatus as ApiContainerStatus,
 };
@@ -23,7 +22,7 @@ use crate::sync::pod_view::{PodView, is_init};
 use crate::sync::restart::may_restart_all;
 use crate::sync::{DriverMounts, Observed, resize, resource_status};
 
-const OWN_CONDITIONS: [&str; 8] = [
+pub(super) const OWN_CONDITIONS: [&str; 8] = [
     "PodReadyToStartContainers",
     "Initialized",
     "Ready",
@@ -477,10 +476,8 @@ fn gates(view: &PodView<'_>) -> Result<(), (&'static str, String)> {
 }
 
 /// Whether the kubelet has set a Pod condition.
-#[must_use]
-pub fn is_own_condition(condition: &PodCondition) -> bool {
-    OWN_CONDITIONS.contains(&condition.type_.as_str())
-        || condition.reason.as_deref() == Some(TERMINATION)
+pub(super) fn is_own_condition(kind: &str, reason: Option<&str>) -> bool {
+    OWN_CONDITIONS.contains(&kind) || reason == Some(TERMINATION)
 }
 
 /// Conditions that other components own, such as `DisruptionTarget`. They are kept unchanged.

@@ -20,7 +20,7 @@ use knarr_kubelet_core::probes::Outcome;
 use knarr_kubelet_core::volumes::{contents, image_volumes};
 use knarr_kubelet_core::{
     Action, Decision, Failure, FailureReason, ImageState, Memory, PodEvent, containers, decide,
-    pulls,
+    has_conditions, pulls, status_patch,
 };
 use knarr_oci_core::cri::ContainerConfig;
 use knarr_typed_core::{Container, Pod, Typed};
@@ -215,15 +215,16 @@ impl Worker {
         decision.events.iter().for_each(|event| self.record(pod, event));
         self.retry_status = None;
         let mut hasher = DefaultHasher::new();
-        decision.status.to_string().hash(&mut hasher);
+        let status = status_patch(&decision.status);
+        status.to_string().hash(&mut hasher);
         let hash = Some(hasher.finish());
         let never_ran = self.reported.is_none() && decision.actions.contains(&Action::Forget);
-        if hash == self.reported || never_ran {
+        if hash == self.reported && has_conditions(pod, &decision.status) || never_ran {
             return;
         }
-        let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": decision.status});
+        let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": status});
         let target = PODS.object_path(&key(pod), "status");
-        match self.node.api.send_once(&Request::patch(target, PatchType::Merge, &patch)).await {
+        match self.node.api.send_once(&Request::patch(target, PatchType::Strategic, &patch)).await {
             Ok(stored) => {
                 self.reported = hash;
                 offer(&self.latest, &stored);

@@ -4,11 +4,10 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_client::PatchType;
 use knarr_json_core::{Value, json};
 use knarr_kubelet_core::static_pods::is_static;
-use knarr_kubelet_core::{Action, Decision, Observed};
+use knarr_kubelet_core::{Action, Decision, Observed, WrittenStatus, has_conditions, status_patch};
 use knarr_typed_core::Pod;
 use tracing::debug;
 
-use super::written_status::WrittenStatus;
 use crate::agent::Node;
 use crate::pod_workers::is_transient;
 use crate::{PODS, key, networks};
@@ -53,15 +52,15 @@ impl StatusReporter {
         self.is_pending = false;
         let gone = decision.actions.contains(&Action::Forget);
         let metadata = networks::metadata(pod, node.api_uid(pod), &observed.sandboxes);
-        let patch = json!({"metadata": metadata, "status": decision.status});
+        let patch = json!({"metadata": metadata, "status": status_patch(&decision.status)});
         if decision.holds_status
-            || patch == self.reported
+            || patch == self.reported && has_conditions(pod, &decision.status)
             || gone && !self.needs_final_status(pod, observed)
         {
             return;
         }
         let key = key(pod);
-        let sent = node.client.patch(PODS, &key, "status", PatchType::Merge, &patch).await;
+        let sent = node.client.patch(PODS, &key, "status", PatchType::Strategic, &patch).await;
         match sent {
             Ok(response) => {
                 self.written = WrittenStatus::new(&response);
