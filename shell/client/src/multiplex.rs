@@ -13,7 +13,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use knarr_sync::lock;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::error::Elapsed;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::ClientError;
 use crate::frames::{CREDIT, MAX_TARGET};
@@ -37,8 +38,8 @@ struct Stream {
 enum State {
     /// With the error of the last attempt.
     Connecting(Option<String>),
-    /// With the server's URL.
-    Open(String),
+    /// With the server's URL, and the time at which it accepted the stream.
+    Open(String, Instant),
     /// This server refused the stream at this time.
     Unsupported(String, Instant),
 }
@@ -89,7 +90,7 @@ impl Multiplexer {
         let entry = Entry { pending: Some((target.to_owned(), reply)), data: send };
         commands.send(Command::Watch(id, entry)).ok();
         let subscription = Subscription { id, commands, data, consumed: 0 };
-        match (timeout(RESPONSE_TIMEOUT, outcome).await, &*lock(&state)) {
+        match (response(outcome, &state, RESPONSE_TIMEOUT).await, &*lock(&state)) {
             (Ok(Ok(Outcome::Granted)), _) => Ok(Some(subscription)),
             (Ok(Ok(Outcome::Refused(error))), _) => Err(error),
             (Ok(Ok(Outcome::UseStandardWatch)), _) | (_, State::Unsupported(..)) => Ok(None),
@@ -108,7 +109,7 @@ impl Multiplexer {
         if let Some(Stream { commands, state }) = &*current {
             let is_usable = match &*lock(state) {
                 State::Connecting(_) => true,
-                State::Open(url) => *url == server,
+                State::Open(url, _) => *url == server,
                 State::Unsupported(url, at) if *url == server && at.elapsed() < PROBE_INTERVAL => {
                     return None;
                 }
@@ -124,6 +125,21 @@ impl Multiplexer {
         tokio::spawn(driver::run(remote.clone(), receiver, state.clone()));
         Some((commands, state))
     }
+}
+
+/// Waits for the server's answer to a watch. The timeout starts again when the stream opens, so
+/// that a server's downtime does not cancel the watches that it is about to admit.
+async fn response<F: Future + Unpin>(
+    mut outcome: F,
+    state: &Mutex<State>,
+    limit: Duration,
+) -> Result<F::Output, Elapsed> {
+    let first = timeout(limit, &mut outcome).await;
+    let opened = match *lock(state) {
+        State::Open(_, opened) if first.is_err() => opened,
+        _ => return first,
+    };
+    timeout_at(opened + limit, outcome).await
 }
 
 /// The caller's side of a watch. Dropping it closes the watch.
@@ -151,5 +167,19 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         self.commands.send(Command::Cancel(self.id)).ok();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn response_timeout_starts_again_when_the_stream_opens() {
+        let limit = Duration::from_millis(200);
+        let opened = Instant::now() + limit / 2;
+        let state = Mutex::new(State::Open(String::new(), opened));
+        response(std::future::pending::<()>(), &state, limit).await.unwrap_err();
+        assert!(Instant::now() >= opened + limit);
     }
 }

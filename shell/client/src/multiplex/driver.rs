@@ -41,7 +41,7 @@ pub(super) async fn run(
         *lock(&state) = State::Unsupported(server.url, Instant::now());
         return;
     }
-    *lock(&state) = State::Open(server.url.clone());
+    *lock(&state) = State::Open(server.url.clone(), Instant::now());
     if let Err(error) = driver.serve(response.into_body(), &server, &upload).await {
         warn!(server.url, error, "watch stream failed; reopening its watches");
     }
@@ -159,11 +159,13 @@ impl Driver {
     fn flush(&mut self, upload: &UnboundedSender<Bytes>) {
         self.apply_queued();
         if self.paused_until.is_none() {
-            for id in std::mem::take(&mut self.unsent) {
-                if let Some((target, _)) = self.watches.get(&id).and_then(|it| it.pending.as_ref())
-                {
-                    Kind::Watch.write(id, target.as_bytes(), &mut self.out);
-                }
+            let pending = |id| Some((id, &self.watches.get(&id)?.pending.as_ref()?.0));
+            let mut unsent: Vec<_> =
+                std::mem::take(&mut self.unsent).into_iter().filter_map(pending).collect();
+            // A batch waits for a seat at each change of flow, and Nodes have a flow of their own.
+            unsent.sort_by_key(|(_, target)| !target.starts_with("/api/v1/nodes"));
+            for (id, target) in unsent {
+                Kind::Watch.write(id, target.as_bytes(), &mut self.out);
             }
         }
         if !self.out.is_empty() {
@@ -224,6 +226,18 @@ mod tests {
     use tokio::sync::{mpsc, oneshot};
 
     use super::*;
+
+    #[test]
+    fn node_watches_do_not_split_the_others() {
+        let (upload, mut sent) = mpsc::unbounded_channel();
+        let mut driver = Driver::new(mpsc::unbounded_channel().1);
+        for (id, target) in [(1, "/a"), (2, "/api/v1/nodes"), (3, "/b")] {
+            let pending = Some((target.into(), oneshot::channel().0));
+            driver.apply(Command::Watch(id, Entry { pending, data: upload.clone() }));
+        }
+        driver.flush(&upload);
+        assert_eq!(sent.try_recv().unwrap(), "watch 2 13\n/api/v1/nodeswatch 1 2\n/awatch 3 2\n/b");
+    }
 
     #[test]
     fn throttled_and_new_watches_are_sent_together_after_the_pause() {
