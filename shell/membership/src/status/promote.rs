@@ -53,7 +53,8 @@ async fn refusal(server: &EtcdServer, store: &Store, placed: &[Placed]) -> Optio
     let there = reachable(rivals.map(|it| Named { name: it.name, peer_urls: it.peer_ur_ls })).await;
     (!there.is_empty()).then(|| {
         format!(
-            "{} still accepts connections: stop all other voters before promoting",
+            "{}{} still accepts connections: stop all other voters before promoting",
+            if there.len() > 1 { "each of " } else { "" },
             there.join(", ")
         )
     })
