@@ -135,11 +135,7 @@ fn names(args: &[String]) -> Vec<&str> {
 
 /// Runs this program again in new namespaces, in a folder that is removed afterwards.
 fn alone(names: &[&str]) -> Outcome<()> {
-    for (benchmark, package, example) in EXAMPLES {
-        if names.is_empty() || names.contains(benchmark) {
-            build_example(package, example)?;
-        }
-    }
+    build_examples(names)?;
     // Not in /tmp, which may be memory: syncing to the disk is part of what is measured.
     let dir = Path::new("/var/tmp").join(format!("knarr-bench-{}", std::process::id()));
     fs::create_dir_all(&dir)?;
@@ -338,9 +334,16 @@ fn pod_latency(site: &Site) -> Outcome<Vec<Row>> {
     ])
 }
 
-fn build_example(package: &str, name: &str) -> Outcome<()> {
+/// Uses one Cargo command, so that shared dependencies are compiled once.
+fn build_examples(names: &[&str]) -> Outcome<()> {
+    let needed = EXAMPLES.iter().filter(|(name, ..)| names.is_empty() || names.contains(name));
+    let targets: Vec<_> =
+        needed.flat_map(|&(_, package, example)| ["-p", package, "--example", example]).collect();
+    if targets.is_empty() {
+        return Ok(());
+    }
     let mut command = Command::new("cargo");
-    command.args(["build", "--quiet", "--release", "-p", package, "--example", name]);
+    command.args(["build", "--quiet", "--release"]).args(targets);
     let status = command.current_dir(root()).status()?;
     status.success().then_some(()).ok_or("cargo build failed".into())
 }
