@@ -78,6 +78,7 @@ fn write_error_of_a_ready_container_is_a_suspicion(machine: &Machine) {
     let container = json!({"command": ["sh", "-c", "while true; do touch /etc/x; sleep 1; done"],
         "securityContext": {"runAsUser": 1000}});
     machine.apply(&workload("web", container, json!([])));
+    machine.wait("deploy/web", "condition=Available");
     let answer =
         output_with(machine, "why deploy/web", "suspicion: /etc, in the image, belongs to 0:0");
     assert_has(&answer, &["has no known problems, only suspicions", "runs as user 1000"]);
