@@ -62,13 +62,10 @@ mod long {
                 --initial-advertise-peer-urls https://127.0.0.2:2381 --token";
             machine.knarr(&format!("{join} {server_token}")).failure();
             let server_token = machine.knarr("token create @data --role server").success();
-            let second = machine.start(&format!("{join} {server_token}"));
-            knarr_e2e::eventually(knarr_e2e::PATIENCE, "it has the keys", || {
-                machine.path("b/pki/sa.key").exists()
-            });
-            drop(second);
+            start(machine, &format!("{join} {server_token}")).end(Signal::TERM);
             assert_eq!(read(machine, "b/pki/ca.key"), read(machine, "data/pki/ca.key"));
             assert_ne!(read(machine, "b/pki/ca.key"), old_key);
+            step(machine, "sites remove b --yes @data").success();
 
             rotate("finish").success();
             assert!(rotate("finish").success().contains("already finished"));
