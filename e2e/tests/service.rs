@@ -22,8 +22,12 @@ for top in $(awk '$3 ~ /^cgroup/ { print $2 }' /proc/mounts); do
 done
 mount -t tmpfs run /run
 exec unshare --cgroup --pid --fork --kill-child --mount --mount-proc sh -ec '
-    awk "\$3 ~ /^cgroup/ { print \$2, \$3, \$4 }" /proc/mounts | while read at type options; do
-        umount $at
+    mounts=$(awk "\$3 ~ /^cgroup/ { print \$2, \$3, \$4 }" /proc/mounts)
+    umount --recursive /sys/fs/cgroup
+    # With cgroup v1, systemd makes this tmpfs read-only, in every namespace that has it.
+    mount -t tmpfs -o mode=755 tmpfs /sys/fs/cgroup
+    echo "$mounts" | while read at type options; do
+        mkdir -p $at
         mount -t $type -o $options $type $at
     done
     exec env -i container=test NOTIFY_SOCKET="$1" SYSTEMD_UNIT_PATH="$0" \
