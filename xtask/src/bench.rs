@@ -350,16 +350,13 @@ fn build_examples(names: &[&str]) -> Outcome<()> {
 
 /// Runs the sandbox crate's example with the measured binary's shim.
 fn container(site: &Site) -> Outcome<Vec<Row>> {
-    let (shim, program) = (site.dir.join("shim"), site.dir.join("true"));
-    let knarr = site.knarr.display();
-    fs::write(&shim, format!("#!/bin/sh\nexec '{knarr}' pod-shim \"$@\"\n"))?;
-    fs::set_permissions(&shim, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+    let program = site.dir.join("true");
     let source = site.dir.join("true.c");
     fs::write(&source, "int main(void) { return 0; }\n")?;
     let built = Command::new("cc").arg("-static").arg("-o").args([&program, &source]).status()?;
     built.success().then_some(()).ok_or("cc cannot make a static program")?;
     let mut bench = Command::new(root().join("target/release/examples/bench"));
-    let output = bench.args([&shim, &program]).arg(CONTAINERS.to_string()).output()?;
+    let output = bench.args([&site.knarr, &program]).arg(CONTAINERS.to_string()).output()?;
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     let row = |name: &str, word: &str| -> Outcome<Row> {
         let (median, p90) = percentiles(&text, word).ok_or(format!("no figures: {text}"))?;

@@ -1,8 +1,8 @@
 //! Benchmarks the container lifecycle (create, start, exit, delete), and compares it with `crun` if
 //! that is installed.
 //!
-//! `cargo run --release -p knarr-sandbox --example bench -- <shim> <static program> [count]`; as
-//! root. crun refuses hybrid control groups, so it gets a mount namespace without the unified one.
+//! `cargo run --release -p knarr-sandbox --example bench -- <knarr> <static program> [count]`; as
+//! root. crun refuses hybrid control groups, so its mount namespace has a tmpfs for the unified one.
 #![allow(clippy::print_stdout)] // its output is its purpose
 
 use std::error::Error;
@@ -22,15 +22,15 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 
 fn main() -> Outcome<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [shim, program, rest @ ..] = args.as_slice() else {
-        return Err("usage: bench <shim> <static program> [count]".into());
+    let [knarr, program, rest @ ..] = args.as_slice() else {
+        return Err("usage: bench <knarr> <static program> [count]".into());
     };
     let count: usize = rest.first().map_or(Ok(200), |text| text.parse())?;
     let dir = std::env::temp_dir().join(format!("knarr-bench-{}", std::process::id()));
     let layer = dir.join("layer");
     fs::create_dir_all(layer.join("bin"))?;
     fs::copy(program, layer.join("bin/program"))?;
-    let measured = ours(&dir, &layer, shim, count).map(|times| show("knarr", times));
+    let measured = ours(&dir, &layer, knarr, count).map(|times| show("knarr", times));
     let crun = crun(&dir, &layer, count).map(|times| show("crun", times));
     fs::remove_dir_all(&dir)?;
     crun.unwrap_or_else(|error| println!("crun: {error}"));
@@ -43,9 +43,9 @@ fn show(name: &str, mut times: Vec<Duration>) {
     println!("{name}: p50 {:?} p90 {:?} p99 {:?} of {}", at(50), at(90), at(99), times.len());
 }
 
-fn ours(dir: &Path, layer: &Path, shim: &str, count: usize) -> Outcome<Vec<Duration>> {
+fn ours(dir: &Path, layer: &Path, knarr: &str, count: usize) -> Outcome<Vec<Duration>> {
     let state_dir = dir.join("state");
-    let shim = vec![fs::canonicalize(shim)?.to_string_lossy().into_owned()];
+    let shim = vec![fs::canonicalize(knarr)?.to_string_lossy().into_owned(), "pod-shim".into()];
     let (runtime, events) = Runtime::open(Config { state_dir, shim, node: 0, selinux: false })?;
     let group = format!("/{}", dir.file_name().unwrap_or_default().to_string_lossy());
     let linux = LinuxPodSandboxConfig { cgroup_parent: group, ..Default::default() };
@@ -90,7 +90,8 @@ fn crun(dir: &Path, layer: &Path, count: usize) -> Outcome<Vec<Duration>> {
     fs::write(bundle.join("config.json"), spec.to_string())?;
     // One shell in a mount namespace of its own; the time of each run is taken inside.
     let script = format!(
-        "umount /sys/fs/cgroup/unified 2>/dev/null; cd {}; for n in $(seq {count}); do \
+        "umount /sys/fs/cgroup/unified 2>/dev/null && mount -t tmpfs tmpfs /sys/fs/cgroup/unified; \
+         cd {}; for n in $(seq {count}); do \
          a=$(date +%s%N); crun run knarr-bench-$n >/dev/null || exit 1; b=$(date +%s%N); \
          echo $((b-a)); done",
         bundle.display()

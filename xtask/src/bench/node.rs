@@ -48,6 +48,8 @@ fn figures(site: &Site, whose: &str, flags: &str) -> Outcome<Vec<Row>> {
     let used = processors()?;
     sleep(LOOK);
     let busy = (processors()? - used) / TICKS_PER_SECOND / LOOK.as_secs_f64() * 100.0;
+    // The server may have closed the idle connection.
+    pods = cluster.pods()?;
     pods.delete_all(IDLE)?;
     let (mut starts, mut slowest, mut together) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..ROUNDS {
@@ -114,8 +116,10 @@ fn processors() -> Outcome<f64> {
 fn containerd(site: &Site) -> Outcome<(Daemon, String)> {
     let own = Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]).status()?;
     own.success().then_some(()).ok_or("no /run for containerd")?;
-    // crun does not support hybrid cgroups. The unmount fails harmlessly on other hosts.
+    // crun refuses hybrid cgroups, yet creates directories at the v2 mount point, which systemd
+    // makes read-only. Both commands fail harmlessly on other hosts.
     Command::new("umount").args(["--lazy", "/sys/fs/cgroup/unified"]).output()?;
+    Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/sys/fs/cgroup/unified"]).output()?;
     let dir = site.dir.join("containerd");
     let place = |name: &str| dir.join(name).display().to_string();
     fs::create_dir_all(dir.join("net.d"))?;
