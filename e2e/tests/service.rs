@@ -22,7 +22,7 @@ for top in $(awk '$3 ~ /^cgroup/ { print $2 }' /proc/mounts); do
 done
 mount -t tmpfs run /run
 exec unshare --cgroup --pid --fork --kill-child --mount --mount-proc sh -ec '
-    mounts=$(awk "\$3 ~ /^cgroup/ { print \$2, \$3, \$4 }" /proc/mounts)
+    mounts=$(awk "\$3 ~ /^cgroup/ { print \$2, \$3, \$4 }" /proc/mounts | grep ^/sys/fs/cgroup)
     umount --recursive /sys/fs/cgroup
     # With cgroup v1, systemd makes this tmpfs read-only, in every namespace that has it.
     mount -t tmpfs -o mode=755 tmpfs /sys/fs/cgroup
