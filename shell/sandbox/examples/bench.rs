@@ -2,7 +2,7 @@
 //! that is installed.
 //!
 //! `cargo run --release -p knarr-sandbox --example bench -- <knarr> <static program> [count]`; as
-//! root. crun refuses hybrid control groups, so its mount namespace has a tmpfs for the unified one.
+//! root. crun refuses hybrid control groups, so a tmpfs replaces the unified one for it.
 #![allow(clippy::print_stdout)] // its output is its purpose
 
 use std::error::Error;
