@@ -55,23 +55,24 @@ fn replay_node(machine: &Machine, pattern: &str, records: Option<&Path>) {
     play(machine, "node.py", "replay", pattern, &paths);
 }
 
-/// Runs the cases of `proxy.py` beside `kube_proxy`, on a control plane without a kubelet.
-fn play_proxy(machine: &Machine, mode: &str, kube_proxy: &mut Command) {
-    let _server = machine.server();
+/// Starts `kube_proxy` for `proxy.py`, and a control plane without a kubelet.
+fn start_proxy(machine: &Machine, kube_proxy: &mut Command) -> (Running, Running) {
+    let server = machine.server();
     machine.apply(
         "{apiVersion: v1, kind: Node,
          status: {addresses: [{type: InternalIP, address: 198.51.100.10}]},
          metadata: {name: node-1, labels: {topology.kubernetes.io/zone: here}}}",
     );
     kube_proxy.args(["--hostname-override=node-1", "--cluster-cidr=10.42.0.0/16"]);
-    let _proxy =
-        Running::start("kube-proxy", kube_proxy.arg("--kubeconfig").arg(machine.kubeconfig()));
-    play(machine, "proxy.py", mode, ALL, &[]);
+    (Running::start("kube-proxy", kube_proxy.arg("--kubeconfig").arg(machine.kubeconfig())), server)
 }
 
 #[test]
 fn service_proxy_matches_upstream() {
-    alone(|machine| play_proxy(machine, "replay", &mut machine.command("kube-proxy @root")));
+    alone(|machine| {
+        let _running = start_proxy(machine, &mut machine.command("kube-proxy @root"));
+        play(machine, "proxy.py", "replay", ALL, &[]);
+    });
 }
 
 #[test]

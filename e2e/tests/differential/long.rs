@@ -10,7 +10,7 @@ use std::process::Command;
 
 use knarr_e2e::{LoopDevice, Machine, Running, alone_within};
 
-use super::{ALL, NODE_CASES, TIME_LIMIT, configured_image, play, play_proxy, replay_node};
+use super::{ALL, NODE_CASES, TIME_LIMIT, configured_image, play, replay_node, start_proxy};
 use crate::kubeadm::cluster::Implementation::Upstream;
 use crate::kubeadm::cluster::{
     API_SERVER, CONTROLLER_MANAGER, Cluster, KUBELET, NODE, PROXY, upstream,
@@ -61,7 +61,15 @@ fn proxy_records_are_upstreams_answers() {
         let mut kube_proxy = Command::new(upstream(PROXY));
         // The size of the conntrack table belongs to the host.
         kube_proxy.args(["--proxy-mode=nftables", "--conntrack-max-per-core=0"]);
-        play_proxy(machine, mode(), &mut kube_proxy);
+        let (proxy, _server) = start_proxy(machine, &mut kube_proxy);
+        // Upstream registers its topology handler on a running informer, so it can miss the
+        // Node's initial zone. It sees a later change.
+        proxy.line("that it watches its Node", |line| line.contains("Starting node config"));
+        for zone in ["there", "here"] {
+            let label = format!("topology.kubernetes.io/zone={zone}");
+            machine.kubectl(&format!("label --overwrite node node-1 {label}"));
+        }
+        play(machine, "proxy.py", mode(), ALL, &[]);
     });
 }
 
@@ -69,7 +77,7 @@ fn proxy_records_are_upstreams_answers() {
 #[test]
 fn node_matches_upstream_on_the_same_machine() {
     let cases = "plain|privileged|restricted|volumes-fsgroup|subpath|hostpath|claim|burstable|\
-                 sysctls|host-network|logs";
+                 sysctls|host-network|logs|env";
     alone_within(TIME_LIMIT, |machine| {
         let records = machine.path("records");
         let cluster = upstream_node(machine);

@@ -39,6 +39,8 @@ MASKS = [
     (r"([ug]id)=\d{5,}", r"\1=MAPPED"),
     (r"(kube-\w+|ubelet)/v?1\.\d+", r"\1/VERSION"),
     (r"back-off \w+ ", "back-off N "),
+    # The cases share the node, so its usage depends on their order.
+    (r"used: \d+, capacity: \d+", "used: N, capacity: N"),
     (r"/knarr-[\w-]+/kubepods", "/kubepods"),
     (r"(/containers/[\w-]+/)[0-9a-f]{8}\b", r"\1ID"),
     (r"(?s)^(.{150}).{300,}(.{150})$", lambda m: f"{m[1]}[{len(m[0])} characters]{m[2]}"),
@@ -71,11 +73,23 @@ def printed(text):
     return re.findall(r"^(\w+)\|([^|\n]*)\|(.*?)\r?$", text, re.M)
 
 
+def default_limits(allocatable: dict[str, str]) -> dict[str, str]:
+    """By item, what the downward API gives a container without limits on this node."""
+    units = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30}
+    limits = {"/v/down/cpu content": f"{allocatable['cpu']}000"}
+    for name in "cpu", "memory", "ephemeral-storage":
+        unit = allocatable[name].lstrip("0123456789")
+        limits[f"limits.{name}"] = str(int(allocatable[name].removesuffix(unit)) * units[unit])
+    return limits
+
+
 class Node:
     def __init__(self, kubeconfig, root, directory):
         self.client, self.root, self.is_complete = Client(kubeconfig), Path(root), bool(directory)
         self.records = Path(directory or records.HERE / "node")
-        self.name = self.client.request("GET", "/api/v1/nodes")["items"][0]["metadata"]["name"]
+        node = self.client.request("GET", "/api/v1/nodes")["items"][0]
+        self.name = node["metadata"]["name"]
+        self.limits = {} if self.is_complete else default_limits(node["status"]["allocatable"])
         self.host_directory = f"{os.path.dirname(kubeconfig)}/host-{os.getpid()}"
         os.makedirs(f"{self.host_directory}/local")
         os.symlink("../device", f"{self.host_directory}/device")
@@ -109,7 +123,9 @@ class Node:
         areas = defaultdict(lambda: defaultdict(set))
         for area, item, value in observations:
             if self.is_complete or area.split()[-1] not in MACHINE_AREAS:
-                areas[area][self.mask(item)].add(self.mask(str(value)))
+                text = self.mask(str(value))
+                is_default = text == self.limits.get(item)
+                areas[area][self.mask(item)].add("ALLOCATABLE" if is_default else text)
         return {
             area: {item: " ; ".join(sorted(values)) for item, values in items.items()}
             for area, items in areas.items()
