@@ -113,11 +113,7 @@ impl Suite<'_> {
 
     /// Runs tests, and reruns the failed ones once if all of them may be rerun.
     fn run(&self, profile: &str, filter: &str) -> Result<Verdict, String> {
-        let report = self.root.join("target/nextest").join(profile).join("junit.xml");
-        fs::remove_file(&report).ok();
-        let code = self.nextest(&["--profile", profile, "--filterset", filter])?;
-        let report = fs::read_to_string(&report).map_err(|_| "nextest ran no test")?;
-        let cases = junit::parse(&report);
+        let (code, cases) = self.run_once(profile, filter)?;
         print!("{}", junit::module_times(&cases));
         if code == Some(0) {
             return Ok(Verdict::Passed);
@@ -130,7 +126,8 @@ impl Suite<'_> {
         }
         println!("running the failed end-to-end tests once more, one at a time");
         let filter = table::end_to_end(names.iter().copied());
-        if self.nextest(&["--profile", "rerun", "--filterset", &filter])? != Some(0) {
+        let (code, rerun) = self.run_once("rerun", &filter)?;
+        if code != Some(0) || rerun.len() < failed.len() {
             return Err(error);
         }
         for case in failed {
@@ -142,6 +139,15 @@ impl Suite<'_> {
         }
         names.iter().for_each(|name| println!("FLAKY {name}: passed only when run again; fix it"));
         Ok(Verdict::Flaky)
+    }
+
+    /// Returns the exit code and the tests that ran.
+    fn run_once(&self, profile: &str, filter: &str) -> Result<(Option<i32>, Vec<Case>), String> {
+        let report = self.root.join("target/nextest").join(profile).join("junit.xml");
+        fs::remove_file(&report).ok();
+        let code = self.nextest(&["--profile", profile, "--filterset", filter])?;
+        let report = fs::read_to_string(&report).map_err(|_| "nextest ran no test")?;
+        Ok((code, junit::parse(&report)))
     }
 
     /// Returns the exit code.
