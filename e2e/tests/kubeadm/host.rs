@@ -29,7 +29,9 @@ const MOUNTS: &str = r#"
     # A user namespace may mount /proc only if one without mounts on top exists.
     mkdir proc; mount -t proc proc proc
     mount --make-rshared /
-    rm -rf /etc/kubernetes /etc/knarr /etc/resolv.conf
+    rm -rf /etc/kubernetes /etc/knarr /etc/resolv.conf /etc/hosts /etc/hostname
+    echo host-1 | tee /etc/hostname >/proc/sys/kernel/hostname
+    printf '127.0.0.1 %s\n' localhost host-1 >/etc/hosts
     echo 'nameserver 127.0.0.1' >/etc/resolv.conf
     echo 1 >/proc/sys/net/ipv4/ip_forward"#;
 
