@@ -40,7 +40,7 @@ MASKS = [
     (r"(kube-\w+|ubelet)/v?1\.\d+", r"\1/VERSION"),
     (r"back-off \w+ ", "back-off N "),
     # The cases share the node, so its usage depends on their order.
-    (r"used: \d+, capacity: \d+", "used: N, capacity: N"),
+    (r"used: \d+,", "used: N,"),
     (r"/knarr-[\w-]+/kubepods", "/kubepods"),
     (r"(/containers/[\w-]+/)[0-9a-f]{8}\b", r"\1ID"),
     (r"(?s)^(.{150}).{300,}(.{150})$", lambda m: f"{m[1]}[{len(m[0])} characters]{m[2]}"),
@@ -114,6 +114,8 @@ class Node:
     def mask(self, text):
         text = text.replace(self.host_directory, "HOST_DIRECTORY")
         text = text.replace(f"{self.root}/var/", "/var/")
+        if cpus := self.limits.get("limits.cpu"):
+            text = text.replace(f"capacity: {cpus}000", "capacity: ALLOCATABLE")
         for pattern, replacement in MASKS:
             text = re.sub(pattern, replacement, text)
         return json.dumps(text.strip(" "))[1:-1].replace('\\"', '"')
