@@ -21,7 +21,8 @@
 //! 5. Answer a read once the applied index has reached the read index.
 //! 6. Use timeouts: proposals and reads may be lost with their leader.
 //! 7. Periodically make a snapshot durable and call [`Raft::compact`]; also when
-//!    [`Raft::needs_snapshot`]. If possible, keep a snapshot readable while it is being sent.
+//!    [`Raft::needs_snapshot`]. The snapshot must include the last applied non-empty command. If
+//!    possible, keep it readable while it is being sent.
 //! 8. Treat a disk that failed or lost synced data as a lost member, which rejoins under a new id.
 //!    If the core detects this first, it sets [`Ready::amnesia`].
 //! 9. Authenticate messages: the core assumes that they come from members.

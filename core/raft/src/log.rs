@@ -99,6 +99,14 @@ impl Log {
         self.entries.get(usize::try_from(at).ok()?)
     }
 
+    /// The index of the last non-empty command up to `to`; 0 if none is in memory.
+    pub(crate) fn last_command(&self, to: u64) -> u64 {
+        let mut entries = (0..=to).rev().map_while(|index| self.get(index));
+        let last = entries
+            .find(|entry| matches!(&entry.payload, Payload::Command(bytes) if !bytes.is_empty()));
+        last.map_or(0, |entry| entry.position.index)
+    }
+
     /// The entries in `from..=to` up to a total of `bytes`, but at least one.
     pub(crate) fn slice(&self, from: u64, to: u64, mut bytes: usize) -> Vec<Entry> {
         let entries = (from..=to).map_while(|index| self.get(index));

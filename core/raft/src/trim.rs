@@ -1,6 +1,9 @@
 //! Limits the log in memory. Applied entries beyond [`crate::Config::log_bytes`] are dropped
 //! without waiting for a snapshot, since the disk has them. A follower that needs one of them gets
 //! a snapshot instead, which the caller takes on demand.
+//!
+//! That snapshot may end at the last applied command, so later entries are never dropped: a
+//! follower could not get them, and the next command may need that follower for its quorum.
 
 use crate::progress::{Progress, ProgressState};
 use crate::raft::{Raft, State};
@@ -31,7 +34,8 @@ impl Raft {
     pub(crate) fn trim(&mut self) {
         if self.log.bytes() > self.config.log_bytes {
             let needed = self.live_followers().map(|follower| follower.match_index);
-            self.log.trim(needed.fold(self.applied, u64::min), self.config.log_bytes);
+            let covered = self.log.last_command(self.applied);
+            self.log.trim(needed.fold(covered, u64::min), self.config.log_bytes);
         }
     }
 
