@@ -100,6 +100,12 @@ impl Raft {
         self.epoch
     }
 
+    /// The last membership before the newest epoch; `None` in the first, or once it is compacted.
+    pub fn membership_before_epoch(&self) -> Option<&Membership> {
+        let epochs = &self.membership().epochs;
+        self.log.open_memberships(0).take_while(|membership| membership.epochs != *epochs).last()
+    }
+
     /// An empty member adopts the epoch of the first message that it receives.
     pub(crate) fn join_epoch(&mut self) {
         if self.log.last().index == 0 && self.membership().members.is_empty() {

@@ -10,6 +10,7 @@ use knarr_mvcc_core::{Change, Command, Keyspace, Refusal, Revision};
 use knarr_store::group::consensus::{Member, Role};
 use knarr_store::group::{
     GroupStatus, LEAVING, MEMBERS, VERSION, agreed, former_members, promoted_after, recorded_ids,
+    setting_key,
 };
 use knarr_store::{Store, StoreError};
 use pb::cluster_server::Cluster;
@@ -65,20 +66,19 @@ pub struct Placed {
     pub member: Member,
 }
 
-fn setting(of: &str, id: u64) -> Bytes {
-    format!("{of}{id:016x}").into()
-}
-
 /// The settings that record a member and its site, or that delete them for `None`.
 fn facts(id: u64, told: Option<(&pb::Member, &str)>) -> Vec<Fact> {
     let member = told.map(|(member, _)| member.encode_to_vec().into());
     let site = told.map(|(_, site)| Bytes::copy_from_slice(site.as_bytes()));
     let site = site.filter(|site| !site.is_empty());
-    let cleared = [FULL, LEAVING].map(|prefix| (setting(prefix, id), None));
-    [(setting(MEMBERS, id), member), (setting(SITES, id), site)]
-        .into_iter()
-        .chain(cleared)
-        .collect()
+    let mut facts = vec![
+        (setting_key(MEMBERS, id), member),
+        (setting_key(SITES, id), site),
+        (setting_key(FULL, id), None),
+    ];
+    // A member may start while it is being removed, so the mark is deleted only with the record.
+    facts.extend(told.is_none().then(|| (setting_key(LEAVING, id), None)));
+    facts
 }
 
 /// A setting's key and value; `None` deletes it.
@@ -172,12 +172,26 @@ impl EtcdServer {
     /// [`StoreError`].
     pub async fn publish(&self) -> Result<(), StoreError> {
         self.store.fresh().await?;
-        let (own, members) = (self.own(), self.members());
+        let own = self.own();
         let mut left = self.store.read(|keyspace, _| recorded_ids(keyspace, LEAVING));
-        left.retain(|id| *id != own.id && members.iter().all(|member| member.id != *id));
-        let cleared = left.into_iter().flat_map(|id| facts(id, None));
-        self.write_settings(cleared.chain(facts(own.id, Some((&own, &self.config.site)))).collect())
-            .await
+        left.retain(|id| *id != own.id && !self.is_member(*id));
+        for id in left {
+            if self.store.group().is_some() {
+                // The membership may be uncommitted, so this waits for the removal or repeats it.
+                self.store.change_member(id, None).await?;
+            }
+            self.write_settings(facts(id, None)).await?;
+        }
+        self.update_member(own.id, facts(own.id, Some((&own, &self.config.site)))).await
+    }
+
+    fn is_member(&self, id: u64) -> bool {
+        self.members().iter().any(|member| member.id == id)
+    }
+
+    /// Writes a member's settings, unless it is removed first.
+    async fn update_member(&self, id: u64, facts: Vec<Fact>) -> Result<(), StoreError> {
+        self.write_settings_if(facts, || self.is_member(id)).await
     }
 
     /// The members and the former members, which a new epoch has to fence.
@@ -187,6 +201,15 @@ impl EtcdServer {
 
     /// Writes settings, unless they already have these values.
     async fn write_settings(&self, facts: Vec<Fact>) -> Result<(), StoreError> {
+        self.write_settings_if(facts, || true).await
+    }
+
+    /// The same, with a condition that is checked again after each conflict.
+    async fn write_settings_if(
+        &self,
+        facts: Vec<Fact>,
+        condition: impl Fn() -> bool,
+    ) -> Result<(), StoreError> {
         loop {
             let (expect, entries) = self.store.read(|keyspace, _| {
                 let settings = keyspace.settings();
@@ -194,7 +217,7 @@ impl EtcdServer {
                 let news: Vec<Fact> = facts.iter().filter(is_news).cloned().collect();
                 (settings.version(), news)
             });
-            if entries.is_empty() {
+            if entries.is_empty() || !condition() {
                 return Ok(());
             }
             match self.store.command(Command::Settings(Change { expect, entries })).await {
@@ -208,7 +231,8 @@ impl EtcdServer {
     pub(crate) fn full_members(&self) -> Vec<u64> {
         let members = self.members();
         let is_full = |id: &u64| {
-            self.store.read(|keyspace, _| keyspace.settings().get(&setting(FULL, *id)).is_some())
+            self.store
+                .read(|keyspace, _| keyspace.settings().get(&setting_key(FULL, *id)).is_some())
         };
         members.into_iter().map(|member| member.id).filter(is_full).collect()
     }
@@ -221,9 +245,9 @@ impl EtcdServer {
     pub async fn share_room(&self) -> Result<(), StoreError> {
         let own = self.store.identity().member;
         let others = self.full_members().into_iter().filter(|id| *id != own);
-        self.store.set_alarms(others.map(|id| setting(FULL, id)).collect());
+        self.store.set_alarms(others.map(|id| setting_key(FULL, id)).collect());
         let is_full = self.store.weights().is_full();
-        self.write_settings(vec![(setting(FULL, own), is_full.then(Bytes::new))]).await
+        self.write_settings(vec![(setting_key(FULL, own), is_full.then(Bytes::new))]).await
     }
 
     /// The agreed cluster version, if any.
@@ -275,7 +299,7 @@ impl EtcdServer {
         let mut names: BTreeMap<u64, String> = names.collect();
         let placed = |(id, member)| {
             let site = self.store.read(|keyspace, _| {
-                keyspace.settings().get(&setting(SITES, id)).cloned().unwrap_or_default()
+                keyspace.settings().get(&setting_key(SITES, id)).cloned().unwrap_or_default()
             });
             let (name, site) = (names.remove(&id), String::from_utf8_lossy(&site).into_owned());
             Placed { id, name: name.unwrap_or_default(), site, member }
@@ -293,18 +317,17 @@ impl EtcdServer {
         let Joiner { id, has_joined, member, named, site } = joiner;
         let known = published_member(&self.store, id).unwrap_or_default();
         let own = pb::Member { id, name: named.name, peer_ur_ls: named.peer_urls, ..known };
-        let is_known = || self.members().iter().any(|known| known.id == id);
-        if !is_known() {
+        if !self.is_member(id) {
             self.store.fresh().await.map_err(|error| error.to_string())?;
         }
-        match is_known() {
+        match self.is_member(id) {
             // A member that has not replayed its log yet asks without knowing its name and site.
             true if has_joined && own.name.is_empty() => return Ok(()),
             // Record changes once there is a leader. Until then, the peers get them directly.
             true if has_joined => {
                 let facts = facts(id, Some((&own, &site)));
                 if self.group_now().leader.is_some() {
-                    self.write_settings(facts).await.map_err(|error| error.to_string())?;
+                    self.update_member(id, facts).await.map_err(|error| error.to_string())?;
                 }
                 return Ok(());
             }
@@ -348,9 +371,7 @@ impl EtcdServer {
                     old.name
                 ));
             }
-            let removed = self.store.change_member(old.id, None).await;
-            removed.map_err(|error| error.to_string())?;
-            self.write_settings(facts(old.id, None)).await.map_err(|error| error.to_string())?;
+            self.remove(old.id).await.map_err(|error| error.to_string())?;
         }
         Ok(())
     }
@@ -366,12 +387,12 @@ impl EtcdServer {
     /// # Errors
     /// [`StoreError`].
     pub async fn remove(&self, id: u64) -> Result<(), StoreError> {
-        self.write_settings(vec![(setting(LEAVING, id), Some(Bytes::new()))]).await?;
+        self.write_settings(vec![(setting_key(LEAVING, id), Some(Bytes::new()))]).await?;
         match self.store.change_member(id, None).await {
             Ok(()) if id == self.store.identity().member => Ok(()),
             Ok(()) => self.write_settings(facts(id, None)).await,
             Err(refusal @ StoreError::Group(_)) => {
-                self.write_settings(vec![(setting(LEAVING, id), None)]).await.and(Err(refusal))
+                self.write_settings(vec![(setting_key(LEAVING, id), None)]).await.and(Err(refusal))
             }
             // The change may still take effect.
             Err(error) => Err(error),
@@ -404,7 +425,7 @@ fn published_member(store: &Store, id: u64) -> Option<pb::Member> {
 }
 
 fn record(state: &Keyspace, id: u64) -> Option<pb::Member> {
-    pb::Member::decode(state.settings().get(&setting(MEMBERS, id))?.clone()).ok()
+    pb::Member::decode(state.settings().get(&setting_key(MEMBERS, id))?.clone()).ok()
 }
 
 impl Named {
@@ -475,8 +496,8 @@ impl Cluster for EtcdServer {
                 ));
             }
             let moved = pb::Member { peer_ur_ls, ..known };
-            let fact = (setting(MEMBERS, id), Some(moved.encode_to_vec().into()));
-            self.write_settings(vec![fact]).await.map_err(failed)?;
+            let fact = (setting_key(MEMBERS, id), Some(moved.encode_to_vec().into()));
+            self.update_member(id, vec![fact]).await.map_err(failed)?;
         }
         let (header, members) = (self.header_now(), self.members());
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))

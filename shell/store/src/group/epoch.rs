@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use knarr_mvcc_core::{BUMP, Change, Command, Keyspace, Revision};
-use knarr_raft_core::{EpochStart, MemberId, Members};
+use knarr_raft_core::{EpochStart, MemberId, Members, Membership};
 
 /// The first cluster version that supports [`Command::Advance`].
 pub const KNOWS_ADVANCE: u32 = 2;
@@ -15,7 +15,8 @@ pub const KNOWS_ADVANCE: u32 = 2;
 pub const KNOWS_HASHES: u32 = 3;
 /// The prefix of the settings that record members' names and addresses, by id.
 pub const MEMBERS: &str = "members/";
-/// The prefix of the settings that mark members whose removal was asked for, by id.
+/// The prefix of the settings that mark members whose removal was requested, by id. A marked
+/// non-member has been removed, because a new epoch unmarks the members that it leaves behind.
 pub const LEAVING: &str = "leaving/";
 /// The setting that holds the agreed cluster version.
 pub const VERSION: Bytes = Bytes::from_static(b"version");
@@ -57,6 +58,11 @@ impl Agreement {
     }
 }
 
+/// The key of a member's setting with a prefix.
+pub fn setting_key(prefix: &str, id: MemberId) -> Bytes {
+    format!("{prefix}{id:016x}").into()
+}
+
 /// The ids in the names of the settings with a prefix.
 pub fn recorded_ids(state: &Keyspace, prefix: &str) -> Vec<MemberId> {
     let id = |key: &Bytes| u64::from_str_radix(str::from_utf8(&key[prefix.len()..]).ok()?, 16).ok();
@@ -81,10 +87,11 @@ pub(crate) fn is_promotion_record(key: &[u8]) -> bool {
 }
 
 /// The commands that a promoted member must apply before it serves. `shared` is the last revision
-/// that the old group is known to have committed.
+/// that the old group is known to have committed, and `previous` is that group's membership.
 pub(super) fn first_commands(
     state: &Keyspace,
     start: &EpochStart,
+    previous: Option<&Membership>,
     shared: Revision,
     wall_ms: u64,
 ) -> Vec<Command> {
@@ -96,11 +103,14 @@ pub(super) fn first_commands(
     }
     let revision = state.revision().after_recovery(wall_ms);
     let (version, [epoch, advance]) = (agreed(state).unwrap_or(0).max(KNOWS_ADVANCE), keys);
-    let entries = vec![
+    let mut entries = vec![
         (epoch, Some(noted.unwrap_or(shared.0).to_string().into())),
         (advance, Some(revision.0.to_string().into())),
         (VERSION, Some(version.to_string().into())),
     ];
+    // A member whose removal has not taken effect must be fenced like the others.
+    let marks = previous.into_iter().flat_map(Membership::ids).map(|id| setting_key(LEAVING, id));
+    entries.extend(marks.filter(|key| state.settings().get(key).is_some()).map(|key| (key, None)));
     let settings = Command::Settings(Change { expect: state.settings().version(), entries });
     vec![settings, Command::Advance { revision }]
 }

@@ -217,6 +217,7 @@ impl Member {
                 self.rests_until = now + REST;
                 tickets.into_iter().for_each(|ticket| self.commands.declined(term, ticket));
             }
+            Frame::Ask(_, question) if !self.accepts_request(from, &question, engine) => {}
             Frame::Ask(ticket, question) => {
                 self.take_request(now, engine, Request { from, ticket, question });
             }

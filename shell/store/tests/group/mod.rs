@@ -71,6 +71,15 @@ fn group_is_linearizable_for_seeds_250_to_499() {
     members_are_one_store(250..500);
 }
 
+/// Seeds that failed in longer runs.
+#[test]
+fn group_is_correct_for_regression_seeds() {
+    operator::run(2051);
+    for seed in [2208, 2603, 2640, 2698] {
+        run(seed);
+    }
+}
+
 #[test]
 fn operators_cannot_split_a_group() {
     let often = seeds(0..30, operator::run).0.into_values().filter(|count| *count > 2).count();

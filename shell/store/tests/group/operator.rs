@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use knarr_etcd::EtcdServer;
 use knarr_random_core::Random;
-use knarr_store::group::consensus::{Membership, Start};
+use knarr_store::group::consensus::{Members, Membership, Start};
 use knarr_store::mvcc::*;
 use knarr_store::{
     Clock as _, HashCheck, Identity, PastError, Store, StoreConfig, advance_items,
@@ -40,6 +40,8 @@ struct Run {
     cluster: u64,
     /// The keys that each epoch must have.
     acknowledged: BTreeMap<Epoch, Vec<Bytes>>,
+    /// The members before each epoch began, except those that the operator has removed from it.
+    left_behind: BTreeMap<Epoch, Members>,
     /// The state after each entry of each epoch.
     states: BTreeMap<(Epoch, u64), Vec<KeyValue>>,
     /// Whether each machine's last successful start had `--force-new-cluster`.
@@ -58,11 +60,12 @@ pub fn run(seed: u64) -> Seen {
     let mut fleet = Fleet::new(seed, MACHINES, 3);
     fleet.machines[3].is_follower = seed.is_multiple_of(2);
     fleet.clock.set_wall(START + fleet.clock.now());
-    let (acknowledged, states, revisions, backup, seen) = Default::default();
+    let (acknowledged, left_behind, states, revisions, backup, seen) = Default::default();
     let mut run = Run {
         fleet,
         cluster: 7,
         acknowledged,
+        left_behind,
         states,
         had_flag: [false; MACHINES],
         revisions,
@@ -207,6 +210,7 @@ impl Run {
         }
         self.lose_others(at);
         let had = contents(&self.fleet.process(at).store);
+        let members = self.fleet.process(at).status().members;
         let is_left_on = self.had_flag[at];
         self.fleet.crash(at);
         self.fleet.machines[at].force = true;
@@ -223,7 +227,7 @@ impl Run {
         }
         self.fleet.machines[at].force = self.fleet.rng.one_in(2);
         if !is_left_on {
-            self.inherit(at, &had);
+            self.inherit(at, &had, members);
         }
     }
 
@@ -235,21 +239,23 @@ impl Run {
         self.fleet.settle(3 * ELECTION);
         let Some(process) = &self.fleet.machines[at].process else { return };
         let (store, had) = (process.store.clone(), contents(&process.store));
-        let rivals =
-            Membership::new(process.status().members).other_voters(store.identity().member);
+        let members = process.status().members;
+        let rivals = Membership::new(members.clone()).other_voters(store.identity().member);
         let rivals = process.server.members().into_iter().filter(|it| rivals.contains(&it.id));
         if rivals.flat_map(|it| it.peer_ur_ls).any(|url| self.fleet.dial(at, &url).is_some()) {
             return;
         }
         if let Some(Ok(_)) = self.fleet.try_wait(store.promote()) {
             self.note("promotions by the operator", at);
-            self.inherit(at, &had);
+            self.inherit(at, &had, members);
         }
     }
 
-    /// Records that a machine's new epoch must keep these keys.
-    fn inherit(&mut self, at: usize, had: &[KeyValue]) {
+    /// Records that a machine's new epoch must keep these keys, and fence the other members.
+    fn inherit(&mut self, at: usize, had: &[KeyValue], mut members: Members) {
         let Some(process) = &self.fleet.machines[at].process else { return };
+        members.remove(&process.store.identity().member);
+        self.left_behind.entry(epoch(process)).or_insert(members);
         let keys = self.acknowledged.entry(epoch(process)).or_default();
         keys.extend(had.iter().map(|kv| kv.key.clone()));
     }
@@ -268,7 +274,7 @@ impl Run {
         restore(Arc::new(self.fleet.machines[at].disk.clone()), &config, items).unwrap();
         self.had_flag[at] = false;
         self.start(at);
-        self.inherit(at, &had);
+        self.inherit(at, &had, Members::new());
         self.backup = Some((file, had));
         self.note("restores", at);
     }
@@ -280,6 +286,7 @@ impl Run {
         let find = |at| self.members().find(|(other, _)| *other == at).map(|(_, it)| it);
         let Some((removed, asked)) = find(at).zip(asked.and_then(find)) else { return };
         let (id, server) = (removed.store.identity().member, asked.server.clone());
+        self.left_behind.entry(epoch(asked)).and_modify(|members| _ = members.remove(&id));
         let patience = [20, 40, 10 * ELECTION][self.fleet.rng.below(3) as usize];
         match self.fleet.wait_for(patience, server.remove(id)) {
             Some(Ok(())) => self.note("removals by the operator", at),
@@ -354,8 +361,11 @@ impl Run {
         }
         let leader = self.leader().unwrap_or_else(|| panic!("no leader: {}", self.describe()));
         let former = self.fleet.process(leader).server.former();
+        let left_behind = self.left_behind.get(&epoch(self.fleet.process(leader)));
         for (at, process) in self.members() {
-            let is_former = former.iter().any(|it| it.id == process.store.identity().member);
+            let id = process.store.identity().member;
+            let is_former = former.iter().any(|it| it.id == id)
+                || left_behind.is_some_and(|members| members.contains_key(&id));
             assert!(!is_former, "machine {at} is not fenced: {}", self.describe());
         }
         // Removals that were cancelled may still happen.

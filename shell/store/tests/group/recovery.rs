@@ -66,6 +66,8 @@ fn force_flag_left_enabled_loses_no_writes() {
     (0..2).for_each(|at| fleet.crash(at));
     assert_eq!(fleet.start(2, None), Some(Start::Resume));
     fleet.start(0, None);
+    // A write during the catch-up has an unknown outcome if the member needs a snapshot.
+    fleet.settle(8 * ELECTION);
     write(&mut fleet, 2, "z");
     assert_eq!(keys(&fleet, 2), ["after", "before", "while it was away", "z"]);
     // The flag takes effect again after a start without it.
@@ -116,6 +118,48 @@ fn cancelled_self_removal_keeps_the_member_record() {
     assert!(poll(pin!(server.remove(own))).is_pending());
     fleet.settle(3 * ELECTION);
     assert!(fleet.process(1).server.begun().contains(&own), "an empty disk could take its place");
+}
+
+#[test]
+fn member_that_starts_during_its_removal_is_not_a_former_member() {
+    let mut fleet = Fleet::new(0, 3, 3);
+    let (server, own) = (fleet.process(1).server.clone(), id(&fleet, 0));
+    let mut removal = pin!(server.remove(own));
+    assert!(poll(removal.as_mut()).is_pending());
+    fleet.crash(0);
+    fleet.start(0, None);
+    fleet.settle(8 * ELECTION);
+    // The call ends before it deletes the record.
+    assert!(poll(removal).is_pending());
+    fleet.settle(8 * ELECTION);
+    assert_eq!((server.members().len(), server.former()), (2, Vec::new()));
+}
+
+#[test]
+fn new_epoch_fences_a_member_unless_its_removal_took_effect() {
+    for is_forced in [false, true] {
+        let mut fleet = Fleet::new(0, 4, 4);
+        let (removed, kept) = (id(&fleet, 0), id(&fleet, 1));
+        let [first, second] = [0, 1].map(|at| fleet.process(at).server.clone());
+        fleet.wait(first.remove(removed)).unwrap();
+        assert!(poll(pin!(second.remove(kept))).is_pending());
+        fleet.settle(8 * ELECTION);
+        (0..3).for_each(|at| fleet.crash(at));
+        fleet.settle(3 * ELECTION);
+        if is_forced {
+            fleet.crash(3);
+            fleet.machines[3].force = true;
+            assert_eq!(fleet.start(3, None), Some(Start::Force));
+        } else {
+            let store = fleet.process(3).store.clone();
+            fleet.wait(store.promote()).unwrap();
+        }
+        write(&mut fleet, 3, "after");
+        let server = fleet.process(3).server.clone();
+        assert!(server.went_on_without(kept) && !server.went_on_without(removed));
+        bring_back(&mut fleet, &[1]);
+        assert_eq!(keys(&fleet, 1), ["after"]);
+    }
 }
 
 #[test]

@@ -5,10 +5,10 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 
 use knarr_etcd::{EtcdConfig, EtcdServer};
-use knarr_etcdpb::etcdserverpb::MemberRemoveRequest;
 use knarr_etcdpb::etcdserverpb::cluster_server::Cluster as _;
-use knarr_store::group::consensus::ReadMode;
+use knarr_etcdpb::etcdserverpb::{MemberRemoveRequest, MemberUpdateRequest};
 use knarr_store::group::consensus::Role::{self, Learner, Voter};
+use knarr_store::group::consensus::{Member, ReadMode};
 use knarr_store::group::{agreed, promoted_after};
 use knarr_store::mvcc::*;
 use knarr_store::sim::SimDisk;
@@ -33,6 +33,18 @@ fn three() -> (Simulation, u64, u64) {
     let world = group(0, &[Voter; 3]);
     let leader = world.leader();
     (world, leader, leader % 3 + 1)
+}
+
+/// Voters that have published their records: the leader first.
+fn servers<const N: usize>() -> (Simulation, [(u64, Arc<EtcdServer>); N]) {
+    let mut world = group(0, &[Voter; N]);
+    let servers = std::array::from_fn(|at| {
+        let id = (world.leader() - 1 + at as u64) % N as u64 + 1;
+        let server = EtcdServer::new(world.store(id), EtcdConfig::default()).unwrap();
+        world.wait(server.join());
+        (id, server)
+    });
+    (world, servers)
 }
 
 /// A group whose learner is partitioned while the others keep writing.
@@ -172,21 +184,74 @@ fn deposed_leader_renews_no_lease() {
 #[test]
 fn any_member_can_remove_any_member() {
     for (removed, asked) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-        let (mut world, leader, other) = three();
-        let third = other % 3 + 1;
-        let serve = |id| EtcdServer::new(world.store(id), EtcdConfig::default()).unwrap();
-        let servers = [leader, other, third].map(serve);
-        servers.iter().for_each(|server| world.wait(server.join()));
-        let (id, began) = ([leader, other][removed], world.now);
+        let (mut world, servers) = servers::<3>();
+        let (id, began) = (servers[removed].0, world.now);
         let request = tonic::Request::new(MemberRemoveRequest { id });
-        let left = world.wait(servers[asked].member_remove(request)).unwrap().into_inner();
+        let left = world.wait(servers[asked].1.member_remove(request)).unwrap().into_inner();
         assert_eq!(left.members.len(), 2);
         world.settle(ELECTION / 2);
         assert_ne!(world.leader(), id);
-        world.write(third).unwrap();
+        world.write(servers[2].0).unwrap();
         assert!(world.now < began + 2 * ELECTION, "somebody waited for a timeout");
-        assert_eq!(servers[2].former(), []);
+        assert_eq!(servers[2].1.former(), []);
     }
+}
+
+#[test]
+fn update_through_a_lagging_member_does_not_restore_a_removed_record() {
+    let (mut world, [(_, leader), (lagging, server), (id, _), _]) = servers();
+    world.isolate(lagging);
+    world.wait(leader.remove(id)).unwrap();
+    let request = MemberUpdateRequest { id, peer_ur_ls: vec!["elsewhere".into()] };
+    let mut update = server.member_update(tonic::Request::new(request));
+    assert!(poll(update.as_mut()).is_pending());
+    world.cut.clear();
+    world.wait(update).unwrap();
+    assert_eq!(server.former(), []);
+}
+
+#[test]
+fn uncommitted_removal_leaves_no_member_without_a_record() {
+    let (mut world, [(leader, first), (other, server), (id, _), ..]) = servers::<5>();
+    let (mut removal, mut start) = (pin!(first.remove(id)), pin!(server.publish()));
+    assert!(poll(removal.as_mut()).is_pending() && poll(start.as_mut()).is_pending());
+    world.settle(ELECTION);
+    // Only one follower gets the membership entry, and the next leader overwrites it.
+    [leader, other].into_iter().for_each(|id| world.isolate(id));
+    world.cut.remove(&(leader, other));
+    assert!(poll(removal).is_pending());
+    world.quiesce();
+    assert!(poll(start.as_mut()).is_pending());
+    world.crash(leader);
+    world.settle(5 * ELECTION);
+    world.cut.clear();
+    // Without the old leader, the repeated removal may be refused.
+    let _ = world.wait(start);
+    assert_eq!(server.begun().len(), server.members().len());
+}
+
+#[test]
+fn self_removal_requested_before_a_promotion_is_not_acknowledged_after_it() {
+    let (mut world, [(leader, _), (id, server), _]) = servers();
+    let mut removal = pin!(server.remove(id));
+    assert!(poll(removal.as_mut()).is_pending());
+    world.settle(ELECTION);
+    assert!(poll(removal.as_mut()).is_pending());
+    promote_with_delayed_frames(&mut world, leader, id);
+    assert!(world.wait(removal).is_err());
+}
+
+/// Partitions and promotes the leader, and then delivers what another member had sent before.
+fn promote_with_delayed_frames(world: &mut Simulation, leader: u64, sender: u64) {
+    world.pump(sender);
+    let mut delayed = std::mem::take(&mut *world.wire.lock().unwrap());
+    world.isolate(leader);
+    world.settle(3 * ELECTION);
+    world.wait(world.store(leader).promote()).unwrap();
+    world.write(leader).unwrap();
+    world.cut.clear();
+    world.wire.lock().unwrap().append(&mut delayed);
+    world.settle(ELECTION);
 }
 
 #[test]
@@ -309,4 +374,30 @@ fn log_in_memory_is_limited_and_an_absent_follower_gets_a_new_checkpoint() {
         world.settle(3 * ELECTION);
         assert_eq!(world.state(absent), world.state(leader), "after {writes} writes");
     }
+}
+
+/// Membership entries do not change the state, so no checkpoint covers those after the last write.
+#[test]
+fn absent_follower_catches_up_after_a_membership_change_without_a_write() {
+    let (mut world, leader, absent) = three();
+    world.crash(absent);
+    world.settle(11 * ELECTION);
+    world.write(leader).unwrap();
+    for priority in 1..=9 {
+        let member = Member { role: Voter, priority };
+        world.wait(world.store(leader).change_member(leader, Some(member))).unwrap();
+    }
+    // The next write needs the absent follower.
+    world.crash(absent % 3 + 1);
+    world.start(absent);
+    world.write(leader).unwrap();
+}
+
+#[test]
+fn membership_change_requested_before_a_promotion_is_ignored_after_it() {
+    let (mut world, leader, other) = three();
+    let new = world.build(Learner);
+    assert!(poll(pin!(world.store(other).change_member(new, Some(JOINER)))).is_pending());
+    promote_with_delayed_frames(&mut world, leader, other);
+    assert!(world.status(leader).members.keys().eq([&leader]));
 }

@@ -48,6 +48,7 @@ impl Member {
                 epoch::first_commands(
                     &read_lock(&engine.keyspace()),
                     start,
+                    self.raft.membership_before_epoch(),
                     self.shared,
                     self.wall_ms,
                 )

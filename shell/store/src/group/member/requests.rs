@@ -4,13 +4,13 @@
 //! survives a leader change and is applied once.
 
 use knarr_mvcc_core::LeaseId;
-use knarr_raft_core::ProposeError;
+use knarr_raft_core::{MemberId, ProposeError};
 
 use super::{Done, Member};
 use crate::engine::Engine;
-use crate::group::ClusterStatus;
 use crate::group::frame::Frame;
 use crate::group::waiting::{LeaderResponse, Question, Reader, Request};
+use crate::group::{ClusterStatus, former_members};
 use crate::store::{read_lock, write_lock};
 
 impl Member {
@@ -29,6 +29,25 @@ impl Member {
         if let Some(context) = self.reads.question(now) {
             // Without a leader, it is retried later.
             self.raft.read_index(now, context);
+        }
+    }
+
+    /// Only members may change the group: a request has no term, so a non-member's may be from an
+    /// earlier epoch. A removed member may still retry its own removal.
+    pub(super) fn accepts_request(
+        &self,
+        from: MemberId,
+        question: &Question,
+        engine: &Engine,
+    ) -> bool {
+        let membership = self.raft.membership();
+        match question {
+            _ if membership.role(from).is_some() => true,
+            Question::Lease { .. } | Question::ClusterStatus(_) => true,
+            Question::Member(id, None) if *id == from => {
+                !former_members(&read_lock(&engine.keyspace()), &membership.members).contains(id)
+            }
+            Question::Member(..) | Question::MoveLeader(_) => false,
         }
     }
 
