@@ -10,6 +10,8 @@ use std::time::Duration;
 use knarr_apiserver_core::PLATFORM;
 use knarr_metrics::{component, set};
 use rustix::process::{Pid, Resource, Rlimit, WaitOptions, getrlimit, setrlimit, waitpid};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::flag;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, watch};
 
@@ -137,6 +139,16 @@ fn inherited_children() -> Vec<Pid> {
 pub(crate) fn run<F: Future<Output = Result<(), Fatal>>>(
     role: impl FnOnce(ShutdownSignal) -> F,
 ) -> Result<(), Fatal> {
+    run_with_exec(role, exec_again)
+}
+
+fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
+    role: impl FnOnce(ShutdownSignal) -> F,
+    exec: fn() -> Result<(), Fatal>,
+) -> Result<(), Fatal> {
+    // Tokio reports a signal later than its handler runs, and not at all once the role has
+    // returned. A restart would lose such a signal.
+    let [is_signalled, is_in_exec] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
     raise_open_files_limit();
     let minor = knarr_api_core::kubernetes_version!(minor).to_string();
     let build = [super::version::VERSION, "1", &minor, "", "rustc", "", "clean", "", PLATFORM];
@@ -147,6 +159,10 @@ pub(crate) fn run<F: Future<Output = Result<(), Fatal>>>(
         let (send, shutdown) = watch::channel(false);
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
+        for number in [SIGINT, SIGTERM] {
+            flag::register(number, is_signalled.clone())?;
+            flag::register_conditional_shutdown(number, 0, is_in_exec.clone())?;
+        }
         let restart = async {
             RESTART.notified().await;
             IS_RESTARTING.store(true, Ordering::Relaxed);
@@ -178,5 +194,27 @@ pub(crate) fn run<F: Future<Output = Result<(), Fatal>>>(
             () = tidy => Ok(()),
         }
     });
-    if is_restarting() { exec_again() } else { result }
+    if !is_restarting() {
+        return result;
+    }
+    is_in_exec.store(true, Ordering::SeqCst);
+    if is_signalled.load(Ordering::SeqCst) { result } else { exec() }
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::sys::signal::{Signal, raise};
+
+    use super::*;
+
+    #[test]
+    fn sigterm_at_the_end_of_the_drain_cancels_a_restart() {
+        let role = |mut shutdown: ShutdownSignal| async move {
+            restart();
+            shutdown.wait_for(|shutdown| *shutdown).await.unwrap();
+            raise(Signal::SIGTERM).unwrap();
+            Ok(())
+        };
+        run_with_exec(role, || Err(Fatal("restarted".into()))).unwrap();
+    }
 }
