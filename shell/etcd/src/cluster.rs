@@ -81,6 +81,9 @@ fn facts(id: u64, told: Option<(&pb::Member, &str)>) -> Vec<Fact> {
     facts
 }
 
+/// etcd's error for an unknown member ID.
+const NOT_FOUND: &str = "member not found";
+
 /// A setting's key and value; `None` deletes it.
 type Fact = (Bytes, Option<Bytes>);
 
@@ -172,7 +175,7 @@ impl EtcdServer {
     /// [`StoreError`].
     pub async fn publish(&self) -> Result<(), StoreError> {
         self.store.fresh().await?;
-        let own = self.own();
+        let (own, epoch) = (self.own(), self.promoted_after());
         let mut left = self.store.read(|keyspace, _| recorded_ids(keyspace, LEAVING));
         left.retain(|id| *id != own.id && !self.is_member(*id));
         for id in left {
@@ -180,7 +183,7 @@ impl EtcdServer {
                 // The membership may be uncommitted, so this waits for the removal or repeats it.
                 self.store.change_member(id, None).await?;
             }
-            self.write_settings(facts(id, None)).await?;
+            self.write_settings_in(epoch, facts(id, None)).await?;
         }
         self.update_member(own.id, facts(own.id, Some((&own, &self.config.site)))).await
     }
@@ -189,9 +192,9 @@ impl EtcdServer {
         self.members().iter().any(|member| member.id == id)
     }
 
-    /// Writes a member's settings, unless it is removed first.
+    /// Writes a member's settings; fails if it is removed first.
     async fn update_member(&self, id: u64, facts: Vec<Fact>) -> Result<(), StoreError> {
-        self.write_settings_if(facts, || self.is_member(id)).await
+        self.write_settings_if(facts, || self.is_member(id), NOT_FOUND).await
     }
 
     /// The members and the former members, which a new epoch has to fence.
@@ -201,14 +204,21 @@ impl EtcdServer {
 
     /// Writes settings, unless they already have these values.
     async fn write_settings(&self, facts: Vec<Fact>) -> Result<(), StoreError> {
-        self.write_settings_if(facts, || true).await
+        self.write_settings_if(facts, || true, "").await
     }
 
-    /// The same, with a condition that is checked again after each conflict.
+    /// The same; fails if [`Self::promoted_after`] is no longer `epoch`.
+    async fn write_settings_in(&self, epoch: u64, facts: Vec<Fact>) -> Result<(), StoreError> {
+        let refusal = "a promotion interrupted the request; check the member list";
+        self.write_settings_if(facts, || self.promoted_after() == epoch, refusal).await
+    }
+
+    /// The same; fails with `refusal` unless the condition holds, also after each conflict.
     async fn write_settings_if(
         &self,
         facts: Vec<Fact>,
         condition: impl Fn() -> bool,
+        refusal: &str,
     ) -> Result<(), StoreError> {
         loop {
             let (expect, entries) = self.store.read(|keyspace, _| {
@@ -217,8 +227,11 @@ impl EtcdServer {
                 let news: Vec<Fact> = facts.iter().filter(is_news).cloned().collect();
                 (settings.version(), news)
             });
-            if entries.is_empty() || !condition() {
+            if entries.is_empty() {
                 return Ok(());
+            }
+            if !condition() {
+                return Err(StoreError::Group(refusal.into()));
             }
             match self.store.command(Command::Settings(Change { expect, entries })).await {
                 Err(StoreError::Refused(Refusal::SettingsChanged(_))) => {}
@@ -382,21 +395,36 @@ impl EtcdServer {
     /// record to reach it and to recognise it after a disk loss. Once it is removed, a leftover
     /// record must not make it look like a former member. So the record is marked first and deleted
     /// last. A member that removes itself can no longer write, so the next member to start deletes
-    /// its record.
+    /// its record. A promotion ends the call, because the new epoch needs the record for fencing.
     ///
     /// # Errors
     /// [`StoreError`].
     pub async fn remove(&self, id: u64) -> Result<(), StoreError> {
-        self.write_settings(vec![(setting_key(LEAVING, id), Some(Bytes::new()))]).await?;
+        let epoch = self.promoted_after();
+        self.write_settings_in(epoch, vec![(setting_key(LEAVING, id), Some(Bytes::new()))]).await?;
         match self.store.change_member(id, None).await {
             Ok(()) if id == self.store.identity().member => Ok(()),
-            Ok(()) => self.write_settings(facts(id, None)).await,
+            Ok(()) => self.write_settings_in(epoch, facts(id, None)).await,
             Err(refusal @ StoreError::Group(_)) => {
                 self.write_settings(vec![(setting_key(LEAVING, id), None)]).await.and(Err(refusal))
             }
             // The change may still take effect.
             Err(error) => Err(error),
         }
+    }
+
+    /// Demotes a voter to a learner.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub async fn demote(&self, id: u64) -> Result<(), StoreError> {
+        // The leader would add a member that this one still lists, but that has been removed.
+        self.store.fresh().await?;
+        if !self.is_member(id) {
+            return Err(StoreError::Group(NOT_FOUND.into()));
+        }
+        // A learner with a priority would become a voter again.
+        self.store.change_member(id, Some(Member { role: Role::Learner, priority: 0 })).await
     }
 
     fn administrator<T>(&self, request: &Request<T>) -> Result<(), Status> {
@@ -415,7 +443,7 @@ impl EtcdServer {
 
     fn known(&self, id: u64) -> Result<pb::Member, Status> {
         let known = self.members().into_iter().find(|member| member.id == id);
-        known.ok_or_else(|| Status::not_found("etcdserver: member not found"))
+        known.ok_or_else(|| Status::not_found(format!("etcdserver: {NOT_FOUND}")))
     }
 }
 
@@ -497,7 +525,8 @@ impl Cluster for EtcdServer {
             }
             let moved = pb::Member { peer_ur_ls, ..known };
             let fact = (setting_key(MEMBERS, id), Some(moved.encode_to_vec().into()));
-            self.update_member(id, vec![fact]).await.map_err(failed)?;
+            let updated = self.update_member(id, vec![fact]).await;
+            updated.map_err(|error| self.known(id).err().unwrap_or_else(|| failed(error)))?;
         }
         let (header, members) = (self.header_now(), self.members());
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))

@@ -137,9 +137,7 @@ async fn answer(local_store: &LocalStore, stream: UnixStream) -> io::Result<()> 
             let mut id = String::new();
             (&mut stream).take(LONGEST).read_to_string(&mut id).await?;
             match request {
-                Request::Demote => {
-                    remove::demote(&local_store.server, &local_store.store, &id).await
-                }
+                Request::Demote => remove::demote(&local_store.server, &id).await,
                 _ => remove::remove(&local_store.server, &id).await,
             }
         }

@@ -2,8 +2,7 @@
 
 use knarr_etcd::EtcdServer;
 use knarr_json_core::{Value, json};
-use knarr_store::Store;
-use knarr_store::group::consensus::{Member, Role};
+use knarr_store::group::consensus::Role;
 
 /// Removes the member with an id, given in hex.
 pub async fn remove(server: &EtcdServer, id: &str) -> Value {
@@ -18,14 +17,13 @@ pub async fn remove(server: &EtcdServer, id: &str) -> Value {
 }
 
 /// Demotes the voter with an ID, given in hex, to a follower.
-pub async fn demote(server: &EtcdServer, store: &Store, id: &str) -> Value {
+pub async fn demote(server: &EtcdServer, id: &str) -> Value {
     let is_voter =
         |id: &u64| server.placed().iter().any(|it| it.id == *id && it.member.role == Role::Voter);
     let Some(id) = u64::from_str_radix(id, 16).ok().filter(is_voter) else {
         return json!({"refused": format!("the group has no voter {id:?}")});
     };
-    // A learner with a priority would become a voter again.
-    match store.change_member(id, Some(Member { role: Role::Learner, priority: 0 })).await {
+    match server.demote(id).await {
         Ok(()) => json!({}),
         Err(error) => json!({"refused": format!("failed to demote member {id:x}: {error}")}),
     }

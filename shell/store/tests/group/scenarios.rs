@@ -206,8 +206,20 @@ fn update_through_a_lagging_member_does_not_restore_a_removed_record() {
     let mut update = server.member_update(tonic::Request::new(request));
     assert!(poll(update.as_mut()).is_pending());
     world.cut.clear();
-    world.wait(update).unwrap();
+    assert_eq!(world.wait(update).unwrap_err().code(), tonic::Code::NotFound);
     assert_eq!(server.former(), []);
+}
+
+#[test]
+fn demotion_through_a_lagging_member_does_not_add_a_removed_member() {
+    let (mut world, [(_, leader), (lagging, server), (id, _), _]) = servers();
+    world.isolate(lagging);
+    world.wait(leader.remove(id)).unwrap();
+    let mut demotion = pin!(server.demote(id));
+    assert!(poll(demotion.as_mut()).is_pending());
+    world.cut.clear();
+    assert!(world.wait(demotion).is_err());
+    assert_eq!(leader.members().len(), 3);
 }
 
 #[test]
@@ -239,6 +251,23 @@ fn self_removal_requested_before_a_promotion_is_not_acknowledged_after_it() {
     assert!(poll(removal.as_mut()).is_pending());
     promote_with_delayed_frames(&mut world, leader, id);
     assert!(world.wait(removal).is_err());
+}
+
+#[test]
+fn removal_that_waits_across_a_promotion_leaves_the_member_fenced() {
+    for is_marked in [false, true] {
+        let (mut world, [_, (own, server), (id, _)]) = servers();
+        let mut removal = pin!(server.remove(id));
+        assert!(poll(removal.as_mut()).is_pending());
+        if is_marked {
+            world.settle(ELECTION);
+        }
+        world.isolate(own);
+        world.settle(3 * ELECTION);
+        world.wait(world.store(own).promote()).unwrap();
+        let result = world.wait(removal);
+        assert!(server.went_on_without(id) && result.is_err(), "marked: {is_marked}");
+    }
 }
 
 /// Partitions and promotes the leader, and then delivers what another member had sent before.
