@@ -516,6 +516,38 @@ fn termination_messages_are_truncated_to_the_per_pod_limit() {
 }
 
 #[test]
+fn restart_of_all_containers_is_counted_while_the_watch_lags() {
+    let rule = "{action: RestartAllContainers, exitCodes: {operator: In, values: [88]}}";
+    let statuses = [false, true].map(|lags| {
+        let mut world = Fixture::new(&format!(
+            "spec: {{restartPolicy: Never, containers: [{{name: a, image: x}}, \
+             {{name: b, image: x, restartPolicy: Never, restartPolicyRules: [{rule}]}}]}}"
+        ));
+        let start = ["image x present", "sandbox s0 ready", "prepared", "do"];
+        let restarts =
+            ["exit b.0 88", "exit b.1 88"].into_iter().flat_map(|it| [it, "do", "do", "do"]);
+        let sync = |line| {
+            world.change(line);
+            world.answer();
+            if lags {
+                world.pod["status"] = json!({});
+            }
+            [&world.last.status["phase"], &world.last.status["containerStatuses"]].map(Value::clone)
+        };
+        let statuses: Vec<_> = start.into_iter().chain(restarts).map(sync).collect();
+        if !lags {
+            // A later removal by another program does not lower the count.
+            world.change("gone b.2");
+            world.answer();
+            assert_eq!(world.last.status["containerStatuses"][1]["restartCount"], 2);
+        }
+        statuses
+    });
+    assert_eq!(statuses[1], statuses[0]);
+    assert_eq!(statuses[1].last().unwrap()[1][1]["restartCount"], 2);
+}
+
+#[test]
 fn rejected_pod_has_an_observed_generation() {
     let pod = json!({"metadata": {"generation": 3}, "spec": {"containers": [{"name": "a"}]}});
     let rejection = Rejection { reason: "OutOfcpu".into(), message: "no room".into() };

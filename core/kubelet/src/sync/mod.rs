@@ -58,6 +58,9 @@ pub struct Memory {
     pub(crate) leaving: Option<Timestamp>,
     /// The IDs of the containers that were killed because their spec changed.
     pub(crate) replaced: BTreeMap<String, Replacement>,
+    /// The last instance of each container that `RestartAllContainers` has removed, by name, until
+    /// the reported status has a later one.
+    pub(crate) reset: BTreeMap<String, cri::ContainerStatus>,
     pub(crate) resize_progress: ResizeProgress,
 }
 

@@ -13,7 +13,7 @@ use crate::container::container_hash;
 use crate::pod::static_pods::is_static;
 use crate::pod::{PodEvent, ephemeral_containers, is_sidecar};
 use crate::sync::backoff::{Backoffs, Ending, retry_at};
-use crate::sync::pod_view::{PodFailure, PodView, is_init, triggers};
+use crate::sync::pod_view::{PodFailure, PodView, is_init, reported, triggers};
 use crate::sync::probes::ProbeKind;
 use crate::sync::pulls::{self, Verdict, Wait};
 use crate::sync::resize::{self, Resize};
@@ -35,10 +35,13 @@ pub fn decide(
 ) -> Option<Decision> {
     let spec = pod.spec.as_ref()?;
     let due = memory.probes.due(pod, observed, now);
-    let Memory { backoffs, probes, leaving, replaced, resize_progress } = memory;
+    let Memory { backoffs, probes, leaving, replaced, reset, resize_progress } = memory;
     replaced.retain(|id, _| observed.containers.iter().any(|run| run.id == *id));
+    reset.retain(|name, run| {
+        reported(pod, name).is_none_or(|it| it.restart_count.unsigned_abs() <= run.metadata.attempt)
+    });
     let ephemeral = &ephemeral_containers(spec);
-    let view = PodView { pod, spec, ephemeral, observed, now, probes, replaced };
+    let view = PodView { pod, spec, ephemeral, observed, now, probes, replaced, reset };
     let mut builder = DecisionBuilder {
         backoffs,
         decision: Decision::default(),
@@ -63,6 +66,16 @@ pub fn decide(
         decision.wake = decision.wake.into_iter().chain([until]).min();
     }
     replaced.extend(ended);
+    let is_reset = |run: &&ContainerStatus| {
+        let mut actions = decision.actions.iter();
+        actions.any(|it| matches!(it, Action::ResetContainer { id } if *id == run.id))
+    };
+    for run in observed.containers.iter().filter(is_reset) {
+        let name = &run.metadata.name;
+        if reset.get(name).is_none_or(|known| known.metadata.attempt <= run.metadata.attempt) {
+            reset.insert(name.clone(), run.clone());
+        }
+    }
     Some(decision)
 }
 

@@ -35,6 +35,8 @@ pub(crate) struct PodView<'a> {
     pub(crate) probes: &'a Probes,
     /// The IDs of the containers that were killed because their spec changed.
     pub(crate) replaced: &'a BTreeMap<String, Replacement>,
+    /// The last instance of each container that `RestartAllContainers` has removed, by name.
+    pub(crate) reset: &'a BTreeMap<String, ContainerStatus>,
 }
 
 impl<'a> PodView<'a> {
@@ -188,18 +190,12 @@ impl<'a> PodView<'a> {
 
     /// A container's last reported status.
     pub(crate) fn reported(&self, name: &str) -> Option<&'a ApiContainerStatus> {
-        let status = self.pod.status.as_ref()?;
-        let lists = [
-            &status.init_container_statuses,
-            &status.container_statuses,
-            &status.ephemeral_container_statuses,
-        ];
-        lists.into_iter().flatten().flatten().find(|status| status.name == name)
+        reported(self.pod, name)
     }
 
     /// The container's next attempt number, counting removed instances too.
     pub(crate) fn next_attempt(&self, name: &str) -> u32 {
-        if let Some(run) = self.newest(name) {
+        if let Some(run) = self.newest(name).or(self.reset.get(name)) {
             return run.metadata.attempt + 1;
         }
         let ran = |status: &&ApiContainerStatus| {
@@ -300,6 +296,17 @@ pub(crate) struct PodFailure<'a> {
 /// Whether a container's exit triggers `RestartAllContainers`.
 pub(crate) fn triggers(container: &Container, run: &ContainerStatus) -> bool {
     run.state == ContainerState::Exited && restarts_all(container, run.exit_code)
+}
+
+/// A container's last reported status.
+pub(crate) fn reported<'a>(pod: &'a Pod, name: &str) -> Option<&'a ApiContainerStatus> {
+    let status = pod.status.as_ref()?;
+    let lists = [
+        &status.init_container_statuses,
+        &status.container_statuses,
+        &status.ephemeral_container_statuses,
+    ];
+    lists.into_iter().flatten().flatten().find(|status| status.name == name)
 }
 
 /// Whether a container is an init container other than a sidecar.

@@ -206,7 +206,8 @@ fn reached(view: &PodView<'_>) -> &'static str {
     };
     // A Pod stays Running while all its containers are restarted.
     let reported = view.pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    if reported == Some("Running") {
+    let was_reset = view.spec.containers.iter().all(|c| view.reset.contains_key(&c.name));
+    if reported == Some("Running") || was_reset {
         return "Running";
     }
     // A terminating Pod starts no more containers, so one started container is enough.
@@ -340,7 +341,12 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
     };
     let reported = view.reported(&container.name);
     let id = newest.map_or(String::new(), |run| view.container_id(run));
-    let last = match last {
+    let reset = view.reset.get(&container.name);
+    let is_previous = |run: &&ContainerStatus| {
+        run.state == ContainerState::Exited
+            && newest.is_none_or(|newest| newest.metadata.attempt == run.metadata.attempt + 1)
+    };
+    let last = match last.copied().or(reset.filter(is_previous)) {
         Some(run) => terminated(view, run),
         None => reported.map_or(json!({}), |status| removed(status, &id)),
     };
@@ -355,7 +361,7 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
             false => newest.is_some_and(|run| view.ready(container, run)),
         },
         "started": newest.is_some_and(|run| view.started(container, run)),
-        "restartCount": newest.map_or_else(
+        "restartCount": newest.copied().or(reset).map_or_else(
             || reported.map_or(0, |status| status.restart_count),
             |run| i32::try_from(run.metadata.attempt).unwrap_or(i32::MAX),
         ),
