@@ -1,7 +1,8 @@
-//! Keeps the start time and conditions of a Pod's last status update until the watch delivers it.
+//! Keeps a Pod's last status update until the watch delivers it.
 //!
-//! Each status copies its start and transition times from the previous one. With a watch that lags,
-//! two updates could get different times, and each one's event would then undo the other.
+//! Each status takes its times, a terminal phase and the states of removed containers from the
+//! previous one. With a watch that lags, two updates could differ in these, and each one's event
+//! would then undo the other.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -23,13 +24,19 @@ impl WrittenStatus {
         Self(version.zip(from_value(pod["status"].clone()).ok()))
     }
 
-    /// Sets the start time and the kubelet's conditions of a Pod that is older than the update.
+    /// Copies these fields and the kubelet's conditions to a Pod that is older than the update.
     pub fn apply(&mut self, pod: &mut Arc<Pod>) {
         let watched = pod.metadata.resource_version.as_ref().and_then(|it| it.parse::<u64>().ok());
         self.0.take_if(|(version, _)| watched.is_none_or(|watched| watched >= *version));
         if let Some((_, written)) = &self.0 {
             let status = Arc::make_mut(pod).status.get_or_insert_default();
             status.start_time.clone_from(&written.start_time);
+            status.phase.clone_from(&written.phase);
+            status.reason.clone_from(&written.reason);
+            status.message.clone_from(&written.message);
+            status.container_statuses.clone_from(&written.container_statuses);
+            status.init_container_statuses.clone_from(&written.init_container_statuses);
+            status.ephemeral_container_statuses.clone_from(&written.ephemeral_container_statuses);
             let conditions = status.conditions.get_or_insert_default();
             let written = written.conditions.iter().flatten();
             for own in written.filter(|it| is_own_condition(&it.type_, it.reason.as_deref())) {
@@ -48,13 +55,16 @@ mod tests {
 
     fn pod(version: &str, second: u8) -> Value {
         let time = alloc::format!("2026-01-01T00:00:0{second}Z");
+        let containers = json!([{"name": "a", "restartCount": second}]);
         json!({"metadata": {"resourceVersion": version}, "status": {"startTime": time,
+            "phase": time, "reason": time, "message": time, "containerStatuses": containers,
+            "initContainerStatuses": containers, "ephemeralContainerStatuses": containers,
             "conditions": [{"type": "example.com/gate", "status": version},
                 {"type": "Ready", "status": "True", "lastTransitionTime": time}]}})
     }
 
     #[test]
-    fn written_times_replace_only_those_of_an_older_version() {
+    fn written_status_replaces_only_that_of_an_older_version() {
         let decode = |version, second| Arc::new(from_value::<Pod>(pod(version, second)).unwrap());
         let mut written = WrittenStatus::new(&pod("10", 1));
         for (version, expected) in [("8", 1), ("9", 1), ("10", 0), ("11", 0)] {
