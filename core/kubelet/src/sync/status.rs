@@ -295,6 +295,20 @@ fn removed(reported: &ApiContainerStatus, id: &str) -> Value {
     last.map_or(json!({}), |ended| json!({"terminated": ended}))
 }
 
+/// The instance for `lastState`: the latest exit that is not the current state. `runs` is sorted
+/// newest first, and `reset` was removed by `RestartAllContainers`.
+fn last_exit<'a>(
+    runs: &[&'a ContainerStatus],
+    reset: Option<&'a ContainerStatus>,
+    is_terminated: bool,
+) -> Option<&'a ContainerStatus> {
+    let precedes = |run: &&ContainerStatus| {
+        runs.first().is_none_or(|newest| newest.metadata.attempt == run.metadata.attempt + 1)
+    };
+    let all = runs.iter().copied().chain(reset.filter(precedes));
+    all.filter(|run| run.state == ContainerState::Exited).nth(is_terminated.into())
+}
+
 /// An ephemeral container has no `started` or resources, and is never ready.
 fn ephemeral(mut status: Value) -> Value {
     status["ready"] = false.into();
@@ -324,7 +338,6 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
         state
     });
     let newest = runs.first();
-    let ended = runs.iter().find(|run| run.state == ContainerState::Exited);
     let current = match (wait, newest) {
         (Some(wait), _) => wait,
         (None, Some(run)) => state(view, container, run),
@@ -332,21 +345,9 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
             .inferred_state(container)
             .unwrap_or_else(|| json!({"waiting": {"reason": default_wait(view, container)}})),
     };
-    // The previous exit goes into `lastState`, unless it is the current state.
-    let shown_ended = current.get("terminated").is_some();
-    let last = if shown_ended {
-        runs.iter().filter(|run| run.state == ContainerState::Exited).nth(1)
-    } else {
-        ended
-    };
-    let reported = view.reported(&container.name);
+    let (reported, reset) = (view.reported(&container.name), view.reset.get(&container.name));
     let id = newest.map_or(String::new(), |run| view.container_id(run));
-    let reset = view.reset.get(&container.name);
-    let is_previous = |run: &&ContainerStatus| {
-        run.state == ContainerState::Exited
-            && newest.is_none_or(|newest| newest.metadata.attempt == run.metadata.attempt + 1)
-    };
-    let last = match last.copied().or(reset.filter(is_previous)) {
+    let last = match last_exit(&runs, reset, current.get("terminated").is_some()) {
         Some(run) => terminated(view, run),
         None => reported.map_or(json!({}), |status| removed(status, &id)),
     };
