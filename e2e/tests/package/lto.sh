@@ -18,6 +18,10 @@ mount --bind meminfo /proc/meminfo
 expect fat
 CARGO_PROFILE_RELEASE_LTO=thin expect thin
 CARGO_PROFILE_RELEASE_LTO=thin expect fat --reproducible
+CARGO_BUILD_TARGET=aarch64-unknown-linux-gnu expect fat
+echo 'MemTotal: 8000000 kB' >meminfo
+CARGO_BUILD_TARGET=x86_64-unknown-linux-gnu expect fat
+CARGO_BUILD_TARGET=aarch64-unknown-linux-gnu expect thin
 echo 'MemTotal: 4000000 kB' >meminfo
 expect thin
 expect fat --reproducible
