@@ -25,7 +25,8 @@ use std::process::{Command, Stdio};
 pub use stock::Stock;
 
 /// One core without AVX: emulating that, or locks between cores, costs more than it gains.
-const CPU: &str = "Nehalem";
+/// Without CMPXCHG16B: in QEMU 7.2 it corrupts EFLAGS after an interrupt, which crashes the kernel.
+const CPU: &str = "Nehalem,-cx16";
 
 /// The modules that the kernel needs to find its disk.
 const TO_THE_DISK: [&str; 2] = ["virtio_pci", "virtio_blk"];
@@ -280,5 +281,21 @@ mod tests {
     #[should_panic(expected = "no test in module missing")]
     fn module_without_tests_is_rejected() {
         tests_of(&std::env::current_exe().unwrap(), "missing");
+    }
+}
+
+#[cfg(test)]
+mod guest {
+    use super::*;
+
+    #[test]
+    fn cmpxchg16b_is_absent_or_preserves_the_flags() {
+        let (dir, mut guest) = (tempfile::tempdir().unwrap(), Guest::new());
+        let program = dir.path().join("cmpxchg16b");
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src/cmpxchg16b.c");
+        run(Command::new("cc").args(["-Wall", "-Werror", source, "-o"]).arg(&program));
+        guest.program(&program);
+        let output = guest.run(program.to_str().unwrap());
+        assert!(output.contains("changed flags: 0\n"), "{output}");
     }
 }
