@@ -29,11 +29,16 @@ commit_working_tree() {
         commit --quiet -m test
 }
 
+# make_stand_in FILE ARCH: a native binary that reports the architecture and the commit of `checkout`.
+make_stand_in() {
+    cc -static -s -o "$1" "$here/stand_in.c" "-DVERSION=\"$version\"" "-DARCH=\"$2\"" \
+        "-DCOMMIT=\"$(git -C checkout rev-parse HEAD | cut -c -12)\""
+}
+
 # Makes `checkout`, a stand-in for its binary, and a cache with a stand-in for glibc's source.
 prepare_stand_ins() {
     commit_working_tree checkout
-    cc -static -s -o stand-in "$here/stand_in.c" "-DVERSION=\"$version\"" '-DARCH="amd64"' \
-        "-DCOMMIT=\"$(git -C checkout rev-parse HEAD | cut -c -12)\""
+    make_stand_in stand-in amd64
     export XDG_CACHE_HOME=$PWD/cache
     local glibc
     glibc=cache/knarr/glibc-source/$(dpkg-query -W -f '${source:Version}' libc6-dev:amd64)

@@ -60,6 +60,20 @@ refused '' grep -F pkg:cargo/proptest@ "$first/$name.cdx.json"
 tar -xzf "$first/knarr-$version-source.tar.gz"
 (cd "knarr-$version" && CARGO_HOME=$PWD/empty cargo tree --frozen --package knarr >/dev/null)
 
+# With both architectures, the checksums cover all files, and the image index selects by platform.
+both=$PWD/both/v$version
+make_stand_in stand-in-arm64 arm64
+checkout/scripts/package --binary "$PWD/stand-in-arm64" "$both" >/dev/null
+mv "$both/knarr-$version-1".{x86_64,aarch64}.rpm
+cp "$first"/* "$both/"
+cp "$both/knarr-$version-linux"-{amd64,arm64}.glibc-source.tar
+checkout/scripts/release --out both --key release.key index
+(cd "$both" && diff <(sort SHA256SUMS) <(sha256sum get.sh knarr* | sort))
+for arch in amd64 arm64; do
+    [ "$(skopeo --override-arch $arch inspect --format '{{.Architecture}}' \
+        "oci-archive:$both/knarr-$version-linux.oci.tar")" = $arch ]
+done
+
 release() { checkout/scripts/release --arch amd64 "$@"; }
 [[ $(release --help) = *'scripts/release [OPTIONS]'* ]]
 refused 'has a finished release' release --binary amd64=stand-in
