@@ -15,7 +15,9 @@ fn install(machine: &Machine, image: &str, manifest: &str) -> Running {
     let up = machine.start(&UP.replace("--bind-address 127.0.0.1", ""));
     up.line("Ready", |line| line.starts_with("Ready"));
     machine.import("busybox");
-    machine.knarr(&format!("images import {}/{image}.tar @root", programs.display())).success();
+    // On a busy machine, importing 500 MB can exceed the time limit of `Machine::knarr`.
+    let archive = programs.join(format!("{image}.tar"));
+    Outcome::of(machine.command("images import @root").arg(archive)).success();
     let manifest = read(manifest)
         .replace("$PROGRAMS", programs.to_str().unwrap())
         .replace("$MACHINE", machine.path("").to_str().unwrap());
