@@ -125,6 +125,12 @@ impl Machine {
         Outcome::of(self.at_home(&mut command).args(self.expand(args)))
     }
 
+    /// Runs `knarr check network`. Each node first makes an image of the debug binary, which can
+    /// outlast the default timeout on a busy machine.
+    pub fn check_network(&self, args: &str) -> Outcome {
+        Outcome::of(&mut self.command(&format!("check network --timeout 180 {args}")))
+    }
+
     /// Starts a command line of knarr's.
     pub fn start(&self, args: &str) -> Running {
         Running::start(args, &mut self.command(args))

@@ -143,7 +143,7 @@ fn hardened_example_protects_a_cluster_and_passes_the_checks_that_the_defaults_f
         report.assert(0, "", "");
         assert!(report.ids("pass").contains("file-audit-log"), "{:#}", report.tree);
         assert_protections_act(machine);
-        machine.knarr("check network @kubeconfig").success();
+        machine.check_network("@kubeconfig").success();
         assert_changes_are_reported(machine);
         up.end(Signal::TERM);
         machine.knarr("reset --yes @data @root").success();

@@ -280,10 +280,9 @@ fn network_check_passes_on_a_host_with_ipv6() {
         sh("ip address add 2001:db8:7::10/64 dev uplink nodad
             ip -6 route add default via 2001:db8:7::1");
         let _up = machine.up();
-        let check = format!("check network --kubeconfig {}", machine.kubeconfig().display());
         // As a script for the first release calls it.
         machine.import("busybox");
-        let outcome = Outcome::of(&mut machine.command(&format!("{check} --image busybox:1")));
+        let outcome = machine.check_network("@kubeconfig --image busybox:1");
         assert!(outcome.err.contains("busybox:1 is not knarr"), "{outcome}");
         outcome.success();
     });

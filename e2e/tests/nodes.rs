@@ -135,8 +135,7 @@ fn network_check_passes_and_detects_a_blackholed_route() {
     alone(|machine| {
         let up = two_nodes(machine, "");
         // The nodes have no image, and reach no registry.
-        let check = "check network --kubeconfig @admin.kubeconfig";
-        let told = Outcome::of(&mut machine.command(check)).success();
+        let told = machine.check_network("--kubeconfig @admin.kubeconfig").success();
         let kept = told.lines().filter(|line| line.starts_with("ok ")).count();
         assert_eq!((kept, told.lines().count()), (9, 9), "{told}");
         assert_eq!(machine.kubectl("get namespaces -o name").matches("knarr-check").count(), 0);
@@ -145,8 +144,9 @@ fn network_check_passes_and_detects_a_blackholed_route() {
         // A deleted route would be restored.
         let blackhole = format!("blackhole {}", route.split(' ').next().unwrap());
         ip(&format!("route add {blackhole}"));
-        let mut failing = machine.command(check);
-        let outcome = knarr_e2e::Outcome::of(&mut failing);
+        // The images exist now, so the default timeout is enough.
+        let check = "check network --kubeconfig @admin.kubeconfig";
+        let outcome = Outcome::of(&mut machine.command(check));
         assert!(!outcome.status.success(), "{outcome}");
         assert!(outcome.out.contains("FAILED Pods reach Pods without NAT"), "{outcome}");
         assert!(outcome.out.contains("ok     every Pod has a unique IP"), "{outcome}");
@@ -205,8 +205,7 @@ fn dual_stack_pods_and_services_have_both_ip_families() {
         };
         both(".status.podIPs[*].ip");
         both(".status.hostIPs[*].ip");
-        let check = "check network --kubeconfig @admin.kubeconfig";
-        let told = Outcome::of(&mut machine.command(check)).success();
+        let told = machine.check_network("--kubeconfig @admin.kubeconfig").success();
         assert_eq!(told.lines().filter(|line| line.starts_with("ok ")).count(), 9, "{told}");
         a_pod_has_no_other_source_than_its_own(machine);
         drop(up);
