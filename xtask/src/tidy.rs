@@ -75,6 +75,7 @@ const FORBIDDEN_CALLS: &[(&[&str], &str, &str)] = &[(
 )];
 
 const MAX_COLUMNS: usize = 100;
+/// The limits of a file and of a function, in [`code_lines`].
 const MAX_LINES: usize = 800;
 const MAX_FN_LINES: usize = 70;
 
@@ -166,8 +167,9 @@ fn check_source(name: &str, text: &str, broken: &mut Vec<String>) {
     }
     let lines: Vec<&str> = text.lines().collect();
     let code = lines.iter().position(|line| *line == "#[cfg(test)]").unwrap_or(lines.len());
-    if code > MAX_LINES && !name.contains("/tests/") {
-        broken.push(format!("{name}: {code} lines; split it (at most {MAX_LINES})"));
+    let length = code_lines(&lines[..code]);
+    if length > MAX_LINES && !name.contains("/tests/") {
+        broken.push(format!("{name}: {length} lines of code; split it (at most {MAX_LINES})"));
     }
     for (at, line) in lines.iter().enumerate() {
         if line.chars().count() > MAX_COLUMNS {
@@ -190,6 +192,12 @@ fn check_source(name: &str, text: &str, broken: &mut Vec<String>) {
     check_functions(name, &lines[..code], broken);
 }
 
+/// Counts the lines that are neither blank nor a comment, so that no limit rewards packed code.
+fn code_lines(lines: &[&str]) -> usize {
+    let trimmed = lines.iter().map(|line| line.trim_start());
+    trimmed.filter(|line| !line.is_empty() && !line.starts_with("//")).count()
+}
+
 /// Reports functions that are too long.
 fn check_functions(name: &str, lines: &[&str], broken: &mut Vec<String>) {
     let mut open: Option<(usize, String)> = None;
@@ -205,8 +213,9 @@ fn check_functions(name: &str, lines: &[&str], broken: &mut Vec<String>) {
         if let Some((start, end)) = &open
             && *line == end
         {
-            if at - start + 1 > MAX_FN_LINES {
-                broken.push(format!("{name}:{}: {} lines", start + 1, at - start + 1));
+            let length = code_lines(&lines[*start..=at]);
+            if length > MAX_FN_LINES {
+                broken.push(format!("{name}:{}: {length} lines of code", start + 1));
             }
             open = None;
         } else if open.as_ref().is_some_and(|(start, _)| *start == at)
@@ -272,5 +281,20 @@ mod tests {
         let mut broken = Vec::new();
         check_source("core/x/src/lib.rs", &text, &mut broken);
         assert_eq!(broken.len(), 2, "{broken:?}");
+    }
+
+    #[test]
+    fn length_limits_ignore_blank_lines_and_comments() {
+        let step = "    // A reason.\n    let x = 1;\n\n";
+        let function = format!("/// Doc.\nfn steps() {{\n{}}}\n", step.repeat(MAX_FN_LINES - 2));
+        let count_broken = |functions: usize| {
+            let text = format!("//! doc\n{}", function.repeat(functions));
+            let mut broken = Vec::new();
+            check_source("core/x/src/lib.rs", &text, &mut broken);
+            broken.len()
+        };
+
+        assert_eq!(count_broken(MAX_LINES / MAX_FN_LINES), 0);
+        assert_eq!(count_broken(MAX_LINES / MAX_FN_LINES + 1), 1);
     }
 }
