@@ -86,6 +86,11 @@ fn state_of_format_3_is_opened() {
 }
 
 #[test]
+fn state_of_format_4_is_opened() {
+    alone(|machine| opens_the_state_of(machine, "53f747aa"));
+}
+
+#[test]
 fn downgrade_is_refused_before_any_write() {
     alone(|machine| {
         for (dir, commands) in [

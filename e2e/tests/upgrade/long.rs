@@ -3,6 +3,7 @@
 
 use std::fmt::Write as _;
 use std::fs;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -31,7 +32,7 @@ fn of(release: &str, machine: &Machine, args: &str) -> Command {
 /// Appends a command's line of `flags.txt`, and those of its subcommands.
 fn list_flags(binary: &Path, path: &str, out: &mut String) {
     let args = path.split(' ').skip(1).chain(["--help"]);
-    let help = Outcome::of(Command::new(binary).args(args)).success();
+    let help = Outcome::of(Command::new(binary).arg0("knarr").args(args)).success();
     write!(out, "{path}:").unwrap();
     for line in help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --"))
     {
@@ -48,6 +49,10 @@ fn list_flags(binary: &Path, path: &str, out: &mut String) {
         commands.take_while(|line| *line != "Arguments:" && !line.trim_start().starts_with('-'));
     let names = commands.filter_map(|line| line.strip_prefix("  ")?.split("  ").next());
     for name in names.filter(|name| !["", "help"].contains(name) && !name.contains(' ')) {
+        // Its flags are compared with upstream's.
+        if name == "kubectl" {
+            continue;
+        }
         list_flags(binary, &format!("{path} {name}"), out);
     }
 }
@@ -56,6 +61,7 @@ fn write_fixtures(machine: &Machine, release: &str) {
     let (dir, mut flags) = (fixtures(release), String::new());
     fs::create_dir_all(&dir).unwrap();
     list_flags(of(release, machine, "").get_program().as_ref(), "knarr", &mut flags);
+    assert!(flags.contains("\nknarr up:"), "the commands were not found: {flags}");
     fs::write(dir.join("flags.txt"), flags).unwrap();
     let script = format!("{STATE} | tar -c -T - | gzip -9n > \"$0\"");
     let mut shell = Command::new("sh");
@@ -118,6 +124,11 @@ fn running_node_of_format_2_is_upgraded() {
 #[test]
 fn running_node_of_format_3_is_upgraded() {
     alone(|machine| upgrade_a_node(machine, "7000bec6"));
+}
+
+#[test]
+fn running_node_of_format_4_is_upgraded() {
+    alone(|machine| upgrade_a_node(machine, "53f747aa"));
 }
 
 /// Starts at format 2, because format 1 had no groups.
