@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use knarr_e2e::{Machine, Outcome, Running, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;
 
 const POD: &str = "\
@@ -66,6 +66,13 @@ fn encrypted_backup_restores_cluster_and_volumes_on_an_empty_host() {
         let effect = machine.knarr("restore --in-place --dry-run @early.knarr @data").success();
         assert!(effect.contains(&format!("/var/lib/knarr/volumes/{volume}")), "{effect}");
 
+        let directory = machine.path("root/var/lib/knarr/volumes").join(&volume);
+        fs::rename(&directory, machine.path("lost")).unwrap();
+        machine.kubectl("create configmap later");
+        machine.knarr(&format!("restore --volumes-only {secret}")).success();
+        assert!(directory.join("rows").exists());
+        machine.kubectl("get configmap later");
+
         machine.knarr("reset --yes @data @root").success();
         let error = machine.knarr("restore @all.knarr @data @root").failure();
         assert!(error.contains("it is encrypted"), "{error}");
@@ -76,6 +83,36 @@ fn encrypted_backup_restores_cluster_and_volumes_on_an_empty_host() {
         machine.apply(POD);
         machine.wait("pod/db", "condition=Ready");
         assert_eq!(machine.kubectl("exec db -- stat -c %u,%s /data/rows"), "1000,3\n");
+    });
+}
+
+#[test]
+fn node_keeps_a_bound_volume_that_it_is_asked_to_remove() {
+    alone(|machine| {
+        let mut first = machine.up();
+        machine.import("busybox");
+        machine.apply(POD);
+        machine.wait("pod/db", "condition=Ready");
+        machine.kubectl("exec db -- touch /data/rows");
+        machine.kubectl("delete pod db");
+        let volume = machine.value("pvc/data", ".spec.volumeName");
+        let rows = machine.path("root/var/lib/knarr/volumes").join(&volume).join("rows");
+        first.end(Signal::TERM);
+
+        // A restore leaves such a request behind. Without the provisioner, it reaches the node.
+        let mut second = machine.start(&format!("{UP} --controllers=*,-local-path-provisioner"));
+        second.line("Ready", |line| line.starts_with("Ready"));
+        let request = format!("local-path.knarr.io/released={volume}");
+        machine.kubectl(&format!("annotate nodes --all --overwrite {request}"));
+        second.line("a decision", |line| line.contains(&volume) && line.contains(" a volume"));
+        assert!(rows.exists());
+        second.end(Signal::TERM);
+
+        let _third = machine.up();
+        eventually(PATIENCE, "the request is withdrawn", || {
+            !machine.kubectl("get nodes -o yaml").contains(&format!("released: {volume}"))
+        });
+        assert!(rows.exists());
     });
 }
 

@@ -49,6 +49,12 @@ pub(crate) struct RestoreFlags {
     /// All members of its group are rolled back. Keys and configuration are unchanged.
     #[arg(long)]
     in_place: bool,
+    /// Restore only the local volumes that this machine lacks.
+    ///
+    /// The control plane and its objects are unchanged. For a server that has lost its disk and
+    /// joined again. Only the command line can set it.
+    #[arg(long, conflicts_with_all = ["in_place", "at", "check"])]
+    volumes_only: bool,
     /// Point in time to restore [default: the time of the backup].
     ///
     /// A revision, a timestamp such as 2026-11-28T12:00:00Z, or a relative time such as -10m.
@@ -84,6 +90,9 @@ pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
         return revert(flags, None, history::select(&history::past(&flags.data_dir)?, at)?);
     };
     let mut backup = Backup::read(flags, file)?;
+    if flags.volumes_only {
+        return backup.restore_only_volumes();
+    }
     let Some(items) = backup.items()? else { return backup.restore_only_volumes() };
     if !flags.check && flags.at.is_none() && !flags.in_place {
         return backup.begin(Selection::latest(items));
@@ -155,7 +164,17 @@ impl<'a> Backup<'a> {
 
     fn restore_only_volumes(&self) -> Result<(), Fatal> {
         let (flags, name) = (self.flags, self.file.display());
-        let effect = format!("{name} holds no control plane.{}", self.volumes_effect());
+        if flags.volumes_only && self.content.manifest.volumes.is_empty() {
+            return Err(Fatal(format!(
+                "{name} holds no volumes: only a backup with --volumes or --volumes-only has them"
+            )));
+        }
+
+        let scope = match flags.volumes_only {
+            true => "Leaves the control plane as it is.".to_owned(),
+            false => format!("{name} holds no control plane."),
+        };
+        let effect = scope + &self.volumes_effect();
         if flags.check {
             println!(
                 "{name} is intact: only local volumes: {}",
@@ -216,10 +235,11 @@ impl<'a> Backup<'a> {
         let (data, Selection { mut items, description }) = (&self.flags.data_dir, then);
         let existing = KEPT.iter().map(|kept| data.join(kept)).filter(|path| path.exists());
         let existing: Vec<_> = existing.collect();
-        let is_repeat = recovery::interrupted(data).is_some_and(|command| command == COMMAND);
+        let is_repeat = recovery::interrupted(data)?.is_some_and(|command| command == COMMAND);
         if let Some(there) = existing.first().filter(|_| !is_repeat) {
             return Err(Fatal(format!(
-                "{} already exists: choose another --data-dir, or use --in-place",
+                "{} already exists: choose another --data-dir, use --volumes-only to get only the \
+                 volumes back, or --in-place to roll back the whole cluster",
                 there.display()
             )));
         }
@@ -325,7 +345,7 @@ fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Selection) ->
     println!(
         "Rolled back, now at revision {revision}: {created} keys recreated, {changed} changed, \
          {deleted} deleted.{}{undo}",
-        done.orphans()
+        done.volume_warnings()
     );
     Ok(())
 }

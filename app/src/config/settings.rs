@@ -222,6 +222,10 @@ impl Completed {
         add_derived(command, own, added);
         added.retain(|name, _| !own.values.contains_key(name) && line.takes(name));
         added.retain(|name, _| !COMMAND_LINE_ONLY.contains(&name.as_str()));
+        // The key is for `knarr backup`, and must not narrow a restore.
+        if line.top == "restore" {
+            added.remove("volumes-only");
+        }
         if line.takes("disable") {
             keep_disabled(implied, added);
         }
@@ -467,6 +471,16 @@ mod tests {
         for gate in ["ClusterTrustBundle", "PodCertificateRequest"] {
             assert!(args.contains(&format!("--feature-gates={gate}=true")), "{args:?}");
         }
+    }
+
+    #[test]
+    fn volumes_only_in_the_file_applies_to_backups_and_not_to_restores() {
+        let is_set = |command: &str| {
+            let completed = merge(command, &[("c", b"volumes-only: true")], &[]).unwrap();
+            completed.added.contains_key("volumes-only")
+        };
+
+        assert!(is_set("backup") && !is_set("restore"));
     }
 
     #[test]

@@ -13,6 +13,7 @@ use knarr_api_core::{Feature, GroupResource, ObjectKey, json};
 use knarr_encryption_core::MARK;
 use knarr_json_core::Value;
 use knarr_network_api_core::bgp_peer::PASSWORDS;
+use knarr_pod_api_core::local_volumes::{is_local_path, is_volume_name, released_volumes};
 use knarr_pod_api_core::storage::volume_claim;
 
 use crate::context::Context;
@@ -207,7 +208,9 @@ impl Question<'_> {
                 self.related(self.refers(Target::VolumeClaim))
             }
             ("", "persistentvolumeclaims") => self.get(sub, || self.refers(Target::VolumeClaim)),
-            ("", "persistentvolumes") => self.get(sub, || self.volume_claimed()),
+            ("", "persistentvolumes") => {
+                self.get(sub, || self.volume_claimed() || self.is_asked_to_remove_volume())
+            }
             ("resource.k8s.io", "resourceclaims") => {
                 self.get(sub, || self.refers(Target::ResourceClaim))
             }
@@ -294,6 +297,18 @@ impl Question<'_> {
             let claim = (text(claim, "/namespace"), Target::VolumeClaim, text(claim, "/name"));
             self.ctx.views.placement.of(self.node).any(|found| found == claim)
         })
+    }
+
+    /// Whether the node is asked to remove the requested volume, and so has to check its state. A
+    /// node can write that request itself, so it opens only volumes of the local-path provisioner.
+    fn is_asked_to_remove_volume(&self) -> bool {
+        let name = &self.wanted.name;
+        let nodes = GroupResource { group: "", resource: "nodes" };
+        let Some(node) = self.find(nodes, &ObjectKey::new("", self.node)) else { return false };
+
+        is_volume_name(name)
+            && released_volumes(&node).any(|released| released == name)
+            && self.volume(name).is_none_or(|volume| is_local_path(&volume))
     }
 
     /// Whether a PersistentVolume that the node's Pods claim references the requested Secret.

@@ -1,14 +1,14 @@
 //! The local-path provisioner: backs a claim with a directory on the node of its first Pod.
 //!
 //! A node publishes its volume directory in an annotation ([`VOLUMES_DIR`]); without it, the node
-//! gets no volumes. A released volume is listed in another annotation ([`RELEASED`]). The node
-//! removes the directory and then the entry, and only then is the PersistentVolume deleted.
+//! gets no volumes. See [`removal`] for how a released volume is deleted.
 //!
 //! A node creates a volume's directory only while the volume is marked [`UNUSED`]. The mark goes
 //! when a Pod has run on it, so that lost data is a failed mount and never an empty directory.
 //! Clones and volumes on other disks are created earlier: see [`on_node`].
 
 mod on_node;
+mod removal;
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -21,8 +21,8 @@ use knarr_json_core::{Value, json};
 use knarr_pod_api_core::local_volumes::{CreateVolume, NODE_PATH, is_node_path};
 use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER as PROVISIONER, LOCAL_VOLUME_UNUSED as UNUSED,
-    LOCAL_VOLUMES_DIR as VOLUMES_DIR, LOCAL_VOLUMES_RELEASED as RELEASED, PROVISIONED_BY,
-    PersistentVolume, PersistentVolumeClaim, SELECTED_NODE, StorageClass,
+    LOCAL_VOLUMES_DIR as VOLUMES_DIR, PROVISIONED_BY, PersistentVolume, PersistentVolumeClaim,
+    SELECTED_NODE, StorageClass,
 };
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
@@ -30,16 +30,14 @@ use knarr_reconcile_core::{
 };
 
 use self::on_node::PROVISIONING;
+use self::removal::BY_RELEASED_VOLUME;
 use crate::csi::without_finalizer;
 use crate::facts::{BY_VOLUME_CLAIM, Phase, Pod};
 use crate::fields::{
     NODES, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS,
     STORAGE_CLASSES, items, text,
 };
-use crate::persistent_volume::is_still_released;
 
-/// Marks a PersistentVolume that was added to its node's [`RELEASED`] list.
-const DELETING: &str = "local-path.knarr.io/deleting";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// The controller's definition.
@@ -51,26 +49,12 @@ pub fn controller() -> Controller {
             Watch::new(CLAIMS, Wake::Itself),
             Watch::new(VOLUMES, Wake::Itself),
             Watch::new(STORAGE_CLASSES, Wake::Nobody),
-            Watch::new(NODES, Wake::With(keys_of_node)),
+            Watch::new(NODES, Wake::With(removal::keys_of_node))
+                .with_indexes(&[BY_RELEASED_VOLUME]),
             Watch::new(PODS, Wake::With(keys_of_pod)).with_indexes(&[BY_VOLUME_CLAIM]),
         ]),
         reconcile,
     }
-}
-
-/// The keys of a node's released volumes, when that list changes or the node is deleted.
-fn keys_of_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    if !delta.differs(released) {
-        return Vec::new();
-    }
-    let names = delta.old.map(released).unwrap_or_default();
-    let keys = names.into_iter().map(|name| ObjectKey::new("", name));
-    let mut keys: Vec<Key> = keys.map(|key| Key::new(VOLUMES, key)).collect();
-    if delta.new.is_none() {
-        let ours = view.all(VOLUMES).filter(|row| is_ours(row));
-        keys.extend(ours.map(|row| Key::new(VOLUMES, row.key.clone())));
-    }
-    keys
 }
 
 /// The claims of a Pod that has started.
@@ -112,11 +96,6 @@ fn annotation(row: &CachedObject, name: &str) -> String {
     row.tree()["metadata"]["annotations"][name].as_str().unwrap_or_default().to_owned()
 }
 
-fn released(node: &CachedObject) -> Vec<String> {
-    let names = annotation(node, RELEASED);
-    names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect()
-}
-
 fn is_ours(volume: &CachedObject) -> bool {
     &*volume.facts::<PersistentVolume>().provisioned_by == PROVISIONER
 }
@@ -134,7 +113,7 @@ fn host_of(volume: &CachedObject) -> String {
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(key.resource, &key.object) else { return Plan::none() };
     match key.resource {
-        VOLUMES => delete(view, row),
+        VOLUMES => removal::reconcile(view, row),
         _ => provision(view, row, ctx),
     }
 }
@@ -164,6 +143,10 @@ fn provision(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
         let why = format!("node {:?} has no directory for local volumes", claim.selected_node);
         return reschedule(row, failure(row, &why));
     };
+    // After a restore the node may still have to remove an earlier directory of this name.
+    if removal::is_requested(node, &name) {
+        return Plan::none().again_after(on_node::POLL);
+    }
     let request = match request(view, row, (class, node), name) {
         Ok(Some(request)) => request,
         Ok(None) => {
@@ -282,36 +265,4 @@ fn volume(
         "local": {"path": path},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
     }})
-}
-
-fn delete(view: &InformerCache, row: &CachedObject) -> Plan {
-    let volume = row.facts::<PersistentVolume>();
-    let is_over = &*volume.phase == "Released" && &*volume.reclaim_policy == "Delete";
-    if !is_ours(row) || !is_over || row.meta.deleting() {
-        return Plan::none();
-    }
-    if !is_still_released(view, row) {
-        return Plan::view_is_behind();
-    }
-    let host = host_of(row);
-    let gone = || Plan::writes([Write::delete(VOLUMES, row)].into());
-    // If the node was deleted, nothing can remove the directory, so only the volume is deleted.
-    let Some(node) = view.all(NODES).find(|node| hostname(node) == host) else { return gone() };
-    let mut tree = row.tree();
-    if tree["metadata"]["annotations"][DELETING] == "yes" {
-        return if released(node).contains(&row.key.name) { Plan::none() } else { gone() };
-    }
-    tree["metadata"]["annotations"][DELETING] = "yes".into();
-    release(node, row.key.name.clone()).then([Write::put_exact(VOLUMES, row, "", tree)].into())
-}
-
-/// Adds a volume to a node's [`RELEASED`] list.
-fn release(node: &CachedObject, volume: String) -> Plan {
-    let mut names = released(node);
-    if names.contains(&volume) {
-        return Plan::none();
-    }
-    names.push(volume);
-    let list = json!({"metadata": {"annotations": {RELEASED: names.join(",")}}});
-    Plan::writes([Write::patch_exact(NODES, node, list)].into())
 }

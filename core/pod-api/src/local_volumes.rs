@@ -1,9 +1,12 @@
-//! The request with which the local-path provisioner has a node create a volume: on another disk,
-//! or as a clone.
+//! The local-path provisioner's requests to a node: to create a volume on another disk or as a
+//! clone, and to remove one.
 
 use alloc::string::String;
 
+use knarr_json_core::Value;
 use serde::{Deserialize, Serialize};
+
+use crate::storage::{LOCAL_PATH_PROVISIONER, LOCAL_VOLUMES_RELEASED, PROVISIONED_BY};
 
 /// The StorageClass parameter with the parent directory of its volumes, as in Rancher's
 /// local-path-provisioner.
@@ -61,4 +64,52 @@ pub fn is_node_path(path: &str) -> bool {
     let parts = || path.split('/').filter(|part| !matches!(*part, "" | "."));
     let is_plain = parts().next().is_some() && parts().all(|part| part != "..");
     path.starts_with('/') && is_plain && path.len() <= MAX_PATH
+}
+
+/// The names in a value of the annotation [`LOCAL_VOLUMES_RELEASED`].
+pub fn parse_released(annotation: &Value) -> impl Iterator<Item = &str> {
+    annotation.as_str().unwrap_or_default().split(',').filter(|name| !name.is_empty())
+}
+
+/// The volumes whose directories a Node is asked to remove.
+pub fn released_volumes(node: &Value) -> impl Iterator<Item = &str> {
+    parse_released(&node["metadata"]["annotations"][LOCAL_VOLUMES_RELEASED])
+}
+
+/// Whether the local-path provisioner created a PersistentVolume.
+pub fn is_local_path(volume: &Value) -> bool {
+    volume["metadata"]["annotations"][PROVISIONED_BY] == LOCAL_PATH_PROVISIONER
+}
+
+/// Whether a PersistentVolume's data is to be deleted.
+pub fn is_reclaimable(volume: &Value) -> bool {
+    let spec = &volume["spec"];
+    // The phase lags behind an edit of `claimRef` that offers the volume to another claim.
+    let has_former_claim = spec["claimRef"]["uid"].as_str().is_some_and(|uid| !uid.is_empty());
+
+    volume["status"]["phase"] == "Released"
+        && spec["persistentVolumeReclaimPolicy"] == "Delete"
+        && has_former_claim
+}
+
+#[cfg(test)]
+mod tests {
+    use knarr_json_core::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_released_volume_with_the_policy_delete_is_reclaimable() {
+        let check = |phase: &str, policy: &str, uid: Option<&str>| {
+            is_reclaimable(&json!({
+                "spec": {"persistentVolumeReclaimPolicy": policy, "claimRef": {"uid": uid}},
+                "status": {"phase": phase},
+            }))
+        };
+
+        assert!(check("Released", "Delete", Some("1")));
+        assert!(!check("Bound", "Delete", Some("1")));
+        assert!(!check("Released", "Retain", Some("1")));
+        assert!(!check("Released", "Delete", None));
+    }
 }

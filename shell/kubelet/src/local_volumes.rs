@@ -3,28 +3,24 @@
 
 mod creation;
 mod directories;
+mod removal;
 
 use std::path::PathBuf;
 
 use knarr_api_core::{ObjectKey, Resource};
-use knarr_client::PatchType;
 use knarr_csi_core::volume_size;
 use knarr_json_core::{Value, json};
 use knarr_kubelet_core::volumes::Content;
 use knarr_mount::quota;
-use knarr_pod_api_core::local_volumes::is_volume_name;
-use knarr_pod_api_core::storage::{
-    LOCAL_VOLUMES_AVAILABLE, LOCAL_VOLUMES_DIR, LOCAL_VOLUMES_RELEASED,
-};
+use knarr_pod_api_core::storage::{LOCAL_VOLUMES_AVAILABLE, LOCAL_VOLUMES_DIR};
 use rustix::fs::statvfs;
 use tokio::time::Instant;
-use tracing::{info, warn};
+use tracing::warn;
 
 pub(crate) use self::creation::{Jobs, serve};
 use self::directories::VolumeDirs;
 use crate::agent::{Node, NodeConfig, blocking};
-use crate::node_status::{node_event, own_key};
-use crate::{NODES, csi};
+use crate::csi;
 
 const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
 
@@ -46,8 +42,13 @@ fn coarse(number: u64) -> u64 {
     number >> small << small
 }
 
-/// Removes abandoned volumes, and raises the quotas of those whose claims were expanded.
+/// Removes and expands the node's volumes as requested. Never returns.
 pub(crate) async fn maintain(node: &Node) {
+    tokio::join!(removal::follow_requests(node), clean_up_and_expand(node));
+}
+
+/// Removes abandoned volumes, and raises the quotas of those whose claims were expanded.
+async fn clean_up_and_expand(node: &Node) {
     loop {
         tokio::time::sleep(csi::GROWTH).await;
         let volumes = dirs(&node.config);
@@ -80,38 +81,5 @@ pub(crate) fn adopt(config: &NodeConfig, contents: &[(String, Content)]) {
         {
             warn!(path, %error, "failed to link a volume in the node's volume directory");
         }
-    }
-}
-
-/// Removes the volumes that the Node's annotation lists, and clears it.
-pub(crate) async fn remove_released(node: &Node, live: &Value) {
-    let annotation = &live["metadata"]["annotations"][LOCAL_VOLUMES_RELEASED];
-    let names = annotation.as_str().unwrap_or_default();
-    if names.is_empty() {
-        return;
-    }
-    let mut left = Vec::new();
-    for name in names.split(',') {
-        if !is_volume_name(name) {
-            warn!(name, "ignoring a removal request with an invalid volume name");
-            continue;
-        }
-        match node.volume_jobs.remove(dirs(&node.config), name.to_owned()).await {
-            Ok(()) => info!(name, "removed a volume"),
-            Err(error) => {
-                warn!(name, %error, "failed to remove a volume");
-                let why = format!("failed to remove volume {name}: {error}");
-                node_event(node, true, "VolumeFailedDelete", &why);
-                left.push(name);
-            }
-        }
-    }
-    // On a conflict, the newer version arrives through the watch.
-    let version = &live["metadata"]["resourceVersion"];
-    let patch = json!({"metadata": {"resourceVersion": version,
-        "annotations": {LOCAL_VOLUMES_RELEASED: left.join(",")}}});
-    let told = node.client.patch(NODES, &own_key(node), "", PatchType::Merge, &patch).await;
-    if let Err(error) = told {
-        warn!(%error, "failed to report removed volumes");
     }
 }

@@ -3,7 +3,6 @@
 //!
 //! Meanwhile the claim has a finalizer, so that its deletion leaves nothing on the node.
 
-use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
 use core::ops::ControlFlow::{self, Break, Continue};
@@ -19,14 +18,14 @@ use knarr_reconcile_core::{Ask, CachedObject, Ctx, EventKind, InformerCache, Pla
 
 use super::{
     CLAIMS, NODES, UNUSED, VOLUMES, annotation, event, failure, host_of, hostname, is_ours,
-    release, reschedule, text,
+    removal, reschedule, text,
 };
 use crate::csi::{with_finalizer, without_finalizer};
 
 /// A claim's finalizer while its node may hold a directory without a PersistentVolume.
 pub(super) const PROVISIONING: &str = "local-path.knarr.io/provisioning";
 /// The interval of requests during a copy.
-const POLL: Duration = Duration::from_secs(2);
+pub(super) const POLL: Duration = Duration::from_secs(2);
 /// The first retry delay, if the node is unreachable.
 pub(super) const FIRST_RETRY: Duration = Duration::from_secs(1);
 /// The first retry delay after a failed copy, which is costly.
@@ -116,5 +115,5 @@ pub(super) fn abandon(view: &InformerCache, row: &CachedObject, volume: &str) ->
     let claim = row.facts::<PersistentVolumeClaim>();
     let is_left = row.meta.has_finalizer(PROVISIONING) && *claim.volume != *volume;
     let node = view.get(NODES, &ObjectKey::new("", &*claim.selected_node)).filter(|_| is_left);
-    finish(row, node.map_or_else(Plan::none, |node| release(node, volume.to_owned())))
+    finish(row, node.map_or_else(Plan::none, |node| removal::request(node, volume)))
 }

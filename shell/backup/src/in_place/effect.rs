@@ -31,6 +31,8 @@ pub struct Effect {
     resources: BTreeMap<String, [usize; 3]>,
     /// Directories of local volumes whose PersistentVolumes are deleted, as `NODE:PATH`.
     orphans: Vec<String>,
+    /// The names of restored PersistentVolumes whose reclaim policy may have deleted their data.
+    reclaimed: Vec<String>,
 }
 
 impl Effect {
@@ -47,14 +49,32 @@ impl Effect {
             };
             effect.resources.entry(resource(key)).or_default()[column] += 1;
             if key.starts_with(b"/registry/persistentvolumes/") {
-                let [old, new] = [now, then].map(|it| directory(&get(it, key)?.value));
-                effect.orphans.extend(old.filter(|old| Some(old) != new.as_ref()));
+                let [current, restored] = [now, then].map(|it| get(it, key).map(|kv| kv.value));
+                effect.add_volume(current.as_deref(), restored.as_deref());
             }
         }
         effect
     }
 
-    /// A table of the changes, and the directories that lose their objects.
+    /// Records what the replacement of a stored PersistentVolume means for its data.
+    fn add_volume(&mut self, current: Option<&[u8]>, restored: Option<&[u8]>) {
+        let restored_directory = restored.and_then(directory);
+        let orphan = current.and_then(directory);
+        self.orphans.extend(orphan.filter(|path| Some(path) != restored_directory.as_ref()));
+
+        let parse = |stored: &[u8]| serde_json::from_slice::<Value>(stored).ok();
+        let Some(restored) = restored.and_then(parse) else { return };
+        let deletes = |volume: &Value| volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete";
+        let is_reclaimed = match current.and_then(parse) {
+            Some(current) => deletes(&current) && current["status"]["phase"] == "Released",
+            None => deletes(&restored),
+        };
+        if is_reclaimed {
+            self.reclaimed.extend(restored["metadata"]["name"].as_str().map(str::to_owned));
+        }
+    }
+
+    /// A table of the changes, and the warnings about volumes.
     pub fn table(&self) -> String {
         if self.resources.is_empty() {
             return "No changes.".to_owned();
@@ -63,18 +83,21 @@ impl Effect {
         for (resource, [created, changed, deleted]) in &self.resources {
             write!(text, "\n{resource:<50} {created:>9} {changed:>9} {deleted:>9}").ok();
         }
-        text + &self.orphans()
+        text + &self.volume_warnings()
     }
 
-    /// Lines, each after a line break, that name orphaned directories; empty if there are none.
-    pub fn orphans(&self) -> String {
-        if self.orphans.is_empty() {
-            return String::new();
+    /// Lines, each after a line break, that name the volumes whose data and objects part.
+    pub fn volume_warnings(&self) -> String {
+        let orphans = "These volume directories keep their data but lose their PersistentVolume";
+        let reclaimed = "WARNING: these PersistentVolumes come back, but their data may be deleted";
+
+        let mut text = String::new();
+        for (heading, names) in [(orphans, &self.orphans), (reclaimed, &self.reclaimed)] {
+            if !names.is_empty() {
+                write!(text, "\n{heading}:\n  {}", names.join("\n  ")).ok();
+            }
         }
-        let list = self.orphans.join("\n  ");
-        format!(
-            "\nThese volume directories keep their data but lose their PersistentVolume:\n  {list}"
-        )
+        text
     }
 }
 
@@ -138,5 +161,26 @@ mod tests {
             "persistentvolumes": [0, 0, 1]});
         assert_eq!(json!(effect.resources), expected);
         assert_eq!(effect.orphans, ["?:/new"]);
+    }
+
+    #[test]
+    fn volumes_that_were_reclaimed_since_are_named() {
+        let volume = |name: &str, policy: &str, phase: &str| {
+            json!({"metadata": {"name": name}, "status": {"phase": phase},
+                "spec": {"persistentVolumeReclaimPolicy": policy}})
+        };
+        let then = state(&[
+            ("persistentvolumes/deleted", volume("deleted", "Delete", "Bound")),
+            ("persistentvolumes/released", volume("released", "Delete", "Bound")),
+            ("persistentvolumes/retained", volume("retained", "Delete", "Bound")),
+            ("persistentvolumes/static", volume("static", "Retain", "Bound")),
+        ]);
+        let now = state(&[
+            ("persistentvolumes/released", volume("released", "Delete", "Released")),
+            ("persistentvolumes/retained", volume("retained", "Retain", "Released")),
+        ]);
+
+        let effect = Effect::of(&now.revert(&then, &Objects, 1 << 20), &now, &then);
+        assert!(effect.table().ends_with("may be deleted:\n  deleted\n  released"), "{effect:?}");
     }
 }

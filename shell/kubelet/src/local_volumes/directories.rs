@@ -49,8 +49,15 @@ impl VolumeDirs {
         fs::read_link(&entry).map_or(entry, |target| self.0.join(target))
     }
 
-    fn has_entry(&self, name: &str) -> bool {
-        self.0.join(name).symlink_metadata().is_ok()
+    fn has_entry(&self, name: &str) -> io::Result<bool> {
+        match self.0.join(name).symlink_metadata() {
+            Ok(_) => Ok(true),
+            Err(error) => absent(error).map(|()| false),
+        }
+    }
+
+    fn is_complete(&self, name: &str) -> io::Result<bool> {
+        Ok(self.has_entry(name)? && !self.marker(name).try_exists()?)
     }
 
     /// The file that exists while a volume is being created or removed. Backups skip such volumes.
@@ -66,7 +73,7 @@ impl VolumeDirs {
     /// Restores the link to a volume on another disk, which a reinstalled node has lost.
     pub(super) fn adopt(&self, path: &Path) -> io::Result<()> {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if !is_volume_name(name) || self.has_entry(name) {
+        if !is_volume_name(name) || self.has_entry(name)? {
             return Ok(());
         }
         fs::create_dir_all(&self.0)?;
@@ -77,8 +84,10 @@ impl VolumeDirs {
     pub(super) fn create(&self, request: &CreateVolume, cancel: &AtomicBool) -> Creation {
         let name = &request.name;
         let ready = || Creation::Ready(self.path(name).display().to_string());
-        if self.has_entry(name) && !self.marker(name).exists() {
-            return ready();
+        match self.is_complete(name) {
+            Ok(true) => return ready(),
+            Ok(false) => {}
+            Err(error) => return Creation::Failed(format!("failed to find the volume: {error}")),
         }
         if let Err(error) = fs::create_dir_all(&self.0).and_then(|()| self.remove(name)) {
             return Creation::Failed(format!("failed to remove an earlier attempt: {error}"));
@@ -104,7 +113,10 @@ impl VolumeDirs {
         }
         DirBuilder::new().mode(0o700).create(&path)?;
         quota::limit(&path, request.size)?;
-        let source = request.source.as_ref().filter(|it| !it.is_unused || self.has_entry(&it.name));
+        let source = match &request.source {
+            Some(source) if source.is_unused && !self.has_entry(&source.name)? => None,
+            source => source.as_ref(),
+        };
         match source.map(|source| self.path(&source.name)) {
             Some(source) => copy_tree(&source, &path, request.size, cancel)
                 .map_err(|error| io::Error::other(format!("failed to copy {source:?}: {error}")))?,
@@ -125,7 +137,9 @@ impl VolumeDirs {
             format!("failed to open {parent:?}: {error}; mount its disk, or create the directory")
         };
         let real = fs::canonicalize(parent.join(".")).map_err(unusable)?;
-        let table = fs::read_to_string("/etc/fstab").unwrap_or_default();
+        let table = fs::read_to_string("/etc/fstab")
+            .or_else(|error| absent(error).map(|()| String::new()))
+            .map_err(|error| format!("failed to read /etc/fstab: {error}"))?;
         if let Some(point) = unmounted_above(&real, &table) {
             return Err(format!("{point:?} is listed in /etc/fstab but not mounted: mount it"));
         }
@@ -227,6 +241,16 @@ mod tests {
         fixture.dirs.mark_incomplete("pvc-b").unwrap();
         assert!(fixture.create("pvc-b", Some("pvc-a")) == ready && !stray.exists());
         assert!(clone.join("data").exists());
+    }
+
+    #[test]
+    fn volume_whose_marker_cannot_be_read_is_not_created_again() {
+        let fixture = Fixture::with_data();
+        let marker = fixture.dirs.marker("pvc-a");
+        symlink(&marker, &marker).unwrap();
+
+        assert!(matches!(fixture.create("pvc-a", None), Creation::Failed(_)));
+        assert!(fixture.disk.join("pvc-a/data").exists());
     }
 
     #[test]

@@ -1,0 +1,119 @@
+//! Deletes released volumes.
+//!
+//! A released volume is listed in an annotation of its Node ([`RELEASED`]). The node removes the
+//! directory and then the entry, and only then is the PersistentVolume deleted.
+//!
+//! A node that is down gets the request late, when a restore or another reclaim policy may have
+//! made the data wanted again. So the request is withdrawn then, and the node also reads the
+//! PersistentVolume before it removes anything.
+
+use alloc::borrow::ToOwned;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::ObjectKey;
+use knarr_json_core::json;
+use knarr_pod_api_core::local_volumes::{is_reclaimable, parse_released};
+use knarr_pod_api_core::storage::LOCAL_VOLUMES_RELEASED as RELEASED;
+use knarr_reconcile_core::{CachedObject, Delta, Index, InformerCache, Key, Plan, Write};
+
+use super::{NODES, VOLUMES, host_of, hostname, is_ours};
+use crate::persistent_volume::is_still_released;
+
+/// Marks a PersistentVolume that was added to its node's [`RELEASED`] list.
+const DELETING: &str = "local-path.knarr.io/deleting";
+
+/// Nodes by the volumes that they are asked to remove.
+pub(super) const BY_RELEASED_VOLUME: Index = Index { name: "released volume", values: released };
+
+fn released(node: &CachedObject) -> Vec<String> {
+    let annotation = node.field(&["metadata", "annotations", RELEASED]);
+    parse_released(&annotation).map(str::to_owned).collect()
+}
+
+/// The keys of a node's released volumes, when that list changes or the node is deleted.
+pub(super) fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    if !delta.differs(released) {
+        return Vec::new();
+    }
+
+    let names = delta.rows().flat_map(released);
+    let mut keys: Vec<Key> =
+        names.map(|name| Key::new(VOLUMES, ObjectKey::new("", name))).collect();
+
+    if delta.new.is_none() {
+        let volumes = cache.all(VOLUMES).filter(|volume| is_ours(volume));
+        keys.extend(volumes.map(|volume| Key::new(VOLUMES, volume.key.clone())));
+    }
+    keys
+}
+
+pub(super) fn reconcile(cache: &InformerCache, volume: &CachedObject) -> Plan {
+    if !is_ours(volume) {
+        return Plan::none();
+    }
+
+    let mut tree = volume.tree();
+    if !is_reclaimable(&tree) {
+        return withdraw(cache, volume);
+    }
+    if volume.meta.deleting() {
+        return Plan::none();
+    }
+    if !is_still_released(cache, volume) {
+        return Plan::view_is_behind();
+    }
+
+    // A restore brings a volume back with its UID, so the UID alone is no precondition.
+    let delete = || Plan::writes([Write::delete(VOLUMES, volume)].into()); // if_unchanged
+    let host = host_of(volume);
+    // If the node was deleted, nothing can remove the directory, so only the volume is deleted.
+    let Some(node) = cache.all(NODES).find(|node| hostname(node) == host) else { return delete() };
+
+    let name = &volume.key.name;
+    if tree["metadata"]["annotations"][DELETING] == "yes" {
+        return if is_requested(node, name) { Plan::none() } else { delete() };
+    }
+
+    tree["metadata"]["annotations"][DELETING] = "yes".into();
+    request(node, name).then([Write::put_exact(VOLUMES, volume, "", tree)].into())
+}
+
+/// Takes back the requests to remove a volume whose data is wanted.
+fn withdraw(cache: &InformerCache, volume: &CachedObject) -> Plan {
+    // The mark goes first: together with a missing request it means that the directory is gone.
+    let mut tree = volume.tree();
+    let annotations = tree["metadata"]["annotations"].as_object_mut();
+    if annotations.and_then(|annotations| annotations.remove(DELETING)).is_some() {
+        return Plan::writes([Write::put_exact(VOLUMES, volume, "", tree)].into());
+    }
+
+    let name = &volume.key.name;
+    let without_request = |node: &CachedObject| {
+        let mut names = released(node);
+        names.retain(|released| released != name);
+        set_released(node, &names)
+    };
+    Plan::writes(cache.by_index(NODES, &BY_RELEASED_VOLUME, name).map(without_request).collect())
+}
+
+/// Whether a node has yet to remove a volume's directory.
+pub(super) fn is_requested(node: &CachedObject, volume: &str) -> bool {
+    released(node).iter().any(|name| name == volume)
+}
+
+/// Asks a node to remove a volume's directory.
+pub(super) fn request(node: &CachedObject, volume: &str) -> Plan {
+    if is_requested(node, volume) {
+        return Plan::none();
+    }
+
+    let mut names = released(node);
+    names.push(volume.to_owned());
+    Plan::writes([set_released(node, &names)].into())
+}
+
+fn set_released(node: &CachedObject, names: &[String]) -> Write {
+    let patch = json!({"metadata": {"annotations": {RELEASED: names.join(",")}}});
+    Write::patch_exact(NODES, node, patch)
+}
