@@ -83,8 +83,19 @@ fn node_name_is_bound_to_its_machine_until_the_node_is_deleted() {
         refused(&second);
         agent(machine, &first).end(Signal::TERM);
         machine.kubectl("delete node n");
+        let as_first = "--kubeconfig @first/var/lib/knarr/node/kubeconfig";
+        let mut watch = machine.start(&format!("kubectl {as_first} get services -w -o name"));
+        watch.line("the watch", |line| line == "service/kubernetes");
+
         agent(machine, &second).end(Signal::TERM);
         refused(&first);
+
+        // The certificate of the first machine is refused, and its open watch ends.
+        let error = machine.knarr(&format!("kubectl {as_first} get services")).failure();
+        assert!(error.contains("belongs to another machine"), "{error}");
+        machine.kubectl("create service clusterip later --tcp 80");
+        watch.wait();
+        assert!(!watch.output().contains("later"));
     });
 }
 

@@ -267,6 +267,8 @@ pub(crate) fn node_name(
     former: Option<&str>,
     state: &Path,
 ) -> Result<String, Fatal> {
+    // Under another name, the node would stop the Pods of its former one.
+    crate::base::parse::read_optional(&knarr_node_identity::file(state, "for"))?;
     let stored = knarr_node_identity::stored_name(state);
     let name = match (configured, stored) {
         (Some(configured), Some(stored)) if former == Some(&stored) => {
@@ -381,7 +383,7 @@ impl NodeBootstrap {
             runtime.cni.wait_for_config |= cluster.disabled.contains(&AddOn::PodNetwork);
         }
         config.stop_pods = Some(self.stop_pods.subscribe());
-        config.node_key = Some(identity.public_key()?);
+        config.node_key = Some(identity.node_key()?);
         let runtime = ContainerRuntime::new(runtime, paths, peers);
         // All of the node's network components share this setting.
         HostNetwork::current().set_resync_period(settings.resync_period);

@@ -89,11 +89,37 @@ pub(crate) fn admit(
     if attributes.operation == Operation::Connect {
         return Ok(());
     }
+    check_renewal(ctx, attributes, node, object)?;
+
     let check = Check { ctx, attributes, node, object };
     check.verdict().map_err(|refusal| match refusal {
         Refusal::Forbidden(why) => attributes.forbidden(object, &why),
         Refusal::Other(status) => status,
     })
+}
+
+/// A node gets no client certificate that its Node would refuse. Release 0.3.0 and earlier ask for
+/// one with a new key, and then fall back to their join token.
+fn check_renewal(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    name: &str,
+    object: &Value,
+) -> Result<(), Status> {
+    let is_request = attributes.operation == Operation::Create
+        && attributes.target() == ("certificates.k8s.io", "certificatesigningrequests", "");
+    if !is_request || object["spec"]["signerName"] != "kubernetes.io/kube-apiserver-client-kubelet"
+    {
+        return Ok(());
+    }
+
+    let request = certificate_request(text(object, "/spec/request")).unwrap_or_default();
+    let key = node_key::encode(&request.public_key);
+    let node = find(ctx, "nodes", "", name).unwrap_or_default();
+    match node_key::requires_other(&node["metadata"]["annotations"], &key) {
+        true => Err(attributes.forbidden(object, "the certificate must be for the node's key")),
+        false => Ok(()),
+    }
 }
 
 /// A join token gets no certificate for a Node that is bound to another machine's key.

@@ -4,16 +4,47 @@
 //! annotation of its Node. A join token then gets a certificate for that name only for that key.
 //! A public key is used instead of a password because every token holder can read certificate
 //! requests.
+//!
+//! A machine whose client certificate is for that key also has the API server require the key.
+//! Certificates that an earlier machine got for the name then give no access.
 
 use alloc::format;
 use alloc::string::String;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use knarr_json_core::Value;
+use knarr_json_core::{Value, json};
 
 /// The annotation that holds the key. An empty value lets the next machine take the name.
 pub const ANNOTATION: &str = "knarr.io/node-key";
+
+/// Repeats the key if the node's client certificates must have it. It has no effect once
+/// [`ANNOTATION`] differs, so releasing the name releases both.
+pub const REQUIRED: &str = "knarr.io/node-key-required";
+
+/// A machine's key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeKey {
+    /// The public key, from [`encode`].
+    pub public_key: String,
+    /// Whether the machine's client certificate is for this key. One that release 0.3.0 or earlier
+    /// has renewed is not.
+    pub is_certified: bool,
+}
+
+impl NodeKey {
+    /// The annotations that bind a Node to the machine.
+    pub fn annotations(&self) -> Value {
+        let required = if self.is_certified { &self.public_key } else { "" };
+        json!({ANNOTATION: self.public_key, REQUIRED: required})
+    }
+}
+
+/// Whether a Node with these annotations requires a key other than `key` of client certificates.
+pub fn requires_other(annotations: &Value, key: &str) -> bool {
+    let required = annotations[REQUIRED].as_str().unwrap_or_default();
+    !required.is_empty() && annotations[ANNOTATION] == required && required != key
+}
 
 /// The annotation value for the bits of a `subjectPublicKey`.
 pub fn encode(public_key: &[u8]) -> String {
@@ -50,8 +81,6 @@ pub fn name_taken(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use knarr_json_core::json;
-
     use super::*;
 
     #[test]

@@ -19,6 +19,8 @@ pub enum Credential {
         groups: Vec<String>,
         /// The subject's UID attribute; empty without one.
         uid: String,
+        /// The public key, as in a Node's key annotation.
+        public_key: String,
     },
     /// A client certificate that the cluster's CA signed, with a subject that names no valid user.
     Invalid,

@@ -47,7 +47,7 @@ pub(crate) fn authenticate(ctx: &Context, credential: &Credential) -> Result<Use
     match credential {
         Credential::None => Ok(User::anonymous()),
         Credential::Component(user) | Credential::Proxied(user) => Ok(user.clone()),
-        Credential::Certificate { name, groups, uid } => {
+        Credential::Certificate { name, groups, uid, .. } => {
             let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
             Ok(User { uid: uid.clone(), ..User::new(name, &groups) })
         }

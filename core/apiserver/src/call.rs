@@ -66,7 +66,10 @@ async fn authenticated(
     let info = RequestInfo::parse(request, ctx.catalog());
     let user = auth::identify(exchange, request).await;
     ctx.audit.identify(&info.attributes(user.as_ref().unwrap_or(&User::default())));
-    Ok((info, user?))
+
+    let user = user?;
+    crate::replaced_node::check(ctx, request, &info)?;
+    Ok((info, user))
 }
 
 /// The impersonated user, or the authenticated one if the request does not impersonate.

@@ -40,6 +40,7 @@ mod patch;
 pub mod pod_facts;
 mod projection;
 mod read;
+pub mod replaced_node;
 mod request_labels;
 mod resource_metrics;
 mod response;

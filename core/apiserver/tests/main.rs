@@ -13,6 +13,7 @@ mod namespace_history;
 mod operations;
 mod paging;
 mod query_parameters;
+mod replaced_node;
 mod stored_by_releases;
 mod takeover;
 mod tunnel;

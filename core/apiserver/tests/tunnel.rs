@@ -7,7 +7,7 @@ use crate::cluster::Cluster;
 
 fn certificate(node: &str) -> Credential {
     let (name, groups) = (format!("system:node:{node}"), vec!["system:nodes".into()]);
-    Credential::Certificate { name, groups, uid: String::new() }
+    Credential::Certificate { name, groups, uid: String::new(), public_key: String::new() }
 }
 
 fn offer(cluster: &mut Cluster, credential: Credential) -> Response {

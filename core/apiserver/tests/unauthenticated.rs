@@ -7,8 +7,12 @@ use crate::cluster::Cluster;
 #[test]
 fn only_anonymous_and_rejected_clients_are_unauthenticated() {
     let mut cluster = Cluster::new();
-    let certificate =
-        || Credential::Certificate { name: "a".into(), groups: Vec::new(), uid: String::new() };
+    let certificate = || Credential::Certificate {
+        name: "a".into(),
+        groups: Vec::new(),
+        uid: String::new(),
+        public_key: String::new(),
+    };
     for (credential, path, wanted) in [
         (Credential::None, "/version", (200, true)),
         (Credential::Token("wrong".into()), "/version", (401, true)),

@@ -118,8 +118,11 @@ impl PeerTls {
             true => knarr_pki::user_uid(leaf),
             false => Some(String::new()),
         };
-        let user = |(name, groups)| {
-            uid.map_or(Credential::Invalid, |uid| Credential::Certificate { name, groups, uid })
+        let public_key = knarr_pki::subject_public_key(leaf).unwrap_or_default();
+        let public_key = knarr_api_core::node_key::encode(&public_key);
+        let user = |(name, groups)| match uid {
+            Some(uid) => Credential::Certificate { name, groups, uid, public_key },
+            None => Credential::Invalid,
         };
         ClientIdentity {
             is_front_proxy: (is_named || names.is_empty()) && is_from(&self.front_proxies),

@@ -14,9 +14,10 @@ use http::header::{
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::combinators::BoxBody;
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody};
+use http_body_util::{BodyExt, BodyStream, Full, LengthLimitError, Limited, StreamBody};
 use hyper::body::Frame;
 use knarr_api_core::{Feature, Reason, Status};
+use knarr_apiserver_core::replaced_node::{is_replaced, node_certificate};
 use knarr_apiserver_core::{Body, Content, Credential, Method, Request, Response};
 use knarr_audit_core::Trail;
 use knarr_client::frames;
@@ -365,6 +366,17 @@ fn credential(
     }
 }
 
+/// Ends a node's stream before the first frame that follows its replacement by another machine.
+fn until_replaced(server: &Arc<Server>, node: Option<Credential>, body: OutBody) -> OutBody {
+    // A node that is replaced already can have opened only what it may still read.
+    let Some(node) = node.filter(|node| !is_replaced(&server.context(), node)) else { return body };
+
+    let server = server.clone();
+    let is_current = move |_: &_| std::future::ready(!is_replaced(&server.context(), &node));
+    let frames = futures_util::StreamExt::take_while(BodyStream::new(body), is_current);
+    BodyExt::boxed(StreamBody::new(frames))
+}
+
 async fn send(
     server: &Arc<Server>,
     response: Response,
@@ -374,6 +386,9 @@ async fn send(
     let Response {
         code, mut content_type, warnings, location, retry_after, time, flow, body, ..
     } = response;
+    let credential = peer.identity.credential(&arrived.headers);
+    let node = credential.filter(|credential| node_certificate(credential).is_some());
+
     let body = match body {
         Body::Chunks(chunks) if compress => {
             let frames = gzip::compress(chunks).map(|frame| Ok(Frame::data(frame)));
@@ -385,15 +400,17 @@ async fn send(
             let is_cut_off = server.is_cut_off.subscribe();
             let watcher = server.watch(spec).remote(flow.as_ref());
             let stream = WatchStream { watcher, drain, is_cut_off, encoding, schema };
-            match arrived.upgrade.filter(|_| knarr_wsstream::is_wanted(&arrived.headers)) {
+            let is_websocket = node.is_none() && knarr_wsstream::is_wanted(&arrived.headers);
+            match arrived.upgrade.filter(|_| is_websocket) {
                 Some(upgrading) => return stream.websocket(&arrived.headers, upgrading),
-                None => stream.body(),
+                None => until_replaced(server, node, stream.body()),
             }
         }
         Body::WatchStream => {
             content_type = frames::MEDIA_TYPE;
             let head = StreamHead::new(peer, arrived.headers);
-            multiplex::serve(server, head, (arrived.body, arrived.audit), drain)
+            let body = multiplex::serve(server, head, (arrived.body, arrived.audit), drain);
+            until_replaced(server, node, body)
         }
         Body::Proxy(target) => return Box::pin(nodes::dispatch(server, target, arrived)).await,
         Body::Tunnel(offer) => return Box::pin(tunnel::answer(server, offer, arrived)).await,

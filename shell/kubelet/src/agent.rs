@@ -149,7 +149,7 @@ pub struct NodeConfig {
     /// The API servers that are offered a tunnel to the kubelet's server, as comma-separated URLs.
     pub tunnel_servers: Option<watch::Receiver<String>>,
     /// The public key that binds the Node to this machine, see [`knarr_api_core::node_key`].
-    pub node_key: Option<String>,
+    pub node_key: Option<knarr_api_core::node_key::NodeKey>,
     /// Cloud provider settings.
     pub cloud: CloudConfig,
     /// Set if the kubelet runs in the place of upstream's.
@@ -298,6 +298,8 @@ pub(crate) struct Node {
     pub(crate) single_pod_volumes: SinglePodVolumes,
     /// Whether the Node exists and is not bound to another machine.
     pub(crate) owns_node: watch::Sender<bool>,
+    /// Notified when another machine has the Node, and the API server refuses this one.
+    pub(crate) replaced: tokio::sync::Notify,
     pub(crate) volume_jobs: crate::local_volumes::Jobs,
     pub(crate) dra: Dra,
     /// Devices of plugins.
@@ -424,6 +426,7 @@ pub async fn run(
         health,
         is_registered: watch::Sender::default(),
         owns_node: watch::Sender::default(),
+        replaced: tokio::sync::Notify::new(),
         services: watch::Sender::new(Services::default()),
         endpoints: watch::Sender::new(PodEndpoints::default()),
         objects: Arc::default(),

@@ -216,8 +216,7 @@ async fn create(node: &Node) -> Result<Value, ClientError> {
         labels[key] = value.as_str().into();
     }
     let spec = node.config.cloud.node_spec(&node.config.taints);
-    let key = node.config.node_key.as_deref();
-    let annotations = key.map(|key| json!({node_key::ANNOTATION: key}));
+    let annotations = node.config.node_key.as_ref().map(node_key::NodeKey::annotations);
     let object = json!({"apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "labels": labels, "annotations": annotations}, "spec": spec});
     match node.client.create(NODES, "", &object).await {
@@ -302,7 +301,7 @@ pub(crate) async fn heartbeat(node: Arc<Node>) {
     );
 }
 
-/// Applies the Pod CIDR once it is assigned, and removes released volumes.
+/// Applies the Pod CIDR once it is assigned, and corrects the CSI drivers' labels.
 async fn follow_node(node: &Node) {
     let mut has_range = false;
     let (send, mut items) = mpsc::channel(1);
@@ -314,7 +313,6 @@ async fn follow_node(node: &Node) {
             let live = serde_json::from_slice(&object).unwrap_or_default();
             node.csi.node_changes.send_modify(|count| *count += 1);
             has_range = has_range || update_pod_cidr(node, &live).await;
-            local_volumes::remove_released(node, &live).await;
             csi::correct(node, &live).await;
         }
     };
@@ -344,9 +342,13 @@ async fn follow_readiness(node: &Node, is_cached_not_ready: &AtomicBool) {
             }
             is_listed = !matches!(change, Change::Restarted(_));
             let Change::Put(object, _) = change else { continue };
-            let live = serde_json::from_slice(&object).unwrap_or_default();
+            let live: Value = serde_json::from_slice(&object).unwrap_or_default();
             is_cached_not_ready.store(is_not_ready(&live), Ordering::Relaxed);
-            let key = node.config.node_key.as_deref();
+            let key = node.config.node_key.as_ref().map(|key| key.public_key.as_str());
+            let annotations = &live["metadata"]["annotations"];
+            if key.is_some_and(|key| node_key::requires_other(annotations, key)) {
+                node.replaced.notify_one();
+            }
             node.owns_node
                 .send_replace(key.is_none_or(|key| !node_key::is_bound_to_other(&live, key)));
         }

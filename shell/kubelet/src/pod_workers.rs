@@ -240,6 +240,11 @@ impl PodWorkers {
                     }
                     None => return,
                 },
+                () = self.node.replaced.notified() => {
+                    warn!("another machine has taken this node's name; stopping its Pods");
+                    self.listed = Some(Vec::new());
+                    self.handle_list().await;
+                }
                 Some(look) = resyncs.recv() => {
                     let is_meant = |uid: &String| match &look {
                         Resync::Pod(own) => own == uid,

@@ -143,7 +143,10 @@ impl Fixture {
             healthz_port: 0,
             ca: tokio::sync::watch::channel(authority.certificate().to_owned()).1,
             certificates: certificates(&authority),
-            node_key: Some("key".to_owned()),
+            node_key: Some(knarr_api_core::node_key::NodeKey {
+                public_key: "key".to_owned(),
+                is_certified: true,
+            }),
             cloud: Default::default(),
             standalone: None,
             version: "v1".to_owned(),

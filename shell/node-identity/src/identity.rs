@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use knarr_api_core::node_key::NodeKey;
 use knarr_api_core::{ObjectKey, Reason, node_key};
 use knarr_client::{Client, PatchType, START_TIMEOUT, is_transient, retry};
 use knarr_clock::now;
@@ -154,7 +155,10 @@ impl Identity {
     /// Uses the current certificate if the server accepts that, and the join token otherwise.
     async fn request_from_api(&self, retry_for: Duration) -> Result<Certificates, Error> {
         let Some(own) = self.stored_client() else { return self.join(retry_for).await };
-        let (config, key) = (self.kubeconfig(Some(&own)), knarr_pki::new_key()?);
+        let config = self.kubeconfig(Some(&own));
+        // The API server recognises this machine by the key of its certificate.
+        let key = self.load_key()?.unwrap_or(own.key);
+
         match both_certificates(&config, &self.name, key).await {
             Ok(renewed) => Ok(renewed),
             Err(first) => {
@@ -214,9 +218,15 @@ impl Identity {
         Ok(())
     }
 
-    /// The value of the Node's key annotation.
-    pub fn public_key(&self) -> Result<String, Error> {
-        Ok(node_key::encode(&knarr_pki::public_key(&self.load_or_create_key()?)?))
+    /// The key that binds the Node to this machine.
+    pub fn node_key(&self) -> Result<NodeKey, Error> {
+        let public_key = knarr_pki::public_key(&self.load_or_create_key()?)?;
+        let certified = self.stored_client().and_then(|it| knarr_pki::public_key(&it.key).ok());
+
+        Ok(NodeKey {
+            is_certified: certified.as_ref() == Some(&public_key),
+            public_key: node_key::encode(&public_key),
+        })
     }
 
     fn load_key(&self) -> Result<Option<String>, Error> {
@@ -327,11 +337,11 @@ mod tests {
     fn node_key_is_replaced_if_blank_but_not_if_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let node = identity("a", dir.path(), &Authority::load_or_create(dir.path()).unwrap());
-        let (first, path) = (node.public_key().unwrap(), file(dir.path(), "name.key"));
-        assert_eq!(node.public_key().unwrap(), first);
+        let (first, path) = (node.node_key().unwrap(), file(dir.path(), "name.key"));
+        assert_eq!(node.node_key().unwrap(), first);
         fs::write(&path, "damaged").unwrap();
-        assert!(matches!(node.public_key(), Err(Error::File(_))));
+        assert!(matches!(node.node_key(), Err(Error::File(_))));
         fs::write(&path, [0; 100]).unwrap();
-        assert_ne!(node.public_key().unwrap(), first);
+        assert_ne!(node.node_key().unwrap(), first);
     }
 }
