@@ -132,6 +132,55 @@ fn virtual_ip_follows_the_leader() {
 }
 
 #[test]
+fn server_with_a_full_disk_leaves_the_service_and_the_virtual_ip() {
+    alone(|machine| {
+        let disk = machine.path("a");
+        let mount = |options: &str| {
+            let mut command = Command::new("mount");
+            Outcome::of(command.args(["-t", "tmpfs", "-o", options, "disk"]).arg(&disk)).success();
+        };
+        fs::create_dir(&disk).unwrap();
+        mount("size=256m,mode=700");
+        let mut servers = three(machine, &format!("--virtual-ip {SHARED}"));
+
+        let client = Neighbour::build("client", 9);
+        let kubectl = |args: &str| {
+            let mut command = client.inside(machine.kubectl_binary().to_str().unwrap());
+            command.env("KUBECONFIG", machine.path("b/admin.kubeconfig"));
+            Outcome::of(command.arg("--server=https://10.9.0.2:6443").args(args.split(' ')))
+        };
+        let has_endpoints = |expected: &str| {
+            let path = "jsonpath={.endpoints[*].addresses[0]}";
+            kubectl(&format!("get endpointslice kubernetes -o {path}")).out == expected
+        };
+        let all = "10.9.0.1 10.9.0.2 10.9.0.3";
+        eventually(PATIENCE, "all are endpoints", || has_endpoints(all));
+
+        // The log is preallocated, so writes have to use that space up.
+        fs::write(machine.path("large"), "x".repeat(900_000)).unwrap();
+        fs::write(disk.join("filler"), vec![0; 256 << 20]).unwrap_err();
+        let large = format!("--from-file={}", machine.path("large").display());
+        let mut count = 0;
+        while !servers[0].process.output().contains("no space left") {
+            count += 1;
+            assert!(count < 200, "the store still has space");
+            kubectl(&format!("create configmap large-{count} {large}"));
+        }
+        eventually(PATIENCE, "it has left", || has_endpoints("10.9.0.2 10.9.0.3"));
+        assert!(!servers[0].has(SHARED));
+
+        fs::remove_file(disk.join("filler")).unwrap();
+        eventually(PATIENCE, "it has returned", || has_endpoints(all));
+
+        // The last server stops without waiting for the others.
+        servers[1..].iter_mut().for_each(|server| _ = server.process.end(Signal::KILL));
+        servers[0].process.end(Signal::TERM);
+        assert!(servers[0].process.output().contains("stopping without quorum"));
+        Outcome::of(Command::new("umount").arg(&disk)).success();
+    });
+}
+
+#[test]
 fn dns_name_with_all_server_addresses_survives_any_server_loss() {
     alone(|machine| {
         let mut servers = three(machine, "--tls-san api.example.org");

@@ -434,3 +434,26 @@ fn volume_on_another_disk_is_cloned_and_deleted() {
         assert_eq!([disk, default].map(|dir| fs::read_dir(dir).unwrap().count()), [1, 0]);
     });
 }
+
+#[test]
+fn recreated_default_classes_do_not_displace_those_of_the_user() {
+    alone(|machine| {
+        let mut first = machine.server();
+        machine.apply(
+            "apiVersion: storage.k8s.io/v1\nkind: StorageClass\nprovisioner: example.com/disks\n\
+             metadata: {name: own,
+               annotations: {storageclass.kubernetes.io/is-default-class: 'true'}}",
+        );
+        machine.apply(
+            "apiVersion: networking.k8s.io/v1\nkind: IngressClass\nspec: {controller: a.com/b}\n\
+             metadata: {name: own,
+               annotations: {ingressclass.kubernetes.io/is-default-class: 'true'}}",
+        );
+        machine.kubectl("delete storageclass/local-path ingressclass/knarr");
+        first.end(Signal::TERM);
+
+        let _second = machine.server();
+        let recreated = machine.kubectl("get storageclass/local-path ingressclass/knarr -o yaml");
+        assert!(!recreated.contains("is-default-class"), "{recreated}");
+    });
+}

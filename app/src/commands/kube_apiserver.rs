@@ -14,7 +14,7 @@ use crate::config::server::ServerFlags;
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ApiServerFlags {
     #[command(flatten)]
-    server: ServerFlags,
+    pub(crate) server: ServerFlags,
     #[command(flatten)]
     existing: ExistingPkiFlags,
 }
@@ -31,8 +31,11 @@ pub(crate) async fn run(flags: ApiServerFlags, shutdown: ShutdownSignal) -> Resu
         plane.install_kubeconfig(Some(file));
     }
     plane.start_host_tasks(tasks, &shutdown);
-    plane.start_api_controllers(flags.server.controllers.config(flags.server.features()), shutdown);
+    plane.start_api_controllers(
+        flags.server.controllers.config(flags.server.features()),
+        shutdown.clone(),
+    );
     report_ready(&plane);
-    plane.finish().await;
+    plane.finish(shutdown).await;
     Ok(())
 }

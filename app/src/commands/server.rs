@@ -33,6 +33,6 @@ pub(crate) async fn run(flags: ServerFlags, shutdown: ShutdownSignal) -> Result<
         address => RestartWhen::Replaced(address.into_iter().collect()).run(),
     });
     report_ready(&plane);
-    plane.finish().await;
+    plane.finish(shutdown).await;
     Ok(())
 }

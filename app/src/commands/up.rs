@@ -104,7 +104,7 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     if let Some(further) = further {
         further.await.map_err(|error| Fatal(error.to_string()))?;
     }
-    plane.finish().await;
+    plane.finish(shutdown).await;
     servers.end()?;
     print_line(selection::qualify(
         "Stopped. Containers keep running; the next `knarr up` adopts them.",

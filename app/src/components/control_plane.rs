@@ -246,7 +246,9 @@ impl ControlPlane {
         let store = self.server.store().clone();
         let blocked_at = Arc::new(move || store.blocked_at().map(|revision| revision.0));
         let lease = Lease::new(controller_manager::LEASE, holder.clone());
-        let lease = Some(Lease { peers, blocked_at, ..lease });
+        let revision = self.server.store().durable().0;
+        let restored_after = revision.saturating_sub(knarr_store::mvcc::BUMP);
+        let lease = Some(Lease { peers, blocked_at, restored_after, ..lease });
         let client = server.clone().client(connection::user(controller_manager::USER));
         let client = client.named(controller_manager::LEASE);
         let address = addresses.controller_manager;
@@ -260,7 +262,7 @@ impl ControlPlane {
             storage::until_voter(&store, end.clone()).await;
             controller_manager::run_leading(client, lease, end, manager).await;
         });
-        let lease = Some(Lease { peers, ..Lease::new(scheduler::LEASE, holder) });
+        let lease = Some(Lease { peers, restored_after, ..Lease::new(scheduler::LEASE, holder) });
         let client = self.server.clone().client(connection::user(scheduler::USER));
         let client = client.named(scheduler::LEASE);
         let address = addresses.scheduler;
@@ -331,8 +333,13 @@ impl ControlPlane {
     }
 
     /// Waits until serving has ended, then closes the store.
-    pub(crate) async fn finish(mut self) {
+    pub(crate) async fn finish(mut self, shutdown: ShutdownSignal) {
+        tokio::select! {
+            () = async { while self.tasks.join_next().await.is_some() {} } => {}
+            () = storage::close_without_quorum(self.server.store(), shutdown) => {}
+        }
         while self.tasks.join_next().await.is_some() {}
+
         self.server.finish_audit().await;
         self.server.store().close().await;
         self.others.shutdown().await;

@@ -290,3 +290,21 @@ fn canonical(schema: Arc<Schema>) -> Canonical {
         }
     })
 }
+
+/// During shutdown, closes a member's store once its group does not answer. Each write that a
+/// stopping component still attempts, such as the release of a lease, would wait for its timeout.
+pub(crate) async fn close_without_quorum(store: &Store, mut shutdown: ShutdownSignal) {
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    const INTERVAL: Duration = Duration::from_millis(500);
+
+    if store.group().is_none() {
+        return std::future::pending().await;
+    }
+    shutdown.wait_for(|shutdown| *shutdown).await.ok();
+
+    while let Ok(Ok(())) = tokio::time::timeout(TIMEOUT, store.fresh()).await {
+        tokio::time::sleep(INTERVAL).await;
+    }
+    tracing::warn!("stopping without quorum; this server's leases are left to expire");
+    store.close().await;
+}

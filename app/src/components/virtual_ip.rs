@@ -1,6 +1,8 @@
 //! The virtual IP for API server failover, held by the Raft leader.
 //!
 //! A group has one leader at a time, and a leader that loses contact with the majority steps down.
+//! One whose disk fails or is full hands its office over. One whose disk stalls can do neither, and
+//! gives the address up after two election timeouts.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,7 +21,7 @@ const RENEW: Duration = Duration::from_millis(500);
 /// Holds the virtual IP while this server is the Raft leader.
 pub(crate) struct VirtualIpHolder {
     address: VirtualIp,
-    own: u64,
+    store: Store,
     /// `None` for a standalone store, which always holds the address.
     group: Option<watch::Receiver<GroupStatus>>,
 }
@@ -29,16 +31,13 @@ impl VirtualIpHolder {
     pub(crate) async fn open(address: IpAddr, store: &Store) -> Result<Self, Fatal> {
         let refused = |error| Fatal(format!("--virtual-ip: {error}"));
         let address = VirtualIp::open(address).await.map_err(refused)?;
-        let mut this = Self { address, own: store.identity().member, group: store.group() };
+        let mut this = Self { address, store: store.clone(), group: store.group() };
         this.sync_address().await;
         Ok(this)
     }
 
     async fn sync_address(&mut self) {
-        let leads = |group: &mut watch::Receiver<GroupStatus>| {
-            group.borrow_and_update().leader == Some(self.own)
-        };
-        match self.group.as_mut().is_none_or(leads) {
+        match self.store.is_leader() {
             true => self.address.acquire_or_renew().await,
             false => self.address.release().await,
         }

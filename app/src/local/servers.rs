@@ -39,7 +39,7 @@ pub(crate) async fn run_control_plane(
     let Some(mut plane) = plane else { return Ok(()) };
     plane.start_controllers(flags.controllers(), &shutdown).await?;
     report_ready(&plane);
-    plane.finish().await;
+    plane.finish(shutdown).await;
     Ok(())
 }
 

@@ -114,6 +114,14 @@ fn ingress_class() -> Value {
         "spec": {"controller": GATEWAY_CONTROLLER}})
 }
 
+/// Whether a StorageClass or an IngressClass is marked as the default.
+pub fn is_default_class(class: &Value) -> bool {
+    let mut annotations = class["metadata"]["annotations"].as_object().into_iter().flatten();
+    // StorageClasses also have a beta annotation.
+    annotations
+        .any(|(key, value)| key.ends_with("kubernetes.io/is-default-class") && value == "true")
+}
+
 /// The cluster DNS address in each family: the tenth address of the Service CIDR.
 pub fn dns_addresses(config: &Config) -> Vec<IpAddr> {
     config.service_cidrs.iter().filter_map(|range| range.nth(DNS_OFFSET)).collect()

@@ -47,13 +47,15 @@ pub struct CorruptionCheck {
     own: MemberId,
     rounds: BTreeMap<Position, BTreeMap<MemberId, HashReport>>,
     alarms: BTreeMap<MemberId, Alarm>,
+    /// The members at the last evaluation. The rounds may hold reports of removed ones.
+    members: Members,
 }
 
 impl CorruptionCheck {
     /// Starts without reports. `alarm` is this member's own alarm from before its restart.
     pub fn new(own: MemberId, alarm: Option<Alarm>) -> Self {
         let alarms = alarm.map(|alarm| (own, alarm)).into_iter().collect();
-        Self { own, rounds: BTreeMap::new(), alarms }
+        Self { own, rounds: BTreeMap::new(), alarms, members: Members::new() }
     }
 
     /// Records a report; [`CorruptionCheck::evaluate`] draws the conclusions.
@@ -66,6 +68,7 @@ impl CorruptionCheck {
 
     /// Updates the alarms for the current members.
     pub fn evaluate(&mut self, members: &Members) {
+        self.members.clone_from(members);
         self.alarms.retain(|id, _| *id == self.own || members.contains_key(id));
         for round in self.rounds.values() {
             evaluate_round(round, members, &mut self.alarms);
@@ -92,7 +95,9 @@ impl CorruptionCheck {
     pub fn latest(&self) -> Option<(HashReport, usize)> {
         self.rounds.values().rev().find_map(|round| {
             let own = *round.get(&self.own)?;
-            Some((own, round.values().filter(|report| report.hash == own.hash).count()))
+            let is_member = |id: &MemberId| *id == self.own || self.members.contains_key(id);
+            let agreeing = round.iter().filter(|(id, it)| is_member(id) && it.hash == own.hash);
+            Some((own, agreeing.count()))
         })
     }
 }
@@ -177,5 +182,18 @@ mod tests {
         check("vvv", &["aab", "cc-"], "..C");
         check("vvv", &["aab", "c-c"], "...");
         check("vvw", &["ab-", "cc-"], "...");
+    }
+
+    #[test]
+    fn replaced_member_does_not_count_as_agreeing() {
+        let voter = Member { role: Role::Voter, priority: 0 };
+        let position = Position { term: Term(1), index: 1 };
+        let mut check = CorruptionCheck::new(1, None);
+        for id in 1..=4 {
+            check.record(id, HashReport { position, revision: 7, hash: [0; 32] });
+        }
+
+        check.evaluate(&Members::from([(1, voter), (2, voter), (4, voter)]));
+        assert_eq!(check.status().last_check, Some((7, 3)));
     }
 }

@@ -1,7 +1,8 @@
 //! The endpoint reconciler for the `kubernetes` Service, like upstream's lease reconciler.
 //!
 //! Each API server that shares a store keeps its address there under a lease. The Service's
-//! endpoints are the servers whose leases have not expired.
+//! endpoints are the servers whose leases have not expired. A server that cannot serve stops
+//! renewing, and the others then remove it. If none can serve, the endpoints stay as they are.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -24,21 +25,14 @@ const KEYS: &str = "/registry/masterleases/";
 const LEASE_TTL_SECONDS: i64 = 15;
 const RENEW: Duration = Duration::from_secs(10);
 
-/// This server's announcement, and the addresses last seen.
-#[derive(Default)]
-struct Announced {
-    lease: Option<LeaseId>,
-    told: BTreeSet<IpAddr>,
-}
-
 impl Server {
     /// Renews this server's endpoint lease and reconciles the `kubernetes` Service's endpoints
     /// until shutdown.
     pub async fn stay_announced(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
         let Some(own) = self.reachable() else { return };
-        let mut announced = Announced::default();
+        let mut lease = None;
         while !*drain.borrow() {
-            if let Err(error) = self.announce(own, &mut announced).await {
+            if let Err(error) = self.announce(own, &mut lease).await {
                 warn!(%error, "failed to renew this server's endpoint lease");
             }
             tokio::select! {
@@ -46,7 +40,7 @@ impl Server {
                 _ = drain.wait_for(|drain| *drain) => {}
             }
         }
-        if let Some(lease) = announced.lease {
+        if let Some(lease) = lease {
             // If this fails, the lease expires.
             let _ = self.store().lease_revoke(lease).await;
             self.set_service_endpoints(&self.announced()).await;
@@ -63,26 +57,31 @@ impl Server {
     async fn announce(
         self: &Arc<Self>,
         own: IpAddr,
-        announced: &mut Announced,
+        held: &mut Option<LeaseId>,
     ) -> Result<(), StoreError> {
-        let kept = match announced.lease {
+        // The leader renews a lease without this server's disk, so a renewal proves no health.
+        self.store().check_health().await?;
+
+        let is_renewed = match *held {
             Some(lease) => self.store().lease_keep_alive(lease).await?.is_some(),
             None => false,
         };
-        if !kept {
+        if !is_renewed {
             let (lease, _) = self.store().lease_grant(LeaseId(0), LEASE_TTL_SECONDS).await?;
-            announced.lease = Some(lease);
-            let value =
-                api_server_endpoints(self.pipeline(), &BTreeSet::from([own])).swap_remove(0);
-            let (key, value) = (Bytes::from(format!("{KEYS}{own}")), value.to_string().into());
-            let success = vec![Op::Put { key, value, lease }];
+            let key = Bytes::from(format!("{KEYS}{own}"));
+            let endpoints = api_server_endpoints(self.pipeline(), &BTreeSet::from([own]));
+            let success = vec![Op::Put { key, value: endpoints[0].to_string().into(), lease }];
             self.store().txn(Txn { success, ..Txn::default() }).await?;
+
+            // A lease without its key must not be renewed.
+            *held = Some(lease);
         }
+
+        // Compared with the stored endpoints each time, since a restore can roll those back.
         self.store().fresh().await?;
-        let addresses = self.announced();
-        if addresses != announced.told {
-            self.set_service_endpoints(&addresses).await;
-            announced.told = addresses;
+        let servers = self.announced();
+        if !is_renewed || !self.has_service_endpoints(&servers).await {
+            self.set_service_endpoints(&servers).await;
         }
         Ok(())
     }

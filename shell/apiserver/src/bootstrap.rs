@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use knarr_apiserver_core::{Method, Request, Response, bootstrap};
-use knarr_json_core::Value;
+use knarr_json_core::{Value, json};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
@@ -77,6 +77,22 @@ impl Server {
         is_written
     }
 
+    /// Whether the Service `kubernetes` has these endpoints. Only the addresses count, so that
+    /// servers on different ports do not take turns.
+    pub(crate) async fn has_service_endpoints(
+        self: &Arc<Self>,
+        servers: &BTreeSet<IpAddr>,
+    ) -> bool {
+        for wanted in bootstrap::api_server_endpoints(self.pipeline(), servers) {
+            let live = self.get_bootstrap(&wanted).await.unwrap_or_default();
+            let differs = |at: &&str| live.pointer(at) != wanted.pointer(at);
+            if ["/subsets/0/addresses", "/endpoints"].iter().any(differs) {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Creates (POST) or replaces a bootstrap object: see [`Request::is_bootstrap`].
     async fn write(self: &Arc<Self>, method: Method, object: &Value) -> Response {
         let path = match method {
@@ -106,12 +122,22 @@ impl Server {
     }
 
     /// Creates or updates an object. Returns whether it is new, or the refusal.
-    async fn ensure(self: Arc<Self>, wanted: Value, first: FirstRequest) -> Result<bool, String> {
-        if first == FirstRequest::Get
-            && let Some(live) = self.get_bootstrap(&wanted).await
-        {
-            return self.update(&live, &wanted).await.map(|()| false);
+    async fn ensure(
+        self: Arc<Self>,
+        mut wanted: Value,
+        first: FirstRequest,
+    ) -> Result<bool, String> {
+        if first == FirstRequest::Get {
+            if let Some(live) = self.get_bootstrap(&wanted).await {
+                return self.update(&live, &wanted).await.map(|()| false);
+            }
+
+            // The newest default class wins, so a recreated one would displace the user's choice.
+            if bootstrap::is_default_class(&wanted) && self.has_default_class(&wanted).await? {
+                wanted["metadata"]["annotations"] = json!({});
+            }
         }
+
         let response = self.write(Method::Post, &wanted).await;
         if response.code == 201 {
             return Ok(true);
@@ -124,8 +150,20 @@ impl Server {
         }
     }
 
+    /// Whether the cluster has a default class of the same kind as `class`.
+    async fn has_default_class(self: &Arc<Self>, class: &Value) -> Result<bool, String> {
+        let path = self.collection_path(class);
+        let list = self.get_json(path.clone()).await.ok_or(format!("failed to list {path}"))?;
+
+        Ok(list["items"].as_array().into_iter().flatten().any(bootstrap::is_default_class))
+    }
+
     async fn get_bootstrap(self: &Arc<Self>, wanted: &Value) -> Option<Value> {
-        let live = self.send(Method::Get, self.object_path(wanted), &Value::Null).await;
+        self.get_json(self.object_path(wanted)).await
+    }
+
+    async fn get_json(self: &Arc<Self>, path: String) -> Option<Value> {
+        let live = self.send(Method::Get, path, &Value::Null).await;
         serde_json::from_slice(&live.bytes().filter(|_| live.code == 200)?).ok()
     }
 

@@ -41,6 +41,8 @@ pub struct Lease {
     pub peers: Peers,
     /// For a lone server: its store's revision, if writes are waiting or failing.
     pub blocked_at: Arc<dyn Fn() -> Option<u64> + Send + Sync>,
+    /// A Lease with a resourceVersion below this was written before the store's last recovery.
+    pub restored_after: u64,
 }
 
 /// A candidate's knowledge of the servers that share its store.
@@ -71,19 +73,24 @@ impl Lease {
         let [duration, renew_deadline, retry_period] = [15, 10, 2].map(Duration::from_secs);
         let timing = LeaseTiming { duration, renew_deadline, retry_period };
         let key = ObjectKey::new("kube-system", name);
-        Self { key, holder, timing, peers: Peers::Unknown, blocked_at: Arc::new(|| None) }
+        let blocked_at = Arc::new(|| None);
+        Self { key, holder, timing, peers: Peers::Unknown, blocked_at, restored_after: 0 }
     }
 
     fn duration(&self) -> Duration {
         if self.peers == Peers::None { LONE_DURATION } else { self.timing.duration }
     }
 
-    /// Whether a foreign lease is that of a lone server which no longer has this store, as after a
+    /// Whether a foreign lease is that of a server which no longer has this store, as after a
     /// restore from its backup.
-    fn is_abandoned(&self, holder: &str, duration: Duration) -> bool {
-        self.peers != Peers::Unknown
-            && holder.starts_with(SERVER_PREFIX)
-            && duration == LONE_DURATION
+    fn is_abandoned(&self, holder: &str, duration: Duration, revision: u64) -> bool {
+        if self.peers == Peers::Unknown || !holder.starts_with(SERVER_PREFIX) {
+            return false;
+        }
+
+        // A server's identity is its cluster ID and its member ID. A restored store has new ones.
+        let is_of_other_cluster = holder.split('_').nth(1) != self.holder.split('_').nth(1);
+        duration == LONE_DURATION || is_of_other_cluster && revision < self.restored_after
     }
 }
 
@@ -199,8 +206,9 @@ async fn acquire(
         // The holder's lease duration may be longer than this candidate's.
         let seconds = live["spec"]["leaseDurationSeconds"].as_u64();
         let duration = seconds.map_or(lease.timing.duration, Duration::from_secs);
+        let revision = word("/metadata/resourceVersion").parse().unwrap_or(u64::MAX);
         match observed {
-            _ if lease.is_abandoned(holder, duration) => {}
+            _ if lease.is_abandoned(holder, duration, revision) => {}
             Some((seen, since)) if *seen == renewed => {
                 if since.elapsed() < duration {
                     return Ok(false);
@@ -241,5 +249,23 @@ async fn release(client: &Client, lease: &Lease) {
         live["spec"]["holderIdentity"] = "".into();
         live["spec"]["leaseDurationSeconds"] = 1.into();
         let _ = client.update(LEASES, key, "", &live).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lease_of_a_group_is_abandoned_only_if_a_restore_has_copied_it() {
+        let lease = Lease::new("test", "knarr_new_1".to_owned());
+        let lease = Lease { peers: Peers::Group, restored_after: 100, ..lease };
+        let is_abandoned =
+            |holder, revision| lease.is_abandoned(holder, lease.duration(), revision);
+
+        assert!(is_abandoned("knarr_old_1", 99));
+        assert!(!is_abandoned("knarr_old_1", 101));
+        assert!(!is_abandoned("knarr_new_2", 99));
+        assert!(!is_abandoned("upstream_1", 99));
     }
 }

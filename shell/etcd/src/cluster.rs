@@ -9,8 +9,8 @@ use knarr_etcdpb::etcdserverpb as pb;
 use knarr_mvcc_core::{Change, Command, Keyspace, Refusal, Revision};
 use knarr_store::group::consensus::{Member, Role};
 use knarr_store::group::{
-    GroupStatus, LEAVING, MEMBERS, VERSION, agreed, former_members, promoted_after, recorded_ids,
-    setting_key,
+    GroupStatus, LEAVING, MEMBER_NOT_FOUND, MEMBERS, VERSION, agreed, former_members,
+    promoted_after, recorded_ids, setting_key,
 };
 use knarr_store::{Store, StoreError};
 use pb::cluster_server::Cluster;
@@ -80,9 +80,6 @@ fn facts(id: u64, told: Option<(&pb::Member, &str)>) -> Vec<Fact> {
     facts.extend(told.is_none().then(|| (setting_key(LEAVING, id), None)));
     facts
 }
-
-/// etcd's error for an unknown member ID.
-const NOT_FOUND: &str = "member not found";
 
 /// A setting's key and value; `None` deletes it.
 type Fact = (Bytes, Option<Bytes>);
@@ -194,7 +191,7 @@ impl EtcdServer {
 
     /// Writes a member's settings; fails if it is removed first.
     async fn update_member(&self, id: u64, facts: Vec<Fact>) -> Result<(), StoreError> {
-        self.write_settings_if(facts, || self.is_member(id), NOT_FOUND).await
+        self.write_settings_if(facts, || self.is_member(id), MEMBER_NOT_FOUND).await
     }
 
     /// The members and the former members, which a new epoch has to fence.
@@ -418,10 +415,10 @@ impl EtcdServer {
     /// # Errors
     /// [`StoreError`].
     pub async fn demote(&self, id: u64) -> Result<(), StoreError> {
-        // The leader would add a member that this one still lists, but that has been removed.
+        // A leader of release 0.3.0 or earlier would add a member that has been removed.
         self.store.fresh().await?;
         if !self.is_member(id) {
-            return Err(StoreError::Group(NOT_FOUND.into()));
+            return Err(StoreError::Group(MEMBER_NOT_FOUND.into()));
         }
         // A learner with a priority would become a voter again.
         self.store.change_member(id, Some(Member { role: Role::Learner, priority: 0 })).await
@@ -443,7 +440,7 @@ impl EtcdServer {
 
     fn known(&self, id: u64) -> Result<pb::Member, Status> {
         let known = self.members().into_iter().find(|member| member.id == id);
-        known.ok_or_else(|| Status::not_found(format!("etcdserver: {NOT_FOUND}")))
+        known.ok_or_else(|| Status::not_found(format!("etcdserver: {MEMBER_NOT_FOUND}")))
     }
 }
 

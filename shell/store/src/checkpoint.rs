@@ -48,6 +48,8 @@ pub struct CheckpointJob {
     term: u64,
     items: Items,
     pace: Pace,
+    /// The index of a checkpoint that is not to be replaced.
+    kept: Option<u64>,
 }
 
 impl CheckpointJob {
@@ -58,7 +60,13 @@ impl CheckpointJob {
         items: Items,
         pace: Pace,
     ) -> Self {
-        Self { disk, identity, term, items, pace }
+        Self { disk, identity, term, items, pace, kept: None }
+    }
+
+    /// Leaves an existing checkpoint at this index as it is. Its replacement could have other
+    /// bytes, and a member that is receiving it would then get pieces of both.
+    pub(crate) fn keeping(self, index: Option<u64>) -> Self {
+        Self { kept: index, ..self }
     }
 
     /// Writes and syncs the file, and returns its log index.
@@ -67,6 +75,10 @@ impl CheckpointJob {
     /// A disk error; the log is unchanged, and a later checkpoint may succeed.
     pub fn run(mut self) -> io::Result<u64> {
         let index = self.items.meta().index;
+        if self.kept == Some(index) && self.disk.list()?.contains(&checkpoint_name(index)) {
+            return Ok(index);
+        }
+
         let temporary = format!("{TEMPORARY}checkpoint");
         let done = self.write(&temporary).and_then(|()| {
             self.disk.rename(&temporary, &checkpoint_name(index))?;

@@ -73,6 +73,8 @@ pub struct Engine {
     failed: Failure,
     /// The index of a member's finished checkpoint that Raft has not been told of yet.
     saved: Option<u64>,
+    /// The index of the latest checkpoint that is known to be whole.
+    checkpoint_index: Option<u64>,
     hashing: Hashing,
 }
 
@@ -137,6 +139,7 @@ impl Engine {
             is_checkpoint_requested: false,
             failed: Failure::default(),
             saved: None,
+            checkpoint_index: None,
             hashing: Hashing::default(),
         };
         engine.pin_history();
@@ -389,7 +392,8 @@ impl Engine {
         let disk = self.log.disk.clone();
         let items = Items::new(self.keyspace.clone(), self.config.history_bytes);
         let (log, pace) = (&self.log, self.pace.clone());
-        let job = CheckpointJob::new(disk, log.identity, log.term, items, pace);
+        let job = CheckpointJob::new(disk, log.identity, log.term, items, pace)
+            .keeping(self.checkpoint_index);
         self.checkpoint = Checkpoint::Running(self.log_bytes);
         Some(job)
     }
@@ -458,12 +462,20 @@ impl Engine {
             self.log_bytes -= covered;
         }
         self.checkpoint = Checkpoint::Idle;
+        if let Ok(index) = result {
+            self.set_checkpoint_index(index);
+        }
         match result {
             // The index is Raft's, not a record number, and Raft must compact its log first.
             Ok(index) if self.log.magic == Magic::GroupLog => self.saved = Some(index),
             Ok(index) => self.retire(index, index, |_| false),
             Err(error) => tracing::warn!(%error, "failed to write a checkpoint"),
         }
+    }
+
+    /// Records that the checkpoint at this index was written or loaded.
+    pub(crate) fn set_checkpoint_index(&mut self, index: u64) {
+        self.checkpoint_index = Some(index);
     }
 
     /// Takes the index of a member's checkpoint that finished since the last call.
@@ -550,5 +562,42 @@ impl Engine {
     pub(crate) fn fail_permanently(&self, why: String) -> StoreError {
         tracing::error!(why, "the store failed and rejects all writes");
         StoreError::Failed(self.failed.get_or_init(|| why.into()).clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checkpoint::checkpoint_name;
+    use crate::sim::SimDisk;
+
+    fn checkpoint(engine: &mut Engine) -> u64 {
+        assert!(engine.request_checkpoint());
+        let index = engine.begin_checkpoint().unwrap().run().unwrap();
+        engine.end_checkpoint(Ok(index));
+        index
+    }
+
+    /// A member may be receiving the checkpoint piece by piece.
+    #[test]
+    fn checkpoint_is_written_again_only_if_its_file_is_missing() {
+        let disk = SimDisk::default();
+        let mut engine = Engine::open(Arc::new(disk.clone()), StoreConfig::default()).unwrap();
+        engine.commit(&[Entry::new(Command::Time { wall_ms: 1 })]).unwrap();
+        let name = checkpoint_name(checkpoint(&mut engine));
+
+        let first_byte = || {
+            let mut byte = [0];
+            disk.open(&name).unwrap().read_at(0, &mut byte).unwrap();
+            byte[0]
+        };
+        let written = first_byte();
+        disk.flip(&name, 0, 1);
+        checkpoint(&mut engine);
+        assert_eq!(first_byte(), written ^ 1);
+
+        disk.remove(&name).unwrap();
+        checkpoint(&mut engine);
+        assert_eq!(first_byte(), written);
     }
 }

@@ -365,6 +365,29 @@ impl Store {
         }
     }
 
+    /// Checks that this store can serve both reads and writes.
+    ///
+    /// # Errors
+    /// `Failed` after a disk error, `Full` while the disk is full; otherwise as [`Store::fresh`].
+    pub async fn check_health(&self) -> Result<(), StoreError> {
+        if let Some(why) = self.failure() {
+            return Err(StoreError::Failed(why));
+        }
+        if matches!(&self.shared.backend, Backend::Log(log) if log.usage.disk_full()) {
+            return Err(StoreError::Full(std::path::Path::new("the data directory").into()));
+        }
+        self.fresh().await
+    }
+
+    /// Whether this member is the leader of its group, or has none. False while a stalled disk
+    /// keeps it from learning that the others have elected another.
+    pub fn is_leader(&self) -> bool {
+        let Some(group) = self.group() else { return true };
+        let leads_until = group.borrow().leads_until;
+
+        leads_until.is_some_and(|until| self.now() < until)
+    }
+
     /// Runs a transaction; resolves once it is durable and readers see it. When the call is dropped
     /// after it was queued, the transaction still happens.
     ///

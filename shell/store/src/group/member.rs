@@ -64,6 +64,8 @@ pub(crate) struct Member {
     revoking: BTreeSet<LeaseId>,
     /// When a leader last reported its commit index.
     heard_at: Option<u64>,
+    /// In milliseconds.
+    election_timeout: u64,
     versions: Versions,
     /// The revision at the last entry that was known to be committed when the epoch began.
     shared: Revision,
@@ -131,7 +133,8 @@ impl Member {
         let first = Membership::new(group.members.clone());
         let is_corrupt = Marker::Corrupt.is_set(&*disk).map_err(io_error("the data directory"))?;
         let (recovered, restored) = recover(disk, &config, &first, group.versions)?;
-        let engine = Engine::new(recovered, config);
+        let mut engine = Engine::new(recovered, config);
+        engine.set_checkpoint_index(restored.snapshot.position.index);
         let member = Self::new(group, restored, is_corrupt.then_some(Alarm::Corrupt), &engine, now);
         Ok((engine, member))
     }
@@ -177,6 +180,7 @@ impl Member {
             applied: (position.term, position.index),
             revoking: BTreeSet::new(),
             heard_at: None,
+            election_timeout,
             versions,
             shared: engine.revision(),
             wall_ms: 0,
@@ -395,6 +399,7 @@ impl Member {
             loaded.map_err(|error| engine.fail_permanently(error.to_string()))?.keyspace;
         state.renew_all(now);
         engine.replace(state)?;
+        engine.set_checkpoint_index(index);
         self.applied = (term, index);
         self.disk.checkpoint = index;
         self.disk.written = VecDeque::from([(0, engine.next_record())]);
@@ -648,6 +653,7 @@ impl Member {
             }
             (known.commit, known.applied, known.heard) = (commit, applied, heard);
             known.log_bytes = raft.log_bytes();
+            known.leads_until = self.is_leader().then_some(now + 2 * self.election_timeout);
             known.synced_at = synced_at.or(known.synced_at);
             is_news
         });

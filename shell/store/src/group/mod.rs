@@ -54,6 +54,9 @@ pub use start::{ForcePreview, plan_start, prepare_start, preview_force};
 pub(crate) use waiting::{Asker, LeaderResponse, Question};
 pub use witness::{WitnessInbox, WitnessStore};
 
+/// etcd's error for an unknown member ID.
+pub const MEMBER_NOT_FOUND: &str = "member not found";
+
 /// The transport to other members.
 pub trait Network: Debug + Send + Sync + 'static {
     /// Sends a frame, which the peer passes to [`crate::Store::deliver`]. Must not block. Frames
@@ -107,6 +110,9 @@ pub struct GroupStatus {
     /// When this member was last caught up with that entry, by the store's clock; `None` if not
     /// since it started.
     pub synced_at: Option<u64>,
+    /// On the leader: when the others will have replaced it unless it runs again, by the store's
+    /// clock.
+    pub leads_until: Option<u64>,
     /// A newer group began without this member, which has stopped.
     pub is_superseded: bool,
 }

@@ -223,6 +223,38 @@ fn demotion_through_a_lagging_member_does_not_add_a_removed_member() {
 }
 
 #[test]
+fn change_that_a_removal_overtakes_does_not_add_the_member_again() {
+    let (mut world, [(_, leader), (requester, server), (id, _), _]) = servers();
+    let mut demotion = pin!(server.demote(id));
+    assert!(poll(demotion.as_mut()).is_pending());
+    world.settle(ELECTION / 2);
+
+    // The demotion has passed its own checks, and its request reaches the leader late.
+    world.cut.insert((requester, world.leader()));
+    assert!(poll(demotion.as_mut()).is_pending());
+    world.wait(leader.remove(id)).unwrap();
+    world.cut.clear();
+
+    assert_eq!(world.wait(demotion).unwrap_err().to_string(), "member not found");
+    assert_eq!(leader.members().len(), 3);
+}
+
+#[test]
+fn leader_with_a_stalled_disk_stops_counting_as_the_leader() {
+    let (mut world, stalled, _) = three();
+    world.settle(5 * ELECTION);
+    assert!(world.store(stalled).is_leader());
+
+    world.node(stalled).busy_until = u64::MAX;
+    world.settle(5 * ELECTION);
+    assert_eq!(world.status(stalled).leader, Some(stalled));
+
+    let leaders: Vec<u64> = world.ids().filter(|id| world.store(*id).is_leader()).collect();
+    assert_eq!(leaders, [world.leader()]);
+    assert_ne!(world.leader(), stalled);
+}
+
+#[test]
 fn uncommitted_removal_leaves_no_member_without_a_record() {
     let (mut world, [(leader, first), (other, server), (id, _), ..]) = servers::<5>();
     let (mut removal, mut start) = (pin!(first.remove(id)), pin!(server.publish()));

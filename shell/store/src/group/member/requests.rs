@@ -10,7 +10,9 @@ use super::{Done, Member};
 use crate::engine::Engine;
 use crate::group::frame::Frame;
 use crate::group::waiting::{LeaderResponse, Question, Reader, Request};
-use crate::group::{ClusterStatus, former_members};
+use crate::group::{
+    ClusterStatus, LEAVING, MEMBER_NOT_FOUND, MEMBERS, former_members, recorded_ids,
+};
 use crate::store::{read_lock, write_lock};
 
 impl Member {
@@ -88,6 +90,23 @@ impl Member {
         }
     }
 
+    /// Whether `id` is no member and must not become one: a request to change it would add it. A
+    /// new member's record is written before it is added, and a removal first marks the record and
+    /// then deletes it.
+    fn is_removed(&self, id: MemberId, engine: &Engine) -> bool {
+        if self.raft.membership().members.contains_key(&id) {
+            return false;
+        }
+
+        let keyspace = engine.keyspace();
+        let state = read_lock(&keyspace);
+        let recorded = recorded_ids(&state, MEMBERS);
+        // A bare store, without the etcd server, keeps no records.
+        let lacks_record = !recorded.is_empty() && !recorded.contains(&id);
+
+        lacks_record || recorded_ids(&state, LEAVING).contains(&id)
+    }
+
     /// Handles a request as the leader. With `None`, the sender retries.
     fn handle_as_leader(
         &mut self,
@@ -122,6 +141,11 @@ impl Member {
             Question::MoveLeader(to) => {
                 self.raft.transfer_leader(now, to);
                 None
+            }
+            Question::Member(id, Some(_)) if self.is_removed(id, engine) => {
+                // The member's record may be among the entries that are not applied yet.
+                let is_current = self.applied.1 >= self.raft.commit();
+                is_current.then(|| LeaderResponse::Refused(MEMBER_NOT_FOUND.into()))
             }
             Question::Member(id, member) => {
                 let membership = self.raft.membership();
