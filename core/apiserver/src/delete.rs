@@ -193,16 +193,14 @@ pub(crate) fn deletion(
     }
     set_finalizers(&mut tree, wanted_finalizers(kind, live, options));
     let grace = (Strategy::of(kind).grace)(live, options.grace);
-    let held = !strings(&tree, "/metadata/finalizers").is_empty()
-        || !strings(&tree, "/spec/finalizers").is_empty() && kind.plural == "namespaces";
-    if !held && grace == 0 {
+    if !has_finalizers(kind, &tree) && grace == 0 {
         return Deletion::Gone;
     }
-    if kind.plural == "namespaces" && kind.group.is_empty() {
+    if let Some(phase) = Strategy::of(kind).terminating_phase {
         if !marked {
             set(&mut tree, &["metadata", "deletionTimestamp"], seconds(now).into());
         }
-        set(&mut tree, &["status", "phase"], "Terminating".into());
+        set(&mut tree, &["status", "phase"], phase.into());
         return Deletion::Marked(tree);
     }
     let shorter = tree["metadata"]["deletionGracePeriodSeconds"].as_i64().is_none_or(|g| grace < g);
@@ -241,10 +239,15 @@ fn set_finalizers(tree: &mut Value, finalizers: Vec<String>) {
     }
 }
 
+fn has_finalizers(kind: &Kind, tree: &Value) -> bool {
+    let has_any = |list: &str| !strings(tree, list).is_empty();
+    has_any("/metadata/finalizers")
+        || Strategy::of(kind).terminating_phase.is_some() && has_any("/spec/finalizers")
+}
+
 /// Whether an object that is being deleted has nothing left to wait for.
 pub(crate) fn finished(kind: &Kind, tree: &Value) -> bool {
-    let waiting = !strings(tree, "/metadata/finalizers").is_empty()
-        || kind.plural == "namespaces" && !strings(tree, "/spec/finalizers").is_empty();
+    let waiting = has_finalizers(kind, tree);
     let grace = tree.pointer("/metadata/deletionGracePeriodSeconds").and_then(Value::as_i64);
     !text(tree, "/metadata/deletionTimestamp").is_empty() && !waiting && grace.unwrap_or(0) == 0
 }
@@ -290,6 +293,19 @@ mod tests {
             deletion_of("Namespace", marked.clone(), &DeleteOptions::default()),
             Some(marked)
         );
+    }
+
+    #[test]
+    fn custom_resource_named_namespaces_is_not_held_by_its_spec() {
+        let mut kind = Kind::clone(Catalog::builtin().kind("v1", "Namespace").expect("served"));
+        kind.group = "example.com".into();
+        let mut live = json!({"metadata": {}, "spec": {"finalizers": ["kubernetes"]}});
+
+        let outcome = deletion(&kind, &live, &DeleteOptions::default(), Timestamp::UNIX_EPOCH);
+        assert!(matches!(outcome, Deletion::Gone));
+
+        live["metadata"]["deletionTimestamp"] = "1970-01-01T00:00:00Z".into();
+        assert!(finished(&kind, &live));
     }
 
     #[test]

@@ -72,7 +72,7 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use knarr_api_core::{Cause, Kind, Status, names};
+use knarr_api_core::{Cause, Kind, ObjectKey, Status, names};
 use knarr_apiserver_context_core::object::{set, strings, text};
 use knarr_apiserver_context_core::{Attributes, Context, convert, rbac};
 use knarr_json_core::{Value, json};
@@ -111,6 +111,9 @@ pub struct Strategy {
     pub returns_deleted: bool,
     /// Replaces the usual way of marking an object for deletion.
     pub mark_deleted: Option<fn(&mut Value, Timestamp)>,
+    /// If set, `spec.finalizers` delay the removal too, and the object has this phase meanwhile
+    /// instead of a grace period.
+    pub terminating_phase: Option<&'static str>,
     /// Sets server-owned fields.
     pub prepare: fn(&Context, &Attributes<'_>, &mut Value),
     /// Authorization that depends on the object's content.
@@ -150,6 +153,8 @@ struct Pool {
     allocate: fn(&Context, &Kind, &mut Value, Option<&Value>) -> Result<Claims, Status>,
     /// The releases for a deleted object.
     release: fn(&Context, &Value) -> Result<Claims, Status>,
+    /// The releases for a deleted object that cannot be read.
+    release_unreadable: fn(&Context, &ObjectKey) -> Claims,
     /// The keys of an object's allocations that no controller recreates.
     held: fn(&Value) -> Vec<(String, Bytes)>,
 }
@@ -166,6 +171,7 @@ const fn row(group: &'static str, resource: &'static str) -> Strategy {
         orphans: None,
         returns_deleted: false,
         mark_deleted: None,
+        terminating_phase: None,
         prepare: |_, _, _| {},
         authorize: |_, _, _| Ok(()),
         validate: |_, _, _| {},
@@ -250,6 +256,7 @@ static STRATEGIES: &[Strategy] = &[
         prepare: |_, attributes, tree| namespace(tree, attributes.old),
         validate: |_, tree, out| namespace_finalizers(tree, out),
         validate_status: status::namespace,
+        terminating_phase: Some("Terminating"),
         ..row("", "namespaces")
     },
     Strategy {
@@ -275,6 +282,7 @@ static STRATEGIES: &[Strategy] = &[
         pool: Some(Pool {
             allocate: service::allocate,
             release: service::release,
+            release_unreadable: service::release_ports_of,
             held: service::port_claims,
         }),
         ..row("", "services")
@@ -609,6 +617,11 @@ impl Strategy {
     /// The releases for a deleted object.
     pub fn release(&self, ctx: &Context, tree: &Value) -> Result<Claims, Status> {
         self.pool.map_or(Ok(Claims::default()), |pool| (pool.release)(ctx, tree))
+    }
+
+    /// The releases for a deleted object that cannot be read.
+    pub fn release_unreadable(&self, ctx: &Context, object: &ObjectKey) -> Claims {
+        self.pool.map_or(Claims::default(), |pool| (pool.release_unreadable)(ctx, object))
     }
 
     /// The keys of an object's allocations.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use knarr_api_core::Status;
 use knarr_apiserver_context_core::stored::readable;
 use knarr_apiserver_context_core::{Exchange, authz, rbac};
-use knarr_strategies_core::ip_port_allocation::Claims;
+use knarr_strategies_core::Strategy;
 
 use crate::delete::ignore_read_error_cause;
 use crate::response::Response;
@@ -30,7 +30,8 @@ impl Write {
             let causes = [ignore_read_error_cause(why)];
             return Err(Status::invalid(&self.kind, &self.target.name, &causes));
         }
-        let (key, claims) = (self.kind.key(&self.target), Claims::default());
+        let key = self.kind.key(&self.target);
+        let claims = Strategy::of(&self.kind).release_unreadable(&ctx, &self.target);
         let decided = Decided { stored: None, shown: Bytes::new(), code: 200, key, claims };
         let txn = self.txn(&ctx, &decided, live.as_ref());
         drop(ctx);

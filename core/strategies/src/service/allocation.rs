@@ -57,6 +57,16 @@ pub(crate) fn release(ctx: &Context, service: &Value) -> Result<Claims, Status> 
     Ok(pool.claims)
 }
 
+/// Releases the node ports that are allocated to a Service, without reading it. The repair
+/// controller frees its addresses.
+pub(crate) fn release_ports_of(ctx: &Context, service: &ObjectKey) -> Claims {
+    let owner = service.to_string();
+    let ports = ctx.snapshot.prefix(PORTS).into_iter().filter(|port| port.value == owner);
+    let free = ports.map(|port| (String::from_utf8_lossy(&port.key).into(), port.mod_revision));
+
+    Claims { free: free.collect(), ..Claims::default() }
+}
+
 /// The allocation keys of a Service's node ports.
 pub(crate) fn port_claims(service: &Value) -> Vec<(String, Bytes)> {
     let word = |pointer| text(service, pointer);

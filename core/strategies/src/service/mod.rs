@@ -17,7 +17,7 @@ mod allocation;
 mod families;
 mod intent;
 
-pub(crate) use allocation::{allocate, port_claims, release};
+pub(crate) use allocation::{allocate, port_claims, release, release_ports_of};
 
 const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
 const BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
