@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
 use jiff::SignedDuration;
 use knarr_gostd_core::duration::parse_wide;
@@ -44,6 +45,15 @@ pub(crate) fn yaml_file(path: impl AsRef<Path>) -> Result<Document, String> {
 pub(crate) fn is_editor_file(file: &std::path::Path) -> bool {
     let name = file.file_name().unwrap_or_default().as_encoded_bytes();
     name.starts_with(b".#") || name.starts_with(b"._")
+}
+
+/// The text of a file that may be absent. A file that cannot be read is not absent.
+pub(crate) fn read_optional(file: &Path) -> io::Result<Option<String>> {
+    match fs::read(file) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(io::Error::other(format!("failed to read {}: {error}", file.display()))),
+    }
 }
 
 #[cfg(test)]

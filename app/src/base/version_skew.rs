@@ -1,6 +1,5 @@
 //! Enforces upstream's version skew policy, before any state is changed.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -11,6 +10,7 @@ use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 
 use crate::base::fatal::Fatal;
+use crate::base::parse::read_optional;
 use crate::base::state_format;
 use crate::base::version::KUBERNETES;
 
@@ -30,7 +30,7 @@ fn minor(version: &str) -> Option<u32> {
 /// Rejects a downgrade, a skipped minor version, and a changed Service range.
 pub(crate) fn check(data: &Path, services: &[Cidr]) -> Result<(), Fatal> {
     state_format::check(data)?;
-    let Ok(text) = fs::read_to_string(file(data)) else { return Ok(()) };
+    let Some(text) = read_optional(&file(data))? else { return Ok(()) };
     // Every start rewrites the file, so a power cut may leave it empty.
     if text.trim_matches('\0').is_empty() {
         tracing::warn!(file = %file(data).display(), "skipping the version check: empty file");
@@ -56,10 +56,10 @@ pub(crate) fn check(data: &Path, services: &[Cidr]) -> Result<(), Fatal> {
 }
 
 /// The configuration files that the last start read.
-pub(crate) fn files(data: &Path) -> Vec<PathBuf> {
-    let text = fs::read(file(data)).unwrap_or_default();
-    let last: Value = serde_json::from_slice(&text).unwrap_or_default();
-    knarr_json_core::from_value(last["files"].clone()).unwrap_or_default()
+pub(crate) fn files(data: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let text = read_optional(&file(data))?.unwrap_or_default();
+    let last: Value = serde_json::from_str(&text).unwrap_or_default();
+    Ok(knarr_json_core::from_value(last["files"].clone()).unwrap_or_default())
 }
 
 /// Records the version and Service range for [`check`], and the configuration files for backups.
@@ -165,5 +165,15 @@ mod tests {
         check(dir.path(), &ranges(&["10.43.0.0/16", "fd43::/108"])).expect("one more family");
         let refused = check(dir.path(), &ranges(&["10.50.0.0/16"])).expect_err("another").0;
         assert!(refused.contains("10.50.0.0/16") && refused.contains("10.43.0.0/16"), "{refused}");
+    }
+
+    /// A backup would lack the files that the record names, such as the encryption keys.
+    #[test]
+    fn unreadable_record_of_the_last_start_is_an_error() {
+        let data = tempfile::tempdir().unwrap();
+        assert!(files(data.path()).unwrap().is_empty());
+
+        std::fs::create_dir(file(data.path())).unwrap();
+        assert!(files(data.path()).is_err() && check(data.path(), &[]).is_err());
     }
 }

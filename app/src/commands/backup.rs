@@ -223,7 +223,7 @@ fn add_control_plane(writer: &mut Writer<'_>, flags: &BackupFlags, past: &Past) 
     for path in CONFIGURATION {
         add_all(writer, Path::new(path), path.trim_start_matches('/'))?;
     }
-    version_skew::files(data).iter().try_for_each(|file| add_named(writer, file))?;
+    version_skew::files(data)?.iter().try_for_each(|file| add_named(writer, file))?;
     for name in past.files().iter().filter(|_| flags.history) {
         // A file that disappears meanwhile has passed its retention.
         if let Some(bytes) = past.file(name)? {

@@ -147,8 +147,18 @@ fn check_data_dir(dir: &Path, node: &NodePaths) -> Result<(), Fatal> {
             node.state.display()
         )));
     }
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let names: Vec<_> = entries.map(|it| it.file_name().to_string_lossy().into_owned()).collect();
+
+    let entries = match fs::read_dir(dir).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        Err(error) => {
+            let dir = dir.display();
+            return Err(Fatal(format!("failed to list {dir}, so nothing was removed: {error}")));
+        }
+    };
+    let names: Vec<_> =
+        entries.iter().map(|it| it.file_name().to_string_lossy().into_owned()).collect();
+
     let is_early = names.iter().all(|name| is_early_entry(name))
         && (has_any(dir, &["pid", "chosen.yaml"]) || !has_any(dir, &["pki", "registries.yaml"]))
         && (has_any(dir, &["chosen.yaml"]) || !has_any(dir, &["root"]));

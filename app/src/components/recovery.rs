@@ -12,6 +12,7 @@ use knarr_store::{Clock as _, Store, SystemClock};
 use tracing::{info, warn};
 
 use crate::base::fatal::Fatal;
+use crate::base::parse::read_optional;
 
 /// Exists while a command creates the store, and holds that command's name.
 pub(crate) const INCOMPLETE: &str = "restore-incomplete";
@@ -21,8 +22,8 @@ pub(crate) const NEW_CA: &str = "new-ca";
 pub(super) const NODE_CONFIG: &str = "/registry/configmaps/kube-system/knarr-node-config";
 
 /// The command that was interrupted while it created this data directory.
-pub(crate) fn interrupted(data: &Path) -> Option<String> {
-    fs::read_to_string(data.join(INCOMPLETE)).ok()
+pub(crate) fn interrupted(data: &Path) -> Result<Option<String>, Fatal> {
+    Ok(read_optional(&data.join(INCOMPLETE))?)
 }
 
 /// Removes a marker file durably.
@@ -38,7 +39,7 @@ pub(crate) fn remove_marker(data: &Path, name: &str) -> Result<(), Fatal> {
 
 /// Refuses the remains of an interrupted restore or import.
 pub(crate) fn check_complete(data: &Path) -> Result<(), Fatal> {
-    interrupted(data).map_or(Ok(()), |command| {
+    interrupted(data)?.map_or(Ok(()), |command| {
         let command = match knarr_membership::is_blank(&data.join(INCOMPLETE)) {
             true => "a restore or an import".to_owned(),
             false => format!("`knarr {command}`"),
@@ -64,7 +65,7 @@ pub(crate) fn check_ca(data: &Path) -> Result<(), Fatal> {
         return Ok(());
     }
     // Release 0.2.0 and earlier started on such a store, also after `knarr store restore`.
-    if !origin(data).exists() {
+    if !origin(data).try_exists()? {
         warn!(pki = %pki.display(), "the cluster's CA is missing; creating a new one");
         return Ok(());
     }
@@ -98,7 +99,8 @@ pub(crate) fn mark_as_copy(data: &Path) -> Result<(), Fatal> {
 /// Advances the revision if the store is a copy: clients may have seen later revisions of the
 /// original, and would resume their watches without a relist.
 pub(crate) async fn advance_if_copied(store: &Store, data: &Path) -> Result<(), Fatal> {
-    let (own, recorded) = (fingerprint(data)?, fs::read_to_string(origin(data)).ok());
+    let own = fingerprint(data)?;
+    let recorded = read_optional(&origin(data))?;
     if recorded.as_ref() == Some(&own) {
         return Ok(());
     }
@@ -134,6 +136,20 @@ mod tests {
     use knarr_store::{RealDisk, StoreConfig};
 
     use super::*;
+
+    #[test]
+    fn unreadable_marker_does_not_count_as_a_complete_restore() {
+        let dir = tempfile::tempdir().unwrap();
+        let marker = dir.path().join(INCOMPLETE);
+        check_complete(dir.path()).unwrap();
+
+        fs::write(&marker, b"\xff").unwrap();
+        assert!(check_complete(dir.path()).unwrap_err().0.contains("was interrupted"));
+
+        fs::remove_file(&marker).unwrap();
+        fs::create_dir(&marker).unwrap();
+        assert!(check_complete(dir.path()).unwrap_err().0.contains("failed to read"));
+    }
 
     #[tokio::test]
     async fn failed_advance_does_not_stop_a_start_and_is_repeated_by_the_next() {

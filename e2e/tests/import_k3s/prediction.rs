@@ -86,6 +86,24 @@ fn dry_run_lists_failing_settings_manifests_pods_and_ingresses() {
     });
 }
 
+#[test]
+fn killed_import_leaves_no_keys() {
+    alone(|machine| {
+        build(machine);
+        // The import is killed when it is about to remove the staged keys.
+        let import = machine.command(&format!("{IMPORT} --dry-run"));
+        let mut strace = std::process::Command::new("strace");
+        strace.args(["-o", "/dev/null", "-e", "inject=unlinkat:signal=KILL"]);
+        let outcome =
+            knarr_e2e::Outcome::of(strace.arg(import.get_program()).args(import.get_args()));
+        assert_eq!(outcome.out, "", "it was not killed: {outcome}");
+
+        knarr_e2e::eventually(knarr_e2e::PATIENCE, "the keys are removed", || {
+            !fs::read_dir("/run").unwrap().flatten().any(|entry| is_stage(&entry))
+        });
+    });
+}
+
 fn is_stage(entry: &fs::DirEntry) -> bool {
     entry.file_name().to_string_lossy().starts_with("knarr-import-")
 }

@@ -49,7 +49,9 @@ async fn sync(client: &Client, names: &[String]) -> Result<(), ClientError> {
         let is_listed = names.iter().any(|listed| listed == name);
         let mark = match class["metadata"]["annotations"][SERVED_CLASS].as_str() {
             Some("created") if !is_listed => {
-                client.delete(INGRESS_CLASSES, &key, &json!({})).await?;
+                let version = &class["metadata"]["resourceVersion"];
+                let options = json!({"preconditions": {"resourceVersion": version}});
+                client.delete(INGRESS_CLASSES, &key, &options).await?;
                 continue;
             }
             Some(_) if !is_listed => Value::Null,

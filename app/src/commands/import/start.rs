@@ -6,7 +6,9 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
 use std::sync::Arc;
 
 use clap::{Command, FromArgMatches as _};
@@ -34,8 +36,8 @@ use crate::config::settings::up_arguments;
 /// Flags that would lead out of the stage.
 const PLACES: [&str; 4] = ["--config=", "--data-dir=", "--name=", "--root-dir="];
 
-/// The planned files below a temporary directory, which is removed on drop or on a signal.
-pub(super) struct Stage(PathBuf);
+/// The planned files below a temporary directory, which is removed however this process ends.
+pub(super) struct Stage(PathBuf, Option<Child>);
 
 impl Stage {
     pub(super) fn new(plan: &Plan<'_>) -> Result<Self, Fatal> {
@@ -43,9 +45,14 @@ impl Stage {
         let create = |dir: PathBuf| fs::DirBuilder::new().mode(0o700).create(&dir).map(|()| dir);
         // The files include keys, so memory is preferred to a disk.
         let dir = create(Path::new("/run").join(&name));
-        let this = Self(dir.or_else(|_| create(std::env::temp_dir().join(&name)))?);
-        let dir = this.0.clone();
+        let dir = dir.or_else(|_| create(std::env::temp_dir().join(&name)))?;
+
+        let remover = spawn_remover(&dir).inspect_err(|error| {
+            eprintln!("knarr: if this import is killed, remove {}: sh: {error}", dir.display());
+        });
+        let this = Self(dir.clone(), remover.ok());
         clean_up_on_signal(move || drop(fs::remove_dir_all(dir)))?;
+
         let config = plan.root.join(CONFIG);
         let drop_ins =
             fs::read_dir(config.with_extension("yaml.d")).into_iter().flatten().flatten();
@@ -96,7 +103,19 @@ impl Drop for Stage {
         if let Err(error) = fs::remove_dir_all(&self.0) {
             eprintln!("knarr: failed to remove {}, which holds keys: {error}", self.0.display());
         }
+        if let Some(remover) = &mut self.1 {
+            remover.wait().ok();
+        }
     }
+}
+
+/// Starts a process that removes `dir` when its standard input closes, so also after SIGKILL.
+fn spawn_remover(dir: &Path) -> std::io::Result<Child> {
+    let mut shell = std::process::Command::new("sh");
+    shell.args(["-c", r#"read -r _; exec rm -rf -- "$0""#]).arg(dir);
+
+    // Its own process group keeps the terminal's signals from it.
+    shell.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0).spawn()
 }
 
 /// The configuration of a server that would start.

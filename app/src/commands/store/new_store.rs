@@ -40,7 +40,7 @@ pub(crate) fn effect(items: &[Item], data: &Path) -> Result<String, Fatal> {
     refuse_existing(data)?;
     let state = state(items.to_vec())?;
     let (keys, revision) = (everything(&state).count(), state.revision().0);
-    let deletes = recovery::interrupted(data).map_or(String::new(), |command| {
+    let deletes = recovery::interrupted(data)?.map_or(String::new(), |command| {
         format!("Replaces the store and keys that an interrupted `knarr {command}` has left.\n")
     });
     Ok(format!(
@@ -52,7 +52,7 @@ pub(crate) fn effect(items: &[Item], data: &Path) -> Result<String, Fatal> {
 /// Fails if there is a store, unless an interrupted command has left it.
 fn refuse_existing(data: &Path) -> Result<(), Fatal> {
     let dir = knarr_paths::store(data);
-    if recovery::interrupted(data).is_some() || !dir.exists() {
+    if recovery::interrupted(data)?.is_some() || !dir.exists() {
         return Ok(());
     }
     let disk = ReadDisk::open(&dir)?;
