@@ -4,7 +4,8 @@
 #
 #   INSTALL_KNARR_URL         base URL; a release's files are in URL/vVERSION/
 #   INSTALL_KNARR_VERSION     default: the release that this script came with
-#   INSTALL_KNARR_PUBLIC_KEY  minisign public key that must have signed the release
+#   INSTALL_KNARR_PUBLIC_KEY  minisign public key that must have signed the release;
+#                             default: the key of the previous installation
 #   INSTALL_KNARR_ROLE        up (control plane and node), server, agent, or none (only install);
 #                             default: agent with KNARR_SERVER, else the enabled service, else up
 #   KNARR_*                   the service's flags, such as KNARR_SERVER and KNARR_TOKEN; they are
@@ -28,7 +29,13 @@ has() { command -v "$1" >/dev/null; }
 
 choose_release() {
     url=${INSTALL_KNARR_URL:-$default_url}
-    key=${INSTALL_KNARR_PUBLIC_KEY:-$default_public_key}
+    key=${INSTALL_KNARR_PUBLIC_KEY:-}
+    recorded=$prefix/libexec/knarr/release-public-key
+    if [ -z "$key" ] && [ -e "$recorded" ]; then
+        read -r key <"$recorded" && [ -n "$key" ] ||
+            fail "failed to read $recorded; run this as root, or set INSTALL_KNARR_PUBLIC_KEY"
+    fi
+    key=${key:-$default_public_key}
     version=${INSTALL_KNARR_VERSION:-$default_version}
     version=${version#v}
     case $url in

@@ -28,6 +28,8 @@ pub(crate) struct Invocation {
     pub(crate) args: Vec<String>,
     /// The time of the start, in seconds and nanoseconds; `None` if the command has not started.
     pub(crate) started: Option<(i64, i64)>,
+    /// The cgroup controllers that the process cannot use.
+    pub(crate) missing_controllers: Vec<String>,
     /// The working directory, for relative paths.
     pub(crate) directory: String,
     /// The configuration files and their drop-in directory.

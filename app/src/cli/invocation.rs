@@ -24,11 +24,21 @@ pub(super) fn of(completed: &Completed, typed: &[String]) -> Invocation {
     Invocation {
         args: redacted(&completed.args),
         started: None,
+        missing_controllers: Vec::new(),
         directory: std::env::current_dir().unwrap_or_default().display().to_string(),
         secret_files: origins.into_iter().map(|(file, _)| file.to_owned()).collect(),
         files,
         has_secret_argument: redacted(typed) != typed,
     }
+}
+
+/// Records the invocation of this process. Call it inside the namespaces that it runs in.
+pub(super) fn publish(completed: &Completed) {
+    let missing = knarr_sandbox::Hierarchies::detect().and_then(|it| it.missing_controllers());
+    let missing_controllers = missing.into_iter().flatten().map(str::to_owned).collect();
+
+    let typed: Vec<String> = std::env::args().collect();
+    Invocation { missing_controllers, ..of(completed, &typed) }.publish();
 }
 
 /// Replaces tokens and passwords, so that the command line still parses.

@@ -282,7 +282,7 @@ impl Inspector {
     }
 
     /// The facts of a node, and the files of it and of its child nodes.
-    pub(crate) fn node(&mut self, flags: &NodeFlags) -> Node {
+    pub(crate) fn node(&mut self, flags: &NodeFlags, missing_controllers: &[String]) -> Node {
         let paths = flags.paths();
         self.add_node_state(&paths);
         paths.child_nodes().values().for_each(|child| self.add_node_state(child));
@@ -294,6 +294,7 @@ impl Inspector {
         Node {
             has_seccomp_default: flags.seccomp_default,
             pod_pids_limit: flags.resources.pod_pids_limit(),
+            lacks_pids_controller: missing_controllers.iter().any(|name| name == "pids"),
         }
     }
 

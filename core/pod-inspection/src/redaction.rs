@@ -9,6 +9,7 @@ use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 
+use knarr_gostd_core::percent;
 use knarr_pod_facts_core::{ExecError, PodFacts};
 
 use crate::{MAX_PATH, components};
@@ -34,6 +35,7 @@ impl Redactor {
             bytes += value.len();
             if value.len() <= MAX_PATH {
                 let words = value.split(|c: char| c.is_whitespace() || "\"'`,;".contains(c));
+                all.extend(words.clone().flat_map(passwords));
                 // The script of `sh -c` is read without its quoting.
                 let unquoted = value.replace(['"', '\'', '\\'], "");
                 let parts =
@@ -90,6 +92,25 @@ impl Redactor {
             }
         }
     }
+}
+
+/// The passwords in a URL or a connection string, also percent-decoded. A program prints them
+/// without the rest.
+fn passwords(word: &str) -> impl Iterator<Item = String> {
+    let without_scheme = word.split_once("://").map_or(word, |(_, rest)| rest);
+    // A user without a password is often a token.
+    let of_user = without_scheme
+        .rsplit_once('@')
+        .filter(|(user, _)| user.contains(':') || word.contains("://"))
+        .map(|(user, _)| user.split_once(':').map_or(user, |(_, password)| password));
+
+    let is_secret =
+        |key: &str| ["pass", "pwd", "secret", "token", "key"].iter().any(|it| key.contains(it));
+    let pairs = word.split(['?', '&']).filter_map(|pair| pair.split_once('='));
+    let of_pairs = pairs.filter(move |(key, _)| is_secret(key)).map(|(_, value)| value);
+
+    let found = of_user.into_iter().chain(of_pairs).filter(|password| password.len() >= MIN_WORD);
+    found.flat_map(|password| [password.to_owned(), percent::decode(password).to_ascii_lowercase()])
 }
 
 /// Marks the bytes of `text` that show `value` or a part of it.

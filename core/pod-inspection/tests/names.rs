@@ -109,6 +109,20 @@ fn parts_of_values_are_redacted() {
 }
 
 #[test]
+fn password_inside_a_value_is_redacted_by_itself() {
+    for value in [
+        "postgres://app:Hunter%402@db:5432/shop",
+        "app:Hunter@2@tcp(db:3306)/shop",
+        "https://Hunter%402@example.com/repository",
+        "host=db password=Hunter@2 user=app",
+        "jdbc:postgresql://db/shop?user=app&password=Hunter%402",
+    ] {
+        let redactor = Redactor::new([value.to_owned()]).unwrap();
+        assert_eq!(redactor.redact("login with Hunter@2 failed"), "login with [redacted] failed");
+    }
+}
+
+#[test]
 fn no_value_survives_redaction() {
     seeds::for_each(500, |seed| {
         let mut random = Random(seed);

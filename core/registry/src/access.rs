@@ -44,7 +44,26 @@ pub enum Holder {
     Host,
 }
 
+/// The connections per listener, and the shares of all users who may only read and of each.
+pub const MAX_CONNECTIONS: usize = 256;
+const MAX_OF_READERS: usize = 192;
+const MAX_OF_READER: usize = 64;
+
 impl Writers {
+    /// Whether to accept a connection, given the users of the open ones. Root and the owner, and so
+    /// the nodes' pulls, always find room.
+    pub fn admits(
+        &self,
+        uid: Option<u32>,
+        open: impl Iterator<Item = Option<u32>> + Clone,
+    ) -> bool {
+        let is_reader = |uid: &Option<u32>| uid.is_none_or(|uid| uid != 0 && uid != self.owner);
+
+        !is_reader(&uid)
+            || open.clone().filter(is_reader).count() < MAX_OF_READERS
+                && open.filter(|other| *other == uid).count() < MAX_OF_READER
+    }
+
     /// Authorizes a write by the owner of the client's socket, if it is known, and its holders.
     pub fn check(&self, uid: Option<u32>, holders: &[Holder]) -> Result<(), Error> {
         let why = match uid {
@@ -128,5 +147,20 @@ mod tests {
         ] {
             assert_eq!(is_in_pod(cgroups, own), expected, "{cgroups}");
         }
+    }
+
+    #[test]
+    fn readers_cannot_take_all_connections() {
+        let writers = Writers { owner: 1000, is_rootless: false };
+        let mut open = alloc::vec::Vec::new();
+        let mut connect_all = |uid: u32| {
+            let before = open.len();
+            while open.len() < MAX_CONNECTIONS && writers.admits(Some(uid), open.iter().copied()) {
+                open.push(Some(uid));
+            }
+            open.len() - before
+        };
+
+        assert_eq!([1, 2, 3, 4, 1000].map(&mut connect_all), [64, 64, 64, 0, 64]);
     }
 }

@@ -73,6 +73,9 @@ pub(crate) const CHECKS: &[Check] = &[
         title: "A Pod cannot use up the node's process IDs",
         remedy: "Set `pod-max-pids`.",
         test: Test::Node(|node| match node.pod_pids_limit {
+            _ if node.lacks_pids_controller => {
+                Fail.because("No limit is enforced: the node has no pids cgroup controller.")
+            }
             Some(limit) => Pass.because(&format!("The limit is {limit} per Pod.")),
             None => Fail.because("Pods have no limit."),
         }),

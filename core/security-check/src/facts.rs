@@ -137,4 +137,6 @@ pub struct Node {
     pub has_seccomp_default: bool,
     /// `--pod-max-pids`; `None` is unlimited.
     pub pod_pids_limit: Option<u32>,
+    /// Whether the running node has no `pids` cgroup controller.
+    pub lacks_pids_controller: bool,
 }

@@ -21,6 +21,7 @@ use crate::{Check, Outcome, Test};
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 const ADMISSION: &str = "admissionregistration.k8s.io";
+const WRITE: &str = "create update patch";
 const NARROW: &str = "Remove each binding that is not needed, or bind a narrower role.";
 const ANONYMOUS: [&str; 2] = ["User system:anonymous", "Group system:unauthenticated"];
 /// The other subjects that stand for all users or all Pods.
@@ -32,7 +33,12 @@ pub(crate) const CHECKS: &[Check] = &[
         controls: "5.1.1",
         title: "Few subjects have cluster-admin or its equivalent",
         remedy: NARROW,
-        test: Test::Cluster(|cluster, _| holders(cluster, &|rule| allows(rule, "*", "*", "*"))),
+        test: Test::Cluster(|cluster, _| {
+            let found = grants(cluster, &|(binding, _), rule| {
+                allows(rule, "*", "*", "*") || covers_kube_system(binding) && takes_over(rule)
+            });
+            Ok(verdict(found?))
+        }),
     },
     Check {
         id: "rbac-anonymous",
@@ -40,7 +46,7 @@ pub(crate) const CHECKS: &[Check] = &[
         title: "Anonymous users have no added permissions",
         remedy: "Remove system:anonymous and system:unauthenticated from these bindings.",
         test: Test::Cluster(|cluster, _| {
-            let found = grants(cluster, &|subject, _| ANONYMOUS.contains(&subject))?;
+            let found = grants(cluster, &|(_, subject), _| ANONYMOUS.contains(&&**subject))?;
             Ok(Fail.for_any("These bindings grant some:", lines(&found)).unwrap_or_else(none))
         }),
     },
@@ -68,7 +74,7 @@ pub(crate) const CHECKS: &[Check] = &[
         controls: "5.1.4",
         title: "Few subjects can create Pods",
         remedy: NARROW,
-        test: Test::Cluster(|cluster, _| permission(cluster, "create", "", "pods")),
+        test: Test::Cluster(|cluster, _| holders(cluster, &creates_pods)),
     },
     Check {
         id: "rbac-escalation",
@@ -116,10 +122,10 @@ pub(crate) const CHECKS: &[Check] = &[
             let is_default = |it: &str| {
                 it.starts_with("ServiceAccount ") && it.ends_with("/default")
                     || it.starts_with("User system:serviceaccount:") && it.ends_with(":default")
-                    || it == "Group system:serviceaccounts"
+                    || EVERYONE.contains(&it)
                     || it.starts_with("Group system:serviceaccounts:")
             };
-            let found = grants(cluster, &|subject, _| is_default(subject))?;
+            let found = grants(cluster, &|(_, subject), _| is_default(subject))?;
             Ok(Fail.for_any("These bindings give one:", lines(&found)).unwrap_or_else(none))
         }),
     },
@@ -160,6 +166,30 @@ fn allows(rule: &Rule, verbs: &str, group: &str, resources: &str) -> bool {
     })
 }
 
+fn covers_kube_system(binding: &str) -> bool {
+    binding.starts_with("ClusterRoleBinding ") || binding.starts_with("RoleBinding kube-system/")
+}
+
+/// Whether a rule allows creating Pods, directly or through their controllers.
+fn creates_pods(rule: &Rule) -> bool {
+    allows(rule, "create", "", "pods")
+        || allows(rule, WRITE, "", "replicationcontrollers")
+        || allows(rule, WRITE, "apps", "daemonsets deployments replicasets statefulsets")
+        || allows(rule, WRITE, "batch", "cronjobs jobs")
+}
+
+/// Whether a rule in `kube-system` gives control of the cluster, by the trust model of SECURITY.md.
+fn takes_over(rule: &Rule) -> bool {
+    let is_node_config = |name: &String| name == "knarr-node-config" || name == "coredns-custom";
+    let reaches_node_config = rule.names.is_empty() || rule.names.iter().any(is_node_config);
+
+    creates_pods(rule)
+        || allows(rule, WRITE, "helm.cattle.io", "helmcharts helmchartconfigs")
+        || allows(rule, "get create", "", "pods/exec pods/attach")
+        || allows(rule, "update patch", "", "pods pods/ephemeralcontainers")
+        || reaches_node_config && allows(rule, WRITE, "", "configmaps")
+}
+
 fn escalates(rule: &Rule) -> bool {
     let approval = "certificatesigningrequests/approval";
     rule.verbs.iter().any(|verb| verb.starts_with("impersonate"))
@@ -177,15 +207,18 @@ fn permission(cluster: &Cluster, verbs: &str, group: &str, resources: &str) -> R
     holders(cluster, &|rule| allows(rule, verbs, group, resources))
 }
 
-/// Fails if everyone has a powerful rule. Named subjects may have a reason for it.
 fn holders(cluster: &Cluster, is_powerful: &dyn Fn(&Rule) -> bool) -> Readable<Outcome> {
+    grants(cluster, &|_, rule| is_powerful(rule)).map(verdict)
+}
+
+/// Fails if everyone has a powerful grant. Named subjects may have a reason for it.
+fn verdict(grants: Vec<Grant>) -> Outcome {
     let is_broad = |(_, it): &Grant| ANONYMOUS.iter().chain(&EVERYONE).any(|broad| broad == it);
-    let (broad, named): (Vec<_>, _) =
-        grants(cluster, &|_, rule| is_powerful(rule))?.into_iter().partition(is_broad);
-    let found = Fail
-        .for_any("These bindings grant it to everyone:", lines(&broad))
-        .or_else(|| Manual.for_any("These bindings grant it:", lines(&named)));
-    Ok(found.unwrap_or_else(none))
+    let (broad, named): (Vec<_>, _) = grants.into_iter().partition(is_broad);
+
+    Fail.for_any("These bindings grant it to everyone:", lines(&broad))
+        .or_else(|| Manual.for_any("These bindings grant it:", lines(&named)))
+        .unwrap_or_else(none)
 }
 
 /// A binding and one of its subjects, each with its kind.
@@ -199,9 +232,9 @@ fn lines(grants: &[Grant]) -> Vec<String> {
 pub(crate) type AddedRules = Vec<(Grant, Vec<Rule>)>;
 
 /// The grants with an added rule that is wanted.
-fn grants(cluster: &Cluster, is_wanted: &dyn Fn(&str, &Rule) -> bool) -> Readable<Vec<Grant>> {
+fn grants(cluster: &Cluster, is_wanted: &dyn Fn(&Grant, &Rule) -> bool) -> Readable<Vec<Grant>> {
     let all = cluster.added_rules.get_or_init(|| added_rules(cluster)).as_ref()?.iter();
-    let found = all.filter(|((_, subject), rules)| rules.iter().any(|it| is_wanted(subject, it)));
+    let found = all.filter(|(grant, rules)| rules.iter().any(|it| is_wanted(grant, it)));
     Ok(found.map(|(grant, _)| grant.clone()).collect())
 }
 

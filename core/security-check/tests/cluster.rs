@@ -24,7 +24,8 @@ fn cluster_admin_fails_for_everyone_and_needs_a_review_for_a_user() {
     let all = |status| POWERS.map(|name| format!("rbac-{name}={status}")).join(" ");
     let items = changes(|it| bind(it, "cluster-admin", "User", "ann"), &all("manual"));
     assert_eq!(items[0], "ClusterRoleBinding b: User ann");
-    changes(|it| bind(it, "cluster-admin", "Group", "system:authenticated"), &all("fail"));
+    let everyone = all("fail") + " account-default-roles=fail";
+    changes(|it| bind(it, "cluster-admin", "Group", "system:authenticated"), &everyone);
     changes(|it| bind(it, "missing", "Group", "system:authenticated"), "");
     changes(|it| bind(it, "view", "User", "ann"), "");
     changes(|it| bind(it, "view", "User", "system:anonymous"), "rbac-anonymous=fail");
@@ -37,7 +38,7 @@ fn additions_to_default_roles_and_bindings_are_found() {
         let rule = json!({"verbs": ["list"], "apiGroups": [""], "resources": ["secrets"]});
         role["rules"].as_array_mut().unwrap().push(rule);
     };
-    changes(add_rule, "rbac-anonymous=fail rbac-secrets=fail");
+    changes(add_rule, "rbac-anonymous=fail rbac-secrets=fail account-default-roles=fail");
     let add_subject = |it: &mut Facts| {
         let binding = default_object(it, "clusterrolebindings", "system:discovery");
         let subject = json!({"kind": "Group", "name": "system:unauthenticated"});
@@ -47,12 +48,38 @@ fn additions_to_default_roles_and_bindings_are_found() {
 }
 
 #[test]
+fn control_of_kube_system_counts_as_cluster_admin() {
+    let admin = "rbac-cluster-admin=fail account-default-roles=fail";
+    let with_pods = "rbac-cluster-admin=fail rbac-pods=fail account-default-roles=fail";
+
+    for (namespace, verb, group, resource, expected) in [
+        ("kube-system", "create", "helm.cattle.io", "helmcharts", admin),
+        ("kube-system", "create", "apps", "daemonsets", with_pods),
+        ("kube-system", "create", "", "pods/exec", admin),
+        ("kube-system", "patch", "", "configmaps", admin),
+        ("kube-system", "get", "", "configmaps", "account-default-roles=fail"),
+        ("shop", "patch", "", "configmaps", "account-default-roles=fail"),
+    ] {
+        let grant = |it: &mut Facts| {
+            let metadata = json!({"namespace": namespace, "name": "r"});
+            let rule = json!({"verbs": [verb], "apiGroups": [group], "resources": [resource]});
+            add(it, "roles", json!({"metadata": metadata, "rules": [rule]}));
+
+            let binding = json!({"metadata": metadata, "roleRef": {"kind": "Role", "name": "r"},
+                "subjects": [{"kind": "Group", "name": "system:authenticated"}]});
+            add(it, "rolebindings", binding);
+        };
+        changes(grant, expected);
+    }
+}
+
+#[test]
 fn each_permission_of_a_namespaced_role_has_its_check() {
     let admission = "admissionregistration.k8s.io";
     for (verb, group, resource, expected) in [
         ("get", "", "secrets", "rbac-secrets=manual"),
         ("get", "other.io", "secrets", ""),
-        ("*", "apps", "deployments", "rbac-wildcards=manual"),
+        ("*", "apps", "deployments", "rbac-wildcards=manual rbac-pods=manual"),
         ("create", "", "pods", "rbac-pods=manual"),
         ("escalate", "rbac.authorization.k8s.io", "roles", "rbac-escalation=manual"),
         ("impersonate", "authentication.k8s.io", "uids", "rbac-escalation=manual"),

@@ -69,7 +69,11 @@ fn hardened() -> Facts {
         component_addresses: vec![[127, 0, 0, 1].into()],
         server: Some(hardened_server()),
         store: embedded("https://a:2379", "https://a:2380", false),
-        node: Some(Node { has_seccomp_default: true, pod_pids_limit: Some(4096) }),
+        node: Some(Node {
+            has_seccomp_default: true,
+            pod_pids_limit: Some(4096),
+            lacks_pids_controller: false,
+        }),
         ..Facts::default()
     };
     facts.cluster.lists.extend(LISTS.map(|list| (list.resource.plural, Ok(Vec::new()))));

@@ -136,4 +136,5 @@ fn each_switch_has_its_own_check() {
     changes(|it| it.component_addresses.push([0; 4].into()), "component-ports=fail");
     changes(|it| it.node.as_mut().unwrap().has_seccomp_default = false, "node-seccomp=fail");
     changes(|it| it.node.as_mut().unwrap().pod_pids_limit = None, "node-pid-limit=fail");
+    changes(|it| it.node.as_mut().unwrap().lacks_pids_controller = true, "node-pid-limit=fail");
 }

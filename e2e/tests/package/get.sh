@@ -117,8 +117,11 @@ starts 'start knarr' "$with_minisign" "INSTALL_KNARR_VERSION=v$version"
 [ "$(cat "$prefix/libexec/knarr/release-url")" = http://127.0.0.1:8080/good ]
 [ -e /run/enabled/knarr ]
 refused 'cannot run beside knarr' get KNARR_SERVER=https://127.0.0.1:6443
-get "$https/unsigned" INSTALL_KNARR_PUBLIC_KEY= 2>&1 | grep 'only the checksum is verified'
 [ "$(cat "$prefix/libexec/knarr/release-public-key")" = "$key" ]
+refused 'is not signed by the key' get "$https/foreign" INSTALL_KNARR_PUBLIC_KEY=
+refused 'failed to download SHA256SUMS.minisig' get "$https/unsigned" INSTALL_KNARR_PUBLIC_KEY=
+rm "$prefix/libexec/knarr/release-public-key"
+get "$https/unsigned" INSTALL_KNARR_PUBLIC_KEY= 2>&1 | grep 'only the checksum is verified'
 
 forget_services
 agent=(KNARR_SERVER=https://127.0.0.1:6443 "KNARR_TOKEN=a'b\"c\$d\\e")

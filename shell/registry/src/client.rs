@@ -24,9 +24,14 @@ impl Client {
         Self { owner: host_socket_owner(address, server).ok(), verdict: OnceLock::new() }
     }
 
+    /// The user who owns the client's socket, if that is known.
+    pub(crate) fn uid(&self) -> Option<u32> {
+        self.owner.map(|owner| owner.uid)
+    }
+
     /// Authorizes a write. The first call blocks while it searches `/proc`.
     pub(crate) fn check(&self, writers: Writers) -> Result<(), Error> {
-        let check = || writers.check(self.owner.map(|it| it.uid), &self.holders(writers));
+        let check = || writers.check(self.uid(), &self.holders(writers));
         self.verdict.get_or_init(check).clone()
     }
 

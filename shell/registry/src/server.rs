@@ -1,5 +1,6 @@
 //! The listeners, and the bridge between HTTP connections and blocking handlers.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io::{self, ErrorKind, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,7 +19,7 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::Frame;
 use knarr_http::{LingeringBody, serve_connection};
 use knarr_net::listen_on_host;
-use knarr_registry_core::access::{Writers, check_site};
+use knarr_registry_core::access::{MAX_CONNECTIONS, Writers, check_site};
 use knarr_registry_core::{Code, Error, Operation};
 use rustix::io::Errno;
 use tokio::io::AsyncReadExt as _;
@@ -33,8 +34,6 @@ use crate::client::Client;
 use crate::storage::Storage;
 use crate::uploads::Uploads;
 
-/// Per listener. Further connections wait in its backlog.
-const MAX_CONNECTIONS: usize = 256;
 /// Requests that have a thread; further ones wait.
 const MAX_REQUESTS: usize = 64;
 /// The longest pause in a request's body.
@@ -110,23 +109,41 @@ fn listen(ip: IpAddr, port: u16) -> io::Result<TcpListener> {
 
 async fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
     let mut connections = JoinSet::new();
+    let mut users = HashMap::new();
+
     loop {
-        tokio::select! {
-            Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
-                Ok((stream, peer)) => drop(connections.spawn(serve(stream, peer, shared.clone()))),
-                Err(error) => {
-                    warn!(%error, "failed to accept a connection to the registry");
-                    sleep(ACCEPT_BACKOFF).await;
-                }
+        // At the limit, further connections wait in the listener's backlog.
+        let accepted = tokio::select! {
+            Some(ended) = connections.join_next_with_id() => {
+                users.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
+                continue;
             }
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
+        };
+        let (stream, peer) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                warn!(%error, "failed to accept a connection to the registry");
+                sleep(ACCEPT_BACKOFF).await;
+                continue;
+            }
+        };
+
+        let Ok(server) = stream.set_nodelay(true).and_then(|()| stream.local_addr()) else {
+            continue;
+        };
+        let client = Client::new(peer, server);
+        let uid = client.uid();
+        if shared.writers.admits(uid, users.values().copied()) {
+            let task = connections.spawn(serve(stream, Arc::new(client), shared.clone()));
+            users.insert(task.id(), uid);
+        } else {
+            debug!(uid, "closing a connection to the registry: its user has too many");
         }
     }
 }
 
-async fn serve(stream: TcpStream, peer: SocketAddr, shared: Arc<Shared>) {
-    let Ok(server) = stream.set_nodelay(true).and_then(|()| stream.local_addr()) else { return };
-    let client = Arc::new(Client::new(peer, server));
+async fn serve(stream: TcpStream, client: Arc<Client>, shared: Arc<Shared>) {
     let handle = move |request| handle(request, client.clone(), shared.clone());
     if let Err(error) = serve_connection(stream, handle, std::future::pending()).await {
         debug!(%error, "a connection to the registry failed");

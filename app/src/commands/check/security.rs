@@ -213,7 +213,7 @@ impl Subject {
                 inspect_server(server, node.map(|it| &*it.root_dir), &mut inspector, facts)?;
             }
         }
-        facts.node = node.map(|node| inspector.node(node));
+        facts.node = node.map(|node| inspector.node(node, &invocation.missing_controllers));
         facts.has_secret_argument |= invocation.has_secret_argument;
         add_configuration(&mut inspector, invocation, command);
         facts.files = inspector.files;
