@@ -157,6 +157,7 @@ while True:
 fn storage(machine: &Machine) -> (Running, [String; 2]) {
     fs::write(machine.path("storage.py"), STORAGE).unwrap();
     let mut python = Command::new("python3");
+    python.env("PYTHONPATH", knarr_e2e::cached("../moto"));
     let storage = Running::start("storage", python.arg(machine.path("storage.py")));
     let line = storage.line("its key", |line| line.starts_with("key "));
     let mut words = line.split(' ').skip(1).map(str::to_owned);
