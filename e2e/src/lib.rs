@@ -30,7 +30,7 @@ pub use knarr_test_runner::wait::{PATIENCE, eventually, eventually_some};
 pub use kubectl::Follow;
 pub use lan::Neighbour;
 pub use loop_device::LoopDevice;
-pub use machine::{Machine, UP, cached};
+pub use machine::{Machine, UP, binary, cached};
 pub use plugin::Plugin;
 pub use process::{Outcome, Running};
 pub use relay::relay;

@@ -24,9 +24,7 @@ pub struct Machine {
 
 impl Machine {
     pub(crate) fn new(dir: PathBuf, test: &str) -> Self {
-        let built = built("knarr");
-        let knarr = std::env::var_os("KNARR_BIN").map_or(built, PathBuf::from);
-        assert!(knarr.exists(), "{}: run `cargo build` first", knarr.display());
+        let knarr = binary();
         let kubectl = kubectl();
         assert!(kubectl.exists(), "{}: run scripts/setup first", kubectl.display());
         let before = Snapshot::take();
@@ -319,6 +317,13 @@ fn built(name: &str) -> PathBuf {
 
 fn set(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+/// The binary under test.
+pub fn binary() -> PathBuf {
+    let knarr = std::env::var_os("KNARR_BIN").map_or(built("knarr"), PathBuf::from);
+    assert!(knarr.exists(), "{}: run `cargo build` first", knarr.display());
+    knarr
 }
 
 /// A program that `scripts/setup` has fetched.

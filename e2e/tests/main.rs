@@ -35,6 +35,7 @@ mod etcdctl;
 mod eviction;
 mod existing_pki;
 mod external_etcd;
+mod faults;
 mod gateway;
 mod groups;
 mod guestbook;

@@ -1,0 +1,22 @@
+//! Pairs of faults on a whole cluster under traffic. `faults/run.py` is the driver, and
+//! `docs/contributing/fault-tests.md` describes it.
+
+use std::path::Path;
+use std::process::Command;
+
+use knarr_e2e::binary;
+
+/// Runs the driver, which makes its own namespaces.
+fn run(arguments: &str) {
+    let mut driver = Command::new("/usr/bin/python3");
+    driver.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/faults/run.py"));
+    driver.arg(binary()).args(arguments.split_whitespace());
+
+    // An unoptimised binary runs four times on two cores.
+    assert!(driver.env("PATIENCE", "2").status().unwrap().success(), "{driver:?} failed");
+}
+
+#[test]
+fn short_seed_loses_duplicates_and_leaks_nothing() {
+    run("--seed 1 --rounds 2 --agents 1 --hold 10");
+}

@@ -1,0 +1,212 @@
+"""The faults. Each is injected up to its `yield`, and healed after it.
+
+A round has two faults on different machines, so a step can meet a cluster without quorum, or one
+that is still recovering. It is then repeated until it succeeds.
+"""
+
+import functools
+import shutil
+import signal
+import time
+from collections.abc import Callable, Iterator
+
+import workloads
+from cluster import DATA_DIR, Cluster
+from machine import FREEZE, SHUTDOWN, SUBNET, THAW, Machine
+from support import attempt, retry, wait_until
+from traffic import FORCE_DELETED, Traffic
+
+Fault = Callable[[Cluster, Traffic, Machine], Iterator[None]]
+
+
+def kill(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    machine.stop(signal.SIGKILL)
+    yield
+    machine.start()
+
+
+def restart(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    machine.stop()
+    machine.start()
+    yield
+
+
+def pause(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    machine.signal(signal.SIGSTOP)
+    yield
+    machine.resume()
+
+
+def partition(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    machine.drop_packets(f"ip saddr {SUBNET}11-{SUBNET}99")
+    yield
+    machine.pass_packets()
+
+
+def one_way_partition(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    machine.drop_packets("tcp dport { 2380, 6443, 10250 }")
+    yield
+    machine.pass_packets()
+
+
+def power_cut(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    machine.power_off()
+    yield
+    reboot(machine)
+
+
+def reboot_without_server(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    others = [server for server in cluster.servers if server is not machine]
+    for server in others:
+        server.stop(signal.SIGKILL)
+    reboot(machine)
+    yield
+
+    for server in others:
+        server.start()
+
+
+def full_disk(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    attempt(lambda: machine.run("fallocate -l 600M /var/log/fill || cat /dev/zero >>/var/log/fill"))
+    yield
+    machine.run("rm /var/log/fill")
+
+
+def broken_disk(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    machine.control_disk(SHUTDOWN)
+    yield
+    reboot(machine)
+
+
+def read_only_disk(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    machine.make_disk_read_only()
+    yield
+    reboot(machine)
+
+
+def stalled_disk(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    machine.control_disk(FREEZE)
+    yield
+    machine.control_disk(THAW)
+
+
+def drain(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    attempt(lambda: cluster.kubectl(f"drain {machine.name} --ignore-daemonsets --timeout 15s"))
+    yield
+    retry(lambda: cluster.kubectl(f"uncordon {machine.name}"))
+
+
+def force_delete(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    for pods in f"{FORCE_DELETED} --force", "-l app=web --force", "-l app=db --wait=false":
+        attempt(functools.partial(cluster.kubectl, f"delete pod {pods}"))
+    yield
+
+
+def churn(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    for replicas in 10, 2, 10, 3:
+        attempt(functools.partial(cluster.kubectl, f"scale deployment churn --replicas {replicas}"))
+        time.sleep(2)
+    yield
+    retry(lambda: cluster.kubectl("scale deployment churn --replicas 0"))
+
+
+def backup(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    file = cluster.work / "backup"
+    file.unlink(missing_ok=True)
+    machine.run(f"knarr backup {'--volumes' if machine.is_server else '--volumes-only'} {file}")
+    yield
+    machine.run(f"knarr restore --check {file}")
+
+
+def rejoin(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    """Removes a server from the group, and joins it again without its store."""
+    if not machine.is_server:
+        yield from restart(cluster, traffic, machine)
+        return
+
+    member = other_server(cluster, machine)
+    retry(lambda: member.run(f"knarr sites remove {machine.name} --yes"))
+    machine.arguments = cluster.server_arguments(machine.name, member)
+    yield
+
+    machine.stop()
+    shutil.rmtree(machine.path(f"{DATA_DIR}/store"))
+    machine.start()
+
+
+def restore(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    """Deletes a claim while its node is down, replaces a Pod, and undoes both in place."""
+    keeper = workloads.stateful_set("keeper", 1)
+    keeper["spec"]["template"]["spec"]["nodeSelector"] = {"kubernetes.io/hostname": machine.name}
+    cluster.apply(keeper)
+    retry(lambda: cluster.kubectl("exec keeper-0 -- sh -c 'echo kept >/data/kept && sync'"))
+    cluster.kubectl("delete statefulset keeper --cascade=foreground")
+    volume = cluster.kubectl("get pvc data-keeper-0 -o jsonpath={.spec.volumeName}")
+
+    # The restore would take back Secrets that are acknowledged meanwhile.
+    with traffic.secrets_lock:
+        revision = cluster.revision()
+        machine.stop()
+        retry(lambda: cluster.kubectl("delete pvc/data-keeper-0 pod/db-1 --wait=false"))
+        request = f"get node {machine.name} -o jsonpath={{.metadata.annotations}}"
+        wait_until("the node is asked to remove it", lambda: volume in cluster.kubectl(request))
+
+        server = other_server(cluster, machine)
+        retry(lambda: server.run(f"knarr restore --in-place --yes --at {revision}"))
+    yield
+
+    machine.start()
+    retry(lambda: cluster.apply(keeper))
+    kept = retry(lambda: cluster.kubectl("exec keeper-0 -- cat /data/kept"), 180)
+    assert kept == "kept"
+    retry(lambda: cluster.kubectl("delete --ignore-not-found sts/keeper pvc/data-keeper-0"))
+
+
+def rotate_ca(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    """Begins a rotation of the CA, and completes it after the other fault."""
+    first, *others = cluster.servers
+    first.run("knarr certificate rotate-ca prepare")
+    for server in others:
+        # Through a temporary file, because the server may read it at any time.
+        shutil.copy(first.path(f"{DATA_DIR}/pki/next-ca.pem"), server.path(f"{DATA_DIR}/next"))
+        server.run(f"sync {DATA_DIR}/next; mv {DATA_DIR}/next {DATA_DIR}/pki/next-ca.pem; sync")
+    retry(lambda: cluster.load_credentials(first))
+    yield
+
+    for step in "switch", "finish":
+        for server in cluster.servers:
+            retry(functools.partial(server.run, f"knarr certificate rotate-ca {step}"), 240)
+            retry(functools.partial(cluster.load_credentials, server))
+
+
+def reboot(machine: Machine) -> None:
+    machine.power_off()
+    machine.power_on()
+    machine.start()
+
+
+def other_server(cluster: Cluster, machine: Machine) -> Machine:
+    return next(server for server in cluster.servers if server is not machine)
+
+
+# These need a healthy cluster to begin, so a round has at most one, and injects it first.
+OPERATIONS: list[Fault] = [backup, rejoin, restore, rotate_ca]
+DISTURBANCES: list[Fault] = [
+    broken_disk,
+    churn,
+    drain,
+    force_delete,
+    full_disk,
+    kill,
+    one_way_partition,
+    partition,
+    pause,
+    power_cut,
+    read_only_disk,
+    reboot_without_server,
+    restart,
+    stalled_disk,
+]
+BY_NAME = {fault.__name__: fault for fault in OPERATIONS + DISTURBANCES}
+# These are healed after the machines run again.
+HEALED_THROUGH_THE_API = [*OPERATIONS, churn, drain]
