@@ -56,6 +56,7 @@ use crate::config::local::UpFlags;
 use crate::config::named_clusters::Caller;
 use crate::config::server::ServerFlags;
 use crate::config::settings::{Completed, environment};
+use crate::config::tls::TlsFlags;
 use crate::config::{node_components, upstream_flags};
 use crate::local::detach;
 
@@ -230,6 +231,11 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
         }
         detach::begin(flags)?;
     }
+    if let Command::Up(flags) = &mut cli.command
+        && flags.nodes > 1
+    {
+        flags.inherited = flags.given.inherited(agent_command().get_arguments());
+    }
     rootless::prepare(&mut cli.command)?;
     match &cli.command {
         Command::Etcd(flags) => flags.log.start(cli.verbosity, cli.log_format)?,
@@ -240,9 +246,31 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
         knarr_metrics::set_process(process);
     }
     if matches!(cli.command, Command::Up(_) | Command::Server(_) | Command::Agent(_)) {
-        invocation::of(&completed, &std::env::args().collect::<Vec<_>>()).publish();
+        invocation::publish(&completed);
     }
+    tls_flags(&cli.command).apply();
     dispatch(cli.command, cli.config).map(|()| ExitCode::SUCCESS)
+}
+
+/// The command `knarr agent`, with the global flags.
+pub(crate) fn agent_command() -> clap::Command {
+    let root = Cli::command();
+    let agent = root.find_subcommand("agent").expect("it is a subcommand");
+    agent.clone().args(root.get_arguments())
+}
+
+fn tls_flags(command: &Command) -> TlsFlags {
+    match command {
+        Command::Up(UpFlags { server, .. })
+        | Command::Server(server)
+        | Command::KubeApiserver(ApiServerFlags { server, .. }) => server.tls,
+        Command::Agent(AgentFlags { node, .. }) | Command::Kubelet(KubeletFlags { node, .. }) => {
+            node.tls
+        }
+        Command::KubeControllerManager(ControllerManagerFlags { component, .. })
+        | Command::KubeScheduler(SchedulerRoleFlags { component, .. }) => component.tls,
+        _ => TlsFlags::default(),
+    }
 }
 
 /// Exits after a usage error.

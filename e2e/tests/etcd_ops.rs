@@ -85,7 +85,7 @@ fn invalid_or_unsafe_to_ignore_etcd_flags_are_rejected() {
             ("--client-cert-allowed-hostname h", "would be accepted"),
             ("--peer-crl-file /x", "revoked"),
             ("--host-whitelist h", "would be accepted"),
-            ("--tls-min-version TLS1.3", "TLS 1.2 cannot be disabled"),
+            ("--tls-max-version TLS1.2", "TLS 1.3 cannot be disabled"),
             ("--snapshot-count many", "invalid integer"),
             ("--pre-vote=perhaps", "invalid boolean"),
             ("--raft-read-timeout 5", "invalid duration"),

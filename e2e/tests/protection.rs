@@ -599,3 +599,20 @@ fn api_server_has_an_identity_lease() {
         eventually(PATIENCE, "the Lease", || machine.kubectl(get).contains("apiserver-"));
     });
 }
+
+#[test]
+fn tls_min_version_applies_to_all_components() {
+    alone(|machine| {
+        let up = machine.start(&format!("{} --tls-min-version VersionTLS13", knarr_e2e::UP));
+        up.line("Ready", |line| line.starts_with("Ready"));
+
+        for port in [6443, 10250, 10257, 10259] {
+            let connects = |versions: &str| {
+                let script = format!("curl -sk --noproxy '*' {versions} https://127.0.0.1:{port}/");
+                let mut shell = std::process::Command::new("sh");
+                shell.args(["-c", &script]).output().unwrap().status.success()
+            };
+            assert!(connects("--tlsv1.3") && !connects("--tls-max 1.2"), "port {port}");
+        }
+    });
+}

@@ -41,7 +41,8 @@ fn description(arg: &Arg) -> String {
     let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string);
     let mut text = escape(&help.unwrap_or_default()).trim_end_matches('.').to_owned() + ".";
     let values = arg.get_possible_values();
-    let values: Vec<_> = values.iter().map(|value| code(value.get_name())).collect();
+    let values: Vec<_> =
+        values.iter().filter(|it| !it.is_hide_set()).map(|it| code(it.get_name())).collect();
     if arg.get_action().takes_values() && !values.is_empty() {
         text += &format!(" One of {}.", values.join(", "));
     }

@@ -24,6 +24,10 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
         println!("etcd Version: {ETCD_VERSION}\nknarr Version: {}", env!("CARGO_PKG_VERSION"));
         return Ok(());
     }
+    if flags.tls.tls_min_version == "TLS1.3" {
+        knarr_pki::require_tls13();
+    }
+
     let mut member = flags.group.config()?;
     member.check(&flags.name)?;
     flags.ignored.log();

@@ -1,9 +1,10 @@
 //! Selects a node's container runtime: the embedded one, which also serves CRI on a socket, or an
 //! external one.
 
-use std::fs;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use knarr_cri::{CgroupManager, RemoteConfig, RemoteRuntime};
@@ -64,6 +65,7 @@ impl ContainerRuntime {
                 Ok((cri, cgroupfs()?))
             }
             Self::Remote(endpoints, paths) => {
+                lock_runtime(&endpoints.runtime)?;
                 record_endpoints(&paths, &endpoints)?;
                 // An external runtime would load the built-in network's CNI configuration as its
                 // own.
@@ -96,6 +98,39 @@ fn serve(socket: PathBuf, cri: &Cri, shutdown: ShutdownSignal) -> impl Future<Ou
             warn!(socket = %socket.display(), %error, "failed to serve CRI");
         }
     }
+}
+
+/// Keeps a second kubelet from an external runtime until this process ends. Each would remove the
+/// other's Pods as orphans.
+fn lock_runtime(endpoint: &str) -> Result<(), Fatal> {
+    static LOCK: Mutex<Option<File>> = Mutex::new(None);
+
+    let socket = Path::new(endpoint.strip_prefix("unix://").unwrap_or(endpoint));
+    if !socket.is_absolute() {
+        // Connecting reports the error.
+        return Ok(());
+    }
+    let socket = fs::canonicalize(socket).unwrap_or_else(|_| socket.to_owned());
+    let path = socket.with_added_extension("knarr-lock");
+
+    // A node that starts again in this process holds the lock already.
+    let mut held = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    *held = None;
+
+    let opened = OpenOptions::new().append(true).create(true).mode(0o600).open(&path);
+    match opened.map_err(TryLockError::Error).and_then(|file| file.try_lock().map(|()| file)) {
+        Ok(file) => *held = Some(file),
+        Err(TryLockError::WouldBlock) => {
+            return Err(Fatal(format!(
+                "another knarr node uses the container runtime {endpoint}: stop it, or give each \
+                 node its own --container-runtime-endpoint"
+            )));
+        }
+        Err(TryLockError::Error(error)) => {
+            warn!(file = %path.display(), %error, "failed to lock the container runtime");
+        }
+    }
+    Ok(())
 }
 
 fn cgroupfs() -> Result<Arc<dyn CgroupManager>, Fatal> {
@@ -138,4 +173,25 @@ pub(crate) async fn remove_pods(paths: &NodePaths) -> Result<(), Fatal> {
     let remote = connect(Endpoints { runtime, images: None }, paths, cgroups).await?;
     let removed = remote.remove_pods(&root).await;
     removed.map_err(|error| Fatal(format!("failed to remove containers: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn second_node_is_refused_the_runtime_under_any_of_its_names() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("cri.sock"), "").unwrap();
+        std::os::unix::fs::symlink("cri.sock", dir.path().join("alias")).unwrap();
+        let alias = format!("unix://{}/alias", dir.path().display());
+
+        let other_node = File::create(dir.path().join("cri.sock.knarr-lock")).unwrap();
+        other_node.lock().unwrap();
+        assert!(lock_runtime(&alias).unwrap_err().0.contains("another knarr node"));
+
+        drop(other_node);
+        lock_runtime(&alias).unwrap();
+        lock_runtime(&alias).unwrap();
+    }
 }

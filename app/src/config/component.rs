@@ -10,6 +10,7 @@ use crate::config::feature_gates::FeatureGates;
 use crate::config::leader_election::LeaderElectionFlags;
 use crate::config::monitoring::{InUse, ListenAddress, MetricsAccess};
 use crate::config::pki::{read_ca, read_pair};
+use crate::config::tls::TlsFlags;
 
 /// Flags shared by the standalone controller manager and scheduler.
 #[derive(Clone, Debug, Args)]
@@ -21,6 +22,8 @@ pub(crate) struct ComponentFlags {
     pub(crate) health: HealthFlags,
     #[command(flatten)]
     pub(crate) feature_gates: FeatureGates,
+    #[command(flatten)]
+    pub(crate) tls: TlsFlags,
     #[command(flatten)]
     pub(crate) leader_election: LeaderElectionFlags,
 }

@@ -3,7 +3,6 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use clap::Args;
 use knarr_kubelet::CredentialProviderConfig;
@@ -48,18 +47,6 @@ impl CredentialProviderFlags {
             }
         }
         Ok(CredentialProviderConfig { bin_dir: bin_dir.clone(), providers, home: Some(home()) })
-    }
-
-    /// Passes the flags on to a child node.
-    pub(crate) fn add_to(&self, command: &mut Command) {
-        for (flag, path) in [
-            ("--image-credential-provider-config", &self.image_credential_provider_config),
-            ("--image-credential-provider-bin-dir", &self.image_credential_provider_bin_dir),
-        ] {
-            if let Some(path) = path {
-                command.arg(flag).arg(path);
-            }
-        }
     }
 }
 

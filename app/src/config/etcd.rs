@@ -215,6 +215,10 @@ pub(crate) struct EtcdTlsFlags {
     /// CA for client certificates (PEM); if set, every client needs one.
     #[arg(long, value_name = "FILE", requires = "cert_file")]
     pub(crate) trusted_ca_file: Option<PathBuf>,
+    /// Oldest TLS version to accept.
+    #[arg(long, value_name = "VERSION", default_value = "TLS1.2")]
+    #[arg(value_parser = ["TLS1.2", "TLS1.3"])]
+    pub(crate) tls_min_version: String,
     /// Generate a certificate in DATA_DIR/fixtures/client if --cert-file is not set.
     #[arg(long, value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]

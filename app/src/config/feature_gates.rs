@@ -19,16 +19,6 @@ impl FeatureGates {
     pub(crate) fn is_flag_of(command: &Command) -> bool {
         command.get_arguments().any(|arg| arg.get_id() == ID)
     }
-
-    /// Passes the gates that differ from their default to a child process.
-    pub(crate) fn add_to(self, command: &mut std::process::Command) {
-        for (name, feature) in Feature::GATES {
-            let is_enabled = self.enabled.has(feature);
-            if is_enabled != Features::default().has(feature) {
-                command.arg(format!("--feature-gates={name}={is_enabled}"));
-            }
-        }
-    }
 }
 
 impl Args for FeatureGates {
@@ -147,16 +137,6 @@ mod tests {
         {
             assert_eq!(parse(&format!("{name}=false")), Ok(None), "{name}");
         }
-    }
-
-    #[test]
-    fn child_process_gets_the_gates_that_differ_from_their_default() {
-        let enabled = Features::default().with(Feature::ComponentFlagz, false);
-        let mut child = std::process::Command::new("knarr");
-        FeatureGates { enabled: enabled.with(Feature::HpaScaleToZero, true) }.add_to(&mut child);
-        let wanted =
-            ["--feature-gates=ComponentFlagz=false", "--feature-gates=HPAScaleToZero=true"];
-        assert_eq!(child.get_args().collect::<Vec<_>>(), wanted);
     }
 
     #[test]

@@ -1,6 +1,5 @@
 //! Flags for sharing the host's network with other software.
 
-use std::process::Command;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
@@ -30,13 +29,5 @@ pub(crate) struct HostNetworkFlags {
 impl HostNetworkFlags {
     pub(crate) fn firewall(&self) -> FirewallMode {
         if self.manage_host_firewall { FirewallMode::Manage } else { FirewallMode::Ignore }
-    }
-
-    /// Passes the flags on to a child node.
-    pub(crate) fn add_to(&self, command: &mut Command) {
-        command.args(self.pod_mtu.map(|mtu| format!("--pod-mtu={mtu}")));
-        command.arg(format!("--manage-host-firewall={}", self.manage_host_firewall));
-        let period = self.network_resync_period.as_millis();
-        command.arg(format!("--network-resync-period={period}ms"));
     }
 }

@@ -19,6 +19,7 @@ use crate::config::kubelet_config::KubeletConfiguration;
 use crate::config::node_resources::NodeResourceFlags;
 use crate::config::publish::Published;
 use crate::config::registration::{Label, parse_taint};
+use crate::config::tls::TlsFlags;
 
 /// Parses a quantity such as `10Mi` to bytes.
 fn bytes(text: &str) -> Result<i64, String> {
@@ -201,4 +202,6 @@ pub(crate) struct NodeFlags {
     pub(crate) seccomp_default: bool,
     #[command(flatten)]
     pub(crate) feature_gates: FeatureGates,
+    #[command(flatten)]
+    pub(crate) tls: TlsFlags,
 }

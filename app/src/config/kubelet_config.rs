@@ -67,7 +67,7 @@ impl Form {
     }
 }
 
-const FIELDS: [(&str, &str, Form); 44] = [
+const FIELDS: [(&str, &str, Form); 45] = [
     ("allowedUnsafeSysctls", "allowed-unsafe-sysctls", Form::Texts),
     ("clusterDNS", "cluster-dns", Form::Texts),
     ("clusterDomain", "cluster-domain", Form::TextOr("")),
@@ -113,6 +113,7 @@ const FIELDS: [(&str, &str, Form); 44] = [
     ("staticPodPath", "pod-manifest-path", Form::Text),
     ("systemReservedCgroup", "system-reserved-cgroup", Form::Text),
     ("systemReserved", "system-reserved", Form::Pairs('=')),
+    ("tlsMinVersion", "tls-min-version", Form::Text),
     ("topologyManagerPolicy", "topology-manager-policy", Form::Text),
     ("topologyManagerPolicyOptions", "topology-manager-policy-options", Form::Pairs('=')),
     ("topologyManagerScope", "topology-manager-scope", Form::Text),

@@ -86,7 +86,7 @@ pub(crate) struct KubeletFlags {
     #[command(flatten)]
     _agent_only: RefuseAgentFlags,
     #[command(flatten)]
-    node: NodeFlags,
+    pub(crate) node: NodeFlags,
     #[command(flatten)]
     _upstream: UpstreamMeaning,
 }

@@ -7,6 +7,7 @@ use clap::Args;
 use knarr_api_core::ip::Cidr;
 
 use crate::base::parse::duration;
+use crate::config::child_node::{GivenArguments, Inherited};
 use crate::config::kubelet::NodeFlags;
 use crate::config::per_node::PerNode;
 use crate::config::registry::RegistryFlags;
@@ -37,6 +38,11 @@ pub(crate) struct DetachFlags {
 /// Flags of `knarr up`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct UpFlags {
+    #[command(flatten)]
+    pub(crate) given: GivenArguments,
+    /// The flags that the additional nodes get.
+    #[arg(skip)]
+    pub(crate) inherited: Inherited,
     #[command(flatten)]
     pub(crate) detach: DetachFlags,
     /// Number of nodes to run on this machine.

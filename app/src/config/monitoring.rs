@@ -25,8 +25,12 @@ pub(crate) struct MonitoringFlags {
 impl MonitoringFlags {
     /// Passes the flag to a local node, unless it is an address that only the host has.
     pub(crate) fn add_to(self, command: &mut std::process::Command) {
-        if let Some(ip) = self.component_bind_address.filter(IpAddr::is_unspecified) {
-            command.arg(FLAG).arg(ip.to_string());
+        match self.component_bind_address {
+            Some(ip) if ip.is_unspecified() || ip.is_loopback() => {
+                command.arg(FLAG).arg(ip.to_string());
+            }
+            Some(ip) => tracing::warn!("{FLAG} {ip} applies only to the first node; use 0.0.0.0"),
+            None => {}
         }
     }
 

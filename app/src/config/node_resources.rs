@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use knarr_kubelet::{
     CpuManagerConfig, EvictionConfig, GracePeriod, MemoryManagerConfig, Reservations, SwapBehavior,
     TopologyManagerConfig, grace_periods,
 };
-use knarr_kubelet_core::cpu_manager::{CpuManagerPolicy, CpuSet, cpu_list, parse_cpus};
+use knarr_kubelet_core::cpu_manager::{CpuManagerPolicy, CpuSet, parse_cpus};
 use knarr_kubelet_core::eviction::{ThresholdConfig, default_hard};
 use knarr_kubelet_core::memory_manager::{MemoryManagerPolicy, reserved_memory};
 use knarr_kubelet_core::node_resources::{ReservedCgroups, reserved};
@@ -338,43 +337,6 @@ impl NodeResourceFlags {
         }
         SwapBehavior::LimitedSwap { capacity }
     }
-
-    /// Passes the flags on to a child node.
-    pub(crate) fn add_to(&self, command: &mut Command) {
-        if let Some(hard) = &self.eviction_hard {
-            command.arg(format!("--eviction-hard={hard}"));
-        }
-        let transition = self.eviction_pressure_transition_period.as_nanos();
-        let shutdown = self.shutdown_grace_period.as_secs();
-        let critical = self.shutdown_grace_period_critical_pods.as_secs();
-        command
-            .arg(format!("--max-pods={}", self.max_pods))
-            .arg(format!("--pod-max-pids={}", self.pod_max_pids))
-            .arg(format!("--swap-behavior={}", self.swap_behavior))
-            .arg(format!("--system-reserved={}", self.system_reserved))
-            .arg(format!("--kube-reserved={}", self.kube_reserved))
-            .arg(format!("--enforce-node-allocatable={}", self.enforce_node_allocatable.join(",")))
-            .arg(format!("--system-reserved-cgroup={}", self.system_reserved_cgroup))
-            .arg(format!("--kube-reserved-cgroup={}", self.kube_reserved_cgroup))
-            .arg(format!("--reserved-cpus={}", cpu_list(&self.reserved_cpus.0)))
-            .arg(format!("--topology-manager-policy={}", self.topology_manager_policy.name()))
-            .arg(format!("--topology-manager-scope={}", self.topology_manager_scope.name()))
-            .arg(format!(
-                "--topology-manager-policy-options={}",
-                self.topology_manager_policy_options
-            ))
-            .arg(format!("--shutdown-grace-period={shutdown}s"))
-            .arg(format!("--shutdown-grace-period-critical-pods={critical}s"))
-            .arg(format!(
-                "--shutdown-grace-period-by-pod-priority={}",
-                self.shutdown_grace_period_by_pod_priority
-            ))
-            .arg(format!("--eviction-soft={}", self.eviction_soft))
-            .arg(format!("--eviction-soft-grace-period={}", self.eviction_soft_grace_period))
-            .arg(format!("--eviction-minimum-reclaim={}", self.eviction_minimum_reclaim))
-            .arg(format!("--eviction-pressure-transition-period={transition}ns"))
-            .arg(format!("--eviction-max-pod-grace-period={}", self.eviction_max_pod_grace_period));
-    }
 }
 
 #[cfg(test)]
@@ -392,14 +354,7 @@ mod tests {
     fn config(args: &str) -> Result<EvictionConfig, String> {
         let line = Line::try_parse_from(["node"].into_iter().chain(args.split_whitespace()));
         let flags = line.map_err(|error| error.to_string())?.flags;
-        // The flags for child nodes give the same configuration.
-        let mut command = Command::new("node");
-        flags.add_to(&mut command);
-        let args = command.get_args().map(|arg| arg.to_str().expect("text"));
-        let again = Line::try_parse_from(["node"].into_iter().chain(args)).expect("the same flags");
-        let [own, again] = [flags, again.flags].map(|flags| flags.eviction().map_err(|why| why.0));
-        assert_eq!(own, again);
-        own
+        flags.eviction().map_err(|why| why.0)
     }
 
     #[test]

@@ -24,6 +24,7 @@ use crate::config::runtime_config::ApiSetting;
 use crate::config::scheduler::SchedulerFlags;
 use crate::config::service_addresses::ServiceAddressFlags;
 use crate::config::storage::StorageFlags;
+use crate::config::tls::TlsFlags;
 
 /// Flags of a control plane, shared by `knarr up`, `server` and `kube-apiserver`.
 #[derive(Clone, Debug, Args)]
@@ -130,6 +131,8 @@ pub(crate) struct ServerFlags {
     pub(crate) runtime_config: Vec<ApiSetting>,
     #[command(flatten)]
     pub(crate) feature_gates: FeatureGates,
+    #[command(flatten)]
+    pub(crate) tls: TlsFlags,
     /// Interval of certificate expiry checks.
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1h")]
     #[arg(hide = true)]

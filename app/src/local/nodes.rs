@@ -19,7 +19,7 @@ use tracing::{info, warn};
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
-use crate::base::{pid_file, process};
+use crate::base::{pid_file, process, sd_notify};
 use crate::components::control_plane::{self, ControlPlane};
 use crate::components::node_identity::token_reader;
 use crate::config::local::UpFlags;
@@ -141,61 +141,35 @@ impl ChildConfig<'_> {
         let mut command = Command::new(std::env::current_exe()?);
         // The child exits when its standard input closes, that is, whenever this process ends.
         command.stdin(Stdio::piped()).stdout(Stdio::null());
+
         // The child gets all its settings as flags, so clear the variables.
         process::clear_own_variables(&mut command);
         command.args(["agent", "--config", "/dev/null", "--end-with-stdin"]);
+        command.args(&self.flags.inherited.arguments);
+
+        let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         command.args(["--server", self.server, "--node-name", name]);
         command.arg("--token-file").arg(knarr_paths::token(&self.flags.server.data_dir));
-        let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         command.arg("--node-ip").arg(addresses.join(",")).arg("--root-dir").arg(root);
-        command.arg("--resolv-conf").arg(&node.dns.resolv_conf);
-        command.arg("--image-archives").arg(NodePaths::new(&node.root_dir).image_archives);
+        command.arg(format!("--node-index={}", number - 1));
+
+        // These refer to the first node.
+        let archives = node.image_archives.clone().unwrap_or(node.paths().image_archives);
+        command.arg("--image-archives").arg(archives);
         command.arg("--host-loopback-dir").arg(node.paths().state);
         command.args(node.dns.host_address.iter().map(|it| format!("--host-address={it}")));
         if node.has_embedded_runtime() && node.registries_file().exists() {
             command.arg("--private-registry").arg(node.registries_file());
         }
-        for stub in &node.dns.stub_domains {
-            command.arg("--stub-domain").arg(stub.to_string());
-        }
-        command.args(node.cni_bin_dir.iter().flat_map(|dir| [Path::new("--cni-bin-dir"), dir]));
-        for (flag, value) in [
-            ("--node-index", u64::from(number - 1)),
-            ("--kubelet-port", u64::from(node.kubelet_port)),
-            ("--max-parallel-image-pulls", node.max_parallel_image_pulls as u64),
-            ("--image-gc-high-threshold", node.image_gc_high_threshold),
-            ("--image-gc-low-threshold", node.image_gc_low_threshold),
-            ("--minimum-image-ttl-seconds", node.minimum_image_ttl_seconds.unsigned_abs()),
-            ("--container-log-max-files", node.container_log_max_files.into()),
-        ] {
-            command.arg(flag).arg(value.to_string());
-        }
-        command.arg(format!("--image-maximum-gc-age={}ns", node.image_maximum_gc_age.as_nanos()));
-        // Joined with `=`, because the value may be negative.
-        command.arg(format!("--container-log-max-size={}", node.container_log_max_size));
         self.flags.server.monitoring.add_to(&mut command);
-        node.host_network.add_to(&mut command);
-        node.feature_gates.add_to(&mut command);
-        node.resources.add_to(&mut command);
-        node.credential_providers.add_to(&mut command);
-        for name in &node.allowed_unsafe_sysctls {
-            command.arg("--allowed-unsafe-sysctls").arg(name);
-        }
+
+        // `--per-node` adds to these.
         for Label(key, value) in &node.node_labels {
-            command.arg("--node-labels").arg(format!("{key}={value}"));
+            command.arg(format!("--node-labels={key}={value}"));
         }
         command.args(node.mount.iter().map(|mount| format!("--mount={mount}")));
         for taint in &node.register_with_taints {
-            command.arg("--register-with-taints").arg(taint.to_string());
-        }
-        for (flag, is_on) in [
-            ("--seccomp-default", node.seccomp_default),
-            ("--selinux", node.selinux),
-            ("--share-images", node.share_images),
-            ("--wait-for-cni", node.wait_for_cni),
-            ("--wireguard", node.wireguard),
-        ] {
-            command.args(is_on.then_some(flag));
+            command.arg(format!("--register-with-taints={taint}"));
         }
         Ok(command)
     }
@@ -210,6 +184,11 @@ pub(crate) async fn start_children(
 ) -> Result<Vec<ChildNode>, Fatal> {
     let (admin, mut further) = (control_plane::bootstrap_client(plane.server.clone()), Vec::new());
     let child_config = ChildConfig { server: &plane.endpoint, flags };
+    for warning in &flags.inherited.warnings {
+        warn!("{warning}");
+        sd_notify::warning(warning);
+    }
+
     for number in 2..=flags.nodes {
         let name = format!("{}-{number}", names[0]);
         names.push(name.clone());

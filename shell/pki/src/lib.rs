@@ -30,8 +30,8 @@ pub use signer::Signer;
 pub use sni::NamedCertificate;
 pub use tls::{
     Clients, Trust, certified_key, client_config, client_config_with_policy, key_of,
-    only_certificates, peer_identity, server_config, server_config_with_sni, split_certificates,
-    user_uid,
+    only_certificates, peer_identity, require_tls13, server_config, server_config_with_sni,
+    split_certificates, subject_public_key, user_uid,
 };
 pub use validity::{Validity, ends_at, is_fresh};
 pub use verifier::{Roots, ServerPolicy, any_client_verifier};

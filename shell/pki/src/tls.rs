@@ -1,5 +1,6 @@
 //! TLS client and server configurations built from knarr's certificates.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -92,6 +93,14 @@ impl Clients<'_> {
     }
 }
 
+static REQUIRES_TLS13: AtomicBool = AtomicBool::new(false);
+
+/// Makes every server that this process configures from now on refuse TLS 1.2. The setting is the
+/// process's, so that no listener can be left out.
+pub fn require_tls13() {
+    REQUIRES_TLS13.store(true, Ordering::Relaxed);
+}
+
 /// A server with a certificate, for these clients.
 ///
 /// # Errors
@@ -109,8 +118,13 @@ pub fn server_config_with_sni(
     named: Vec<NamedCertificate>,
     clients: Clients<'_>,
 ) -> Result<Arc<ServerConfig>, PkiError> {
+    let versions = match REQUIRES_TLS13.load(Ordering::Relaxed) {
+        true => &[&rustls::version::TLS13],
+        false => rustls::DEFAULT_VERSIONS,
+    };
+
     let mut config = ServerConfig::builder_with_provider(default_provider().into())
-        .with_safe_default_protocol_versions()
+        .with_protocol_versions(versions)
         .map_err(material)?
         .with_client_cert_verifier(clients.verifier()?)
         .with_cert_resolver(Arc::new(Resolver { default: key_of(default)?, named }));
@@ -201,6 +215,12 @@ pub fn user_uid(der: &[u8]) -> Option<String> {
         [uid] => uid.as_str().ok().filter(|uid| !uid.is_empty()).map(str::to_owned),
         _ => None,
     }
+}
+
+/// The bits of the `subjectPublicKey` of a certificate, DER.
+pub fn subject_public_key(der: &[u8]) -> Option<Vec<u8>> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    Some(certificate.public_key().subject_public_key.data.to_vec())
 }
 
 /// Common name and organizations of a certificate, DER.

@@ -223,7 +223,6 @@ const GROUPS: &[FlagGroup] = &[
         "not supported; requests with any Host header would be accepted",
         &["host-whitelist"],
     ),
-    only(Kind::Text, &["TLS1.2"], "TLS 1.2 cannot be disabled", &["tls-min-version"]),
     only(Kind::Text, &["TLS1.3"], "TLS 1.3 cannot be disabled", &["tls-max-version"]),
     ignored(
         Kind::Text,
