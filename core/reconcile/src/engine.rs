@@ -14,11 +14,14 @@ use crate::definitions::{CUSTOM_KINDS, DEFINITIONS, Definitions};
 use crate::gate::{Gate, Written};
 use crate::plan::{Event, EventKind, Plan};
 use crate::queue::{Phase, Queue, QueueStats, State};
+use crate::resync::Resync;
 use crate::view::{Change, Delta, Index, InformerCache};
 
 /// The first retry delay of a failed key. It doubles, as in upstream's work queues.
 const FIRST_RETRY: Duration = Duration::from_millis(5);
 const LAST_RETRY: Duration = Duration::from_secs(1000);
+/// The shortest back-off that a failed plan's own timer can cause.
+const SHORTEST_TIMER: Duration = Duration::from_secs(1);
 /// The maximum backoff after a plan without progress, as in the CSI sidecars.
 const LONGEST_BACK_OFF: Duration = Duration::from_secs(300);
 /// The initial back-off after a no-op write.
@@ -72,6 +75,8 @@ pub struct Engine {
     since: Option<Timestamp>,
     turn: usize,
     guard: Guard,
+    /// `None` if the periodic resync is off.
+    resync: Option<Resync>,
 }
 
 impl Engine {
@@ -109,6 +114,7 @@ impl Engine {
             since: None,
             turn: 0,
             guard,
+            resync: None,
         }
     }
 
@@ -116,6 +122,12 @@ impl Engine {
     #[must_use]
     pub fn with_guard(self, guard: Guard) -> Self {
         Self { guard, ..self }
+    }
+
+    /// Turns on the periodic resync. Tests leave it off, because it hides missed wake-ups.
+    #[must_use]
+    pub fn with_resync(self) -> Self {
+        Self { resync: Some(Resync::default()), ..self }
     }
 
     /// The resources to watch. The set changes with [`DEFINITIONS`].
@@ -151,19 +163,53 @@ impl Engine {
         self.queues.iter_mut().for_each(|queue| queue.seen(resource, &self.view));
     }
 
-    fn wake(&mut self, delta: &Delta<'_>) {
+    /// The keys that a change enqueues, each with the index of its controller.
+    fn keys_of(&self, delta: &Delta<'_>) -> Vec<(usize, Key)> {
         // A watched resource that no controller names is custom.
         let wakes = self.wakes.get(&delta.resource).or_else(|| self.wakes.get(&CUSTOM_KINDS));
-        for (at, wake) in wakes.into_iter().flatten() {
-            let mut keys = Vec::new();
+        let mut keys = Vec::new();
+        for (controller, wake) in wakes.into_iter().flatten() {
             // The panic hook logs a panic here; the next change tries again.
-            (self.guard)(&mut || keys = wake.keys(&self.view, delta));
-            for key in keys {
-                let queue = &mut self.queues[*at];
-                if queue.state(&key).phase == Phase::BackingOff && changes_spec(delta, &key) {
-                    queue.state(&key).phase = Phase::Idle;
+            (self.guard)(&mut || {
+                keys.extend(wake.keys(&self.view, delta).into_iter().map(|key| (*controller, key)));
+            });
+        }
+        keys
+    }
+
+    fn wake(&mut self, delta: &Delta<'_>) {
+        for (controller, key) in self.keys_of(delta) {
+            let queue = &mut self.queues[controller];
+            if queue.state(&key).phase == Phase::BackingOff && changes_spec(delta, &key) {
+                queue.state(&key).phase = Phase::Idle;
+            }
+            queue.wake(key, &self.view);
+        }
+    }
+
+    /// Enqueues every key of every controller at once. In a quiet cluster this must plan no write.
+    pub fn resync_all(&mut self) {
+        let objects = self.view.objects_after(None);
+        let objects = objects.map(|(resource, object)| Key::new(resource, object.key.clone()));
+        self.replay(&objects.collect::<Vec<_>>(), &mut Resync::default());
+    }
+
+    fn resync_due_objects(&mut self, now: Timestamp) {
+        let Some(mut resync) = self.resync.take() else { return };
+        let batch = resync.next_batch(&self.view, now);
+        self.replay(&batch, &mut resync);
+        self.resync = Some(resync);
+    }
+
+    /// Enqueues the keys that these objects would enqueue if they were new.
+    fn replay(&mut self, objects: &[Key], resync: &mut Resync) {
+        for source in objects {
+            let Some(object) = self.view.get(source.resource, &source.object) else { continue };
+            let delta = Delta { resource: source.resource, old: None, new: Some(object) };
+            for (controller, key) in self.keys_of(&delta) {
+                if resync.admits(controller, &key, source) {
+                    self.queues[controller].resync(key, &self.view);
                 }
-                queue.wake(key, &self.view);
             }
         }
     }
@@ -246,6 +292,7 @@ impl Engine {
     /// The next plan to carry out, if a key is ready.
     pub fn poll(&mut self, now: Timestamp, seed: u64) -> Option<WorkItem> {
         self.queues.iter_mut().for_each(|queue| queue.wake_due(now, &self.view));
+        self.resync_due_objects(now);
         for _ in 0..self.controllers.len() {
             self.turn = (self.turn + 1) % self.controllers.len();
             if self.synced[self.turn]
@@ -263,13 +310,30 @@ impl Engine {
         while let Some(key) = queue.pop() {
             let state = queue.state(&key);
             let answers = core::mem::take(&mut state.answers);
-            let refused = state.refused.as_deref();
-            let (config, setbacks) = (&self.config, state.setbacks);
-            let (answers, soft_state) = (&answers, state.soft_state.as_ref());
-            let ctx = Ctx { now, since, seed, config, refused, setbacks, answers, soft_state };
+            // The answers to queries may predate a change that woke the key since.
+            state.has_changed &= !answers.is_empty();
+            let has_stale_answers = state.has_changed;
+
+            let ctx = Ctx {
+                now,
+                since,
+                seed,
+                config: &self.config,
+                refused: state.refused.as_deref(),
+                setbacks: state.setbacks,
+                answers: &answers,
+                soft_state: state.soft_state.as_ref(),
+            };
             let mut plan = Plan::none();
             let ended = (self.guard)(&mut || plan = (controller.reconcile)(&self.view, &key, &ctx));
             state.soft_state = plan.soft_state.take();
+
+            // A resync that finds nothing to do does not repeat the key's Events.
+            state.is_resync &= plan.stages.is_empty();
+            if state.is_resync {
+                plan.events.clear();
+            }
+
             if !ended {
                 plan = panicked(controller.name, &self.view, &key);
                 state.failures = (state.failures + 1).max(PANIC_FAILURES);
@@ -282,7 +346,11 @@ impl Engine {
                 queue.retry(&key, at, &self.view);
             } else {
                 queue.make_idle(&key, plan.retry_after.map(|wait| later(now, wait)));
+                if has_stale_answers {
+                    queue.wake(key.clone(), &self.view);
+                }
             }
+
             if plan.has_requests() || !plan.events.is_empty() {
                 return Some(WorkItem { controller: at, key, plan });
             }
@@ -324,8 +392,11 @@ impl Engine {
         state.gate = Gate::new(written);
         if failed {
             state.failures += 1;
-            let failures = state.failures;
-            return back_off(queue, &job.key, failures, now);
+            // A write that keeps failing does not postpone the key's other work, such as a
+            // CronJob's next run.
+            let timer = job.plan.retry_after.map_or(LAST_RETRY, |wait| wait.max(SHORTEST_TIMER));
+            let wait = retry_delay(state.failures).min(timer);
+            return queue.back_off(&job.key, now, later(now, wait));
         }
         (state.failures, state.rounds) = (0, 0);
         if let Some(first) = job.plan.back_off {
@@ -344,7 +415,8 @@ impl Engine {
 
     /// When to call [`Engine::poll`] next, if no event arrives first.
     pub fn deadline(&self) -> Option<Timestamp> {
-        self.queues.iter().filter_map(Queue::deadline).min()
+        let resync = self.resync.as_ref().and_then(|resync| resync.deadline);
+        self.queues.iter().filter_map(Queue::deadline).chain(resync).min()
     }
 
     /// The counters of each controller's work queue.
@@ -373,9 +445,11 @@ fn panicked(controller: &str, view: &InformerCache, key: &Key) -> Plan {
 
 /// Delays a key with exponential backoff.
 fn back_off(queue: &mut Queue, key: &Key, times: u32, now: Timestamp) {
-    let wait = FIRST_RETRY.saturating_mul(1 << (times - 1).min(20)).min(LAST_RETRY);
-    queue.state(key).phase = Phase::BackingOff;
-    queue.set_timer(key, Some(later(now, wait)));
+    queue.back_off(key, now, later(now, retry_delay(times)));
+}
+
+fn retry_delay(failures: u32) -> Duration {
+    FIRST_RETRY.saturating_mul(1 << (failures - 1).min(20)).min(LAST_RETRY)
 }
 
 /// Counts a plan without progress, and returns the key's delay.

@@ -62,6 +62,12 @@ pub struct Execution {
     written: Vec<Written>,
     /// The targets of the successful writes, if the plan has Events for single writes.
     succeeded: BTreeSet<(Resource, ObjectKey, &'static str)>,
+    has_failed: bool,
+    /// The error of the last rejected write.
+    refused: Option<String>,
+    /// The Events that report rejected stages.
+    refusal_events: Vec<Event>,
+    /// Set after the queries, or after a write with an unknown outcome.
     outcome: Option<Outcome>,
 }
 
@@ -79,7 +85,16 @@ pub struct Finished {
 impl Execution {
     /// Starts executing a work item.
     pub fn new(job: WorkItem) -> Self {
-        Self { job, stage: 0, written: Vec::new(), succeeded: BTreeSet::new(), outcome: None }
+        Self {
+            job,
+            stage: 0,
+            written: Vec::new(),
+            succeeded: BTreeSet::new(),
+            has_failed: false,
+            refused: None,
+            refusal_events: Vec::new(),
+            outcome: None,
+        }
     }
 
     /// The next step; `None` when the plan is finished.
@@ -106,12 +121,11 @@ impl Execution {
         for (ask, answer) in self.job.plan.asks.iter().zip(answers) {
             read.push(match answer {
                 Ok(answer) => ask.read(answer),
-                Err(ClientError::Refused(status))
-                    if matches!(ask, Ask::Path(_) | Ask::Delete(_) | Ask::Post { .. }) =>
-                {
+                Err(ClientError::Refused(status)) if ask.expects_errors() => status.to_json(),
+                Err(error) if error.is(Reason::NotFound) => Value::Null,
+                Err(ClientError::Refused(status)) if self.job.plan.reports_query_errors => {
                     status.to_json()
                 }
-                Err(error) if error.is(Reason::NotFound) => Value::Null,
                 // Nothing was written, so the query is simply retried.
                 Err(ClientError::Unknown(_)) => return Outcome::Failed(Vec::new(), None),
                 Err(error) => return Outcome::Failed(Vec::new(), Some(error.to_string())),
@@ -121,7 +135,9 @@ impl Execution {
     }
 
     fn handle_writes(&mut self, answers: Vec<Result<Value, ClientError>>) {
-        let (mut unknown, mut failed, mut refused) = (BTreeSet::new(), false, None);
+        let mut unknown = BTreeSet::new();
+        let mut failed = false;
+        let mut refused = None;
         for (write, answer) in self.job.plan.stages[self.stage].iter().zip(answers) {
             let error = match answer {
                 Ok(answer) => {
@@ -140,30 +156,41 @@ impl Execution {
                 Verdict::Unknown => drop(unknown.insert(write.resource())),
             }
         }
-        let written = core::mem::take(&mut self.written);
+
+        let plan = &self.job.plan;
+        let independent = plan.independent_stages.get(self.stage);
+        if let Some(why) = refused {
+            let event = independent.unwrap_or(&plan.on_refusal).clone();
+            self.refusal_events.extend(event.map(|event| refusal(event, &why)));
+            self.refused = Some(why);
+            failed = true;
+        }
+        self.has_failed |= failed;
+
         if !unknown.is_empty() {
+            let written = core::mem::take(&mut self.written);
             self.outcome = Some(Outcome::Unknown(written, unknown.into_iter().collect()));
-        } else if failed || refused.is_some() {
-            self.outcome = Some(Outcome::Failed(written, refused));
+        } else if failed && independent.is_none() {
+            self.stage = plan.stages.len();
         } else {
-            self.written = written;
             self.stage += 1;
         }
     }
 
     /// The outcome, once [`Execution::next`] has returned `None`.
     pub fn finish(self) -> Finished {
-        let Self { mut job, written, succeeded, outcome, .. } = self;
-        let outcome = outcome.unwrap_or(Outcome::Done(written));
+        let Self { mut job, written, succeeded, .. } = self;
+        let outcome = match self.outcome {
+            Some(outcome) => outcome,
+            None if self.has_failed => Outcome::Failed(written, self.refused),
+            None => Outcome::Done(written),
+        };
+
         let reports = core::mem::take(&mut job.plan.write_events).into_iter();
         let reports = reports.filter(|report| succeeded.contains(&report.target));
         let others = match &outcome {
             Outcome::Done(_) => core::mem::take(&mut job.plan.events),
-            Outcome::Failed(_, Some(why)) => {
-                let event = job.plan.on_refusal.take();
-                event.map(|event| refusal(event, why)).into_iter().collect()
-            }
-            _ => Vec::new(),
+            _ => self.refusal_events,
         };
         let events = reports.map(|report| report.event).chain(others).collect();
         Finished { job, outcome, events }

@@ -8,6 +8,9 @@
 //! controller acts on state older than its own writes, so none needs upstream's expectations. After
 //! a write with an unknown outcome, the cache is relisted first.
 //!
+//! *Wake-ups*: every change that a reconcile depends on must enqueue its key. The periodic resync
+//! ([`Engine::with_resync`]) only limits the harm of a missing one.
+//!
 //! The caller must pass every watch event to [`Engine::handle`] in order (a [`Cursor`] resumes an
 //! ended watch). It runs each [`WorkItem`] through its [`Execution`] and reports to
 //! [`Engine::finish`], after [`Engine::distrust`] if the outcome is unknown. It calls
@@ -27,6 +30,7 @@ mod gate;
 mod object;
 mod plan;
 mod queue;
+mod resync;
 mod shared_cache;
 mod view;
 
@@ -39,7 +43,7 @@ pub use engine::{Engine, Guard, Outcome, WorkItem};
 pub use execution::{Execution, Finished, Step, Verdict, judge};
 pub use gate::Written;
 pub use object::{CachedObject, Facts, Labels, ObjectMeta, Owner, or_default, timestamp};
-pub use plan::{Ask, Event, EventKind, Plan, Usage, Write, WriteEvent};
+pub use plan::{Ask, Event, EventKind, Plan, Usage, Write, WriteEvent, error_message};
 pub use queue::QueueStats;
 pub use shared_cache::{SharedCache, SubscriberId, Subset};
 pub use view::{Change, Delta, Index, InformerCache};

@@ -142,6 +142,11 @@ impl Ask {
         })
     }
 
+    /// Whether an error is an ordinary answer to this query.
+    pub fn expects_errors(&self) -> bool {
+        matches!(self, Self::Path(_) | Self::Delete(_) | Self::Post { .. })
+    }
+
     /// Extracts the requested part of a successful response.
     pub fn read(&self, mut answer: Value) -> Value {
         let part = match self {
@@ -154,6 +159,12 @@ impl Ask {
         };
         answer.pointer_mut(part).map(Value::take).unwrap_or_default()
     }
+}
+
+/// The error in the answer to a rejected query; `None` for any other answer.
+pub fn error_message(answer: &Value) -> Option<&str> {
+    let is_error = answer["kind"] == "Status" && answer["status"] == "Failure";
+    is_error.then(|| answer["message"].as_str().unwrap_or_default())
 }
 
 /// One API write. A patch touches only the fields that it names. An update is conditional on the
@@ -221,11 +232,30 @@ impl Write {
         Self::Create { resource, namespace: namespace.to_owned(), object }
     }
 
-    /// Deletes exactly the cached object, with background propagation.
+    /// Deletes the object with the cached UID, with background propagation.
     pub fn delete(resource: Resource, row: &CachedObject) -> Self {
-        let preconditions = json!({"uid": row.meta.uid});
-        let options = json!({"preconditions": preconditions, "propagationPolicy": "Background"});
-        Self::Delete { resource, object: (*row.key).clone(), options }
+        Self::delete_with(resource, row, json!({"propagationPolicy": "Background"}))
+    }
+
+    /// Deletes the object with the cached UID, with these DeleteOptions.
+    pub fn delete_with(resource: Resource, object: &CachedObject, mut options: Value) -> Self {
+        options["preconditions"] = json!({"uid": object.meta.uid});
+        Self::Delete { resource, object: (*object.key).clone(), options }
+    }
+
+    /// Makes a write conditional on the cached resourceVersion, for a decision that rests on
+    /// mutable fields. A later stage that writes the same object cannot use it again.
+    #[must_use]
+    pub fn if_unchanged(mut self, object: &CachedObject) -> Self {
+        let preconditions = match &mut self {
+            Self::Delete { options, .. } => &mut options["preconditions"],
+            Self::Create { object: body, .. }
+            | Self::Patch { body, .. }
+            | Self::Post { body, .. }
+            | Self::Put { body, .. } => &mut body["metadata"],
+        };
+        preconditions["resourceVersion"] = alloc::format!("{}", object.revision).into();
+        self
     }
 
     /// Updates the status of the cached version with `change` (RFC 7396); `None` if nothing
@@ -396,8 +426,13 @@ pub struct Plan {
     /// Queries to run first. The key then runs again immediately, with the results in its
     /// [`Ctx`](crate::Ctx). A plan with queries has nothing else.
     pub asks: Vec<Ask>,
+    /// Whether every rejected query is answered with its Status, instead of failing the plan.
+    pub reports_query_errors: bool,
     /// Writes of one stage may run together; the next stage runs only if all of them succeeded.
     pub stages: Vec<Vec<Write>>,
+    /// One entry for each of the leading stages whose failure does not stop the later ones: the
+    /// stage's own [`Plan::on_refusal`].
+    pub independent_stages: Vec<Option<Event>>,
     /// Events to record if all writes succeed.
     pub events: Vec<Event>,
     /// Events to record if their own write succeeds, even if another write fails.
@@ -423,6 +458,11 @@ impl Plan {
     /// A plan that only makes queries.
     pub fn ask(asks: Vec<Ask>) -> Self {
         Self { asks, ..Self::default() }
+    }
+
+    /// Like [`Plan::ask`], for a controller that reports errors: see [`error_message`].
+    pub fn try_ask(asks: Vec<Ask>) -> Self {
+        Self { reports_query_errors: true, ..Self::ask(asks) }
     }
 
     /// An empty plan, for when a live read showed that the cache is stale.
@@ -451,18 +491,31 @@ impl Plan {
         self.then([write].into())
     }
 
+    /// Runs the writes of `other` first, as one stage. Neither plan's failure stops the other.
+    /// Apply it last: merging plans stage by stage loses the independence.
+    #[must_use]
+    pub fn after_independent(mut self, other: Self) -> Self {
+        let writes: Vec<Write> = other.stages.into_iter().flatten().collect();
+        if !writes.is_empty() {
+            self.stages.insert(0, writes);
+            self.independent_stages.insert(0, other.on_refusal);
+        }
+
+        self.events.extend(other.events);
+        self.write_events.splice(..0, other.write_events);
+        other.retry_after.into_iter().fold(self, Self::again_after)
+    }
+
     /// Puts a write first if the previous plan was rejected. A controller that writes its status
     /// last uses this to keep the status current while its other writes fail.
     #[must_use]
     pub fn first_if_refused(
-        mut self,
+        self,
         ctx: &crate::Ctx<'_>,
         write: impl FnOnce() -> Option<Write>,
     ) -> Self {
-        if let Some(write) = ctx.refused.and_then(|_| write()) {
-            self.stages.insert(0, [write].into());
-        }
-        self
+        let write = ctx.refused.and_then(|_| write());
+        self.after_independent(Self::writes(write.into_iter().collect()))
     }
 
     /// Adds an Event.

@@ -4,7 +4,7 @@ use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::Resource;
 use knarr_json_core::Value;
 
@@ -12,6 +12,10 @@ use crate::controller::Key;
 use crate::gate::{Gate, Pending, Written};
 use crate::plan::Ask;
 use crate::view::InformerCache;
+
+/// The longest back-off of a failed key that was woken: the change may need other writes than the
+/// one that fails.
+const LONGEST_WAIT_AFTER_CHANGE: SignedDuration = SignedDuration::from_secs(15);
 
 /// A key's place in the work queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,6 +49,12 @@ pub(crate) struct State {
     pub(crate) written: Vec<Written>,
     /// Whether the key was enqueued while its plan was being executed.
     is_awake: bool,
+    /// Whether the key was enqueued since its reconcile began, counting all rounds of queries.
+    pub(crate) has_changed: bool,
+    /// Whether only the resync enqueued the key.
+    pub(crate) is_resync: bool,
+    /// When the current back-off began.
+    failed_at: Timestamp,
     timer: Option<Timestamp>,
 }
 
@@ -74,10 +84,42 @@ impl Queue {
     /// Marks a key for reconciliation.
     pub(crate) fn wake(&mut self, key: Key, view: &InformerCache) {
         let state = self.state(&key);
+        state.has_changed = true;
+        state.is_resync = false;
         match state.phase {
             Phase::Idle => self.run_when_seen(key, view),
             Phase::Running => state.is_awake = true,
-            _ => {}
+            Phase::BackingOff => self.shorten_back_off(&key),
+            Phase::Ready | Phase::Gated => {}
+        }
+    }
+
+    /// Queues a key although nothing changed, unless it is busy or backing off.
+    pub(crate) fn resync(&mut self, key: Key, cache: &InformerCache) {
+        let state = self.state(&key);
+        if state.phase == Phase::Idle && state.setbacks == 0 {
+            state.is_resync = true;
+            self.run_when_seen(key, cache);
+        }
+    }
+
+    /// Delays a failed key until `retry_at`.
+    pub(crate) fn back_off(&mut self, key: &Key, now: Timestamp, retry_at: Timestamp) {
+        self.set_timer(key, Some(retry_at));
+
+        let state = self.state(key);
+        state.phase = Phase::BackingOff;
+        state.failed_at = now;
+        if state.has_changed {
+            self.shorten_back_off(key);
+        }
+    }
+
+    fn shorten_back_off(&mut self, key: &Key) {
+        let state = self.state(key);
+        let latest = state.failed_at.saturating_add(LONGEST_WAIT_AFTER_CHANGE).ok();
+        if latest < state.timer {
+            self.set_timer(key, latest);
         }
     }
 
@@ -142,6 +184,7 @@ impl Queue {
             let Some((_, key)) = self.timers.pop_first() else { return };
             let state = self.state(&key);
             state.timer = None;
+            state.is_resync = false;
             if matches!(state.phase, Phase::Idle | Phase::BackingOff) {
                 self.run_when_seen(key, view);
             }

@@ -7,12 +7,13 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cell::Cell;
-use core::ops::Bound::Included;
+use core::ops::Bound::{Excluded, Included, Unbounded};
 use core::ops::RangeInclusive;
 
 use bytes::Bytes;
 use knarr_api_core::{ObjectKey, Resource};
 
+use crate::controller::Key;
 use crate::object::{CachedObject, Reader, key_of};
 
 /// A change to the cache, from a watch.
@@ -222,6 +223,20 @@ impl InformerCache {
     pub fn all(&self, resource: Resource) -> impl Iterator<Item = &CachedObject> {
         let rows = self.tables.get(&resource).into_iter().flat_map(|table| &table.rows);
         rows.map(|Entry(row)| &**row).inspect(|_| self.visit())
+    }
+
+    /// The objects of all resources that follow `position`, in order of resource and key.
+    pub(crate) fn objects_after(
+        &self,
+        position: Option<Key>,
+    ) -> impl Iterator<Item = (Resource, &CachedObject)> {
+        let first_table = position.as_ref().map_or(Unbounded, |key| Included(key.resource));
+        self.tables.range((first_table, Unbounded)).flat_map(move |(resource, table)| {
+            let position = position.as_ref().filter(|key| key.resource == *resource);
+            let start = position.map_or(Unbounded, |key| Excluded(&*key.object));
+            let entries = table.rows.range::<ObjectKey, _>((start, Unbounded));
+            entries.map(|Entry(object)| (*resource, &**object))
+        })
     }
 
     /// The objects of one namespace.

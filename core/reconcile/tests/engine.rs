@@ -338,3 +338,57 @@ fn reconcile_panic_emits_an_event_and_delays_only_its_key() {
     let wait = engine.deadline().unwrap().duration_since(now());
     assert_eq!(wait, SignedDuration::from_millis(10_240));
 }
+
+/// Fails the key's plan until its back-off is minutes long. Returns when it last failed.
+fn fail_repeatedly(engine: &mut Engine) -> Timestamp {
+    let mut failed_at = now();
+    for _ in 0..17 {
+        failed_at = engine.deadline().unwrap_or(failed_at);
+        let job = engine.poll(failed_at, 0).unwrap();
+        engine.finish(&job, Outcome::Failed(vec![], Some("denied".into())), failed_at);
+    }
+    failed_at
+}
+
+#[test]
+fn change_shortens_a_long_backoff() {
+    let mut engine = started();
+    let failed_at = fail_repeatedly(&mut engine);
+    let wait = |engine: &Engine| engine.deadline().unwrap().duration_since(failed_at).as_secs();
+    assert_eq!(wait(&engine), 327);
+
+    engine.handle(THINGS, &thing(1, 6));
+    assert_eq!(wait(&engine), 15);
+}
+
+#[test]
+fn backoff_ends_at_the_failed_plans_timer() {
+    fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+        (counter().reconcile)(cache, key, ctx).again_after(core::time::Duration::from_secs(60))
+    }
+    let mut engine = Engine::new(vec![Controller { reconcile, ..counter() }], Config::default());
+    engine.handle(THINGS, &thing(0, 5));
+    engine.handle(THINGS, &Change::Synced(5));
+
+    let failed_at = fail_repeatedly(&mut engine);
+    assert_eq!(engine.deadline().unwrap().duration_since(failed_at).as_secs(), 60);
+}
+
+#[test]
+fn change_during_a_query_repeats_the_query() {
+    fn reconcile(_: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+        let ask = Ask::get(THINGS, (*key.object).clone());
+        ctx.answer(&ask).map_or_else(|| Plan::ask(vec![ask]), |_| Plan::none())
+    }
+    let mut engine = Engine::new(vec![Controller { reconcile, ..counter() }], Config::default());
+    engine.handle(THINGS, &thing(0, 5));
+    engine.handle(THINGS, &Change::Synced(5));
+
+    let job = next(&mut engine).unwrap();
+    engine.handle(THINGS, &thing(1, 6));
+    engine.finish(&job, Outcome::Answered(vec!["old".into()]), now());
+
+    let job = next(&mut engine).expect("the answer may predate the change");
+    engine.finish(&job, Outcome::Answered(vec!["new".into()]), now());
+    assert!(next(&mut engine).is_none());
+}

@@ -69,7 +69,15 @@ impl PlanExecutor {
             let client = if is_watched { &self.watcher } else { &self.client };
             let answer = client.request(&request).await;
             if let Err(error) = &answer {
-                debug!(controller = self.controller, target = request.target, %error, "no answer");
+                let is_routine = ask.expects_errors()
+                    || error.is(Reason::NotFound)
+                    || error.is(Reason::TooManyRequests);
+                let controller = self.controller;
+                if is_routine {
+                    debug!(controller, target = request.target, %error, "query failed");
+                } else {
+                    warn!(controller, target = request.target, %error, "query failed");
+                }
             }
             return answer;
         }

@@ -77,7 +77,7 @@ const GUARD: Guard =
 
 /// Runs the controllers until `drain` is signalled. Writes in flight are completed.
 pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
-    let mut engine = Engine::new(ring.controllers, ring.config).with_guard(GUARD);
+    let mut engine = Engine::new(ring.controllers, ring.config).with_guard(GUARD).with_resync();
     let (send, mut items) = mpsc::channel::<(Resource, Change)>(MAX_ITEMS);
     let (mut apis, mut discovery) = (watch::channel(Vec::new()).1, JoinSet::new());
     if engine.watches_every_kind() {
