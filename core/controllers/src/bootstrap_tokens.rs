@@ -134,7 +134,9 @@ fn clean(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let token = Token::of(row).filter(|token| token.get("auth-extra-groups") != SERVER_GROUP);
     match token.and_then(|token| token.time_left(ctx.now)) {
         None => Plan::none(),
-        Some(Duration::ZERO) => Plan::writes([Write::delete(SECRETS, row)].into()),
+        Some(Duration::ZERO) => {
+            Plan::writes([Write::delete(SECRETS, row).if_unchanged(row)].into())
+        }
         Some(left) => Plan::none().again_after(left),
     }
 }

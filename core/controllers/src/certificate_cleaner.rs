@@ -26,11 +26,13 @@ pub fn controller() -> Controller {
 }
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(CSRS, &key.object) else { return Plan::none() };
+    let Some(row) = view.get(CSRS, &key.object).filter(|row| !row.meta.deleting()) else {
+        return Plan::none();
+    };
     let Some(end) = deletion_time(&row.tree()) else { return Plan::none() };
     match Duration::try_from(end.duration_since(ctx.now)) {
         Ok(left) if !left.is_zero() => Plan::none().again_after(left),
-        _ => Plan::writes([Write::delete(CSRS, row)].into()),
+        _ => Plan::writes([Write::delete(CSRS, row).if_unchanged(row)].into()),
     }
 }
 

@@ -8,9 +8,11 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{LabelSelector, Resource};
 use knarr_json_core::{Value, json};
-use knarr_reconcile_core::{CachedObject, Delta, InformerCache, Key, Wake, Write};
+use knarr_reconcile_core::{CachedObject, Ctx, Delta, InformerCache, Key, Plan, Wake, Write};
 
 use crate::facts::{ORPHANS, Pod, Workload, controlled_by, selected, selecting};
+use crate::job;
+use crate::live_read::unless_confirmed;
 
 /// An owner reference that names `owner` as the controller.
 pub(crate) fn controller_reference(api_version: &str, kind: &str, owner: &CachedObject) -> Value {
@@ -32,12 +34,42 @@ impl Owner<'_> {
         controller_reference(self.api_version, self.kind, self.row)
     }
 
-    fn adopt(&self, resource: Resource, row: &CachedObject) -> Write {
-        references(resource, row, self.reference())
+    /// The finalizer that the objects have while it controls them.
+    fn finalizer(&self) -> Option<&'static str> {
+        (self.kind == "Job").then_some(job::FINALIZER)
     }
 
-    fn release(&self, resource: Resource, row: &CachedObject) -> Write {
-        references(resource, row, json!({"$patch": "delete", "uid": self.row.meta.uid}))
+    fn adopt(&self, resource: Resource, object: &CachedObject) -> Write {
+        let mut metadata = json!({"ownerReferences": [self.reference()]});
+        if let Some(finalizer) = self.finalizer() {
+            metadata["finalizers"] = json!([finalizer]);
+        }
+        Write::patch(resource, object, "", json!({"metadata": metadata})).if_unchanged(object)
+    }
+
+    fn release(&self, resource: Resource, object: &CachedObject) -> Write {
+        let reference = json!({"$patch": "delete", "uid": self.row.meta.uid});
+        let mut metadata = json!({"ownerReferences": [reference]});
+        if let Some(finalizer) = self.finalizer() {
+            metadata["$deleteFromPrimitiveList/finalizers"] = json!([finalizer]);
+        }
+        Write::patch(resource, object, "", json!({"metadata": metadata})).if_unchanged(object)
+    }
+
+    /// The plan for the writes of [`Self::claim`]; `resource` is the owner's. It reads the owner
+    /// live, because the garbage collector would delete whatever a deleted owner adopts.
+    pub(crate) fn apply_claims(
+        &self,
+        resource: Resource,
+        writes: Vec<Write>,
+        ctx: &Ctx<'_>,
+    ) -> Plan {
+        let is_alive = |live: &Value| {
+            let metadata = &live["metadata"];
+            metadata["uid"] == *self.row.meta.uid && metadata["deletionTimestamp"].is_null()
+        };
+        unless_confirmed(ctx, resource, &self.row.key, is_alive)
+            .unwrap_or_else(|| Plan::writes(writes))
     }
 
     /// The objects that it controls, and the writes that adopt and release others. Finished or
@@ -66,8 +98,7 @@ impl Owner<'_> {
     }
 }
 
-/// The keys for a changed Pod: its controller, if that is of this kind, or the workloads that could
-/// adopt it.
+/// Like [`keys_of_dependent`], for the changes of a Pod that all workloads count.
 pub(crate) fn keys_of_pod(
     resource: Resource,
     kind: &'static str,
@@ -82,13 +113,20 @@ pub(crate) fn keys_of_pod(
     if !delta.differs(counted) {
         return Vec::new();
     }
-    let mut keys = Wake::Controller(resource, kind).keys(view, delta);
-    for orphan in delta.rows().filter(|pod| pod.meta.controller().is_none()) {
-        keys.extend(selecting::<Workload>(view, resource, orphan));
-    }
-    keys
+    keys_of_dependent(resource, kind, view, delta)
 }
 
-fn references(resource: Resource, row: &CachedObject, reference: Value) -> Write {
-    Write::patch(resource, row, "", json!({"metadata": {"ownerReferences": [reference]}}))
+/// The keys for a changed object: its controller, if that is of this kind, or the workloads that
+/// could adopt it.
+pub(crate) fn keys_of_dependent(
+    resource: Resource,
+    kind: &'static str,
+    cache: &InformerCache,
+    delta: &Delta<'_>,
+) -> Vec<Key> {
+    let mut keys = Wake::Controller(resource, kind).keys(cache, delta);
+    for orphan in delta.rows().filter(|object| object.meta.controller().is_none()) {
+        keys.extend(selecting::<Workload>(cache, resource, orphan));
+    }
+    keys
 }

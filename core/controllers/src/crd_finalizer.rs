@@ -7,18 +7,22 @@
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use knarr_api_core::{ObjectKey, PatchType, Resource};
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, DEFINITIONS, Delta, InformerCache, Key, Plan,
-    Wake, Watch, Write,
+    Wake, Watch, Write, error_message,
 };
 
 use crate::conditions;
 use crate::fields::{items, text};
+use crate::live_read::unless_confirmed;
 
 const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
+/// The first delay before a list that failed is tried again.
+const FIRST_RETRY: Duration = Duration::from_secs(1);
 
 /// The controller's definition.
 pub fn controller() -> Controller {
@@ -115,21 +119,42 @@ fn clean_up(view: &InformerCache, row: &CachedObject, tree: &Value, ctx: &Ctx<'_
     let Some(resource) = kind.filter(|_| is_true(tree, "Established")) else {
         return let_go(row, tree, ctx, "NeverEstablished", "resource was never established");
     };
+    let report = |reason: &str, message: &str| {
+        let conditions = with_condition(tree, ctx, "True", reason, message);
+        let status = Write::status(DEFINITIONS, row, &json!({"conditions": conditions}));
+        Plan::writes(status.into_iter().collect())
+    };
+
     if view.all(resource).next().is_none() {
-        let asks = Vec::from([Ask::Any { resource, namespace: "".into() }]);
-        return match ctx.answers_to(&asks) {
-            None => Plan::ask(asks),
-            Some(left) if left.iter().any(|object| !object.is_null()) => Plan::view_is_behind(),
-            Some(_) => let_go(row, tree, ctx, "InstanceDeletionCompleted", "removed all instances"),
+        let list = Ask::Any { resource, namespace: "".into() };
+        let Some(answer) = ctx.answer(&list) else { return Plan::try_ask([list].into()) };
+        return match error_message(answer) {
+            Some(error) => {
+                report("InstanceDeletionFailed", &format!("could not list instances: {error}"))
+                    .back_off(FIRST_RETRY)
+            }
+            None if !answer.is_null() => Plan::view_is_behind(),
+            None => let_go(row, tree, ctx, "InstanceDeletionCompleted", "removed all instances"),
         };
     }
+
     let doomed = view.all(resource).filter(|object| !object.meta.deleting());
-    let deletions = doomed.map(|object| Write::delete(resource, object)).collect();
-    let (reason, message) =
-        ("InstanceDeletionInProgress", "CustomResource deletion is in progress");
-    let conditions = with_condition(tree, ctx, "True", reason, message);
-    let status = Write::status(DEFINITIONS, row, &json!({"conditions": conditions}));
-    Plan::writes(status.into_iter().collect()).then(deletions)
+    let deletions: Vec<Write> = doomed.map(|object| Write::delete(resource, object)).collect();
+    // If its finalizer was removed by hand, the objects may be those of a new CRD by now.
+    let is_same = |live: &Value| live["metadata"]["uid"] == *row.meta.uid;
+    if !deletions.is_empty()
+        && let Some(plan) = unless_confirmed(ctx, DEFINITIONS, &row.key, is_same)
+    {
+        return plan;
+    }
+
+    let status = match ctx.refused.filter(|_| !deletions.is_empty()) {
+        Some(error) => {
+            report("InstanceDeletionFailed", &format!("could not issue all deletes: {error}"))
+        }
+        None => report("InstanceDeletionInProgress", "CustomResource deletion is in progress"),
+    };
+    Plan::writes(deletions).after_independent(status)
 }
 
 fn let_go(row: &CachedObject, tree: &Value, ctx: &Ctx<'_>, reason: &str, message: &str) -> Plan {

@@ -87,10 +87,9 @@ impl Cron<'_> {
         if tracked.has_requests() || self.row.meta.deleting() {
             return tracked;
         }
-        let mut plan = self.truncate();
-        if !plan.has_requests() && self.tree["spec"]["suspend"] != true {
-            plan = self.start();
-        }
+
+        let plan = if self.tree["spec"]["suspend"] == true { Plan::none() } else { self.start() };
+        let plan = plan.after_independent(self.truncate());
         tracked.events.into_iter().fold(plan, Plan::with_event)
     }
 
@@ -191,7 +190,7 @@ impl Cron<'_> {
     fn delete(&self, child: &Child<'_>, plan: &mut Plan) -> Write {
         let message = format!("Deleted job {}", child.row.key.name);
         let event = self.event(EventKind::Normal, "SuccessfulDelete", message);
-        let write = Write::delete(JOBS, child.row);
+        let write = Write::delete(JOBS, child.row).if_unchanged(child.row);
         plan.write_events.push(write.reported_by(event));
         write
     }

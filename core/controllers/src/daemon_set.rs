@@ -20,7 +20,7 @@ use knarr_reconcile_core::{
 };
 use serde::Deserialize;
 
-use crate::controller_ref::{Owner, keys_of_pod};
+use crate::controller_ref::{Owner, keys_of_dependent, keys_of_pod};
 use crate::facts::{BY_CONTROLLER, Node, ORPHANS, Phase, Pod, Selects, Workload};
 use crate::fields::{CONTROLLER_REVISIONS, DAEMON_SETS, NODES, PODS, int, items, text};
 use crate::history::{History, REVISION_HASH, Revision};
@@ -55,7 +55,13 @@ pub fn controller() -> Controller {
             )
             .with_indexes(&[BY_CONTROLLER, ORPHANS]),
             Watch::new(NODES, Wake::With(keys_of_node)),
-            Watch::new(CONTROLLER_REVISIONS, Wake::Nobody).with_indexes(&[BY_CONTROLLER, ORPHANS]),
+            Watch::new(
+                CONTROLLER_REVISIONS,
+                Wake::With(|cache, delta| {
+                    keys_of_dependent(DAEMON_SETS, "DaemonSet", cache, delta)
+                }),
+            )
+            .with_indexes(&[BY_CONTROLLER, ORPHANS]),
         ]),
         reconcile,
     }
@@ -128,16 +134,18 @@ impl Placement {
     }
 }
 
-/// Adds the daemon tolerations to a Pod spec.
+/// Adds the daemon tolerations to a Pod spec. They replace those that have a time limit.
 fn tolerate(spec: &mut Value) {
     let on_host = (spec["hostNetwork"] == true).then_some(ON_HOST_NETWORK);
     let mut tolerations: Vec<Value> = items(spec, "/tolerations").cloned().collect();
     for (key, effect) in TOLERATED.into_iter().chain(on_host) {
+        let unlimited = json!({"key": key, "operator": "Exists", "effect": effect});
         let same = |one: &Value| {
             one["key"] == key && one["effect"] == effect && one["operator"] == "Exists"
         };
-        if !tolerations.iter().any(same) {
-            tolerations.push(json!({"key": key, "operator": "Exists", "effect": effect}));
+        match tolerations.iter_mut().find(|one| same(one)) {
+            Some(toleration) => *toleration = unlimited,
+            None => tolerations.push(unlimited),
         }
     }
     spec["tolerations"] = tolerations.into();
@@ -167,7 +175,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let (history, more) = History::read(view, &owner);
     claims.extend(more);
     if !claims.is_empty() {
-        return Plan::writes(claims);
+        return owner.apply_claims(DAEMON_SETS, claims, ctx);
     }
     if row.meta.deleting() {
         return Plan::none();
@@ -276,13 +284,13 @@ impl<'a> Set<'a> {
         self.owner.random_pod(&template, self.ctx, at)
     }
 
-    /// Creates and deletes Pods, the deletions last.
+    /// Deletes and creates Pods. A deletion may free the quota that a creation needs.
     fn act(&self, mut plan: Plan, nodes: &[&str], surplus: Vec<&CachedObject>) -> Plan {
         if !nodes.is_empty() {
             let pods = (0..).zip(nodes).map(|(at, node)| self.pod(node, at));
             plan = self.owner.create_pods(plan, pods);
         }
-        if surplus.is_empty() { plan } else { self.owner.delete_pods(plan, surplus) }
+        plan.after_independent(self.owner.delete_pods(Plan::none(), surplus))
     }
 
     /// Creates missing Pods and deletes excess ones.

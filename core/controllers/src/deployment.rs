@@ -83,7 +83,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let owner = Owner { row, api_version: "apps/v1", kind: "Deployment", selector: &selector };
     let (rows, claims) = owner.claim(view, REPLICA_SETS, |_| false);
     if !claims.is_empty() {
-        return Plan::writes(claims);
+        return owner.apply_claims(DEPLOYMENTS, claims, ctx);
     }
     let mut rollout = Rollout::new(deployment, rows, owner.reference());
     if row.meta.deleting() {

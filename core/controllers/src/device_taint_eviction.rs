@@ -12,12 +12,13 @@ use knarr_dra_core::{ClaimName, claim_names, is_for_pod};
 use knarr_json_core::Value;
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Wake,
-    Watch, Write,
+    Watch,
 };
 
+use crate::disruption_target;
 use crate::facts::Pod;
 use crate::fields::{PODS, RESOURCE_CLAIMS as CLAIMS, RESOURCE_SLICES as SLICES, int, items, text};
-use crate::taint_eviction::disruption;
+use crate::live_read::unless_confirmed;
 
 /// Finds claims by the pools of their devices, `DRIVER/POOL`.
 const BY_ALLOCATED_POOL: Index = Index {
@@ -114,12 +115,11 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         let claim = view.get(CLAIMS, &ObjectKey::new(&*row.key.namespace, name))?;
         uses(row, claim, is_own).then(|| claim.tree())
     });
-    let Some(at) = claims.filter_map(|claim| leaves_at(view, &claim, ctx)).min() else {
-        return Plan::none();
-    };
+    let evictions = claims.filter_map(|claim| leaves_at(view, &claim, ctx));
+    let Some((at, slice)) = evictions.min_by_key(|(at, _)| *at) else { return Plan::none() };
     match Duration::try_from(at.duration_since(ctx.now)) {
         Ok(wait) if !wait.is_zero() => Plan::none().again_after(wait),
-        _ => evict(row, &pod, ctx),
+        _ => evict(row, slice, ctx),
     }
 }
 
@@ -132,25 +132,32 @@ fn uses(pod: &CachedObject, claim: &CachedObject, is_own: bool) -> bool {
     is_reserved && (!is_own || is_for_pod(names, (&*claim.key.name, owner)).is_ok())
 }
 
-/// When a device taint evicts the claim's Pods; `None` if never.
-fn leaves_at(view: &InformerCache, claim: &Value, ctx: &Ctx<'_>) -> Option<Timestamp> {
+/// When a device taint evicts the claim's Pods, and the slice with that taint; `None` if never.
+fn leaves_at<'a>(
+    cache: &'a InformerCache,
+    claim: &Value,
+    ctx: &Ctx<'_>,
+) -> Option<(Timestamp, &'a CachedObject)> {
     let ends = results(claim).filter_map(|result| {
-        let device = device(view, result)?;
+        let (device, slice) = device(cache, result)?;
         let ends = taints(&device).filter_map(|taint| tolerated_until(result, taint, ctx));
-        ends.min()
+        Some((ends.min()?, slice))
     });
-    ends.min()
+    ends.min_by_key(|(at, _)| *at)
 }
 
-/// An allocated device, from the newest generation of its pool.
-fn device(view: &InformerCache, result: &Value) -> Option<Value> {
-    let slices = view.by_index(SLICES, &BY_POOL, &pool(result, "/pool")).map(CachedObject::tree);
-    let slices: Vec<Value> = slices.collect();
-    let generation = |slice: &Value| int(slice, "/spec/pool/generation").unwrap_or(0);
-    let newest = slices.iter().map(generation).max()?;
-    let current = slices.iter().filter(|slice| generation(slice) == newest);
-    let mut devices = current.flat_map(devices);
-    devices.find(|device| device["name"] == result["device"]).cloned()
+/// An allocated device and its slice, from the newest generation of its pool.
+fn device<'a>(cache: &'a InformerCache, result: &Value) -> Option<(Value, &'a CachedObject)> {
+    let slices: Vec<_> = cache.by_index(SLICES, &BY_POOL, &pool(result, "/pool")).collect();
+    let generation = |slice: &CachedObject| slice.field(&["spec", "pool", "generation"]).as_i64();
+    let newest = slices.iter().map(|slice| generation(slice)).max()?;
+
+    let mut current = slices.into_iter().filter(|slice| generation(slice) == newest);
+    current.find_map(|slice| {
+        let tree = slice.tree();
+        let device = devices(&tree).find(|device| device["name"] == result["device"])?;
+        Some((device.clone(), slice))
+    })
 }
 
 fn tolerated_until(result: &Value, taint: &Value, ctx: &Ctx<'_>) -> Option<Timestamp> {
@@ -176,11 +183,15 @@ fn tolerates(toleration: &Value, taint: &Value) -> bool {
         }
 }
 
-fn evict(row: &CachedObject, pod: &Value, ctx: &Ctx<'_>) -> Plan {
-    let (kind, reason) = (EventKind::Normal, "DeviceTaintManagerEviction");
-    let event = Event::about(row, "v1", "Pod", kind, reason, "Marking for deletion");
-    let text = "Device Taint manager: deleting due to NoExecute taint";
-    let marked = disruption(row, pod, "DeletionByDeviceTaintManager", text, ctx);
-    let delete = Write::delete(PODS, row);
-    Plan::writes([marked].into()).then([delete].into()).with_event(event)
+/// Evicts a Pod if the slice with the taint is still as cached.
+fn evict(pod: &CachedObject, slice: &CachedObject, ctx: &Ctx<'_>) -> Plan {
+    let is_unchanged = |live: &Value| live["spec"] == slice.field(&["spec"]);
+    if let Some(plan) = unless_confirmed(ctx, SLICES, &slice.key, is_unchanged) {
+        return plan;
+    }
+
+    let reason = "DeviceTaintManagerEviction";
+    let event = Event::about(pod, "v1", "Pod", EventKind::Normal, reason, "Marking for deletion");
+    let message = "Device Taint manager: deleting due to NoExecute taint";
+    disruption_target::evict(pod, "DeletionByDeviceTaintManager", message, ctx).with_event(event)
 }

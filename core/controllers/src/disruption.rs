@@ -3,7 +3,7 @@
 //! Each eviction decrements the budget and lists the Pod in `disruptedPods`, so that it is not
 //! counted as healthy before the cache shows its deletion.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -13,17 +13,27 @@ use jiff::SignedDuration;
 use knarr_api_core::{GroupResource, ObjectKey, Resource};
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
-    Ask, CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Owner,
-    Plan, Wake, Watch, Write,
+    Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, Index,
+    InformerCache, Key, Owner, Plan, Wake, Watch, Write, error_message,
 };
 
-use crate::facts::{BY_LABEL, Pod, Selects, Workload, selected, selecting};
+use crate::disruption_target;
+use crate::facts::{
+    BY_CONTROLLER, BY_LABEL, Pod, Selects, Workload, controlled_by, selected, selecting,
+};
 use crate::fields::{
-    DISRUPTION_BUDGETS, PODS, REPLICA_SETS, drop_missing, int, scaled_up, stamp, text, time,
+    DEPLOYMENTS, DISRUPTION_BUDGETS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS,
+    drop_missing, int, scaled_up, stamp, text, time,
 };
 
 /// A Pod in `disruptedPods` that is not deleted within this time counts as healthy again.
 const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_secs(120);
+
+/// The first delay before a rejected read of a scale is tried again.
+const FIRST_RETRY: Duration = Duration::from_secs(1);
+
+/// The pseudo-resource of work queue keys for a Pod's DisruptionTarget condition.
+const POD_STATUS: Resource = Resource::new("v1", "pods/status");
 
 /// Finds the budgets with an empty selector, by namespace.
 const SELECTS_ALL: Index = Index {
@@ -42,19 +52,25 @@ pub fn controller() -> Controller {
         watches: Vec::from([
             Watch::new(DISRUPTION_BUDGETS, Wake::Itself)
                 .with_indexes(&[Workload::BY_SELECTOR, SELECTS_ALL]),
-            Watch::new(PODS, Wake::With(keys_of_pod)).with_indexes(&[BY_LABEL]),
-            Watch::new(REPLICA_SETS, Wake::Nobody),
+            Watch::new(PODS, Wake::With(keys_of_pod)).with_indexes(&[BY_LABEL, BY_CONTROLLER]),
+            Watch::new(PODS, Wake::With(key_of_disruption_target)),
+            Watch::new(REPLICA_SETS, Wake::With(keys_of_workload)).with_indexes(&[BY_CONTROLLER]),
+            Watch::new(DEPLOYMENTS, Wake::With(keys_of_workload)),
+            Watch::new(STATEFUL_SETS, Wake::With(keys_of_workload)),
+            Watch::new(REPLICATION_CONTROLLERS, Wake::With(keys_of_workload)),
+            Watch::new(CUSTOM_KINDS, Wake::With(keys_of_workload)),
         ]),
         reconcile,
     }
 }
 
-/// The keys of the budgets that select a Pod, when it is added or deleted or its health or labels
-/// change. If several budgets select it, also the Pod's own key.
+/// The keys of the budgets that select a Pod, when it is added or deleted or its health, labels or
+/// owners change. If several budgets select it, also the Pod's own key.
 fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let counted = |pod| {
         let row: &CachedObject = pod;
-        (&row.meta.labels, Pod::of(row).ready.is_some(), row.meta.deleting())
+        let meta = &row.meta;
+        (&meta.labels, &meta.owner_references, Pod::of(row).ready.is_some(), meta.deleting())
     };
     if !delta.differs(counted) {
         return Vec::new();
@@ -66,6 +82,31 @@ fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
         keys.push(Key::new(PODS, delta.latest().key.clone()));
     }
     keys
+}
+
+fn key_of_disruption_target(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let pod = delta.new.filter(|pod| disruption_target::awaits_deletion(pod));
+    Vec::from_iter(pod.map(|pod| Key::new(POD_STATUS, pod.key.clone())))
+}
+
+/// The keys of the budgets that select a workload's Pods, when its scale may have changed.
+fn keys_of_workload(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let workload = delta.latest();
+    let has_budgets =
+        cache.in_namespace(DISRUPTION_BUDGETS, &workload.key.namespace).next().is_some();
+    let scale_version = |workload| {
+        let workload: &CachedObject = workload;
+        (workload.field(&["metadata", "generation"]), workload.meta.controller())
+    };
+    if !has_budgets || !delta.differs(scale_version) {
+        return Vec::new();
+    }
+
+    let owners = controlled_by(cache, REPLICA_SETS, &workload.meta.uid).chain([workload]);
+    let pods = owners.flat_map(|owner| controlled_by(cache, PODS, &owner.meta.uid));
+    let mut label_sets = BTreeSet::new();
+    let distinct = pods.filter(|pod| label_sets.insert(&pod.meta.labels));
+    distinct.flat_map(|pod| budgets_of(cache, pod)).collect()
 }
 
 fn budgets_of(view: &InformerCache, pod: &CachedObject) -> Vec<Key> {
@@ -93,6 +134,10 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     if key.resource == PODS {
         return multiple_budgets(view, key).into_iter().fold(Plan::none(), Plan::with_event);
     }
+    if key.resource == POD_STATUS {
+        let Some(pod) = view.get(PODS, &key.object) else { return Plan::none() };
+        return disruption_target::reset_if_stale(pod, ctx);
+    }
     let Some(row) = view.get(DISRUPTION_BUDGETS, &key.object) else { return Plan::none() };
     if row.meta.deleting() {
         return Plan::none();
@@ -114,7 +159,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
             }
             plan
         }
-        Err(Unknown::Asks(asks)) => Plan::ask(asks),
+        Err(Unknown::Asks(asks)) => Plan::try_ask(asks),
         Err(Unknown::Failed(why)) => budget.fail(&why),
     }
 }
@@ -193,6 +238,9 @@ impl Budget<'_> {
         let Some(scales) = self.ctx.answers_to(&asks) else { return Err(Unknown::Asks(asks)) };
         let mut total = 0;
         for (((_, pod), resource), scale) in owners.values().zip(resources).zip(scales) {
+            if let Some(error) = error_message(scale) {
+                return Err(Unknown::Failed(error.into()));
+            }
             // A Scale omits zero replicas.
             let zero = (scale["kind"] == "Scale").then_some(0);
             let replicas = int(scale, "/spec/replicas").or(zero);
@@ -258,7 +306,11 @@ impl Budget<'_> {
         let write = Write::status(DISRUPTION_BUDGETS, self.row, &status);
         let message = format!("Failed to calculate the number of expected pods: {why}");
         let event = self.event(EventKind::Warning, "CalculateExpectedPodCountFailed", message);
-        Plan::writes(write.into_iter().collect()).with_event(event)
+        let plan = Plan::writes(write.into_iter().collect()).with_event(event);
+
+        // No watch reports that a rejected read would succeed now.
+        let is_rejected = self.ctx.answers.iter().any(|(_, scale)| error_message(scale).is_some());
+        if is_rejected { plan.back_off(FIRST_RETRY) } else { plan }
     }
 
     /// The Event for a budget that selects no Pods, or that needs the scale of Pods without a

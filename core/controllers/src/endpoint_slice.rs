@@ -11,17 +11,18 @@ use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
 };
 
-use crate::facts::{BY_CONTROLLER, BY_LABEL, BY_NODE, Selects, Service, controlled_by, selecting};
+use crate::facts::{BY_LABEL, BY_NODE, Selects, Service, selecting};
 use crate::fields::{ENDPOINT_SLICES, NODES, PODS, SERVICES, items, text};
 use crate::service_selector::{
     Backend, backends, endpoint_port, is_headless, max_backends, services_of,
 };
-use crate::slices::{Group, Owned, limit_size, reconcile as settle, truncated};
+use crate::slices::{
+    BY_SERVICE, Group, MANAGED_BY, Owned, SERVICE_NAME, keys_of_slice, limit_size, managed_slices,
+    reconcile as settle, truncated,
+};
 use crate::topology_hints::{self, BY_CAPACITY, BY_TOPOLOGY_MODE, ZONE};
 
 const MANAGER: &str = "endpointslice-controller.k8s.io";
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
-const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const HEADLESS: &str = "service.kubernetes.io/headless";
 
 /// The controller's definition.
@@ -33,8 +34,11 @@ pub fn controller() -> Controller {
             Watch::new(SERVICES, Wake::Itself)
                 .with_indexes(&[Service::BY_SELECTOR, BY_TOPOLOGY_MODE]),
             Watch::new(PODS, Wake::With(services_of)).with_indexes(&[BY_LABEL, BY_NODE]),
-            Watch::new(ENDPOINT_SLICES, Wake::Controller(SERVICES, "Service"))
-                .with_indexes(&[BY_CONTROLLER]),
+            Watch::new(
+                ENDPOINT_SLICES,
+                Wake::With(|_, delta| keys_of_slice(delta, MANAGER, SERVICES)),
+            )
+            .with_indexes(&[BY_SERVICE]),
             Watch::new(NODES, Wake::With(on_node)).with_indexes(&[BY_CAPACITY]),
         ]),
         reconcile,
@@ -85,8 +89,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
             }
         }
     }
-    let existing: Vec<&CachedObject> =
-        controlled_by(view, ENDPOINT_SLICES, &row.meta.uid).collect();
+    let existing = managed_slices(view, &row.key, MANAGER);
     let labels = labels(&service, row);
     let owned = Owned {
         owner: row,
@@ -102,7 +105,11 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let excess = pods.next().map(|_| truncated(row, "Service", "ports times Pods exceed 262144"));
     let mut events = Vec::from_iter(limit_size(&owned, &mut groups).or(excess));
     events.extend(hinted.filter_map(|it| add_hints(view, row, *it, &mut groups)));
-    events.into_iter().fold(settle(&owned, &families, &existing, groups), Plan::with_event)
+
+    let message = format!("Error updating Endpoint Slices for Service {}: ", row.key);
+    let reason = "FailedToUpdateEndpointSlices";
+    let on_refusal = Some(Event::about(row, "v1", "Service", EventKind::Warning, reason, message));
+    Plan { events, on_refusal, ..settle(&owned, &families, &existing, groups) }
 }
 
 /// Adds topology aware hints to the endpoints of a family, or returns the Event that says why it

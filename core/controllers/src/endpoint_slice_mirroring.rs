@@ -1,18 +1,22 @@
 //! The EndpointSlice mirroring controller: mirrors the user-managed Endpoints of Services without a
 //! selector (KEP-752).
 
+use alloc::format;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use knarr_api_core::ip::Family;
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
-    CachedObject, Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write,
+    CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
 };
 
-use crate::facts::{BY_CONTROLLER, Service, controlled_by};
+use crate::facts::Service;
 use crate::fields::{ENDPOINT_SLICES, ENDPOINTS, SERVICES, items, text};
-use crate::slices::{Group, Owned, limit_size, reconcile as settle, truncated};
+use crate::slices::{
+    BY_SERVICE, Group, MANAGED_BY, Owned, SERVICE_NAME, delete_slice, keys_of_slice, limit_size,
+    managed_slices, reconcile as settle, truncated,
+};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
@@ -31,30 +35,35 @@ pub fn controller() -> Controller {
         watches: Vec::from([
             Watch::new(ENDPOINTS, Wake::Itself),
             Watch::new(SERVICES, same_name),
-            Watch::new(ENDPOINT_SLICES, Wake::Controller(ENDPOINTS, "Endpoints"))
-                .with_indexes(&[BY_CONTROLLER]),
+            Watch::new(
+                ENDPOINT_SLICES,
+                Wake::With(|_, delta| keys_of_slice(delta, MANAGER, ENDPOINTS)),
+            )
+            .with_indexes(&[BY_SERVICE]),
         ]),
         reconcile,
     }
 }
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    // The garbage collector deletes the slices of deleted Endpoints.
-    let Some(row) = view.get(ENDPOINTS, &key.object) else { return Plan::none() };
-    let existing: Vec<&CachedObject> =
-        controlled_by(view, ENDPOINT_SLICES, &row.meta.uid).collect();
+    let existing = managed_slices(view, &key.object, MANAGER);
+    let Some(row) = view.get(ENDPOINTS, &key.object) else {
+        // The garbage collector deletes the slices that had an owner.
+        let orphans = existing.into_iter().filter(|slice| slice.meta.owner_references.is_empty());
+        return Plan::writes(orphans.map(delete_slice).collect());
+    };
+
     let tree = row.tree();
     let service = view.get(SERVICES, &key.object);
     let wanted = service.is_some_and(|service| Service::of(service).selector.is_none())
         && row.meta.labels.get(SKIP).is_none_or(|skip| skip != "true")
         && tree["metadata"]["annotations"].get(ELECTION).is_none();
     if !wanted {
-        let gone = existing.iter().map(|row| Write::delete(ENDPOINT_SLICES, row));
-        return Plan::writes(gone.collect());
+        return Plan::writes(existing.into_iter().map(delete_slice).collect());
     }
     let mut labels = json!(*row.meta.labels);
-    labels["kubernetes.io/service-name"] = row.key.name.as_str().into();
-    labels["endpointslice.kubernetes.io/managed-by"] = MANAGER.into();
+    labels[SERVICE_NAME] = row.key.name.as_str().into();
+    labels[MANAGED_BY] = MANAGER.into();
     let mut annotations = tree["metadata"]["annotations"].clone();
     if let Some(annotations) = annotations.as_object_mut() {
         annotations.remove(crate::slices::LAST_CHANGE_TRIGGER_TIME);
@@ -74,7 +83,25 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let excess = items(&tree, "/subsets").nth(MAX_SUBSETS);
     let excess = excess.map(|_| truncated(row, "Endpoints", "there are over 1000 subsets"));
     let events = limit_size(&owned, &mut groups).or(excess);
-    events.into_iter().fold(settle(&owned, &[], &existing, groups), Plan::with_event)
+    let events = events.into_iter().chain(too_many_addresses(row, &tree));
+    events.fold(settle(&owned, &[], &existing, groups), Plan::with_event)
+}
+
+/// The Event for subsets with more than [`MAX_MIRRORED`] addresses.
+fn too_many_addresses(endpoints: &CachedObject, tree: &Value) -> Option<Event> {
+    let excess = |subset: &Value| {
+        let addresses = items(subset, "/addresses").chain(items(subset, "/notReadyAddresses"));
+        addresses.count().saturating_sub(MAX_MIRRORED)
+    };
+    let skipped: usize = items(tree, "/subsets").map(excess).sum();
+
+    let message = format!(
+        "A max of {MAX_MIRRORED} addresses can be mirrored to EndpointSlices per Endpoints \
+         subset. {skipped} addresses were skipped"
+    );
+    let reason = "TooManyAddressesToMirror";
+    (skipped > 0)
+        .then(|| Event::about(endpoints, "v1", "Endpoints", EventKind::Warning, reason, message))
 }
 
 fn groups(endpoints: &Value) -> Vec<Group> {

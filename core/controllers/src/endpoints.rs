@@ -7,11 +7,12 @@ use alloc::vec::Vec;
 use knarr_api_core::ip::Family;
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
-    Ask, CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch, Write,
+    CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
 use crate::facts::{BY_LABEL, Selects, Service};
 use crate::fields::{ENDPOINTS, PODS, SERVICES, items};
+use crate::live_read::unless_confirmed;
 use crate::service_selector::{
     Backend, Readiness, backends, endpoint_port, is_headless, max_backends, services_of,
     trigger_time,
@@ -50,13 +51,12 @@ fn of_service(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let existing = view.get(ENDPOINTS, &key.object);
     let Some(row) = view.get(SERVICES, &key.object) else {
-        let Some(existing) = existing else { return Plan::none() };
-        let ask = Ask::get(SERVICES, (*key.object).clone());
-        return match ctx.answer(&ask) {
-            None => Plan::ask([ask].into()),
-            Some(Value::Null) => Plan::writes([Write::delete(ENDPOINTS, existing)].into()),
-            Some(_) => Plan::view_is_behind(),
+        let Some(existing) = existing.filter(|endpoints| !endpoints.meta.deleting()) else {
+            return Plan::none();
         };
+        let delete = Write::delete(ENDPOINTS, existing).if_unchanged(existing);
+        return unless_confirmed(ctx, SERVICES, &key.object, Value::is_null)
+            .unwrap_or_else(|| Plan::writes([delete].into()));
     };
     if !Service::of(row).has_backends() {
         return Plan::none();

@@ -26,12 +26,14 @@ pub fn controller() -> Controller {
 }
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(EVENTS, &key.object) else { return Plan::none() };
+    let Some(row) = view.get(EVENTS, &key.object).filter(|row| !row.meta.deleting()) else {
+        return Plan::none();
+    };
     let age = last_observed(row).map(|at| ctx.now.duration_since(at)).unwrap_or_default();
     let age = Duration::try_from(age).unwrap_or_default();
     match ctx.config.event_ttl.unwrap_or(TTL).checked_sub(age) {
         Some(left) if !left.is_zero() => Plan::none().again_after(left),
-        _ => Plan::writes([Write::delete(EVENTS, row)].into()),
+        _ => Plan::writes([Write::delete(EVENTS, row).if_unchanged(row)].into()),
     }
 }
 

@@ -3,10 +3,11 @@
 //!
 //! Each key is an object, and a change to it enqueues its dependents. An owner's absence is
 //! confirmed with the API server before a deletion, because the owner's watch may lag behind the
-//! dependent's. Owners of unwatched kinds are ignored.
+//! dependent's. Owners of unwatched kinds count as present.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_json_core::{Value, json};
@@ -22,6 +23,8 @@ const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 /// The limit on owners per object that are searched for in other namespaces, for an Event.
 const MAX_OWNERS_SEARCHED: usize = 4;
+/// The first delay before an owner of an unknown kind is looked up again.
+const UNKNOWN_KIND_RETRY: Duration = Duration::from_secs(1);
 /// Finds terminating objects that wait for their dependents, by UID.
 const WAITING: Index = Index {
     name: "waiting",
@@ -191,7 +194,9 @@ fn follow_owners(
     let states: Vec<State> = owners.iter().map(|owner| state(view, row, owner, ctx)).collect();
     let any = |wanted: State| states.contains(&wanted);
     if owners.is_empty() || states.iter().all(|state| *state == State::Solid) {
-        return Plan::none();
+        // A CRD or an aggregated API may define an owner's kind later.
+        let has_unknown_kind = owners.iter().any(|owner| kind_of(owner, ctx).is_none());
+        return Plan { back_off: has_unknown_kind.then_some(UNKNOWN_KIND_RETRY), ..Plan::none() };
     }
     let gone = owners.iter().zip(&states).filter(|(_, state)| **state == State::Gone);
     let gone: Vec<&Owner> = gone.map(|(owner, _)| owner).collect();
@@ -228,10 +233,7 @@ fn follow_owners(
 
 /// Deletes with a resourceVersion precondition, because the object may just have got another owner.
 fn delete(resource: Resource, row: &CachedObject, policy: &str) -> Write {
-    let version = alloc::format!("{}", row.revision);
-    let preconditions = json!({"uid": row.meta.uid, "resourceVersion": version});
-    let options = json!({"preconditions": preconditions, "propagationPolicy": policy});
-    Write::Delete { resource, object: (*row.key).clone(), options }
+    Write::delete_with(resource, row, json!({"propagationPolicy": policy})).if_unchanged(row)
 }
 
 fn retain_owners(

@@ -6,6 +6,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_api_core::ObjectKey;
 use knarr_json_core::{Str, Value, json};
 use knarr_reconcile_core::{CachedObject, InformerCache, Plan, Write};
 
@@ -40,7 +41,10 @@ impl Revision<'_> {
 }
 
 /// The revisions of one owner, newest last.
-pub(crate) struct History<'v>(Vec<Revision<'v>>);
+pub(crate) struct History<'v> {
+    cache: &'v InformerCache,
+    revisions: Vec<Revision<'v>>,
+}
 
 impl<'v> History<'v> {
     /// Returns the revisions, and the writes that must first adopt or release some.
@@ -58,11 +62,11 @@ impl<'v> History<'v> {
             let age = |one: &Revision<'_>| (one.number, one.row.meta.creation_timestamp);
             age(a).cmp(&age(b)).then_with(|| a.name().cmp(b.name()))
         });
-        (Self(revisions), claims)
+        (Self { cache: view, revisions }, claims)
     }
 
     pub(crate) fn named(&self, name: &str) -> Option<&Revision<'v>> {
-        self.0.iter().find(|revision| revision.name() == name)
+        self.revisions.iter().find(|revision| revision.name() == name)
     }
 
     /// The ControllerRevision of the owner's current template. If it is missing or must be
@@ -73,13 +77,16 @@ impl<'v> History<'v> {
         tree: &Value,
     ) -> Result<&Revision<'v>, Box<Plan>> {
         let template = without_alias(&tree["spec"]["template"]);
-        let next = self.0.last().map_or(1, |revision| revision.number + 1);
-        let same = self.0.iter().rposition(|old| is_same(&without_alias(&old.template), &template));
+        let next = self.revisions.last().map_or(1, |revision| revision.number + 1);
+        let same = self
+            .revisions
+            .iter()
+            .rposition(|old| is_same(&without_alias(&old.template), &template));
         match same {
-            Some(at) if at + 1 == self.0.len() => Ok(&self.0[at]),
+            Some(at) if at + 1 == self.revisions.len() => Ok(&self.revisions[at]),
             Some(at) => {
                 let body = json!({"revision": next});
-                let write = Write::patch_exact(CONTROLLER_REVISIONS, self.0[at].row, body);
+                let write = Write::patch_exact(CONTROLLER_REVISIONS, self.revisions[at].row, body);
                 Err(Plan::writes([write].into()).into())
             }
             None => Err(self.create(owner, tree, next).into()),
@@ -93,12 +100,15 @@ impl<'v> History<'v> {
         let name = &owner.row.key.name;
         let prefix = &name[..name.len().min(LONGEST_PREFIX)];
         let base = data.to_string();
-        // Skips hashes that collide with another template's.
+        // Skips the names of other templates' and other owners' revisions.
         let hash = (0..).map(|collisions: u32| match collisions {
             0 => safe_encode(fnv(&base)),
             more => safe_encode(fnv(&format!("{base}{more}"))),
         });
-        let hash = hash.into_iter().find(|hash| self.named(&format!("{prefix}-{hash}")).is_none());
+        let hash = hash.into_iter().find(|hash| {
+            let key = ObjectKey::new(&owner.row.key.namespace, format!("{prefix}-{hash}"));
+            self.cache.get(CONTROLLER_REVISIONS, &key).is_none()
+        });
         let hash = hash.unwrap_or_default();
         let mut labels = template["metadata"]["labels"].clone();
         let label = if owner.kind == "StatefulSet" { STATEFUL_SET_HASH } else { REVISION_HASH };
@@ -124,10 +134,11 @@ impl<'v> History<'v> {
     ) -> Vec<Write> {
         let limit = int(tree, "/spec/revisionHistoryLimit").unwrap_or(10);
         let Ok(limit) = usize::try_from(limit) else { return Vec::new() };
-        let old: Vec<&Revision<'v>> = self.0.iter().filter(|one| counts(one)).collect();
+        let old: Vec<&Revision<'v>> = self.revisions.iter().filter(|one| counts(one)).collect();
         let surplus = old.len().saturating_sub(limit);
         let surplus = old.iter().filter(|one| !is_live(one)).take(surplus);
-        surplus.map(|revision| Write::delete(CONTROLLER_REVISIONS, revision.row)).collect()
+        let surplus = surplus.map(|revision| revision.row).filter(|old| !old.meta.deleting());
+        surplus.map(|old| Write::delete(CONTROLLER_REVISIONS, old).if_unchanged(old)).collect()
     }
 }
 

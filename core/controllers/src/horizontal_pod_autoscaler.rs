@@ -14,7 +14,7 @@ use knarr_api_core::{Feature, LabelSelector, ObjectKey, Resource};
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
-    Write,
+    Write, error_message,
 };
 
 use crate::facts::{BY_LABEL, selected};
@@ -107,7 +107,7 @@ impl<'a> Look<'a> {
         }
         match self.decide() {
             Ok(plan) => self.finish(plan),
-            Err(Stop::Ask(asks)) => Plan::ask(asks),
+            Err(Stop::Ask(asks)) => Plan::try_ask(asks),
             Err(Stop::Failed) => self.finish(Plan::none()),
         }
     }
@@ -210,12 +210,15 @@ impl<'a> Look<'a> {
                 match self.ctx.answer(&ask) {
                     None => return Err(Stop::Ask([ask].into())),
                     Some(Value::Null) => format!("{resource} {name:?} not found"),
-                    Some(scale) => {
-                        let message =
-                            "the HPA controller was able to get the target's current scale";
-                        self.condition("AbleToScale", "True", "SucceededGetScale", message);
-                        return Ok(Target { resource, object, scale });
-                    }
+                    Some(scale) => match error_message(scale) {
+                        Some(error) => error.into(),
+                        None => {
+                            let message =
+                                "the HPA controller was able to get the target's current scale";
+                            self.condition("AbleToScale", "True", "SucceededGetScale", message);
+                            return Ok(Target { resource, object, scale });
+                        }
+                    },
                 }
             }
             None => {

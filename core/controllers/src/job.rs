@@ -5,6 +5,7 @@
 //! that is observed the uid moves into the counters. Each reconcile performs the first pending
 //! step.
 
+mod backoff;
 mod indexes;
 mod pod;
 
@@ -14,7 +15,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::SignedDuration;
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, EventKind, Index, InformerCache, Key, Plan, Wake, Watch,
@@ -23,12 +24,14 @@ use knarr_reconcile_core::{
 
 use crate::conditions;
 use crate::controller_ref::{Owner, keys_of_pod};
-use crate::facts::{BY_CONTROLLER, ORPHANS, Selects, Workload};
+use crate::facts::{BY_CONTROLLER, ORPHANS, Pod, Selects, Workload};
 use crate::fields::{JOBS, PODS, int, items, stamp, text, time};
+use crate::pods::LONGEST_PREFIX;
+use backoff::{Backoff, remaining_delay};
 use indexes::Indexes;
 use pod::{Failure, JobPod};
 
-const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
+pub(crate) const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
@@ -36,9 +39,6 @@ const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 const CONTROLLER: &str = "kubernetes.io/job-controller";
 /// The most UIDs in `uncountedTerminatedPods`.
 const MAX_UNCOUNTED: usize = 500;
-/// The back-off after a failure, doubled for each further one.
-const BACKOFF: SignedDuration = SignedDuration::from_secs(10);
-const MAX_BACKOFF: SignedDuration = SignedDuration::from_secs(600);
 
 /// Finds the Pods that are not counted yet, by their Job's namespace and name.
 const BY_JOB: Index = Index {
@@ -65,14 +65,19 @@ pub fn controller() -> Controller {
 
 fn keys(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let mut keys = keys_of_pod(JOBS, "Job", view, delta);
-    let orphan = delta.new.filter(|pod| is_deleted_orphan(pod));
+    // Container restarts count towards the back-off limit.
+    if keys.is_empty() && delta.differs(|pod| Pod::of(pod).total_restarts) {
+        keys = Wake::Controller(JOBS, "Job").keys(view, delta);
+    }
+
+    let orphan = delta.new.filter(|pod| is_tracked_orphan(pod));
     keys.extend(orphan.map(|pod| Key::new(PODS, pod.key.clone())));
     keys
 }
 
-/// Whether a terminating Pod still has the tracking finalizer, but no Job that would remove it.
-fn is_deleted_orphan(pod: &CachedObject) -> bool {
-    pod.meta.deleting() && pod.meta.controller().is_none() && pod.meta.has_finalizer(FINALIZER)
+/// Whether a Pod still has the tracking finalizer, but no Job that would remove it.
+fn is_tracked_orphan(pod: &CachedObject) -> bool {
+    pod.meta.controller().is_none() && pod.meta.has_finalizer(FINALIZER)
 }
 
 /// Whether a Job is Complete or Failed.
@@ -85,10 +90,10 @@ pub(crate) fn is_finished(tree: &Value) -> bool {
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     if key.resource == PODS {
-        let orphan = view.get(PODS, &key.object).filter(|pod| is_deleted_orphan(pod));
-        return Plan::writes(
-            orphan.and_then(|pod| release(&JobPod::new(pod))).into_iter().collect(),
-        );
+        let orphan = view.get(PODS, &key.object).filter(|pod| is_tracked_orphan(pod));
+        // A Job may have adopted it since.
+        let write = orphan.and_then(|pod| Some(release(&JobPod::new(pod))?.if_unchanged(pod)));
+        return Plan::writes(write.into_iter().collect());
     }
     let job = view.get(JOBS, &key.object);
     // The Pods of a deleted Job are never counted, even if a new Job has its name.
@@ -100,7 +105,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     });
     let left: Vec<Write> = left.filter_map(|pod| release(&JobPod::new(pod))).collect();
     if !left.is_empty() {
-        return Plan::writes(left);
+        return Plan { soft_state: ctx.soft_state.cloned(), ..Plan::writes(left) };
     }
     let Some(row) = job else { return Plan::none() };
     let Some(selector) = &Workload::of(row).selector else { return Plan::none() };
@@ -111,13 +116,16 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let owner = Owner { row, api_version: "batch/v1", kind: "Job", selector };
     let (pods, claims) = owner.claim(view, PODS, |pod| JobPod::new(pod).facts.finished());
     if !claims.is_empty() {
-        return Plan::writes(claims);
+        let soft_state = ctx.soft_state.cloned();
+        return Plan { soft_state, ..owner.apply_claims(JOBS, claims, ctx) };
     }
     let pods: Vec<JobPod<'_>> = pods.into_iter().map(JobPod::new).collect();
     if row.meta.deleting() || is_finished(&tree) {
         return Plan::writes(pods.iter().filter_map(release).collect());
     }
-    Job::new(row, &tree, ctx, owner, pods).act()
+
+    let job = Job::new(row, &tree, ctx, owner, pods);
+    Plan { soft_state: Some(job.backoff.to_state(&row.meta.uid)), ..job.act() }
 }
 
 /// Removes the tracking finalizer from a counted Pod.
@@ -158,6 +166,7 @@ struct Job<'a> {
     indexed: bool,
     suspended: bool,
     tally: Tally,
+    backoff: Backoff<'a>,
 }
 
 /// The counts of terminated Pods.
@@ -196,8 +205,14 @@ impl<'a> Job<'a> {
             indexed: tree["spec"]["completionMode"] == "Indexed",
             suspended: tree["spec"]["suspend"] == true,
             tally: Tally::default(),
+            backoff: Backoff::from_state(ctx.soft_state, &row.meta.uid),
         };
         job.tally = job.count();
+
+        let tracked = job.pods.iter().filter(|pod| pod.is_tracked() && job.is_valid(pod));
+        let ended = tracked.filter(|pod| pod.has_succeeded() || job.has_failed(pod));
+        let ended: Vec<JobPod<'a>> = ended.copied().collect();
+        job.backoff.record(&ended);
         job
     }
 
@@ -359,13 +374,7 @@ impl<'a> Job<'a> {
             return false;
         }
         let running = self.pods.iter().filter(|pod| !pod.facts.finished());
-        let restarts = running.map(|pod| {
-            let tree = pod.row.tree();
-            let lists = ["/status/containerStatuses", "/status/initContainerStatuses"];
-            let all = lists.into_iter().flat_map(|list| items(&tree, list));
-            all.filter_map(|status| int(status, "/restartCount")).sum::<i64>()
-        });
-        let restarts: i64 = restarts.sum();
+        let restarts: i64 = running.map(|pod| i64::from(pod.facts.total_restarts)).sum();
         if limit == 0 { restarts > 0 } else { restarts >= limit }
     }
 
@@ -606,7 +615,7 @@ impl<'a> Job<'a> {
 
     fn create(&self, missing: usize, active: &[&JobPod<'_>]) -> Plan {
         let per_index = self.limit_per_index().is_some();
-        if !per_index && let Some(wait) = self.backoff() {
+        if !per_index && let Some(wait) = self.backoff.remaining(self.ctx.now) {
             return Plan::none().again_after(wait);
         }
         let mut template = self.tree["spec"]["template"].clone();
@@ -664,7 +673,11 @@ impl<'a> Job<'a> {
                 annotations[IGNORED_FAILURES] = ignored.to_string().into();
             }
         }
-        self.owner.prefixed_pod(&template, &format!("{name}-{index}-"), self.ctx, at)
+
+        // A long Job name is cut, not the index.
+        let infix = format!("-{index}-");
+        let base = &name[..name.len().min(LONGEST_PREFIX - infix.len())];
+        self.owner.prefixed_pod(&template, &format!("{base}{infix}"), self.ctx, at)
     }
 
     fn last_failure(&self, index: i64) -> Option<&JobPod<'a>> {
@@ -672,31 +685,10 @@ impl<'a> Job<'a> {
         self.pods.iter().find(|pod| *pod.row.meta.uid == **uid)
     }
 
-    /// The remaining back-off after consecutive failures.
-    fn backoff(&self) -> Option<Duration> {
-        let ended = |succeeded: bool| {
-            let pods = self.pods.iter().filter(move |pod| match succeeded {
-                true => pod.has_succeeded(),
-                false => self.has_failed(pod),
-            });
-            pods.filter_map(JobPod::finished_at)
-        };
-        let success = ended(true).max();
-        let failures: Vec<Timestamp> =
-            ended(false).filter(|at| success.is_none_or(|success| *at > success)).collect();
-        self.left(failures.len() as i64, failures.into_iter().max()?)
-    }
-
     fn backoff_of(&self, index: i64) -> Option<Duration> {
         let last = self.last_failure(index)?;
-        self.left(last.failures_before().iter().sum::<i64>() + 1, last.finished_at()?)
-    }
-
-    fn left(&self, failures: i64, last: Timestamp) -> Option<Duration> {
-        let doubled = 1_i32 << u32::try_from(failures - 1).unwrap_or(0).min(10);
-        let wait = (BACKOFF * doubled).min(MAX_BACKOFF);
-        let left = wait - self.ctx.now.duration_since(last);
-        Duration::try_from(left).ok().filter(|left| !left.is_zero())
+        let failures = last.failures_before().iter().sum::<i64>() + 1;
+        remaining_delay(failures, last.finished_at()?, self.ctx.now)
     }
 }
 

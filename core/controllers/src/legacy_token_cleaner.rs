@@ -63,7 +63,10 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         _ if !is_unused => None,
         None => {
             let labels = json!({INVALID_SINCE: today.to_string()});
-            Some(Write::patch(SECRETS, row, "", json!({"metadata": {"labels": labels}})))
+            Some(
+                Write::patch(SECRETS, row, "", json!({"metadata": {"labels": labels}}))
+                    .if_unchanged(row),
+            )
         }
         Some(since) => (since < year_ago).then(|| delete(row)),
     };
@@ -113,8 +116,5 @@ fn has_text(tree: &Value, wanted: &str) -> bool {
 
 /// Deletes with a resourceVersion precondition, because a use of the token updates it.
 fn delete(row: &CachedObject) -> Write {
-    let revision = row.revision.to_string();
-    let preconditions = json!({"uid": row.meta.uid, "resourceVersion": revision});
-    let options = json!({"preconditions": preconditions});
-    Write::Delete { resource: SECRETS, object: (*row.key).clone(), options }
+    Write::delete_with(SECRETS, row, json!({})).if_unchanged(row)
 }

@@ -1,7 +1,8 @@
 //! The namespace controller: deletes a terminating namespace's content, Pods first, and then
 //! finalizes it.
 //!
-//! The cache may lag, so the API server is asked for remaining objects before finalizing.
+//! The cache may lag, so the API server is asked for the namespace before deleting, and for
+//! remaining objects before finalizing.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -13,7 +14,7 @@ use knarr_api_core::Resource;
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     API_SERVICES, Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, InformerCache, Key,
-    Plan, Wake, Watch, Write,
+    Plan, Wake, Watch, Write, error_message,
 };
 
 use crate::fields::{NAMESPACES, PODS, items, stamp};
@@ -68,92 +69,153 @@ fn of_api_service(view: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
     leaving.map(|row| Key { resource: NAMESPACES, object: row.key.clone() }).collect()
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(NAMESPACES, &key.object) else { return Plan::none() };
-    let Some(deleted) = row.meta.deletion_timestamp else { return Plan::none() };
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(namespace) = cache.get(NAMESPACES, &key.object) else { return Plan::none() };
+    let Some(deleted) = namespace.meta.deletion_timestamp else { return Plan::none() };
     // A timestamp in the future is from a clock that is off, and must not delay the deletion.
     let age = Duration::try_from(ctx.now.duration_since(deleted)).unwrap_or(GRACE_PERIOD);
     if age < GRACE_PERIOD {
         return Plan::none().again_after(GRACE_PERIOD.saturating_sub(age));
     }
-    let name = &row.key.name;
-    let remote = aggregated_versions(view);
+
+    // If its finalizer was removed by hand, the name may be that of a new namespace by now.
+    let mut plan = next_step(cache, namespace, ctx);
+    let live_read = Ask::get(NAMESPACES, (*namespace.key).clone());
+    match ctx.answer(&live_read) {
+        None if deletes_objects(&plan) => return Plan::ask([live_read].into()),
+        Some(live) if live["metadata"]["uid"] != *namespace.meta.uid => {
+            return Plan::view_is_behind();
+        }
+        _ => {}
+    }
+
+    // Answers last for one round, and the next one may delete.
+    if !plan.asks.is_empty() {
+        plan.asks.push(live_read);
+    }
+    plan
+}
+
+fn deletes_objects(plan: &Plan) -> bool {
+    plan.asks.iter().any(|ask| matches!(ask, Ask::Delete(_)))
+        || plan.stages.iter().flatten().any(|write| matches!(write, Write::Delete { .. }))
+}
+
+/// Deletes the next part of a namespace's content, or finalizes it.
+fn next_step(cache: &InformerCache, namespace: &CachedObject, ctx: &Ctx<'_>) -> Plan {
+    let name = &namespace.key.name;
+    let remote = aggregated_versions(cache);
     let resources: Vec<Resource> = ctx
         .config
         .kinds
         .iter()
-        .filter(|kind| kind.namespaced && view.watches(kind.resource))
+        .filter(|kind| kind.namespaced && cache.watches(kind.resource))
         .map(|kind| kind.resource)
         .filter(|resource| !remote.iter().any(|version| version == resource.api_version))
         .collect();
     let left: Vec<(Resource, &CachedObject)> = resources
         .iter()
-        .flat_map(|resource| view.in_namespace(*resource, name).map(|row| (*resource, row)))
+        .flat_map(|resource| cache.in_namespace(*resource, name).map(|row| (*resource, row)))
         .collect();
+
     // Pods are deleted first, so that NetworkPolicies and the like protect them to the end.
     let pods_left = left.iter().any(|(resource, _)| *resource == PODS);
     let turn = |resource: Resource| !pods_left || resource == PODS;
     let doomed = left.iter().filter(|(resource, row)| turn(*resource) && !row.meta.deleting());
     let writes: Vec<Write> = doomed.map(|(resource, row)| Write::delete(*resource, row)).collect();
-    if let Some(plan) = delete_collections(&writes, row, ctx) {
+    if let Some(plan) = delete_collections(&writes, name, ctx) {
         return plan;
     }
-    let aggregated = match pods_left || !writes.is_empty() {
+
+    let mut uncached = match pods_left || !writes.is_empty() {
         true => Content::default(),
         false => match delete_content(&remote, name, ctx) {
             Ok(content) => content,
             Err(asks) => return Plan::ask(asks),
         },
     };
-    if left.is_empty() && aggregated.is_empty() {
-        return finalize(row, &resources, aggregated.asks, ctx);
+    if left.is_empty() && uncached.is_empty() {
+        return finalize(namespace, &resources, uncached, ctx);
     }
-    let conditions = conditions(row, &left, &aggregated, ctx);
-    let status = Write::status(NAMESPACES, row, &json!({"conditions": conditions}));
-    let plan = Plan::writes(status.into_iter().collect()).then(writes);
-    match (aggregated.is_empty(), aggregated.has_deleted) {
+
+    if !writes.is_empty() {
+        uncached.failures.extend(ctx.refused.map(String::from));
+        return Plan::writes(writes).after_independent(report(namespace, &left, &uncached, ctx));
+    }
+    let plan = report(namespace, &left, &uncached, ctx);
+    match (uncached.is_empty(), uncached.has_deleted) {
         (true, _) => plan,
         (false, true) => plan.again_after(POLL),
         (false, false) => plan.back_off(POLL),
     }
 }
 
-/// Deletes each resource with many objects in one request. `None` if there is none, or if the
-/// server refuses, so that the objects are deleted one by one.
-fn delete_collections(deletes: &[Write], row: &CachedObject, ctx: &Ctx<'_>) -> Option<Plan> {
-    let groups = deletes.chunk_by(|one, next| one.resource() == next.resource());
-    let large = groups.filter(|group| group.len() >= MIN_COLLECTION);
-    let asks =
-        Vec::from_iter(large.map(|group| Ask::Delete(group[0].resource().path(&row.key.name))));
-    if let Some(answers) = ctx.answers_to(&asks) {
-        return answers.iter().any(|it| it["status"] != "Failure").then(Plan::view_is_behind);
-    }
-    // These requests have no preconditions, and the name may be that of a new namespace by now.
-    let live = Ask::get(NAMESPACES, (*row.key).clone());
-    Some(match ctx.answer(&live) {
-        None => Plan::ask([live].into()),
-        Some(live) if live["metadata"]["uid"] == *row.meta.uid => Plan::ask(asks),
-        Some(_) => Plan::view_is_behind(),
-    })
+/// Updates the namespace's conditions, if they changed.
+fn report(
+    namespace: &CachedObject,
+    cached: &[(Resource, &CachedObject)],
+    uncached: &Content,
+    ctx: &Ctx<'_>,
+) -> Plan {
+    let status = json!({"conditions": conditions(namespace, cached, uncached, ctx)});
+    Plan::writes(Write::status(NAMESPACES, namespace, &status).into_iter().collect())
 }
 
-/// Removes the finalizer once live lists confirm that the namespace is empty.
-fn finalize(row: &CachedObject, resources: &[Resource], asked: Vec<Ask>, ctx: &Ctx<'_>) -> Plan {
-    let mut tree = row.tree();
-    let mine = |finalizer: &Value| finalizer == FINALIZER;
-    let all: Vec<Value> = items(&tree, "/spec/finalizers").cloned().collect();
-    if !all.iter().any(mine) {
-        return Plan::none();
-    }
-    tree["spec"]["finalizers"] = all.into_iter().filter(|f| !mine(f)).collect();
-    let namespace = &row.key.name;
-    let any = |resource: &Resource| Ask::Any { resource: *resource, namespace: namespace.clone() };
-    let asks: Vec<Ask> = resources.iter().map(any).collect();
+/// Deletes each resource with many objects in one request. `None` if there is none, or if the
+/// server refuses, so that the objects are deleted one by one.
+fn delete_collections(deletes: &[Write], namespace: &str, ctx: &Ctx<'_>) -> Option<Plan> {
+    let groups = deletes.chunk_by(|one, next| one.resource() == next.resource());
+    let large = groups.filter(|group| group.len() >= MIN_COLLECTION);
+    let asks = Vec::from_iter(large.map(|group| Ask::Delete(group[0].resource().path(namespace))));
     match ctx.answers_to(&asks) {
-        None => Plan::ask([asked, asks].concat()),
-        Some(left) if left.iter().any(|object| !object.is_null()) => Plan::view_is_behind(),
-        Some(_) => Plan::writes([Write::put_exact(NAMESPACES, row, "finalize", tree)].into()),
+        None => Some(Plan::ask(asks)),
+        Some(answers) => {
+            answers.iter().any(|answer| error_message(answer).is_none()).then(Plan::view_is_behind)
+        }
     }
+}
+
+/// Removes the finalizer once live lists confirm that the namespace is empty. A list can fail or
+/// find what the cache lacks, as when a conversion webhook is down; the conditions then say so.
+fn finalize(
+    namespace: &CachedObject,
+    resources: &[Resource],
+    mut uncached: Content,
+    ctx: &Ctx<'_>,
+) -> Plan {
+    let mut tree = namespace.tree();
+    let finalizers: Vec<Value> = items(&tree, "/spec/finalizers").cloned().collect();
+    if !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
+        return report(namespace, &[], &uncached, ctx);
+    }
+
+    let name = &namespace.key.name;
+    let list = |resource: &Resource| Ask::Any { resource: *resource, namespace: name.clone() };
+    let lists: Vec<Ask> = resources.iter().map(list).collect();
+    let Some(answers) = ctx.answers_to(&lists) else {
+        return Plan::try_ask([uncached.asks, lists].concat());
+    };
+
+    for (resource, answer) in resources.iter().zip(answers) {
+        if let Some(error) = error_message(answer) {
+            uncached.failures.push(error.into());
+        } else if !answer.is_null() {
+            let finalizers = items(answer, "/metadata/finalizers").filter_map(Value::as_str);
+            let finalizers = finalizers.map(String::from).collect();
+            uncached.objects.push((resource_name(*resource), finalizers));
+        }
+    }
+    if !uncached.is_empty() {
+        return report(namespace, &[], &uncached, ctx).back_off(POLL);
+    }
+
+    tree["spec"]["finalizers"] = finalizers.into_iter().filter(|it| it != FINALIZER).collect();
+    Plan::writes([Write::put_exact(NAMESPACES, namespace, "finalize", tree)].into())
+}
+
+/// A resource as the conditions name it.
+fn resource_name(resource: Resource) -> String {
+    format!("{}.{}", resource.plural, resource.group())
 }
 
 /// The conditions about remaining content, with upstream's messages.
@@ -163,9 +225,8 @@ fn conditions(
     aggregated: &Content,
     ctx: &Ctx<'_>,
 ) -> Vec<Value> {
-    let cached = left.iter().map(|(resource, row)| {
-        (format!("{}.{}", resource.plural, resource.group()), row.meta.finalizers.clone())
-    });
+    let cached =
+        left.iter().map(|(resource, row)| (resource_name(*resource), row.meta.finalizers.clone()));
     let cached: Vec<(String, Vec<String>)> = cached.collect();
     let is_cached = |name: &String| cached.iter().any(|(cached, _)| cached == name);
     let others = aggregated.objects.iter().filter(|(name, _)| !is_cached(name));
@@ -195,14 +256,15 @@ fn conditions(
     all
 }
 
-/// A condition type, with its reason and message when false and when true.
+/// A condition type, with its reason and message when false and when true. `COUNT` stands for the
+/// number of causes.
 type Condition = (&'static str, [&'static str; 2], [&'static str; 2]);
 
 const CONDITIONS: [Condition; 5] = [
     (
         "NamespaceDeletionDiscoveryFailure",
         ["ResourcesDiscovered", "All resources successfully discovered"],
-        ["DiscoveryFailed", "Discovery failed for some groups"],
+        ["DiscoveryFailed", "Discovery failed for some groups, COUNT failing"],
     ),
     (
         "NamespaceDeletionGroupVersionParsingFailure",
@@ -212,7 +274,7 @@ const CONDITIONS: [Condition; 5] = [
     (
         "NamespaceDeletionContentFailure",
         ["ContentDeleted", "All content successfully deleted, may be waiting on finalization"],
-        ["ContentDeletionFailed", "Failed to delete all resource types"],
+        ["ContentDeletionFailed", "Failed to delete all resource types, COUNT remaining"],
     ),
     (
         "NamespaceContentRemaining",
@@ -227,6 +289,7 @@ const CONDITIONS: [Condition; 5] = [
 ];
 
 fn condition(((kind, fine, [reason, message]), causes): (&Condition, Vec<String>)) -> Value {
+    let message = message.replace("COUNT", &format!("{}", causes.len()));
     match causes.is_empty() {
         true => json!({"type": kind, "status": "False", "reason": fine[0], "message": fine[1]}),
         false => json!({"type": kind, "status": "True", "reason": reason,

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use knarr_api_core::encoded;
 use knarr_json_core::Value;
 use knarr_reconcile_core::{
-    API_SERVICES, Ask, Ctx, InformerCache, aggregated_version, resources_with,
+    API_SERVICES, Ask, Ctx, InformerCache, aggregated_version, error_message, resources_with,
 };
 
 use crate::fields::{items, text};
@@ -99,6 +99,5 @@ pub(crate) fn delete_content(
 }
 
 fn failure(subject: &str, answer: &Value) -> Option<String> {
-    let is_failure = answer["kind"] == "Status" && answer["status"] == "Failure";
-    is_failure.then(|| format!("{subject}: {}", text(answer, "/message")))
+    error_message(answer).map(|error| format!("{subject}: {error}"))
 }

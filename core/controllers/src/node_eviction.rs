@@ -23,16 +23,23 @@ pub(crate) const BY_HEALTH: Index = Index {
     name: "health",
     values: |row| {
         let (node, zone) = (Node::of(row), zone_of(row));
+        let is_counted = !row.meta.labels.contains_key(EXCLUDE_DISRUPTION);
         let state = match node.eviction() {
+            _ if node.ready && !is_counted => return Vec::new(),
             _ if node.ready => return Vec::from([READY.to_string(), zone]),
             None => format!("{zone} {WAITING}"),
             Some(taint) => {
                 format!("{zone} {EVICTED} {}", taint.time_added.map(timestamp).unwrap_or_default())
             }
         };
-        Vec::from([state, format!("{zone} {SILENT}"), zone])
+        match is_counted {
+            true => Vec::from([state, format!("{zone} {SILENT}"), zone]),
+            false => Vec::from([state]),
+        }
     },
 };
+/// A node with this label does not count towards the health of its zone.
+const EXCLUDE_DISRUPTION: &str = "node.kubernetes.io/exclude-disruption";
 const READY: &str = "ready";
 const SILENT: &str = "silent";
 const WAITING: &str = "waiting";

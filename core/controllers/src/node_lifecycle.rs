@@ -157,9 +157,8 @@ fn declare_unknown(row: &CachedObject, tree: &Value, ctx: &Ctx<'_>) -> Option<Pl
     let ready =
         items(tree, "/status/conditions").any(|c| c["type"] == "Ready" && c["status"] == "True");
     // The precondition protects a status that the kubelet has posted and the cache lacks.
-    let metadata = json!({"resourceVersion": format!("{}", row.revision)});
-    let body = json!({"metadata": metadata, "status": {"conditions": conditions}});
-    let plan = Plan::writes([Write::patch(NODES, row, "status", body)].into());
+    let body = json!({"status": {"conditions": conditions}});
+    let plan = Plan::writes([Write::patch(NODES, row, "status", body).if_unchanged(row)].into());
     if !ready {
         return Some(plan);
     }

@@ -57,6 +57,8 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     };
     let condition = json!({"type": "Ready", "status": "False", "lastTransitionTime": stamp(ctx)});
     let write = Write::patch(PODS, row, "status", json!({"status": {"conditions": [condition]}}));
+    // The precondition protects a status that a returning kubelet has posted.
+    let write = write.if_unchanged(row);
     let (kind, text) = (EventKind::Warning, "Node is not ready");
     Plan::writes([write].into()).with_event(Event::about(
         row,

@@ -1,5 +1,5 @@
-//! The Pod garbage collector: force-deletes Pods whose node is gone, as no kubelet can stop them,
-//! and terminated Pods beyond `--terminated-pod-gc-threshold`.
+//! The Pod garbage collector: force-deletes the Pods that no kubelet will stop, and deletes
+//! terminated Pods beyond `--terminated-pod-gc-threshold`.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -8,12 +8,13 @@ use core::time::Duration;
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
-    Ask, CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
+    CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
-use crate::facts::{BY_NODE, Pod};
+use crate::disruption_target;
+use crate::facts::{BY_NODE, Node, Pod};
 use crate::fields::{NODES, PODS};
-use crate::taint_eviction::disruption;
+use crate::live_read::unless_confirmed;
 
 /// The time in which a missing Node can register again and keep its Pods, as upstream's.
 const QUARANTINE: Duration = Duration::from_secs(40);
@@ -30,7 +31,7 @@ pub fn controller() -> Controller {
         user: "system:serviceaccount:kube-system:pod-garbage-collector",
         watches: Vec::from([
             Watch::new(PODS, Wake::With(of_pod)).with_indexes(&[BY_NODE, TERMINATED]),
-            Watch::new(NODES, Wake::With(of_gone_node)),
+            Watch::new(NODES, Wake::With(of_node)),
         ]),
         reconcile,
     }
@@ -40,18 +41,43 @@ fn node_of(pod: &CachedObject) -> ObjectKey {
     ObjectKey::new("", &*Pod::of(pod).node)
 }
 
-fn is_stranded(view: &InformerCache, pod: &CachedObject) -> bool {
-    let node = node_of(pod);
-    !node.name.is_empty() && view.get(NODES, &node).is_none()
+/// Why no kubelet will stop a Pod.
+enum Cause {
+    /// It is terminating, and was never bound to a node.
+    Unscheduled,
+    /// It is terminating, and its node is shut down.
+    NodeOutOfService,
+    /// Its Node does not exist.
+    NodeGone,
+}
+
+fn cause(cache: &InformerCache, pod: &CachedObject) -> Option<Cause> {
+    let cause = match cache.get(NODES, &node_of(pod)) {
+        _ if Pod::of(pod).node.is_empty() => pod.meta.deleting().then_some(Cause::Unscheduled)?,
+        None => Cause::NodeGone,
+        Some(node) if pod.meta.deleting() && is_shut_down(Node::of(node)) => {
+            Cause::NodeOutOfService
+        }
+        Some(_) => return None,
+    };
+
+    // Only finalizers hold a Pod that has ended and was force-deleted.
+    let is_collected =
+        Pod::of(pod).finished() && pod.field(&["metadata", "deletionGracePeriodSeconds"]) == 0;
+    (!is_collected).then_some(cause)
+}
+
+fn is_shut_down(node: &Node) -> bool {
+    !node.ready && node.is_out_of_service()
 }
 
 fn is_terminated(pod: &CachedObject) -> bool {
     Pod::of(pod).finished() && !pod.meta.deleting()
 }
 
-/// The key of a Pod whose node is gone. All terminated Pods share one key with an empty name.
+/// The key of a Pod to force-delete. All terminated Pods share one key with an empty name.
 fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let stranded = delta.new.filter(|pod| is_stranded(view, pod));
+    let stranded = delta.new.filter(|pod| cause(view, pod).is_some());
     let stranded = stranded.map(|pod| Key::new(PODS, pod.key.clone()));
     let is_terminated = |pod: Option<&CachedObject>| pod.is_some_and(is_terminated);
     let counts = is_terminated(delta.old) != is_terminated(delta.new);
@@ -72,50 +98,70 @@ fn collect_terminated(view: &InformerCache, threshold: usize) -> Plan {
     Plan::writes(pods.iter().take(excess).map(|pod| Write::delete(PODS, pod)).collect())
 }
 
-fn of_gone_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    if delta.new.is_some() {
+/// The Pods of a node that was deleted or has been shut down.
+fn of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let has_shut_down = |node| is_shut_down(Node::of(node));
+    if delta.new.is_some_and(|node| !has_shut_down(node) || !delta.differs(has_shut_down)) {
         return Vec::new();
     }
-    let pods = view.by_index(PODS, &BY_NODE, &delta.latest().key.name);
+
+    let pods = cache.by_index(PODS, &BY_NODE, &delta.latest().key.name);
     pods.map(|pod| Key::new(PODS, pod.key.clone())).collect()
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     if let Some(threshold) =
         ctx.config.terminated_pod_threshold.filter(|_| key.object.name.is_empty())
     {
-        return collect_terminated(view, threshold);
+        return collect_terminated(cache, threshold);
     }
-    let pod = view.get(PODS, &key.object).filter(|pod| is_stranded(view, pod));
-    let Some(row) = pod else { return Plan::none() };
-    let (uid, now) = (&*row.meta.uid, ctx.now.as_millisecond());
+
+    let Some(pod) = cache.get(PODS, &key.object) else { return Plan::none() };
+    match cause(cache, pod) {
+        None => Plan::none(),
+        Some(Cause::Unscheduled) => force_delete(pod, None),
+        Some(Cause::NodeOutOfService) => {
+            let is_still_down =
+                |live: &Value| Node::from_live(live).is_some_and(|node| is_shut_down(&node));
+            unless_confirmed(ctx, NODES, &node_of(pod), is_still_down)
+                .unwrap_or_else(|| force_delete(pod, None))
+        }
+        Some(Cause::NodeGone) => collect_after_quarantine(pod, ctx),
+    }
+}
+
+fn collect_after_quarantine(pod: &CachedObject, ctx: &Ctx<'_>) -> Plan {
+    let uid = &*pod.meta.uid;
+    let now = ctx.now.as_millisecond();
     let earlier = ctx.soft_state.filter(|state| state["uid"] == uid);
     let since = earlier.and_then(|state| state["since"].as_i64()).unwrap_or(now);
     let elapsed = Duration::from_millis((now - since).try_into().unwrap_or(0));
+
     let plan = match QUARANTINE.saturating_sub(elapsed) {
-        Duration::ZERO => collect_stranded(row, ctx),
+        Duration::ZERO => unless_confirmed(ctx, NODES, &node_of(pod), Value::is_null)
+            .unwrap_or_else(|| {
+                let message = "PodGC: node no longer exists";
+                let condition = disruption_target::new(pod, "DeletionByPodGC", message, ctx);
+                force_delete(pod, Some(condition))
+            }),
         left => Plan::none().again_after(left),
     };
     Plan { soft_state: Some(json!({"uid": uid, "since": since})), ..plan }
 }
 
-fn collect_stranded(row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
-    // The watch of nodes may lag behind that of Pods.
-    let ask = Ask::get(NODES, node_of(row));
-    match ctx.answer(&ask) {
-        None => return Plan::ask([ask].into()),
-        Some(Value::Null) => {}
-        Some(_) => return Plan::view_is_behind(),
+/// Marks an unfinished Pod as Failed, which its Job may wait for, and deletes it at once. Both are
+/// in one plan, because the node may return before the next reconcile.
+fn force_delete(pod: &CachedObject, condition: Option<Value>) -> Plan {
+    let delete = Write::delete_with(PODS, pod, json!({"gracePeriodSeconds": 0}));
+    if Pod::of(pod).finished() {
+        return Plan::writes([delete].into());
     }
-    let text = "PodGC: node no longer exists";
-    let mut mark = disruption(row, &row.tree(), "DeletionByPodGC", text, ctx);
-    if let Write::Patch { body, .. } = &mut mark
-        && !Pod::of(row).finished()
-    {
-        body["status"]["phase"] = "Failed".into();
+
+    let mut status = json!({"phase": "Failed", "observedGeneration": Pod::of(pod).generation});
+    if let Some(condition) = condition {
+        status["conditions"] = json!([condition]);
     }
-    let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": row.meta.uid}});
-    let delete = Write::Delete { resource: PODS, object: (*row.key).clone(), options };
-    // Mark and delete in one plan, because the node may return before the next reconcile.
+    // The precondition protects a phase Succeeded that the cache lacks.
+    let mark = Write::patch(PODS, pod, "status", json!({"status": status})).if_unchanged(pod);
     Plan::writes([mark].into()).then([delete].into())
 }

@@ -15,7 +15,7 @@ pub(crate) const BURST: usize = 500;
 /// A plan takes no more Pods once the objects that it creates have this many bytes of JSON.
 pub(crate) const BURST_BYTES: usize = 4 << 20;
 /// The longest name prefix that leaves room for the random suffix.
-const LONGEST_PREFIX: usize = 58;
+pub(crate) const LONGEST_PREFIX: usize = 58;
 
 impl Owner<'_> {
     /// A Pod from a template, with the given name.

@@ -105,7 +105,7 @@ fn reconcile(form: &Form, view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Pla
     let owner = Owner { row, api_version, kind: form.kind, selector };
     let (rows, claims) = owner.claim(view, PODS, |pod| facts::Pod::of(pod).finished());
     if !claims.is_empty() {
-        return Plan::writes(claims);
+        return owner.apply_claims(form.resource, claims, ctx);
     }
     let pods: Vec<Pod<'_>> = rows.into_iter().map(Pod::new).collect();
     let tree = row.tree();
@@ -115,13 +115,11 @@ fn reconcile(form: &Form, view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Pla
     if row.meta.deleting() || missing == 0 {
         return set.later(Plan::writes(status.into_iter().collect()));
     }
-    // After a rejected plan, the status is written before the retry.
-    let said =
-        Plan::writes(if ctx.refused.is_some() { status } else { None }.into_iter().collect());
-    match usize::try_from(missing) {
-        Ok(missing) => set.create(said, missing),
-        Err(_) => set.delete(said, missing.unsigned_abs() as usize),
-    }
+    let plan = match usize::try_from(missing) {
+        Ok(missing) => set.create(missing),
+        Err(_) => set.delete(missing.unsigned_abs() as usize),
+    };
+    plan.first_if_refused(ctx, || status)
 }
 
 /// A ReplicaSet and its Pods during one reconcile.
@@ -144,16 +142,16 @@ impl Set<'_> {
         int(&self.tree, "/spec/minReadySeconds").unwrap_or(0)
     }
 
-    fn create(&self, plan: Plan, missing: usize) -> Plan {
+    fn create(&self, missing: usize) -> Plan {
         let template = &self.tree["spec"]["template"];
         let pods = (0..missing as u64).map(|at| self.owner.random_pod(template, self.ctx, at));
-        self.owner.create_pods(plan, pods)
+        self.owner.create_pods(Plan::none(), pods)
     }
 
-    fn delete(&self, plan: Plan, surplus: usize) -> Plan {
+    fn delete(&self, surplus: usize) -> Plan {
         let active: Vec<&Pod<'_>> = self.active().collect();
         let first = ranking::first_to_go(active, &self.siblings(), self.ctx.now, surplus);
-        self.owner.delete_pods(plan, first.into_iter().map(|pod| pod.row))
+        self.owner.delete_pods(Plan::none(), first.into_iter().map(|pod| pod.row))
     }
 
     /// The nodes of all active Pods of the ReplicaSets that share this one's controller.

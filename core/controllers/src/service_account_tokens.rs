@@ -71,19 +71,28 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         return Plan::none();
     };
     let mut secret = row.tree();
+    // Another Secret may have taken the name since the key was enqueued.
+    if !is_token(&secret) {
+        return Plan::none();
+    }
+
     let annotation = |name: &str| secret["metadata"]["annotations"][name].as_str();
     let (wanted, uid) = (annotation(ACCOUNT).unwrap_or_default(), annotation(ACCOUNT_UID));
     let account = ObjectKey::new(&*row.key.namespace, wanted);
-    // The cache of ServiceAccounts may be behind.
+    let is_wanted = |found: &str| uid.is_none_or(|uid| uid.is_empty() || uid == found);
+
+    // The cache may lack the ServiceAccount, or have an earlier one of its name.
     let ask = Ask::get(SERVICE_ACCOUNTS, account.clone());
-    let found = match (view.get(SERVICE_ACCOUNTS, &account), ctx.answer(&ask)) {
+    let cached = view.get(SERVICE_ACCOUNTS, &account).filter(|cached| is_wanted(&cached.meta.uid));
+    let found = match (cached, ctx.answer(&ask)) {
         (Some(account), _) => String::from(&*account.meta.uid),
         (None, Some(account)) => text(account, "/metadata/uid").into(),
         (None, None) => return Plan::ask([ask].into()),
     };
-    if found.is_empty() || uid.is_some_and(|uid| !uid.is_empty() && uid != found) {
-        return Plan::writes([Write::delete(SECRETS, row)].into());
+    if found.is_empty() || !is_wanted(&found) {
+        return Plan::writes([Write::delete(SECRETS, row).if_unchanged(row)].into());
     }
+
     let before = secret.clone();
     if text(&secret, "/data/token").is_empty() {
         let sign = Ask::Token { account, secret: (row.key.name.clone(), (*row.meta.uid).into()) };

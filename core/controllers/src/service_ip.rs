@@ -13,17 +13,20 @@ use knarr_api_core::ip::{Cidr, Family};
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
-    Ask, CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
+    CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
 use crate::facts::Service;
 use crate::fields::{SERVICES, items, stamp, text};
+use crate::live_read::unless_confirmed;
 
 pub(crate) const RANGES: Resource = Resource::new("networking.k8s.io/v1", "servicecidrs");
 const ADDRESSES: Resource = Resource::new("networking.k8s.io/v1", "ipaddresses");
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 /// How long an IPAddress may exist without its Service, which may still be being created.
 const GRACE: SignedDuration = SignedDuration::from_secs(60);
+/// How long a deleted ServiceCIDR is kept, so that the cache shows the last addresses from it.
+const DELETION_GRACE: SignedDuration = SignedDuration::from_secs(10);
 /// Finds Services by their cluster addresses.
 const BY_ADDRESS: Index = Index {
     name: "address",
@@ -78,7 +81,7 @@ fn reconcile_range(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(RANGES, &key.object) else { return Plan::none() };
     let tree = row.tree();
     let held = row.meta.finalizers.iter().any(|finalizer| finalizer == FINALIZER);
-    if row.meta.deleting() {
+    if let Some(deleted) = row.meta.deletion_timestamp {
         let used = in_use(view, row, &cidrs(&tree));
         let ready = condition(
             ctx,
@@ -90,6 +93,11 @@ fn reconcile_range(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         return match (used, held) {
             (true, _) => report(row, &tree, ready),
             (false, true) => {
+                let left = Duration::try_from(DELETION_GRACE - ctx.now.duration_since(deleted));
+                if let Some(left) = left.ok().filter(|left| !left.is_zero()) {
+                    return Plan::none().again_after(left);
+                }
+
                 let rest: Vec<&String> =
                     row.meta.finalizers.iter().filter(|name| *name != FINALIZER).collect();
                 Plan::writes([finalizers(row, &json!(rest))].into())
@@ -181,7 +189,7 @@ fn reconcile_address(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 /// Deletes an IPAddress that its Service does not use, after the grace period.
 fn orphaned(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let tree = row.tree();
-    if tree["spec"]["parentRef"]["resource"] != "services" {
+    if tree["spec"]["parentRef"]["resource"] != "services" || row.meta.deleting() {
         return Plan::none();
     }
     let parent = parent(&tree);
@@ -194,7 +202,13 @@ fn orphaned(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
         Some(left) if left > SignedDuration::ZERO => {
             Plan::none().again_after(Duration::try_from(left).unwrap_or_default())
         }
-        _ => Plan::writes([Write::delete(ADDRESSES, row)].into()),
+        _ => {
+            // Another Service could be given an address that is freed by mistake.
+            let is_unused =
+                |live: &Value| !items(live, "/spec/clusterIPs").any(|ip| *ip == *row.key.name);
+            unless_confirmed(ctx, SERVICES, &parent, is_unused)
+                .unwrap_or_else(|| Plan::writes([Write::delete(ADDRESSES, row)].into()))
+        }
     }
 }
 
@@ -204,11 +218,8 @@ fn missing(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let mut services = view.by_index(SERVICES, &BY_ADDRESS, &key.object.name);
     let Some(owner) = services.find(|row| !row.meta.deleting()) else { return Plan::none() };
     // The cache of IPAddresses may be behind that of Services.
-    let ask = Ask::get(ADDRESSES, (*key.object).clone());
-    match ctx.answer(&ask) {
-        None => return Plan::ask([ask].into()),
-        Some(Value::Null) => {}
-        Some(_) => return Plan::view_is_behind(),
+    if let Some(plan) = unless_confirmed(ctx, ADDRESSES, &key.object, Value::is_null) {
+        return plan;
     }
     let ObjectKey { namespace, name } = &*owner.key;
     let object = json!({

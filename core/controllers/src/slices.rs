@@ -3,6 +3,8 @@
 //!
 //! Endpoints stay in their slice. New ones first fill slices that change anyway, then one with
 //! room, then new slices. An obsolete slice is reused for a new one.
+//!
+//! As upstream, a controller's slices are those with its labels, whoever owns them.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -10,10 +12,12 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api_core::Resource;
 use knarr_api_core::ip::Family;
+use knarr_api_core::{ObjectKey, Resource};
 use knarr_json_core::{Value, json};
-use knarr_reconcile_core::{CachedObject, Event, EventKind, InformerCache, Plan, Write};
+use knarr_reconcile_core::{
+    CachedObject, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Write,
+};
 
 use crate::controller_ref::controller_reference;
 use crate::fields::{ENDPOINT_SLICES, items, suffix, text, timestamp};
@@ -23,6 +27,45 @@ use crate::service_selector::{Readiness, trigger_time};
 pub(crate) const MAX_ENDPOINTS: usize = 100;
 /// The most bytes of labels, annotations and ports that an owner's slices repeat.
 const MAX_REPEATED_BYTES: usize = 16 << 20;
+
+pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
+pub(crate) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+
+/// Finds the slices that are not terminating, by `NAMESPACE/SERVICE MANAGER`.
+pub(crate) const BY_SERVICE: Index = Index {
+    name: "service and manager",
+    values: |slice| {
+        let labels = slice.meta.labels.get(SERVICE_NAME).zip(slice.meta.labels.get(MANAGED_BY));
+        let labels = labels.filter(|_| !slice.meta.deleting());
+        let namespace = &slice.key.namespace;
+        Vec::from_iter(labels.map(|(service, manager)| format!("{namespace}/{service} {manager}")))
+    },
+};
+
+/// The slices of a Service that are labelled with this manager.
+pub(crate) fn managed_slices<'a>(
+    cache: &'a InformerCache,
+    service: &ObjectKey,
+    manager: &str,
+) -> Vec<&'a CachedObject> {
+    cache.by_index(ENDPOINT_SLICES, &BY_SERVICE, &format!("{service} {manager}")).collect()
+}
+
+/// The keys of the objects of `resource` that a slice of this manager is or was labelled with.
+pub(crate) fn keys_of_slice(delta: &Delta<'_>, manager: &str, resource: Resource) -> Vec<Key> {
+    let key_of = |slice: &CachedObject| {
+        let labels = &slice.meta.labels;
+        let name = labels.get(SERVICE_NAME)?;
+        (labels.get(MANAGED_BY)? == manager)
+            .then(|| Key::new(resource, ObjectKey::new(&slice.key.namespace, name)))
+    };
+    delta.rows().filter_map(key_of).collect()
+}
+
+/// Deletes a slice, unless its labels or owner may have changed since it was cached.
+pub(crate) fn delete_slice(slice: &CachedObject) -> Write {
+    Write::delete(ENDPOINT_SLICES, slice).if_unchanged(slice)
+}
 
 /// Endpoints of one family that share their ports.
 pub(crate) struct Group {
@@ -101,6 +144,14 @@ pub(crate) fn reconcile(
             wanted.push(Group { family: *family, ports: json!([]), endpoints: Vec::new() });
         }
     }
+
+    // A slice from a backup, or of an earlier owner of this name, is replaced. The garbage
+    // collector may be about to delete it.
+    let (existing, leftovers): (Vec<&CachedObject>, Vec<&CachedObject>) =
+        existing.iter().partition(|slice| {
+            slice.meta.owner_references.iter().any(|owner| owner.uid == owned.owner.meta.uid)
+        });
+
     let mut drafts: Vec<Draft<'_>> = existing.iter().map(|row| draft(row)).collect();
     let mut kept = Vec::new();
     for group in wanted {
@@ -113,7 +164,12 @@ pub(crate) fn reconcile(
         drafts.extend(free);
     }
     reuse(&mut kept, &mut drafts);
-    writes(owned, kept, &drafts, existing.is_empty())
+
+    // A terminating owner may be orphaning its slices.
+    let leftovers = leftovers.into_iter().filter(|_| !owned.owner.meta.deleting());
+    let obsolete = drafts.iter().filter_map(|draft| draft.row).chain(leftovers);
+    Plan::writes(writes(owned, kept, existing.is_empty()))
+        .then(obsolete.map(delete_slice).collect())
 }
 
 fn draft(row: &CachedObject) -> Draft<'_> {
@@ -189,7 +245,7 @@ fn reuse<'a>(kept: &mut [Draft<'a>], free: &mut Vec<Draft<'a>>) {
     }
 }
 
-fn writes(owned: &Owned<'_>, kept: Vec<Draft<'_>>, free: &[Draft<'_>], is_first: bool) -> Plan {
+fn writes(owned: &Owned<'_>, kept: Vec<Draft<'_>>, is_first: bool) -> Vec<Write> {
     let mut puts = Vec::new();
     for draft in kept {
         match draft.row {
@@ -224,9 +280,7 @@ fn writes(owned: &Owned<'_>, kept: Vec<Draft<'_>>, free: &[Draft<'_>], is_first:
             }
         }
     }
-    let gone = free.iter().filter_map(|draft| draft.row);
-    let gone = gone.map(|row| Write::delete(ENDPOINT_SLICES, row)).collect();
-    Plan::writes(puts).then(gone)
+    puts
 }
 
 /// The annotation from which kube-proxy measures its network programming latency.

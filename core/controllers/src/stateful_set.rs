@@ -16,13 +16,13 @@ use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
-use crate::controller_ref::{Owner, keys_of_pod};
+use crate::controller_ref::{Owner, keys_of_dependent, keys_of_pod};
 use crate::facts::{BY_CONTROLLER, ORPHANS, Phase, Pod, Selects, Workload};
 use crate::fields::{
     CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS, int, text,
 };
 use crate::history::{History, REVISION_HASH, Revision, revision_of};
-use crate::pods::{slow_start, together};
+use crate::pods::{BURST, slow_start, together};
 
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
@@ -39,8 +39,14 @@ pub fn controller() -> Controller {
                 Wake::With(|view, delta| keys_of_pod(STATEFUL_SETS, "StatefulSet", view, delta)),
             )
             .with_indexes(&[BY_CONTROLLER, ORPHANS]),
-            Watch::new(CONTROLLER_REVISIONS, Wake::Nobody).with_indexes(&[BY_CONTROLLER, ORPHANS]),
-            Watch::new(PERSISTENT_VOLUME_CLAIMS, Wake::Nobody),
+            Watch::new(
+                CONTROLLER_REVISIONS,
+                Wake::With(|cache, delta| {
+                    keys_of_dependent(STATEFUL_SETS, "StatefulSet", cache, delta)
+                }),
+            )
+            .with_indexes(&[BY_CONTROLLER, ORPHANS]),
+            Watch::new(PERSISTENT_VOLUME_CLAIMS, Wake::With(claims::keys_of_claim)),
         ]),
         reconcile,
     }
@@ -64,7 +70,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let (history, more) = History::read(view, &owner);
     claims.extend(more);
     if !claims.is_empty() {
-        return Plan::writes(claims);
+        return owner.apply_claims(STATEFUL_SETS, claims, ctx);
     }
     let tree = row.tree();
     let update = match history.update(&owner, &tree) {
@@ -90,7 +96,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     };
     let mut writes: Vec<Write> = set.status().into_iter().collect();
     writes.extend(history.truncate(&tree, |old| !is_live(old), is_live));
-    let events = refusal.into_iter().collect();
+    let events = refusal.into_iter().chain(plan.events).collect();
     Plan { retry_after: plan.retry_after, events, ..Plan::writes(writes) }
 }
 
@@ -191,30 +197,42 @@ impl Set<'_> {
     /// Plans the first pending step: create or repair replicas, then scale down, then update.
     fn act(&self) -> Plan {
         let range = self.ordinals();
-        // Lazy, because `replicas` may be 2^31 - 1.
-        let steps = range.clone().map(|ordinal| self.sync_replica(ordinal, self.pod(ordinal)));
-        let mut all = Plan::none();
-        if self.is_ordered() {
-            for (plan, done) in steps {
-                if !done {
-                    return plan;
-                }
-                all = together(all, plan);
-            }
-        } else {
-            all = slow_start(all, steps.map(|(plan, _)| plan));
-        }
         let condemned: Vec<Member<'_>> =
             self.pods.iter().copied().filter(|pod| !range.contains(&pod.ordinal)).collect();
-        for pod in &condemned {
-            all = together(all, Plan::writes(self.retain_claims(pod.ordinal, Some(pod.row))));
+        // Lazy, because `replicas` may be 2^31 - 1.
+        let replicas = range.map(|ordinal| (ordinal, self.pod(ordinal)));
+
+        let mut plan = Plan::none();
+        if self.is_ordered() {
+            for (ordinal, pod) in replicas {
+                let (step, done) = self.sync_replica(ordinal, pod);
+                if !done {
+                    return step;
+                }
+                plan = together(plan, step);
+            }
+            plan = together(plan, self.release_claims(&condemned));
+            if plan.has_requests() {
+                return plan;
+            }
+            if let Some(last) = condemned.last() {
+                return self.scale_down_in_order(last);
+            }
+        } else {
+            let unfinished = replicas.filter(|(_, pod)| !pod.is_some_and(Member::has_ended));
+            let steps = unfinished.map(|(ordinal, pod)| self.sync_replica(ordinal, pod).0);
+            // The deletions may free the quota that a creation needs.
+            plan = slow_start(plan, steps).after_independent(self.delete_in_parallel(&condemned));
         }
-        if all.has_requests() {
-            return all;
-        }
-        let all = self.scale_down(&condemned, all);
-        let is_waiting = !condemned.is_empty() && self.is_ordered();
-        if all.has_requests() || is_waiting || !self.is_rolling() { all } else { self.roll(all) }
+
+        if plan.has_requests() || !self.is_rolling() { plan } else { self.roll(plan) }
+    }
+
+    /// Applies the retention policy to the claims of condemned Pods, before they are deleted.
+    fn release_claims(&self, condemned: &[Member<'_>]) -> Plan {
+        let writes =
+            condemned.iter().flat_map(|pod| self.retain_claims(pod.ordinal, Some(pod.row)));
+        Plan::writes(writes.collect())
     }
 
     /// Reconciles one ordinal. Also returns whether the next ordinal may proceed.
@@ -257,6 +275,12 @@ impl Set<'_> {
         if self.has_stale_claim(ordinal, &name) {
             return Plan::none();
         }
+        if let Some(claim) = self.terminating_claim(ordinal) {
+            let mut event = self.refused("FailedCreate", "Create", &name);
+            event.message += &format!("pvc {} is being deleted", claim.key.name);
+            return Plan::none().with_event(event);
+        }
+
         let revision = self.revision_for(ordinal);
         let mut pod = self.owner.pod(&revision.template, name.clone());
         pod["metadata"]["generateName"] = format!("{}-", self.row.key.name).into();
@@ -285,18 +309,25 @@ impl Set<'_> {
         plan
     }
 
-    /// Deletes Pods outside the ordinal range, highest first. With OrderedReady, one at a time, and
-    /// an unavailable one only if it is the first unavailable Pod.
-    fn scale_down(&self, condemned: &[Member<'_>], all: Plan) -> Plan {
-        if !self.is_ordered() {
-            let alive = condemned.iter().rev().filter(|pod| !pod.row.meta.deleting());
-            return slow_start(all, alive.map(|pod| self.delete(pod)));
+    /// Deletes the Pods that have ended or are outside the ordinal range, highest first.
+    fn delete_in_parallel(&self, condemned: &[Member<'_>]) -> Plan {
+        let claims = self.release_claims(condemned);
+        if claims.has_requests() {
+            return claims;
         }
-        let Some(pod) = condemned.last() else { return all };
+
+        let alive = self.pods.iter().rev().filter(|pod| !pod.row.meta.deleting());
+        let surplus =
+            alive.filter(|pod| pod.has_ended() || !self.ordinals().contains(&pod.ordinal));
+        surplus.take(BURST).map(|pod| self.delete(pod)).fold(Plan::none(), together)
+    }
+
+    /// Deletes the highest Pod outside the ordinal range. If it is unavailable, it must be the
+    /// first unavailable Pod.
+    fn scale_down_in_order(&self, pod: &Member<'_>) -> Plan {
         let healthy = |pod: &Member<'_>| self.is_available(pod) && !pod.row.meta.deleting();
-        let range = self.ordinals();
-        let kept = self.pods.iter().filter(|pod| range.contains(&pod.ordinal));
-        let first_unhealthy = kept.chain(condemned).find(|pod| !healthy(pod));
+        // All Pods within the range are healthy by now.
+        let first_unhealthy = self.pods.iter().find(|pod| !healthy(pod));
         let is_its_turn =
             healthy(pod) || first_unhealthy.is_some_and(|first| first.ordinal == pod.ordinal);
         let waits = pod.row.meta.deleting() || !is_its_turn;
@@ -375,7 +406,7 @@ impl Set<'_> {
         let (mut current, updated) = (of(self.current), of(self.update));
         let mut current_revision = self.current.name();
         // A rollout is complete once every Pod is updated and ready.
-        if self.is_rolling() && [updated, ready, replicas].iter().all(|n| *n == self.replicas()) {
+        if [updated, ready, replicas].iter().all(|n| *n == self.replicas()) {
             (current, current_revision) = (updated, self.update.name());
         }
         let some = |number: i64| if number == 0 { Value::Null } else { number.into() };

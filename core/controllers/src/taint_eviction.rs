@@ -1,20 +1,26 @@
 //! Taint-based eviction: evicts Pods that do not, or no longer, tolerate a node's NoExecute taint.
+//!
+//! As upstream, `tolerationSeconds` count from when this process first sees the Pod on a tainted
+//! node. A taint's `timeAdded` may be absent, older than the Pod, or reset when a node alternates
+//! between NotReady and Unknown.
 
 use alloc::format;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Value, json};
+use knarr_pod_api_core::placement::Toleration;
 use knarr_pod_api_core::taint::Taint;
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
-    Write,
 };
+use serde::Deserialize;
 
+use crate::disruption_target;
 use crate::facts::{BY_NODE, Node, Pod};
-use crate::fields::{NODES, PODS, int, items, stamp, text};
+use crate::fields::{NODES, PODS, int, items};
+use crate::live_read::unless_confirmed;
 
 /// The controller's definition.
 pub fn controller() -> Controller {
@@ -52,54 +58,55 @@ fn taints<'a>(view: &'a InformerCache, pod: &CachedObject) -> Vec<&'a Taint> {
     node.into_iter().flat_map(|node| Node::of(node).no_execute()).collect()
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(PODS, &key.object) else { return Plan::none() };
-    let taints = taints(view, row);
-    // The UID of a Pod whose eviction is scheduled.
-    let scheduled = Value::from(&*row.meta.uid);
-    let is_scheduled = ctx.soft_state == Some(&scheduled);
-    if row.meta.deleting() || (taints.is_empty() && !is_scheduled) {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(pod) = cache.get(PODS, &key.object).filter(|pod| !pod.meta.deleting()) else {
         return Plan::none();
-    }
-    let pod = row.tree();
-    let ends = taints.iter().filter_map(|taint| leaves_at(&pod, taint, ctx));
-    let Some(at) = ends.min() else {
-        let cancelled = is_scheduled.then(|| event(row, "Cancelling deletion of"));
-        return cancelled.into_iter().fold(Plan::none(), Plan::with_event);
     };
-    match Duration::try_from(at.duration_since(ctx.now)) {
-        Ok(wait) if !wait.is_zero() => {
-            Plan { soft_state: Some(scheduled), ..Plan::none() }.again_after(wait)
+    let uid = &*pod.meta.uid;
+    let scheduled = ctx.soft_state.filter(|state| state["uid"] == uid);
+    let scheduled_at = scheduled.and_then(|state| state["evictAtMillis"].as_i64());
+
+    let taints = taints(cache, pod);
+    let tolerations = pod.field(&["spec", "tolerations"]);
+    let now = ctx.now.as_millisecond();
+    let evict_at = match taints.iter().map(|taint| tolerance(&tolerations, taint)).min() {
+        Some(Tolerance::None) => now,
+        // A scheduled eviction keeps its time.
+        Some(Tolerance::Seconds(seconds)) => {
+            scheduled_at.unwrap_or(now.saturating_add(seconds.saturating_mul(1000)))
         }
-        _ => evict(row, &pod, ctx),
-    }
+        Some(Tolerance::Forever) | None => {
+            let cancelled = scheduled.map(|_| event(pod, "Cancelling deletion of"));
+            return cancelled.into_iter().fold(Plan::none(), Plan::with_event);
+        }
+    };
+
+    let plan = match u64::try_from(evict_at - now) {
+        Ok(left @ 1..) => Plan::none().again_after(Duration::from_millis(left)),
+        _ => evict(pod, &taints, ctx),
+    };
+    Plan { soft_state: Some(json!({"uid": uid, "evictAtMillis": evict_at})), ..plan }
 }
 
-/// When a taint evicts a Pod; `None` if never.
-fn leaves_at(pod: &Value, taint: &Taint, ctx: &Ctx<'_>) -> Option<Timestamp> {
-    let added = taint.time_added.unwrap_or(ctx.now);
-    let mut patience = None;
-    let mut tolerated = false;
-    for toleration in items(pod, "/spec/tolerations").filter(|t| tolerates(t, taint)) {
-        tolerated = true;
-        let seconds = int(toleration, "/tolerationSeconds").map(|seconds| seconds.max(0));
-        patience = [patience, seconds].into_iter().flatten().min();
-    }
-    match (tolerated, patience) {
-        (false, _) => Some(ctx.now),
-        (true, None) => None,
-        (true, Some(seconds)) => added.saturating_add(SignedDuration::from_secs(seconds)).ok(),
-    }
+/// How long a Pod tolerates a taint, shortest first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Tolerance {
+    None,
+    Seconds(i64),
+    Forever,
 }
 
-fn tolerates(toleration: &Value, taint: &Taint) -> bool {
-    let word = |key| text(toleration, key);
-    let effect = word("/effect");
-    let key = word("/key");
-    (effect.is_empty() || effect == "NoExecute")
-        && (key.is_empty() || *taint.key == *key)
-        && (toleration["operator"] == "Exists"
-            || (!key.is_empty() && *word("/value") == *taint.value))
+/// Only the first toleration that matches a taint counts.
+fn tolerance(tolerations: &Value, taint: &Taint) -> Tolerance {
+    let matching = items(tolerations, "").find(|toleration| {
+        Toleration::deserialize(*toleration)
+            .is_ok_and(|toleration| toleration.tolerates(&taint.key, &taint.value, &taint.effect))
+    });
+    match matching.map(|toleration| int(toleration, "/tolerationSeconds")) {
+        None => Tolerance::None,
+        Some(Some(seconds)) => Tolerance::Seconds(seconds.max(0)),
+        Some(None) => Tolerance::Forever,
+    }
 }
 
 fn event(pod: &CachedObject, action: &str) -> Event {
@@ -107,27 +114,16 @@ fn event(pod: &CachedObject, action: &str) -> Event {
     Event::about(pod, "v1", "Pod", EventKind::Normal, "TaintManagerEviction", message)
 }
 
-fn evict(row: &CachedObject, pod: &Value, ctx: &Ctx<'_>) -> Plan {
-    let text = "Taint manager: deleting due to NoExecute taint";
-    let marked = disruption(row, pod, "DeletionByTaintManager", text, ctx);
-    let delete = Write::delete(PODS, row);
-    Plan::writes([marked].into())
-        .then([delete].into())
-        .with_event(event(row, "Marking for deletion"))
-}
+/// Evicts a Pod if its node still has the cached taints.
+fn evict(pod: &CachedObject, taints: &[&Taint], ctx: &Ctx<'_>) -> Plan {
+    let node = ObjectKey::new("", &*Pod::of(pod).node);
+    let has_same_taints = |live: &Value| {
+        Node::from_live(live).is_some_and(|live| live.no_execute().eq(taints.iter().copied()))
+    };
 
-/// Sets a Pod's DisruptionTarget condition.
-pub(crate) fn disruption(
-    row: &CachedObject,
-    pod: &Value,
-    reason: &str,
-    message: &str,
-    ctx: &Ctx<'_>,
-) -> Write {
-    let mut condition = json!({"type": "DisruptionTarget", "status": "True", "reason": reason,
-        "message": message, "lastTransitionTime": stamp(ctx)});
-    if let Some(generation) = int(pod, "/metadata/generation") {
-        condition["observedGeneration"] = generation.into();
-    }
-    Write::patch(PODS, row, "status", json!({"status": {"conditions": [condition]}}))
+    unless_confirmed(ctx, NODES, &node, has_same_taints).unwrap_or_else(|| {
+        let message = "Taint manager: deleting due to NoExecute taint";
+        disruption_target::evict(pod, "DeletionByTaintManager", message, ctx)
+            .with_event(event(pod, "Marking for deletion"))
+    })
 }

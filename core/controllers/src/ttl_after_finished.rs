@@ -35,11 +35,9 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     match Duration::try_from(left) {
         Ok(left) if !left.is_zero() => Plan::none().again_after(left),
         _ => {
-            let preconditions = json!({"uid": row.meta.uid});
-            let options =
-                json!({"preconditions": preconditions, "propagationPolicy": "Foreground"});
-            let object = (*row.key).clone();
-            Plan::writes([Write::Delete { resource: JOBS, object, options }].into())
+            // The TTL may have been raised since.
+            let options = json!({"propagationPolicy": "Foreground"});
+            Plan::writes([Write::delete_with(JOBS, row, options).if_unchanged(row)].into())
         }
     }
 }

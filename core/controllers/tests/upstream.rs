@@ -362,3 +362,19 @@ fn quota_has_no_usage_for_a_resource_until_it_is_defined() {
     sim.settle();
     assert_eq!(sim.all("resourcequotas")[0]["status"]["used"]["count/widgets.example.com"], "0");
 }
+
+#[test]
+fn addresses_that_are_not_mirrored_are_reported() {
+    let address =
+        |number: u32| json!({"ip": std::net::Ipv4Addr::from(10 << 24 | number).to_string()});
+    let mut endpoints = object("v1", "Endpoints", "s", json!({}));
+    endpoints["subsets"] = json!([{"addresses": Value::from_iter((0..1002).map(address))}]);
+
+    let mut sim = Sim::new(vec![controllers::endpoint_slice_mirroring::controller()]);
+    sim.put(endpoints);
+    sim.put(object("v1", "Service", "s", json!({})));
+
+    let event = sim.engine.poll(sim.now, 0).unwrap().plan.events.remove(0);
+    assert_eq!(event.reason, "TooManyAddressesToMirror");
+    assert!(event.message.ends_with(" 2 addresses were skipped"), "{}", event.message);
+}

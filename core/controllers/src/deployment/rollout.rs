@@ -118,7 +118,7 @@ impl<'a> Rollout<'a> {
         let idle =
             |set: &&&Set<'_>| set.replicas == 0 && set.status("replicas") == 0 && set.is_observed();
         let idle = alive.iter().take(surplus).filter(idle);
-        idle.map(|set| Write::delete(REPLICA_SETS, set.row)).collect()
+        idle.map(|set| Write::delete(REPLICA_SETS, set.row).if_unchanged(set.row)).collect()
     }
 
     /// Whether `spec.replicas` changed since the ReplicaSets were last scaled.

@@ -45,6 +45,11 @@ impl Node {
         row.facts()
     }
 
+    /// Decodes the answer to a live read; `None` if there is no such Node.
+    pub(crate) fn from_live(node: &Value) -> Option<Self> {
+        Self::deserialize(node).ok()
+    }
+
     /// Whether it has the `out-of-service` taint.
     pub(crate) fn is_out_of_service(&self) -> bool {
         self.taints.iter().any(|taint| taint.key == "node.kubernetes.io/out-of-service")

@@ -66,6 +66,10 @@ pub(crate) struct Pod {
     pub(crate) claim_templates: Box<[Box<str>]>,
     /// The highest restart count among the regular containers, and among the sidecars.
     pub(crate) restarts: [i32; 2],
+    /// The sum of the restart counts of all containers and init containers.
+    pub(crate) total_restarts: i32,
+    /// Whether its condition DisruptionTarget is True.
+    pub(crate) is_disruption_target: bool,
     /// The fields that quotas count, as JSON. Cached by the first recount.
     pub(crate) counted_fields: Once<Box<str>>,
 }
@@ -210,7 +214,10 @@ struct ContainerStatus {
 impl From<Object> for Pod {
     fn from(Object { metadata, spec, status }: Object) -> Self {
         let cost = metadata.annotations.get(DELETION_COST).and_then(|cost| cost.parse().ok());
-        let ready = status.conditions.iter().find(|c| c.kind == "Ready" && c.status == "True");
+        let condition =
+            |kind| status.conditions.iter().find(|c| c.kind == kind && c.status == "True");
+        let ready = condition("Ready");
+        let statuses = status.container_statuses.iter().chain(&status.init_container_statuses);
         let is_sidecar = |status: &&ContainerStatus| {
             spec.init_containers.iter().any(|c| c.name == status.name && c.is_sidecar())
         };
@@ -245,6 +252,8 @@ impl From<Object> for Pod {
             addresses: status.pod_ips.iter().filter_map(|ip| ip.ip.parse().ok()).collect(),
             deletion_cost: cost.unwrap_or(0),
             restarts: restarts.map(Option::unwrap_or_default),
+            total_restarts: statuses.map(|it| it.restart_count).fold(0, i32::saturating_add),
+            is_disruption_target: condition("DisruptionTarget").is_some(),
             phase: status.phase.unwrap_or_default(),
             node: spec.node_name,
             host_network: spec.host_network,

@@ -7,11 +7,28 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Value, json};
-use knarr_reconcile_core::{CachedObject, Event, EventKind, Plan, Write};
+use knarr_reconcile_core::{
+    CachedObject, Delta, Event, EventKind, InformerCache, Key, Plan, Write,
+};
 
 use super::Set;
 use crate::controller_ref::controller_reference;
-use crate::fields::{PERSISTENT_VOLUME_CLAIMS, items, text};
+use crate::fields::{PERSISTENT_VOLUME_CLAIMS, STATEFUL_SETS, items, text};
+
+/// The StatefulSets that a claim may belong to by its name, `TEMPLATE-SET-ORDINAL`.
+pub(super) fn keys_of_claim(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    if !delta.differs(|claim| (claim.meta.deleting(), &claim.meta.owner_references)) {
+        return Vec::new();
+    }
+
+    let ObjectKey { namespace, name } = &*delta.latest().key;
+    let Some((prefix, _ordinal)) = name.rsplit_once('-') else { return Vec::new() };
+    // The names of template and set may both have dashes.
+    let set_names = prefix.match_indices('-').map(|(dash, _)| &prefix[dash + 1..]);
+    let sets =
+        set_names.filter_map(|set| cache.get(STATEFUL_SETS, &ObjectKey::new(namespace, set)));
+    sets.map(|set| Key::new(STATEFUL_SETS, set.key.clone())).collect()
+}
 
 /// A claim's possible owners, the StatefulSet and the Pod, and whether each should own it.
 struct Owners<'a> {
@@ -101,6 +118,13 @@ impl Set<'_> {
             |volume: &&Value| claims.iter().any(|claim| claim["name"] == volume["name"]);
         let kept: Vec<Value> = old.filter(|volume| !is_replaced(volume)).cloned().collect();
         pod["spec"]["volumes"] = claims.into_iter().chain(kept).collect();
+    }
+
+    /// A claim of this ordinal that is being deleted. A Pod that names it could not be scheduled.
+    pub(super) fn terminating_claim(&self, ordinal: i64) -> Option<&CachedObject> {
+        let mut claims =
+            self.claim_templates().filter_map(|template| self.claim(template, ordinal));
+        claims.find(|claim| claim.meta.deleting())
     }
 
     /// Whether a claim is still owned by a deleted Pod of this name, and so will be garbage

@@ -2,7 +2,8 @@
 //! engine, and prints every plan.
 //!
 //! A script is plain text: commands, each with the YAML documents that follow it, and below a line
-//! `---- ` what came of it. `KNARR_BLESS=1` rewrites the answers.
+//! `---- ` what came of it. `KNARR_BLESS=1` rewrites the answers. Each cluster ends with
+//! a resync, which must plan no write.
 #![allow(dead_code, reason = "not every test file uses all of it")]
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -118,6 +119,10 @@ pub struct Sim {
     seed: u64,
     /// Creations that are refused, by resource.
     pub refuse: Option<(Resource, String)>,
+    /// Reads (`get`) or deletions (`delete`) that are refused: verb, plural and message.
+    denied: Option<[String; 3]>,
+    /// The plural whose watch is late, and its undelivered events.
+    lagging: Option<(String, Vec<(Resource, Change)>)>,
     /// Responses to GETs of non-object paths.
     pub pages: BTreeMap<String, Value>,
     pub log: String,
@@ -153,6 +158,8 @@ impl Sim {
             uids: 0,
             seed: 0,
             refuse: None,
+            denied: None,
+            lagging: None,
             pages: BTreeMap::new(),
             log: String::new(),
         }
@@ -207,7 +214,7 @@ impl Sim {
         self.revision += 1;
         let bytes = serde_json::to_vec(&tree).unwrap();
         self.objects.insert((resource, key), (tree, self.revision));
-        self.engine.handle(resource, &Change::Put(bytes.into(), self.revision));
+        self.notify(resource, Change::Put(bytes.into(), self.revision));
         // A newly defined kind has no objects yet.
         for resource in self.engine.resources() {
             if !self.engine.view().synced(resource) {
@@ -217,11 +224,34 @@ impl Sim {
         self.revision
     }
 
+    fn notify(&mut self, resource: Resource, change: Change) {
+        match &mut self.lagging {
+            Some((plural, events)) if plural == resource.plural => events.push((resource, change)),
+            _ => self.engine.handle(resource, &change),
+        }
+    }
+
+    /// Ends the lag of a watch.
+    fn catch_up(&mut self) {
+        for (resource, change) in self.lagging.take().unwrap().1 {
+            self.engine.handle(resource, &change);
+        }
+    }
+
+    fn authorize(&self, verb: &str, resource: Resource) -> Result<(), ClientError> {
+        match &self.denied {
+            Some([denied, plural, why]) if denied == verb && plural == resource.plural => {
+                Err(ClientError::Refused(Status::new(Reason::Forbidden, why.clone())))
+            }
+            _ => Ok(()),
+        }
+    }
+
     pub fn remove(&mut self, resource: Resource, key: &ObjectKey) -> u64 {
         let (tree, _) = self.objects.remove(&(resource, key.clone())).expect("it exists");
         self.revision += 1;
         let bytes = serde_json::to_vec(&tree).unwrap();
-        self.engine.handle(resource, &Change::Deleted(bytes.into(), self.revision));
+        self.notify(resource, Change::Deleted(bytes.into(), self.revision));
         self.revision
     }
 
@@ -248,11 +278,15 @@ impl Sim {
             list.push(finalizer.into());
             tree["metadata"]["finalizers"] = list.into();
         }
+        let is_forced = options["gracePeriodSeconds"] == 0;
         let held = tree["metadata"]["finalizers"].as_array().is_some_and(|list| !list.is_empty())
             || resource.plural == "namespaces"
-            || (resource.plural == "pods" && tree["spec"]["nodeName"].is_string());
-        if !held || options["gracePeriodSeconds"] == 0 {
+            || (resource.plural == "pods" && tree["spec"]["nodeName"].is_string() && !is_forced);
+        if !held {
             return self.remove(resource, key);
+        }
+        if is_forced {
+            tree["metadata"]["deletionGracePeriodSeconds"] = 0.into();
         }
         tree["metadata"]["deletionTimestamp"] = self.stamp().into();
         self.put(tree)
@@ -293,6 +327,13 @@ impl Sim {
         let emptied = subresource == "finalize"
             && tree["spec"]["finalizers"].as_array().is_none_or(Vec::is_empty);
         Ok(if emptied { self.remove(resource, object) } else { self.put(tree) })
+    }
+
+    fn query(&self, ask: &Ask) -> Result<Value, ClientError> {
+        if let Ask::Get { resource, .. } | Ask::Any { resource, .. } = ask {
+            self.authorize("get", *resource)?;
+        }
+        Ok(self.answer(ask))
     }
 
     /// Answers a query; a missing object is null.
@@ -388,8 +429,13 @@ impl Sim {
                 self.replace(resource, object, subresource, body)?
             }
             Write::Delete { object, options, .. } => {
-                if self.get(resource, object).is_none() {
+                self.authorize("delete", resource)?;
+                let Some((_, revision)) = self.objects.get(&(resource, object.clone())) else {
                     return Ok(Value::Null);
+                };
+                let expected = options["preconditions"]["resourceVersion"].as_str();
+                if expected.is_some_and(|expected| expected != revision.to_string()) {
+                    return Err(conflict(resource, object));
                 }
                 self.delete(resource, object, options)
             }
@@ -402,7 +448,7 @@ impl Sim {
         let mut execution = Execution::new(job);
         while let Some(step) = execution.next() {
             let answers = match step {
-                Step::Ask(asks) => asks.iter().map(|ask| Ok(self.answer(ask))).collect(),
+                Step::Ask(asks) => asks.iter().map(|ask| self.query(ask)).collect(),
                 Step::Write(writes) => writes.iter().map(|write| self.write(write)).collect(),
             };
             execution.handle(answers);
@@ -439,6 +485,17 @@ impl Sim {
         while self.step().is_some() {
             left -= 1;
             assert!(left > 0, "it never settles:\n{}", self.log);
+        }
+    }
+
+    /// Checks that no wake-up was missed: reconciling every key plans no write.
+    fn check_resync_is_idle(mut self) {
+        self.engine.resync_all();
+        while let Some(job) = self.step() {
+            // By design, only its periodic recount drops a quota's charge for a missing object.
+            let is_recount = job.key.resource.plural == "resourcequotas";
+            let is_idle = job.plan.stages.is_empty() && !job.plan.waits_for_others();
+            assert!(is_idle || is_recount, "nothing woke the controller for:\n{}", self.log);
         }
     }
 
@@ -634,7 +691,8 @@ fn play(text: &str, controllers: fn(&str) -> Vec<Controller>) -> String {
             let gates = gates.iter().map(|gate| Feature::of_gate(&gate[1..]).unwrap());
             let features = gates.fold(Features::default(), |all, gate| all.with(gate, true));
             let rows = wanted.iter().flat_map(|name| controllers(name)).collect();
-            sim = Some(Sim::with_features(rows, features));
+            let previous = sim.replace(Sim::with_features(rows, features));
+            previous.into_iter().for_each(Sim::check_resync_is_idle);
             out.push('\n');
             continue;
         }
@@ -647,6 +705,7 @@ fn play(text: &str, controllers: fn(&str) -> Vec<Controller>) -> String {
         }
         out.push('\n');
     }
+    sim.into_iter().for_each(Sim::check_resync_is_idle);
     format!("{}\n", out.trim_end())
 }
 
@@ -654,22 +713,24 @@ fn documents(yaml: &str) -> Vec<Value> {
     serde_saphyr::from_multiple(yaml).unwrap_or_else(|error| panic!("{error}\n{yaml}"))
 }
 
+/// Finds an object by `NAMESPACE/NAME`.
+fn named(sim: &Sim, kind: &str, name: &str) -> (Resource, ObjectKey) {
+    let (namespace, name) = name.split_once('/').unwrap_or(("", name));
+    let key = ObjectKey::new(namespace, name);
+    let found = sim.objects.iter().find(|((resource, own), (tree, _))| {
+        let same = match key.name.strip_suffix('*') {
+            // A name prefix selects the first Pod that is still running.
+            Some(start) => own.name.starts_with(start) && tree["status"]["phase"] == "Running",
+            None => own.name == key.name,
+        };
+        resource.plural == kind && own.namespace == key.namespace && same
+    });
+    found.unwrap_or_else(|| panic!("no {kind} {key} after\n{}", sim.log)).0.clone()
+}
+
 /// Runs one script command, then the controllers until no key is ready.
 fn command(sim: &mut Sim, line: &str, yaml: &str) {
     let words: Vec<&str> = line.split(' ').collect();
-    let named = |sim: &Sim, kind: &str, name: &str| {
-        let (namespace, name) = name.split_once('/').unwrap_or(("", name));
-        let key = ObjectKey::new(namespace, name);
-        let found = sim.objects.iter().find(|((resource, own), (tree, _))| {
-            let same = match key.name.strip_suffix('*') {
-                // A name prefix selects the first Pod that is still running.
-                Some(start) => own.name.starts_with(start) && tree["status"]["phase"] == "Running",
-                None => own.name == key.name,
-            };
-            resource.plural == kind && own.namespace == key.namespace && same
-        });
-        found.unwrap_or_else(|| panic!("no {kind} {key} after\n{}", sim.log)).0.clone()
-    };
     match words.as_slice() {
         ["put"] => {
             for tree in documents(yaml) {
@@ -711,7 +772,12 @@ fn command(sim: &mut Sim, line: &str, yaml: &str) {
             let row = kinds.iter().find(|row| row.resource.plural == *plural).unwrap();
             sim.refuse = Some((row.resource, why.join(" ")));
         }
-        ["accept"] => sim.refuse = None,
+        ["deny", verb, plural, why @ ..] => {
+            sim.denied = Some([(*verb).into(), (*plural).into(), why.join(" ")]);
+        }
+        ["accept"] => (sim.refuse, sim.denied) = (None, None),
+        ["lag", plural] => sim.lagging = Some(((*plural).into(), Vec::new())),
+        ["catch", "up"] => sim.catch_up(),
         ["page", path] => drop(sim.pages.insert((*path).into(), documents(yaml).remove(0))),
         ["show", kind] => {
             for tree in sim.all(kind) {
