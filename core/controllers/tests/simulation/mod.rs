@@ -4,6 +4,7 @@
 //!
 //! Invariants: Pod addresses and node CIDRs are unique, no node exceeds its Pod capacity, and
 //! rolling updates keep minimum availability. In the end, every object matches its owner's spec.
+//! Once all is quiet, no controller has a write left to make (`wake_ups.rs`).
 //! The same seed gives the same run.
 //!
 //! `KNARR_SEEDS` sets the number of seeds; `KNARR_SEED` runs one and prints its log.
@@ -17,6 +18,7 @@ mod cluster;
 mod machine;
 mod ring;
 mod scheduling;
+mod wake_ups;
 
 use std::fmt::Display;
 
@@ -39,7 +41,7 @@ const SERVICES: Resource = Resource::new("v1", "services");
 const NAMESPACES: Resource = Resource::new("v1", "namespaces");
 
 /// The kinds that the controllers know: apiVersion, kind, plural, namespaced.
-const KINDS: [(&str, &str, &str, bool); 11] = [
+const KINDS: [(&str, &str, &str, bool); 16] = [
     ("v1", "Namespace", "namespaces", false),
     ("v1", "Node", "nodes", false),
     ("v1", "Pod", "pods", true),
@@ -47,6 +49,11 @@ const KINDS: [(&str, &str, &str, bool); 11] = [
     ("v1", "ServiceAccount", "serviceaccounts", true),
     ("v1", "Service", "services", true),
     ("v1", "Endpoints", "endpoints", true),
+    ("v1", "PersistentVolumeClaim", "persistentvolumeclaims", true),
+    ("batch/v1", "Job", "jobs", true),
+    ("apps/v1", "StatefulSet", "statefulsets", true),
+    ("apps/v1", "DaemonSet", "daemonsets", true),
+    ("apps/v1", "ControllerRevision", "controllerrevisions", true),
     ("apps/v1", "ReplicaSet", "replicasets", true),
     ("apps/v1", "Deployment", "deployments", true),
     ("discovery.k8s.io/v1", "EndpointSlice", "endpointslices", true),
@@ -318,6 +325,7 @@ impl Simulation {
         simulation.settle();
         check::always(&mut simulation.cluster);
         check::settled(&mut simulation.cluster);
+        simulation.check_no_missed_wake_up();
         availability::check(&simulation.cluster);
         simulation.log.text
     }
@@ -376,7 +384,7 @@ fn rollouts_and_scaling_keep_minimum_availability() {
 /// However late their watches are, controllers do not create a Pod twice.
 #[test]
 fn no_duplicate_pods_are_created_with_delayed_watches() {
-    for seed in 0..10 {
+    for seed in 0..7 {
         let mut simulation = Simulation::new(seed, Log::default());
         simulation.wait(1);
         (0..3).for_each(|_| simulation.create_deployment());

@@ -6,7 +6,9 @@ use jiff::Timestamp;
 use knarr_api_core::{ApiRequest, ClientError, Resource};
 use knarr_json_core::Value;
 use knarr_random_core::Random;
-use knarr_reconcile_core::{Ask, Config, Engine, Execution, Finished, Outcome, Step, WorkItem};
+use knarr_reconcile_core::{
+    Ask, Config, Engine, Execution, Finished, Outcome, Step, WorkItem, Write,
+};
 
 use super::Log;
 use super::api::{Reflector, request};
@@ -90,6 +92,19 @@ impl ControllerManager {
 
     pub fn deadline(&self) -> Option<Timestamp> {
         self.engine.deadline()
+    }
+
+    /// Enqueues every key of every controller.
+    pub fn resync(&mut self) {
+        self.engine.resync_all();
+    }
+
+    /// A write that is planned and not yet answered, with its user.
+    pub fn pending_write(&self) -> Option<(&str, &Write)> {
+        self.flights.iter().find_map(|flight| match flight.execution.next()? {
+            Step::Write(writes) => Some((&*flight.user, writes.first()?)),
+            Step::Ask(_) => None,
+        })
     }
 
     /// Disconnects a random watch.
