@@ -922,3 +922,72 @@ def cron_job_manual_run(run):
     run.step("running")
     run.finish_pods(0)
     run.step("complete")
+
+
+def no_execute(key, **fields):
+    return {"key": key, "operator": "Exists", "effect": "NoExecute", **fields}
+
+
+@scenario_with_nodes
+def node_tolerations(run):
+    run.create_node("n", [{"key": "k", "effect": "NoExecute", "timeAdded": timestamp(-7200)}])
+    run.step("node")
+    node = run.full_name("n")
+    hour = no_execute("k", tolerationSeconds=3600)
+    run.create_pod("new", nodeName=node, tolerations=[hour, no_execute("other")])
+    first = [{"operator": "Exists"}, no_execute("k", tolerationSeconds=1)]
+    run.create_pod("first-counts", nodeName=node, tolerations=first)
+    brief = [no_execute("k"), no_execute("other", tolerationSeconds=2)]
+    run.create_pod("brief", nodeName=node, tolerations=brief)
+    run.step("tolerated")
+    taints = [{"key": key, "effect": "NoExecute"} for key in ("k", "other")]
+    run.patch("Node", "n", spec={"taints": taints})
+    run.step("no time added", 5)
+
+
+@scenario
+def pod_cleanup(run):
+    run.create_pod("held", {"finalizers": ["example.com/x"]}, nodeName="", schedulerName="none")
+    run.create_pod("spared")
+    run.step("created")
+    run.delete("Pod", "held")
+    disruption = {"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"}
+    disruption["lastTransitionTime"] = timestamp(-600)
+    run.patch("Pod", "spared", "/status", status={"conditions": [disruption]})
+    run.step("cleaned up", 25)
+
+
+@scenario
+def job_restarts_unready(run):
+    pods = template("bad", restartPolicy="OnFailure")
+    run.create("Job", {"backoffLimit": 2, "template": pods})
+    run.step("up")
+    container = run.running_pods()[0]["status"]["containerStatuses"][0]
+    name = run.running_pods()[0]["metadata"]["name"]
+    run.patch(
+        "Pod", name, "/status", status={"containerStatuses": [container | {"restartCount": 2}]}
+    )
+    run.step("failed")
+
+
+@scenario
+def job_long_name(run):
+    run.create("Job", job(completions=1, completionMode="Indexed"), "j" * 60)
+    run.step("up")
+
+
+@scenario
+def endpoints_leftover_slices(run):
+    def create_slice(name, manager, **metadata):
+        labels = {
+            "kubernetes.io/service-name": "a",
+            "endpointslice.kubernetes.io/managed-by": manager,
+        }
+        fields = {"addressType": "IPv4", "endpoints": [{"addresses": ["192.0.2.9"]}]}
+        run.create("EndpointSlice", name=name, metadata={"labels": labels, **metadata}, **fields)
+
+    create_slice("restored", "endpointslice-controller.k8s.io")
+    run.step("restored")
+    service = run.create("Service", {"selector": LABELS, "ports": [{"port": 80}]})
+    create_slice("mesh", "mesh.example", ownerReferences=[owner(service, controller=True)])
+    run.step("replaced")

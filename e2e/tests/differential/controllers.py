@@ -3,6 +3,7 @@
 usage: controllers.py record|replay KUBECONFIG PATTERN
 """
 
+import os
 import re
 import sys
 import time
@@ -17,6 +18,7 @@ from controller_scenarios import LABELS, SCENARIOS, condition, template
 # A state counts after it has lasted this many seconds.
 QUIET_RECORDING = 8
 QUIET_REPLAYING = 0.5
+OBSERVED_GENERATION = ".status.observedGeneration"
 
 
 class Run:
@@ -119,8 +121,18 @@ class Recording(Run):
         self.steps[name] = next(state for state, age in self.states() if age >= QUIET_RECORDING)
 
 
+def relative_generations(state):
+    """A ReplicaSet's generation counts its writes, which vary. Its status must have the latest."""
+    state = dict(state)
+    for subject, fields in state.items():
+        generation = fields.get(".metadata.generation")
+        if subject.startswith("ReplicaSet ") and fields.get(OBSERVED_GENERATION) == generation:
+            state[subject] = {**fields, OBSERVED_GENERATION: "the latest"}
+    return state
+
+
 class Replay(Run):
-    comparison = records.Comparison("controllers/accepted.txt")
+    comparison = None
 
     def play(self, scenario):
         self.steps = records.read(self.record_path)
@@ -130,7 +142,9 @@ class Replay(Run):
     def step(self, name, delay=0):
         recorded, deadline = self.steps.pop(name), time.monotonic() + delay + PATIENCE
         for state, age in self.states():
-            differences = self.comparison.differences(self.namespace, recorded, state)
+            differences = self.comparison.differences(
+                self.namespace, relative_generations(recorded), relative_generations(state)
+            )
             if not differences and age >= QUIET_REPLAYING:
                 return
             if time.monotonic() > deadline:
@@ -139,6 +153,10 @@ class Replay(Run):
 
 def main(mode, kubeconfig, pattern):
     cluster, failed = ControlPlane(kubeconfig), []
+    accepted = ["controllers/accepted.txt"]
+    if os.environ.get("REPLAY_ON_UPSTREAM"):
+        accepted.append("controllers/accepted-on-upstream.txt")
+    Replay.comparison = records.Comparison(*accepted)
 
     def play(scenario):
         name = scenario.__name__.replace("_", "-")
@@ -155,6 +173,8 @@ def main(mode, kubeconfig, pattern):
     for adds_nodes in False, True:
         for thread in [spawn(play, s) for s in chosen if s.adds_nodes == adds_nodes]:
             thread.join()
+    if mode == "replay" and chosen == SCENARIOS:
+        Replay.comparison.report_unused_rules()
     print(*failed, f"{len(chosen) - len(failed)} of {len(chosen)} scenarios passed", sep="\n")
     return bool(failed)
 

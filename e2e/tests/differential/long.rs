@@ -10,7 +10,10 @@ use std::process::Command;
 
 use knarr_e2e::{LoopDevice, Machine, Running, alone_within};
 
-use super::{ALL, NODE_CASES, TIME_LIMIT, configured_image, play, replay_node, start_proxy};
+use super::{
+    ALL, NODE_CASES, TIME_LIMIT, configured_image, play, play_with, replay_node, script,
+    start_proxy,
+};
 use crate::kubeadm::cluster::Implementation::Upstream;
 use crate::kubeadm::cluster::{
     API_SERVER, CONTROLLER_MANAGER, Cluster, KUBELET, NODE, PROXY, upstream,
@@ -43,7 +46,13 @@ fn controller_records_are_upstreams_answers() {
         let mut cluster = Cluster::without_node(machine);
         let flags = ["--leader-elect=false", "--kube-api-qps=500", "--kube-api-burst=500"];
         restart_with(&mut cluster, CONTROLLER_MANAGER, &flags);
-        play(machine, "controllers.py", mode(), ALL, &[]);
+        play_with(
+            script("controllers.py").env("REPLAY_ON_UPSTREAM", "1"),
+            machine,
+            mode(),
+            ALL,
+            &[],
+        );
     });
 }
 

@@ -329,6 +329,9 @@ def main(mode, kubeconfig, pattern, root, directory=None):
     assert chosen, f"no case matches {pattern}"
     with ThreadPoolExecutor(run.threads) as pool:
         failed = list(filter(None, pool.map(failure_of, chosen)))
+    # Even a whole run leaves out the cases that need a driver.
+    if mode == "replay" and len(chosen) > len(CASES) / 2:
+        Replay.comparison.report_unused_rules()
     print(*failed, f"{len(chosen) - len(failed)} of {len(chosen)} cases passed", sep="\n")
     return bool(failed)
 

@@ -229,12 +229,14 @@ def record(service):
     records.write(records.HERE / "proxy" / f"{service.name}.txt", steps)
 
 
+COMPARISON = records.Comparison("proxy/accepted.txt")
+
+
 def replay(service):
-    comparison = records.Comparison("proxy/accepted.txt")
     steps = records.read(records.HERE / "proxy" / f"{service.name}.txt")
     for step in service.steps():
         deadline = time.monotonic() + PATIENCE
-        while differences := comparison.differences(service.name, steps[step], service.state()):
+        while differences := COMPARISON.differences(service.name, steps[step], service.state()):
             if time.monotonic() > deadline:
                 return "\n".join([f"--- step `{step}`, upstream => here", *differences])
 
@@ -246,6 +248,8 @@ def main(mode, kubeconfig, pattern):
     assert chosen, f"no case matches {pattern}"
     with ThreadPoolExecutor(6) as pool:
         failed = list(filter(None, pool.map({"record": record, "replay": replay}[mode], chosen)))
+    if mode == "replay" and len(chosen) == len(CASES):
+        COMPARISON.report_unused_rules()
     print(*failed, f"{len(chosen) - len(failed)} of {len(chosen)} cases passed", sep="\n")
     return bool(failed)
 

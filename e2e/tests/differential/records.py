@@ -56,13 +56,23 @@ class Comparison:
     `SCENARIO SUBJECT FIELD: RECORDED => OBSERVED`. A missing value is `absent`.
     """
 
-    def __init__(self, accepted):
-        lines = (HERE / accepted).read_text().splitlines()
+    def __init__(self, *accepted):
+        lines = [line for name in accepted for line in (HERE / name).read_text().splitlines()]
         self.accepted = [re.compile(line) for line in lines if line and not line.startswith("#")]
+        self.used = set()
 
     def differences(self, scenario, recorded, observed):
-        lines = (f"{scenario} {line}" for line in differences(recorded, observed))
-        return [line for line in lines if not any(rule.match(line) for rule in self.accepted)]
+        lines = [f"{scenario} {line}" for line in differences(recorded, observed)]
+        rejected = [line for line in lines if not any(rule.match(line) for rule in self.accepted)]
+        if not rejected:
+            self.used.update(rule for rule in self.accepted if any(map(rule.match, lines)))
+        return rejected
+
+    def report_unused_rules(self):
+        """For a run of all scenarios. A rule about timing may be needed in another run."""
+        for rule in self.accepted:
+            if rule not in self.used:
+                print(f"unused accepted rule: {rule.pattern}")
 
 
 def differences(recorded, observed):
