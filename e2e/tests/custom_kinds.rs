@@ -96,6 +96,28 @@ fn kubectl_explains_and_validates_a_new_crd_immediately() {
     });
 }
 
+#[test]
+fn crd_with_a_deeply_nested_rule_and_a_large_pattern_is_enforced() {
+    alone(|machine| {
+        let _server = machine.server();
+        let rule = format!("{}self != 'x'{}", "false || (".repeat(240), ")".repeat(240));
+        let name = json!({"type": "string", "maxLength": 256, "pattern": r"^[\p{L}\p{N}]{0,256}$",
+            "x-kubernetes-validations": [{"rule": rule, "message": "too short"}]});
+        let crd = FOO.replace("{description: Name of Bar., type: string}", &name.to_string());
+        machine.apply(
+            &crd.replace("List of Bars and their specs.", "Bars\n                maxItems: 9"),
+        );
+
+        machine.apply(&foo("{bars: [{name: Ж語1}]}"));
+        for (name, why) in [("x", "too short"), ("€", "should match")] {
+            let file = machine.path("foo.yaml");
+            fs::write(&file, foo(&format!("{{bars: [{{name: {name}}}]}}"))).unwrap();
+            let refused = machine.try_kubectl(&format!("apply -f {}", file.display())).failure();
+            assert!(refused.contains(why), "{refused}");
+        }
+    });
+}
+
 const SERVER: &str = r#"
 import http.server, json, ssl, sys
 

@@ -22,6 +22,9 @@ use crate::base::{sd_notify, selection};
 pub(crate) const POD_SHIM: &str = "pod-shim";
 /// The limit of open files that the systemd units set. Containers inherit it.
 const OPEN_FILES: u64 = 1 << 20;
+/// In an unoptimised build, Tokio's 2 MiB do not hold a request with the deepest CEL expression.
+/// Only the pages that a thread touches take memory.
+const WORKER_STACK_BYTES: usize = 8 << 20;
 
 static RESTART: Notify = Notify::const_new();
 
@@ -154,7 +157,8 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
     let build = [super::version::VERSION, "1", &minor, "", "rustc", "", "clean", "", PLATFORM];
     set(component::kubernetes_build_info, &build, 1.0);
     let mut children = inherited_children();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    let runtime = runtime.thread_stack_size(WORKER_STACK_BYTES).enable_all().build()?;
     let result = runtime.block_on(async {
         let (send, shutdown) = watch::channel(false);
         let mut interrupt = signal(SignalKind::interrupt())?;

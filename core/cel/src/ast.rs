@@ -12,7 +12,9 @@ pub(crate) struct Expr {
     /// The expression's index in the tables of source offsets and types.
     pub(crate) id: usize,
     /// The depth of this expression's tree.
-    pub(crate) depth: usize,
+    pub(crate) depth: u32,
+    /// An upper bound on the containers that it nests around the values of its variables.
+    pub(crate) value_depth: u32,
     pub(crate) node: Node,
 }
 

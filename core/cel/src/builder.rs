@@ -8,7 +8,11 @@ use crate::ast::{Call, Comprehension, Element, Entry, Expr, Node, Select, Struct
 use crate::issue::Issue;
 use crate::value::Value;
 
-const MAX_DEPTH: usize = 250;
+pub(crate) const MAX_DEPTH: u32 = 250;
+/// A chain of comprehensions can nest values much deeper than its syntax tree, and comparing or
+/// dropping a value recurses.
+pub(crate) const MAX_VALUE_DEPTH: u32 = 500;
+pub(crate) const TOO_DEEP: &str = "max recursion depth exceeded";
 const MAX_EXPRESSIONS: usize = 100_000;
 
 /// The set of enabled macros.
@@ -27,7 +31,7 @@ pub(crate) struct Builder {
     offsets: Vec<usize>,
     /// The source offset for new expressions.
     offset: usize,
-    depth: usize,
+    is_too_deep: bool,
 }
 
 impl Builder {
@@ -54,17 +58,18 @@ impl Builder {
     /// # Errors
     /// It is too deep or has too many nodes.
     pub(crate) fn check(&self) -> Result<(), Issue> {
-        match (self.depth > MAX_DEPTH, self.offsets.len() > MAX_EXPRESSIONS) {
-            (true, _) => Err(Issue::whole("max recursion depth exceeded")),
+        match (self.is_too_deep, self.offsets.len() > MAX_EXPRESSIONS) {
+            (true, _) => Err(Issue::whole(TOO_DEEP)),
             (_, true) => Err(Issue::whole("max number of expressions exceeded")),
             _ => Ok(()),
         }
     }
 
     pub(crate) fn node(&mut self, node: Node) -> Expr {
-        let mut expr = Expr { id: self.offsets.len(), depth: 0, node };
+        let mut expr = Expr { id: self.offsets.len(), depth: 0, value_depth: 0, node };
         expr.depth = 1 + expr.children().iter().map(|child| child.depth).max().unwrap_or(0);
-        self.depth = self.depth.max(expr.depth);
+        expr.value_depth = value_depth(&expr);
+        self.is_too_deep |= expr.depth > MAX_DEPTH || expr.value_depth > MAX_VALUE_DEPTH;
         self.offsets.push(self.offset);
         expr
     }
@@ -136,5 +141,20 @@ impl Builder {
         self.offsets.push(self.offsets[expr.id]);
         expr.id = self.offsets.len() - 1;
         expr.children_mut().into_iter().for_each(|child| self.renumber(child));
+    }
+}
+
+fn value_depth(expr: &Expr) -> u32 {
+    let deepest = expr.children().iter().map(|child| child.value_depth).max().unwrap_or(0);
+    match &expr.node {
+        Node::Literal(_) | Node::Ident(_) | Node::Select(_) => deepest,
+        // Operators wrap nothing, but functions such as `optional.of` do.
+        Node::Call(call) if call.name.starts_with(['_', '!', '-', '@']) => deepest,
+        Node::Call(_) | Node::List(_) | Node::Map(_) | Node::Struct(_) => deepest + 1,
+        // Each stage gets the values of the one before through variables.
+        Node::Comprehension(fold) => {
+            let inputs = fold.range.value_depth.max(fold.accu_init.value_depth);
+            inputs + fold.step.value_depth.max(fold.condition.value_depth) + fold.result.value_depth
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! The runtime cost of function calls, in the units of cel-go and Kubernetes.
 //!
-//! Unlike there, concatenating large lists is charged, and so is a regular expression that is not a
-//! literal. Otherwise the work would be unbounded.
+//! Unlike there, concatenating large lists is charged, and so is compiling a regular expression
+//! that is not a literal. Otherwise the work would be unbounded.
 
 use crate::extension::Extension;
 use crate::value::Value;
@@ -49,7 +49,6 @@ pub(crate) enum Cost {
 pub(crate) const LIST: u64 = 10;
 pub(crate) const MAP: u64 = 30;
 pub(crate) const OBJECT: u64 = 40;
-pub(crate) const PATTERN: u64 = 50;
 /// The longest pattern of a named format, in characters.
 pub(crate) const MAX_FORMAT_PATTERN: u64 = 128;
 
@@ -61,6 +60,30 @@ pub(crate) fn tenths(size: u64, times: u64) -> u64 {
 /// The cost of matching a string of `size` characters against a pattern.
 fn matching(size: u64, pattern: u64) -> u64 {
     tenths(size.saturating_add(1), 1).saturating_mul(pattern.div_ceil(4))
+}
+
+/// The cost of parsing a pattern. Unicode classes are large, and case folding visits each of a
+/// class's characters.
+pub(crate) fn pattern_parsing(pattern: &str) -> u64 {
+    let count = |parts: &[&str]| parts.iter().map(|it| pattern.matches(it).count() as u64).sum();
+    let unicode_classes: u64 = count(&[r"\p", r"\P"]);
+
+    let mut flags = pattern.split("(?").skip(1).filter_map(|it| it.split([':', ')', '<']).next());
+    let may_fold_many = flags.any(|flags| flags.contains('i'))
+        && (!pattern.is_ascii() || count(&[r"\p", r"\P", r"\x{", r"\D", r"\W", r"\S", "[:^"]) > 0);
+    let folded_classes = if may_fold_many { unicode_classes + count(&["["]) } else { 0 };
+
+    200 + 5 * pattern.len() as u64 + 2_000 * unicode_classes + 20_000 * folded_classes
+}
+
+/// The cost of compiling a pattern of this many instructions.
+pub(crate) fn pattern_compiling(instructions: u64) -> u64 {
+    instructions.saturating_mul(10)
+}
+
+/// The cost of a match beyond upstream's, which ignores repetitions.
+pub(crate) fn pattern_matching(instructions: u64, text_size: u64) -> u64 {
+    instructions.saturating_mul(text_size) / 100
 }
 
 impl Cost {

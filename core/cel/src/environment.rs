@@ -5,17 +5,16 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use regex::Regex;
-
 use crate::ast::{Expr, Node};
 use crate::authorizer::{Attributes, Decision};
-use crate::builder::Macros;
+use crate::builder::{MAX_VALUE_DEPTH, Macros, TOO_DEEP};
 use crate::error::Error;
 use crate::estimate::{Estimate, Estimator, Sizes};
 use crate::eval::{Evaluator, compile};
 use crate::functions::{self, Function, Outcome, Run};
 use crate::issue::{Issue, Issues};
 use crate::parser::parse;
+use crate::regexp::Regex;
 use crate::types::Type;
 use crate::validate::validate;
 use crate::value::Value;
@@ -229,9 +228,22 @@ pub struct Evaluation {
 impl Program {
     /// Runs it, as long as it costs no more than `limit`.
     pub fn evaluate(&self, activation: &dyn Activation, limit: u64) -> Evaluation {
-        let (patterns, locals) = (&self.patterns, Vec::new());
-        let mut evaluator = Evaluator { patterns, activation, locals, cost: 0, limit };
-        let result = evaluator.eval(&self.expr);
+        let mut evaluator = Evaluator {
+            patterns: &self.patterns,
+            computed_patterns: BTreeMap::new(),
+            activation,
+            locals: Vec::new(),
+            cost: 0,
+            limit,
+        };
+
+        // A result may be the next expression's variable, and so grow with each.
+        let result = evaluator.eval(&self.expr).and_then(|value| {
+            match self.expr.value_depth > 0 && value.depth(&mut BTreeMap::new()) > MAX_VALUE_DEPTH {
+                true => Err(String::from(TOO_DEEP).into()),
+                false => Ok(value),
+            }
+        });
         Evaluation { result, cost: evaluator.cost }
     }
 }

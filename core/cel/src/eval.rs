@@ -6,20 +6,24 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use regex::Regex;
-
 use crate::Activation;
 use crate::ast::{Call, Comprehension, Element, Entry, Expr, Node};
-use crate::cost::{Cost, LIST, MAP, OBJECT, PATTERN};
+use crate::cost::{self, Cost, LIST, MAP, OBJECT};
 use crate::error::Error;
 use crate::functions::{Function, Outcome, Run, append, insert};
 use crate::macros::ACCUMULATOR;
-use crate::regexp::go_regex;
+use crate::regexp::{ParsedRegex, Regex, go_regex};
 use crate::types::joined;
 use crate::value::{Key, Map, Object, Value, whole};
 
+/// The most patterns that one evaluation keeps compiled.
+const MAX_COMPUTED_PATTERNS: usize = 16;
+
 pub(crate) struct Evaluator<'a> {
+    /// The literal patterns.
     pub(crate) patterns: &'a BTreeMap<Arc<str>, Regex>,
+    /// Recent other patterns, each with its number of instructions.
+    pub(crate) computed_patterns: BTreeMap<String, (Regex, u64)>,
     pub(crate) activation: &'a dyn Activation,
     /// The comprehension variables in scope, innermost last.
     pub(crate) locals: Vec<(&'a str, Outcome)>,
@@ -153,14 +157,32 @@ impl<'a> Evaluator<'a> {
             Run::Authorize(run) => run(self.activation, args),
             Run::Pattern(run) => {
                 let pattern = args[1].as_str().ok_or(Error::NoSuchOverload)?;
-                if let Some(known) = self.patterns.get(pattern) {
-                    return run(known, args);
+                match self.patterns.get(pattern) {
+                    Some(literal) => run(literal, args),
+                    None => run(self.computed_pattern(pattern, args[0].size())?, args),
                 }
-                self.charge(PATTERN)?;
-                run(&compile(pattern)?, args)
             }
             _ => Err(Error::NoSuchOverload),
         }
+    }
+
+    /// Compiles a pattern that is not a literal. Each step is charged before it is taken, since
+    /// the pattern may come from the object.
+    fn computed_pattern(&mut self, pattern: &str, text_size: u64) -> Result<&Regex, Error> {
+        if !self.computed_patterns.contains_key(pattern) {
+            self.charge(cost::pattern_parsing(pattern))?;
+            let parsed = ParsedRegex::new(pattern)?;
+            let instructions = parsed.size();
+            self.charge(cost::pattern_compiling(instructions))?;
+
+            if self.computed_patterns.len() >= MAX_COMPUTED_PATTERNS {
+                self.computed_patterns.pop_last();
+            }
+            self.computed_patterns.insert(pattern.into(), (parsed.compile()?, instructions));
+        }
+
+        self.charge(cost::pattern_matching(self.computed_patterns[pattern].1, text_size))?;
+        Ok(&self.computed_patterns[pattern].0)
     }
 
     /// Fast path: appends to a comprehension's accumulator in place.

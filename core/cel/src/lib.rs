@@ -6,10 +6,13 @@
 //! 0.26 and the Kubernetes libraries.
 //!
 //! Nothing here does IO or reads a clock. All work is bounded by the length of the expression and
-//! the cost limit.
+//! the cost limit. All stages recurse, to a limited depth: in an unoptimised build, the caller must
+//! have 4 MiB of stack left.
 #![no_std]
 
 extern crate alloc;
+#[cfg(test)]
+extern crate std;
 
 mod admission;
 mod ast;
@@ -49,7 +52,7 @@ pub use escaping::{escape, is_reserved};
 pub use estimate::{Estimate, Sizes};
 pub use extension::{Cidr, Extension, Format, Scope};
 pub use issue::{Issue, Issues};
-pub use regexp::go_regex;
+pub use regexp::{Regex, go_regex};
 pub use semver::Semver;
 pub use time::parse_timestamp;
 pub use types::{Generic, Type};

@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use crate::ast::{Element, Entry, Expr, Node};
-use crate::builder::{Builder, Macros};
+use crate::builder::{Builder, MAX_DEPTH, Macros, TOO_DEEP};
 use crate::issue::Issue;
 use crate::lexer::{self, Kind, Token};
 use crate::macros;
@@ -70,7 +70,8 @@ pub(crate) fn parse(source: &str, macros: Macros) -> Parsed<(Expr, Vec<usize>)> 
         )));
     }
     let (tokens, unread) = lexer::tokens(source);
-    let mut parser = Parser { tokens, at: 0, nesting: 0, build: Builder::new(macros) };
+    let mut parser =
+        Parser { tokens, at: 0, nesting: 0, open_operators: 0, build: Builder::new(macros) };
     let parsed = parser.start();
     // A lexer error counts only if the parser gets that far.
     let first = unread.into_iter().next();
@@ -88,6 +89,8 @@ struct Parser<'a> {
     tokens: Vec<Token<'a>>,
     at: usize,
     nesting: usize,
+    /// The binary operators whose right operand is being parsed.
+    open_operators: u32,
     build: Builder,
 }
 
@@ -170,11 +173,24 @@ impl<'a> Parser<'a> {
                 continue;
             }
             let offset = self.next().offset;
-            let right = self.binary(binding + 1)?;
+            let right = self.right_operand(binding)?;
             left = self.build.at(offset).call(function, [left, right]);
             self.build.check()?;
         }
         Ok(left)
+    }
+
+    /// Each open operator adds a level to the tree. The builder learns that only on the way back
+    /// up, which is too late for the stack.
+    fn right_operand(&mut self, binding: usize) -> Parsed {
+        self.open_operators += 1;
+        if self.open_operators > MAX_DEPTH {
+            return Err(Issue::whole(TOO_DEEP));
+        }
+
+        let operand = self.binary(binding + 1);
+        self.open_operators -= 1;
+        operand
     }
 
     fn operator(&self, weakest: usize) -> Option<(&'static str, usize, &'static str)> {
@@ -188,7 +204,7 @@ impl<'a> Parser<'a> {
         let (mut terms, mut offsets) = (Vec::from([Some(first)]), Vec::new());
         while let Some(offset) = self.eat(symbol) {
             offsets.push(offset);
-            terms.push(Some(self.binary(binding + 1)?));
+            terms.push(Some(self.right_operand(binding)?));
         }
         let tree = balanced(&mut self.build, function, &offsets, &mut terms);
         self.build.check()?;

@@ -1,9 +1,17 @@
 //! Regular expressions in Go's syntax, for CEL and for `pattern` in schemas.
 
+mod alphabet;
+
+use alloc::borrow::Cow;
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::vec::Vec;
 
-use regex::Regex;
+use regex_automata::meta;
+use regex_automata::nfa::thompson::WhichCaptures;
+use regex_syntax::hir::{Hir, HirKind};
+
+use alphabet::Alphabet;
 
 /// Maps our regex library's error messages to Go's.
 const MISTAKES: [(&str, &str); 2] =
@@ -19,20 +27,94 @@ const PERL: [(&str, &str); 6] = [
     (r"\S", r"[^\t\n\x0c\r ]"),
 ];
 
+/// A compiled regular expression.
+#[derive(Clone, Debug)]
+pub struct Regex {
+    program: meta::Regex,
+    /// The substitutes that the program expects in a text.
+    alphabet: Option<Alphabet>,
+}
+
+impl Regex {
+    /// Whether it matches anywhere in the text.
+    pub fn is_match(&self, text: &str) -> bool {
+        self.program.is_match(&*self.substituted(text))
+    }
+
+    /// The first matches, which do not overlap.
+    pub(crate) fn find_all<'t>(&self, text: &'t str, limit: usize) -> Vec<&'t str> {
+        let substituted = self.substituted(text);
+        let matches = self.program.find_iter(&*substituted).take(limit);
+        matches.map(|found| &text[found.range()]).collect()
+    }
+
+    fn substituted<'t>(&self, text: &'t str) -> Cow<'t, str> {
+        match self.alphabet.as_ref().filter(|_| !text.is_ascii()) {
+            Some(alphabet) => text.chars().map(|it| alphabet.substitute(it)).collect(),
+            None => text.into(),
+        }
+    }
+}
+
 /// Compiles a regular expression as Go understands it: `\d`, `\w`, `\s` and `\b` are ASCII's, a
 /// brace that does not repeat anything stands for itself, and classes have ranges but no operators.
 ///
 /// # Errors
 /// If the input is invalid; the error describes the problem.
 pub fn go_regex(pattern: &str) -> Result<Regex, String> {
-    let wrong = |why: &str, at: &str| format!("error parsing regexp: {why}: `{at}`");
-    let translated = translate(pattern).map_err(|at| wrong("missing closing ]", at))?;
-    Regex::new(&translated).map_err(|error| {
-        let error = error.to_string();
-        let why = error.rsplit("error: ").next().unwrap_or_default();
-        let go = MISTAKES.iter().find(|(ours, _)| *ours == why);
-        wrong(go.map_or(why, |(_, go)| go), pattern)
-    })
+    ParsedRegex::new(pattern)?.compile()
+}
+
+/// A regular expression whose size is known before it is compiled.
+pub(crate) struct ParsedRegex<'p> {
+    pattern: &'p str,
+    tree: Hir,
+}
+
+impl<'p> ParsedRegex<'p> {
+    pub(crate) fn new(pattern: &'p str) -> Result<Self, String> {
+        let translated = translate(pattern).map_err(|at| invalid("missing closing ]", at))?;
+        let tree = regex_syntax::parse(&translated).map_err(|error| {
+            let error = error.to_string();
+            let why = error.rsplit("error: ").next().unwrap_or_default();
+            let go = MISTAKES.iter().find(|(ours, _)| *ours == why);
+            invalid(go.map_or(why, |(_, go)| go), pattern)
+        })?;
+        Ok(Self { pattern, tree })
+    }
+
+    /// The approximate number of instructions, with repetitions expanded.
+    pub(crate) fn size(&self) -> u64 {
+        expanded_size(&self.tree)
+    }
+
+    pub(crate) fn compile(self) -> Result<Regex, String> {
+        let alphabet = Alphabet::of(&self.tree);
+        let tree = match &alphabet {
+            Some(alphabet) => alphabet.reduce(self.tree),
+            None => self.tree,
+        };
+
+        let config = meta::Config::new().which_captures(WhichCaptures::Implicit);
+        let program = meta::Builder::new().configure(config).build_from_hir(&tree);
+        let program = program.map_err(|_| invalid("expression too large", self.pattern))?;
+        Ok(Regex { program, alphabet })
+    }
+}
+
+fn invalid(why: &str, at: &str) -> String {
+    format!("error parsing regexp: {why}: `{at}`")
+}
+
+fn expanded_size(tree: &Hir) -> u64 {
+    let parts = tree.kind().subs().iter().map(expanded_size).fold(1, u64::saturating_add);
+    match tree.kind() {
+        HirKind::Literal(literal) => literal.0.len() as u64,
+        HirKind::Repetition(repetition) => {
+            parts.saturating_mul(repetition.max.unwrap_or(repetition.min).max(1).into())
+        }
+        _ => parts,
+    }
 }
 
 /// Translates a pattern from Go's syntax.
@@ -44,8 +126,12 @@ fn translate(pattern: &str) -> Result<String, &str> {
     while let Some(c) = rest.chars().next() {
         if c == '[' {
             rest = class(&rest[1..], &mut out).ok_or(rest)?;
-        } else if let Some(after) = rest.strip_prefix(r"\b") {
-            out.push_str(r"(?-u:\b)");
+        } else if rest.starts_with(r"\b") || rest.starts_with(r"\B") {
+            out.push_str(&format!("(?-u:{})", &rest[..2]));
+            rest = &rest[2..];
+        } else if let Some(quoted) = rest.strip_prefix(r"\Q") {
+            let (literal, after) = quoted.split_once(r"\E").unwrap_or((quoted, ""));
+            regex_syntax::escape_into(literal, &mut out);
             rest = after;
         } else if let Some(after) = named_class(rest, &mut out) {
             rest = after;
@@ -105,7 +191,12 @@ fn named_class<'p>(rest: &'p str, out: &mut String) -> Option<&'p str> {
         _ if rest.starts_with(r"\p") || rest.starts_with(r"\P") => 3,
         _ => return None,
     };
-    out.push_str(rest.get(..end)?);
+    let class = rest.get(..end)?;
+    match class.split_at_checked(4) {
+        Some((r"\p{^", name)) => out.push_str(&format!(r"\P{{{name}")),
+        Some((r"\P{^", name)) => out.push_str(&format!(r"\p{{{name}")),
+        _ => out.push_str(class),
+    }
     Some(&rest[end..])
 }
 
@@ -118,9 +209,23 @@ fn member<'p>(rest: &'p str, out: &mut String) -> Option<&'p str> {
     Some(character(rest, out))
 }
 
+/// The value of a leading octal escape without its backslash, and the rest. A single digit other
+/// than 0 would be a backreference.
+fn octal(escaped: &str) -> Option<(u32, &str)> {
+    let length = escaped.bytes().take(3).take_while(|byte| matches!(byte, b'0'..=b'7')).count();
+    let (digits, rest) = escaped.split_at(length);
+    let code = u32::from_str_radix(digits, 8).ok()?;
+    (length > 1 || code == 0).then_some((code, rest))
+}
+
 /// Copies one character, with its escape if any. Go does not read `\<` as a word boundary.
 fn character<'p>(rest: &'p str, out: &mut String) -> &'p str {
     let escaped = rest.strip_prefix('\\');
+    if let Some((code, after)) = escaped.and_then(octal) {
+        out.push_str(&format!(r"\x{{{code:x}}}"));
+        return after;
+    }
+
     let length = |text: &str| text.chars().next().map_or(0, char::len_utf8);
     match escaped {
         Some(after) if after.starts_with(['<', '>']) => {
@@ -172,9 +277,83 @@ mod tests {
             (r"^[\pL_]+$", "é_", true),
             (r"^\<a{2}\>$", "<aa>", true),
             (r"^{a{,2}}$", "{a{,2}}", true),
+            (r"^\Qa.[\E+$", "a.[[", true),
+            (r"^\Qa.", "ab", false),
+            (r"^\101[\60-\071]\0$", "A5\0", true),
+            (r"^\p{^Greek}[\P{^Greek}]$", "aα", true),
+            (r"a\Bé", "aé", false),
         ] {
             let found = go_regex(pattern).map(|regex| regex.is_match(text));
             assert_eq!(found, Ok(matches), "{pattern} {text}");
+        }
+    }
+
+    #[test]
+    fn counted_unicode_classes_compile_to_small_programs() {
+        for (pattern, most) in
+            [(r"^[\p{L}\p{Z}\p{N}_.:/=+\-@]{0,256}$", 256), (r"^\pL{1,1000}$", 1000)]
+        {
+            let regex = go_regex(pattern).expect(pattern);
+
+            assert!(regex.program.memory_usage() < 1 << 20, "{}", regex.program.memory_usage());
+            assert!(regex.is_match("aЖ語𐐀"));
+            assert!(regex.is_match(&"語".repeat(most)));
+            assert!(!regex.is_match(&"語".repeat(most + 1)));
+            assert!(!regex.is_match("a€"));
+        }
+    }
+
+    const PARTS: [&str; 14] = [
+        r"\pL",
+        r"\p{Lu}",
+        r"\PL",
+        r"\pN",
+        r"[\p{Ll}€]",
+        "[^é]",
+        "[а-я]",
+        ".",
+        "é",
+        "語",
+        "(?i:ж)",
+        r"\b",
+        "+",
+        "|",
+    ];
+    const CHARACTERS: [char; 16] = [
+        'a',
+        'Z',
+        ' ',
+        '\u{80}',
+        'é',
+        'è',
+        'ж',
+        'Ж',
+        '٣',
+        '€',
+        '語',
+        '本',
+        '\u{d7ff}',
+        '\u{e000}',
+        '𐐀',
+        char::MAX,
+    ];
+
+    proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config::with_cases(100))]
+
+        #[test]
+        fn alphabet_reduction_keeps_all_matches(
+            parts in proptest::collection::vec(proptest::sample::select(&PARTS[..]), 1..5),
+            text in proptest::collection::vec(proptest::sample::select(&CHARACTERS[..]), 0..60),
+        ) {
+            let pattern = parts.concat();
+            let text: String = text.into_iter().collect();
+            if let Ok(parsed) = ParsedRegex::new(&pattern) {
+                let program = meta::Builder::new().build_from_hir(&parsed.tree).expect("it is small");
+                let unreduced = Regex { program, alphabet: None };
+                let reduced = parsed.compile().expect("it is small");
+                assert_eq!(reduced.find_all(&text, 99), unreduced.find_all(&text, 99), "{pattern}");
+            }
         }
     }
 

@@ -197,10 +197,94 @@ fn deep_or_exponential_expressions_terminate_without_panic() {
         [("(", "1", ")"), ("[", "", "]"), ("!", "true", ""), ("[1].map(a, ", "a", ")")]
     {
         for times in [200, 50_000] {
-            let source = open.repeat(times) + middle + &close.repeat(times);
-            let _ = limited(&source, 1_000_000);
+            let _ = run_on_small_stack(open.repeat(times) + middle + &close.repeat(times));
         }
     }
+}
+
+/// Runs all stages, and drops their results, on the stack that the crate asks of its callers.
+fn run_on_small_stack(source: String) -> Result<(), String> {
+    let run = move || {
+        let ast = Environment::default().variable("a", Type::Dyn).compile(&source);
+        let ast = ast.map_err(|issues| issues.to_string())?;
+        ast.estimate(&|_, _| None);
+        let program = ast.program().map_err(|error| error.to_string())?;
+        program.evaluate(&BTreeMap::from([("a", Value::Int(1))]), 1_000_000);
+        Ok(())
+    };
+    let thread = std::thread::Builder::new().stack_size(4 << 20).spawn(run);
+    thread.expect("a thread can be started").join().expect("it does not panic")
+}
+
+#[test]
+fn nesting_at_and_over_the_limits_fits_the_stack() {
+    for (open, middle, close, deepest) in [
+        ("(", "true", ")", 249),
+        ("[", "a", "]", 249),
+        ("{1: ", "a", "}", 249),
+        ("dyn(", "a", ")", 249),
+        ("optional.of(", "a", ")", 248),
+        ("a[", "0", "]", 249),
+        ("a + string(a).find(", "''", ")", 124),
+        ("!(", "true", ")", 249),
+        ("false ? 1 : ", "a", "", 249),
+        ("", "a", " + 1", 249),
+        ("", "a", ".b", 249),
+        ("", "string(a)", ".trim()", 248),
+        ("[1].all(b, ", "true", ")", 124),
+        ("[1].map(b, ", "a", ")", 83),
+        ("", "[a]", ".filter(b, true)", 245),
+        ("false || true && 1 < 2 + 3 * dyn(", "a", ")", 41),
+    ] {
+        let nested = |times| open.repeat(times) + middle + &close.repeat(times);
+
+        assert_eq!(run_on_small_stack(nested(deepest)), Ok(()), "{open}{middle}{close}");
+        for times in [251, 2400] {
+            let why = run_on_small_stack(nested(times)).expect_err("it is too deep");
+            assert!(why.contains("recursion"), "{open}{middle}{close}: {why}");
+        }
+    }
+}
+
+#[test]
+fn comprehensions_cannot_nest_values_without_limit() {
+    let wrap = format!(".map(b, {}b{})", "[".repeat(120), "]".repeat(120));
+    let chain = |times| format!("[a]{}", wrap.repeat(times));
+
+    // The comparisons recurse on top of a deep syntax tree.
+    let deepest = format!("[{}].all(b, b == b && b in [b]){}", chain(4), " == true".repeat(110));
+    assert_eq!(run_on_small_stack(deepest), Ok(()));
+    let why = run_on_small_stack(chain(120)).expect_err("it is too deep");
+    assert!(why.contains("max recursion depth exceeded"), "{why}");
+}
+
+#[test]
+fn variables_cannot_nest_values_without_limit() {
+    let source = format!("{}a, a{}", "[".repeat(200), "]".repeat(200));
+    let ast = Environment::default().variable("a", Type::Dyn).compile(&source);
+    let program = ast.expect("it compiles").program().expect("it compiles");
+    let wrap = |value| program.evaluate(&BTreeMap::from([("a", value)]), 1_000_000).result;
+
+    let twice = wrap(Value::Null).and_then(wrap).expect("it is within the limit");
+    assert!(wrap(twice).is_err());
+}
+
+#[test]
+fn computed_patterns_are_charged_by_their_work() {
+    let run = |patterns: &str| {
+        let source = format!("lists.range(100).all(n, 'a'.matches({patterns}))");
+        limited(&source, 1_000_000).expect("it compiles").0
+    };
+
+    assert_eq!(run("'^[a-z]+$|' + string(n)"), Ok(true.into()));
+    // The same pattern is compiled once.
+    assert_eq!(run(r"r'\pL{1,1000}' + ''"), Ok(true.into()));
+    assert_eq!(run(r"r'\pL{1,1000}|' + string(n)"), Err(crate::Error::CostLimit));
+    assert_eq!(run("'(a{1000}){1000}' + ''"), Err(crate::Error::CostLimit));
+    assert_eq!(
+        run(r"'(?i)' + lists.range(99).map(i, r'\p{Any}').join()"),
+        Err(crate::Error::CostLimit)
+    );
 }
 
 const WORDS: &str = "a b 1 -1 9223372036854775807 2u 0.5 'x' '' b'y' true null [ ] { } ( ) . , ? : \

@@ -206,6 +206,25 @@ impl From<&knarr_json_core::Value> for Value {
 }
 
 impl Value {
+    /// How many containers are nested in it. `known` has the depths of the shared values so far,
+    /// by address: a value can contain the same one exponentially often.
+    pub(crate) fn depth(&self, known: &mut BTreeMap<usize, u32>) -> u32 {
+        let (address, parts): (usize, &mut dyn Iterator<Item = &Self>) = match self {
+            Self::List(list) => (Arc::as_ptr(list).addr(), &mut list.items.iter()),
+            Self::Map(map) => (Arc::as_ptr(map).addr(), &mut map.values()),
+            Self::Object(object) => (Arc::as_ptr(object).addr(), &mut object.fields.values()),
+            Self::Optional(Some(value)) => (Arc::as_ptr(value).addr(), &mut [&**value].into_iter()),
+            _ => return 0,
+        };
+        if let Some(depth) = known.get(&address) {
+            return *depth;
+        }
+
+        let depth = 1 + parts.map(|part| part.depth(known)).max().unwrap_or(0);
+        known.insert(address, depth);
+        depth
+    }
+
     pub(crate) fn some(value: Self) -> Self {
         Self::Optional(Some(Arc::new(value)))
     }

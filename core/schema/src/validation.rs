@@ -10,9 +10,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::Cause;
-use knarr_cel_core::go_regex;
+use knarr_cel_core::{Regex, go_regex};
 use knarr_json_core::Value;
-use regex::Regex;
 use spin::Once;
 
 use crate::cel::Rules;

@@ -15,12 +15,12 @@ mod times;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use regex::Regex;
 use spin::Once;
 
 use crate::Activation;
 use crate::cost::Cost;
 use crate::error::Error;
+use crate::regexp::Regex;
 use crate::types::Type;
 use crate::value::Value;
 

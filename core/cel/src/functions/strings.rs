@@ -4,12 +4,11 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use regex::Regex;
-
 use super::lists::{index_of, last_index_of};
 use super::{Outcome, Row, Run, format as formatting, unsupported};
 use crate::cost::Cost;
 use crate::error::Error;
+use crate::regexp::Regex;
 use crate::value::Value;
 
 const TEST: &[&str] = &["string.(string) bool"];
@@ -104,7 +103,7 @@ fn map(args: &[Value], f: fn(&str) -> String) -> Outcome {
 
 fn find(pattern: &Regex, args: &[Value]) -> Outcome {
     match &args[0] {
-        Value::String(text) => Ok(pattern.find(text).map_or("", |found| found.as_str()).into()),
+        Value::String(text) => Ok(pattern.find_all(text, 1).concat().into()),
         _ => unsupported(),
     }
 }
@@ -117,8 +116,8 @@ fn find_all(pattern: &Regex, args: &[Value]) -> Outcome {
         }
         _ => return unsupported(),
     };
-    let found = pattern.find_iter(text).take(limit);
-    Ok(found.map(|found| found.as_str().into()).collect::<Vec<Value>>().into())
+    let found = pattern.find_all(text, limit).into_iter();
+    Ok(found.map(Value::from).collect::<Vec<Value>>().into())
 }
 
 fn out_of_range(at: i64) -> Error {
