@@ -137,6 +137,8 @@ pub struct CsiSource {
 pub struct PersistentVolumeClaim {
     /// Its uid.
     pub uid: Box<str>,
+    /// The uid of its controller: the Pod, for a generic ephemeral volume.
+    pub controller: Option<Box<str>>,
     /// The StorageClass; `None` uses the default class, once there is one.
     pub class: Option<Box<str>>,
     /// The properties that it requests.
@@ -244,6 +246,15 @@ struct Metadata {
     #[serde(deserialize_with = "or_default")]
     annotations: BTreeMap<String, Box<str>>,
     deletion_timestamp: Option<Box<str>>,
+    #[serde(deserialize_with = "or_default")]
+    owner_references: Vec<OwnerReference>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct OwnerReference {
+    uid: Box<str>,
+    controller: Option<bool>,
 }
 
 #[derive(Default, Deserialize)]
@@ -343,7 +354,10 @@ impl From<Object> for PersistentVolumeClaim {
         let source = &object.spec.data_source;
         let is_clone = source["kind"] == "PersistentVolumeClaim"
             && source["apiGroup"].as_str().is_none_or(str::is_empty);
+        let mut owners = object.metadata.owner_references.iter();
+        let controller = owners.find(|owner| owner.controller == Some(true));
         Self {
+            controller: controller.map(|owner| owner.uid.clone()),
             clone_source: source["name"].as_str().filter(|_| is_clone).map(Box::from),
             class: object.class(),
             terms: object.terms(&object.spec.resources.requests),

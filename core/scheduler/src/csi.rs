@@ -1,4 +1,4 @@
-//! The CSI objects that the scheduler reads: per-node attach limits and storage capacity.
+//! The CSI objects that the scheduler reads: attach limits, attachments and storage capacity.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -47,6 +47,64 @@ impl CsiStorageCapacity {
         self.storage_class_name == class
             && most.is_some_and(|most| most.value() >= size)
             && nodes.is_some_and(|nodes| nodes.matches_with(label))
+    }
+}
+
+#[derive(Deserialize)]
+pub(crate) struct VolumeAttachment {
+    spec: AttachmentSpec,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct AttachmentSpec {
+    attacher: String,
+    node_name: String,
+    source: AttachmentSource,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct AttachmentSource {
+    persistent_volume_name: Option<String>,
+}
+
+/// The VolumeAttachments, indexed by node.
+#[derive(Default)]
+pub(crate) struct VolumeAttachments {
+    /// Each attachment's node.
+    nodes: BTreeMap<String, String>,
+    /// Keyed by the names of node and attachment.
+    specs: BTreeMap<(String, String), AttachmentSpec>,
+}
+
+impl VolumeAttachments {
+    pub(crate) fn put(&mut self, name: String, VolumeAttachment { spec }: VolumeAttachment) {
+        self.remove(&name);
+        self.nodes.insert(name.clone(), spec.node_name.clone());
+        self.specs.insert((spec.node_name.clone(), name), spec);
+    }
+
+    pub(crate) fn remove(&mut self, name: &str) {
+        if let Some((name, node)) = self.nodes.remove_entry(name) {
+            self.specs.remove(&(node, name));
+        }
+    }
+
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        self.nodes.contains_key(name)
+    }
+
+    pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
+        self.nodes.keys()
+    }
+
+    /// The driver and the PersistentVolume of each attachment to a node.
+    pub(crate) fn on_node<'a>(&'a self, node: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let specs = self.specs.range((node.into(), String::new())..).map(|(_, spec)| spec);
+        specs.take_while(move |spec| spec.node_name == node).filter_map(|spec| {
+            Some((&*spec.attacher, spec.source.persistent_volume_name.as_deref()?))
+        })
     }
 }
 

@@ -122,6 +122,7 @@ pub(crate) enum ClusterEvent<'a> {
     AssignedPodDelete(&'a PodInfo),
     /// The named claim has changed; `None` means any PersistentVolume or StorageClass.
     VolumeUpdate(Option<&'a str>),
+    VolumeAttachmentDelete,
     /// A ResourceSlice or a DeviceClass has changed.
     DeviceUpdate,
     /// A ResourceClaim has changed, and may have freed devices.

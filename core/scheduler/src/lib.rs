@@ -20,6 +20,7 @@ extern crate std;
 
 mod admission;
 mod algorithm;
+mod assume_cache;
 mod cache;
 mod configuration;
 mod critical_pods;

@@ -8,9 +8,10 @@ use knarr_api_core::{LabelSelector, ObjectKey, Resource};
 use knarr_json_core::Value;
 use knarr_pod_api_core::storage::{PersistentVolume, PersistentVolumeClaim, StorageClass};
 use serde::Deserialize;
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
-use crate::csi::{CsiDriver, CsiNode, CsiStorageCapacity};
+use crate::assume_cache::AssumeCache;
+use crate::csi::{CsiDriver, CsiNode, CsiStorageCapacity, VolumeAttachments};
 use crate::dra_manager::DraManager;
 use crate::pod_info::PodMeta;
 
@@ -32,6 +33,7 @@ pub enum Kind {
     CSINode,
     CSIDriver,
     CSIStorageCapacity,
+    VolumeAttachment,
     ResourceClaim,
     ResourceSlice,
     DeviceClass,
@@ -39,7 +41,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in discriminant order.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::Pod,
         Self::Node,
         Self::Namespace,
@@ -54,6 +56,7 @@ impl Kind {
         Self::CSINode,
         Self::CSIDriver,
         Self::CSIStorageCapacity,
+        Self::VolumeAttachment,
         Self::ResourceClaim,
         Self::ResourceSlice,
         Self::DeviceClass,
@@ -76,6 +79,7 @@ impl Kind {
             Self::CSINode => Resource::new("storage.k8s.io/v1", "csinodes"),
             Self::CSIDriver => Resource::new("storage.k8s.io/v1", "csidrivers"),
             Self::CSIStorageCapacity => Resource::new("storage.k8s.io/v1", "csistoragecapacities"),
+            Self::VolumeAttachment => Resource::new("storage.k8s.io/v1", "volumeattachments"),
             Self::ResourceClaim => Resource::new("resource.k8s.io/v1", "resourceclaims"),
             Self::ResourceSlice => Resource::new("resource.k8s.io/v1", "resourceslices"),
             Self::DeviceClass => Resource::new("resource.k8s.io/v1", "deviceclasses"),
@@ -84,9 +88,9 @@ impl Kind {
 }
 
 /// The used fields of a PodDisruptionBudget.
-#[derive(Default)]
 pub(crate) struct PodDisruptionBudget {
-    selector: LabelSelector,
+    /// `None` selects no Pod, and an empty selector all of the namespace.
+    selector: Option<LabelSelector>,
     pub(crate) allowed: i64,
     /// `status.disruptedPods`: Pods whose eviction is already counted.
     disrupted: BTreeSet<String>,
@@ -98,12 +102,13 @@ pub(crate) struct Listers {
     /// The selectors of Services and workloads.
     selectors: BTreeMap<(Kind, ObjectKey), LabelSelector>,
     budgets: BTreeMap<ObjectKey, PodDisruptionBudget>,
-    pub(crate) claims: BTreeMap<ObjectKey, PersistentVolumeClaim>,
-    pub(crate) volumes: BTreeMap<String, PersistentVolume>,
+    pub(crate) claims: AssumeCache<ObjectKey, PersistentVolumeClaim>,
+    pub(crate) volumes: AssumeCache<String, PersistentVolume>,
     pub(crate) classes: BTreeMap<String, StorageClass>,
     pub(crate) csi_nodes: BTreeMap<String, CsiNode>,
     pub(crate) csi_drivers: BTreeMap<String, CsiDriver>,
     pub(crate) capacities: BTreeMap<ObjectKey, CsiStorageCapacity>,
+    pub(crate) attachments: VolumeAttachments,
     pub(crate) devices: DraManager,
 }
 
@@ -137,58 +142,46 @@ struct Status {
     disrupted_pods: Option<BTreeMap<String, IgnoredAny>>,
 }
 
+pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    serde_json::from_slice(bytes).ok()
+}
+
 impl Listers {
     /// Adds or updates an object, and returns its key.
-    pub(crate) fn put(&mut self, kind: Kind, bytes: &[u8]) -> Option<ObjectKey> {
-        let Object { metadata, spec, status } = serde_json::from_slice(bytes).ok()?;
+    pub(crate) fn put(&mut self, kind: Kind, bytes: &[u8], revision: u64) -> Option<ObjectKey> {
+        let Object { metadata, spec, status } = parse(bytes)?;
         let key = ObjectKey { namespace: metadata.namespace, name: metadata.name };
         let name = || key.name.clone();
+
         match kind {
-            Kind::PersistentVolumeClaim => {
-                self.claims.insert(key.clone(), serde_json::from_slice(bytes).ok()?);
-                return Some(key);
-            }
-            Kind::PersistentVolume => {
-                self.volumes.insert(name(), serde_json::from_slice(bytes).ok()?);
-                return Some(key);
-            }
-            Kind::StorageClass => {
-                self.classes.insert(name(), serde_json::from_slice(bytes).ok()?);
-                return Some(key);
-            }
-            Kind::CSINode => {
-                self.csi_nodes.insert(name(), serde_json::from_slice(bytes).ok()?);
-                return Some(key);
-            }
-            Kind::CSIDriver => {
-                self.csi_drivers.insert(name(), serde_json::from_slice(bytes).ok()?);
-                return Some(key);
-            }
-            Kind::CSIStorageCapacity => {
-                self.capacities.insert(key.clone(), serde_json::from_slice(bytes).ok()?);
-                return Some(key);
-            }
+            Kind::PersistentVolumeClaim => self.claims.put(key.clone(), parse(bytes)?, revision),
+            Kind::PersistentVolume => self.volumes.put(name(), parse(bytes)?, revision),
+            Kind::StorageClass => drop(self.classes.insert(name(), parse(bytes)?)),
+            Kind::CSINode => drop(self.csi_nodes.insert(name(), parse(bytes)?)),
+            Kind::CSIDriver => drop(self.csi_drivers.insert(name(), parse(bytes)?)),
+            Kind::CSIStorageCapacity => drop(self.capacities.insert(key.clone(), parse(bytes)?)),
+            Kind::VolumeAttachment => self.attachments.put(name(), parse(bytes)?),
             Kind::ResourceClaim | Kind::ResourceSlice | Kind::DeviceClass => {
-                self.devices.put(kind, &key, bytes)?;
-                return Some(key);
+                self.devices.put(kind, &key, bytes, revision)?;
             }
-            _ => {}
-        }
-        let selector = match kind {
-            Kind::Service | Kind::ReplicationController => LabelSelector::from_map(&spec.selector),
-            _ => LabelSelector::from_object(&spec.selector).unwrap_or_default(),
-        };
-        match kind {
             Kind::Namespace => {
-                self.namespaces.insert(key.name.clone(), metadata.labels.unwrap_or_default());
+                self.namespaces.insert(name(), metadata.labels.unwrap_or_default());
             }
             Kind::PodDisruptionBudget => {
-                let disrupted = status.disrupted_pods.into_iter().flatten().map(|(name, _)| name);
-                let (allowed, disrupted) = (status.disruptions_allowed, disrupted.collect());
-                let budget = PodDisruptionBudget { selector, allowed, disrupted };
+                let budget = PodDisruptionBudget {
+                    selector: LabelSelector::from_object(&spec.selector),
+                    allowed: status.disruptions_allowed,
+                    disrupted: status.disrupted_pods.unwrap_or_default().into_keys().collect(),
+                };
                 self.budgets.insert(key.clone(), budget);
             }
-            _ => drop(self.selectors.insert((kind, key.clone()), selector)),
+            Kind::Service | Kind::ReplicationController => {
+                self.selectors.insert((kind, key.clone()), LabelSelector::from_map(&spec.selector));
+            }
+            _ => {
+                let selector = LabelSelector::from_object(&spec.selector).unwrap_or_default();
+                self.selectors.insert((kind, key.clone()), selector);
+            }
         }
         Some(key)
     }
@@ -197,12 +190,13 @@ impl Listers {
         match kind {
             Kind::Namespace => drop(self.namespaces.remove(&key.name)),
             Kind::PodDisruptionBudget => drop(self.budgets.remove(key)),
-            Kind::PersistentVolumeClaim => drop(self.claims.remove(key)),
-            Kind::PersistentVolume => drop(self.volumes.remove(&key.name)),
+            Kind::PersistentVolumeClaim => self.claims.remove(key),
+            Kind::PersistentVolume => self.volumes.remove(&key.name),
             Kind::StorageClass => drop(self.classes.remove(&key.name)),
             Kind::CSINode => drop(self.csi_nodes.remove(&key.name)),
             Kind::CSIDriver => drop(self.csi_drivers.remove(&key.name)),
             Kind::CSIStorageCapacity => drop(self.capacities.remove(key)),
+            Kind::VolumeAttachment => self.attachments.remove(&key.name),
             Kind::ResourceClaim | Kind::ResourceSlice | Kind::DeviceClass => {
                 self.devices.remove(kind, key);
             }
@@ -220,6 +214,7 @@ impl Listers {
             Kind::CSINode => self.csi_nodes.keys().map(cluster).collect(),
             Kind::CSIDriver => self.csi_drivers.keys().map(cluster).collect(),
             Kind::CSIStorageCapacity => self.capacities.keys().cloned().collect(),
+            Kind::VolumeAttachment => self.attachments.names().map(cluster).collect(),
             Kind::ResourceClaim | Kind::ResourceSlice | Kind::DeviceClass => {
                 self.devices.keys(kind)
             }
@@ -261,9 +256,7 @@ impl Listers {
         let first = ObjectKey::new(&*pod.namespace, "");
         let all = self.budgets.range(first..);
         all.take_while(|(key, _)| key.namespace == pod.namespace).filter(|(_, budget)| {
-            !labels.is_empty()
-                && !budget.selector.is_empty()
-                && budget.selector.matches_map(labels)
+            budget.selector.as_ref().is_some_and(|selector| selector.matches_map(labels))
                 && !budget.disrupted.contains(&pod.name)
         })
     }

@@ -144,9 +144,9 @@ struct Volume {
 #[serde(rename_all = "camelCase", default)]
 struct ClaimVolume {
     claim_name: String,
-    /// Whether the claim belongs to a generic ephemeral volume.
+    /// For a generic ephemeral volume, the uid of the Pod, which must own the claim.
     #[serde(skip_deserializing)]
-    is_ephemeral: bool,
+    owner_uid: Option<String>,
 }
 
 /// An entry of `spec.resourceClaims`, resolved with the Pod's status.
@@ -232,8 +232,8 @@ pub(crate) struct PodInfo {
     pub(crate) containers: usize,
     /// The names of its PersistentVolumeClaims.
     pub(crate) claims: Vec<String>,
-    /// The claims of its generic ephemeral volumes.
-    pub(crate) ephemeral_claims: Vec<String>,
+    /// The claims of its generic ephemeral volumes, each with the uid that must own it.
+    pub(crate) ephemeral_claims: BTreeMap<String, String>,
     /// Whether it has a `RestartAllContainers` rule.
     pub(crate) restarts_all_containers: bool,
     pub(crate) resource_claims: Vec<PodResourceClaim>,
@@ -278,8 +278,7 @@ impl PodInfo {
             claims: spec.claims().map(|claim| claim.claim_name.clone()).collect(),
             ephemeral_claims: spec
                 .claims()
-                .filter(|claim| claim.is_ephemeral)
-                .map(|claim| claim.claim_name.clone())
+                .filter_map(|claim| Some((claim.claim_name.clone(), claim.owner_uid.clone()?)))
                 .collect(),
             restarts_all_containers: spec.restarts_all_containers(),
             resource_claims: spec.resource_claims.clone(),
@@ -434,10 +433,10 @@ impl PodSpec {
     }
 
     /// Sets the claim names of generic ephemeral volumes, which derive from the Pod's name.
-    fn name_ephemeral_claims(&mut self, pod: &str) {
+    fn name_ephemeral_claims(&mut self, pod: &str, uid: &str) {
         for volume in self.volumes.iter_mut().flatten().filter(|it| it.ephemeral.is_some()) {
             let claim_name = ephemeral_claim(pod, &volume.name);
-            volume.claim = Some(ClaimVolume { claim_name, is_ephemeral: true });
+            volume.claim = Some(ClaimVolume { claim_name, owner_uid: Some(uid.to_owned()) });
         }
     }
 
@@ -710,7 +709,7 @@ impl Pod {
             None => SchedulingState::Ignored,
         };
         spec.count_status(&status);
-        spec.name_ephemeral_claims(&metadata.name);
+        spec.name_ephemeral_claims(&metadata.name, &metadata.uid);
         spec.name_resource_claims(&status, &metadata.uid);
         spec.name_device_containers();
         let started = status.start_time.as_ref().and_then(|time| time.parse().ok());

@@ -1,19 +1,26 @@
-//! PreBind: keeps a Pod assumed on its node while its volumes and devices are prepared.
+//! Reserve and PreBind: keep a Pod assumed on its node while its volumes and devices are prepared.
 //!
-//! Invariant: a Pod that waits for volumes or devices keeps its reservation, and a failed binding
-//! delays no other Pod.
+//! Invariants: from the decision on, the Pod's volumes and devices are taken in the cache, so the
+//! next Pod gets others. The Pod is bound only after watches show them bound and reachable from its
+//! node. A failed binding delays no other Pod.
 
-use alloc::string::{String, ToString};
+use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::ObjectKey;
-use knarr_json_core::Value;
+use knarr_api_core::{ClientError, ObjectKey};
+use knarr_json_core::{Value, json};
 
+use crate::cache::Cache;
 use crate::framework::ClusterEvent;
 use crate::listers::Kind;
-use crate::plugins::{dynamic_resources, volume_binding};
-use crate::scheduler::{Action, BindingCycle, PodRef, Scheduler, seconds};
+use crate::plugins::dynamic_resources::{self, AwaitedClaim};
+use crate::plugins::volume_binding::{self, AwaitedVolume};
+use crate::scheduler::{Action, BindingCycle, EventKind, PodRef, Scheduler, seconds};
+
+const VOLUME_BINDING: &str = "PreBind plugin \"VolumeBinding\"";
+const DYNAMIC_RESOURCES: &str = "PreBind plugin \"DynamicResources\"";
 
 /// The API verb of a PreBind request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,65 +46,150 @@ pub struct PreBindRequest {
     pub body: Value,
 }
 
-/// The binding progress of an assumed Pod's claims.
+impl PreBindRequest {
+    pub(crate) fn patch(
+        kind: Kind,
+        key: ObjectKey,
+        subresource: &'static str,
+        body: Value,
+    ) -> Self {
+        Self { verb: Verb::Patch, kind, key, subresource, body }
+    }
+
+    fn is_allocation(&self) -> bool {
+        self.kind == Kind::ResourceClaim && self.body["status"]["allocation"].is_object()
+    }
+}
+
+/// The binding progress of an assumed Pod's volumes or devices.
 pub(crate) enum Progress {
     Bound,
-    /// The remaining claims have been requested.
-    Asked,
-    Unasked,
+    Waiting,
+    /// The devices are reserved, but their binding conditions do not hold yet.
+    BindingConditionsPending,
     Failed(String),
 }
+
+/// The plugin that failed, and its error.
+type Failure = (&'static str, String);
 
 /// An assumed Pod that waits for its volumes or devices.
 pub(crate) struct PreBindWait {
     binding: BindingCycle,
-    /// The deadlines for volumes and for devices.
-    until: [Timestamp; 2],
-    /// For volumes and for devices: whether a watch has confirmed the PreBind requests.
-    is_asked: [bool; 2],
+    volumes: Vec<AwaitedVolume>,
+    claims: Vec<AwaitedClaim>,
+    /// `None` once the volumes are bound.
+    volume_deadline: Option<Timestamp>,
+    /// `None` once the devices are bound.
+    device_deadline: Option<Timestamp>,
     /// The ResourceClaim created for the Pod's extended resources.
     new_claim: Option<ObjectKey>,
+    awaits_binding_conditions: bool,
+    /// Whether a Pod of higher priority needs its place.
+    pub(crate) is_preempted: bool,
 }
 
 impl PreBindWait {
-    pub(crate) fn until(&self) -> Timestamp {
-        self.until[0].min(self.until[1])
+    pub(crate) fn deadline(&self) -> Option<Timestamp> {
+        self.volume_deadline.into_iter().chain(self.device_deadline).min()
+    }
+
+    /// Whether the Pod can be bound.
+    fn is_ready(&mut self, cache: &Cache, now: Timestamp) -> Result<bool, Failure> {
+        let plugin = if self.volumes.is_empty() { DYNAMIC_RESOURCES } else { VOLUME_BINDING };
+        if self.is_preempted {
+            return Err((plugin, "preempted by DefaultPreemption".into()));
+        }
+
+        let name = &self.binding.node;
+        let Some(node) = cache.find(name).map(|at| &*cache.node(at).node) else {
+            return Err((plugin, format!("node {name:?} not found")));
+        };
+
+        let listers = &cache.listers;
+        let pod_uid = &self.binding.pod.uid;
+        let volumes = volume_binding::check_bindings(listers, &self.volumes, node);
+        let devices = dynamic_resources::check_reservations(
+            &listers.devices,
+            &mut self.claims,
+            pod_uid,
+            node,
+        );
+        self.awaits_binding_conditions |= matches!(devices, Progress::BindingConditionsPending);
+
+        let mut is_ready = true;
+        for (plugin, progress, deadline) in [
+            (VOLUME_BINDING, volumes, &mut self.volume_deadline),
+            (DYNAMIC_RESOURCES, devices, &mut self.device_deadline),
+        ] {
+            match progress {
+                Progress::Bound => *deadline = None,
+                Progress::Failed(why) => return Err((plugin, why)),
+                _ if deadline.is_none_or(|at| at <= now) => {
+                    return Err((plugin, "timed out".into()));
+                }
+                Progress::Waiting | Progress::BindingConditionsPending => is_ready = false,
+            }
+        }
+        Ok(is_ready)
     }
 }
 
 impl Scheduler {
     /// Binds a Pod, or first its claims to volumes and devices.
-    pub(crate) fn pre_bind(&mut self, binding: BindingCycle, now: Timestamp) {
+    pub(crate) fn pre_bind(&mut self, mut binding: BindingCycle, now: Timestamp) {
         let Some(at) = self.cache.find(&binding.node) else { return self.bind(binding) };
-        let (node, pod) = (self.cache.node(at).node.clone(), &binding.pod);
-        let volumes = volume_binding::requests(&self.cache.listers, (&*pod.key, &*pod.info), &node);
-        let profile = self.cache.profiles.get(pod.info.meta.profile);
-        let timeouts = [profile.bind_timeout, profile.device_timeout];
-        let until = timeouts.map(|timeout| {
+        let node = self.cache.node(at).node.clone();
+        let pod = binding.pod.reference();
+        let info = binding.pod.info.clone();
+
+        let profile = self.cache.profiles.get(info.meta.profile);
+        let after = |timeout| {
             now.saturating_add(SignedDuration::from_secs(timeout)).unwrap_or(Timestamp::MAX)
-        });
-        let steps = profile.device_steps;
+        };
+        let volume_deadline = Some(after(profile.bind_timeout));
+        let device_deadline = Some(after(profile.device_timeout));
+
         let algorithm = &mut self.algorithm;
-        let claims = dynamic_resources::requests(
-            (&mut self.cache.listers.devices, &self.cache.resources, steps),
-            (&*pod.key, &*pod.info, &*pod.uid),
+        let reserved = dynamic_resources::reserve(
+            (&mut self.cache.listers.devices, &self.cache.resources, profile.device_steps),
+            (&pod, &info),
             &node,
             (&seconds(now), &mut || algorithm.next_uuid()),
         );
-        let claims = match claims {
-            Ok(claims) => claims,
-            Err(why) => return self.refused(binding, (PRE_BIND[1], why), now),
+        let (claims, claim_requests) = match reserved {
+            Ok(reserved) => reserved,
+            Err(why) => return self.refused(binding, (DYNAMIC_RESOURCES, why), now),
         };
-        let new_claim = claims.iter().find(|request| request.verb == Verb::Create);
-        let new_claim = new_claim.map(|request| request.key.clone());
-        if volumes.is_none() && new_claim.is_none() && pod.info.resource_claims.is_empty() {
+        let (volumes, mut requests) =
+            volume_binding::reserve(&mut self.cache.listers, &info, &node);
+        if volumes.is_empty() && claims.is_empty() {
             return self.bind(binding);
         }
         self.cache.note_change();
-        let pod = binding.pod.reference();
-        let wait = PreBindWait { binding, until, is_asked: [false; 2], new_claim };
+
+        // Tells autoscalers, and the next leader, that the node is about to get the Pod.
+        if binding.pod.nominated_node != binding.node {
+            binding.pod.nominated_node.clone_from(&binding.node);
+            let status = json!({"nominatedNodeName": binding.node});
+            let body = json!({"metadata": {"uid": pod.uid}, "status": status});
+            self.actions.push_back(Action::PatchStatus(pod.clone(), body));
+        }
+
+        let creation = claim_requests.iter().find(|request| request.verb == Verb::Create);
+        let wait = PreBindWait {
+            binding,
+            volumes,
+            claims,
+            volume_deadline,
+            device_deadline,
+            new_claim: creation.map(|request| request.key.clone()),
+            awaits_binding_conditions: false,
+            is_preempted: false,
+        };
         self.pre_bind_waits.insert(pod.key.clone(), wait);
-        let requests: Vec<_> = volumes.into_iter().flatten().chain(claims).collect();
+
+        requests.extend(claim_requests);
         if !requests.is_empty() {
             self.actions.push_back(Action::PreBind(pod, requests));
         }
@@ -112,6 +204,10 @@ impl Scheduler {
             | Kind::CSINode
             | Kind::CSIDriver
             | Kind::CSIStorageCapacity => ClusterEvent::VolumeUpdate(None),
+            Kind::VolumeAttachment if self.cache.listers.attachments.contains(&key.name) => {
+                return self.cache.note_change();
+            }
+            Kind::VolumeAttachment => ClusterEvent::VolumeAttachmentDelete,
             Kind::ResourceSlice | Kind::DeviceClass => ClusterEvent::DeviceUpdate,
             Kind::ResourceClaim => {
                 let has_freed = self.cache.listers.devices.take_freed();
@@ -127,92 +223,99 @@ impl Scheduler {
         self.queue.move_all_to_active_or_backoff(&event);
     }
 
-    /// Binds the Pods whose claims are ready, and fails those whose claims will not be.
+    /// Binds the Pods whose claims are ready, fails those whose claims will not be, and writes the
+    /// allocations that are due.
     pub(crate) fn check_pre_bind(&mut self, now: Timestamp) {
-        let mut over: Vec<(ObjectKey, Option<(usize, String)>)> = Vec::new();
+        let mut finished = Vec::new();
+        let mut awaiting_conditions = Vec::new();
         for (key, wait) in &mut self.pre_bind_waits {
-            let (pod, listers) = (&wait.binding.pod, &self.cache.listers);
-            let steps = [
-                volume_binding::progress(listers, (key, &*pod.info), &wait.binding.node),
-                dynamic_resources::progress(
-                    &listers.devices,
-                    (&*pod.info, &*pod.uid),
-                    wait.new_claim.as_ref(),
-                ),
-            ];
-            let mut is_bound = true;
-            for (plugin, progress) in steps.into_iter().enumerate() {
-                let failure = match progress {
-                    Progress::Bound => {
-                        (wait.is_asked[plugin], wait.until[plugin]) = (true, Timestamp::MAX);
-                        continue;
-                    }
-                    Progress::Failed(why) => Some(why),
-                    Progress::Unasked if wait.is_asked[plugin] => Some(LOST[plugin].to_string()),
-                    _ if wait.until[plugin] <= now => Some("timed out".to_string()),
-                    Progress::Asked => {
-                        wait.is_asked[plugin] = true;
-                        None
-                    }
-                    Progress::Unasked => None,
-                };
-                is_bound = false;
-                if let Some(why) = failure {
-                    over.push((key.clone(), Some((plugin, why))));
-                    break;
+            let was_awaiting = wait.awaits_binding_conditions;
+            match wait.is_ready(&self.cache, now) {
+                Ok(false) if wait.awaits_binding_conditions && !was_awaiting => {
+                    let BindingCycle { pod, node, .. } = &wait.binding;
+                    awaiting_conditions.push((pod.reference(), node.clone()));
                 }
-            }
-            if is_bound {
-                over.push((key.clone(), None));
+                Ok(false) => {}
+                outcome => finished.push((key.clone(), outcome.err())),
             }
         }
-        for (key, failure) in over {
-            let Some(wait) = self.pre_bind_waits.remove(&key) else { continue };
-            let PreBindWait { binding, new_claim, .. } = wait;
+
+        for (pod, node) in awaiting_conditions {
+            let message = format!("waiting for binding conditions for device on node {node}");
+            self.record(pod, EventKind::Normal, "BindingConditionsPending", message);
+        }
+
+        for (key, failure) in finished {
             match failure {
-                None => self.bind(binding),
-                Some((plugin, why)) => {
-                    self.release_claims(&binding, new_claim.as_ref());
-                    self.refused(binding, (PRE_BIND[plugin], why), now);
+                Some(failure) => self.fail_pre_bind(&key, failure, now),
+                None => {
+                    self.end_pre_bind(&key).into_iter().for_each(|wait| self.bind(wait.binding))
                 }
             }
+        }
+
+        for (pod, request) in self.cache.listers.devices.take_due_writes(now) {
+            self.actions.push_back(Action::PreBind(pod, [request].into()));
         }
     }
 
-    /// Deallocates the devices that were not bound in time. Assumed allocations stay reserved,
-    /// because they may have been written without a watch showing it yet.
-    fn release_claims(&mut self, binding: &BindingCycle, new: Option<&ObjectKey>) {
-        let (pod, devices) = (&binding.pod, &self.cache.listers.devices);
-        let requests = dynamic_resources::deallocate_unready(devices, (&*pod.info, &*pod.uid), new);
+    /// Ends a Pod's wait, and frees the devices whose allocation was never sent.
+    pub(crate) fn end_pre_bind(&mut self, pod: &ObjectKey) -> Option<PreBindWait> {
+        let wait = self.pre_bind_waits.remove(pod)?;
+
+        for claim in self.cache.listers.devices.unsent_allocations(pod) {
+            self.cache.listers.devices.abandon(&claim);
+            self.listers_changed(Kind::ResourceClaim, &claim);
+        }
+        Some(wait)
+    }
+
+    /// Requeues a waiting Pod, and deallocates its devices that were not bound in time.
+    fn fail_pre_bind(&mut self, pod: &ObjectKey, failure: Failure, now: Timestamp) {
+        let Some(PreBindWait { binding, new_claim, .. }) = self.end_pre_bind(pod) else { return };
+
+        let pod = &binding.pod;
+        let requests = dynamic_resources::deallocate_unready(
+            &self.cache.listers.devices,
+            (&*pod.info, &*pod.uid),
+            new_claim.as_ref(),
+        );
         if !requests.is_empty() {
             self.actions.push_back(Action::PreBind(pod.reference(), requests));
         }
+
+        self.refused(binding, failure, now);
     }
 
     /// Handles a failed PreBind. `left` holds the failed request and those after it.
-    pub fn handle_pre_bind_refused(
+    pub fn handle_pre_bind_failed(
         &mut self,
         pod: &PodRef,
-        (left, why): (&[PreBindRequest], String),
+        left: &[PreBindRequest],
+        error: &ClientError,
         now: Timestamp,
     ) {
-        for request in left.iter().filter(|request| request.kind == Kind::ResourceClaim) {
-            self.cache.listers.devices.forget(&request.key);
+        let Some(failed) = left.first() else { return };
+        if failed.is_allocation() && self.cache.listers.devices.retry(&failed.key, error, now) {
+            return;
         }
-        let is_same = |wait: &PreBindWait| wait.binding.pod.uid == pod.uid;
-        if self.pre_bind_waits.get(&pod.key).is_some_and(is_same)
-            && let Some(wait) = self.pre_bind_waits.remove(&pod.key)
-        {
-            let PreBindWait { binding, new_claim, .. } = wait;
-            self.release_claims(&binding, new_claim.as_ref());
-            let has_claims = new_claim.is_some() || !binding.pod.info.resource_claims.is_empty();
-            self.refused(binding, (PRE_BIND[usize::from(has_claims)], why), now);
+
+        for request in left {
+            if request.is_allocation() {
+                self.cache.listers.devices.abandon(&request.key);
+            } else if !volume_binding::unreserve(&mut self.cache.listers, request) {
+                continue;
+            }
+            self.listers_changed(request.kind, &request.key);
+        }
+
+        let wait = self.pre_bind_waits.get(&pod.key);
+        if wait.is_some_and(|wait| wait.binding.pod.uid == pod.uid) {
+            let plugin = match failed.kind {
+                Kind::PersistentVolume | Kind::PersistentVolumeClaim => VOLUME_BINDING,
+                _ => DYNAMIC_RESOURCES,
+            };
+            self.fail_pre_bind(&pod.key, (plugin, format!("{error}")), now);
         }
     }
 }
-
-const PRE_BIND: [&str; 2] =
-    ["PreBind plugin \"VolumeBinding\"", "PreBind plugin \"DynamicResources\""];
-/// The error messages for volumes and devices whose request was withdrawn.
-const LOST: [&str; 2] =
-    ["provisioning failed for the selected node", "claims are not reserved for the pod any more"];

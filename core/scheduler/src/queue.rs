@@ -49,8 +49,10 @@ pub(crate) struct QueuedPodInfo {
     pub(crate) info: Arc<PodInfo>,
     /// Its `PodScheduled` condition, as last seen or written.
     pub(crate) condition: Option<PodCondition>,
-    /// Its `nominatedNodeName`, as last seen by the watch.
+    /// Its `nominatedNodeName`, as last seen by the watch or written for PreBind.
     pub(crate) nominated_node: String,
+    /// When its last FailedScheduling Event was recorded.
+    pub(crate) reported_at: Option<Timestamp>,
     order: Order,
     place: Place,
     /// The plugins that rejected it in the last attempt.
@@ -159,6 +161,7 @@ impl SchedulingQueue {
                 info,
                 condition,
                 nominated_node,
+                reported_at: None,
                 order,
                 place: if gated { Place::Gated } else { Place::Active },
                 rejected_by: PluginSet::default(),

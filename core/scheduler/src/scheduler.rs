@@ -10,7 +10,7 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Value, json};
 use serde::Deserialize;
@@ -41,6 +41,9 @@ pub struct PodRef {
 }
 
 const BIND: &str = "Bind plugin \"DefaultBinder\"";
+/// How often an unchanged FailedScheduling Event is repeated, so that it does not expire. Repeats
+/// after every attempt would use up the Pod's allowance of Events, and suppress a new message.
+const EVENT_REPEAT_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 
 /// Normal or Warning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +69,7 @@ pub enum Action {
     /// Post this Binding, and report to [`Scheduler::handle_binding`].
     Bind(PodRef, Value),
     /// Send these requests in order, to bind the Pod's volumes and devices. At the first failure,
-    /// stop and call [`Scheduler::handle_pre_bind_refused`].
+    /// stop and call [`Scheduler::handle_pre_bind_failed`].
     PreBind(PodRef, Vec<PreBindRequest>),
     /// Get the Pod, retrying until there is a response, and call [`Scheduler::handle_read`].
     Read(PodRef),
@@ -241,7 +244,7 @@ impl Scheduler {
             Kind::Pod => self.put_pod(bytes, revision),
             Kind::Node => self.put_node(bytes),
             kind => {
-                let key = self.cache.listers.put(kind, bytes);
+                let key = self.cache.listers.put(kind, bytes, revision);
                 key.iter().for_each(|key| self.listers_changed(kind, key));
                 key
             }
@@ -353,7 +356,7 @@ impl Scheduler {
         self.interrupted.take_if(|attempt| *attempt.pod.key == *key);
         self.queue.take(key);
         self.bindings.remove(key);
-        self.pre_bind_waits.remove(key);
+        self.end_pre_bind(key);
         self.withdraw(key);
         self.free(key);
     }
@@ -433,7 +436,7 @@ impl Scheduler {
         self.end_attempt(&binding.pod, "scheduled");
         self.intervals.push((Interval::Pod(binding.pod.attempts), binding.pod.began.0));
         let message = format!("Successfully assigned {} to {}", binding.pod.key, binding.node);
-        self.record(&binding.pod, EventKind::Normal, "Scheduled", message);
+        self.record(binding.pod.reference(), EventKind::Normal, "Scheduled", message);
     }
 
     /// Forgets an assumed Pod after a failed binding, and requeues it with the plugin's error.
@@ -452,7 +455,7 @@ impl Scheduler {
         }
         self.free(&pod.key);
         let why = format!("running {plugin}: {why}");
-        self.explain(&mut pod, "SchedulerError", &why, None, now);
+        self.explain(&mut pod, "SchedulerError", &why, Some(String::new()), now);
         self.queue.add_after_error(pod, now);
     }
 
@@ -487,8 +490,9 @@ impl Scheduler {
 
     /// When to call [`Scheduler::poll`] next, if no event arrives first.
     pub fn deadline(&self) -> Option<Timestamp> {
-        let waits = self.pre_bind_waits.values().map(PreBindWait::until);
-        self.queue.deadline().into_iter().chain(waits).min()
+        let waits = self.pre_bind_waits.values().map(PreBindWait::deadline);
+        let retries = [self.queue.deadline(), self.cache.listers.devices.deadline()];
+        waits.chain(retries).flatten().min()
     }
 
     /// An extender has answered, or failed.
@@ -617,7 +621,8 @@ impl Scheduler {
         node
     }
 
-    /// Marks a victim as terminating and evicts it, unless it is already terminating.
+    /// Marks a victim as terminating and evicts it, unless it is already terminating. A victim that
+    /// still waits for its volumes or devices is requeued instead.
     fn evict(&mut self, key: &ObjectKey, eviction: Eviction, now: Timestamp) {
         let Some(CachedPod { uid, revision, generation, info, termination, .. }) =
             self.cache.pod(key)
@@ -627,6 +632,16 @@ impl Scheduler {
         if *termination != Termination::None {
             return;
         }
+
+        let victim = PodRef { key: key.clone(), uid: uid.clone(), revision: *revision };
+        if self.cache.is_assumed(key)
+            && let Some(wait) = self.pre_bind_waits.get_mut(key)
+        {
+            wait.is_preempted = true;
+            let message = format!("{} (in kube-scheduler memory).", eviction.message);
+            return self.record(victim, EventKind::Normal, "Preempted", message);
+        }
+
         let scheduler = &self.cache.profiles.get(eviction.profile).name;
         let message = format!("{scheduler}: preempting to accommodate a higher priority pod");
         let mut condition = json!({"type": "DisruptionTarget", "status": "True",
@@ -636,8 +651,8 @@ impl Scheduler {
             condition["observedGeneration"] = (*generation).into();
         }
         let body = json!({"metadata": {"uid": uid}, "status": {"conditions": [condition]}});
-        let victim = PodRef { key: key.clone(), uid: uid.clone(), revision: *revision };
         self.actions.push_back(Action::Preempt(victim, body));
+
         let info = info.clone();
         self.cache.set_termination(key, Termination::Preempted);
         self.evictions.insert(key.clone(), eviction);
@@ -647,9 +662,7 @@ impl Scheduler {
     /// A preemption victim is deleted or terminating.
     pub fn handle_preempted(&mut self, victim: &PodRef) {
         if let Some(Eviction { message, .. }) = self.evictions.remove(&victim.key) {
-            let (kind, reason) = (EventKind::Normal, "Preempted");
-            let event = Event { pod: victim.clone(), kind, reason, message };
-            self.actions.push_back(Action::Record(event));
+            self.record(victim.clone(), EventKind::Normal, "Preempted", message);
         }
     }
 
@@ -684,18 +697,18 @@ impl Scheduler {
         self.bindings.insert((**key).clone(), binding);
     }
 
-    fn record(
+    pub(crate) fn record(
         &mut self,
-        pod: &QueuedPodInfo,
+        pod: PodRef,
         kind: EventKind,
         reason: &'static str,
         message: String,
     ) {
-        let event = Event { pod: pod.reference(), kind, reason, message };
-        self.actions.push_back(Action::Record(event));
+        self.actions.push_back(Action::Record(Event { pod, kind, reason, message }));
     }
 
-    /// Patches the Pod's `PodScheduled` condition and nominated node, if they have changed.
+    /// Patches the Pod's `PodScheduled` condition and nominated node if they have changed, and
+    /// records an Event.
     fn explain(
         &mut self,
         pod: &mut QueuedPodInfo,
@@ -726,8 +739,11 @@ impl Scheduler {
             let body = json!({"metadata": {"uid": pod.uid}, "status": status});
             self.actions.push_back(Action::PatchStatus(pod.reference(), body));
         }
-        if !explained {
-            self.record(pod, EventKind::Warning, "FailedScheduling", message.into());
+
+        let is_recent = |at: Timestamp| now.duration_since(at) < EVENT_REPEAT_INTERVAL;
+        if !explained || !pod.reported_at.is_some_and(is_recent) {
+            pod.reported_at = Some(now);
+            self.record(pod.reference(), EventKind::Warning, "FailedScheduling", message.into());
         }
     }
 

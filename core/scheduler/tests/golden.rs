@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use knarr_api_core::ObjectKey;
+use knarr_api_core::{ClientError, ObjectKey, Reason, Status};
 use knarr_json_core::Value;
 use knarr_scheduler_core::{
     Action, BindingOutcome, Configuration, ExtenderCall, Kind, PodRef, PreBindRequest, Verb,
@@ -15,11 +15,11 @@ use knarr_test_runner::{golden, test_path};
 
 use crate::cluster::Cluster;
 
-/// How the fake API server handles bindings.
+/// How the fake API server handles bindings and pre-bind requests.
 enum Api {
     Answers,
     Refuses(String),
-    /// It binds the Pod, but does not respond.
+    /// It carries out the request, but does not respond.
     CarriesOutSilently,
     /// It drops the request.
     Loses,
@@ -105,7 +105,7 @@ impl Script {
 
     fn pre_bind(&mut self, pod: &PodRef, requests: &[PreBindRequest]) {
         let Self { cluster, log, .. } = self;
-        for request in requests {
+        for (at, request) in requests.iter().enumerate() {
             let what = match request.kind {
                 Kind::ResourceClaim => "devices",
                 Kind::Pod => "status",
@@ -118,14 +118,22 @@ impl Script {
                 Verb::Delete => "delete ",
             };
             writeln!(log, "{what} of {}: {verb}{key} {body}", pod.key).unwrap();
-        }
-        match &self.api {
-            Api::Refuses(why) => {
-                let left = (requests, why.clone());
-                cluster.scheduler.handle_pre_bind_refused(pod, left, cluster.now);
+
+            let no_response = ClientError::Unknown("no response".to_owned());
+            let answer = match std::mem::replace(&mut self.api, Api::Answers) {
+                Api::Answers => cluster.pre_bind(request),
+                Api::Refuses(why) => {
+                    self.api = Api::Refuses(why.clone());
+                    Err(ClientError::Refused(Status::new(Reason::Forbidden, why)))
+                }
+                Api::CarriesOutSilently => cluster.pre_bind(request).and(Err(no_response)),
+                Api::Loses => Err(no_response),
+            };
+            if let Err(error) = answer {
+                writeln!(log, "failed: {error}").unwrap();
+                let now = cluster.now;
+                return cluster.scheduler.handle_pre_bind_failed(pod, &requests[at..], &error, now);
             }
-            Api::Loses => self.api = Api::Answers,
-            _ => cluster.pre_bind(requests),
         }
     }
 
@@ -177,6 +185,8 @@ impl Script {
                 Ok(configuration) => self.cluster = Cluster::configured(configuration, 1),
                 Err(why) => self.log += &format!("refused: {why}\n"),
             },
+            ["watch", "of", plural, "lags"] => self.cluster.lagging = Some(kind(plural)),
+            ["watch", "catches", "up"] => self.cluster.lagging = None,
             ["show"] => return self.show(),
             _ => panic!("no such command: {line}"),
         }

@@ -173,7 +173,7 @@ impl Simulation {
                 self.check();
                 self.cluster.scheduler.handle_binding(&pod, outcome, now);
             }
-            Action::PreBind(_, requests) => self.cluster.pre_bind(&requests),
+            Action::PreBind(..) => unreachable!("no Pod has claims"),
             Action::Read(pod) => {
                 let found = self.cluster.get(Kind::Pod, &pod.key);
                 let found = found.map(|(tree, at)| (serde_json::to_vec(tree).unwrap(), *at));

@@ -245,8 +245,12 @@ fn take_answer(scheduler: &mut Scheduler, answer: Answer) {
         Answer::Binding(pod, outcome) => scheduler.handle_binding(&pod, outcome, now()),
         Answer::PreBind(_, Ok(())) => {}
         Answer::PreBind(pod, Err((left, error))) => {
-            warn!(pod = %pod.key, %error, "failed to bind a Pod's claims");
-            scheduler.handle_pre_bind_refused(&pod, (&left, error.to_string()), now());
+            if error.is(Reason::Conflict) {
+                debug!(pod = %pod.key, %error, "binding a Pod's claims conflicted with a change");
+            } else {
+                warn!(pod = %pod.key, %error, "failed to bind a Pod's claims");
+            }
+            scheduler.handle_pre_bind_failed(&pod, &left, &error, now());
         }
         Answer::Extender(call, answer) => {
             if let Err(why) = &answer {

@@ -9,14 +9,15 @@ use knarr_dra_core::{Allocation, AllocationError, ConsumerReference, FINALIZER, 
 use knarr_json_core::{Value, json};
 
 use crate::cache::NodeIndex;
-use crate::dra_manager::DraManager;
+use crate::dra_manager::{DraManager, PendingAllocation, has_finalizer};
 use crate::framework::{ClusterEvent, CycleState, Plugin, QueueingHint, Status, normalize};
 use crate::listers::Kind;
 use crate::node_info::{Node, NodeInfo};
 use crate::plugins::extended_resources::{NewClaim, is_concerned, new_claim, removal};
 use crate::pod_info::PodInfo;
-use crate::pre_bind::{PreBindRequest, Progress, Verb};
+use crate::pre_bind::{PreBindRequest, Progress};
 use crate::resources::ResourceNames;
+use crate::scheduler::PodRef;
 
 pub(super) const PLUGIN: Plugin = Plugin {
     pre_filter: Some(|state| check(state).map(|()| None)),
@@ -29,6 +30,8 @@ pub(super) const PLUGIN: Plugin = Plugin {
 
 /// `FirstAvailableDeviceRequestMaxSize`
 const MAX_ALTERNATIVES: i64 = 8;
+/// `ResourceClaimReservedForMaxSize`
+const MAX_RESERVATIONS: usize = 256;
 
 type Claims<'a> = Vec<(ObjectKey, &'a ResourceClaim)>;
 
@@ -54,7 +57,9 @@ fn claims<'a>(
             let pod = (&*key.namespace, &*key.name, &*entry.pod_uid);
             knarr_dra_core::is_for_pod(pod, (name, claim.controller.as_deref()))?;
         }
-        claims.push((claim_key, claim));
+        if claims.iter().all(|(known, _)| *known != claim_key) {
+            claims.push((claim_key, claim));
+        }
     }
     Ok(claims)
 }
@@ -63,6 +68,15 @@ fn claims<'a>(
 fn check(state: &CycleState<'_>) -> Result<(), Status> {
     let devices = &state.cache.listers.devices;
     let claims = claims(devices, state.key, state.pod).map_err(Status::unresolvable)?;
+
+    let pod_uid = state.pod.resource_claims.first().map_or("", |entry| &entry.pod_uid);
+    let is_full = |claim: &ResourceClaim| {
+        claim.reserved_for.len() >= MAX_RESERVATIONS && !claim.is_reserved_for(pod_uid)
+    };
+    if claims.iter().any(|(_, claim)| is_full(claim)) {
+        return Err(Status::unresolvable("resourceclaim in use"));
+    }
+
     for (key, claim) in claims.iter().filter(|(_, claim)| claim.allocation.is_none()) {
         if devices.is_pending(key) {
             let why = format!("resource claim {key} is in the process of being allocated");
@@ -212,80 +226,116 @@ pub(crate) fn deallocation(state: &CycleState<'_>) -> Vec<PreBindRequest> {
 fn deallocate(key: ObjectKey, claim: &ResourceClaim) -> PreBindRequest {
     let status = json!({"allocation": null, "devices": null, "reservedFor": null});
     let metadata = json!({"uid": claim.uid, "resourceVersion": claim.resource_version});
-    let (verb, kind, subresource) = (Verb::Patch, Kind::ResourceClaim, "status");
     let body = json!({"metadata": metadata, "status": status});
-    PreBindRequest { verb, kind, key, subresource, body }
+    PreBindRequest::patch(Kind::ResourceClaim, key, "status", body)
 }
 
-/// The requests that allocate and reserve a Pod's claims on a node before its binding. The devices
-/// count as allocated until the watches confirm it. Fails if they were allocated meanwhile.
-pub(crate) fn requests(
+/// A ResourceClaim that must be reserved for a Pod before the Pod is bound.
+pub(crate) struct AwaitedClaim {
+    key: ObjectKey,
+    /// Whether the claim's allocation must show the reservation: both were written together, or it
+    /// has shown it before.
+    expects_reservation: bool,
+}
+
+/// Reserve: allocates devices for a Pod's claims and assumes them. Returns the claims to wait for,
+/// and the first requests. The allocation of a stored claim is written once the claim has its
+/// finalizer ([`DraManager::take_due_writes`]).
+pub(crate) fn reserve(
     (devices, names, mut steps): (&mut DraManager, &ResourceNames, u64),
-    (pod_key, pod, uid): (&ObjectKey, &PodInfo, &str),
+    (pod, info): (&PodRef, &PodInfo),
     node: &Node,
     (now, share_id): (&str, &mut dyn FnMut() -> String),
-) -> Result<Vec<PreBindRequest>, String> {
-    if pod.resource_claims.is_empty() && pod.extended_requests.is_empty() {
-        return Ok(Vec::new());
+) -> Result<(Vec<AwaitedClaim>, Vec<PreBindRequest>), String> {
+    if info.resource_claims.is_empty() && info.extended_requests.is_empty() {
+        return Ok(Default::default());
     }
-    let (mut requests, mut assumed) = (Vec::new(), Vec::new());
-    let new = new_claim(devices, names, (pod_key, pod), node, &share_id()[..5]);
-    let mut claims = claims(devices, pod_key, pod)?;
+
+    let new = new_claim(devices, names, (&pod.key, info), node, &share_id()[..5]);
+    let mut claims = claims(devices, &pod.key, info)?;
     claims.extend(new.iter().map(|NewClaim { key, claim, .. }| (key.clone(), claim)));
     let allocations = allocate(devices, &claims, node, &mut steps, share_id);
-    let mut allocations = allocations.map_err(|why| format!("{why:?}"))?.into_iter();
-    requests.extend(new.iter().flat_map(|new| new.requests((pod_key, uid))));
+    let allocations = allocations.map_err(|why| format!("{why:?}"))?;
+
+    let reservation = json!([ConsumerReference::pod(&pod.key.name, &pod.uid)]);
+    let mut awaited = Vec::new();
+    let mut requests = Vec::new();
     for (key, claim) in &claims {
-        let is_new = claim.uid.is_empty();
-        let mut request = |subresource, mut body: Value| {
-            if !is_new {
-                body["metadata"]["uid"] = (*claim.uid).into();
-            }
-            let (verb, kind, key) = (Verb::Patch, Kind::ResourceClaim, key.clone());
-            requests.push(PreBindRequest { verb, kind, key, subresource, body });
-        };
-        let mut status = json!({});
-        if claim.allocation.is_none()
-            && let Some((_, mut allocation)) = allocations.next()
-        {
-            if !is_new && !claim.finalizers.iter().any(|own| **own == *FINALIZER) {
-                request("", json!({"metadata": {"finalizers": [FINALIZER]}}));
-            }
-            let read = knarr_json_core::from_value::<Allocation>(allocation.clone());
-            assumed.push((key.clone(), read.map_err(|error| format!("{error}"))?));
-            allocation["allocationTimestamp"] = now.into();
-            status["allocation"] = allocation;
-        }
-        if !claim.is_reserved_for(uid) {
-            status["reservedFor"] = json!([ConsumerReference::pod(&pod_key.name, uid)]);
-        }
-        if status != json!({}) {
-            request("status", json!({"status": status}));
+        let is_allocated = claim.allocation.is_some();
+        awaited.push(AwaitedClaim { key: key.clone(), expects_reservation: !is_allocated });
+
+        let patch =
+            |part, body| PreBindRequest::patch(Kind::ResourceClaim, key.clone(), part, body);
+        if is_allocated && !claim.is_reserved_for(&pod.uid) {
+            // Without a resourceVersion, so that Pods which share the claim do not conflict.
+            let status = json!({"reservedFor": reservation});
+            requests
+                .push(patch("status", json!({"metadata": {"uid": claim.uid}, "status": status})));
+        } else if !is_allocated && !claim.uid.is_empty() && !has_finalizer(claim) {
+            let metadata = json!({"uid": claim.uid, "finalizers": [FINALIZER]});
+            requests.push(patch("", json!({"metadata": metadata})));
         }
     }
-    assumed.into_iter().for_each(|(key, allocation)| devices.assume(key, allocation));
-    Ok(requests)
+
+    let mut pending = Vec::new();
+    for (key, mut result) in allocations {
+        let allocation = knarr_json_core::from_value::<Allocation>(result.clone());
+        let allocation = allocation.map_err(|error| format!("{error}"))?;
+        result["allocationTimestamp"] = now.into();
+        let status = json!({"allocation": result, "reservedFor": reservation});
+        let mut write = PendingAllocation::new(pod.clone(), allocation, status);
+
+        // The Pod's status must name a new claim before its allocation lets the Pod be bound.
+        if let Some(new) = new.as_ref().filter(|new| new.key == key) {
+            requests.extend(new.requests((&pod.key, &pod.uid)));
+            requests.push(write.send(&key, None));
+        }
+        pending.push((key, write));
+    }
+
+    pending.into_iter().for_each(|(key, write)| devices.assume(key, write));
+    Ok((awaited, requests))
 }
 
 /// The binding progress of an assumed Pod's claims.
-pub(crate) fn progress(
+pub(crate) fn check_reservations(
     devices: &DraManager,
-    (pod, uid): (&PodInfo, &str),
-    new: Option<&ObjectKey>,
+    awaited: &mut [AwaitedClaim],
+    pod_uid: &str,
+    node: &Node,
 ) -> Progress {
-    let mut progress = Progress::Bound;
-    for key in pod.resource_claim_keys().chain(new.cloned()) {
-        let claim = devices.claims.get(&key);
-        let Some(claim) = claim.filter(|claim| claim.is_reserved_for(uid)) else {
-            return Progress::Unasked;
-        };
+    let mut is_waiting = false;
+    let mut awaits_conditions = false;
+    for AwaitedClaim { key, expects_reservation } in awaited {
+        if devices.is_pending(key) {
+            is_waiting = true;
+            continue;
+        }
+
+        let changed = |how| Progress::Failed(format!("claim {key} got {how} in the meantime"));
+        let Some(claim) = devices.claims.get(key) else { return changed("deleted") };
+        let is_reserved = claim.is_reserved_for(pod_uid);
+        if claim.allocation.is_none() {
+            return changed("deallocated elsewhere");
+        }
+        if !is_available_on(claim, node) || *expects_reservation && !is_reserved {
+            return changed("allocated elsewhere");
+        }
+        *expects_reservation = is_reserved;
+
         match claim.readiness() {
+            _ if !is_reserved => is_waiting = true,
             knarr_dra_core::Readiness::Ready => {}
-            knarr_dra_core::Readiness::Waiting => progress = Progress::Asked,
+            knarr_dra_core::Readiness::Waiting => awaits_conditions = true,
             knarr_dra_core::Readiness::Failed(why) => return Progress::Failed(why),
         }
     }
-    progress
+
+    match (is_waiting, awaits_conditions) {
+        (true, _) => Progress::Waiting,
+        (false, true) => Progress::BindingConditionsPending,
+        (false, false) => Progress::Bound,
+    }
 }
 
 /// Builds requests to remove the `new` claim and to deallocate unready claims, so that other

@@ -282,6 +282,7 @@ fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
         ClusterEvent::UnscheduledPodUpdate { old } => old.meta.labels != pod.meta.labels,
         ClusterEvent::AssignedPodTerminating(_)
         | ClusterEvent::VolumeUpdate(_)
+        | ClusterEvent::VolumeAttachmentDelete
         | ClusterEvent::DeviceUpdate
         | ClusterEvent::ResourceClaimUpdate { .. } => false,
     })

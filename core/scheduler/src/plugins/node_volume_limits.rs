@@ -35,12 +35,23 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     let listers = &state.cache.listers;
     let limits = listers.csi_nodes.get(&*node.node.name).map(|node| &node.volume_limits);
     let Some(limits) = limits.filter(|limits| !limits.is_empty()) else { return Ok(()) };
-    let there: BTreeSet<_> = node.claims.iter().filter_map(|key| volume(listers, key)).collect();
-    let new: BTreeSet<_> = state.pod.claim_keys().filter_map(|key| volume(listers, &key)).collect();
+
+    let in_use: BTreeSet<_> = node.claims.iter().filter_map(|key| volume(listers, key)).collect();
+    let wanted = state.pod.claim_keys().filter_map(|key| volume(listers, &key));
+    let new: BTreeSet<_> = wanted.filter(|volume| !in_use.contains(volume)).collect();
+
+    // A volume stays attached for a while after its last Pod is gone.
+    let mut attached = in_use;
+    attached.extend(listers.attachments.on_node(&node.node.name).filter_map(|(driver, name)| {
+        let csi = listers.volumes.get(name)?.csi.as_ref()?;
+        Some((driver.to_string(), csi.volume_handle.to_string()))
+    }));
+
     let exceeds = |(driver, limit): (&String, &usize)| {
-        let is_its = |(of, _): &&(String, String)| of == driver;
-        let more = new.difference(&there).filter(is_its).count();
-        more > 0 && there.iter().filter(is_its).count() + more > *limit
+        let count = |volumes: &BTreeSet<(String, String)>| {
+            volumes.iter().filter(|(of_volume, _)| of_volume == driver).count()
+        };
+        count(&new) > 0 && count(&attached) + count(&new) > *limit
     };
     match limits.iter().any(exceeds) {
         true => Err(Status::unschedulable("node(s) exceed max volume count")),
@@ -51,6 +62,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
 fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
     QueueingHint::queue_if(match event {
         ClusterEvent::AssignedPodDelete(other) => !other.claims.is_empty(),
+        ClusterEvent::VolumeAttachmentDelete => true,
         ClusterEvent::VolumeUpdate(claim) => {
             claim.is_none_or(|claim| pod.claims.iter().any(|own| own == claim))
         }

@@ -130,11 +130,9 @@ impl TopologySpreadConstraint {
         self.selector.as_ref().is_some_and(|selector| selector.matches_map(&pod.labels))
     }
 
-    /// Whether another Pod counts towards the constraint. As upstream, an empty selector matches
-    /// none.
+    /// Whether another Pod counts towards the constraint.
     fn counts(&self, pod: &PodMeta, other: &PodMeta) -> bool {
-        let empty = self.selector.as_ref().is_none_or(LabelSelector::is_empty);
-        !empty && pod.namespace == other.namespace && self.selects(other)
+        pod.namespace == other.namespace && self.selects(other)
     }
 
     /// Whether the node inclusion policies include this node.
@@ -427,6 +425,7 @@ fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
             old.meta.labels != pod.meta.labels || old.tolerations != pod.tolerations
         }
         ClusterEvent::VolumeUpdate(_)
+        | ClusterEvent::VolumeAttachmentDelete
         | ClusterEvent::DeviceUpdate
         | ClusterEvent::ResourceClaimUpdate { .. } => false,
     })

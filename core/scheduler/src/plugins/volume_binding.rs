@@ -1,17 +1,20 @@
 //! VolumeBinding: selects nodes where a Pod's PersistentVolumes are, or can be provisioned.
 //!
 //! WaitForFirstConsumer claims get an existing or new volume once the node is chosen. Until they
-//! are bound, the Pod stays assumed on the node (`Scheduler::assume`).
+//! are bound, the Pod stays assumed on the node (`Scheduler::assume`), and the choice is assumed in
+//! the listers ([`reserve`]).
 
 use alloc::borrow::Cow;
+use alloc::collections::BTreeSet;
 use alloc::format;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Value, json};
 use knarr_pod_api_core::local_volumes::NODE_PATH;
 use knarr_pod_api_core::storage::{
-    BOUND_BY_CONTROLLER, LOCAL_PATH_PROVISIONER, NO_PROVISIONER, PersistentVolume,
+    BOUND_BY_CONTROLLER, ClaimRef, LOCAL_PATH_PROVISIONER, NO_PROVISIONER, PersistentVolume,
     PersistentVolumeClaim, SELECTED_NODE, StorageClass,
 };
 
@@ -20,7 +23,7 @@ use crate::framework::{ClusterEvent, Code, CycleState, Plugin, QueueingHint, Sta
 use crate::listers::{Kind, Listers};
 use crate::node_info::{Node, NodeInfo};
 use crate::pod_info::PodInfo;
-use crate::pre_bind::{PreBindRequest, Progress, Verb};
+use crate::pre_bind::{PreBindRequest, Progress};
 
 pub(super) const PLUGIN: Plugin = Plugin {
     pre_filter: Some(|state| check(state).map(|()| None)),
@@ -94,6 +97,14 @@ fn check(state: &CycleState<'_>) -> Result<(), Status> {
             let why = format!("persistentvolumeclaim {name:?} is being deleted");
             return Err(Status::unresolvable(why));
         }
+        if let Some(uid) = state.pod.ephemeral_claims.get(name)
+            && claim.controller.as_deref() != Some(uid)
+        {
+            let pod = state.key;
+            return Err(Status::unresolvable(format!(
+                "PVC {key} was not created for pod {pod} (pod is not owner)"
+            )));
+        }
         if let Binding::Immediate = Binding::of(claim, &state.cache.listers) {
             return Err(Status::unresolvable("pod has unbound immediate PersistentVolumeClaims"));
         }
@@ -115,7 +126,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
         Binding::Bound(volume) if !reaches(volume, node) => Some(NODE_CONFLICT),
         _ => None,
     });
-    let choices = choose_volumes(listers, (state.key, state.pod), node);
+    let choices = choose_volumes(listers, state.pod, node);
     let reasons = bound.next().into_iter().chain(objection(listers, &choices, node));
     let reasons: Vec<_> = reasons.map(Cow::Borrowed).collect();
     match reasons.is_empty() {
@@ -134,13 +145,10 @@ struct Choice<'a> {
 }
 
 /// Chooses volumes on a node for a Pod's unbound claims, smallest claim first.
-fn choose_volumes<'a>(
-    listers: &'a Listers,
-    (pod, info): (&ObjectKey, &PodInfo),
-    node: &Node,
-) -> Vec<Choice<'a>> {
-    let waiting = info.claims.iter().filter_map(|name| {
-        let key = ObjectKey::new(&*pod.namespace, &**name);
+fn choose_volumes<'a>(listers: &'a Listers, pod: &PodInfo, node: &Node) -> Vec<Choice<'a>> {
+    // Several of a Pod's volumes may name the same claim.
+    let mut seen = BTreeSet::new();
+    let waiting = pod.claim_keys().filter(|key| seen.insert(key.name.clone())).filter_map(|key| {
         let claim = listers.claims.get(&key)?;
         let Binding::Delayed(class) = Binding::of(claim, listers) else { return None };
         Some(Choice { key, claim, class, volume: None })
@@ -239,64 +247,151 @@ fn volume_on<'a>(
         .min_by_key(|(name, volume)| (volume.terms.size, *name))
 }
 
-fn request(kind: Kind, key: ObjectKey, body: Value) -> PreBindRequest {
-    PreBindRequest { verb: Verb::Patch, kind, key, subresource: "", body }
+/// A claim that must be bound before its Pod.
+pub(crate) struct AwaitedVolume {
+    claim: ObjectKey,
+    claim_uid: String,
+    /// The existing volume that was chosen; `None` if one is provisioned.
+    volume: Option<String>,
 }
 
-/// The requests to send before binding the Pod; `None` if all its claims are bound.
-pub(crate) fn requests(
-    listers: &Listers,
-    (pod, info): (&ObjectKey, &PodInfo),
+/// Reserve: chooses volumes for a Pod's unbound claims and assumes that choice. Returns the claims
+/// to wait for, and the requests that store the choice.
+pub(crate) fn reserve(
+    listers: &mut Listers,
+    pod: &PodInfo,
     node: &Node,
-) -> Option<Vec<PreBindRequest>> {
-    let choices = choose_volumes(listers, (pod, info), node);
-    if choices.is_empty() {
+) -> (Vec<AwaitedVolume>, Vec<PreBindRequest>) {
+    let awaited = choose_volumes(listers, pod, node).into_iter().map(|choice| AwaitedVolume {
+        claim: choice.key,
+        claim_uid: choice.claim.uid.to_string(),
+        volume: choice.volume.map(|(name, _)| name.into()),
+    });
+    let awaited: Vec<AwaitedVolume> = awaited.collect();
+
+    let requests = awaited.iter().filter_map(|awaited| match &awaited.volume {
+        Some(volume) => assume_claim_ref(listers, volume.clone(), awaited),
+        None => assume_selected_node(listers, &awaited.claim, node),
+    });
+    let requests = requests.collect();
+    (awaited, requests)
+}
+
+/// Pre-binds a volume to a claim, unless it is. The PersistentVolume controller does the rest.
+fn assume_claim_ref(
+    listers: &mut Listers,
+    name: String,
+    AwaitedVolume { claim, claim_uid, .. }: &AwaitedVolume,
+) -> Option<PreBindRequest> {
+    let revision = listers.volumes.revision(&name)?;
+    let volume = listers.volumes.get_mut_at(&name, revision)?;
+    if volume.claim.is_some() {
         return None;
     }
-    let requests =
-        choices.into_iter().filter_map(|Choice { key, claim, volume, .. }| match volume {
-            // Already pre-bound: the PersistentVolume controller completes the binding.
-            Some((_, volume)) if volume.claim.is_some() => None,
-            Some((volume, _)) => {
-                let reference = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
-                "namespace": key.namespace, "name": key.name, "uid": claim.uid});
-                let patch = json!({"metadata": {"annotations": {BOUND_BY_CONTROLLER: "yes"}},
-                "spec": {"claimRef": reference}});
-                Some(request(Kind::PersistentVolume, ObjectKey::new("", volume), patch))
-            }
-            None if *claim.selected_node == *node.name => None,
-            None => {
-                let annotations = json!({SELECTED_NODE: &*node.name});
-                let patch = json!({"metadata": {"uid": claim.uid, "annotations": annotations}});
-                Some(request(Kind::PersistentVolumeClaim, key, patch))
-            }
-        });
-    Some(requests.collect())
+
+    volume.claim = Some(ClaimRef {
+        namespace: claim.namespace.as_str().into(),
+        name: claim.name.as_str().into(),
+        uid: claim_uid.as_str().into(),
+    });
+
+    let metadata = json!({"resourceVersion": revision.to_string(),
+        "annotations": {BOUND_BY_CONTROLLER: "yes"}});
+    let reference = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+        "namespace": claim.namespace, "name": claim.name, "uid": claim_uid});
+    let body = json!({"metadata": metadata, "spec": {"claimRef": reference}});
+    Some(PreBindRequest::patch(Kind::PersistentVolume, ObjectKey::new("", name), "", body))
+}
+
+/// Asks a claim's provisioner for a volume on the node, unless it has been asked.
+fn assume_selected_node(
+    listers: &mut Listers,
+    key: &ObjectKey,
+    node: &Node,
+) -> Option<PreBindRequest> {
+    let revision = listers.claims.revision(key)?;
+    let claim = listers.claims.get_mut_at(key, revision)?;
+    if !claim.selected_node.is_empty() {
+        return None;
+    }
+
+    claim.selected_node = (*node.name).into();
+
+    let body = json!({"metadata": {"resourceVersion": revision.to_string(),
+        "annotations": {SELECTED_NODE: &*node.name}}});
+    Some(PreBindRequest::patch(Kind::PersistentVolumeClaim, key.clone(), "", body))
+}
+
+/// Unreserve: reverts what was assumed for a request that failed, and returns whether there was
+/// anything. If the request was applied after all, its precondition fails the next one.
+pub(crate) fn unreserve(listers: &mut Listers, request: &PreBindRequest) -> bool {
+    let version = request.body["metadata"]["resourceVersion"].as_str();
+    let Some(revision) = version.and_then(|version| version.parse().ok()) else { return false };
+
+    let reverted = match request.kind {
+        Kind::PersistentVolume => {
+            let volume = listers.volumes.get_mut_at(&request.key.name, revision);
+            volume.map(|volume| volume.claim = None)
+        }
+        Kind::PersistentVolumeClaim => {
+            let claim = listers.claims.get_mut_at(&request.key, revision);
+            claim.map(|claim| claim.selected_node = "".into())
+        }
+        _ => None,
+    };
+    reverted.is_some()
 }
 
 /// The binding progress of an assumed Pod's claims.
-pub(crate) fn progress(
+pub(crate) fn check_bindings(
     listers: &Listers,
-    (pod, info): (&ObjectKey, &PodInfo),
-    node: &str,
+    awaited: &[AwaitedVolume],
+    node: &Node,
 ) -> Progress {
     let mut progress = Progress::Bound;
-    for name in &info.claims {
-        let key = ObjectKey::new(&*pod.namespace, &**name);
-        let claim = listers.claims.get(&key);
-        let is_kept = |uid: &str| {
-            let mut claims = listers.volumes.values().filter_map(|volume| volume.claim.as_ref());
-            claims.any(|claim| claim.means(&key, uid))
-        };
-        match claim {
-            Some(claim) if claim.is_bound => {}
-            Some(claim) if *claim.selected_node == *node || is_kept(&claim.uid) => {
-                progress = Progress::Asked;
-            }
-            _ => return Progress::Unasked,
+    for awaited in awaited {
+        match is_bound(listers, awaited, node) {
+            Ok(true) => {}
+            Ok(false) => progress = Progress::Waiting,
+            Err(why) => return Progress::Failed(format!("binding volumes: {why}")),
         }
     }
     progress
+}
+
+/// Whether a claim is bound to a volume that the node can reach. Fails if it will not be.
+fn is_bound(listers: &Listers, awaited: &AwaitedVolume, node: &Node) -> Result<bool, String> {
+    let claim_name = &awaited.claim.name;
+    let claim = listers.claims.get(&awaited.claim).filter(|claim| *claim.uid == *awaited.claim_uid);
+    let claim = claim.ok_or_else(|| format!("persistentvolumeclaim {claim_name:?} not found"))?;
+
+    // The claim may get another volume than the chosen one.
+    let chosen = awaited.volume.as_deref();
+    let Some(name) = Some(&*claim.volume).filter(|name| !name.is_empty()).or(chosen) else {
+        return match *claim.selected_node == *node.name {
+            true => Ok(false),
+            false => Err(format!("provisioning failed for PVC {claim_name:?}")),
+        };
+    };
+
+    let is_chosen = chosen == Some(name);
+    let Some(volume) = listers.volumes.get(name) else {
+        // The watch of volumes may lag behind that of claims.
+        return if is_chosen {
+            Err(format!("persistentvolume {name:?} not found"))
+        } else {
+            Ok(false)
+        };
+    };
+    if !reaches(volume, node) {
+        return Err(format!("pv {name:?} node affinity doesn't match node {:?}", node.name));
+    }
+
+    let is_reserved = volume.claim.as_ref().is_some_and(|to| to.means(&awaited.claim, &claim.uid));
+    if is_chosen && !is_reserved {
+        return Err(format!("ClaimRef got reset for pv {name:?}"));
+    }
+    Ok(claim.is_bound)
 }
 
 fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {

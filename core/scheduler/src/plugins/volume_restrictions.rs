@@ -50,7 +50,7 @@ impl PreFilterState {
 fn check(state: &CycleState<'_>) -> Result<(), Status> {
     let claims = &state.cache.listers.claims;
     let is_lacking = |key: &ObjectKey| {
-        !claims.contains_key(key) && !state.pod.ephemeral_claims.contains(&key.name)
+        claims.get(key).is_none() && !state.pod.ephemeral_claims.contains_key(&key.name)
     };
     match state.pod.claim_keys().find(is_lacking) {
         Some(ObjectKey { name, .. }) => {

@@ -33,7 +33,7 @@ fn volumes<'a>(state: &CycleState<'a>) -> impl Iterator<Item = &'a str> {
 }
 
 fn check(state: &CycleState<'_>) -> Result<(), Status> {
-    match volumes(state).find(|volume| !state.cache.listers.volumes.contains_key(*volume)) {
+    match volumes(state).find(|volume| state.cache.listers.volumes.get(*volume).is_none()) {
         Some(volume) => Err(Status::unresolvable(format!("persistentvolume {volume:?} not found"))),
         None => Ok(()),
     }

@@ -7,7 +7,7 @@ pub mod random;
 use std::collections::{BTreeMap, VecDeque};
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::ObjectKey;
+use knarr_api_core::{ClientError, ObjectKey, Reason, Status};
 use knarr_json_core::{Value, json};
 use knarr_scheduler_core::{Configuration, Kind, PodRef, PreBindRequest, Scheduler, Verb};
 
@@ -23,6 +23,8 @@ pub struct Cluster {
     pub objects: BTreeMap<(Kind, ObjectKey), (Value, u64)>,
     /// The undelivered watch events.
     pub watches: BTreeMap<Kind, VecDeque<Item>>,
+    /// The kind whose watch [`Cluster::deliver_all`] holds back.
+    pub lagging: Option<Kind>,
     pub now: Timestamp,
     revision: u64,
     uids: u64,
@@ -57,6 +59,7 @@ impl Cluster {
             scheduler,
             objects: BTreeMap::new(),
             watches: Kind::ALL.map(|kind| (kind, VecDeque::new())).into(),
+            lagging: None,
             now: "2026-01-01T00:00:00Z".parse().unwrap(),
             revision: 1,
             uids: 0,
@@ -129,7 +132,8 @@ impl Cluster {
 
     /// Delivers all pending events, Pods last so that the objects they refer to are known.
     pub fn deliver_all(&mut self) {
-        while Kind::ALL.into_iter().rev().any(|kind| self.deliver(kind)) {}
+        let lagging = self.lagging;
+        while Kind::ALL.into_iter().rev().any(|kind| Some(kind) != lagging && self.deliver(kind)) {}
     }
 
     /// Binds as the API server does, or says why not.
@@ -164,19 +168,26 @@ impl Cluster {
         Ok(())
     }
 
-    /// Executes the pre-bind requests for volumes and devices.
-    pub fn pre_bind(&mut self, requests: &[PreBindRequest]) {
-        for PreBindRequest { verb, kind, key, body, .. } in requests {
-            match verb {
-                Verb::Create => self.put(body.clone()),
-                Verb::Delete => self.remove(*kind, key),
-                Verb::Patch => {
-                    let mut tree = self.get(*kind, key).unwrap().0.clone();
-                    merge(&mut tree, body);
-                    self.put(tree);
+    /// Executes a pre-bind request for a volume or for devices.
+    pub fn pre_bind(&mut self, request: &PreBindRequest) -> Result<(), ClientError> {
+        let PreBindRequest { verb, kind, key, body, .. } = request;
+        match verb {
+            Verb::Create => self.put(body.clone()),
+            Verb::Delete => self.remove(*kind, key),
+            Verb::Patch => {
+                let (mut tree, revision) = self.get(*kind, key).unwrap().clone();
+                let version = body["metadata"]["resourceVersion"].as_str();
+                if version.is_some_and(|version| version != revision.to_string()) {
+                    let status = Status::new(Reason::Conflict, "the object has been modified");
+                    return Err(ClientError::Refused(status));
                 }
+
+                merge(&mut tree, body);
+                tree["metadata"].as_object_mut().unwrap().remove("resourceVersion");
+                self.put(tree);
             }
         }
+        Ok(())
     }
 
     /// Marks a preemption victim as terminating. Its kubelet would finish the deletion.
