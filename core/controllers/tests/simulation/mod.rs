@@ -14,7 +14,9 @@ mod check;
 #[allow(dead_code, reason = "the registry's own tests use the rest")]
 #[path = "../../../apiserver/tests/cluster/mod.rs"]
 mod cluster;
+mod contention;
 mod machine;
+mod promises;
 mod ring;
 mod scheduling;
 
@@ -319,6 +321,7 @@ impl Simulation {
         check::always(&mut simulation.cluster);
         check::settled(&mut simulation.cluster);
         availability::check(&simulation.cluster);
+        promises::check(&simulation.cluster);
         simulation.log.text
     }
 

@@ -107,10 +107,21 @@ impl ControllerManager {
                 self.reflectors.iter_mut().nth(at).expect("it is one of them");
             if let Some(change) = reflector.next(cluster) {
                 self.engine.handle(*resource, &change);
+                if *resource == knarr_reconcile_core::DEFINITIONS {
+                    self.watch_custom_kinds();
+                }
                 return true;
             }
         }
         false
+    }
+
+    fn watch_custom_kinds(&mut self) {
+        for resource in self.engine.resources() {
+            self.reflectors
+                .entry(resource)
+                .or_insert_with(|| Reflector::new(resource, MANAGER, ""));
+        }
     }
 
     /// Reconciles one key, if any is ready.

@@ -6,7 +6,7 @@ use knarr_json_core::json;
 use knarr_random_core::Random;
 use knarr_reconcile_core::Change;
 use knarr_scheduler_core::{
-    Action, BindingOutcome, Configuration, Kind, PreBindRequest, Scheduler,
+    Action, BindingOutcome, Configuration, Kind, PodRef, PreBindRequest, Scheduler, Verb,
 };
 
 use super::Log;
@@ -21,6 +21,12 @@ pub struct Scheduling {
     scheduler: Scheduler,
     watches: [(Kind, Reflector); Kind::ALL.len()],
     requests: Vec<Action>,
+    /// PreBind requests that got no response, and may still arrive.
+    stray: Vec<ApiRequest>,
+    /// Chooses the watch that delivers next, and the PreBind requests that fail.
+    random: Random,
+    /// Whether PreBind requests have stopped failing.
+    pub is_calm: bool,
 }
 
 impl Scheduling {
@@ -30,6 +36,9 @@ impl Scheduling {
             scheduler: Scheduler::new(Configuration::default(), seed),
             watches,
             requests: Vec::new(),
+            stray: Vec::new(),
+            random: Random(seed),
+            is_calm: false,
         }
     }
 
@@ -42,7 +51,8 @@ impl Scheduling {
     }
 
     pub fn deliver_event(&mut self, cluster: &mut Cluster) -> bool {
-        for (kind, watch) in &mut self.watches {
+        let (before, after) = self.watches.split_at_mut(self.random.index(Kind::ALL.len()));
+        for (kind, watch) in after.iter_mut().chain(before) {
             if let Some(change) = watch.next(cluster) {
                 let (kind, scheduler) = (*kind, &mut self.scheduler);
                 match change {
@@ -92,11 +102,7 @@ impl Scheduling {
                 };
                 scheduler.handle_binding(&pod, outcome, now);
             }
-            Action::PreBind(pod, requests) => {
-                if let Err(refusal) = pre_bind(cluster, &requests) {
-                    scheduler.handle_pre_bind_refused(&pod, refusal, now);
-                }
-            }
+            Action::PreBind(pod, requests) => self.pre_bind(cluster, &pod, &requests, now),
             Action::Read(pod) => {
                 let get = ApiRequest::new(Method::Get, PODS.object_path(&pod.key, ""), None);
                 let found = request(cluster, USER, &get);
@@ -136,18 +142,43 @@ impl Scheduling {
         }
         true
     }
+
+    /// Sends the PreBind requests in order. They are few, so they fail more often than others.
+    fn pre_bind(
+        &mut self,
+        cluster: &mut Cluster,
+        pod: &PodRef,
+        requests: &[PreBindRequest],
+        now: Timestamp,
+    ) {
+        if let Some(late) = self.random.remove(&mut self.stray) {
+            drop(request(cluster, USER, &late));
+        }
+
+        for (at, wanted) in requests.iter().enumerate() {
+            let sent = api_request(wanted);
+            let unknown = Err(ClientError::Unknown("trouble".to_owned()));
+            let answer = match self.random.index(if self.is_calm { 1 } else { 10 }) {
+                1 => {
+                    self.stray.push(sent);
+                    unknown
+                }
+                2 => request(cluster, USER, &sent).and(unknown),
+                _ => request(cluster, USER, &sent),
+            };
+            if let Err(error) = answer {
+                return self.scheduler.handle_pre_bind_failed(pod, &requests[at..], &error, now);
+            }
+        }
+    }
 }
 
-/// Sends the PreBind requests in order. An error includes the requests that were not completed.
-fn pre_bind<'r>(
-    cluster: &mut Cluster,
-    requests: &'r [PreBindRequest],
-) -> Result<(), (&'r [PreBindRequest], String)> {
-    requests.iter().enumerate().try_for_each(|(at, wanted)| {
-        let PreBindRequest { kind, key, subresource, body, .. } = wanted;
-        let form = PatchType::Strategic;
-        let patch = ApiRequest::patch(kind.resource(), key, subresource, form, body.clone());
-        let answer = request(cluster, USER, &patch).map(drop);
-        answer.map_err(|error| (&requests[at..], error.to_string()))
-    })
+fn api_request(request: &PreBindRequest) -> ApiRequest {
+    let PreBindRequest { verb, kind, key, subresource, body } = request.clone();
+    let resource = kind.resource();
+    match verb {
+        Verb::Create => ApiRequest::new(Method::Post, resource.path(&key.namespace), Some(body)),
+        Verb::Delete => ApiRequest::new(Method::Delete, resource.object_path(&key, ""), Some(body)),
+        Verb::Patch => ApiRequest::patch(resource, &key, subresource, PatchType::Strategic, body),
+    }
 }
