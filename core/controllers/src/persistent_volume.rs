@@ -7,6 +7,7 @@
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Value, json};
@@ -19,12 +20,24 @@ use knarr_reconcile_core::{
     Watch, Write,
 };
 
-use crate::facts::{AVAILABLE, BY_CLAIM, BY_VOLUME_CLAIM, Pod, UNBOUND};
+use crate::facts::{AVAILABLE, BY_CLAIM, BY_VOLUME_CLAIM, BY_VOLUME_NAME, Pod, UNBOUND};
 use crate::fields::{
     PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS, STORAGE_CLASSES,
 };
 
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+/// The in-tree provisioners that CSI drivers have replaced.
+const MIGRATED_PROVISIONERS: [(&str, &str); 7] = [
+    ("kubernetes.io/aws-ebs", "ebs.csi.aws.com"),
+    ("kubernetes.io/azure-disk", "disk.csi.azure.com"),
+    ("kubernetes.io/azure-file", "file.csi.azure.com"),
+    ("kubernetes.io/cinder", "cinder.csi.openstack.org"),
+    ("kubernetes.io/gce-pd", "pd.csi.storage.gke.io"),
+    ("kubernetes.io/portworx-volume", "pxd.portworx.com"),
+    ("kubernetes.io/vsphere-volume", "csi.vsphere.vmware.com"),
+];
+/// How often a waiting claim's Event is repeated, so that it does not expire.
+const SYNC_PERIOD: Duration = Duration::from_secs(15);
 
 /// The controller's definition.
 pub fn controller() -> Controller {
@@ -33,7 +46,7 @@ pub fn controller() -> Controller {
         user: "system:serviceaccount:kube-system:persistent-volume-binder",
         watches: Vec::from([
             Watch::new(VOLUMES, Wake::With(keys_of_volume)).with_indexes(&[BY_CLAIM, AVAILABLE]),
-            Watch::new(CLAIMS, Wake::With(keys_of_claim)).with_indexes(&[UNBOUND]),
+            Watch::new(CLAIMS, Wake::With(keys_of_claim)).with_indexes(&[UNBOUND, BY_VOLUME_NAME]),
             Watch::new(STORAGE_CLASSES, Wake::With(keys_of_class)),
             Watch::new(PODS, Wake::With(keys_of_pod)).with_indexes(&[BY_VOLUME_CLAIM]),
         ]),
@@ -49,9 +62,13 @@ fn unbound<'a>(view: &'a InformerCache, class: &str) -> impl Iterator<Item = Key
     view.by_index(CLAIMS, &UNBOUND, class).map(|row| Key::new(CLAIMS, row.key.clone()))
 }
 
-/// The keys of the volume and its claim or, if it has none, of the unbound claims of its class.
+/// The keys of the volume, of the claims that name it, and of its claim or, if it has none, the
+/// unbound claims of its class.
 fn keys_of_volume(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let mut keys = Vec::from([Key::new(VOLUMES, delta.latest().key.clone())]);
+    let key = &delta.latest().key;
+    let mut keys = Vec::from([Key::new(VOLUMES, key.clone())]);
+    let naming = view.by_index(CLAIMS, &BY_VOLUME_NAME, &key.name);
+    keys.extend(naming.map(|claim| Key::new(CLAIMS, claim.key.clone())));
     for volume in delta.rows().map(CachedObject::facts::<PersistentVolume>) {
         keys.extend(volume.claim.as_ref().map(|claim| Key::new(CLAIMS, claim.key())));
     }
@@ -123,9 +140,11 @@ impl<'a> Binding<'a> {
             };
         };
         let is_free = facts(volume).claim.is_none();
-        let objection =
-            self.claim.objection(facts(volume)).filter(|_| is_free && !self.claim.is_bound);
-        match objection {
+        let objection = match facts(volume).is_deleting {
+            true => Some(format!("the volume is marked for deletion {:?}", named.name)),
+            false => self.claim.objection(facts(volume)).map(String::from),
+        };
+        match objection.filter(|_| is_free && !self.claim.is_bound) {
             Some(why) => {
                 let name = &volume.key.name;
                 let why = format!("Cannot bind to requested volume {name:?}: {why}");
@@ -182,7 +201,7 @@ impl<'a> Binding<'a> {
     fn wait(&self, kind: EventKind, reason: &'static str, why: impl Into<String>) -> Plan {
         match self.status("Pending", None) {
             Some(write) => Plan::writes([write].into()),
-            None => Plan::none().with_event(self.event(kind, reason, why)),
+            None => Plan::none().with_event(self.event(kind, reason, why)).again_after(SYNC_PERIOD),
         }
     }
 
@@ -242,8 +261,8 @@ impl<'a> Binding<'a> {
         self.wait(EventKind::Normal, "WaitForPodScheduled", why)
     }
 
-    /// The volume that is pre-bound to this claim, or the smallest matching free one. With delayed
-    /// binding, the scheduler chooses among free volumes.
+    /// The volume that is pre-bound to this claim, or the matching free one with the fewest access
+    /// modes, and then the least capacity. With delayed binding, the scheduler chooses among free volumes.
     fn best(&self, is_delayed: bool) -> Option<&'a CachedObject> {
         let own = format!("{}/{}", self.row.key.namespace, self.row.key.name);
         let mut own = self.view.by_index(VOLUMES, &BY_CLAIM, &own);
@@ -254,7 +273,10 @@ impl<'a> Binding<'a> {
         let class = self.claim.class.as_deref().unwrap_or_default();
         let free = self.view.by_index(VOLUMES, &AVAILABLE, class);
         let free = free.filter(|volume| self.claim.takes(facts(volume)));
-        free.min_by_key(|volume| (facts(volume).terms.size, &volume.key))
+        free.min_by_key(|volume| {
+            let terms = &facts(volume).terms;
+            (terms.access_modes.len(), terms.size, &volume.key)
+        })
     }
 
     /// Assigns the default class retroactively.
@@ -280,10 +302,14 @@ impl<'a> Binding<'a> {
         let Some(class) = class else {
             return failed(format!("storageclass.storage.k8s.io {name:?} not found"));
         };
-        let provisioner = &*class.provisioner;
+
+        let mut migrated = MIGRATED_PROVISIONERS.into_iter();
+        let driver = migrated.find(|(in_tree, _)| **in_tree == *class.provisioner);
+        let provisioner = driver.map_or(&*class.provisioner, |(_, driver)| driver);
         if provisioner.starts_with("kubernetes.io/") {
             return failed(format!("no volume plugin matched name: {provisioner}"));
         }
+
         if &*self.claim.provisioner != provisioner {
             let mut tree = self.row.tree();
             for annotation in STORAGE_PROVISIONER {
@@ -291,6 +317,7 @@ impl<'a> Binding<'a> {
             }
             return Plan::writes([Write::put_exact(CLAIMS, self.row, "", tree)].into());
         }
+
         let why = format!(
             "Waiting for a volume to be created either by the external provisioner '{provisioner}' \
              or manually by the system administrator. If volume creation is delayed, please verify \
@@ -304,9 +331,12 @@ impl<'a> Binding<'a> {
         if let Some(write) = self.reserve(volume) {
             return Plan::writes([write].into());
         }
+
+        // The volume's write comes first: it fails if the cached `claimRef` is outdated, and a
+        // claim's `volumeName` can never be changed.
         let bound = phase(volume, "Bound", "");
         let own = self.name_volume(volume).or_else(|| self.status("Bound", Some(volume)));
-        Plan::writes(bound.into_iter().chain(own).collect())
+        Plan::writes(bound.into_iter().collect()).then(own.into_iter().collect())
     }
 
     /// Sets the volume's `claimRef` to this claim, unless it already has this claim's UID.

@@ -210,37 +210,56 @@ fn reservations<'a>(
     })
 }
 
+/// Looks up Pods by name and uid, and collects the live reads that this needs.
+struct PodLookup<'a> {
+    cache: &'a InformerCache,
+    ctx: &'a Ctx<'a>,
+    asks: Vec<Ask>,
+}
+
+impl PodLookup<'_> {
+    /// Whether a Pod may still run. The cache may not have it yet, or have an earlier one of its
+    /// name, so only a live read shows that it is gone.
+    fn may_run(&mut self, key: ObjectKey, uid: &str) -> bool {
+        if let Some(pod) = self.cache.get(PODS, &key).filter(|pod| *pod.meta.uid == *uid) {
+            return !is_done(pod);
+        }
+
+        let ask = Ask::get(PODS, key);
+        let live = self.ctx.answer(&ask);
+        if !self.asks.contains(&ask) {
+            self.asks.push(ask);
+        }
+        live.is_none_or(|pod| text(pod, "/metadata/uid") == uid)
+    }
+}
+
 /// Removes the reservations of finished and deleted Pods. A claim that loses its last one is
 /// deallocated if it has the scheduler's finalizer. An unreserved claim is deleted if the Pod that
 /// owns it is done or was replaced.
 fn claim(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CLAIMS, &key.object) else { return Plan::none() };
     let (tree, namespace) = (row.tree(), &*row.key.namespace);
-    let (mut users, mut asks, mut count) = (Vec::new(), Vec::new(), 0);
-    for user in items(&tree, "/status/reservedFor") {
-        count += 1;
+    let mut pods = PodLookup { cache: view, ctx, asks: Vec::new() };
+
+    let count = items(&tree, "/status/reservedFor").count();
+    let users = items(&tree, "/status/reservedFor").filter(|user| {
         let is_pod = text(user, "/apiGroup").is_empty() && text(user, "/resource") == "pods";
-        let (pod, uid) = (ObjectKey::new(namespace, text(user, "/name")), text(user, "/uid"));
-        let uses = match view.get(PODS, &pod) {
-            _ if !is_pod => true,
-            Some(pod) => *pod.meta.uid == *uid && !is_done(pod),
-            // The cache may not have the Pod yet.
-            None => {
-                let ask = Ask::get(PODS, pod);
-                match ctx.answer(&ask) {
-                    Some(pod) => text(pod, "/metadata/uid") == uid,
-                    None => {
-                        asks.push(ask);
-                        true
-                    }
-                }
-            }
-        };
-        users.extend(uses.then(|| user.clone()));
+        !is_pod || pods.may_run(ObjectKey::new(namespace, text(user, "/name")), text(user, "/uid"))
+    });
+    let users: Vec<Value> = users.cloned().collect();
+
+    // The garbage collector deletes the claims of a Pod that no longer exists.
+    let owner = row.meta.controller().filter(|owner| *owner.kind == *"Pod");
+    let is_obsolete =
+        owner.filter(|_| users.is_empty() && !row.meta.deleting()).is_some_and(|owner| {
+            let key = ObjectKey::new(namespace, &*owner.name);
+            view.get(PODS, &key).is_some() && !pods.may_run(key, &owner.uid)
+        });
+    if ctx.answers_to(&pods.asks).is_none() {
+        return Plan::ask(pods.asks);
     }
-    if !asks.is_empty() {
-        return Plan::ask(asks);
-    }
+
     let mut stages = Vec::new();
     let is_over = row.meta.deleting() && row.meta.has_finalizer(FINALIZER) && users.is_empty();
     if users.len() < count || is_over && tree["status"]["allocation"].is_object() {
@@ -260,12 +279,7 @@ fn claim(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         tree["metadata"]["finalizers"] = others.map(ToString::to_string).collect();
         return Plan::writes([Write::put_exact(CLAIMS, row, "", tree)].into());
     }
-    let owner = row.meta.controller().filter(|_| users.is_empty() && !row.meta.deleting());
-    let pod = owner.and_then(|owner| {
-        let pod = view.get(PODS, &ObjectKey::new(namespace, &*owner.name))?;
-        (*pod.meta.uid != *owner.uid || is_done(pod)).then_some(pod)
-    });
-    if pod.is_some() {
+    if is_obsolete {
         stages.push(Vec::from([Write::delete(CLAIMS, row)]));
     }
     Plan { stages, ..Plan::none() }

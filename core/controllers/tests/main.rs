@@ -13,6 +13,7 @@ mod rollout;
 #[path = "../../reconcile/tests/sim/mod.rs"]
 mod sim;
 mod simulation;
+mod stale_volumes;
 mod unreachable;
 mod upstream;
 mod zones;

@@ -497,9 +497,16 @@ fn delete(driver: &Controller<'_>, row: &CachedObject, ctx: &Ctx<'_>) -> Result<
     let class =
         view.get(STORAGE_CLASSES, &ObjectKey::new("", &*volume.class)).map(CachedObject::tree);
     let key = deletion_secret(&tree, class.as_ref());
-    if let Some(ask) = key.as_ref().map(secret).filter(|ask| ctx.answer(ask).is_none()) {
-        return Ok(Plan::ask([ask].into()));
+
+    let live = Ask::get(VOLUMES, (*row.key).clone());
+    let asks: Vec<Ask> = [live].into_iter().chain(key.as_ref().map(secret)).collect();
+    let Some(answers) = ctx.answers_to(&asks) else { return Ok(Plan::ask(asks)) };
+    // DeleteVolume has no precondition, and a user may just have rescued the volume.
+    let decisive = ["/metadata/uid", "/spec/claimRef/uid", "/spec/persistentVolumeReclaimPolicy"];
+    if decisive.iter().any(|field| text(answers[0], field) != text(&tree, field)) {
+        return Ok(Plan::view_is_behind());
     }
+
     // The Secret may be gone already; the driver decides whether it needs one.
     let secrets = read_secret(ctx, key.as_ref()).unwrap_or_default();
     let handle = &tree["spec"]["csi"]["volumeHandle"];

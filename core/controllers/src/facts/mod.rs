@@ -18,7 +18,7 @@ pub(crate) use selector::{
     BY_LABEL, ORPHANS, Selects, label_words, selected, selecting, selector_word,
 };
 pub(crate) use service::Service;
-pub(crate) use volume::{AVAILABLE, BY_CLAIM, BY_HANDLE, UNBOUND};
+pub(crate) use volume::{AVAILABLE, BY_CLAIM, BY_HANDLE, BY_VOLUME_NAME, UNBOUND};
 pub(crate) use workload::Workload;
 
 use alloc::string::ToString;

@@ -43,3 +43,11 @@ pub(crate) const UNBOUND: Index = Index {
         if claim.is_bound { Vec::new() } else { [class.to_string()].into() }
     },
 };
+/// Finds claims by `volumeName`.
+pub(crate) const BY_VOLUME_NAME: Index = Index {
+    name: "volume name",
+    values: |row| {
+        let volume = &row.facts::<PersistentVolumeClaim>().volume;
+        if volume.is_empty() { Vec::new() } else { [volume.to_string()].into() }
+    },
+};
