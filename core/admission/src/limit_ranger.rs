@@ -133,9 +133,9 @@ pub(crate) fn validate(
         let [requests, limits] = [Requirement::Requests, Requirement::Limits];
         match (attributes.resource.resource, kind) {
             ("persistentvolumeclaims", "PersistentVolumeClaim") => {
-                let usage =
-                    Usage { requests: resource_list(&spec["resources"]["requests"]), limits: None };
-                usage.check(&limit, &mut broken);
+                let usage = Usage { requests: claim_requests(object), limits: None };
+                let stored = attributes.old.map(claim_requests).unwrap_or_default();
+                usage.check(&usage.without_unchanged(&limit, &stored), &mut broken);
             }
             ("pods", "Pod") => {
                 // Upstream does not count Pod-level huge pages here.
@@ -171,6 +171,10 @@ pub(crate) fn validate(
     }
 }
 
+fn claim_requests(claim: &Value) -> ResourceList {
+    resource_list(&claim["spec"]["resources"]["requests"])
+}
+
 /// The requests and limits of a container, Pod or claim.
 struct Usage {
     requests: ResourceList,
@@ -179,6 +183,20 @@ struct Usage {
 }
 
 impl Usage {
+    /// The limit without its bounds on requests that an update leaves as they are stored. A claim
+    /// may be older than its LimitRange, and cannot shrink.
+    fn without_unchanged(&self, limit: &Value, stored: &ResourceList) -> Value {
+        let mut limit = limit.clone();
+        for (name, _) in stored.iter().filter(|(name, old)| self.requests.get(*name) == Some(old)) {
+            for bound in ["/min", "/max"] {
+                if let Some(bounds) = limit.pointer_mut(bound).and_then(Value::as_object_mut) {
+                    bounds.remove(name);
+                }
+            }
+        }
+        limit
+    }
+
     fn check(&self, limit: &Value, broken: &mut Vec<String>) {
         let kind = text(limit, "/type");
         for (name, least) in resource_list(&limit["min"]) {
