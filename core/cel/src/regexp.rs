@@ -349,8 +349,8 @@ mod tests {
             let pattern = parts.concat();
             let text: String = text.into_iter().collect();
             if let Ok(parsed) = ParsedRegex::new(&pattern) {
-                let program = meta::Builder::new().build_from_hir(&parsed.tree).expect("it is small");
-                let unreduced = Regex { program, alphabet: None };
+                let program = meta::Builder::new().build_from_hir(&parsed.tree);
+                let unreduced = Regex { program: program.expect("it is small"), alphabet: None };
                 let reduced = parsed.compile().expect("it is small");
                 assert_eq!(reduced.find_all(&text, 99), unreduced.find_all(&text, 99), "{pattern}");
             }

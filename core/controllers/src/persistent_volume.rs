@@ -262,7 +262,8 @@ impl<'a> Binding<'a> {
     }
 
     /// The volume that is pre-bound to this claim, or the matching free one with the fewest access
-    /// modes, and then the least capacity. With delayed binding, the scheduler chooses among free volumes.
+    /// modes, and then the least capacity. With delayed binding, the scheduler chooses among free
+    /// volumes.
     fn best(&self, is_delayed: bool) -> Option<&'a CachedObject> {
         let own = format!("{}/{}", self.row.key.namespace, self.row.key.name);
         let mut own = self.view.by_index(VOLUMES, &BY_CLAIM, &own);

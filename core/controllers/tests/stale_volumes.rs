@@ -35,7 +35,8 @@ fn claim_is_not_bound_to_a_volume_that_another_claim_has_taken() {
         "metadata": {"name": "a", "namespace": "x", "uid": "a"},
         "spec": {"storageClassName": ""}, "status": {"phase": "Pending"}}));
     let volume_of = |claim: &str| {
-        json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v", "uid": "v"},
+        json!({"apiVersion": "v1", "kind": "PersistentVolume",
+            "metadata": {"name": "v", "uid": "v"},
             "spec": {"claimRef": {"namespace": "x", "name": claim, "uid": claim}},
             "status": {"phase": "Available"}})
     };
@@ -61,7 +62,8 @@ fn csi_volume_is_not_deleted_after_its_policy_changed_to_retain() {
             "annotations": {"csi.knarr.io/capabilities": capabilities.to_string()}},
         "spec": {"drivers": [{"name": "d", "nodeID": "n"}]}}));
     let volume_with = |policy: &str| {
-        json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v", "uid": "v"},
+        json!({"apiVersion": "v1", "kind": "PersistentVolume",
+            "metadata": {"name": "v", "uid": "v"},
             "spec": {"persistentVolumeReclaimPolicy": policy,
                 "claimRef": {"namespace": "x", "name": "gone", "uid": "gone"},
                 "csi": {"driver": "d", "volumeHandle": "h"}},
