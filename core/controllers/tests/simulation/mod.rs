@@ -15,7 +15,9 @@ mod check;
 #[allow(dead_code, reason = "the registry's own tests use the rest")]
 #[path = "../../../apiserver/tests/cluster/mod.rs"]
 mod cluster;
+mod contention;
 mod machine;
+mod promises;
 mod ring;
 mod scheduling;
 mod wake_ups;
@@ -327,6 +329,7 @@ impl Simulation {
         check::settled(&mut simulation.cluster);
         simulation.check_no_missed_wake_up();
         availability::check(&simulation.cluster);
+        promises::check(&simulation.cluster);
         simulation.log.text
     }
 
