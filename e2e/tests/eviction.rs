@@ -3,6 +3,7 @@
 use std::fs;
 
 use knarr_e2e::{Machine, Outcome, UP, alone};
+use rustix::process::{Resource, Rlimit, prlimit};
 
 /// A Pod with a volume on the node's disk.
 fn pod(name: &str, spec: &str, script: &str) -> String {
@@ -71,6 +72,32 @@ fn disk_pressure_evicts_the_pod_that_uses_most() {
         machine.wait("pod/patient", "condition=Ready");
         machine.wait("node/node-1", "condition=DiskPressure=False");
         assert_eq!(machine.value("pod/modest", ".status.phase"), "Running");
+    });
+}
+
+#[test]
+fn lack_of_file_descriptors_neither_evicts_nor_restarts_a_pod() {
+    alone(|machine| {
+        let up = machine.up();
+        machine.import("busybox");
+        let probe = "    livenessProbe: {tcpSocket: {port: 80}, periodSeconds: 1}\n";
+        machine.apply(&(pod("web", "", "httpd -p 80") + probe));
+        machine.wait("pod/web", "condition=Ready");
+        let container_id = || machine.value("pod/web", ".status.containerStatuses[0].containerID");
+        let before = container_id();
+
+        let maximum = rustix::process::getrlimit(Resource::Nofile).maximum;
+        let exhausted = Rlimit { current: Some(0), maximum };
+        let usual = prlimit(Some(up.pid()), Resource::Nofile, exhausted).unwrap();
+        // Ten probes fall between two rounds of the eviction manager.
+        up.until_output("failed to observe eviction signals", 2);
+        prlimit(Some(up.pid()), Resource::Nofile, Rlimit { maximum, ..usual }).unwrap();
+
+        machine.apply(&pod("later", "", "true"));
+        machine.wait("pod/later", "condition=Ready");
+        assert_eq!(machine.value("pod/web", ".status.phase"), "Running");
+        assert_eq!(container_id(), before);
+        assert_eq!(machine.kubectl("get events --field-selector reason=Killing -o name"), "");
     });
 }
 

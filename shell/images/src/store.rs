@@ -123,8 +123,9 @@ impl Store {
     /// Refuses layers whose opaque directories this process's overlays would not recognize.
     fn check_attributes(&self) -> Result<(), Error> {
         let (marker, wanted) = (self.root.join(USERXATTR), UserNamespace::current().is_some());
-        let mut layers = fs::read_dir(self.root.join("layers")).into_iter().flatten();
-        let changed = match (marker.exists(), layers.next()) {
+        let layers = folder_names(&self.root.join("layers"))?;
+        let is_marked = marker.try_exists().map_err(io_error("open the image store"))?;
+        let changed = match (is_marked, layers.first()) {
             (found, _) if found == wanted => Ok(()),
             (false, None) => fs::write(marker, ""),
             (true, None) => fs::remove_file(marker),

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use knarr_client::{Backoff, Client, ClientError};
-use knarr_cri::{CgroupManager, CriError, ImageService, RuntimeService};
+use knarr_cri::{CgroupManager, Code, CriError, ImageService, RuntimeService};
 use knarr_informer::{Informers, Scope};
 use knarr_json_core::Value;
 use knarr_kubelet_core::ConfigError;
@@ -53,7 +53,7 @@ use crate::secret_configmap_manager::ObjectCache;
 use crate::serve::Server;
 use crate::single_pod_volumes::SinglePodVolumes;
 use crate::standalone::{self, StandaloneConfig};
-use crate::static_pods::{MirrorPod, StaticPods};
+use crate::static_pods::{ManifestCache, MirrorPod, StaticPods};
 use crate::stats::Usage;
 use crate::{Certificates, cpus, node_shutdown};
 use crate::{
@@ -286,6 +286,7 @@ pub(crate) struct Node {
     pub(crate) reboot: OnceLock<Eviction>,
     /// Static Pods and their mirror Pods.
     pub(crate) static_pods: watch::Sender<StaticPods>,
+    pub(crate) manifests: ManifestCache,
     /// The uids of adopted static Pods, by the uid that their manifest would have.
     pub(crate) adopted_uids: OnceLock<BTreeMap<String, String>>,
     pub(crate) mirrors: Mutex<BTreeMap<String, MirrorPod>>,
@@ -341,9 +342,12 @@ impl Node {
         lock(&self.mirrors)
     }
 
-    pub(crate) async fn runs(&self, id: &str) -> bool {
-        let status = self.runtime.container_status(id).await;
-        status.is_ok_and(|status| status.state == ContainerState::Running)
+    /// Whether a container runs, or may run because its status is unknown.
+    pub(crate) async fn may_run(&self, id: &str) -> bool {
+        match self.runtime.container_status(id).await {
+            Ok(status) => status.state == ContainerState::Running,
+            Err(error) => error.code != Code::NotFound,
+        }
     }
 
     /// Reports that a Pod's network is gone.
@@ -415,6 +419,7 @@ pub async fn run(
     let capacity = machine::capacity(&config).map_err(AgentError::State)?;
     let allocatable = config.reservations.allocatable(&capacity, &config.eviction.thresholds);
     cgroups::hold_reserved(cgroups.clone(), &config.reservations.enforcement).await?;
+    let archives = Archives::open(config.state_dir.join("node/image-archives.json"));
     let (events, _recorder) = knarr_informer::Recorder::start();
     let node = Arc::new(Node {
         events,
@@ -432,6 +437,7 @@ pub async fn run(
         shuts_down: watch::Sender::default(),
         reboot: OnceLock::new(),
         static_pods: watch::Sender::default(),
+        manifests: ManifestCache::open(&config).map_err(AgentError::State)?,
         adopted_uids: OnceLock::new(),
         mirrors: Mutex::default(),
         mirrors_changed: Notify::new(),
@@ -443,7 +449,7 @@ pub async fn run(
         pull_records,
         pullers: Semaphore::new(config.images.max_parallel_pulls.max(1)),
         credential_providers: CredentialProviders::new(&config.images.credential_providers),
-        archives: Archives::open(config.state_dir.join("node/image-archives.json")),
+        archives: archives.map_err(AgentError::State)?,
         allocatable: allocatable.map_err(AgentError::Allocatable)?,
         containers: ContainerManager::open(&config, &capacity).map_err(AgentError::Containers)?,
         capacity,
@@ -528,7 +534,7 @@ async fn start(node: &Arc<Node>, tasks: &mut JoinSet<()>) -> Result<(), AgentErr
         return Ok(());
     }
     if let Some(folder) = &node.config.static_pod_path {
-        static_pods::adopt(node, folder).await.map_err(AgentError::Runtime)?;
+        static_pods::adopt(node, folder).await?;
         static_pods::load(node, folder, String::new()).await;
     }
     tasks.spawn(standalone::register(node.clone()));

@@ -154,7 +154,7 @@ impl ContainerLifecycle {
     async fn wait_for_exits(&self, ids: &[String]) {
         let mut exits = self.node.exits.subscribe();
         for id in ids {
-            while self.node.runs(id).await && exits.changed().await.is_ok() {}
+            while self.node.may_run(id).await && exits.changed().await.is_ok() {}
         }
     }
 }

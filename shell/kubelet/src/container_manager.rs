@@ -26,7 +26,7 @@ use tokio::sync::{Mutex as AsyncMutex, Notify};
 use tracing::warn;
 
 use crate::agent::{Node, NodeConfig, blocking};
-use crate::{files, machine};
+use crate::{files, key, machine};
 
 /// Whether a Pod is new to this node.
 #[derive(Clone, Copy)]
@@ -139,7 +139,7 @@ fn open_cpus(config: &NodeConfig) -> Result<Checkpointed<CpuManager>, ConfigErro
     let mut manager = CpuManager::new(&config.cpu_manager, topology, &config.reservations)?;
     let file = config.pods_dir.join("cpu_manager_state");
     restore("CPU manager", &file, |read: &CpuCheckpoint| manager.restore(read))?;
-    let here = files::pod_uids(config);
+    let here = files::pod_uids(config).map_err(|error| error.to_string())?;
     manager.retain(|uid| here.iter().any(|own| own == uid));
     checkpointed(manager, file, CpuManager::checkpoint)
 }
@@ -154,7 +154,7 @@ fn open_memory(
     let mut manager = MemoryManager::new(&config.memory_manager, nodes, &kept)?;
     let file = config.pods_dir.join("memory_manager_state");
     restore("memory manager", &file, |read: &MemoryCheckpoint| manager.restore(read))?;
-    let here = files::pod_uids(config);
+    let here = files::pod_uids(config).map_err(|error| error.to_string())?;
     manager.retain(|uid| here.iter().any(|own| own == uid));
     checkpointed(manager, file, MemoryManager::checkpoint)
 }
@@ -177,7 +177,15 @@ impl Node {
             }
         }
         let changed = self.owned(pod.metadata.uid.as_deref().unwrap_or_default());
-        self.write_checkpoint(changed).await.map_err(|error| unexpected(&error))
+        match (self.write_checkpoint(changed).await, admission) {
+            (Ok(()), _) => Ok(()),
+            (Err(error), Admission::New) => Err(unexpected(&error)),
+            // A rejection would kill the running Pod.
+            (Err(error), Admission::Begun) => {
+                warn!(pod = %key(pod), %error, "failed to checkpoint a running Pod's resources");
+                Ok(())
+            }
+        }
     }
 
     fn owned(&self, uid: &str) -> Changed {

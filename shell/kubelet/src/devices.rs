@@ -74,9 +74,9 @@ impl Devices {
         let nodes = machine::numa_nodes(Path::new("/sys/devices/system/node"))?;
         let nodes = nodes.iter().map(|node| node.id).collect();
         // As upstream, ignore a damaged checkpoint: a node without its devices is better than none.
-        let checkpoint: DeviceCheckpoint = files::read_rebuildable(&file).unwrap_or_default();
+        let checkpoint: DeviceCheckpoint = files::read_rebuildable(&file)?.unwrap_or_default();
         let mut manager = DeviceManager::restore(checkpoint, nodes, now());
-        let here = files::pod_uids(config);
+        let here = files::pod_uids(config)?;
         manager.retain(|uid| here.iter().any(|own| own == uid));
         let counts = watch::Sender::new(manager.counts(now()));
         let (manager, plugins) = (Mutex::new(manager), DevicePlugins::default());

@@ -1,6 +1,7 @@
 //! The contents of a Pod's `hostname`, `hosts` and `resolv.conf`, from the node's own files.
 
 use std::path::Path;
+use std::{fs, io};
 
 use knarr_kubelet_core::config;
 use knarr_kubelet_core::dns_config::{self, NodeResolvers};
@@ -10,25 +11,66 @@ use knarr_typed_core::Pod;
 use crate::agent::{Node, NodeConfig};
 use crate::files::{self, Names};
 
+/// The default of `--resolv-conf`. A machine without a network may lack it.
+const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// systemd-resolved's list of upstream servers.
 const RESOLVED_UPLINK: &str = "/run/systemd/resolve/resolv.conf";
 
-fn read(path: &Path) -> String {
-    std::fs::read_to_string(path).unwrap_or_default()
+/// The node's own files.
+pub(crate) struct NodeFiles {
+    hosts: String,
+    resolv_conf: String,
+    resolved_uplink: String,
 }
 
-fn with_resolvers<T>(node: &NodeConfig, call: impl FnOnce(NodeResolvers<'_>) -> T) -> T {
-    let (resolv_conf, uplink) = (read(&node.resolv_conf), read(Path::new(RESOLVED_UPLINK)));
-    call(NodeResolvers { resolv_conf: &resolv_conf, resolved_uplink: &uplink })
-}
+impl NodeFiles {
+    /// # Errors
+    /// A file cannot be read, or `--resolv-conf` names one that does not exist.
+    pub(crate) fn read(node: &NodeConfig) -> io::Result<Self> {
+        let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
+        let optional = |path: &str| -> io::Result<String> {
+            Ok(files::read_optional(Path::new(path))?.map(text).unwrap_or_default())
+        };
 
-pub(crate) fn of(node: &NodeConfig, pod: &Pod, addresses: &[String]) -> Names {
-    Names {
-        hostname: hostname(node, pod),
-        hosts: dns_config::hosts(pod, addresses, &node.cluster_dns, &read(Path::new("/etc/hosts"))),
-        resolv_conf: with_resolvers(node, |own| {
-            dns_config::resolv_conf(pod, &node.cluster_dns, own)
-        }),
+        let path = &node.resolv_conf;
+        let resolv_conf = match path == Path::new(RESOLV_CONF) {
+            true => optional(RESOLV_CONF)?,
+            false => fs::read(path).map(text).map_err(|error| {
+                let message = format!("failed to read --resolv-conf {}: {error}", path.display());
+                io::Error::new(error.kind(), message)
+            })?,
+        };
+
+        Ok(Self {
+            hosts: optional("/etc/hosts")?,
+            resolv_conf,
+            resolved_uplink: optional(RESOLVED_UPLINK)?,
+        })
+    }
+
+    fn resolvers(&self) -> NodeResolvers<'_> {
+        NodeResolvers { resolv_conf: &self.resolv_conf, resolved_uplink: &self.resolved_uplink }
+    }
+
+    /// The contents of a Pod's files.
+    pub(crate) fn of_pod(&self, node: &NodeConfig, pod: &Pod, addresses: &[String]) -> Names {
+        Names {
+            hostname: hostname(node, pod),
+            hosts: dns_config::hosts(pod, addresses, &node.cluster_dns, &self.hosts),
+            resolv_conf: dns_config::resolv_conf(pod, &node.cluster_dns, self.resolvers()),
+        }
+    }
+
+    /// The DNS configuration of a Pod's sandbox.
+    pub(crate) fn sandbox_dns(&self, node: &NodeConfig, pod: &Pod) -> DnsConfig {
+        dns_config::of_sandbox(pod, &node.cluster_dns, self.resolvers())
+    }
+
+    /// Records Events about what a Pod's DNS configuration omits.
+    pub(crate) fn report_dns_limits(&self, node: &Node, pod: &Pod) {
+        for warning in dns_config::warnings(pod, &node.config.cluster_dns, self.resolvers()) {
+            crate::node_status::pod_event(node, pod, &warning);
+        }
     }
 }
 
@@ -42,23 +84,11 @@ fn hostname(node: &NodeConfig, pod: &Pod) -> String {
 }
 
 /// Writes the Pod's `/etc` files if missing: a sandbox that upstream's kubelet started has none.
-pub(crate) fn ensure(node: &Node, pod: &Pod, addresses: &[String]) -> std::io::Result<()> {
+pub(crate) fn ensure(node: &Node, pod: &Pod, addresses: &[String]) -> io::Result<()> {
     let paths = node.paths(pod);
     if files::shared(&paths).iter().all(|(_, file)| Path::new(file).exists()) {
         return Ok(());
     }
-    files::write_names(&paths, &of(&node.config, pod, addresses))
-}
-
-/// The DNS configuration of a Pod's sandbox.
-pub(crate) fn sandbox_dns(node: &NodeConfig, pod: &Pod) -> DnsConfig {
-    with_resolvers(node, |own| dns_config::of_sandbox(pod, &node.cluster_dns, own))
-}
-
-/// Records Events about what a Pod's DNS configuration omits.
-pub(crate) fn report_dns_limits(node: &Node, pod: &Pod) {
-    let cluster = &node.config.cluster_dns;
-    for warning in with_resolvers(&node.config, |own| dns_config::warnings(pod, cluster, own)) {
-        crate::node_status::pod_event(node, pod, &warning);
-    }
+    let names = NodeFiles::read(&node.config)?.of_pod(&node.config, pod, addresses);
+    files::write_names(&paths, &names)
 }

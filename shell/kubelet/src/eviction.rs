@@ -1,11 +1,14 @@
 //! The eviction manager: checks every ten seconds for memory, disk and PID pressure, and takes the
 //! actions that `knarr_kubelet_core` decides.
+//!
+//! A failed read is no observation: it ends the round without an eviction.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use knarr_cri::Code;
 use knarr_kubelet_core::config::CONTAINER_NAME_LABEL;
 use knarr_kubelet_core::eviction::{
     Candidate, ContainerUsage, DiskUse, Manager, Observations, PodStats, Shortage, Signal,
@@ -30,6 +33,9 @@ const PERIOD: Duration = Duration::from_secs(10);
 const CLEANUP: Duration = Duration::from_secs(30);
 /// The poll interval of that wait.
 const CLEANUP_PERIOD: Duration = Duration::from_secs(1);
+/// How many rounds in a row may end because a Pod's disk usage is unknown. After that such a Pod
+/// is evicted first, so that none escapes eviction by being unmeasurable.
+const MAX_UNMEASURED_ROUNDS: u32 = 2;
 
 /// Errors are only logged.
 type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -38,14 +44,17 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) async fn run(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
     let mut manager = Manager::new(node.config.eviction.clone());
     Signal::names().for_each(|name| add(kubelet::kubelet_evictions, &[name], 0));
+    let mut unmeasured_rounds = 0;
+
     loop {
-        match synchronize(&node, &pods, &mut manager).await {
+        match synchronize(&node, &pods, &mut manager, &mut unmeasured_rounds).await {
             Ok(Some(evicted)) => {
+                unmeasured_rounds = 0;
                 // Wait, so that the next decision sees the reclaimed resources.
                 tokio::time::timeout(CLEANUP, cleaned_up(&node, evicted)).await.ok();
                 continue;
             }
-            Ok(None) => {}
+            Ok(None) => unmeasured_rounds = 0,
             Err(error) => warn!(%error, "failed to observe eviction signals"),
         }
         tokio::time::sleep(PERIOD).await;
@@ -57,6 +66,7 @@ async fn synchronize(
     node: &Node,
     pods: &mpsc::Sender<PodsRequest>,
     manager: &mut Manager,
+    unmeasured_rounds: &mut u32,
 ) -> Result<Option<LocalPod>, Error> {
     let shortage = manager.synchronize(&observe(node).await?, now());
     let conditions = manager.conditions(now());
@@ -79,7 +89,7 @@ async fn synchronize(
             return Ok(None);
         }
     }
-    evict(node, &shortage, active).await
+    evict(node, &shortage, active, unmeasured_rounds).await
 }
 
 async fn observe(node: &Node) -> Result<Observations, Error> {
@@ -88,7 +98,7 @@ async fn observe(node: &Node) -> Result<Observations, Error> {
     let images = images.first().ok_or("the runtime reports no image filesystem")?;
     let image_fs = machine::file_system(Path::new(&images.fs_id.mountpoint))?;
     let has_image_fs = node_fs.device != image_fs.device;
-    let mut signals = BTreeMap::from([(Signal::MemoryAvailable, machine::memory())]);
+    let mut signals = BTreeMap::from([(Signal::MemoryAvailable, machine::memory()?)]);
     let of_pods = cgroups::allocatable_memory(node);
     signals.extend(of_pods.map(|seen| (Signal::AllocatableMemoryAvailable, seen)));
     signals.extend(machine::pids().map(|pids| (Signal::PidAvailable, pids)));
@@ -105,7 +115,13 @@ async fn observe(node: &Node) -> Result<Observations, Error> {
 async fn delete_unused(node: &Node, ended: &[LocalPod]) {
     for pod in ended.iter().map(LocalPod::pod) {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let containers = PodStatus::of(&*node.runtime, uid).await.unwrap_or_default().containers;
+        let containers = match PodStatus::of(&*node.runtime, uid).await {
+            Ok(status) => status.containers,
+            Err(error) => {
+                warn!(pod = %key(&pod), %error, "failed to list a terminated Pod's containers");
+                continue;
+            }
+        };
         for run in containers.iter().filter(|run| run.state != ContainerState::Running) {
             match remove(node, &run.id, Logs::Remove).await {
                 Ok(()) => info!(pod = %key(&pod), id = run.id, "dead container removed"),
@@ -118,38 +134,56 @@ async fn delete_unused(node: &Node, ended: &[LocalPod]) {
     }
 }
 
-/// Evicts one Pod.
-async fn evict(
+/// The active Pods with their usage.
+async fn candidates(
     node: &Node,
     shortage: &Shortage,
-    active: Vec<LocalPod>,
-) -> Result<Option<LocalPod>, Error> {
-    let stats = node.runtime.list_pod_sandbox_stats(&PodSandboxFilter::default()).await?;
+    active: &[LocalPod],
+    unmeasured_rounds: &mut u32,
+) -> Result<Vec<Candidate>, Error> {
+    let sandboxes = node.runtime.list_pod_sandbox_stats(&PodSandboxFilter::default()).await?;
     let mut candidates = Vec::new();
-    for local in &active {
+
+    for local in active {
         let pod = local.pod();
-        let own = stats
+        let sandbox = sandboxes
             .iter()
-            .find(|own| Some(&own.attributes.metadata.uid) == pod.metadata.uid.as_ref());
-        if own.is_none() && local.is_evicted() {
+            .find(|stats| Some(&stats.attributes.metadata.uid) == pod.metadata.uid.as_ref());
+        if sandbox.is_none() && local.is_evicted() {
             // The Pod has stopped, but its terminal status is not reported yet.
             continue;
         }
-        let mut stats = own.map(used);
-        if let Some(own) = stats.as_mut().filter(|_| shortage.is_of_disk())
-            && let Err(error) = measure(node, &pod, own).await
+
+        let mut stats = sandbox.map(used);
+        if let Some(usage) = stats.as_mut().filter(|_| shortage.is_of_disk())
+            && let Err(error) = measure(node, &pod, usage).await
         {
-            // A Pod must not escape eviction by being unmeasurable.
+            if *unmeasured_rounds < MAX_UNMEASURED_ROUNDS {
+                *unmeasured_rounds += 1;
+                return Err(format!("disk usage of Pod {}: {error}", key(&pod)).into());
+            }
             warn!(pod = %key(&pod), %error, "failed to measure a Pod's disk usage");
             stats = None;
         }
         candidates.push(Candidate { pod, stats });
     }
+    Ok(candidates)
+}
+
+/// Evicts one Pod.
+async fn evict(
+    node: &Node,
+    shortage: &Shortage,
+    active: Vec<LocalPod>,
+    unmeasured_rounds: &mut u32,
+) -> Result<Option<LocalPod>, Error> {
+    let candidates = candidates(node, shortage, &active, unmeasured_rounds).await?;
     let resource = shortage.signal.resource();
     let Some(victim) = shortage.evict(candidates) else {
         warn!(resource, "no Pod can be evicted");
         return Ok(None);
     };
+
     let (pod, message) = (victim.candidate.pod, &victim.eviction.message);
     warn!(pod = %key(&pod), resource, message, "evicting a Pod");
     count(kubelet::kubelet_evictions, &[shortage.signal.name()]);
@@ -186,7 +220,10 @@ async fn measure(node: &Node, pod: &Pod, stats: &mut PodStats) -> Result<(), Err
         let logs = Path::new(&paths.logs).join(&run.metadata.name);
         // All instances of a container share one log directory.
         own.logs = taken(blocking(move || disk_usage(&logs)).await?);
-        let Ok(found) = node.runtime.container_stats(&run.id).await else { continue };
+        let found = match node.runtime.container_stats(&run.id).await {
+            Err(error) if error.code == Code::NotFound => continue,
+            found => found?,
+        };
         let number = |value: Option<u64>| i64::try_from(value.unwrap_or(0)).unwrap_or(i64::MAX);
         let layer = found.writable_layer;
         let (bytes, inodes) = (number(layer.used_bytes), number(layer.inodes_used));

@@ -250,8 +250,10 @@ pub(crate) fn track_lookups(node: &Node, pod: &Pod, sandboxes: &[PodSandboxStatu
     let ready = sandboxes.iter().filter(|sandbox| sandbox.state == PodSandboxState::Ready);
     let addresses = ready.flat_map(pod_status::addresses).filter_map(|it| it.parse().ok());
     log.assign(uid(pod), addresses.collect(), || {
-        let search = etc_files::sandbox_dns(&node.config, pod).searches;
-        Lookups::new(&search, &node.config.cluster_dns.domain)
+        // Without the search list, failed lookups are only reported under their full names.
+        let node_files = etc_files::NodeFiles::read(&node.config);
+        let search = node_files.map(|files| files.sandbox_dns(&node.config, pod).searches);
+        Lookups::new(&search.unwrap_or_default(), &node.config.cluster_dns.domain)
     });
 }
 

@@ -23,6 +23,7 @@ use knarr_mount::{beneath, give_all, give_folder, quota, remove_dir_all, unmount
 use knarr_oci_core::cri::Mount;
 use knarr_typed_core::Container;
 use rustix::mount::MountFlags;
+use serde::de::DeserializeOwned;
 use tracing::warn;
 
 use crate::agent::NodeConfig;
@@ -262,7 +263,10 @@ fn host_path(path: &Path, kind: &str) -> Result<(), String> {
     let kind_of = fs::metadata(path).ok().map(|metadata| metadata.file_type());
     match kind {
         "DirectoryOrCreate" if !path.exists() => dir(path, 0o755).map_err(text),
-        "FileOrCreate" if !path.exists() => fs::File::create(path).map(drop).map_err(text),
+        // Never truncates: a file whose lookup failed may exist.
+        "FileOrCreate" if !path.exists() => {
+            fs::File::options().create(true).append(true).open(path).map(drop).map_err(text)
+        }
         "Directory" | "DirectoryOrCreate" => is("directory", path.is_dir()),
         "File" | "FileOrCreate" => is("file", path.is_file()),
         "Socket" => is("socket file", kind_of.is_some_and(|kind| kind.is_socket())),
@@ -314,24 +318,47 @@ pub(crate) fn write_allocation(paths: &Paths, allocation: &Allocation) -> io::Re
 }
 
 /// Reads a Pod's allocation checkpoint.
-pub(crate) fn read_allocation(paths: &Paths) -> Option<Allocation> {
+pub(crate) fn read_allocation(paths: &Paths) -> io::Result<Option<Allocation>> {
     read_rebuildable(&allocation_file(paths))
 }
 
 /// Reads a JSON state file that is rebuilt when it is missing or damaged. A damaged one is kept
 /// beside the new one.
-pub(crate) fn read_rebuildable<T: serde::de::DeserializeOwned>(file: &Path) -> Option<T> {
-    let parsed = fs::read(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-    match parsed.map_err(absent) {
-        Ok(state) => return Some(state),
-        Err(Err(error)) => {
-            let kept = file.with_extension("damaged");
-            let kept = fs::copy(file, &kept).map(|_| kept).ok();
-            warn!(file = %file.display(), ?kept, %error, "failed to read state; rebuilding it");
-        }
-        Err(Ok(())) => {}
+///
+/// # Errors
+/// The file exists and cannot be read. It may be intact, so it is not rebuilt.
+pub(crate) fn read_rebuildable<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
+    let Some(bytes) = read_optional(file)? else { return Ok(None) };
+
+    let state = serde_json::from_slice(&bytes).inspect_err(|error| {
+        let kept = file.with_extension("damaged");
+        let kept = fs::copy(file, &kept).map(|_| kept).ok();
+        warn!(file = %file.display(), ?kept, %error, "failed to parse state; rebuilding it");
+    });
+    Ok(state.ok())
+}
+
+/// A file's content; `None` only if it does not exist.
+pub(crate) fn read_optional(file: &Path) -> io::Result<Option<Vec<u8>>> {
+    match fs::read(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).map_err(unreadable(file)),
     }
-    None
+}
+
+/// Adds the path to the error of a read.
+pub(crate) fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("failed to read {}: {error}", path.display()))
+}
+
+/// The names of a directory's entries; none if it does not exist.
+pub(crate) fn entry_names(dir: &Path) -> io::Result<Vec<String>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(unreadable(dir))?,
+    };
+    let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    names.collect::<io::Result<_>>().map_err(unreadable(dir))
 }
 
 pub(crate) fn absent(error: io::Error) -> io::Result<()> {
@@ -368,9 +395,8 @@ pub(crate) fn shared(paths: &Paths) -> Vec<(String, String)> {
 }
 
 /// The uids of all Pods that have a folder here.
-pub(crate) fn pod_uids(config: &NodeConfig) -> Vec<String> {
-    let entries = fs::read_dir(config.pods_dir.join("pods")).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+pub(crate) fn pod_uids(config: &NodeConfig) -> io::Result<Vec<String>> {
+    entry_names(&config.pods_dir.join("pods"))
 }
 
 /// The paths of a Pod of which only the UID is known.
@@ -440,6 +466,21 @@ mod tests {
         }
         assert_eq!(host_path(&file, "Odd").unwrap_err(), "Odd is an invalid volume type");
         assert!(!place("none").exists());
+    }
+
+    #[test]
+    fn only_missing_or_damaged_state_is_rebuilt() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("state.json");
+        assert_eq!(read_rebuildable::<u32>(&file).unwrap(), None);
+
+        fs::write(&file, "{").unwrap();
+        assert_eq!(read_rebuildable::<u32>(&file).unwrap(), None);
+        assert!(file.with_extension("damaged").exists());
+
+        // Reading the first page of a process's memory fails with EIO.
+        let error = read_rebuildable::<u32>(Path::new("/proc/self/mem")).unwrap_err();
+        assert!(error.to_string().contains("/proc/self/mem: Input/output error"), "{error}");
     }
 
     #[test]

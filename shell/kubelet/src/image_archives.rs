@@ -36,9 +36,9 @@ pub(crate) struct Archives {
 
 impl Archives {
     /// Loads the state. If it is lost, all archives are imported again.
-    pub(crate) fn open(file: PathBuf) -> Self {
-        let known = Mutex::new(crate::files::read_rebuildable(&file).unwrap_or_default());
-        Self { known, file, are_read: watch::Sender::new(false) }
+    pub(crate) fn open(file: PathBuf) -> io::Result<Self> {
+        let known = Mutex::new(crate::files::read_rebuildable(&file)?.unwrap_or_default());
+        Ok(Self { known, file, are_read: watch::Sender::new(false) })
     }
 
     fn known(&self) -> MutexGuard<'_, ImageArchives> {

@@ -50,7 +50,10 @@ async fn collect_garbage(node: &Node) -> Result<(), String> {
     let mut images = images(node).await.map_err(|error| error.to_string())?;
     history.note(&images, now());
     let here = images.iter().map(|image| image.id.as_str()).collect();
-    node.pull_records.retain(&here).map_err(|error| error.to_string())?;
+    // On a full disk this write fails, and the collection is needed most.
+    if let Err(error) = node.pull_records.retain(&here) {
+        warn!(%error, "failed to save the image pull records");
+    }
     let expired = history.expired(&images, node.config.images.gc, now());
     // A failed removal does not stop the collection.
     let mut by_age = Ok(());

@@ -13,6 +13,8 @@ use knarr_kubelet_core::node_resources::{PIDS, ResourceList};
 use knarr_kubelet_core::topology_manager::NumaNode;
 
 use crate::NodeConfig;
+use crate::files::unreadable;
+use crate::stats::bytes_of;
 
 /// The CPUs' thermal throttling counters, a side channel between containers.
 pub(crate) static THERMAL_THROTTLE_PATHS: LazyLock<Vec<String>> =
@@ -27,13 +29,13 @@ fn thermal_throttle_paths(cpus: &Path) -> Vec<String> {
 /// The node's capacity.
 ///
 /// # Errors
-/// The file system that holds Pods' volumes cannot be queried.
+/// The memory, or the file system that holds Pods' volumes, cannot be queried.
 pub(crate) fn capacity(config: &NodeConfig) -> io::Result<ResourceList> {
     let cpus = std::thread::available_parallelism().map_or(1, |count| count.get() as i64);
     let disk = file_system(&config.pods_dir)?.bytes.capacity;
     let amounts = [
         ("cpu", Quantity::from_units(cpus)),
-        ("memory", Quantity::from_bytes(memory().capacity)),
+        ("memory", Quantity::from_bytes(memory()?.capacity)),
         ("ephemeral-storage", Quantity::from_bytes(disk)),
         ("pods", Quantity::from_units(config.max_pods.into())),
     ];
@@ -81,7 +83,7 @@ pub(crate) fn numa_nodes(folder: &Path) -> io::Result<Vec<NumaNode>> {
     let online = match fs::read_to_string(folder.join("online")) {
         Ok(online) => parse_cpus(online.trim()).map_err(io::Error::other)?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let memory = u64::try_from(memory().capacity).unwrap_or(0);
+            let memory = u64::try_from(memory()?.capacity).unwrap_or(0);
             return Ok([NumaNode { memory, ..NumaNode::default() }].into());
         }
         Err(error) => return Err(error),
@@ -118,26 +120,30 @@ fn huge_pages(folder: &Path) -> BTreeMap<String, u64> {
 }
 
 /// The machine's memory. As upstream, everything outside the working set counts as available.
-pub(crate) fn memory() -> Observation {
-    meminfo(&fs::read_to_string("/proc/meminfo").unwrap_or_default())
+pub(crate) fn memory() -> io::Result<Observation> {
+    let memory = fs::read_to_string("/proc/meminfo").and_then(|text| parse_meminfo(&text));
+    memory.map_err(unreadable(Path::new("/proc/meminfo")))
 }
 
 /// The machine's swap, in bytes.
 pub fn swap_capacity() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    crate::stats::bytes_of(&text, "SwapTotal:").unwrap_or(0)
+    bytes_of(&text, "SwapTotal:").unwrap_or(0)
 }
 
-fn meminfo(text: &str) -> Observation {
-    let bytes = |name: &str| {
-        let line = text.lines().find_map(|line| line.strip_prefix(name));
-        let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<i64>().ok());
-        kib.unwrap_or(0) * 1024
+fn parse_meminfo(text: &str) -> io::Result<Observation> {
+    let bytes = |name: &str| i64::try_from(bytes_of(text, name)?).ok();
+    let required = |name: &str| {
+        bytes(name).ok_or_else(|| io::Error::other(format!("there is no line {name:?}")))
     };
-    let capacity = bytes("MemTotal:");
+
     // As the root cgroup counts it: process and file pages, without the kernel's.
-    let usage = ["AnonPages:", "Cached:", "Buffers:", "SwapCached:"].map(bytes).iter().sum::<i64>();
-    Observation { available: capacity - usage + bytes("Inactive(file):"), capacity }
+    let used = ["AnonPages:", "Cached:", "Buffers:", "SwapCached:"];
+    let usage: i64 = used.into_iter().filter_map(bytes).sum();
+
+    let capacity = required("MemTotal:")?;
+    let reclaimable = required("Inactive(file):")?;
+    Ok(Observation { available: capacity - usage + reclaimable, capacity })
 }
 
 /// The machine's PID capacity and availability; `None` if the kernel does not report them.
@@ -246,7 +252,9 @@ mod tests {
                     SwapCached: 2 kB\nInactive(anon): 9 kB\nInactive(file):    7 kB\n\
                     AnonPages: 30 kB\n";
         // 99 - (30 + 20 + 1 + 2) + 7
-        assert_eq!(meminfo(text), Observation { available: 53 * 1024, capacity: 99 * 1024 });
+        let expected = Observation { available: 53 * 1024, capacity: 99 * 1024 };
+        assert_eq!(parse_meminfo(text).unwrap(), expected);
+        assert!(parse_meminfo("").is_err() && parse_meminfo("MemTotal: 99 kB\n").is_err());
         assert_eq!(tasks("1.36 3.49 4.53 2/3518 3715089\n"), Some(3518));
         assert_eq!(tasks(""), None);
         let own = pids().expect("Linux tells");

@@ -209,11 +209,19 @@ pub(crate) struct PodWorkers {
     tasks: JoinSet<String>,
     /// The Pods of a list that is not complete yet.
     listed: Option<Vec<(Pod, Bytes)>>,
+    /// The UIDs of Pods that exist but could not be decoded, since the last list began.
+    undecodable: HashSet<String>,
 }
 
 impl PodWorkers {
     pub(crate) fn new(node: Arc<Node>) -> Self {
-        Self { node, running: HashMap::new(), tasks: JoinSet::new(), listed: None }
+        Self {
+            node,
+            running: HashMap::new(),
+            tasks: JoinSet::new(),
+            listed: None,
+            undecodable: HashSet::new(),
+        }
     }
 
     /// Follows the Pods of the API server and the events of the runtime.
@@ -275,7 +283,12 @@ impl PodWorkers {
                         None => self.handle_pod(pod, &bytes).await,
                     }
                 }
-                Err(error) => warn!(%error, "failed to decode a Pod"),
+                Err(error) => {
+                    let tree: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+                    let uid = tree["metadata"]["uid"].as_str();
+                    warn!(uid, %error, "failed to decode a Pod; leaving it as it is");
+                    self.undecodable.extend(uid.map(str::to_owned));
+                }
             },
             Change::Deleted(bytes, _) => {
                 let Ok(pod) = Pod::decode(&bytes) else { return };
@@ -289,7 +302,10 @@ impl PodWorkers {
                     self.resize().await;
                 }
             }
-            Change::Restarted(_) => self.listed = Some(Vec::new()),
+            Change::Restarted(_) => {
+                self.listed = Some(Vec::new());
+                self.undecodable.clear();
+            }
             Change::Synced(_) => self.handle_list().await,
         }
     }
@@ -300,7 +316,8 @@ impl PodWorkers {
         let Some(listed) = self.listed.take() else { return };
         let uids: HashSet<&String> = listed.iter().flat_map(|(pod, _)| &pod.metadata.uid).collect();
         let of_api = self.running.iter().filter(|(_, own)| !is_static(&own.latest));
-        let gone = of_api.filter(|(uid, _)| !uids.contains(uid));
+        let gone =
+            of_api.filter(|(uid, _)| !uids.contains(uid) && !self.undecodable.contains(*uid));
         let gone: Vec<_> = gone.map(|(uid, own)| (key(&own.latest), uid.clone())).collect();
         gone.iter().for_each(|(key, uid)| self.abandon(key, uid));
         for mirror in self.node.mirrors().values_mut().filter(|it| !uids.contains(&it.uid)) {
@@ -501,7 +518,11 @@ impl PodWorkers {
 
     /// A Pod's allocated resources, from its checkpoint or else its spec.
     fn allocation(&self, pod: &Pod) -> Allocation {
-        files::read_allocation(&self.node.paths(pod)).unwrap_or_else(|| Allocation::of(pod))
+        let checkpoint = files::read_allocation(&self.node.paths(pod)).unwrap_or_else(|error| {
+            warn!(pod = %key(pod), %error, "allocating the resources of the Pod's spec");
+            None
+        });
+        checkpoint.unwrap_or_else(|| Allocation::of(pod))
     }
 
     fn checkpoint(&self, allocation: &Allocation, pod: &Pod) {
@@ -587,9 +608,12 @@ impl PodWorkers {
         known.update(deleted(Pod::clone(&known.latest)));
     }
 
-    /// Whether a Pod has a worker, or will once its mirror Pod is recreated.
+    /// Whether a Pod has a worker, or may get one once it is decoded or its mirror Pod is
+    /// recreated.
     fn is_known(&self, uid: &str) -> bool {
-        self.running.contains_key(uid) || self.node.static_pods.borrow().contains_key(uid)
+        self.running.contains_key(uid)
+            || self.undecodable.contains(uid)
+            || self.node.static_pods.borrow().contains_key(uid)
     }
 
     /// Removes the sandboxes and directories of unknown Pods.
@@ -619,7 +643,11 @@ impl PodWorkers {
             self.update(deleted(pod), None);
         }
         // Pods without a sandbox may still have directories and partly mounted volumes.
-        for uid in files::pod_uids(&self.node.config) {
+        let uids = match files::pod_uids(&self.node.config) {
+            Ok(uids) => uids,
+            Err(error) => return warn!(%error, "failed to look for directories of orphaned Pods"),
+        };
+        for uid in uids {
             if !self.is_known(&uid) {
                 self.tasks.spawn(remove_folders(self.node.clone(), uid));
             }

@@ -1,5 +1,8 @@
 //! Runs exec, HTTP, TCP and gRPC probes, and lifecycle hooks. Error messages match those of Go's
 //! clients, because people and tools search for them.
+//!
+//! A probe that the kubelet cannot send, for lack of descriptors or memory, has no result: it says
+//! nothing about the container.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,6 +16,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use knarr_cri::Code;
 use knarr_kubelet_core::handlers::{Check, HttpGet, Scheme};
 use knarr_kubelet_core::probes::Outcome;
+use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -24,6 +28,33 @@ use crate::probe_tls;
 const MAX_OUTPUT: usize = 10 * 1024;
 const MAX_REDIRECTS: u32 = 10;
 const HEALTH: &str = "/grpc.health.v1.Health/Check";
+
+/// Why a request got no response.
+#[derive(Debug, PartialEq, Eq)]
+enum RequestError {
+    /// The container did not answer.
+    Failed(String),
+    /// The kubelet lacks the resources for a connection.
+    NotSent(String),
+}
+
+impl RequestError {
+    fn context(self, context: &str) -> Self {
+        match self {
+            Self::Failed(why) => Self::Failed(format!("{context}: {why}")),
+            Self::NotSent(why) => Self::NotSent(format!("{context}: {why}")),
+        }
+    }
+}
+
+impl From<RequestError> for Outcome {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::Failed(why) => Outcome::Failure(why),
+            RequestError::NotSent(why) => Outcome::Error(why),
+        }
+    }
+}
 
 /// Runs a probe with a timeout.
 pub(crate) async fn probe(node: &Arc<Node>, id: &str, check: &Check, within: Duration) -> Outcome {
@@ -40,7 +71,7 @@ pub(crate) async fn probe(node: &Arc<Node>, id: &str, check: &Check, within: Dur
         },
         Check::Tcp { host, port } => match timeout(within, connect(host, *port)).await {
             Ok(Ok(_)) => Outcome::Success,
-            Ok(Err(why)) => Outcome::Failure(why),
+            Ok(Err(error)) => error.into(),
             Err(_) => Outcome::Failure(format!("dial tcp {}: i/o timeout", joined(host, *port))),
         },
         Check::Grpc { host, port, service } => {
@@ -62,12 +93,15 @@ pub(crate) async fn probe(node: &Arc<Node>, id: &str, check: &Check, within: Dur
 
 /// Runs a lifecycle hook to its end; an HTTP status is ignored.
 pub(crate) async fn hook(node: &Arc<Node>, id: &str, check: &Check) -> Result<(), String> {
-    match check {
-        Check::Http(get) => follow_redirects(get).await.map(drop),
-        other => match probe(node, id, other, Duration::ZERO).await {
-            Outcome::Success | Outcome::Warning(_) => Ok(()),
-            Outcome::Failure(why) | Outcome::Error(why) => Err(why),
-        },
+    let outcome = match check {
+        Check::Http(get) => {
+            follow_redirects(get).await.map_or_else(Outcome::from, |_| Outcome::Success)
+        }
+        other => probe(node, id, other, Duration::ZERO).await,
+    };
+    match outcome {
+        Outcome::Success | Outcome::Warning(_) => Ok(()),
+        Outcome::Failure(why) | Outcome::Error(why) => Err(why),
     }
 }
 
@@ -105,7 +139,7 @@ fn url(get: &HttpGet) -> String {
     format!("{scheme}://{}{}", joined(&get.host, get.port), get.path)
 }
 
-async fn connect(host: &str, port: u16) -> Result<TcpStream, String> {
+async fn connect(host: &str, port: u16) -> Result<TcpStream, RequestError> {
     use std::io::ErrorKind;
     TcpStream::connect((host, port)).await.map_err(|error| {
         let why = match error.kind() {
@@ -114,7 +148,14 @@ async fn connect(host: &str, port: u16) -> Result<TcpStream, String> {
             ErrorKind::NetworkUnreachable => "connect: network is unreachable".to_owned(),
             _ => error.to_string(),
         };
-        format!("dial tcp {}: {why}", joined(host, port))
+        let message = format!("dial tcp {}: {why}", joined(host, port));
+
+        match Errno::from_io_error(&error) {
+            Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::NOBUFS) => {
+                RequestError::NotSent(message)
+            }
+            _ => RequestError::Failed(message),
+        }
     })
 }
 
@@ -122,7 +163,7 @@ async fn connect(host: &str, port: u16) -> Result<TcpStream, String> {
 async fn http_probe(get: &HttpGet) -> Outcome {
     let answer = match follow_redirects(get).await {
         Ok(answer) => answer,
-        Err(why) => return Outcome::Failure(why),
+        Err(error) => return error.into(),
     };
     match answer.status() {
         status if status.is_success() => Outcome::Success,
@@ -137,11 +178,12 @@ async fn http_probe(get: &HttpGet) -> Outcome {
 }
 
 /// Sends a request, and follows redirects as long as they stay on the host.
-async fn follow_redirects(first: &HttpGet) -> Result<Response<Incoming>, String> {
+async fn follow_redirects(first: &HttpGet) -> Result<Response<Incoming>, RequestError> {
     let has_referer = first.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("Referer"));
     let mut get = first.clone();
     for _ in 0..MAX_REDIRECTS {
-        let answer = send(&get).await.map_err(|why| format!("Get {:?}: {why}", url(&get)))?;
+        let answer =
+            send(&get).await.map_err(|error| error.context(&format!("Get {:?}", url(&get))))?;
         let Some(mut next) = redirected(&get, &answer) else { return Ok(answer) };
         next.headers.clone_from(&first.headers);
         // As in Go, an HTTPS URL is not revealed over HTTP.
@@ -150,7 +192,8 @@ async fn follow_redirects(first: &HttpGet) -> Result<Response<Incoming>, String>
         }
         get = next;
     }
-    Err(format!("Get {:?}: stopped after {MAX_REDIRECTS} redirects", url(&get)))
+    let why = format!("Get {:?}: stopped after {MAX_REDIRECTS} redirects", url(&get));
+    Err(RequestError::Failed(why))
 }
 
 async fn text(answer: Response<Incoming>) -> String {
@@ -187,16 +230,18 @@ fn redirected(get: &HttpGet, answer: &Response<Incoming>) -> Option<HttpGet> {
 }
 
 /// Sends the GET request, over TLS for HTTPS.
-async fn send(get: &HttpGet) -> Result<Response<Incoming>, String> {
-    let request = request(get)?;
+async fn send(get: &HttpGet) -> Result<Response<Incoming>, RequestError> {
+    let request = request(get).map_err(RequestError::Failed)?;
     let socket = connect(&get.host, get.port).await?;
-    match get.scheme {
+
+    let response = match get.scheme {
         Scheme::Http => send_on(socket, request).await,
-        Scheme::Https => {
-            let socket = probe_tls::connect(&get.host, socket).await;
-            send_on(socket.map_err(|error| error.to_string())?, request).await
-        }
-    }
+        Scheme::Https => match probe_tls::connect(&get.host, socket).await {
+            Ok(socket) => send_on(socket, request).await,
+            Err(error) => Err(error.to_string()),
+        },
+    };
+    response.map_err(RequestError::Failed)
 }
 
 fn request(get: &HttpGet) -> Result<Request<Empty<Bytes>>, String> {
@@ -230,8 +275,8 @@ async fn health(host: &str, port: u16, service: &str) -> Outcome {
     let at = joined(host, port);
     let socket = match connect(host, port).await {
         Ok(socket) => socket,
-        Err(why) => {
-            return Outcome::Failure(format!("error: failed to connect service at {at:?}: {why}"));
+        Err(error) => {
+            return error.context(&format!("error: failed to connect service at {at:?}")).into();
         }
     };
     match ask_health(&at, socket, service).await {
@@ -408,7 +453,8 @@ mod tests {
         let port = listener.local_addr().expect("bound").port();
         drop(listener);
         let refused = format!("dial tcp 127.0.0.1:{port}: connect: connection refused");
-        assert_eq!(connect("127.0.0.1", port).await.err(), Some(refused.clone()));
+        let error = connect("127.0.0.1", port).await.unwrap_err();
+        assert_eq!(error, RequestError::Failed(refused.clone()));
         let why = format!("Get \"http://127.0.0.1:{port}/a?b\": {refused}");
         assert_eq!(http_probe(&get(port)).await, Outcome::Failure(why));
     }

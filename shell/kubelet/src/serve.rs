@@ -364,7 +364,7 @@ async fn container_logs(
 
 fn followed(node: Arc<Node>, id: String, follow: Follow) -> Answer {
     body(stream::unfold((node, id, follow), |(node, id, mut follow)| async {
-        let bytes = follow.next(|| node.runs(&id)).await?;
+        let bytes = follow.next(|| node.may_run(&id)).await?;
         Some((Ok(Frame::data(bytes)), (node, id, follow)))
     }))
 }

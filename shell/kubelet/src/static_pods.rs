@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, future};
 
 use knarr_api_core::{ObjectKey, Reason};
 use knarr_client::ClientError;
-use knarr_cri::{CGROUP_PARENT, CriError};
+use knarr_cri::CGROUP_PARENT;
 use knarr_json_core::{Value, json};
 use knarr_kubelet_core::static_pods::{self, MIRROR, Owner};
 use knarr_oci_core::cri::PodSandboxFilter;
+use knarr_sync::lock;
 use knarr_typed_core::Pod;
 use knarr_yaml_core::{Document, Duplicate};
 use rustix::fs::inotify::WatchFlags;
@@ -22,7 +23,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tracing::{info, warn};
 
-use crate::agent::{Node, blocking};
+use crate::agent::{AgentError, Node, NodeConfig, blocking};
 use crate::files::read_rebuildable;
 use crate::logs::watch_folder_for;
 use crate::node_status::own_key;
@@ -41,6 +42,22 @@ pub(crate) struct MirrorPod {
     pub(crate) uid: String,
     /// Whether it is deleted or terminating.
     pub(crate) is_going: bool,
+}
+
+/// The last valid Pod of each manifest, by path. A file keeps them across restarts.
+#[derive(Clone)]
+pub(crate) struct ManifestCache {
+    file: PathBuf,
+    pods: Arc<Mutex<BTreeMap<String, Value>>>,
+}
+
+impl ManifestCache {
+    /// Reads the file only once: what makes the manifests unreadable may affect it too.
+    pub(crate) fn open(config: &NodeConfig) -> io::Result<Self> {
+        let file = config.state_dir.join("node/static-pods.json");
+        let pods = read_rebuildable(&file)?.unwrap_or_default();
+        Ok(Self { file, pods: Arc::new(Mutex::new(pods)) })
+    }
 }
 
 /// Rereads the manifests whenever they or a mirror Pod change.
@@ -103,7 +120,7 @@ pub(crate) async fn read_files(node: &Arc<Node>, folder: &Path) -> Result<Static
 /// Reads the manifests for the Node with this `uid`, which only mirror Pods need.
 pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods {
     let (folder, name) = (folder.to_owned(), node.config.name.clone());
-    let cache = node.config.state_dir.join("node/static-pods.json");
+    let cache = node.manifests.clone();
     let adopted = node.adopted_uids.get().cloned().unwrap_or_default();
     let found = blocking(move || {
         let owner = Owner { name: &name, uid: &uid };
@@ -127,12 +144,15 @@ pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods 
 
 /// Adopts the static Pods that upstream's kubelet started from unchanged manifests: maps knarr's
 /// UID for each manifest to the UID of the running Pod.
-pub(crate) async fn adopt(node: &Node, folder: &Path) -> Result<(), CriError> {
-    let sandboxes = node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await?;
+pub(crate) async fn adopt(node: &Node, folder: &Path) -> Result<(), AgentError> {
+    let sandboxes = node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await;
+    let sandboxes = sandboxes.map_err(AgentError::Runtime)?;
     let (folder, name) = (folder.to_owned(), node.config.name.clone());
     let file = node.config.state_dir.join("node/adopted-static-pods.json");
+    let mut adopted: BTreeMap<String, String> =
+        read_rebuildable(&file).map_err(AgentError::State)?.unwrap_or_default();
+
     let adopted = blocking(move || {
-        let mut adopted: BTreeMap<String, String> = read_rebuildable(&file).unwrap_or_default();
         adopted.retain(|_, uid| sandboxes.iter().any(|sandbox| sandbox.metadata.uid == *uid));
         let uids = |path: &String| {
             let manifest = read_manifest(path).ok()?;
@@ -167,8 +187,8 @@ fn mirror(path: &str, pod: &Value, owner: Owner<'_>) -> Result<(String, Value), 
 
 /// A directory's manifests, by path. A manifest that cannot be read keeps its last valid Pod,
 /// which `cache` holds across restarts: only removing or replacing a manifest stops a Pod.
-fn read(folder: &Path, cache: &Path, owner: Owner<'_>) -> BTreeMap<String, Value> {
-    let cached: BTreeMap<String, Value> = read_rebuildable(cache).unwrap_or_default();
+fn read(folder: &Path, cache: &ManifestCache, owner: Owner<'_>) -> BTreeMap<String, Value> {
+    let mut cached = lock(&cache.pods);
     let paths = manifest_paths(folder).unwrap_or_else(|error| {
         warn!(%error, "failed to list static Pod manifests; keeping the running Pods");
         cached.keys().cloned().collect()
@@ -181,10 +201,13 @@ fn read(folder: &Path, cache: &Path, owner: Owner<'_>) -> BTreeMap<String, Value
         pod.ok().or_else(|| cached.get(&path).cloned()).map(|pod| (path, pod))
     };
     let manifests: BTreeMap<_, _> = paths.into_iter().filter_map(load).collect();
-    if manifests != cached
-        && let Err(error) = knarr_pki::write_private(cache, json!(manifests).to_string().as_bytes())
-    {
-        warn!(%error, "failed to save the static Pod manifests");
+
+    if manifests != *cached {
+        cached.clone_from(&manifests);
+        let text = json!(manifests).to_string();
+        if let Err(error) = knarr_pki::write_private(&cache.file, text.as_bytes()) {
+            warn!(%error, "failed to save the static Pod manifests");
+        }
     }
     manifests
 }

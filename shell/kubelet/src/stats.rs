@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
-use knarr_cri::{CgroupManager, CriError};
+use knarr_cri::{CgroupManager, Code, CriError};
 use knarr_kubelet_core::config;
 use knarr_kubelet_core::eviction::Observation;
 use knarr_kubelet_core::stats::{
@@ -27,6 +28,7 @@ use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
 use tokio::sync::mpsc;
 
 use crate::agent::{Node, blocking};
+use crate::files::unreadable;
 use crate::machine::{self, FileSystem};
 use crate::now;
 use crate::pod_workers::{PodsRequest, local_pods};
@@ -118,7 +120,7 @@ struct Target {
 /// Samples the node's statistics.
 ///
 /// # Errors
-/// The container runtime does not answer.
+/// The container runtime does not answer, or the machine's statistics cannot be read.
 pub(crate) async fn sample(
     node: &Arc<Node>,
     pods: &mpsc::Sender<PodsRequest>,
@@ -148,9 +150,10 @@ pub(crate) async fn sample(
         Detail::Usage => None,
         _ => Some(node.usage.scan.clone().lock_owned().await),
     };
-    Ok(blocking(move || {
+    blocking(move || {
         let _scan = scan;
-        let mut stats = machine_stats(&own);
+        let mut stats = machine_stats(&own)
+            .map_err(|error| CriError { code: Code::Unknown, message: error.to_string() })?;
         if detail == Detail::Processes {
             (stats.qos_groups, stats.devices) = (qos_groups(&own), devices(&own));
         }
@@ -158,9 +161,9 @@ pub(crate) async fn sample(
             |(target, volumes)| PodStats { volumes, ..pod_stats(&own, target, detail, &written) };
         stats.pods = targets.iter().zip(volumes).map(pod).collect();
         rate(&own, &mut stats);
-        stats
+        Ok(stats)
     })
-    .await)
+    .await
 }
 
 /// The running Pods with their containers.
@@ -195,16 +198,19 @@ async fn targets(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> Result<Vec<Ta
     Ok(pods.iter().map(|own| own.pod()).filter_map(target).collect())
 }
 
-fn machine_stats(node: &Node) -> NodeStats {
-    let Observation { available, capacity } = machine::memory();
-    let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
+fn machine_stats(node: &Node) -> io::Result<NodeStats> {
+    let read = |path: &str| fs::read_to_string(path).map_err(unreadable(Path::new(path)));
+    let Observation { available, capacity } = machine::memory()?;
+    let stat = read("/proc/stat")?;
+    let meminfo = read("/proc/meminfo")?;
+
     let number = |value: i64| u64::try_from(value).unwrap_or(0);
     let processes = machine::pids();
     let fs = file_system(&node.config.pods_dir);
-    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let [memory_rss, swap, swap_free] =
         ["AnonPages:", "SwapTotal:", "SwapFree:"].map(|name| bytes_of(&meminfo, name).unwrap_or(0));
-    NodeStats {
+
+    Ok(NodeStats {
         name: node.config.name.clone(),
         kernel_version: crate::node_status::kernel_version(),
         os_image: crate::node_status::os_image(),
@@ -223,7 +229,7 @@ fn machine_stats(node: &Node) -> NodeStats {
         processes: processes
             .map_or((0, 0), |own| (number(own.capacity), number(own.capacity - own.available))),
         ..NodeStats::default()
-    }
+    })
 }
 
 fn qos_groups(node: &Node) -> Vec<GroupStats> {

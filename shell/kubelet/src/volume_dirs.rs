@@ -31,11 +31,7 @@ pub(crate) fn resolve(
     directories: Directories,
 ) -> io::Result<BTreeMap<String, PathBuf>> {
     let pod = Path::new(&paths.pod);
-    let volumes = pod.join(VOLUMES);
-    let existing = entry_names(&volumes).or_else(|error| files::absent(error).map(|()| Vec::new()));
-    let existing = existing.map_err(|error| {
-        io::Error::new(error.kind(), format!("failed to list {}: {error}", volumes.display()))
-    })?;
+    let existing = files::entry_names(&pod.join(VOLUMES))?;
     let all = with_existing(directories, &existing).into_iter();
     Ok(all.map(|(name, directory)| (name, pod.join(directory))).collect())
 }
@@ -53,10 +49,6 @@ pub(crate) fn remove(paths: &Paths) -> io::Result<()> {
         unmount_below(&dir)?;
         remove_dir_all(dir)
     })
-}
-
-fn entry_names(dir: &Path) -> io::Result<Vec<String>> {
-    fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
 /// Bind-mounts a local volume, unless it is mounted there already.

@@ -1,6 +1,7 @@
 //! Pod lifecycle tests with a real in-process API server and a fake runtime. They check the
 //! kubelet's CRI calls and the status that it reports.
 
+mod failing_reads;
 mod node_interface;
 mod status_updates;
 mod volume_layout;

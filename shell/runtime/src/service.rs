@@ -1,5 +1,6 @@
 //! CRI's RuntimeService over sandboxes, their network and their streams.
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -290,16 +291,8 @@ impl RuntimeService for Runtime {
         ready.retain(|sandbox| sandbox.state == PodSandboxState::Ready);
         let containers = self.list_containers(&ContainerFilter::default()).await?;
         self.blocking(move |inner| {
-            let stats = ready.into_iter().filter_map(|sandbox| {
-                let own = containers.iter().filter(|own| own.pod_sandbox_id == sandbox.id);
-                let containers = own.filter_map(|own| container_stats(inner, own)).collect();
-                // The sandbox may have stopped meanwhile.
-                let (cpu, memory, process_count) = inner.sandboxes.pod_usage(&sandbox.id).ok()?;
-                let PodSandbox { id, metadata, labels, annotations, .. } = sandbox;
-                let attributes = PodSandboxAttributes { id, metadata, labels, annotations };
-                Some(PodSandboxStats { attributes, cpu, memory, process_count, containers })
-            });
-            Ok(stats.collect())
+            let stats = |sandbox| sandbox_stats(inner, sandbox, &containers).transpose();
+            ready.into_iter().filter_map(stats).collect()
         })
         .await
     }
@@ -348,6 +341,28 @@ fn container_details(inner: &Inner, id: &str) -> Option<ContainerDetails> {
             shared: it.shared,
         }),
     })
+}
+
+/// A Pod's usage, unless its sandbox has stopped. A failed read is an error: the kubelet evicts a
+/// Pod without statistics first.
+fn sandbox_stats(
+    inner: &Inner,
+    sandbox: PodSandbox,
+    containers: &[Container],
+) -> Result<Option<PodSandboxStats>, CriError> {
+    let (cpu, memory, process_count) = match inner.sandboxes.pod_usage(&sandbox.id) {
+        Ok(usage) => usage,
+        Err(Error::NotFound(_)) => return Ok(None),
+        Err(Error::Io(_, error)) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(refused(error)),
+    };
+
+    let of_sandbox = containers.iter().filter(|container| container.pod_sandbox_id == sandbox.id);
+    let containers = of_sandbox.filter_map(|container| container_stats(inner, container)).collect();
+
+    let PodSandbox { id, metadata, labels, annotations, .. } = sandbox;
+    let attributes = PodSandboxAttributes { id, metadata, labels, annotations };
+    Ok(Some(PodSandboxStats { attributes, cpu, memory, process_count, containers }))
 }
 
 /// A container's usage, if it runs.

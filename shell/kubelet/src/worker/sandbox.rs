@@ -12,10 +12,11 @@ use knarr_typed_core::Pod;
 use tokio::sync::oneshot;
 
 use crate::agent::Node;
+use crate::etc_files::NodeFiles;
 use crate::metrics::count_sandbox_start;
 use crate::pod_status;
 use crate::runtime_class::runtime_handler;
-use crate::{etc_files, files, networks};
+use crate::{files, networks};
 
 /// How long a new Pod waits for its network policies before that is an error.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +39,8 @@ async fn create(
     pod: &Pod,
     attempt: u32,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let mut wanted = sandbox_config(node, pod, attempt)?;
+    let node_files = NodeFiles::read(&node.config)?;
+    let mut wanted = sandbox_config(node, &node_files, pod, attempt)?;
     if config::forwards_host_ports(pod) {
         let reserved = crate::pod_workers::reserved_ports(node).await?;
         config::drop_reserved_ports(&mut wanted, &reserved);
@@ -46,11 +48,12 @@ async fn create(
     wanted.networks = networks::of(node, pod).await?;
     let handler = runtime_handler(node, pod).await?;
     nvidia::mark_sandbox(&mut wanted, &handler);
-    etc_files::report_dns_limits(node, pod);
+    node_files.report_dns_limits(node, pod);
+
     let id = node.runtime.run_pod_sandbox(&wanted, &handler).await?;
     let addresses = pod_status::addresses(&node.runtime.pod_sandbox_status(&id).await?);
     wait_for_policies(node, pod, &addresses).await?;
-    let names = etc_files::of(&node.config, pod, &addresses);
+    let names = node_files.of_pod(&node.config, pod, &addresses);
     Ok(files::write_names(&node.paths(pod), &names)?)
 }
 
@@ -76,11 +79,12 @@ async fn wait_for_policies(
 /// The sandbox's CRI configuration. An error is the fault of the Pod's spec.
 pub(super) fn sandbox_config(
     node: &Node,
+    node_files: &NodeFiles,
     pod: &Pod,
     attempt: u32,
 ) -> Result<PodSandboxConfig, SpecError> {
     let mut wanted = config::sandbox(pod, &node.paths(pod), attempt);
-    wanted.dns_config = Some(etc_files::sandbox_dns(&node.config, pod));
+    wanted.dns_config = Some(node_files.sandbox_dns(&node.config, pod));
     wanted.linux.resources = wanted.linux.resources.map(|it| node.config.swap.of_pod(it));
     if let Some(limit) = node.config.pod_pids_limit {
         wanted.linux.resources.get_or_insert_default().pids_limit = limit.into();

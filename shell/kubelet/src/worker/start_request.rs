@@ -18,6 +18,7 @@ use super::images::PodImages;
 use super::sandbox::sandbox_config;
 use crate::agent::{Node, blocking};
 use crate::container_lifecycle::Start;
+use crate::etc_files::NodeFiles;
 use crate::pod_volumes::PodVolumes;
 use crate::pod_volumes::downward_context;
 use crate::{etc_files, files, node_status, service_links};
@@ -83,7 +84,10 @@ impl StartContext<'_> {
         files::prepare_sub_paths(container, &config.mounts)?;
         config.annotations.extend(message.iter().flat_map(|m| m.annotations.clone()));
         config.annotations.extend(crate::facts::annotation(container, self.volumes.sources()));
-        let sandbox_config = sandbox_config(node, pod, status.map_or(0, |it| it.metadata.attempt));
+
+        let node_files = NodeFiles::read(&node.config).or_fail(CreateContainerConfigError)?;
+        let sandbox_attempt = status.map_or(0, |it| it.metadata.attempt);
+        let sandbox_config = sandbox_config(node, &node_files, pod, sandbox_attempt);
         Ok(Start {
             name: name.clone(),
             sandbox: sandbox.to_owned(),

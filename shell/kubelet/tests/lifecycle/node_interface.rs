@@ -132,7 +132,7 @@ async fn etc_hostname_is_the_kernel_hostname() {
 
 impl Fixture {
     /// Waits for an Event with this reason whose message contains `text`.
-    async fn wait_for_event(&self, reason: &str, text: &str) {
+    pub(super) async fn wait_for_event(&self, reason: &str, text: &str) {
         let matches = |event: &Value| {
             event["reason"] == reason && event["message"].as_str().unwrap().contains(text)
         };

@@ -44,6 +44,10 @@ pub(crate) struct State {
     /// The name of a container whose command does not exist.
     pub(crate) unstartable: &'static str,
     pub(crate) images: BTreeMap<String, Image>,
+    /// The ID of a container whose next statistics cannot be read.
+    pub(crate) unmeasurable_once: Option<&'static str>,
+    /// The sizes of writable layers, by container ID.
+    pub(crate) layer_bytes: BTreeMap<&'static str, u64>,
     listeners: Vec<mpsc::Sender<ContainerEventResponse>>,
     refuses_lists: bool,
     /// The crash point at which the caller dies: twice the call's index, plus one if the call takes
@@ -330,8 +334,15 @@ impl RuntimeService for FakeRuntime {
         Ok(())
     }
 
-    async fn container_stats(&self, _: &str) -> Cri<ContainerStats> {
-        Ok(ContainerStats::default())
+    async fn container_stats(&self, id: &str) -> Cri<ContainerStats> {
+        let mut state = self.state();
+        if state.unmeasurable_once.take_if(|unmeasurable| *unmeasurable == id).is_some() {
+            return Err(CriError { code: Code::Unknown, message: "too many open files".into() });
+        }
+
+        let used_bytes = state.layer_bytes.get(id).copied();
+        let writable_layer = FilesystemUsage { used_bytes, ..FilesystemUsage::default() };
+        Ok(ContainerStats { writable_layer, ..ContainerStats::default() })
     }
 
     async fn list_container_stats(&self, _: &ContainerFilter) -> Cri<Vec<ContainerStats>> {
