@@ -506,7 +506,8 @@ fn inherit_cpuset(parent: &Path, child: &Path) -> io::Result<()> {
 fn processes_below(dir: &Path) -> Vec<i32> {
     let text = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
     let mut pids: Vec<i32> = text.lines().filter_map(|line| line.parse().ok()).collect();
-    for name in crate::state::folder_names(dir) {
+    // A process that is missed here keeps its cgroup from being removed, which is an error.
+    for name in crate::state::folder_names(dir).unwrap_or_default() {
         pids.extend(processes_below(&dir.join(name)));
     }
     pids
@@ -525,7 +526,7 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() != ErrorKind::NotFound => {}
         _ => return Ok(()),
     }
-    for name in crate::state::folder_names(dir) {
+    for name in crate::state::folder_names(dir)? {
         remove_tree(&dir.join(name))?;
     }
     match fs::remove_dir(dir) {

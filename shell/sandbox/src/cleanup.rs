@@ -19,7 +19,7 @@ use crate::{netns, protocol};
 /// Something does not end or cannot be removed.
 pub fn cleanup(state_dir: &Path) -> io::Result<()> {
     let hierarchies = Hierarchies::detect()?;
-    for id in state::folder_names(&state_dir.join("sandboxes")) {
+    for id in state::folder_names(&state_dir.join("sandboxes"))? {
         remove_sandbox(&hierarchies, &SandboxDir::new(state_dir, &id))?;
     }
     unmount_below(state_dir)?;
@@ -53,7 +53,7 @@ fn remove_groups(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Result<()> 
         }
         Err(error) => return Err(error),
     };
-    let containers = dir.container_ids().into_iter();
+    let containers = dir.container_ids()?.into_iter();
     let mut groups: Vec<String> =
         containers.map(|id| format!("{}/{id}", spec.cgroup_parent)).collect();
     groups.push(spec.cgroup.clone());

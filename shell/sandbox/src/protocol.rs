@@ -11,6 +11,7 @@
 //! requests with [`Reply::Refused`]. `Hello` carries [`VERSION`], and the runtime must support
 //! every version that it may find.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, IoSlice, IoSliceMut, Read, Seek, Write};
 use std::mem::MaybeUninit;
@@ -80,6 +81,9 @@ pub(crate) enum Reply {
     Hello {
         version: u32,
         running: Vec<Running>,
+        /// The exits that have no `exit.json` yet, by container ID.
+        #[serde(default)]
+        unsaved_exits: BTreeMap<String, Exit>,
     },
     /// The process runs.
     Started {
@@ -94,6 +98,9 @@ pub(crate) enum Reply {
     Exited {
         id: String,
         exit: Exit,
+        /// Why `exit.json` could not be written.
+        #[serde(default)]
+        write_error: Option<String>,
     },
     /// The process of an exec ended.
     ExecExited {

@@ -214,7 +214,8 @@ impl Runtime {
             apparmor: AppArmor::detect(),
             selinux: config.selinux.then(selinux::container_contexts).transpose()?,
         });
-        let ids = state::folder_names(&inner.dir.join("sandboxes"));
+        let ids = state::folder_names(&inner.dir.join("sandboxes"))
+            .map_err(io_error("list the sandboxes"))?;
         for id in &ids {
             if let Err(error) = inner.load(id) {
                 // The next start tries again.
@@ -734,8 +735,19 @@ impl Inner {
     /// Handles a message on a shim's subscription.
     pub(crate) fn handle_notification(&self, sandbox: &str, reply: &Reply) {
         match reply {
-            Reply::Exited { id, exit } => self.note_exit(id, exit),
-            Reply::Hello { version, running } => self.reconcile(sandbox, *version, running),
+            Reply::Exited { id, exit, write_error } => {
+                if let Some(error) = write_error {
+                    tracing::warn!(
+                        container = id,
+                        error,
+                        "failed to save an exit status; will retry"
+                    );
+                }
+                self.note_exit(id, exit);
+            }
+            Reply::Hello { version, running, unsaved_exits } => {
+                self.reconcile(sandbox, *version, running, unsaved_exits);
+            }
             _ => {}
         }
     }

@@ -98,7 +98,7 @@ impl SandboxDir {
         ContainerDir(self.0.join("containers").join(id))
     }
 
-    pub(crate) fn container_ids(&self) -> Vec<String> {
+    pub(crate) fn container_ids(&self) -> io::Result<Vec<String>> {
         folder_names(&self.0.join("containers"))
     }
 }
@@ -138,14 +138,23 @@ impl ContainerDir {
 }
 
 /// The sorted names of a directory's subdirectories; empty if it is missing.
-pub(crate) fn folder_names(dir: &Path) -> Vec<String> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut names: Vec<String> = entries
-        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .collect();
-    names.sort();
-    names
+pub(crate) fn folder_names(dir: &Path) -> io::Result<Vec<String>> {
+    let list = || -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                names.extend(entry.file_name().into_string());
+            }
+        }
+        names.sort();
+        Ok(names)
+    };
+
+    match list() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        names => names.map_err(|error| crate::named(dir, error)),
+    }
 }
 
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
@@ -175,7 +184,7 @@ pub(crate) fn is_corrupt(error: &io::Error) -> bool {
 /// # Errors
 /// The first record that this version cannot read.
 pub fn check_records(state_dir: &Path) -> io::Result<()> {
-    for id in folder_names(&state_dir.join("sandboxes")) {
+    for id in folder_names(&state_dir.join("sandboxes"))? {
         let path = SandboxDir::new(state_dir, &id).record();
         read_record(&path, knarr_oci_core::record::SandboxRecord::from_json)?;
     }
@@ -185,12 +194,12 @@ pub fn check_records(state_dir: &Path) -> io::Result<()> {
 /// Image layers of the containers in a state directory, whether or not a runtime has it open.
 ///
 /// # Errors
-/// A container's record cannot be read.
+/// A directory or a container's record cannot be read.
 pub fn layers_in_use(state_dir: &Path) -> io::Result<std::collections::BTreeSet<String>> {
     let mut layers = std::collections::BTreeSet::new();
-    for id in folder_names(&state_dir.join("sandboxes")) {
+    for id in folder_names(&state_dir.join("sandboxes"))? {
         let sandbox = SandboxDir::new(state_dir, &id);
-        for container in sandbox.container_ids() {
+        for container in sandbox.container_ids()? {
             let path = sandbox.container(&container).record();
             let record = read_record(&path, ContainerRecord::from_json)?;
             layers.extend(record.iter().flat_map(|record| layers_of(&record.spec)));
@@ -236,5 +245,14 @@ mod tests {
         let error = layers_in_use(state.path()).unwrap_err();
         assert!(is_corrupt(&error), "{error:?}");
         assert!(error.to_string().contains("pod/containers/main/container.json"), "{error}");
+    }
+
+    #[test]
+    fn unreadable_directory_does_not_mean_that_no_layer_is_in_use() {
+        let state = tempfile::tempdir().unwrap();
+        assert!(layers_in_use(state.path()).unwrap().is_empty());
+
+        std::os::unix::fs::symlink("sandboxes", state.path().join("sandboxes")).unwrap();
+        layers_in_use(state.path()).unwrap_err();
     }
 }

@@ -42,6 +42,54 @@ fn restarted_agent_adopts_containers_and_learns_of_exits() {
     fixture.finish();
 }
 
+#[test]
+fn exit_status_that_cannot_be_written_reaches_the_next_agent_and_the_disk() {
+    let mut fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let id = fixture.start(&sandbox, &probe(&["deaf", "pause"]));
+    // A directory in the place of the temporary file makes the write fail.
+    let obstacle = container_dir(&fixture, &sandbox, &id).join("exit.next");
+    fs::create_dir(&obstacle).unwrap();
+    fixture.runtime().stop_container(&id, Duration::ZERO).unwrap();
+
+    fixture.close();
+    fixture.open();
+    let status = fixture.runtime().container_status(&id).unwrap();
+    assert_eq!((status.state, status.exit_code), (ContainerState::Exited, 137));
+
+    fs::remove_dir(obstacle).unwrap();
+    wait_for_file(&fixture, &sandbox, &id, "exit.json");
+    fixture.finish();
+}
+
+#[test]
+fn unreadable_exit_status_is_not_taken_for_a_kill() {
+    let mut fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let id = fixture.start(&sandbox, &probe(&["exit", "0"]));
+    fixture.exit_of(&id);
+    fixture.close();
+
+    // Reading the first page of a process's memory fails with EIO.
+    let file = container_dir(&fixture, &sandbox, &id).join("exit.json");
+    let intact = file.with_extension("intact");
+    fs::rename(&file, &intact).unwrap();
+    std::os::unix::fs::symlink("/proc/self/mem", &file).unwrap();
+    fixture.open();
+    let error = fixture.runtime().pod_sandbox_status(&sandbox).unwrap_err().to_string();
+    assert!(error.contains("exit.json: Input/output error"), "{error}");
+
+    fixture.close();
+    fs::rename(intact, file).unwrap();
+    fixture.open();
+    assert_eq!(fixture.runtime().container_status(&id).unwrap().reason, "Completed");
+    fixture.finish();
+}
+
+fn container_dir(fixture: &Fixture, sandbox: &str, container: &str) -> std::path::PathBuf {
+    fixture.state_dir().join("sandboxes").join(sandbox).join("containers").join(container)
+}
+
 fn pidfd(pid: i32) -> std::os::fd::OwnedFd {
     let pid = rustix::process::Pid::from_raw(pid).unwrap();
     rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()).unwrap()
@@ -49,8 +97,7 @@ fn pidfd(pid: i32) -> std::os::fd::OwnedFd {
 
 fn wait_for_file(fixture: &Fixture, sandbox: &str, container: &str, name: &str) {
     use rustix::fs::inotify;
-    let dir =
-        fixture.state_dir().join("sandboxes").join(sandbox).join("containers").join(container);
+    let dir = container_dir(fixture, sandbox, container);
     let watch = inotify::init(inotify::CreateFlags::CLOEXEC).unwrap();
     inotify::add_watch(&watch, &dir, inotify::WatchFlags::MOVED_TO).unwrap();
     while !dir.join(name).exists() {

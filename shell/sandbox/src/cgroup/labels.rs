@@ -32,7 +32,8 @@ fn label(dir: &Path) -> u64 {
 }
 
 fn labels_below(dir: &Path) -> Vec<u64> {
-    let below = state::folder_names(dir).into_iter().flat_map(|it| labels_below(&dir.join(it)));
+    let names = state::folder_names(dir).unwrap_or_default();
+    let below = names.into_iter().flat_map(|it| labels_below(&dir.join(it)));
     below.chain([label(dir)]).collect()
 }
 

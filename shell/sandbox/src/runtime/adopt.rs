@@ -1,5 +1,6 @@
 //! Adopts the sandboxes left by an earlier kubelet process, possibly of another version.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use knarr_oci_core::cri::PodSandboxState;
@@ -71,8 +72,14 @@ impl Inner {
     }
 
     /// Reconciles the records with the shim's running containers. Those that exited meanwhile have
-    /// an `exit.json`.
-    pub(super) fn reconcile(&self, sandbox: &str, version: u32, running: &[Running]) {
+    /// an `exit.json`, or are among `unsaved_exits`.
+    pub(super) fn reconcile(
+        &self,
+        sandbox: &str,
+        version: u32,
+        running: &[Running],
+        unsaved_exits: &BTreeMap<String, Exit>,
+    ) {
         if !self.adopt_late(sandbox) {
             return;
         }
@@ -81,6 +88,9 @@ impl Inner {
         }
         for container in running {
             self.note_start(&container.id, container.pid, container.started_at);
+        }
+        for (id, exit) in unsaved_exits {
+            self.note_exit(id, exit);
         }
         let gone = |id: &String| !running.iter().any(|container| container.id == *id);
         for id in self.containers_of(sandbox).into_iter().filter(gone) {
@@ -115,14 +125,17 @@ fn read(dir: &SandboxDir) -> io::Result<Option<Records>> {
     let Some(record) = state::read_record(&dir.record(), SandboxRecord::from_json)? else {
         // `sandbox.json` is written before the shim starts, so it must have been lost.
         let lost = io::Error::new(io::ErrorKind::InvalidData, "sandbox.json is missing");
-        return if dir.container_ids().is_empty() { Ok(None) } else { Err(lost) };
+        return if dir.container_ids()?.is_empty() { Ok(None) } else { Err(lost) };
     };
     let mut containers = Vec::new();
-    for id in dir.container_ids() {
+    for id in dir.container_ids()? {
         let folder = dir.container(&id);
         match state::read_record(&folder.record(), ContainerRecord::from_json)? {
-            Some(record) => containers.push((id, record)),
-            None if folder.running().exists() && !folder.exit().exists() => {
+            Some(record) => {
+                check_exit_is_readable(&folder)?;
+                containers.push((id, record));
+            }
+            None if folder.running().try_exists()? && !folder.exit().try_exists()? => {
                 let lost = io::Error::new(io::ErrorKind::InvalidData, "it is missing");
                 return Err(crate::named(&folder.record(), lost));
             }
@@ -133,10 +146,19 @@ fn read(dir: &SandboxDir) -> io::Result<Option<Records>> {
     Ok(Some((record, containers)))
 }
 
+/// Fails if an intact `exit.json` may exist but cannot be read. The container would count as
+/// killed, and run again although it has succeeded.
+fn check_exit_is_readable(folder: &ContainerDir) -> io::Result<()> {
+    match state::read::<Exit>(&folder.exit()) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound && !state::is_corrupt(&error) => {
+            Err(error)
+        }
+        _ => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use knarr_oci_core::cri::{ContainerConfig, PodSandboxConfig};
     use knarr_oci_core::image::ImageConfig;
     use knarr_oci_core::spec::{MountKind, Rootfs};
@@ -161,7 +183,9 @@ mod tests {
         let shim = std::thread::spawn(move || {
             poll(&mut [PollFd::new(&listener, PollFlags::IN)], None).unwrap();
             let agent = rustix::net::accept(&listener).unwrap();
-            protocol::send(&agent, &Reply::Hello { version, running: Vec::new() }, &[]).unwrap();
+            let hello =
+                Reply::Hello { version, running: Vec::new(), unsaved_exits: BTreeMap::new() };
+            protocol::send(&agent, &hello, &[]).unwrap();
             (listener, agent)
         });
         let config = Config {

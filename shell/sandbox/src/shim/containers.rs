@@ -496,11 +496,11 @@ impl Shim {
             let _ = state::write(&container.dir.oom(), &oom);
         }
         let _ = self.hierarchies.remove(&container.spec.cgroup);
-        let _ = state::write(&container.dir.exit(), &exit);
+        let write_error = self.exits.save(id, &exit).err().map(|error| error.to_string());
         if let (Some(client), Some(message)) = (container.told_of_failure, container.failure) {
             self.send_reply(client, &Reply::StartFailed { message });
         }
-        let reply = Reply::Exited { id: id.to_string(), exit };
+        let reply = Reply::Exited { id: id.to_string(), exit, write_error };
         let waiting = container.stopping.into_iter().chain(self.subscribers.clone());
         for client in waiting.collect::<Vec<_>>() {
             self.send_reply(client, &reply);
@@ -529,7 +529,7 @@ impl Shim {
     pub(super) fn time_to_next_deadline(&self) -> Option<Duration> {
         let containers = self.containers.values().filter_map(|container| container.kill_at);
         let execs = self.execs.values().filter_map(|exec| exec.kill_at);
-        let next = containers.chain(execs).min()?;
+        let next = containers.chain(execs).chain(self.exits.retry_at()).min()?;
         Some(next.saturating_duration_since(Instant::now()))
     }
 

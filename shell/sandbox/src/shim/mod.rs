@@ -7,6 +7,7 @@
 mod attach;
 mod child;
 mod containers;
+mod exits;
 mod hooks;
 mod logs;
 mod namespaces;
@@ -29,6 +30,7 @@ use crate::protocol::{self, Reply, Request};
 use crate::state::{self, SandboxDir, SandboxRecord};
 use crate::sys::{self, Forked};
 use containers::{Container, Exec};
+use exits::ExitWriter;
 use rootfs::{Doing, Failure};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,6 +72,7 @@ struct Shim {
     clients: BTreeMap<ClientId, OwnedFd>,
     subscribers: Vec<ClientId>,
     containers: BTreeMap<String, Container>,
+    exits: ExitWriter,
     /// Keyed by a separate ID, since an exec's PID changes while it starts.
     execs: BTreeMap<u64, Exec>,
     next_exec: u64,
@@ -150,6 +153,7 @@ impl Shim {
             listener: protocol::listen(&dir.0)?,
             signals: sys::signal_fd()?,
             epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
+            exits: ExitWriter::new(dir.clone()),
             dir,
             record,
             hierarchies,
@@ -195,6 +199,7 @@ impl Shim {
                 self.handle(id);
             }
             self.kill_overdue();
+            self.exits.retry();
         }
         Ok(())
     }
@@ -259,7 +264,11 @@ impl Shim {
     fn subscribe(&mut self, client: ClientId) {
         self.subscribers.push(client);
         let running = self.containers.iter().filter_map(|(id, container)| container.running(id));
-        let hello = Reply::Hello { version: protocol::VERSION, running: running.collect() };
+        let hello = Reply::Hello {
+            version: protocol::VERSION,
+            running: running.collect(),
+            unsaved_exits: self.exits.unsaved().clone(),
+        };
         self.send_reply(client, &hello);
     }
 
