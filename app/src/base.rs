@@ -17,5 +17,6 @@ pub(crate) mod process;
 pub(crate) mod sd_notify;
 pub(crate) mod selection;
 pub(crate) mod state_format;
+pub(crate) mod umask;
 pub(crate) mod version;
 pub(crate) mod version_skew;

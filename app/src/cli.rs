@@ -14,7 +14,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use crate::base::fatal::Fatal;
 use crate::base::logging::{self, LogFormat};
 use crate::base::version::VERSION;
-use crate::base::{init, pid_file, process, selection};
+use crate::base::{init, pid_file, process, selection, umask};
 use crate::commands::agent::{self, AgentFlags};
 use crate::commands::backup::{self, BackupFlags};
 use crate::commands::certificate::{self, CertificateFlags};
@@ -27,7 +27,7 @@ use crate::commands::down::{self, DownFlags};
 use crate::commands::encryption::{self, EncryptionFlags};
 use crate::commands::gateway::{self, GatewayRoleFlags};
 use crate::commands::hollow::{self, HollowFlags};
-use crate::commands::images::{self, ImagesFlags};
+use crate::commands::images::{self, ImagesCommand, ImagesFlags};
 use crate::commands::import::{self, ImportFlags};
 use crate::commands::kube_apiserver::{self, ApiServerFlags};
 use crate::commands::kube_controller_manager::{self, ControllerManagerFlags};
@@ -242,6 +242,10 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
     if matches!(cli.command, Command::Up(_) | Command::Server(_) | Command::Agent(_)) {
         invocation::of(&completed, &std::env::args().collect::<Vec<_>>()).publish();
     }
+    // This comes after the log file is opened, which keeps the caller's mask.
+    if matches!(cli.command, Command::Up(_) | Command::Agent(_) | Command::Kubelet(_)) {
+        umask::reset();
+    }
     dispatch(cli.command, cli.config).map(|()| ExitCode::SUCCESS)
 }
 
@@ -331,6 +335,9 @@ fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
             // `docker save` would not work in the user namespace.
             let sources = images::open_sources(&flags)?;
             rootless::enter_users(&flags.root_dir)?;
+            if !matches!(flags.command, ImagesCommand::Export { .. }) {
+                umask::reset();
+            }
             images::run(flags, sources)
         }
         Command::Cni(flags) => cni::run(&flags),

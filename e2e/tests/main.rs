@@ -92,6 +92,7 @@ mod storage;
 mod streams;
 mod tokens;
 mod two_cities;
+mod umask;
 mod upgrade;
 mod upgrade_command;
 mod upkeep;

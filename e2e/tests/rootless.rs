@@ -68,7 +68,8 @@ impl<'a> User<'a> {
 
     /// Creates the default cluster with the workload. Returns the warnings.
     fn create(&self, flags: &str) -> String {
-        let create = "knarr create cluster -p 9090:80 --allow-host-loopback 7003";
+        // Pods must not notice the user's umask.
+        let create = "umask 077; knarr create cluster -p 9090:80 --allow-host-loopback 7003";
         let created = self.run(&format!("{create} {flags}; knarr images load busybox nginx"));
         let warnings = created.err.clone();
         assert!(created.success().contains("Ingress: http://localhost:9090"));

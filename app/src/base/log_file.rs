@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -58,6 +59,8 @@ pub(crate) async fn run_rotation(path: PathBuf) {
 }
 
 fn rotate(path: &Path) -> io::Result<()> {
+    let permissions = fs::metadata(path)?.permissions();
+
     let files: Vec<_> = files(path).collect();
     for pair in files.windows(2).rev() {
         match fs::rename(&pair[0], &pair[1]) {
@@ -65,5 +68,8 @@ fn rotate(path: &Path) -> io::Result<()> {
             _ => {}
         }
     }
+
+    // The umask may be laxer than when the first file was created.
+    OpenOptions::new().create(true).append(true).mode(permissions.mode()).open(path)?;
     redirect(path)
 }

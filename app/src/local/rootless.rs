@@ -18,7 +18,7 @@ use knarr_rootless_core::network::{HOST, NODE, NODE_V6};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 use crate::base::fatal::Fatal;
-use crate::base::{init, selection};
+use crate::base::{init, selection, umask};
 use crate::config::local::UpFlags;
 
 /// The role of the process that waits outside. The root directory and a command line follow it.
@@ -33,7 +33,11 @@ pub(crate) fn main(args: &[OsString]) -> ExitCode {
                 eprintln!("knarr: {error}");
                 ExitCode::FAILURE
             }),
-        _ => knarr_rootless::main(args.first().and_then(|it| it.to_str()).unwrap_or_default()),
+        _ => {
+            // The supervisor builds the node's root directory.
+            umask::reset();
+            knarr_rootless::main(args.first().and_then(|it| it.to_str()).unwrap_or_default())
+        }
     }
 }
 

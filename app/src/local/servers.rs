@@ -7,6 +7,7 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -112,7 +113,7 @@ impl Servers {
         data: &Path,
         network: &NodeNetwork,
     ) -> Result<(), Fatal> {
-        fs::create_dir_all(data)?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(data)?;
         let space = network.open_namespace(SERVER_OFFSET + number, data).await?;
         let mut child = space.spawn(command(number)?)?;
         let (send, ready) = oneshot::channel();

@@ -6,6 +6,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,7 +123,8 @@ impl Superseded {
         let dir = PathBuf::from(tree["dir"].as_str().unwrap_or_default());
         let (old, aside) = (knarr_paths::store(data), knarr_paths::store(&dir));
         if old.exists() && !aside.exists() {
-            fs::create_dir_all(&dir)?;
+            // The list of lost writes may hold Secrets.
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
             fs::rename(&old, &aside)?;
             File::open(data)?.sync_all()?;
         }

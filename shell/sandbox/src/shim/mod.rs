@@ -95,6 +95,7 @@ pub fn shim_main(args: &[String]) -> ExitCode {
     let [dir, agent] = args else { return ExitCode::from(2) };
     // Close descriptors that the agent may have inherited.
     sys::close_from(3, &[]);
+    sys::usual_umask();
     let started = start(SandboxDir(PathBuf::from(dir)), agent);
     let word = match &started {
         Ok(_) => "ok",
