@@ -348,3 +348,42 @@ fn kubelet_without_local_state_respects_the_reported_status() {
         assert_eq!(reason, "ContainerStatusUnknown");
     });
 }
+
+/// A Pod that takes longer to stop than a forced deletion allows, and writes `journal` in `dir`.
+fn slow_pod(name: &str, version: &str, dir: &std::path::Path) -> String {
+    let script = format!(
+        "trap 'sleep 5; echo stopped {version} >>/host/journal; exit' TERM; \
+         echo started {version} >>/host/journal; touch /ready; sleep 1000 & wait"
+    );
+    format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{
+          terminationGracePeriodSeconds: 600,
+          volumes: [{{name: host, hostPath: {{path: {dir:?}}}}}],
+          containers: [{{name: c, image: 'busybox:1', imagePullPolicy: Never,
+            command: [sh, -c, {script:?}], volumeMounts: [{{name: host, mountPath: /host}}],
+            readinessProbe: {{exec: {{command: [ls, /ready]}}, periodSeconds: 1}}}}]}}}}"
+    )
+}
+
+#[test]
+fn pod_that_a_restore_removes_gets_its_grace_period() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.import("busybox");
+        let journal = || std::fs::read_to_string(machine.path("journal")).unwrap();
+        let start = |version| {
+            machine.apply(&slow_pod("db", version, &machine.path("")));
+            machine.wait("pod/db", "condition=Ready");
+        };
+
+        start("old");
+        machine.knarr("backup @backup.knarr @data").success();
+        machine.kubectl("delete pod db");
+        start("new");
+        machine.knarr("restore --in-place @backup.knarr @data --yes").success();
+
+        let has_restarted = || journal().matches("started old").count() == 2;
+        knarr_e2e::eventually(knarr_e2e::PATIENCE, "the restored Pod runs", has_restarted);
+        assert_eq!(journal(), "started old\nstopped old\nstarted new\nstopped new\nstarted old\n");
+    });
+}

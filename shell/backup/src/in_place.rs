@@ -4,6 +4,7 @@
 //! watchers see them as changes, and revisions keep increasing.
 
 pub mod effect;
+mod removed_pods;
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -202,7 +203,9 @@ impl Rollback<'_> {
                 decrypted_state(items, keys.as_deref()).expect("a state is made of its own items");
             let revert = now.revert(&then, &Objects, bytes);
             let effect = Effect::of(&revert, &now, &then);
-            (now.revision(), revert.txns, effect)
+            let mut txns = removed_pods::annotate(&revert.txns, &now, bytes);
+            txns.extend(revert.txns);
+            (now.revision(), txns, effect)
         };
         spawn_blocking(compare).await.map_err(|_| StoreError::Closed)
     }

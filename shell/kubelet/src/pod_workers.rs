@@ -14,7 +14,7 @@ use knarr_json_core::{Value, json};
 use knarr_kubelet_core::allocation::{Allocation, PendingReason, PendingResize};
 use knarr_kubelet_core::eviction::{self, CRITICAL_PRIORITY, Eviction};
 use knarr_kubelet_core::static_pods::{from_api, is_static, mirrored_uid, static_pod, with_source};
-use knarr_kubelet_core::{Rejection, node_shutdown, platform};
+use knarr_kubelet_core::{Rejection, grace, node_shutdown, platform};
 use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_oci_core::cri::{
     ContainerEventResponse, ContainerEventType, PodSandboxFilter, PodSandboxMetadata,
@@ -42,10 +42,33 @@ const RUNTIME_RETRY: Duration = Duration::from_secs(1);
 /// The first retry delay of a failed unmount; it grows each time.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(120);
-/// The grace period of a Pod that was deleted from the API, in seconds.
+/// The grace period of a force-deleted Pod, and of one whose spec is unknown, in seconds.
 const ORPHAN_GRACE: i64 = 2;
+/// An in-place restore sets this annotation on the Pods that it is about to remove. Without it, the
+/// removal looks like a forced deletion.
+const REMOVED_BY_RESTORE: &str = "knarr.io/removed-by-restore";
 /// How long a new Pod waits for force-deleted Pods to release their exclusive resources.
 const FREED_WITHIN: Duration = Duration::from_secs(10);
+
+/// How a Pod left the API.
+#[derive(Clone, Copy)]
+enum Removal {
+    /// It was deleted: by force, or after it had terminated.
+    Deleted,
+    /// It is missing from a relist, or a restore removed it. Nobody asked to hurry.
+    Vanished,
+}
+
+impl Removal {
+    /// For the last state of a Pod, as a watch reports it.
+    fn of(pod: &Pod) -> Self {
+        let annotations = pod.metadata.annotations.as_ref();
+        match annotations.is_some_and(|annotations| annotations.contains_key(REMOVED_BY_RESTORE)) {
+            true => Self::Vanished,
+            false => Self::Deleted,
+        }
+    }
+}
 
 /// Which Pod workers must resync with the runtime.
 pub(crate) enum Resync {
@@ -298,7 +321,7 @@ impl PodWorkers {
                     }
                     self.node.mirrors_changed.notify_one();
                 } else if let Some(uid) = &pod.metadata.uid {
-                    self.abandon(&key(&pod), uid);
+                    self.abandon(&key(&pod), uid, Removal::of(&pod));
                     self.resize().await;
                 }
             }
@@ -319,7 +342,7 @@ impl PodWorkers {
         let gone =
             of_api.filter(|(uid, _)| !uids.contains(uid) && !self.undecodable.contains(*uid));
         let gone: Vec<_> = gone.map(|(uid, own)| (key(&own.latest), uid.clone())).collect();
-        gone.iter().for_each(|(key, uid)| self.abandon(key, uid));
+        gone.iter().for_each(|(key, uid)| self.abandon(key, uid, Removal::Vanished));
         for mirror in self.node.mirrors().values_mut().filter(|it| !uids.contains(&it.uid)) {
             mirror.is_going = true;
             self.node.mirrors_changed.notify_one();
@@ -578,6 +601,8 @@ impl PodWorkers {
         if let Some(known) = self.running.get_mut(&uid) {
             return known.update(pod);
         }
+
+        let predecessor_ended = self.wait_for_predecessor(&pod);
         let news = Arc::new(Notify::new());
         let eviction = self.node.reboot.get().cloned();
         let admitted = watch::Sender::new(AdmittedPod {
@@ -591,8 +616,10 @@ impl PodWorkers {
         let mut running = Running { latest, allocation, is_resized, admitted, news };
         running.update(pod);
         self.running.insert(uid.clone(), running);
+
         let node = self.node.clone();
         self.tasks.spawn(async move {
+            predecessor_ended.await;
             worker.run().await;
             // The Pod's sandbox may have stopped before this agent started.
             node.notify_stopped(&uid).await;
@@ -600,12 +627,32 @@ impl PodWorkers {
         });
     }
 
-    /// Terminates a Pod that the API no longer has, with a short grace period.
-    fn abandon(&mut self, key: &ObjectKey, uid: &str) {
+    /// Waits while a vanished Pod of the same name uses its grace period. Both may have the same
+    /// volumes, as when a restore brings back a StatefulSet's earlier Pod.
+    fn wait_for_predecessor(&self, pod: &Pod) -> impl Future<Output = ()> + use<> {
+        let name = key(pod);
+        let is_predecessor = |other: &&Running| {
+            let is_terminating = other.latest.metadata.deletion_timestamp.is_some();
+            let is_graceful = grace(&other.latest) > ORPHAN_GRACE.unsigned_abs();
+            is_terminating && is_graceful && key(&other.latest) == name
+        };
+        let predecessor = self.running.values().find(is_predecessor);
+        let predecessor = predecessor.map(|other| (other.admitted.clone(), grace(&other.latest)));
+
+        async move {
+            let Some((admitted, seconds)) = predecessor else { return };
+            // Its worker holds the receiver. A stuck clean-up must not hold up the new Pod.
+            let limit = Duration::from_secs(seconds).saturating_add(FREED_WITHIN);
+            tokio::time::timeout(limit, admitted.closed()).await.ok();
+        }
+    }
+
+    /// Terminates a Pod that the API no longer has.
+    fn abandon(&mut self, key: &ObjectKey, uid: &str, removal: Removal) {
         // Stop counting its requests for admission at once, although its containers may still run.
         self.node.admission().remove_pod(key, uid);
         let Some(known) = self.running.get_mut(uid) else { return };
-        known.update(deleted(Pod::clone(&known.latest)));
+        known.update(deleted(Pod::clone(&known.latest), removal));
     }
 
     /// Whether a Pod has a worker, or may get one once it is decoded or its mirror Pod is
@@ -640,7 +687,7 @@ impl PodWorkers {
             pod.metadata.name = Some(name);
             pod.metadata.namespace = Some(namespace);
             pod.metadata.uid = Some(uid);
-            self.update(deleted(pod), None);
+            self.update(deleted(pod, Removal::Deleted), None);
         }
         // Pods without a sandbox may still have directories and partly mounted volumes.
         let uids = match files::pod_uids(&self.node.config) {
@@ -684,9 +731,11 @@ async fn remove_folders(node: Arc<Node>, uid: String) -> String {
 }
 
 /// The Pod, marked as deleted now.
-fn deleted(mut pod: Pod) -> Pod {
+fn deleted(mut pod: Pod, removal: Removal) -> Pod {
     pod.metadata.deletion_timestamp.get_or_insert(Time(now()));
-    pod.metadata.deletion_grace_period_seconds = Some(ORPHAN_GRACE);
+    if let Removal::Deleted = removal {
+        pod.metadata.deletion_grace_period_seconds = Some(ORPHAN_GRACE);
+    }
     pod
 }
 

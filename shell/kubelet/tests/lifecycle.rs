@@ -3,6 +3,7 @@
 
 mod failing_reads;
 mod node_interface;
+mod removal;
 mod status_updates;
 mod volume_layout;
 

@@ -29,6 +29,8 @@ pub(crate) struct State {
     pub(crate) containers: BTreeMap<String, (Container, ContainerStatus)>,
     /// The calls that changed something, in order.
     pub(crate) calls: Vec<String>,
+    /// The grace period of the last stop of a container.
+    pub(crate) last_grace: Duration,
     /// The usage that it reports for Pods.
     pub(crate) stats: Vec<PodSandboxStats>,
     /// Control groups above those of Pods, with their limits.
@@ -283,7 +285,8 @@ impl RuntimeService for FakeRuntime {
         Ok(())
     }
 
-    async fn stop_container(&self, id: &str, _: Duration) -> Cri<()> {
+    async fn stop_container(&self, id: &str, grace: Duration) -> Cri<()> {
+        self.state().last_grace = grace;
         self.begin(format!("stop {id}")).await;
         self.state().stop(id);
         self.end().await;
