@@ -16,6 +16,7 @@ pub(crate) mod pid_file;
 pub(crate) mod process;
 pub(crate) mod sd_notify;
 pub(crate) mod selection;
+pub(crate) mod state_file;
 pub(crate) mod state_format;
 pub(crate) mod umask;
 pub(crate) mod version;

@@ -24,6 +24,7 @@ mod dashboard;
 mod deploy;
 mod device_plugins;
 mod differential;
+mod disks;
 mod dns;
 mod docs;
 mod dra;

@@ -67,9 +67,11 @@ fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(false).mode(0o644).open(path)
 }
 
+/// Overwrites in place: on a full disk, a block that is freed may not come back.
 fn write(file: &File, pid: u32) -> io::Result<()> {
-    file.set_len(0)?;
-    file.write_all_at(format!("{pid}\n").as_bytes(), 0)
+    let text = format!("{pid}\n");
+    file.write_all_at(text.as_bytes(), 0)?;
+    file.set_len(text.len() as u64)
 }
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> Fatal {

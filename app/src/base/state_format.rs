@@ -9,6 +9,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use crate::base::fatal::Fatal;
+use crate::base::state_file;
 
 /// Incremented by every release that writes state which its predecessor would misread.
 pub(crate) const FORMAT: u32 = 4;
@@ -45,10 +46,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), Fatal> {
 /// Marks a directory as written by this release.
 pub(crate) fn write(dir: &Path) -> Result<(), Fatal> {
     let (file, text) = (dir.join("format"), format!("{FORMAT} {VERSION}\n"));
-    if fs::read_to_string(&file).is_ok_and(|old| old == text) {
-        return Ok(());
-    }
-    Ok(knarr_pki::write_public(&file, text.as_bytes())?)
+    Ok(state_file::update_public(&file, text.as_bytes())?)
 }
 
 /// Creates a node's state directory, private to root: it holds container environments, writable

@@ -11,6 +11,7 @@ use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 
 use crate::base::fatal::Fatal;
+use crate::base::state_file;
 use crate::base::state_format;
 use crate::base::version::KUBERNETES;
 
@@ -67,7 +68,7 @@ pub(crate) fn record_start(data: &Path, services: &[Cidr], files: &[PathBuf]) ->
     let range = services.first().map(ToString::to_string);
     let files: Vec<_> = files.iter().map(|file| file.to_string_lossy()).collect();
     let text = json!({"version": KUBERNETES, "services": range, "files": files}).to_string();
-    Ok(knarr_pki::write_public(&file(data), text.as_bytes())?)
+    Ok(state_file::update_public(&file(data), text.as_bytes())?)
 }
 
 /// A control plane goes up by one minor version at a time, and never down.

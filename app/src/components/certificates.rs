@@ -13,7 +13,7 @@ use knarr_pki::rotation::{self, Phase};
 use knarr_pki::{Authority, Identity, Signed, Usage};
 
 use crate::base::fatal::Fatal;
-use crate::base::{kubeconfig, process};
+use crate::base::{kubeconfig, process, state_file};
 use crate::components::{controller_manager, scheduler};
 use crate::config::control_plane::ControlPlaneConfig;
 use crate::config::pki::Issued;
@@ -143,7 +143,7 @@ impl Certificates {
     pub(crate) fn write_kubeconfigs(&self) -> Result<(), Fatal> {
         let write = |path: &Path, url: &str, name: &str, client: Signed| {
             let config = Kubeconfig::new(url, self.authority.bundle()).with_client(client);
-            knarr_pki::write_private(path, config.render(name).as_bytes())
+            state_file::update_private(path, config.render(name).as_bytes())
         };
         let parts =
             [("controller-manager", controller_manager::USER), ("scheduler", scheduler::USER)];

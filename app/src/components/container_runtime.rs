@@ -15,6 +15,7 @@ use tracing::warn;
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
+use crate::base::state_file;
 use crate::components::cgroups::NodeCgroups;
 use crate::config::container_runtime::{Endpoints, RuntimeConfig, cni_config};
 
@@ -127,7 +128,7 @@ fn endpoint_file(paths: &NodePaths) -> PathBuf {
 }
 
 fn record_endpoints(paths: &NodePaths, endpoints: &Endpoints) -> Result<(), Fatal> {
-    Ok(knarr_pki::write_public(&endpoint_file(paths), endpoints.runtime.as_bytes())?)
+    Ok(state_file::update_public(&endpoint_file(paths), endpoints.runtime.as_bytes())?)
 }
 
 /// Removes a stopped node's Pods from its external runtime, if it had one.

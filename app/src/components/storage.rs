@@ -22,6 +22,7 @@ use tracing::warn;
 
 use crate::base::fatal::Fatal;
 use crate::base::process::{self, ShutdownSignal};
+use crate::base::state_file;
 use crate::config::storage::{Backend, ExternalEtcd, Membership};
 
 /// How long startup waits for etcd, as upstream.
@@ -56,7 +57,7 @@ fn etcd_marker(data: &Path) -> std::path::PathBuf {
 /// Records that the external etcd, if there is one, has been bootstrapped.
 pub(crate) fn record_etcd(backend: &Backend, data: &Path) -> Result<(), Fatal> {
     if let Backend::Etcd(etcd) = backend {
-        knarr_pki::write_public(&etcd_marker(data), etcd.prefix.as_bytes())?;
+        state_file::update_public(&etcd_marker(data), etcd.prefix.as_bytes())?;
     }
     Ok(())
 }

@@ -14,6 +14,7 @@ use knarr_api_core::ip::Cidr;
 
 use crate::base::fatal::Fatal;
 use crate::base::parse::yaml_file;
+use crate::base::state_file;
 use crate::config::named_clusters::{Cluster, Owner};
 
 /// The file with the allocated ports and ranges. Its keys are a stored format.
@@ -98,7 +99,7 @@ impl Allocator {
         }
         all.extend(added.clone());
         let text = knarr_yaml_core::to_string(&knarr_json_core::to_value(&all)?);
-        knarr_pki::write_public(&self.dir.join(ALLOCATIONS_FILE), text.as_bytes())?;
+        state_file::update_public(&self.dir.join(ALLOCATIONS_FILE), text.as_bytes())?;
         Ok(added)
     }
 

@@ -19,7 +19,7 @@ use tracing::{info, warn};
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
-use crate::base::{pid_file, process};
+use crate::base::{pid_file, process, state_file};
 use crate::components::control_plane::{self, ControlPlane};
 use crate::components::node_identity::token_reader;
 use crate::config::local::UpFlags;
@@ -279,7 +279,7 @@ async fn choose(
     }
     fs::create_dir_all(&paths.nodes)?;
     let text: Vec<String> = chosen.iter().map(ToString::to_string).collect();
-    knarr_pki::write_public(&ranges_file(paths), text.join("\n").as_bytes())?;
+    state_file::update_public(&ranges_file(paths), text.join("\n").as_bytes())?;
     Ok(chosen)
 }
 

@@ -118,6 +118,13 @@ impl std::fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
+impl Error {
+    fn is_disk_full(&self) -> bool {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        matches!(self, Error::Io(_, error) if matches!(error.kind(), StorageFull | QuotaExceeded))
+    }
+}
+
 impl From<ImageError> for Error {
     fn from(error: ImageError) -> Error {
         Error::Archive(error.to_string())

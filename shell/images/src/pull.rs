@@ -7,8 +7,8 @@
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -117,7 +117,8 @@ struct Inner {
     store: Arc<Store>,
     certs_d: Option<PathBuf>,
     registries: Option<PathBuf>,
-    dir: PullDir,
+    /// Unset while the disk has been too full to create it.
+    dir: OnceLock<PullDir>,
     locks: Keyed,
     unpackers: Arc<Semaphore>,
 }
@@ -201,7 +202,10 @@ impl Puller {
         certs_d: Option<PathBuf>,
         registries: Option<PathBuf>,
     ) -> Result<Puller, Error> {
-        let dir = store.pull_dir()?;
+        let dir = match store.pull_dir() {
+            Err(error) if error.is_disk_full() => OnceLock::new(),
+            dir => OnceLock::from(dir?),
+        };
         let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let unpackers = Arc::new(Semaphore::new(cpus));
         let locks = Keyed::default();
@@ -218,6 +222,9 @@ impl Puller {
             let (store, _alone) = (self.0.store.clone(), self.0.locks.lock(crate::OWN_IMAGE).await);
             return blocking(move || store.build_own_image(reference.to_string())).await;
         }
+        let inner = self.0.clone();
+        blocking(move || inner.ensure_dir()).await?;
+
         let failed = |step: &'static str| {
             let image = reference.to_string();
             move |why: RegistryError| Error::Pull { image: image.clone(), step, why }
@@ -262,6 +269,8 @@ impl Puller {
     /// It cannot be removed.
     pub fn forget_left(&self) -> Result<(), Error> {
         let Inner { store, dir, locks, .. } = &*self.0;
+        let Some(dir) = dir.get() else { return store.forget_partials(MAX_LEFT_AGE) };
+
         for name in folder_names(&dir.path)? {
             let path = dir.path.join(&name);
             let old = is_older(&path, MAX_LEFT_AGE);
@@ -314,7 +323,7 @@ impl Puller {
                 config_bytes: &plan.config_bytes,
                 layers: chains(&plan.diff_ids),
             };
-            let adopted = inner.store.adopt(&arrival, &inner.dir.path)?;
+            let adopted = inner.store.adopt(&arrival, inner.dir())?;
             for layer in plan.layers.iter().filter(|_| adopted.is_some()) {
                 inner.forget_blob(&layer.digest);
             }
@@ -497,7 +506,7 @@ impl Pull {
             // The thread holds the locks, since it outlives a dropped pull for a moment.
             let _held = (chain_lock, blob_lock, unpacker);
             inner.unpack(&blob, &diff_id, &chain, stopped)?;
-            kept.map_or(Ok(()), |digest| retain_blob(&inner.dir.path.join(chain), &digest, &blob))
+            kept.map_or(Ok(()), |digest| retain_blob(&inner.dir().join(chain), &digest, &blob))
         });
         unpacked.await.map_err(|error| broken(format!("failed to extract layer {error}")))?;
         self.report_progress(&layer, Stage::Done);
@@ -523,14 +532,26 @@ impl Pull {
 }
 
 impl Inner {
+    fn ensure_dir(&self) -> Result<(), Error> {
+        if self.dir.get().is_none() {
+            // Of two concurrent pulls, the second drops its directory.
+            self.dir.set(self.store.pull_dir()?).ok();
+        }
+        Ok(())
+    }
+
+    fn dir(&self) -> &Path {
+        &self.dir.get().expect("each pull begins with `ensure_dir`").path
+    }
+
     /// Whether a layer is in the store or staged for it.
     fn has(&self, chain: &str) -> bool {
-        self.store.has_layer(chain) || self.dir.path.join(chain).join("size").exists()
+        self.store.has_layer(chain) || self.dir().join(chain).join("size").exists()
     }
 
     /// A blob's shared partial file, and a private one for when another process holds that.
     fn blob_paths(&self, digest: &str) -> (PathBuf, PathBuf) {
-        let private = self.dir.path.join(format!("{}.blob", digest.replace(':', "-")));
+        let private = self.dir().join(format!("{}.blob", digest.replace(':', "-")));
         (self.store.partial(digest), private)
     }
 
@@ -547,7 +568,7 @@ impl Inner {
         let refused = |error: io::Error| Error::Archive(format!("{diff_id}: {error}"));
         let file = std::fs::File::open(blob).map_err(refused)?;
         let stream = decompressed(Stoppable(file, stopped)).map_err(refused)?;
-        let dir = self.dir.path.join(chain);
+        let dir = self.dir().join(chain);
         let unpacked = self.store.unpack_layer(stream, diff_id, &dir);
         if unpacked.is_err() {
             // A leftover would look like a layer being unpacked.

@@ -1,6 +1,7 @@
 //! The image store's index of images (by name) and layers (by chain ID).
 
 mod repair;
+mod reserve;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -117,6 +118,7 @@ impl Store {
         }
         store.check_attributes()?;
         store.repair()?;
+        store.fill_reserve();
         Ok(store)
     }
 
@@ -348,6 +350,10 @@ impl Store {
     /// The store cannot be changed, or the reference is invalid.
     pub fn remove(&self, reference: &str, in_use: &BTreeSet<String>) -> Result<(), Error> {
         let _lock = self.lock()?;
+        self.with_reserve(|| self.remove_locked(reference, in_use))
+    }
+
+    fn remove_locked(&self, reference: &str, in_use: &BTreeSet<String>) -> Result<(), Error> {
         let work = self.work()?;
         let mut names = self.names()?;
         if let Some(id) = self.find(reference, &names)? {

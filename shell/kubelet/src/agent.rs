@@ -280,6 +280,8 @@ pub(crate) struct Node {
     pub(crate) admission: Mutex<NodeAdmission>,
     /// The node's pressure conditions.
     pub(crate) pressure: watch::Sender<BTreeSet<NodeConditionType>>,
+    /// Why the node's disk is unusable, if it is.
+    pub(crate) disk_failure: watch::Sender<Option<String>>,
     /// Whether the machine is shutting down.
     pub(crate) shuts_down: watch::Sender<bool>,
     /// Set once the node stops its Pods for a reboot: Pods that arrive later do not start.
@@ -414,14 +416,42 @@ pub async fn run(
 ) -> Result<(), AgentError> {
     let (mut tasks, health) = (JoinSet::new(), Health::default());
     let listeners = listen(&config, &health, &mut tasks).await?;
-    let (Cri { runtime, images }, stop_pods) = (instrumented(cri), config.stop_pods.take());
+    let stop_pods = config.stop_pods.take();
+    let (events, _recorder) = knarr_informer::Recorder::start();
+    let node = Arc::new(open_node(config, cri, cgroups, informers, health, events).await?);
+
+    tokio::select! {
+        answer = start(&node, &mut tasks) => answer?,
+        _ = drain.wait_for(|drain| *drain) => return Ok(()),
+    }
+
+    let resyncs = serve_containers(&mut tasks, &node);
+    let (items, (send, requests)) = (watch_pods(&mut tasks, &node), mpsc::channel(1));
+    Server::new(node.clone(), send.clone()).spawn(&mut tasks, listeners, &drain);
+    serve_pods(&mut tasks, &node, &send, stop_pods);
+    tokio::select! {
+        () = PodWorkers::new(node).run(items, resyncs, requests) => Ok(()),
+        _ = drain.wait_for(|drain| *drain) => Ok(()),
+    }
+}
+
+/// Reads the machine's capacity and the kubelet's saved state.
+async fn open_node(
+    config: NodeConfig,
+    cri: Cri,
+    cgroups: Arc<dyn CgroupManager>,
+    informers: Informers,
+    health: Health,
+    events: knarr_informer::Recorder,
+) -> Result<Node, AgentError> {
+    let Cri { runtime, images } = instrumented(cri);
     let pull_records = pull_records(&config, &*images).await?;
     let capacity = machine::capacity(&config).map_err(AgentError::State)?;
     let allocatable = config.reservations.allocatable(&capacity, &config.eviction.thresholds);
     cgroups::hold_reserved(cgroups.clone(), &config.reservations.enforcement).await?;
     let archives = Archives::open(config.state_dir.join("node/image-archives.json"));
-    let (events, _recorder) = knarr_informer::Recorder::start();
-    let node = Arc::new(Node {
+
+    Ok(Node {
         events,
         exits: watch::Sender::new(0),
         usage: Usage::default(),
@@ -434,6 +464,7 @@ pub async fn run(
         objects: Arc::default(),
         admission: Mutex::default(),
         pressure: watch::Sender::default(),
+        disk_failure: watch::Sender::default(),
         shuts_down: watch::Sender::default(),
         reboot: OnceLock::new(),
         static_pods: watch::Sender::default(),
@@ -463,19 +494,7 @@ pub async fn run(
         client: informers.client().clone(),
         informers,
         config,
-    });
-    tokio::select! {
-        answer = start(&node, &mut tasks) => answer?,
-        _ = drain.wait_for(|drain| *drain) => return Ok(()),
-    }
-    let resyncs = serve_containers(&mut tasks, &node);
-    let (items, (send, requests)) = (watch_pods(&mut tasks, &node), mpsc::channel(1));
-    Server::new(node.clone(), send.clone()).spawn(&mut tasks, listeners, &drain);
-    serve_pods(&mut tasks, &node, &send, stop_pods);
-    tokio::select! {
-        () = PodWorkers::new(node).run(items, resyncs, requests) => Ok(()),
-        _ = drain.wait_for(|drain| *drain) => Ok(()),
-    }
+    })
 }
 
 /// Binds the HTTPS server's addresses, and serves `/healthz` on its own port.
@@ -576,6 +595,7 @@ fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>) -> mpsc::Receiver
     tasks.spawn(crate::resume::follow(look.clone()));
     tasks.spawn(service_links::follow(node.clone()));
     tasks.spawn(image_archives::run(node.clone()));
+    tasks.spawn(crate::disk_health::run(node.clone()));
     tasks.spawn(image_gc::collect(node.clone()));
     tasks.spawn(crate::log_rotation::run(node.clone()));
     tasks.spawn(crate::log_links::run(node.clone()));

@@ -96,9 +96,12 @@ fn checkpointed<M, C: Serialize>(
     manager: M,
     file: PathBuf,
     checkpoint: fn(&M) -> C,
-) -> Result<Checkpointed<M>, ConfigError> {
-    write(&file, &checkpoint(&manager)).map_err(|error| format!("{}: {error}", file.display()))?;
-    Ok(Checkpointed { manager: Mutex::new(manager), file: AsyncMutex::new(file) })
+) -> Checkpointed<M> {
+    // The node must start on a full disk. A new Pod gets no allocation that cannot be saved.
+    if let Err(error) = write(&file, &checkpoint(&manager)) {
+        warn!(%error, "failed to write a resource manager's checkpoint");
+    }
+    Checkpointed { manager: Mutex::new(manager), file: AsyncMutex::new(file) }
 }
 
 /// The CPU, memory and topology managers. Devices are separate, as plugins come and go.
@@ -141,7 +144,7 @@ fn open_cpus(config: &NodeConfig) -> Result<Checkpointed<CpuManager>, ConfigErro
     restore("CPU manager", &file, |read: &CpuCheckpoint| manager.restore(read))?;
     let here = files::pod_uids(config).map_err(|error| error.to_string())?;
     manager.retain(|uid| here.iter().any(|own| own == uid));
-    checkpointed(manager, file, CpuManager::checkpoint)
+    Ok(checkpointed(manager, file, CpuManager::checkpoint))
 }
 
 fn open_memory(
@@ -156,7 +159,7 @@ fn open_memory(
     restore("memory manager", &file, |read: &MemoryCheckpoint| manager.restore(read))?;
     let here = files::pod_uids(config).map_err(|error| error.to_string())?;
     manager.retain(|uid| here.iter().any(|own| own == uid));
-    checkpointed(manager, file, MemoryManager::checkpoint)
+    Ok(checkpointed(manager, file, MemoryManager::checkpoint))
 }
 
 impl Node {

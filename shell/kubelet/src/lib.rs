@@ -17,6 +17,7 @@ mod credential_providers;
 mod csi;
 mod device_allocation;
 mod devices;
+mod disk_health;
 mod disk_usage;
 mod docker_config;
 mod dra;

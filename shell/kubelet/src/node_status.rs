@@ -37,6 +37,8 @@ const LEASE_SECONDS: u64 = 40;
 pub const HEARTBEAT: Duration = Duration::from_secs(10);
 /// If a renewal is this late, the node may have been marked NotReady.
 const LATE_RENEWAL: Duration = Duration::from_secs(5);
+/// The lease is renewed between status updates, so a slow disk must not hold those up.
+const LIST_IMAGES_TIMEOUT: Duration = Duration::from_secs(10);
 /// An unchanged status is reported again after this many heartbeats.
 const REPORT_EVERY: u32 = 30;
 
@@ -102,7 +104,8 @@ fn not_ready_reason(node: &Node, runtime: &Result<StatusResponse, CriError>) -> 
         (!condition.status).then_some(text)
     });
     let shuts_down = node.shuts_down.borrow().then(|| "node is shutting down".to_owned());
-    let unmet: Vec<String> = unmet.chain(shuts_down).collect();
+    let disk_failure = node.disk_failure.borrow().clone();
+    let unmet: Vec<String> = unmet.chain(shuts_down).chain(disk_failure).collect();
     (!unmet.is_empty()).then(|| unmet.join(", "))
 }
 
@@ -239,9 +242,10 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
     for (name, value) in runtime.iter().flat_map(features) {
         status[name] = value;
     }
-    match node.images.list_images().await {
-        Ok(images) => status["images"] = reported(images),
-        Err(error) => warn!(%error, "failed to list images"),
+    match tokio::time::timeout(LIST_IMAGES_TIMEOUT, node.images.list_images()).await {
+        Ok(Ok(images)) => status["images"] = reported(images),
+        Ok(Err(error)) => warn!(%error, "failed to list images"),
+        Err(_) => warn!("timed out listing images"),
     }
     let old = live.pointer("/status/conditions").and_then(Value::as_array);
     for condition in status["conditions"].as_array_mut().into_iter().flatten() {
@@ -360,6 +364,7 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
     }
     let (mut told, mut pressure) = (None, node.pressure.subscribe());
     let mut shuts_down = node.shuts_down.subscribe();
+    let mut disk_failure = node.disk_failure.subscribe();
     let mut devices = node.devices.counts.subscribe();
     let (mut renewed, interval) = (Instant::now(), node.config.lease_interval);
     for beat in 0_u32.. {
@@ -390,6 +395,7 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
                 () = next_inotify_event(&mut images) => try_update_node_status(node).await,
                 Ok(()) = pressure.changed() => try_update_node_status(node).await,
                 Ok(()) = shuts_down.changed() => try_update_node_status(node).await,
+                Ok(()) = disk_failure.changed() => try_update_node_status(node).await,
                 Ok(()) = devices.changed() => try_update_node_status(node).await,
             }
         }

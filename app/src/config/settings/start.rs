@@ -10,6 +10,7 @@ use super::cluster_file::{ClusterFile, REGISTRIES};
 use super::select::Selected;
 use super::{Line, NO_VALUE, RENAMED, Setting, Settings, flag, format_flag, with_current_names};
 use crate::base::fatal::Fatal;
+use crate::base::state_file;
 use crate::config::allocations::{Allocator, GATEWAY_PORTS, create_data_dir};
 use crate::config::local::UpFlags;
 use crate::config::remembered::{self, Flags, ONE_OFF, Remembered, is_secret};
@@ -113,7 +114,7 @@ impl Start {
         let allocated = self.allocator.as_ref().map(|it| it.allocate(&published)).transpose()?;
         if let Some(text) = &self.registries {
             create_data_dir(&self.data_dir)?;
-            knarr_pki::write_private(&self.data_dir.join(REGISTRIES), text.as_bytes())?;
+            state_file::update_private(&self.data_dir.join(REGISTRIES), text.as_bytes())?;
         }
         let allocated = allocated.into_iter().flatten();
         Ok(allocated.map(|(name, value)| format!("--{name}={value}")).collect())
