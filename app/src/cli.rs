@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
+use knarr_paths::NodePaths;
 
 use crate::base::fatal::Fatal;
 use crate::base::logging::{self, LogFormat};
@@ -49,6 +50,7 @@ use crate::commands::upgrade::{self, UpgradeFlags};
 use crate::commands::version::{self, VersionFlags};
 use crate::commands::why::{self, WhyFlags};
 use crate::commands::{etcd, kubelet, server, up};
+use crate::components::node_shutdown;
 use crate::config::etcd::EtcdFlags;
 use crate::config::etcd::sources::CommandLine;
 use crate::config::kubelet_standalone::KubeletFlags;
@@ -296,11 +298,30 @@ fn prepare_cluster(cli: &mut Cli, completed: &mut Completed) -> Result<(), Fatal
     Ok(())
 }
 
+/// Runs a role that includes a node.
+fn run_node<F: Future<Output = Result<(), Fatal>>>(
+    paths: &NodePaths,
+    role: impl FnOnce(process::ShutdownSignal) -> F,
+) -> Result<(), Fatal> {
+    let result = process::run(role);
+    node_shutdown::stop_remaining_containers(paths);
+    result
+}
+
 fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
     match command {
-        Command::Up(flags) => process::run(|shutdown| up::run(flags, shutdown)),
+        Command::Up(flags) if flags.server_number.is_some() => {
+            process::run(|shutdown| up::run(flags, shutdown))
+        }
+        Command::Up(flags) => run_node(&flags.node.paths(), |shutdown| up::run(flags, shutdown)),
         Command::Server(flags) => process::run(|shutdown| server::run(flags, shutdown)),
-        Command::Agent(flags) => process::run(|shutdown| agent::run(flags, shutdown)),
+        // The parent of a child node stops its containers.
+        Command::Agent(flags) if flags.end_with_stdin => {
+            process::run(|shutdown| agent::run(flags, shutdown))
+        }
+        Command::Agent(flags) => {
+            run_node(&flags.node.paths(), |shutdown| agent::run(flags, shutdown))
+        }
         Command::KubeApiserver(flags) => {
             process::run(|shutdown| kube_apiserver::run(flags, shutdown))
         }

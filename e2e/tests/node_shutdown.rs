@@ -1,10 +1,14 @@
 //! Graceful node shutdown: the host waits for its Pods, which stop in order.
 
+use std::fs;
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
+use rustix::process::Signal;
 
 const MANAGER: &str = "import dbus, sys
 bus = dbus.bus.BusConnection(sys.argv[1])
@@ -105,5 +109,35 @@ fn graceful_node_shutdown_terminates_critical_pods_last() {
         machine.wait("node/node-1", "condition=Ready=False");
         machine.apply(&pod("late", "nodeName: node-1"));
         machine.wait("pod/late", "jsonpath={.status.reason}=NodeShutdown");
+    });
+}
+
+#[test]
+fn shutdown_stops_containers_while_knarr_restarts() {
+    alone(|machine| {
+        let mut up = machine.up();
+        machine.import("busybox");
+        machine.apply(&pod("usual", "restartPolicy: Never"));
+        machine.wait("pod/usual", "condition=Ready");
+        up.end(Signal::TERM);
+        assert_eq!(machine.shims(), 1);
+
+        let systemctl = machine.path("systemctl");
+        fs::write(&systemctl, "#!/bin/sh\necho stopping").unwrap();
+        fs::set_permissions(&systemctl, fs::Permissions::from_mode(0o755)).unwrap();
+        fs::create_dir_all("/run/systemd/system").unwrap();
+        let path = format!("{}:{}", machine.path("").display(), std::env::var("PATH").unwrap());
+
+        // A server that never answers keeps the kubelet from starting.
+        let server = TcpListener::bind("127.0.0.1:0").unwrap();
+        let line = format!("agent --server https://{} @root", server.local_addr().unwrap());
+        let mut agent = Running::start("agent", machine.command(&line).env("PATH", path));
+        let _connection = server.accept().unwrap();
+        agent.end(Signal::TERM);
+        eventually(PATIENCE, "the shim ends", || machine.shims() == 0);
+
+        fs::remove_dir_all("/run/systemd").unwrap();
+        let _up = machine.up();
+        machine.wait("pod/usual", "jsonpath={.status.phase}=Succeeded");
     });
 }

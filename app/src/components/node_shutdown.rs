@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use knarr_paths::NodePaths;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -39,6 +40,23 @@ pub(crate) fn after_pods(
     });
     (delayed, stop_pods)
 }
+
+/// Stops the containers that still run when the process ends while the machine is shutting down.
+///
+/// The kubelet cannot stop them if the shutdown finds it starting, or draining for a restart.
+pub(crate) fn stop_remaining_containers(paths: &NodePaths) {
+    let children = paths.child_nodes();
+    let nodes = [paths].into_iter().chain(children.values());
+    let dirs = nodes.map(|node| node.state.join("runtime"));
+    let dirs: Vec<_> = dirs.filter(|dir| dir.exists()).collect();
+
+    if !dirs.is_empty() && (init::is_child() || is_shutdown()) {
+        knarr_sandbox::stop_containers(&dirs, GRACE);
+    }
+}
+
+/// The grace period of the containers that the kubelet did not stop.
+const GRACE: Duration = Duration::from_secs(30);
 
 /// How long to wait for Pods to stop: longer than a node takes, and shorter than systemd's
 /// `TimeoutStopSec`.

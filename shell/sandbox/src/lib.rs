@@ -31,6 +31,7 @@ mod runtime;
 mod selinux;
 mod session;
 mod shim;
+mod shutdown;
 mod state;
 mod sys;
 mod watch;
@@ -43,6 +44,7 @@ pub use propagation::{is_on_shared_mount, prepare_propagation};
 pub use runtime::{Config, CreateContainer, Event, Events, Runtime};
 pub use session::{Session, StreamOptions};
 pub use shim::shim_main;
+pub use shutdown::stop_containers;
 pub use state::{OomRecord, check_records, layers_in_use};
 
 /// A sandbox runtime error.
