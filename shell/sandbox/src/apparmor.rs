@@ -16,9 +16,11 @@ use crate::Error;
 const ENABLED: &str = "/sys/module/apparmor/parameters/enabled";
 const LOADED: &str = "/sys/kernel/security/apparmor/profiles";
 const PARSER: [&str; 2] = ["/sbin/apparmor_parser", "/usr/sbin/apparmor_parser"];
+/// Where `apparmor_parser` looks for the files that a profile names.
+const POLICY_DIR: &str = "/etc/apparmor.d";
 /// The profile of containers that name none.
 const DEFAULT: &str = "knarr-default";
-/// Denies mounts, most writes to /proc/sys/kernel and /sys, and signalling or tracing processes
+/// Denies mounts, most writes to /proc and /sys, and signalling or tracing processes
 /// outside this profile, even to root. Namespaces and capabilities restrict the rest. knarr itself
 /// has a profile `knarr*` on machines that restrict user namespaces.
 const DEFAULT_PROFILE: &str = "
@@ -36,8 +38,10 @@ profile knarr-default flags=(attach_disconnected,mediate_deleted) {
   deny mount,
   deny /proc/sysrq-trigger rwklx,
   deny /proc/kcore rwklx,
-  deny /proc/mem rwklx,
-  deny /proc/kmem rwklx,
+  # In /proc, only the files of processes and /proc/sys/kernel/shm* may be written.
+  deny /proc/* w,
+  deny /proc/{[^1-9/],[^1-9/][^0-9/],[^1-9s/][^0-9y/][^0-9s/],[^1-9/][^0-9/][^0-9/][^0-9/]*}/** w,
+  deny /proc/sys/[^k]** w,
   deny /proc/sys/kernel/{?,??,[^s][^h][^m]**} w,
   deny /sys/[^f]*/** wklx,
   deny /sys/f[^s]*/** wklx,
@@ -45,9 +49,17 @@ profile knarr-default flags=(attach_disconnected,mediate_deleted) {
   deny /sys/fs/c[^g]*/** wklx,
   deny /sys/fs/cg[^r]*/** wklx,
   deny /sys/firmware/** rwklx,
+  deny /sys/devices/virtual/powercap/** rwklx,
   deny /sys/kernel/security/** rwklx,
 }
 ";
+
+/// The default profile, for ABI 3.0 if the machine has that. Under later ABIs `network` does not
+/// include Unix sockets, and Linux 6.17 denies them.
+fn default_profile(policy_dir: &Path) -> String {
+    let abi = if policy_dir.join("abi/3.0").exists() { "abi <abi/3.0>," } else { "" };
+    format!("{abi}{DEFAULT_PROFILE}")
+}
 
 /// The machine's AppArmor support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +78,7 @@ impl AppArmor {
         if !has_apparmor() {
             return Self::Disabled;
         }
-        match load(DEFAULT_PROFILE) {
+        match load(&default_profile(Path::new(POLICY_DIR))) {
             Ok(()) => Self::Enabled,
             Err(error) => {
                 warn!(
@@ -167,5 +179,28 @@ impl NextProgram {
     /// kills it on detecting the shim's death (`Inner::shim_died`).
     pub(crate) fn confine(mut self, profile: &str) -> io::Result<()> {
         self.0.write_all(format!("exec {profile}").as_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_profile_pins_abi_3_where_it_exists_and_compiles() {
+        let dir = tempfile::tempdir().unwrap();
+        let without_abi = default_profile(dir.path());
+        let with_abi = default_profile(Path::new(POLICY_DIR));
+        assert!(!without_abi.contains("abi <"));
+        assert!(with_abi.starts_with("abi <abi/3.0>,\n"), "this test needs AppArmor 3 or later");
+
+        for profile in [without_abi, with_abi] {
+            let file = dir.path().join("profile");
+            fs::write(&file, profile).unwrap();
+            let mut parser = Command::new(PARSER[1]);
+            let compiled = parser.args(["--skip-kernel-load", "--skip-cache"]).arg(file).output();
+            let compiled = compiled.unwrap();
+            assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
+        }
     }
 }
