@@ -176,10 +176,21 @@ pub(crate) fn signal_fd() -> io::Result<OwnedFd> {
 
 /// Resets the signal mask and dispositions for a new program.
 pub(crate) fn reset_signals() {
+    // The kernel's `struct sigaction` for SIG_DFL, without flags or a mask.
+    let default_action = [0_u64; 4];
+
     // SAFETY: sets default dispositions and an initialised, empty mask.
     unsafe {
+        // The C library refuses to change its own signals, which `posix_spawn` leaves ignored.
         for signal in 1..=64 {
-            libc::signal(signal, libc::SIG_DFL);
+            let previous = std::ptr::null_mut::<u64>();
+            libc::syscall(
+                libc::SYS_rt_sigaction,
+                signal,
+                default_action.as_ptr(),
+                previous,
+                8_usize,
+            );
         }
         let mut set: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&raw mut set);

@@ -401,3 +401,21 @@ fn verbose_info_has_the_pid_and_the_runtime_spec() {
     }
     fixture.finish();
 }
+
+/// Rust ignores SIGPIPE, and glibc's `posix_spawn` ignores its own two signals in a child.
+#[test]
+fn containers_and_execs_inherit_no_ignored_or_blocked_signal() {
+    let fixture = Fixture::new();
+    let sandbox = fixture.sandbox();
+    let of_container = fixture.run(&sandbox, &probe(&["cat", "/proc/self/status"])).1;
+
+    let id = fixture.start(&sandbox, &probe(&["pause"]));
+    let command = ["probe", "cat", "/proc/self/status"].map(String::from);
+    let exec = fixture.runtime().exec_sync(&id, &command, std::time::Duration::ZERO).unwrap();
+
+    for status in [of_container, String::from_utf8(exec.stdout).unwrap()] {
+        let expected = "SigBlk:\t0000000000000000\nSigIgn:\t0000000000000000\n";
+        assert!(status.contains(expected), "{status}");
+    }
+    fixture.finish();
+}

@@ -1,16 +1,23 @@
 //! CRI status of sandboxes and containers.
 
+use knarr_oci_core::reference::{Reference, is_digest};
 use knarr_oci_core::{cri, inspect};
 
 use super::{Container, Inner, Runtime, Sandbox};
 use crate::cleanup;
 use crate::state::{self, ContainerRecord, UserRecord};
 
-/// The image by the name that the user gave it, if there was one.
+/// The image by the name that the user gave it, if there was one. The name is fully qualified, as
+/// containerd reports it.
 fn asked_for(config: &cri::ContainerConfig) -> cri::ImageSpec {
     let cri::ImageSpec { image, user_specified_image, .. } = &config.image;
     let name = if user_specified_image.is_empty() { image } else { user_specified_image };
-    cri::ImageSpec::from(name.as_str())
+
+    let is_id = is_digest(name) || is_digest(&format!("sha256:{name}"));
+    match Reference::parse(name) {
+        Ok(reference) if !is_id => cri::ImageSpec::from(reference.to_string().as_str()),
+        _ => cri::ImageSpec::from(name.as_str()),
+    }
 }
 
 impl Runtime {
@@ -118,6 +125,27 @@ impl Sandbox {
             resources,
             labels,
             annotations,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_has_the_fully_qualified_image_name() {
+        let id = format!("sha256:{}", "a".repeat(64));
+        for (name, expected) in [
+            ("busybox:1", "docker.io/library/busybox:1"),
+            ("team/app", "docker.io/team/app:latest"),
+            ("localhost:5001/app:dev", "localhost:5001/app:dev"),
+            ("", &id),
+        ] {
+            let mut config =
+                cri::ContainerConfig { image: id.as_str().into(), ..Default::default() };
+            config.image.user_specified_image = name.to_owned();
+            assert_eq!(asked_for(&config).image, expected);
         }
     }
 }
