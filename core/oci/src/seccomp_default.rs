@@ -13,6 +13,7 @@ use crate::seccomp::{Action, Condition, Operator, Profile, Rule};
 
 /// `CLONE_NEW*` flags that make namespaces.
 const NAMESPACE_FLAGS: u64 = 0x7e02_0000;
+const AF_ALG: u64 = 38;
 const AF_VSOCK: u64 = 40;
 const ENOSYS: u16 = 38;
 const PERSONALITIES: [u64; 5] = [0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
@@ -25,10 +26,7 @@ pub fn runtime_default(bounding: u64) -> Profile {
         .map(|(_, names)| allow(names))
         .collect();
     syscalls.extend(PERSONALITIES.map(|value| when(&["personality"], equal(value))));
-    syscalls.push(when(
-        &["socket"],
-        Condition { index: 0, value: AF_VSOCK, value_two: 0, op: Operator::NotEqual },
-    ));
+    syscalls.extend(socket_rules());
     syscalls.push(when(
         &["clone"],
         Condition { index: 0, value: NAMESPACE_FLAGS, value_two: 0, op: Operator::MaskedEqual },
@@ -39,6 +37,18 @@ pub fn runtime_default(bounding: u64) -> Profile {
         ..allow(vec![String::from("clone3")])
     });
     Profile { default_action: Action::Errno, syscalls, ..Profile::default() }
+}
+
+/// Allows every address family except `AF_ALG` and `AF_VSOCK`.
+///
+/// The kernel ignores the upper half of the argument, so the last range ends at 32 bits. As in
+/// containerd, the `socketcall` of 32-bit x86 is not filtered: its arguments are in memory.
+fn socket_rules() -> [Rule; 3] {
+    let family = |op, value| Condition { index: 0, value, value_two: 0, op };
+
+    let mut above = when(&["socket"], family(Operator::Greater, AF_VSOCK));
+    above.args.push(family(Operator::LessOrEqual, u32::MAX.into()));
+    [when(&["socket"], family(Operator::Less, AF_ALG)), when(&["socket"], equal(AF_ALG + 1)), above]
 }
 
 /// The rows of the data file: the required capability, and the system calls that it allows.

@@ -60,6 +60,8 @@ fn default_seccomp_profile_allows_and_denies_expected_syscalls() {
         (250, EPERM, "keyctl"),
         (161, ALLOW, "chroot, for CAP_SYS_CHROOT is there"),
         (169, EPERM, "reboot"),
+        (457, ALLOW, "statmount"),
+        (458, ALLOW, "listmount"),
         (0x4000_0000, EPERM, "read by the x32 numbers"),
         (9999, EPERM, "a call nobody knows"),
     ] {
@@ -70,7 +72,9 @@ fn default_seccomp_profile_allows_and_denies_expected_syscalls() {
     let clone = |flags| run(&plain, 56, X86_64, [flags, 0, 0, 0, 0, 0]);
     assert_eq!((clone(0x0120_0011), clone(0x1000_0000)), (ALLOW, EPERM), "clone and CLONE_NEWUSER");
     let socket = |family| run(&plain, 41, X86_64, [family, 0, 0, 0, 0, 0]);
-    assert_eq!((socket(2), socket(40)), (ALLOW, EPERM), "AF_INET and AF_VSOCK");
+    assert_eq!([2, 37, 39, 41, 44].map(socket), [ALLOW; 5], "AF_INET and others");
+    assert_eq!([38, 40].map(socket), [EPERM; 2], "AF_ALG and AF_VSOCK");
+    assert_eq!([1 << 32 | 38, 1 << 32 | 40].map(socket), [EPERM; 2], "the same for the kernel");
     let personality = |value| run(&plain, 135, X86_64, [value, 0, 0, 0, 0, 0]);
     assert_eq!((personality(8), personality(9)), (ALLOW, EPERM));
     assert_eq!(run(&plain, 3, X86, none), ALLOW, "read of a 32-bit program");
