@@ -570,7 +570,8 @@ async fn ephemeral_container_runs_without_blocking_pod_completion() {
     let running = |pod: &Value| {
         pod["status"]["ephemeralContainerStatuses"][0]["state"]["running"].is_object()
     };
-    fixture.wait("p", |pod| pod.is_some_and(running)).await;
+    let pod = fixture.wait("p", |pod| pod.is_some_and(running)).await;
+    assert_eq!(pod["status"]["ephemeralContainerStatuses"][0]["resources"], json!({}));
     fixture.runtime.exit_unheard("c-0", 0);
     fixture.wait_for_phase("p", "Succeeded").await;
 }

@@ -309,12 +309,11 @@ fn last_exit<'a>(
     all.filter(|run| run.state == ContainerState::Exited).nth(is_terminated.into())
 }
 
-/// An ephemeral container has no `started` or resources, and is never ready.
+/// An ephemeral container has no `started`, and is never ready.
 fn ephemeral(mut status: Value) -> Value {
     status["ready"] = false.into();
     if let Some(fields) = status.as_object_mut() {
-        let absent = ["started", "resources", "allocatedResources"];
-        fields.retain(|name, _| !absent.contains(&name.as_str()));
+        fields.remove("started");
     }
     status
 }
