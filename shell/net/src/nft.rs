@@ -1,6 +1,8 @@
 //! Loads an nftables table of `core/kube-proxy` into the kernel: one netlink transaction per
 //! change, without running `nft`.
 
+mod parts;
+
 use std::net::SocketAddrV4;
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use knarr_kube_proxy_core::sets::{Role, Set, Shape, TableKind};
 use knarr_kube_proxy_core::{Cidr, Delta, Family};
 use rustix::io::Errno;
 
+use self::parts::Replacement;
 use crate::nfnetlink::{F_APPEND, F_CREATE, Messages, NetfilterError, Socket};
 use crate::table_watch::{TableWatch, Transaction};
 
@@ -19,9 +22,6 @@ pub(crate) const SUBSYSTEM: u16 = 10;
 pub(crate) const INET: u8 = 1;
 /// The maximum size of a message's element list, which must fit an attribute's 16-bit length.
 const MAX_LIST: usize = 60 << 10;
-/// The size of a part of a split transaction. With one more message, it fits the socket buffer that
-/// the default `net.core.wmem_max` allows.
-const MAX_PART: usize = 256 << 10;
 /// The maximum number of session affinity entries per family.
 const MAX_CLIENTS: u32 = 1 << 18;
 /// The maximum size of each set about dropped connections, which untrusted packets fill.
@@ -116,34 +116,21 @@ impl Table {
     /// # Errors
     /// [`NetfilterError`]; the old table stays, unless the reply was lost or a part was loaded.
     pub fn replace(&mut self, everything: &Delta) -> Result<(), NetfilterError> {
-        let (kind, name, copies) = (self.kind, self.name.clone(), self.copies());
-        let load = |name: &str, removed: &[String]| {
-            Batch::of(name, |batch| {
-                removed
-                    .iter()
-                    .map(String::as_str)
-                    .chain([name])
-                    .for_each(|it| batch.remove_table(it));
-                batch.table(NEW_TABLE, F_CREATE);
-                kind.sets().for_each(|set| batch.set(set));
-                batch.delta(everything);
-            })
-        };
+        let name = self.name.clone();
+        let copies = self.copies();
+        let replacement = Replacement { kind: self.kind, name: &name, copies: &copies, everything };
+
         self.record(Transaction::Replace(everything), |socket| {
-            match socket.exchange(&load(&name, &copies), |_| {}) {
+            match socket.exchange(&replacement.whole(), |_| {}) {
                 Err(NetfilterError::Socket(Errno::MSGSIZE)) => {}
                 result => return result,
             }
-            let loads = copies.iter().chain([&name]).map(|name| load(name, &[]));
-            let last =
-                Batch::of(&name, |batch| copies.iter().for_each(|it| batch.remove_table(it)));
-            let mut parts = loads.chain([last]).flat_map(|it| it.split_batch(SUBSYSTEM, MAX_PART));
-            parts.try_for_each(|part| socket.exchange(&part, |_| {}))
+            replacement.parts(socket)?.iter().try_for_each(|part| socket.exchange(part, |_| {}))
         })
     }
 
-    /// The copies that are loaded before a table in parts. With two, one of the three tables stays
-    /// complete while an interrupted load is repeated, unless that repetition is interrupted too.
+    /// The names of the copies that enforce policies while the table is loaded in parts. Only
+    /// release 0.3 and earlier create the second.
     fn copies(&self) -> Vec<String> {
         let numbers = [1, 2].into_iter().filter(|_| self.kind.enforces_policies());
         numbers.map(|number| format!("{}-copy{number}", self.name)).collect()
@@ -774,9 +761,6 @@ mod tests {
             ));
             table.replace(&everything).unwrap();
             assert_eq!(nft("list tables"), "table inet knarr-a-policies\n");
-            // Each load creates its table twice, and those of the two copies came first.
-            let listed = Command::new("nft").args(["--handle", "list ruleset"]).output().unwrap();
-            assert!(listed.stdout.starts_with(b"table inet knarr-a-policies { # handle 6\n"));
             assert_eq!(
                 nft("list ruleset").split_whitespace().filter(|it| it.starts_with("10.")).count(),
                 40_000
