@@ -10,11 +10,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
+use knarr_paths::NodePaths;
 
 use crate::base::fatal::Fatal;
 use crate::base::logging::{self, LogFormat};
 use crate::base::version::VERSION;
-use crate::base::{init, pid_file, process, selection};
+use crate::base::{init, pid_file, process, selection, umask};
 use crate::commands::agent::{self, AgentFlags};
 use crate::commands::backup::{self, BackupFlags};
 use crate::commands::certificate::{self, CertificateFlags};
@@ -27,7 +28,7 @@ use crate::commands::down::{self, DownFlags};
 use crate::commands::encryption::{self, EncryptionFlags};
 use crate::commands::gateway::{self, GatewayRoleFlags};
 use crate::commands::hollow::{self, HollowFlags};
-use crate::commands::images::{self, ImagesFlags};
+use crate::commands::images::{self, ImagesCommand, ImagesFlags};
 use crate::commands::import::{self, ImportFlags};
 use crate::commands::kube_apiserver::{self, ApiServerFlags};
 use crate::commands::kube_controller_manager::{self, ControllerManagerFlags};
@@ -49,6 +50,7 @@ use crate::commands::upgrade::{self, UpgradeFlags};
 use crate::commands::version::{self, VersionFlags};
 use crate::commands::why::{self, WhyFlags};
 use crate::commands::{etcd, kubelet, server, up};
+use crate::components::node_shutdown;
 use crate::config::etcd::EtcdFlags;
 use crate::config::etcd::sources::CommandLine;
 use crate::config::kubelet_standalone::KubeletFlags;
@@ -249,6 +251,10 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
         invocation::publish(&completed);
     }
     tls_flags(&cli.command).apply();
+    // This comes after the log file is opened, which keeps the caller's mask.
+    if matches!(cli.command, Command::Up(_) | Command::Agent(_) | Command::Kubelet(_)) {
+        umask::reset();
+    }
     dispatch(cli.command, cli.config).map(|()| ExitCode::SUCCESS)
 }
 
@@ -320,11 +326,30 @@ fn prepare_cluster(cli: &mut Cli, completed: &mut Completed) -> Result<(), Fatal
     Ok(())
 }
 
+/// Runs a role that includes a node.
+fn run_node<F: Future<Output = Result<(), Fatal>>>(
+    paths: &NodePaths,
+    role: impl FnOnce(process::ShutdownSignal) -> F,
+) -> Result<(), Fatal> {
+    let result = process::run(role);
+    node_shutdown::stop_remaining_containers(paths);
+    result
+}
+
 fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
     match command {
-        Command::Up(flags) => process::run(|shutdown| up::run(flags, shutdown)),
+        Command::Up(flags) if flags.server_number.is_some() => {
+            process::run(|shutdown| up::run(flags, shutdown))
+        }
+        Command::Up(flags) => run_node(&flags.node.paths(), |shutdown| up::run(flags, shutdown)),
         Command::Server(flags) => process::run(|shutdown| server::run(flags, shutdown)),
-        Command::Agent(flags) => process::run(|shutdown| agent::run(flags, shutdown)),
+        // The parent of a child node stops its containers.
+        Command::Agent(flags) if flags.end_with_stdin => {
+            process::run(|shutdown| agent::run(flags, shutdown))
+        }
+        Command::Agent(flags) => {
+            run_node(&flags.node.paths(), |shutdown| agent::run(flags, shutdown))
+        }
         Command::KubeApiserver(flags) => {
             process::run(|shutdown| kube_apiserver::run(flags, shutdown))
         }
@@ -359,6 +384,9 @@ fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
             // `docker save` would not work in the user namespace.
             let sources = images::open_sources(&flags)?;
             rootless::enter_users(&flags.root_dir)?;
+            if !matches!(flags.command, ImagesCommand::Export { .. }) {
+                umask::reset();
+            }
             images::run(flags, sources)
         }
         Command::Cni(flags) => cni::run(&flags),

@@ -1,6 +1,7 @@
 //! The image store's index of images (by name) and layers (by chain ID).
 
 mod repair;
+mod reserve;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -117,14 +118,16 @@ impl Store {
         }
         store.check_attributes()?;
         store.repair()?;
+        store.fill_reserve();
         Ok(store)
     }
 
     /// Refuses layers whose opaque directories this process's overlays would not recognize.
     fn check_attributes(&self) -> Result<(), Error> {
         let (marker, wanted) = (self.root.join(USERXATTR), UserNamespace::current().is_some());
-        let mut layers = fs::read_dir(self.root.join("layers")).into_iter().flatten();
-        let changed = match (marker.exists(), layers.next()) {
+        let layers = folder_names(&self.root.join("layers"))?;
+        let is_marked = marker.try_exists().map_err(io_error("open the image store"))?;
+        let changed = match (is_marked, layers.first()) {
             (found, _) if found == wanted => Ok(()),
             (false, None) => fs::write(marker, ""),
             (true, None) => fs::remove_file(marker),
@@ -347,6 +350,10 @@ impl Store {
     /// The store cannot be changed, or the reference is invalid.
     pub fn remove(&self, reference: &str, in_use: &BTreeSet<String>) -> Result<(), Error> {
         let _lock = self.lock()?;
+        self.with_reserve(|| self.remove_locked(reference, in_use))
+    }
+
+    fn remove_locked(&self, reference: &str, in_use: &BTreeSet<String>) -> Result<(), Error> {
         let work = self.work()?;
         let mut names = self.names()?;
         if let Some(id) = self.find(reference, &names)? {

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use knarr_client::{Backoff, Client, ClientError};
-use knarr_cri::{CgroupManager, CriError, ImageService, RuntimeService};
+use knarr_cri::{CgroupManager, Code, CriError, ImageService, RuntimeService};
 use knarr_informer::{Informers, Scope};
 use knarr_json_core::Value;
 use knarr_kubelet_core::ConfigError;
@@ -53,7 +53,7 @@ use crate::secret_configmap_manager::ObjectCache;
 use crate::serve::Server;
 use crate::single_pod_volumes::SinglePodVolumes;
 use crate::standalone::{self, StandaloneConfig};
-use crate::static_pods::{MirrorPod, StaticPods};
+use crate::static_pods::{ManifestCache, MirrorPod, StaticPods};
 use crate::stats::Usage;
 use crate::{Certificates, cpus, node_shutdown};
 use crate::{
@@ -280,12 +280,15 @@ pub(crate) struct Node {
     pub(crate) admission: Mutex<NodeAdmission>,
     /// The node's pressure conditions.
     pub(crate) pressure: watch::Sender<BTreeSet<NodeConditionType>>,
+    /// Why the node's disk is unusable, if it is.
+    pub(crate) disk_failure: watch::Sender<Option<String>>,
     /// Whether the machine is shutting down.
     pub(crate) shuts_down: watch::Sender<bool>,
     /// Set once the node stops its Pods for a reboot: Pods that arrive later do not start.
     pub(crate) reboot: OnceLock<Eviction>,
     /// Static Pods and their mirror Pods.
     pub(crate) static_pods: watch::Sender<StaticPods>,
+    pub(crate) manifests: ManifestCache,
     /// The uids of adopted static Pods, by the uid that their manifest would have.
     pub(crate) adopted_uids: OnceLock<BTreeMap<String, String>>,
     pub(crate) mirrors: Mutex<BTreeMap<String, MirrorPod>>,
@@ -343,9 +346,12 @@ impl Node {
         lock(&self.mirrors)
     }
 
-    pub(crate) async fn runs(&self, id: &str) -> bool {
-        let status = self.runtime.container_status(id).await;
-        status.is_ok_and(|status| status.state == ContainerState::Running)
+    /// Whether a container runs, or may run because its status is unknown.
+    pub(crate) async fn may_run(&self, id: &str) -> bool {
+        match self.runtime.container_status(id).await {
+            Ok(status) => status.state == ContainerState::Running,
+            Err(error) => error.code != Code::NotFound,
+        }
     }
 
     /// Reports that a Pod's network is gone.
@@ -412,13 +418,42 @@ pub async fn run(
 ) -> Result<(), AgentError> {
     let (mut tasks, health) = (JoinSet::new(), Health::default());
     let listeners = listen(&config, &health, &mut tasks).await?;
-    let (Cri { runtime, images }, stop_pods) = (instrumented(cri), config.stop_pods.take());
+    let stop_pods = config.stop_pods.take();
+    let (events, _recorder) = knarr_informer::Recorder::start();
+    let node = Arc::new(open_node(config, cri, cgroups, informers, health, events).await?);
+
+    tokio::select! {
+        answer = start(&node, &mut tasks) => answer?,
+        _ = drain.wait_for(|drain| *drain) => return Ok(()),
+    }
+
+    let resyncs = serve_containers(&mut tasks, &node);
+    let (items, (send, requests)) = (watch_pods(&mut tasks, &node), mpsc::channel(1));
+    Server::new(node.clone(), send.clone()).spawn(&mut tasks, listeners, &drain);
+    serve_pods(&mut tasks, &node, &send, stop_pods);
+    tokio::select! {
+        () = PodWorkers::new(node).run(items, resyncs, requests) => Ok(()),
+        _ = drain.wait_for(|drain| *drain) => Ok(()),
+    }
+}
+
+/// Reads the machine's capacity and the kubelet's saved state.
+async fn open_node(
+    config: NodeConfig,
+    cri: Cri,
+    cgroups: Arc<dyn CgroupManager>,
+    informers: Informers,
+    health: Health,
+    events: knarr_informer::Recorder,
+) -> Result<Node, AgentError> {
+    let Cri { runtime, images } = instrumented(cri);
     let pull_records = pull_records(&config, &*images).await?;
     let capacity = machine::capacity(&config).map_err(AgentError::State)?;
     let allocatable = config.reservations.allocatable(&capacity, &config.eviction.thresholds);
     cgroups::hold_reserved(cgroups.clone(), &config.reservations.enforcement).await?;
-    let (events, _recorder) = knarr_informer::Recorder::start();
-    let node = Arc::new(Node {
+    let archives = Archives::open(config.state_dir.join("node/image-archives.json"));
+
+    Ok(Node {
         events,
         exits: watch::Sender::new(0),
         usage: Usage::default(),
@@ -432,9 +467,11 @@ pub async fn run(
         objects: Arc::default(),
         admission: Mutex::default(),
         pressure: watch::Sender::default(),
+        disk_failure: watch::Sender::default(),
         shuts_down: watch::Sender::default(),
         reboot: OnceLock::new(),
         static_pods: watch::Sender::default(),
+        manifests: ManifestCache::open(&config).map_err(AgentError::State)?,
         adopted_uids: OnceLock::new(),
         mirrors: Mutex::default(),
         mirrors_changed: Notify::new(),
@@ -446,7 +483,7 @@ pub async fn run(
         pull_records,
         pullers: Semaphore::new(config.images.max_parallel_pulls.max(1)),
         credential_providers: CredentialProviders::new(&config.images.credential_providers),
-        archives: Archives::open(config.state_dir.join("node/image-archives.json")),
+        archives: archives.map_err(AgentError::State)?,
         allocatable: allocatable.map_err(AgentError::Allocatable)?,
         containers: ContainerManager::open(&config, &capacity).map_err(AgentError::Containers)?,
         capacity,
@@ -460,19 +497,7 @@ pub async fn run(
         client: informers.client().clone(),
         informers,
         config,
-    });
-    tokio::select! {
-        answer = start(&node, &mut tasks) => answer?,
-        _ = drain.wait_for(|drain| *drain) => return Ok(()),
-    }
-    let resyncs = serve_containers(&mut tasks, &node);
-    let (items, (send, requests)) = (watch_pods(&mut tasks, &node), mpsc::channel(1));
-    Server::new(node.clone(), send.clone()).spawn(&mut tasks, listeners, &drain);
-    serve_pods(&mut tasks, &node, &send, stop_pods);
-    tokio::select! {
-        () = PodWorkers::new(node).run(items, resyncs, requests) => Ok(()),
-        _ = drain.wait_for(|drain| *drain) => Ok(()),
-    }
+    })
 }
 
 /// Binds the HTTPS server's addresses, and serves `/healthz` on its own port.
@@ -531,7 +556,7 @@ async fn start(node: &Arc<Node>, tasks: &mut JoinSet<()>) -> Result<(), AgentErr
         return Ok(());
     }
     if let Some(folder) = &node.config.static_pod_path {
-        static_pods::adopt(node, folder).await.map_err(AgentError::Runtime)?;
+        static_pods::adopt(node, folder).await?;
         static_pods::load(node, folder, String::new()).await;
     }
     tasks.spawn(standalone::register(node.clone()));
@@ -573,6 +598,7 @@ fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>) -> mpsc::Receiver
     tasks.spawn(crate::resume::follow(look.clone()));
     tasks.spawn(service_links::follow(node.clone()));
     tasks.spawn(image_archives::run(node.clone()));
+    tasks.spawn(crate::disk_health::run(node.clone()));
     tasks.spawn(image_gc::collect(node.clone()));
     tasks.spawn(crate::log_rotation::run(node.clone()));
     tasks.spawn(crate::log_links::run(node.clone()));

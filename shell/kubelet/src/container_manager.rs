@@ -26,7 +26,7 @@ use tokio::sync::{Mutex as AsyncMutex, Notify};
 use tracing::warn;
 
 use crate::agent::{Node, NodeConfig, blocking};
-use crate::{files, machine};
+use crate::{files, key, machine};
 
 /// Whether a Pod is new to this node.
 #[derive(Clone, Copy)]
@@ -96,9 +96,12 @@ fn checkpointed<M, C: Serialize>(
     manager: M,
     file: PathBuf,
     checkpoint: fn(&M) -> C,
-) -> Result<Checkpointed<M>, ConfigError> {
-    write(&file, &checkpoint(&manager)).map_err(|error| format!("{}: {error}", file.display()))?;
-    Ok(Checkpointed { manager: Mutex::new(manager), file: AsyncMutex::new(file) })
+) -> Checkpointed<M> {
+    // The node must start on a full disk. A new Pod gets no allocation that cannot be saved.
+    if let Err(error) = write(&file, &checkpoint(&manager)) {
+        warn!(%error, "failed to write a resource manager's checkpoint");
+    }
+    Checkpointed { manager: Mutex::new(manager), file: AsyncMutex::new(file) }
 }
 
 /// The CPU, memory and topology managers. Devices are separate, as plugins come and go.
@@ -139,9 +142,9 @@ fn open_cpus(config: &NodeConfig) -> Result<Checkpointed<CpuManager>, ConfigErro
     let mut manager = CpuManager::new(&config.cpu_manager, topology, &config.reservations)?;
     let file = config.pods_dir.join("cpu_manager_state");
     restore("CPU manager", &file, |read: &CpuCheckpoint| manager.restore(read))?;
-    let here = files::pod_uids(config);
+    let here = files::pod_uids(config).map_err(|error| error.to_string())?;
     manager.retain(|uid| here.iter().any(|own| own == uid));
-    checkpointed(manager, file, CpuManager::checkpoint)
+    Ok(checkpointed(manager, file, CpuManager::checkpoint))
 }
 
 fn open_memory(
@@ -154,9 +157,9 @@ fn open_memory(
     let mut manager = MemoryManager::new(&config.memory_manager, nodes, &kept)?;
     let file = config.pods_dir.join("memory_manager_state");
     restore("memory manager", &file, |read: &MemoryCheckpoint| manager.restore(read))?;
-    let here = files::pod_uids(config);
+    let here = files::pod_uids(config).map_err(|error| error.to_string())?;
     manager.retain(|uid| here.iter().any(|own| own == uid));
-    checkpointed(manager, file, MemoryManager::checkpoint)
+    Ok(checkpointed(manager, file, MemoryManager::checkpoint))
 }
 
 impl Node {
@@ -177,7 +180,15 @@ impl Node {
             }
         }
         let changed = self.owned(pod.metadata.uid.as_deref().unwrap_or_default());
-        self.write_checkpoint(changed).await.map_err(|error| unexpected(&error))
+        match (self.write_checkpoint(changed).await, admission) {
+            (Ok(()), _) => Ok(()),
+            (Err(error), Admission::New) => Err(unexpected(&error)),
+            // A rejection would kill the running Pod.
+            (Err(error), Admission::Begun) => {
+                warn!(pod = %key(pod), %error, "failed to checkpoint a running Pod's resources");
+                Ok(())
+            }
+        }
     }
 
     fn owned(&self, uid: &str) -> Changed {

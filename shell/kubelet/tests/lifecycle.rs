@@ -1,7 +1,9 @@
 //! Pod lifecycle tests with a real in-process API server and a fake runtime. They check the
 //! kubelet's CRI calls and the status that it reports.
 
+mod failing_reads;
 mod node_interface;
+mod removal;
 mod status_updates;
 mod volume_layout;
 
@@ -571,7 +573,8 @@ async fn ephemeral_container_runs_without_blocking_pod_completion() {
     let running = |pod: &Value| {
         pod["status"]["ephemeralContainerStatuses"][0]["state"]["running"].is_object()
     };
-    fixture.wait("p", |pod| pod.is_some_and(running)).await;
+    let pod = fixture.wait("p", |pod| pod.is_some_and(running)).await;
+    assert_eq!(pod["status"]["ephemeralContainerStatuses"][0]["resources"], json!({}));
     fixture.runtime.exit_unheard("c-0", 0);
     fixture.wait_for_phase("p", "Succeeded").await;
 }

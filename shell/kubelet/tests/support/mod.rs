@@ -29,6 +29,8 @@ pub(crate) struct State {
     pub(crate) containers: BTreeMap<String, (Container, ContainerStatus)>,
     /// The calls that changed something, in order.
     pub(crate) calls: Vec<String>,
+    /// The grace period of the last stop of a container.
+    pub(crate) last_grace: Duration,
     /// The usage that it reports for Pods.
     pub(crate) stats: Vec<PodSandboxStats>,
     /// Control groups above those of Pods, with their limits.
@@ -44,6 +46,10 @@ pub(crate) struct State {
     /// The name of a container whose command does not exist.
     pub(crate) unstartable: &'static str,
     pub(crate) images: BTreeMap<String, Image>,
+    /// The ID of a container whose next statistics cannot be read.
+    pub(crate) unmeasurable_once: Option<&'static str>,
+    /// The sizes of writable layers, by container ID.
+    pub(crate) layer_bytes: BTreeMap<&'static str, u64>,
     listeners: Vec<mpsc::Sender<ContainerEventResponse>>,
     refuses_lists: bool,
     /// The crash point at which the caller dies: twice the call's index, plus one if the call takes
@@ -279,7 +285,8 @@ impl RuntimeService for FakeRuntime {
         Ok(())
     }
 
-    async fn stop_container(&self, id: &str, _: Duration) -> Cri<()> {
+    async fn stop_container(&self, id: &str, grace: Duration) -> Cri<()> {
+        self.state().last_grace = grace;
         self.begin(format!("stop {id}")).await;
         self.state().stop(id);
         self.end().await;
@@ -330,8 +337,15 @@ impl RuntimeService for FakeRuntime {
         Ok(())
     }
 
-    async fn container_stats(&self, _: &str) -> Cri<ContainerStats> {
-        Ok(ContainerStats::default())
+    async fn container_stats(&self, id: &str) -> Cri<ContainerStats> {
+        let mut state = self.state();
+        if state.unmeasurable_once.take_if(|unmeasurable| *unmeasurable == id).is_some() {
+            return Err(CriError { code: Code::Unknown, message: "too many open files".into() });
+        }
+
+        let used_bytes = state.layer_bytes.get(id).copied();
+        let writable_layer = FilesystemUsage { used_bytes, ..FilesystemUsage::default() };
+        Ok(ContainerStats { writable_layer, ..ContainerStats::default() })
     }
 
     async fn list_container_stats(&self, _: &ContainerFilter) -> Cri<Vec<ContainerStats>> {
