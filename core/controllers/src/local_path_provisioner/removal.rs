@@ -65,7 +65,7 @@ pub(super) fn reconcile(cache: &InformerCache, volume: &CachedObject) -> Plan {
     }
 
     // A restore brings a volume back with its UID, so the UID alone is no precondition.
-    let delete = || Plan::writes([Write::delete(VOLUMES, volume)].into()); // if_unchanged
+    let delete = || Plan::writes([Write::delete(VOLUMES, volume).if_unchanged(volume)].into());
     let host = host_of(volume);
     // If the node was deleted, nothing can remove the directory, so only the volume is deleted.
     let Some(node) = cache.all(NODES).find(|node| hostname(node) == host) else { return delete() };
