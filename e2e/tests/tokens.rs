@@ -78,6 +78,20 @@ fn node_name_is_bound_to_its_machine_until_the_node_is_deleted() {
         // Without certificates, as after they expired, the machine is recognised by its key.
         fs::remove_file(machine.path("first/var/lib/knarr/node/kubeconfig")).unwrap();
         agent(machine, &first).end(Signal::TERM);
+        // Release 0.3.0 renews for a new key, which the Node refuses after another upgrade.
+        let script = r#"openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
+                -subj /O=system:nodes/CN=system:node:n -keyout key |
+            openssl x509 -req -CA data/pki/ca.crt -CAkey data/pki/ca.key -out certificate \
+                -extfile <(echo extendedKeyUsage=clientAuth)
+            for file in key certificate; do
+                sed -i -E "s|(client-$file-data\"?: ?\"?)[^\"]*|\1$(base64 -w0 $file)|" \
+                    first/var/lib/knarr/node/kubeconfig
+            done"#;
+        let mut shell = Command::new("bash");
+        Outcome::of(shell.args(["-ec", script]).current_dir(machine.path(""))).success();
+        let mut upgraded = agent(machine, &first);
+        upgraded.until_output("joining again", 1);
+        upgraded.end(Signal::TERM);
         // A Node of an earlier release has no key yet.
         machine.kubectl("annotate node n knarr.io/node-key-");
         refused(&second);

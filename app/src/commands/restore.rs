@@ -183,7 +183,8 @@ impl<'a> Backup<'a> {
         } else if flags.at.is_some() || flags.in_place {
             return Err(Fatal(format!("{name} holds only volumes: leave out --at and --in-place")));
         } else if flags.confirm.confirm(&effect, Unattended::Proceed)? && !self.missing.is_empty() {
-            new_store::print_undo(&self.restore_volumes()?);
+            self.restore_volumes()?;
+            println!("Nothing was replaced. To undo, remove these directories.");
         }
         Ok(())
     }

@@ -80,7 +80,7 @@ pub struct Identity {
 impl Identity {
     /// Connects with the stored certificates while they are valid, and with new ones otherwise.
     pub async fn connect(&self) -> Result<(Client, watch::Sender<Certificates>), Error> {
-        let certificates = match self.stored() {
+        let mut certificates = match self.stored() {
             Some(stored) if is_usable(&stored, is_valid) => stored,
             _ if self.signer.is_some() => self.request(Duration::ZERO).await?,
             _ => self.request(Duration::MAX).await?,
@@ -88,7 +88,27 @@ impl Identity {
         let client = Client::connect(&self.kubeconfig(Some(&certificates.client)))?;
         // Another machine may have replaced this one while it was down.
         self.check_name(&client).await?;
+
+        if self.is_refused(&client, &certificates.client).await? {
+            warn!("the node's certificate is not for the node key; joining again");
+            certificates = self.request(Duration::ZERO).await?;
+            client.set_credentials(&self.kubeconfig(Some(&certificates.client)))?;
+        }
         Ok((client.named("kubelet").multiplexed(), watch::Sender::new(certificates)))
+    }
+
+    /// Whether the Node requires another key than the certificate's. That happens after a
+    /// downgrade, during which release 0.3.0 has renewed it.
+    async fn is_refused(&self, client: &Client, certificate: &Signed) -> Result<bool, Error> {
+        if self.load_key()?.as_ref() == Some(&certificate.key) {
+            return Ok(false);
+        }
+
+        let key = node_key::encode(&knarr_pki::public_key(&certificate.key)?);
+        match client.get_with_retry(NODES, &ObjectKey::new("", &self.name)).await {
+            Err(error) if error.is(Reason::NotFound) => Ok(false),
+            node => Ok(node_key::requires_other(&node?["metadata"]["annotations"], &key)),
+        }
     }
 
     /// A kubeconfig for all known API servers.
