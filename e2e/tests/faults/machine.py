@@ -118,9 +118,9 @@ class Machine:
             name=self.name, mount_cgroups="\n".join(mounts), directory=self.directory, router=router
         )
         unshare = "unshare --net --mount --pid --uts --cgroup --fork --mount-proc --kill-child"
-        self.holder = subprocess.Popen(
-            [*self.in_cgroups(), *unshare.split(), "bash", "-ec", script], stdout=subprocess.PIPE
-        )
+        command = [*self.in_cgroups(), *unshare.split(), "bash", "-ec", script]
+        with open(self.directory / "log", "a") as errors:
+            self.holder = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors)
         assert self.holder.stdout and self.holder.stdout.readline(), f"{self.name} did not boot"
         self.init = first_child(self.holder.pid)
 
