@@ -70,7 +70,10 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let tolerations = pod.field(&["spec", "tolerations"]);
     let now = ctx.now.as_millisecond();
     let evict_at = match taints.iter().map(|taint| tolerance(&tolerations, taint)).min() {
-        Some(Tolerance::None) => now,
+        // This schedules nothing: if the taint turns out to be gone, the others' times apply.
+        Some(Tolerance::None) => {
+            return Plan { soft_state: scheduled.cloned(), ..evict(pod, &taints, ctx) };
+        }
         // A scheduled eviction keeps its time.
         Some(Tolerance::Seconds(seconds)) => {
             scheduled_at.unwrap_or(now.saturating_add(seconds.saturating_mul(1000)))
