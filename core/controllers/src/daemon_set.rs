@@ -181,7 +181,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         return Plan::none();
     }
     let mut tree = row.tree();
-    let update = match history.update(&owner, &tree) {
+    let update = match history.update(&owner, &tree, ctx) {
         Ok(update) => update,
         Err(plan) => return *plan,
     };

@@ -8,10 +8,11 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Str, Value, json};
-use knarr_reconcile_core::{CachedObject, InformerCache, Plan, Write};
+use knarr_reconcile_core::{CachedObject, Ctx, InformerCache, Plan, Write};
 
 use crate::controller_ref::Owner;
-use crate::fields::{CONTROLLER_REVISIONS, fnv, int, safe_encode};
+use crate::fields::{CONTROLLER_REVISIONS, fnv, int, items, safe_encode};
+use crate::live_read::unless_confirmed;
 
 /// The label of Pods, and of a DaemonSet's ControllerRevisions.
 pub(crate) const REVISION_HASH: &str = "controller-revision-hash";
@@ -75,6 +76,7 @@ impl<'v> History<'v> {
         &self,
         owner: &Owner<'_>,
         tree: &Value,
+        ctx: &Ctx<'_>,
     ) -> Result<&Revision<'v>, Box<Plan>> {
         let template = without_alias(&tree["spec"]["template"]);
         let next = self.revisions.last().map_or(1, |revision| revision.number + 1);
@@ -89,27 +91,48 @@ impl<'v> History<'v> {
                 let write = Write::patch_exact(CONTROLLER_REVISIONS, self.revisions[at].row, body);
                 Err(Plan::writes([write].into()).into())
             }
-            None => Err(self.create(owner, tree, next).into()),
+            None => Err(self.create(owner, tree, next, ctx).into()),
         }
     }
 
-    fn create(&self, owner: &Owner<'_>, tree: &Value, number: i64) -> Plan {
+    /// Like [`unless_confirmed`], for another workload's control of a revision. If an earlier owner
+    /// has just orphaned it, a second revision of the same template would replace all Pods.
+    fn unless_still_foreign(&self, revision: &CachedObject, ctx: &Ctx<'_>) -> Option<Plan> {
+        if self.named(&revision.key.name).is_some() {
+            return None;
+        }
+
+        let controller = revision.meta.controller()?;
+        let is_controlled = |live: &Value| {
+            items(live, "/metadata/ownerReferences").any(|owner| owner["uid"] == *controller.uid)
+        };
+        unless_confirmed(ctx, CONTROLLER_REVISIONS, &revision.key, is_controlled)
+    }
+
+    fn create(&self, owner: &Owner<'_>, tree: &Value, number: i64, ctx: &Ctx<'_>) -> Plan {
         let mut template = tree["spec"]["template"].clone();
         template["$patch"] = "replace".into();
         let data = json!({"spec": {"template": template}});
         let name = &owner.row.key.name;
         let prefix = &name[..name.len().min(LONGEST_PREFIX)];
         let base = data.to_string();
-        // Skips the names of other templates' and other owners' revisions.
-        let hash = (0..).map(|collisions: u32| match collisions {
+
+        let hash_after = |collisions: u32| match collisions {
             0 => safe_encode(fnv(&base)),
             more => safe_encode(fnv(&format!("{base}{more}"))),
-        });
-        let hash = hash.into_iter().find(|hash| {
+        };
+        let cached = |hash: &str| {
             let key = ObjectKey::new(&owner.row.key.namespace, format!("{prefix}-{hash}"));
-            self.cache.get(CONTROLLER_REVISIONS, &key).is_none()
-        });
-        let hash = hash.unwrap_or_default();
+            self.cache.get(CONTROLLER_REVISIONS, &key)
+        };
+        if let Some(taken) = cached(&hash_after(0))
+            && let Some(plan) = self.unless_still_foreign(taken, ctx)
+        {
+            return plan;
+        }
+
+        // Skips the names of other templates' and other owners' revisions.
+        let hash = (0..).map(hash_after).find(|hash| cached(hash).is_none()).unwrap_or_default();
         let mut labels = template["metadata"]["labels"].clone();
         let label = if owner.kind == "StatefulSet" { STATEFUL_SET_HASH } else { REVISION_HASH };
         labels[label] = hash.as_str().into();

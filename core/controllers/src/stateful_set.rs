@@ -73,7 +73,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         return owner.apply_claims(STATEFUL_SETS, claims, ctx);
     }
     let tree = row.tree();
-    let update = match history.update(&owner, &tree) {
+    let update = match history.update(&owner, &tree, ctx) {
         Ok(update) => update,
         Err(_) if row.meta.deleting() => return Plan::none(),
         Err(plan) => return *plan,
