@@ -17,7 +17,7 @@ use crate::types::joined;
 use crate::value::{Key, Map, Object, Value, whole};
 
 /// The most patterns that one evaluation keeps compiled.
-const MAX_COMPUTED_PATTERNS: usize = 16;
+const MAX_COMPUTED_PATTERNS: usize = 128;
 
 pub(crate) struct Evaluator<'a> {
     /// The literal patterns.

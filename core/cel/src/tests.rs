@@ -287,6 +287,16 @@ fn computed_patterns_are_charged_by_their_work() {
     );
 }
 
+/// As in a policy that checks each of an object's names against a list from its parameters.
+#[test]
+fn list_of_computed_patterns_is_compiled_once() {
+    let pattern = "'^registry-' + string(n) + '[.]example[.]com/[a-z]+$'";
+    let source =
+        format!("lists.range(100).all(i, lists.range(50).all(n, !'image'.matches({pattern})))");
+
+    assert_eq!(limited(&source, 1_000_000).expect("it compiles").0, Ok(true.into()));
+}
+
 const WORDS: &str = "a b 1 -1 9223372036854775807 2u 0.5 'x' '' b'y' true null [ ] { } ( ) . , ? : \
     + - * / % ! == != < >= in && || [1,2] {'a':1} .map(x, .filter(x, .all(x, .exists(x,y, x \
     .optMap(x, .?a [?0] .size() size( .a has(a.b) string( int( duration('1h') timestamp(0) type( \
