@@ -6,14 +6,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_cri::Code;
+use knarr_cri::{Code, CriError};
 use knarr_kubelet_core::config::Paths;
 use knarr_kubelet_core::env::Sources;
 use knarr_kubelet_core::ephemeral_storage::{Usage, exceeded, is_bounded};
 use knarr_kubelet_core::eviction::{Cause, Eviction, IMMEDIATE_GRACE_SECONDS, is_critical};
 use knarr_kubelet_core::volume_plugins::{Directories, directories};
 use knarr_mount::disk_usage;
-use knarr_oci_core::cri::ContainerStatus;
+use knarr_oci_core::cri::{ContainerState, ContainerStatus};
 use knarr_typed_core::Pod;
 use tracing::warn;
 
@@ -70,6 +70,11 @@ impl DiskUsage {
     }
 }
 
+/// Whether an error of `ContainerStats` only shows that the container is gone or does not run.
+pub(crate) fn has_no_stats(container: &ContainerStatus, error: &CriError) -> bool {
+    error.code == Code::NotFound || container.state != ContainerState::Running
+}
+
 fn bytes(path: &Path) -> io::Result<i64> {
     disk_usage(path).map(|usage| usage.bytes)
 }
@@ -83,7 +88,7 @@ async fn usage(
     let mut containers = BTreeMap::new();
     for run in runs {
         let stats = match node.runtime.container_stats(&run.id).await {
-            Err(error) if error.code == Code::NotFound => continue,
+            Err(error) if has_no_stats(run, &error) => continue,
             stats => stats?,
         };
         let layer = stats.writable_layer.used_bytes.unwrap_or(0);

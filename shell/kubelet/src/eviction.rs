@@ -8,7 +8,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_cri::Code;
 use knarr_kubelet_core::config::CONTAINER_NAME_LABEL;
 use knarr_kubelet_core::eviction::{
     Candidate, ContainerUsage, DiskUse, Manager, Observations, PodStats, Shortage, Signal,
@@ -22,6 +21,7 @@ use tracing::{info, warn};
 
 use crate::agent::{Node, blocking};
 use crate::container_lifecycle::{Logs, remove};
+use crate::disk_usage::has_no_stats;
 use crate::machine::{self, FileSystem};
 use crate::pod_status::PodStatus;
 use crate::pod_workers::{LocalPod, PodsRequest, has_ended, local_pods};
@@ -221,7 +221,7 @@ async fn measure(node: &Node, pod: &Pod, stats: &mut PodStats) -> Result<(), Err
         // All instances of a container share one log directory.
         own.logs = taken(blocking(move || disk_usage(&logs)).await?);
         let found = match node.runtime.container_stats(&run.id).await {
-            Err(error) if error.code == Code::NotFound => continue,
+            Err(error) if has_no_stats(&run, &error) => continue,
             found => found?,
         };
         let number = |value: Option<u64>| i64::try_from(value.unwrap_or(0)).unwrap_or(i64::MAX);
