@@ -138,6 +138,9 @@ fn shutdown_stops_containers_while_knarr_restarts() {
 
         fs::remove_dir_all("/run/systemd").unwrap();
         let _up = machine.up();
-        machine.wait("pod/usual", "jsonpath={.status.phase}=Succeeded");
+        machine.wait("pod/usual", "jsonpath={.status.phase}=Failed");
+        // The container has exited with 0 on its stop signal.
+        let exit_code = "{.status.containerStatuses[0].state.terminated.exitCode}";
+        machine.wait("pod/usual", &format!("jsonpath={exit_code}=143"));
     });
 }

@@ -8,11 +8,14 @@ use std::time::{Duration, Instant};
 
 use tracing::warn;
 
-use crate::protocol::{self, Reply, Request};
-use crate::state::{self, SandboxDir, SpecOnly};
+use crate::protocol::{self, Exit, Reply, Request};
+use crate::state::{self, ContainerDir, SandboxDir, SpecOnly};
 
 /// How long shims get to report the exits after SIGKILL, and to end.
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
+
+/// The exit code of a process that SIGTERM has ended.
+const TERMINATED: i32 = 143;
 
 /// Sends all containers of the state directories their stop signal, kills those that outlast
 /// `grace`, and ends their shims. Records and exit statuses stay for the next runtime.
@@ -23,8 +26,13 @@ pub fn stop_containers(state_dirs: &[PathBuf], grace: Duration) {
     let sandboxes: Vec<SandboxDir> = state_dirs.iter().flat_map(|dir| sandboxes(dir)).collect();
 
     let mut stops = Vec::new();
+    let mut interrupted = Vec::new();
     for sandbox in &sandboxes {
         for id in logged(&sandbox.0, sandbox.container_ids()).unwrap_or_default() {
+            let container = sandbox.container(&id);
+            if !container.exit().exists() {
+                interrupted.push(container);
+            }
             stops.extend(logged(&sandbox.0, begin_stop(sandbox, id, grace)));
         }
     }
@@ -33,6 +41,24 @@ pub fn stop_containers(state_dirs: &[PathBuf], grace: Duration) {
     let shut_down = |sandbox: &SandboxDir| logged(&sandbox.0, send(sandbox, &Request::Shutdown));
     let shutdowns: Vec<OwnedFd> = sandboxes.iter().filter_map(shut_down).collect();
     wait_for_replies(&shutdowns, Instant::now() + ENDS_WITHIN);
+
+    for container in &interrupted {
+        logged(&container.0, mark_interrupted(container));
+    }
+}
+
+/// A container that exits with 0 on its stop signal has not finished its work. Its Job must not
+/// count as complete.
+fn mark_interrupted(container: &ContainerDir) -> io::Result<()> {
+    let mut exit: Exit = state::read(&container.exit())?;
+    if exit.code != 0 {
+        return Ok(());
+    }
+
+    exit.code = TERMINATED;
+    exit.reason = "Error".into();
+    exit.message = "The container was stopped by a node shutdown.".into();
+    state::write(&container.exit(), &exit)
 }
 
 fn sandboxes(state_dir: &Path) -> Vec<SandboxDir> {
