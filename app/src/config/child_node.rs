@@ -9,7 +9,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
 /// Flags that `local::nodes` derives for each node, or that have another meaning in `knarr up`.
-const DERIVED: [&str; 19] = [
+const DERIVED: [&str; 20] = [
     "cluster-cidr",
     "component-bind-address",
     "config",
@@ -26,6 +26,7 @@ const DERIVED: [&str; 19] = [
     "private-registry",
     "publish",
     "register-with-taints",
+    "resolv-conf",
     "root-dir",
     "token",
     "token-file",

@@ -157,6 +157,7 @@ impl ChildConfig<'_> {
         let archives = node.image_archives.clone().unwrap_or(node.paths().image_archives);
         command.arg("--image-archives").arg(archives);
         command.arg("--host-loopback-dir").arg(node.paths().state);
+        command.arg("--resolv-conf").arg(&node.dns.resolv_conf);
         command.args(node.dns.host_address.iter().map(|it| format!("--host-address={it}")));
         if node.has_embedded_runtime() && node.registries_file().exists() {
             command.arg("--private-registry").arg(node.registries_file());

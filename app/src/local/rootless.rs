@@ -108,6 +108,7 @@ pub(crate) fn adapt(flags: &mut UpFlags) -> Result<(), Fatal> {
     if flags.node.dns.host_address.is_empty() {
         flags.node.dns.host_address.push(HOST.into());
     }
+    replace_hidden_resolv_conf(&mut flags.node.dns.resolv_conf);
     set_parent_process_death_signal(Some(Signal::TERM))?;
     server.tls_san.extend((!on_host.is_unspecified()).then(|| on_host.to_string()));
     server.host_address =
@@ -120,4 +121,16 @@ pub(crate) fn adapt(flags: &mut UpFlags) -> Result<(), Fatal> {
         flags.node.node_ip = families.iter().map(address).collect();
     }
     Ok(())
+}
+
+/// The host's `/run` is not visible inside, and a missing `--resolv-conf` keeps Pods from starting.
+fn replace_hidden_resolv_conf(path: &mut PathBuf) {
+    if path.exists() {
+        return;
+    }
+
+    // Logging has not started yet.
+    let shown = path.display();
+    eprintln!("knarr: --resolv-conf {shown} is not visible without root; using /etc/resolv.conf");
+    *path = "/etc/resolv.conf".into();
 }
