@@ -466,10 +466,18 @@ impl PodWorkers {
 
     /// Admits a new Pod, or returns the rejection.
     async fn admit(&self, pod: &Pod, bytes: &[u8]) -> Option<Rejection> {
-        let known = pod.metadata.uid.as_ref().is_none_or(|uid| self.running.contains_key(uid));
-        if known || has_ended(pod) || pod.metadata.deletion_timestamp.is_some() {
+        let uid = pod.metadata.uid.as_ref()?;
+        if has_ended(pod) || pod.metadata.deletion_timestamp.is_some() {
             return None;
         }
+        if let Some(known) = self.running.get(uid) {
+            // It was abandoned, and a restore has brought it back.
+            if known.latest.metadata.deletion_timestamp.is_some() {
+                self.node.admission().add_pod(bytes);
+            }
+            return None;
+        }
+
         self.report_reserved_ports(pod).await;
         // A Pod that started before the agent restarted skips the checks below.
         if pod.status.as_ref().is_some_and(|status| status.start_time.is_some()) {
@@ -491,7 +499,6 @@ impl PodWorkers {
         match &allocated {
             Ok(()) => self.checkpoint(&Allocation::of(pod), pod),
             Err(_) => {
-                let uid = pod.metadata.uid.as_deref().unwrap_or_default();
                 self.node.admission().remove_pod(&key(pod), uid);
             }
         }
@@ -656,6 +663,9 @@ impl PodWorkers {
     fn abandon(&mut self, key: &ObjectKey, uid: &str, removal: Removal) {
         // Stop counting its requests for admission at once, although its containers may still run.
         self.node.admission().remove_pod(key, uid);
+        // A new Pod that needs its exclusive CPUs or devices waits only briefly for them.
+        let removal = if self.node.has_own(uid) { Removal::Deleted } else { removal };
+
         let Some(known) = self.running.get_mut(uid) else { return };
         known.update(deleted(Pod::clone(&known.latest), removal));
     }
