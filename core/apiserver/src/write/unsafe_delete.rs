@@ -32,8 +32,9 @@ impl Write {
         }
         let key = self.kind.key(&self.target);
         let claims = Strategy::of(&self.kind).release_unreadable(&ctx, &self.target);
-        let decided = Decided { stored: None, shown: Bytes::new(), code: 200, key, claims };
-        let txn = self.txn(&ctx, &decided, live.as_ref());
+        let mut decided = Decided { stored: None, shown: Bytes::new(), code: 200, key, claims };
+        let mut txn = self.txn(&ctx, &decided, live.as_ref());
+        decided.claims.join(&mut txn);
         drop(ctx);
         match exchange.commit(txn).await.succeeded {
             true => Ok(self.success(&decided)),
