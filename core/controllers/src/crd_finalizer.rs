@@ -17,7 +17,7 @@ use knarr_reconcile_core::{
 };
 
 use crate::conditions;
-use crate::fields::{items, text};
+use crate::fields::{is_same_object, items, text};
 use crate::live_read::unless_confirmed;
 
 const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
@@ -141,7 +141,7 @@ fn clean_up(view: &InformerCache, row: &CachedObject, tree: &Value, ctx: &Ctx<'_
     let doomed = view.all(resource).filter(|object| !object.meta.deleting());
     let deletions: Vec<Write> = doomed.map(|object| Write::delete(resource, object)).collect();
     // If its finalizer was removed by hand, the objects may be those of a new CRD by now.
-    let is_same = |live: &Value| live["metadata"]["uid"] == *row.meta.uid;
+    let is_same = |live: &Value| is_same_object(live, row);
     if !deletions.is_empty()
         && let Some(plan) = unless_confirmed(ctx, DEFINITIONS, &row.key, is_same)
     {

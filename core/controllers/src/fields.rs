@@ -7,7 +7,7 @@ use knarr_api_core::Resource;
 pub(crate) use knarr_api_core::json::{items, text};
 use knarr_gostd_core::fnv::fnv32a;
 use knarr_json_core::Value;
-use knarr_reconcile_core::Ctx;
+use knarr_reconcile_core::{CachedObject, Ctx};
 
 pub(crate) const NODES: Resource = Resource::new("v1", "nodes");
 pub(crate) const PODS: Resource = Resource::new("v1", "pods");
@@ -59,6 +59,11 @@ pub(crate) fn stamp(ctx: &Ctx<'_>) -> String {
 /// A time in the API's format, in whole seconds.
 pub(crate) fn timestamp(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+}
+
+/// Whether a live read returned the cached object. One that was imported from etcd may lack a UID.
+pub(crate) fn is_same_object(live: &Value, cached: &CachedObject) -> bool {
+    !live.is_null() && text(live, "/metadata/uid") == &*cached.meta.uid
 }
 
 /// Parses a time in the API's format.

@@ -17,7 +17,7 @@ use knarr_reconcile_core::{
     Plan, Wake, Watch, Write, error_message,
 };
 
-use crate::fields::{NAMESPACES, PODS, items, stamp};
+use crate::fields::{NAMESPACES, PODS, is_same_object, items, stamp};
 use crate::namespace_aggregated::{Content, aggregated_versions, delete_content};
 use crate::service_account::namespace_of;
 
@@ -83,7 +83,7 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let live_read = Ask::get(NAMESPACES, (*namespace.key).clone());
     match ctx.answer(&live_read) {
         None if deletes_objects(&plan) => return Plan::ask([live_read].into()),
-        Some(live) if live["metadata"]["uid"] != *namespace.meta.uid => {
+        Some(live) if !is_same_object(live, namespace) => {
             return Plan::view_is_behind();
         }
         _ => {}
