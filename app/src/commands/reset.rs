@@ -5,6 +5,7 @@ use std::path::Path;
 
 use knarr_kube_proxy_core::RoutePlan;
 use knarr_kube_proxy_core::sets::TableKind;
+use knarr_kubelet::DISK_CHECK_FILE;
 use knarr_net::Network;
 use knarr_paths::NodePaths;
 use knarr_rootless::Machine;
@@ -258,7 +259,8 @@ fn remove_pod_dirs(node: &NodePaths, root: &Path) -> Result<(), Fatal> {
     }
     knarr_kubelet::remove_log_links(&root.join("var/log"), &node.logs)?;
     remove_state(&node.logs)?;
-    for file in ["device-plugins/kubelet.sock", "cpu_manager_state", "memory_manager_state"] {
+    let checkpoints = ["cpu_manager_state", "memory_manager_state"];
+    for file in ["device-plugins/kubelet.sock", DISK_CHECK_FILE].into_iter().chain(checkpoints) {
         knarr_pki::remove_file(&node.pods.join(file))?;
     }
     // Drivers that still run have sockets there.

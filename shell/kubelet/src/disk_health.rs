@@ -16,7 +16,7 @@ use crate::agent::{Node, blocking};
 use crate::node_status::HEARTBEAT;
 
 /// The empty file in each checked directory.
-const FILE: &str = ".disk-check";
+pub const DISK_CHECK_FILE: &str = ".disk-check";
 
 /// Checks the node's directories for as long as it runs.
 pub(crate) async fn run(node: Arc<Node>) {
@@ -62,7 +62,7 @@ fn first_failure(dirs: &[PathBuf]) -> io::Result<Option<String>> {
 }
 
 fn open_for_writing(dir: &Path) -> io::Result<File> {
-    File::options().create(true).append(true).mode(0o600).open(dir.join(FILE))
+    File::options().create(true).append(true).mode(0o600).open(dir.join(DISK_CHECK_FILE))
 }
 
 #[cfg(test)]

@@ -70,6 +70,7 @@ mod worker;
 
 pub use agent::{AgentError, Cri, ImageConfig, NodeConfig, run};
 pub use credential_providers::CredentialProviderConfig;
+pub use disk_health::DISK_CHECK_FILE;
 pub use docker_config::node_credentials;
 pub use facts::FactSources;
 pub use image_peers::ImagePeers;
