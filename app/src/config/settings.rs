@@ -480,7 +480,7 @@ mod tests {
             completed.added.contains_key("volumes-only")
         };
 
-        assert!(is_set("backup") && !is_set("restore"));
+        assert!(is_set("backup --data-dir=/d") && !is_set("restore --data-dir=/d"));
     }
 
     #[test]
