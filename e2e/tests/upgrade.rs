@@ -51,6 +51,11 @@ fn opens_the_state_of(machine: &Machine, release: &str) {
     let mut tar = Command::new("tar");
     tar.arg("-xzf").arg(fixtures(release).join("state.tar.gz")).arg("-C").arg(machine.path(""));
     Outcome::of(&mut tar).success();
+    // The fixtures contain no keys. From format 4 on, a new CA needs consent.
+    if machine.path("data/store/origin").exists() {
+        fs::write(machine.path("data/new-ca"), "").unwrap();
+    }
+
     machine.knarr("check upgrade @data @root").success();
     machine.import("busybox");
     // The node's name is the stored one.
