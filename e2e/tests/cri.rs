@@ -222,7 +222,7 @@ fn cri_client_sees_the_pods_of_the_embedded_runtime() {
         let expected = "version knarr v1
 status ('RuntimeReady', 1) ('NetworkReady', 1)
 sandbox 1 p default None
-container main busybox:1 1 main True
+container main docker.io/library/busybox:1 1 main True
 exited 0
 log hello
 exec_sync out 5
