@@ -137,6 +137,15 @@ fn local(own: &Path, limit: Option<u64>, is_unused: bool) -> io::Result<()> {
         dir(own, 0o777)?;
         fs::set_permissions(own, fs::Permissions::from_mode(0o777))?;
     }
+
+    // A used volume is never created again, so it must survive a power cut from now on. Its parent
+    // may be new too.
+    if is_unused {
+        for directory in own.ancestors().take(3) {
+            fs::File::open(directory)?.sync_all()?;
+        }
+    }
+
     limit.map_or(Ok(()), |bytes| quota::limit(own, bytes))
 }
 
