@@ -58,3 +58,15 @@ fn confined_container_is_killed_after_its_shim_dies() {
     assert_eq!(fixture.exit_of(&id).exit_code, 137);
     fixture.finish();
 }
+
+#[test]
+#[ignore = "needs a kernel with AppArmor, and apparmor_parser"]
+fn default_profile_allows_unix_sockets() {
+    let fixture = Fixture::new();
+    let config = probe(&["cat", "/proc/self/attr/current", "socketpair"]);
+
+    let output = fixture.run(&fixture.sandbox(), &config).1;
+
+    assert_eq!(output, "knarr-default (enforce)\nsocketpair ok\n");
+    fixture.finish();
+}

@@ -127,6 +127,7 @@ static int command(int argc, char **argv) {
     if (!strcmp(name, "eat")) { eat(atol(a)); return 2; }
     if (!strcmp(name, "device")) { device(a); return 2; }
     if (!strcmp(name, "unshare")) { result("unshare", unshare(0x10000000)); return 1; }
+    if (!strcmp(name, "socketpair")) { result(name, socketpair(AF_UNIX, SOCK_STREAM, 0, (int[2]){0})); return 1; }
     if (!strcmp(name, "clone3")) { result("clone3", syscall(435, 0, 0)); return 1; }
     if (!strcmp(name, "keyctl")) { result("keyctl", syscall(250, 0, 0)); return 1; }
     if (!strcmp(name, "keyring")) { printf("keyring=%ld\n", syscall(250, 0, -3, 0)); return 1; }
