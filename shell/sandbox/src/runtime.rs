@@ -322,7 +322,7 @@ impl Runtime {
     /// # Errors
     /// Its processes do not exit.
     pub fn stop_pod_sandbox(&self, id: &str) -> Result<(), Error> {
-        if self.inner.lock().unreadable.contains_key(id) {
+        if self.inner.is_unreadable(id) {
             return self.inner.take_down(id);
         }
         if self.inner.lock().sandboxes.get(id).is_none_or(|s| s.state == PodSandboxState::NotReady)

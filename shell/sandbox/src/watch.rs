@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
-use rustix::event::{EventfdFlags, epoll, eventfd};
+use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
 
 use crate::protocol::{self, Reply, Request};
 use crate::runtime::Inner;
@@ -14,7 +15,9 @@ use crate::runtime::Inner;
 /// The epoll token that stops the thread.
 const STOP: u64 = 0;
 /// How long a start waits for a shim's first message.
-const HELLO_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval of attempts to adopt unreadable sandboxes.
+const RETRY: Duration = Duration::from_secs(10);
 
 /// The watcher thread, stopped on drop.
 pub(crate) struct Watcher {
@@ -63,6 +66,21 @@ impl Drop for Watcher {
 }
 
 impl Shared {
+    fn links(&self) -> MutexGuard<'_, Links> {
+        self.links.lock().expect("nothing panics while it holds the links")
+    }
+
+    /// Adopts the sandboxes whose read errors have passed. An unreadable sandbox has a subscription
+    /// only while its shim's hello is awaited.
+    fn adopt_recovered(&self) {
+        for sandbox in self.inner.readable_again() {
+            let is_subscribed = self.links().by_number.values().any(|(id, _)| *id == sandbox);
+            if !is_subscribed {
+                self.adopt(&sandbox);
+            }
+        }
+    }
+
     fn adopt(&self, sandbox: &str) {
         match self.subscribe(sandbox) {
             Ok(()) => {}
@@ -77,17 +95,23 @@ impl Shared {
         let socket = protocol::connect(&self.inner.sandbox_dir(sandbox).0)?;
         protocol::send_request(&socket, &Request::Subscribe, &[])?;
         protocol::answer_within(&socket, HELLO_TIMEOUT)?;
+
         match protocol::receive::<Reply>(&socket) {
             // The shim is frozen or the machine is swapping. Its hello still counts when it comes.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 self.inner
                     .retain_unreadable(sandbox, &io::Error::other("its shim has not answered"));
             }
-            hello => self
-                .inner
-                .handle_notification(sandbox, &hello?.ok_or(io::ErrorKind::UnexpectedEof)?.0),
+            hello => {
+                let (hello, _) = hello?.ok_or(io::ErrorKind::UnexpectedEof)?;
+                self.inner.handle_notification(sandbox, &hello);
+                if self.inner.is_unreadable(sandbox) {
+                    return Ok(());
+                }
+            }
         }
-        let mut links = self.links.lock().expect("nothing panics while it holds the links");
+
+        let mut links = self.links();
         links.next += 1;
         let (number, socket) = (links.next, Arc::new(socket));
         let data = epoll::EventData::new_u64(number);
@@ -98,8 +122,16 @@ impl Shared {
 
     fn run(&self) {
         let mut space = [const { std::mem::MaybeUninit::uninit() }; 32];
+        let timeout = Timespec { tv_sec: RETRY.as_secs().cast_signed(), tv_nsec: 0 };
+        let mut retried_at = Instant::now();
+
         loop {
-            let ready: Vec<u64> = match epoll::wait(&self.epoll, &mut space, None) {
+            if retried_at.elapsed() >= RETRY {
+                self.adopt_recovered();
+                retried_at = Instant::now();
+            }
+
+            let ready: Vec<u64> = match epoll::wait(&self.epoll, &mut space, Some(&timeout)) {
                 Ok((events, _)) => events.iter().map(|event| event.data.u64()).collect(),
                 Err(rustix::io::Errno::INTR) => continue,
                 Err(error) => {
@@ -115,13 +147,17 @@ impl Shared {
     }
 
     fn read_subscription(&self, number: u64) {
-        let links = || self.links.lock().expect("nothing panics while it holds the links");
-        let Some((sandbox, socket)) = links().by_number.get(&number).cloned() else { return };
+        let Some((sandbox, socket)) = self.links().by_number.get(&number).cloned() else { return };
         match protocol::receive::<Reply>(&*socket) {
-            Ok(Some((reply, _))) => self.inner.handle_notification(&sandbox, &reply),
+            Ok(Some((reply, _))) => {
+                self.inner.handle_notification(&sandbox, &reply);
+                if self.inner.is_unreadable(&sandbox) {
+                    self.links().by_number.remove(&number);
+                }
+            }
             // The shim has ended, or has closed a connection that was read too slowly.
             Ok(None) | Err(_) => {
-                links().by_number.remove(&number);
+                self.links().by_number.remove(&number);
                 drop(socket);
                 self.adopt(&sandbox);
             }

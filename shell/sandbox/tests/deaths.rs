@@ -6,6 +6,7 @@ use std::time::Duration;
 use knarr_oci_core::cri::*;
 use knarr_oci_core::spec::NetworkNs;
 use knarr_sandbox::{Error, Event, cleanup};
+use knarr_test_runner::wait::{PATIENCE, eventually};
 
 use crate::support::{ExecSync, Fixture, probe};
 
@@ -79,9 +80,9 @@ fn unreadable_exit_status_is_not_taken_for_a_kill() {
     let error = fixture.runtime().pod_sandbox_status(&sandbox).unwrap_err().to_string();
     assert!(error.contains("exit.json: Input/output error"), "{error}");
 
-    fixture.close();
     fs::rename(intact, file).unwrap();
-    fixture.open();
+    let is_adopted = || fixture.runtime().pod_sandbox_status(&sandbox).is_ok();
+    eventually(PATIENCE, "the sandbox is adopted", is_adopted);
     assert_eq!(fixture.runtime().container_status(&id).unwrap().reason, "Completed");
     fixture.finish();
 }

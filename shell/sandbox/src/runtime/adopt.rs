@@ -30,12 +30,18 @@ impl Inner {
     /// Retries adopting a sandbox whose shim has finally answered or died. Returns whether it is
     /// adopted.
     fn adopt_late(&self, id: &str) -> bool {
-        let is_late = self.lock().unreadable.contains_key(id);
-        if is_late {
+        if self.is_unreadable(id) {
             let Ok(Some(records)) = read(&self.sandbox_dir(id)) else { return false };
             self.adopt(id, records);
         }
         true
+    }
+
+    /// The sandboxes that count as unreadable, although their records can be read now.
+    pub(crate) fn readable_again(&self) -> Vec<String> {
+        let mut ids: Vec<String> = self.lock().unreadable.keys().cloned().collect();
+        ids.retain(|id| matches!(read(&self.sandbox_dir(id)), Ok(Some(_))));
+        ids
     }
 
     /// Handles the end of a shim, whether or not it has ever answered.

@@ -4,7 +4,7 @@
 //! While its shim runs, such a sandbox stays listed, so that its Pod keeps its address and is not
 //! started a second time. Its status is an error, which the kubelet reports as an Event. Only an
 //! explicit `RemovePodSandbox`, `down --stop-containers` or `reset` ends it. Once its shim is gone,
-//! as after a power cut, its directory moves to `damaged/`.
+//! as after a power cut, its directory moves to `damaged/`. If the error passes, it is adopted.
 
 use std::{fs, io};
 
@@ -44,6 +44,10 @@ impl Unreadable {
 }
 
 impl Inner {
+    pub(crate) fn is_unreadable(&self, id: &str) -> bool {
+        self.lock().unreadable.contains_key(id)
+    }
+
     /// Keeps a sandbox that cannot be adopted, and reports it.
     pub(crate) fn retain_unreadable(&self, id: &str, cause: &io::Error) {
         let dir = self.sandbox_dir(id);
@@ -52,11 +56,19 @@ impl Inner {
         {
             return self.set_aside(id, &dir, cause);
         }
+        if self.is_unreadable(id) {
+            return;
+        }
+
+        // Without its Pod's UID, the kubelet would start that Pod a second time.
+        let known = self.lock().sandboxes.get(id).map(|sandbox| sandbox.record.config.clone());
         let tree: Value = state::read(&dir.record()).unwrap_or_default();
-        let config = SandboxRecord::salvage_config(&tree).filter(|it| !it.metadata.uid.is_empty());
+        let config = known.or_else(|| SandboxRecord::salvage_config(&tree));
+        let config = config.filter(|config| !config.metadata.uid.is_empty());
         let config = config.unwrap_or_else(|| from_cgroup(id, &dir));
         let unreadable = Unreadable { config, cause: cause.to_string() };
         tracing::error!(pod = unreadable.config.metadata.name, "{}", unreadable.error(id));
+
         let mut state = self.lock();
         let users = knarr_json_core::from_value(tree["spec"]["users"].clone()).ok();
         state.users.extend(users.map(|range| (id.to_string(), range)));
