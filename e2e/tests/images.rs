@@ -596,5 +596,15 @@ fn node_fetches_image_layers_from_a_peer_node() {
         let mut curl = Command::new("curl");
         let code = Outcome::of(curl.args(["-sk", "-o", "/dev/null", "-w", "%{http_code}", url]));
         assert_eq!(code.success(), "403");
+
+        // A node is refused once another machine has its name.
+        let as_second = format!(
+            "kubectl --kubeconfig @root/var/lib/knarr/nodes/node-1-2/var/lib/knarr/node/kubeconfig \
+             --server https://{address}:10250 --insecure-skip-tls-verify get --raw /images/blobs/x"
+        );
+        assert!(machine.knarr(&as_second).failure().contains("NotFound"));
+        let other_key = "knarr.io/node-key=other knarr.io/node-key-required=other";
+        machine.kubectl(&format!("annotate --overwrite node node-1-2 {other_key}"));
+        assert!(machine.knarr(&as_second).failure().contains("Forbidden"));
     });
 }

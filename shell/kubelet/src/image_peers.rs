@@ -15,9 +15,9 @@ use bytes::Bytes;
 use http::header::HOST;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Empty};
-use knarr_api_core::encoded;
 use knarr_api_core::json::{items, text};
 use knarr_api_core::names::node_server_name;
+use knarr_api_core::{ObjectKey, encoded, node_key};
 use knarr_client::{Client, ClientError};
 use knarr_http_client::send_once;
 use knarr_kubelet_core::image_peers::{ImagePeer, ImagePeers as Nodes, proof};
@@ -170,6 +170,7 @@ impl ImagePeers {
 pub(crate) async fn give(
     node: &Node,
     caller: Option<&(String, Vec<String>)>,
+    public_key: &[u8],
     wanted: &str,
 ) -> Answer {
     let caller = caller.filter(|(_, groups)| groups.iter().any(|group| group == "system:nodes"));
@@ -182,6 +183,16 @@ pub(crate) async fn give(
     let Ok(place) = PLACES.try_acquire() else {
         return answer(503, "too many concurrent requests");
     };
+
+    // A certificate outlives its Node, and names no machine.
+    let annotations = match node.client.get(NODES, &ObjectKey::new("", asker)).await {
+        Ok(peer) => peer["metadata"]["annotations"].clone(),
+        Err(error) => return answer(503, format!("failed to get the Node {asker:?}: {error}")),
+    };
+    if node_key::requires_other(&annotations, &node_key::encode(public_key)) {
+        return answer(403, node_key::name_taken(asker));
+    }
+
     let blobs = node.images.blobs().await;
     let found = blobs.into_iter().find(|(digest, _)| proof(digest, asker) == wanted);
     let opened = blocking(move || found.and_then(|(_, path)| File::open(path).ok())).await;

@@ -117,9 +117,15 @@ async fn connection(server: Server, stream: knarr_tunnel::Stream, acceptor: TlsA
     let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await else {
         return;
     };
-    let peer = knarr_pki::peer_identity(stream.get_ref().1.peer_certificates());
+
+    let chain = stream.get_ref().1.peer_certificates();
+    let peer = knarr_pki::peer_identity(chain);
+    let public_key = chain.and_then(|chain| knarr_pki::subject_public_key(chain.first()?));
+
     let handle = move |request: http::Request<LingeringBody>| {
-        let (server, peer) = (server.clone(), peer.clone());
+        let server = server.clone();
+        let peer = peer.clone();
+        let public_key = public_key.clone().unwrap_or_default();
         async move {
             let path = request.uri().path().to_owned();
             if matches!(path.as_str(), "/healthz" | "/livez" | "/readyz") {
@@ -128,7 +134,7 @@ async fn connection(server: Server, stream: knarr_tunnel::Stream, acceptor: TlsA
                 return checked;
             }
             if let Some(wanted) = path.strip_prefix(image_peers::PATH) {
-                return image_peers::give(&server.node, peer.as_ref(), wanted).await;
+                return image_peers::give(&server.node, peer.as_ref(), &public_key, wanted).await;
             }
             match server.check(peer.as_ref(), &request).await {
                 Ok(()) if gzip::is_wanted_for_metrics(&request) => {
