@@ -2,12 +2,14 @@
 //!
 //! Invariant: a Pod that was deleted while the watch was broken is stopped after the relist.
 
+mod orphans;
+
 use std::collections::{HashMap, HashSet};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use jiff::Timestamp;
 use knarr_api_core::{ClientError, ObjectKey, Reason, Resource};
 use knarr_json_core::{Value, json};
@@ -16,34 +18,29 @@ use knarr_kubelet_core::eviction::{self, CRITICAL_PRIORITY, Eviction};
 use knarr_kubelet_core::static_pods::{from_api, is_static, mirrored_uid, static_pod, with_source};
 use knarr_kubelet_core::{Rejection, grace, node_shutdown, platform};
 use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
-use knarr_oci_core::cri::{
-    ContainerEventResponse, ContainerEventType, PodSandboxFilter, PodSandboxMetadata,
-};
+use knarr_oci_core::cri::{ContainerEventResponse, ContainerEventType};
 use knarr_reconcile_core::Change;
 use knarr_scheduler_core::AdmissionFailure;
 use knarr_sync::lock;
 use knarr_typed_core::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use knarr_typed_core::{Pod, PodSpec, Typed};
+use knarr_typed_core::{Pod, Typed};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::{debug, info, warn};
 
-use crate::agent::{Node, blocking};
+pub(crate) use self::orphans::grace_annotation;
+use crate::agent::Node;
 use crate::container_manager::Admission;
 use crate::node_status::own_key;
-use crate::pod_volumes::release_volumes;
 use crate::static_pods::{self, MirrorPod};
 use crate::worker::Worker;
-use crate::{NODES, PODS, csi, files, key, now};
+use crate::{NODES, PODS, files, key, now};
 
 /// The retry delay after the runtime failed to answer.
 const RUNTIME_RETRY: Duration = Duration::from_secs(1);
-/// The first retry delay of a failed unmount; it grows each time.
-const FIRST_RETRY: Duration = Duration::from_secs(1);
-const LAST_RETRY: Duration = Duration::from_secs(120);
-/// The grace period of a force-deleted Pod, and of one whose spec is unknown, in seconds.
-const ORPHAN_GRACE: i64 = 2;
+/// The grace period of a force-deleted Pod, in seconds.
+const FORCED_GRACE: i64 = 2;
 /// An in-place restore sets this annotation on the Pods that it is about to remove. Without it, the
 /// removal looks like a forced deletion.
 const REMOVED_BY_RESTORE: &str = "knarr.io/removed-by-restore";
@@ -55,7 +52,7 @@ const FREED_WITHIN: Duration = Duration::from_secs(10);
 enum Removal {
     /// It was deleted: by force, or after it had terminated.
     Deleted,
-    /// It is missing from a relist, or a restore removed it. Nobody asked to hurry.
+    /// It is missing from a relist, or a restore removed it. Its own grace period applies.
     Vanished,
 }
 
@@ -234,6 +231,8 @@ pub(crate) struct PodWorkers {
     listed: Option<Vec<(Pod, Bytes)>>,
     /// The UIDs of Pods that exist but could not be decoded, since the last list began.
     undecodable: HashSet<String>,
+    /// When to look for orphans outside a list, as after a failed attempt.
+    orphan_check_at: Option<Instant>,
 }
 
 impl PodWorkers {
@@ -244,6 +243,7 @@ impl PodWorkers {
             tasks: JoinSet::new(),
             listed: None,
             undecodable: HashSet::new(),
+            orphan_check_at: None,
         }
     }
 
@@ -260,6 +260,9 @@ impl PodWorkers {
             self.node.health.sync_loop_entered();
             tokio::select! {
                 () = tokio::time::sleep(crate::health::HEARTBEAT) => {}
+                Some(()) = OptionFuture::from(self.orphan_check_at.map(sleep_until)) => {
+                    self.remove_orphans(&HashSet::new()).await;
+                }
                 Ok(()) = static_pods.changed() => {
                     self.end_static_pods();
                     self.start_static_pods().await;
@@ -319,7 +322,7 @@ impl PodWorkers {
                 }
             },
             Change::Deleted(bytes, _) => {
-                let Ok(pod) = Pod::decode(&bytes) else { return };
+                let Ok(pod) = Pod::decode(&bytes) else { return self.abandon_undecodable(&bytes) };
                 if let Some(uid) = mirrored_uid(&pod) {
                     if let Some(mirror) = self.node.mirrors().get_mut(uid) {
                         mirror.is_going |= Some(&mirror.uid) == pod.metadata.uid.as_ref();
@@ -333,21 +336,25 @@ impl PodWorkers {
             Change::Restarted(_) => {
                 self.listed = Some(Vec::new());
                 self.undecodable.clear();
+                self.orphan_check_at = None;
             }
             Change::Synced(_) => self.handle_list().await,
         }
     }
 
-    /// Applies a complete list. Pods that were deleted unnoticed are removed first, to free their
-    /// resources.
+    /// Applies a complete list. Pods that were deleted unnoticed are removed first, so that their
+    /// successors wait for them and get their resources.
     async fn handle_list(&mut self) {
         let Some(listed) = self.listed.take() else { return };
         let uids: HashSet<&String> = listed.iter().flat_map(|(pod, _)| &pod.metadata.uid).collect();
-        let of_api = self.running.iter().filter(|(_, own)| !is_static(&own.latest));
+
+        let of_api = self.running.iter().filter(|(_, worker)| !is_static(&worker.latest));
         let gone =
             of_api.filter(|(uid, _)| !uids.contains(uid) && !self.undecodable.contains(*uid));
-        let gone: Vec<_> = gone.map(|(uid, own)| (key(&own.latest), uid.clone())).collect();
+        let gone: Vec<_> = gone.map(|(uid, worker)| (key(&worker.latest), uid.clone())).collect();
         gone.iter().for_each(|(key, uid)| self.abandon(key, uid, Removal::Vanished));
+        self.remove_orphans(&uids).await;
+
         for mirror in self.node.mirrors().values_mut().filter(|it| !uids.contains(&it.uid)) {
             mirror.is_going = true;
             self.node.mirrors_changed.notify_one();
@@ -355,7 +362,6 @@ impl PodWorkers {
         for (pod, bytes) in listed {
             self.handle_pod(pod, &bytes).await;
         }
-        self.remove_orphans().await;
     }
 
     async fn handle_pod(&mut self, pod: Pod, bytes: &[u8]) {
@@ -525,7 +531,7 @@ impl PodWorkers {
         let until = Instant::now() + FREED_WITHIN;
         let ends = |(uid, own): (&String, &Running)| {
             let grace = own.latest.metadata.deletion_grace_period_seconds;
-            grace.is_some_and(|grace| grace <= ORPHAN_GRACE) && self.node.has_own(uid)
+            grace.is_some_and(|grace| grace <= FORCED_GRACE) && self.node.has_own(uid)
         };
         loop {
             let is_ending = self.running.iter().any(ends);
@@ -639,14 +645,13 @@ impl PodWorkers {
         });
     }
 
-    /// Waits while a vanished Pod of the same name uses its grace period. Both may have the same
+    /// Waits while a removed Pod of the same name uses its grace period. Both may have the same
     /// volumes, as when a restore brings back a StatefulSet's earlier Pod.
     fn wait_for_predecessor(&self, pod: &Pod) -> impl Future<Output = ()> + use<> {
         let name = key(pod);
+        let is_terminating = |pod: &Pod| pod.metadata.deletion_timestamp.is_some();
         let is_predecessor = |other: &&Running| {
-            let is_terminating = other.latest.metadata.deletion_timestamp.is_some();
-            let is_graceful = grace(&other.latest) > ORPHAN_GRACE.unsigned_abs();
-            is_terminating && is_graceful && key(&other.latest) == name
+            !is_terminating(pod) && is_terminating(&other.latest) && key(&other.latest) == name
         };
         let predecessor = self.running.values().find(is_predecessor);
         let predecessor = predecessor.map(|other| (other.admitted.clone(), grace(&other.latest)));
@@ -663,93 +668,32 @@ impl PodWorkers {
     fn abandon(&mut self, key: &ObjectKey, uid: &str, removal: Removal) {
         // Stop counting its requests for admission at once, although its containers may still run.
         self.node.admission().remove_pod(key, uid);
-        // A new Pod that needs its exclusive CPUs or devices waits only briefly for them.
-        let removal = if self.node.has_own(uid) { Removal::Deleted } else { removal };
 
         let Some(known) = self.running.get_mut(uid) else { return };
-        known.update(deleted(Pod::clone(&known.latest), removal));
+        known.update(deleted(&self.node, Pod::clone(&known.latest), removal));
     }
 
-    /// Whether a Pod has a worker, or may get one once it is decoded or its mirror Pod is
-    /// recreated.
-    fn is_known(&self, uid: &str) -> bool {
-        self.running.contains_key(uid)
-            || self.undecodable.contains(uid)
-            || self.node.static_pods.borrow().contains_key(uid)
-    }
+    /// Terminates a deleted Pod whose last state cannot be decoded. It may have no worker.
+    fn abandon_undecodable(&mut self, bytes: &[u8]) {
+        let tree: Value = serde_json::from_slice(bytes).unwrap_or_default();
+        let Some(uid) = tree["metadata"]["uid"].as_str() else { return };
+        self.undecodable.remove(uid);
 
-    /// Removes the sandboxes and directories of unknown Pods.
-    async fn remove_orphans(&mut self) {
-        let sandboxes = self.node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await;
-        let sandboxes = match sandboxes {
-            Ok(sandboxes) => sandboxes,
-            Err(error) => {
-                return warn!(
-                    %error,
-                    "failed to clean up orphaned Pods; they may remain until the next start"
-                );
-            }
-        };
-        for sandbox in sandboxes {
-            let PodSandboxMetadata { name, uid, namespace, .. } = sandbox.metadata;
-            // The UID becomes part of paths, and any CRI client may have chosen it.
-            let is_uid = !uid.is_empty() && !uid.contains(['/', '.']);
-            if self.is_known(&uid) || !is_uid {
-                continue;
-            }
-            info!(pod = name, namespace, uid, "stopping an orphaned Pod");
-            let mut pod = Pod { spec: Some(PodSpec::default()), ..Pod::default() };
-            pod.metadata.name = Some(name);
-            pod.metadata.namespace = Some(namespace);
-            pod.metadata.uid = Some(uid);
-            self.update(deleted(pod, Removal::Deleted), None);
-        }
-        // Pods without a sandbox may still have directories and partly mounted volumes.
-        let uids = match files::pod_uids(&self.node.config) {
-            Ok(uids) => uids,
-            Err(error) => return warn!(%error, "failed to look for directories of orphaned Pods"),
-        };
-        for uid in uids {
-            if !self.is_known(&uid) {
-                self.tasks.spawn(remove_folders(self.node.clone(), uid));
-            }
+        match self.running.get(uid) {
+            Some(known) => self.abandon(&key(&known.latest), uid, Removal::Vanished),
+            None => self.orphan_check_at = self.listed.is_none().then(Instant::now),
         }
     }
-}
-
-/// Removes a Pod's directories, after its drivers have released it. Retries, since drivers may
-/// register later.
-async fn remove_folders(node: Arc<Node>, uid: String) -> String {
-    let paths = files::orphan_paths(&node.config, &uid);
-    let mut wait = FIRST_RETRY;
-    while let Err(why) = release_volumes(&node, Path::new(&paths.pod)).await {
-        warn!(
-            uid,
-            why = why.to_string(),
-            "failed to release the volumes or devices of an orphaned Pod; will retry"
-        );
-        tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(LAST_RETRY);
-    }
-    if let Err(error) = csi::release(&node, &uid).await {
-        warn!(
-            uid,
-            error = error.to_string(),
-            "failed to release unused volumes; they stay attached"
-        );
-    }
-    match blocking(move || files::remove_pod(&paths)).await {
-        Ok(()) => info!(uid, "removed the directories of an orphaned Pod"),
-        Err(error) => warn!(uid, %error, "failed to remove the directories of an orphaned Pod"),
-    }
-    uid
 }
 
 /// The Pod, marked as deleted now.
-fn deleted(mut pod: Pod, removal: Removal) -> Pod {
+fn deleted(node: &Node, mut pod: Pod, removal: Removal) -> Pod {
     pod.metadata.deletion_timestamp.get_or_insert(Time(now()));
-    if let Removal::Deleted = removal {
-        pod.metadata.deletion_grace_period_seconds = Some(ORPHAN_GRACE);
+
+    // A new Pod that needs its exclusive CPUs or devices waits only briefly for them.
+    let has_exclusive_resources = pod.metadata.uid.as_ref().is_some_and(|uid| node.has_own(uid));
+    if has_exclusive_resources || matches!(removal, Removal::Deleted) {
+        pod.metadata.deletion_grace_period_seconds = Some(FORCED_GRACE);
     }
     pod
 }

@@ -51,6 +51,18 @@ impl Agent {
         });
         Self(Some(threads))
     }
+
+    /// Blocks all its threads until the result is dropped.
+    fn pause(&self) -> Vec<std::sync::mpsc::SyncSender<()>> {
+        let threads = self.0.as_ref().unwrap();
+        let block_thread = |_| {
+            let (sender, receiver) = std::sync::mpsc::sync_channel(0);
+            threads.spawn(async move { receiver.iter().count() });
+            sender.send(()).unwrap();
+            sender
+        };
+        (0..threads.metrics().num_workers()).map(block_thread).collect()
+    }
 }
 
 impl Drop for Agent {
@@ -62,6 +74,7 @@ impl Drop for Agent {
 /// A cluster of one node.
 struct Fixture {
     client: Client,
+    store: Store,
     runtime: Arc<FakeRuntime>,
     agent: Agent,
     config: NodeConfig,
@@ -98,7 +111,7 @@ impl Fixture {
     async fn configured(change: impl FnOnce(&mut NodeConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::load_or_create(&dir.path().join("pki")).unwrap();
-        let client = api_server(&authority).await;
+        let (client, store) = api_server(&authority).await;
         let mut config = NodeConfig {
             stop_pods: None,
             tunnel_servers: None,
@@ -158,7 +171,7 @@ impl Fixture {
         let runtime = Arc::new(FakeRuntime::default());
         std::fs::create_dir(dir.path().join("manifests")).unwrap();
         let agent = Agent::start(config.clone(), runtime.clone(), client.clone());
-        Self { client, runtime, agent, config, dir }
+        Self { client, store, runtime, agent, config, dir }
     }
 
     /// Kills the agent and starts another.
@@ -215,19 +228,18 @@ impl Fixture {
     }
 }
 
-async fn api_server(authority: &Authority) -> Client {
+async fn api_server(authority: &Authority) -> (Client, Store) {
     let (disk, clock) = (Arc::new(SimDisk::default()), Arc::new(SimClock::default()));
     let store = Store::open(disk, clock, StoreConfig::default()).unwrap();
     let pipeline = Config::new("127.0.0.1:6443", vec!["10.43.0.0/16".parse().unwrap()]);
+    let credentials = Credentials::issue(authority).unwrap();
     let server =
-        Server::new(store, Credentials::issue(authority).unwrap(), ServerConfig::new(pipeline))
-            .await
-            .unwrap();
+        Server::new(store.clone(), credentials, ServerConfig::new(pipeline)).await.unwrap();
     server.bootstrap().await.unwrap();
     let client = server.client(User::new("system:apiserver", &["system:masters"]));
     let account = json!({"metadata": {"name": "default"}});
     client.create(ACCOUNTS, "default", &account).await.unwrap();
-    client
+    (client, store)
 }
 
 #[tokio::test]

@@ -75,6 +75,9 @@ async fn failed_measurement_does_not_choose_the_pod_to_evict() {
         fixture.create_with(name, "Always", json!({"name": name})).await;
         fixture.wait_for_phase(name, "Running").await;
     }
+
+    // An exited container has no statistics, which does not make its Pod unmeasurable.
+    fixture.runtime.exit_unheard("small-0", 1);
     {
         let mut state = fixture.runtime.state();
         let stats = state.sandboxes.values().map(|sandbox| {

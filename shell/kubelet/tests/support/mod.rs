@@ -18,7 +18,7 @@ use knarr_oci_core::cri::{
     RuntimeCondition, RuntimeConfig, StatusResponse, VersionResponse,
 };
 use knarr_oci_core::generate::updated;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 
 type Cri<T> = Result<T, CriError>;
 
@@ -65,6 +65,8 @@ pub(crate) struct FakeRuntime {
     pub(crate) refused: Notify,
     /// Notified when the caller reaches the point of death.
     pub(crate) death: Notify,
+    /// While it is set, containers ignore their stop signal.
+    pub(crate) holds_stops: watch::Sender<bool>,
 }
 
 fn not_found(id: &str) -> CriError {
@@ -261,6 +263,7 @@ impl RuntimeService for FakeRuntime {
             metadata: config.metadata.clone(),
             image_id: config.image.image.clone(),
             labels: config.labels.clone(),
+            annotations: config.annotations.clone(),
             ..Container::default()
         };
         let status = ContainerStatus {
@@ -288,6 +291,7 @@ impl RuntimeService for FakeRuntime {
     async fn stop_container(&self, id: &str, grace: Duration) -> Cri<()> {
         self.state().last_grace = grace;
         self.begin(format!("stop {id}")).await;
+        self.holds_stops.subscribe().wait_for(|is_held| !is_held).await.unwrap();
         self.state().stop(id);
         self.end().await;
         Ok(())
@@ -341,6 +345,9 @@ impl RuntimeService for FakeRuntime {
         let mut state = self.state();
         if state.unmeasurable_once.take_if(|unmeasurable| *unmeasurable == id).is_some() {
             return Err(CriError { code: Code::Unknown, message: "too many open files".into() });
+        }
+        if state.containers.get(id).is_some_and(|(it, _)| it.state == ContainerState::Exited) {
+            return Err(CriError { code: Code::Unknown, message: "no metrics".into() });
         }
 
         let used_bytes = state.layer_bytes.get(id).copied();
