@@ -8,21 +8,25 @@ use rustix::process::Signal;
 
 const AGENT: &str =
     "agent --server https://127.0.0.1:6443 --token-file @data/token --node-name node-1 @root";
-/// `FS_IOC_SHUTDOWN`: from then on the file system fails every call with EIO.
-const SHUT_DOWN: &str = r#"python3 -c "import fcntl, os, struct
-fcntl.ioctl(os.open('root/var/log', os.O_RDONLY), 0x8004587d, struct.pack('I', 0))""#;
 
 fn sh(machine: &Machine, script: &str) {
     Outcome::of(Command::new("sh").args(["-ec", script]).current_dir(machine.path(""))).success();
 }
 
-/// Mounts a new ext4 file system. Unlike tmpfs, it needs space even for a directory.
+/// Mounts a new ext4 file system. Unlike tmpfs, it needs space even for a directory. It commits
+/// its journal only on request.
 fn mount_disk(machine: &Machine, dir: &str) {
     let script = format!(
-        "mkdir -p {dir}; disk=$(mktemp -p .); truncate -s 128M $disk
-         mkfs.ext4 -q -m 0 -b 4096 $disk; mount -o loop $disk {dir}"
+        "mkdir -p {dir}; disk=$(basename {dir}).ext4; truncate -s 128M $disk
+         mkfs.ext4 -q -m 0 -b 4096 $disk; mount -o loop,commit=600 $disk {dir}"
     );
     sh(machine, &script);
+}
+
+/// `FS_IOC_SHUTDOWN`: the file system drops unflushed changes, and fails every call with EIO.
+fn shut_down(machine: &Machine, dir: &str) {
+    let call = format!("fcntl.ioctl(os.open('{dir}', 0), 0x8004587d, struct.pack('I', 2))");
+    sh(machine, &format!("python3 -c \"import fcntl, os, struct; {call}\""));
 }
 
 /// Appends to a file until no block of its disk is left.
@@ -58,7 +62,7 @@ fn node_with_a_failing_disk_takes_no_pods_until_it_is_repaired() {
         let _up = machine.up();
         machine.import("busybox");
 
-        sh(machine, SHUT_DOWN);
+        shut_down(machine, "root/var/log");
         machine.wait("node/node-1", "condition=Ready=False");
         machine.wait("node/node-1", "jsonpath={.spec.taints[0].key}=node.kubernetes.io/not-ready");
         let why = machine.knarr("why node/node-1 @kubeconfig").out;
@@ -101,5 +105,26 @@ fn agent_and_server_start_on_full_disks_and_eviction_frees_space() {
         assert_eq!(machine.value("pod/modest", ".status.phase"), "Running");
         let images = machine.knarr("images ls @root").success();
         assert!(images.contains("busybox") && !images.contains("nginx"), "{images}");
+    });
+}
+
+#[test]
+fn local_volume_survives_a_power_cut_just_after_its_first_use() {
+    alone(|machine| {
+        mount_disk(machine, "root/var/lib/knarr/volumes");
+        let _up = machine.up();
+        machine.import("busybox");
+        machine.apply(
+            "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data},
+              spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}",
+        );
+        machine
+            .apply(&pod("db").replace("emptyDir: {}", "persistentVolumeClaim: {claimName: data}"));
+        machine.wait("pod/db", "condition=Ready");
+
+        // The copy has only what has reached the disk.
+        sh(machine, "cp volumes.ext4 copy.ext4; mkdir copy; mount -o loop copy.ext4 copy");
+        let volume = machine.value("pvc/data", ".spec.volumeName");
+        assert!(machine.path("copy").join(volume).is_dir());
     });
 }

@@ -1,9 +1,10 @@
 //! Node-pressure eviction: Pods are evicted, and new ones are rejected until the pressure ends.
 
 use std::fs;
+use std::process::Command;
 
-use knarr_e2e::{Machine, Outcome, UP, alone};
-use rustix::process::{Resource, Rlimit, prlimit};
+use knarr_e2e::{Machine, Outcome, Running, UP, alone};
+use rustix::process::{Resource, Rlimit, Signal, prlimit};
 
 /// A Pod with a volume on the node's disk.
 fn pod(name: &str, spec: &str, script: &str) -> String {
@@ -99,6 +100,44 @@ fn lack_of_file_descriptors_neither_evicts_nor_restarts_a_pod() {
         assert_eq!(container_id(), before);
         assert_eq!(machine.kubectl("get events --field-selector reason=Killing -o name"), "");
     });
+}
+
+/// Makes every lookup of a file fail in the agent, for a whole round of its loops.
+fn assert_pod_survives_failing_reads(machine: &Machine, errno: &str) {
+    let _server = machine.server();
+    let join = "--server https://127.0.0.1:6443 --token-file @data/token";
+    let agent = machine.start(&format!("agent {join} --node-name node-1 @root"));
+    agent.until_output("node registered", 1);
+    machine.import("busybox");
+
+    let probe =
+        "    livenessProbe: {exec: {command: ['true']}, periodSeconds: 1, timeoutSeconds: 60}";
+    machine.apply(&(pod("db", "", "echo started >>/data/log") + probe));
+    machine.wait("pod/db", "condition=Ready");
+
+    let calls = "openat,openat2,statx,newfstatat,statfs,getdents64";
+    let mut strace = Command::new("strace");
+    strace.args(["-f", "-o", "/dev/null", "-e", &format!("inject={calls}:error={errno}")]);
+    let mut strace = Running::start("strace", strace.arg(format!("-p{}", agent.pid())));
+    agent.until_output("failed to observe eviction signals", 1);
+    machine.kubectl("label pod db changed=true");
+    machine.apply(&pod("meanwhile", "nodeName: node-1", "true"));
+    agent.until_output("failed to observe eviction signals", 2);
+    strace.end(Signal::TERM);
+
+    machine.wait("pod/db pod/meanwhile", "condition=Ready");
+    assert_eq!(machine.kubectl("exec db -- cat /data/log"), "started\n");
+    assert_eq!(machine.kubectl("get events --field-selector reason=Killing -o name"), "");
+}
+
+#[test]
+fn io_errors_neither_evict_nor_restart_a_pod() {
+    alone(|machine| assert_pod_survives_failing_reads(machine, "EIO"));
+}
+
+#[test]
+fn denied_reads_neither_evict_nor_restart_a_pod() {
+    alone(|machine| assert_pod_survives_failing_reads(machine, "EACCES"));
 }
 
 /// The memory limit of the cgroup of all Pods, in cgroup v1 or v2.

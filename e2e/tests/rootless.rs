@@ -69,7 +69,7 @@ impl<'a> User<'a> {
     /// Creates the default cluster with the workload. Returns the warnings.
     fn create(&self, flags: &str) -> String {
         // Pods must not notice the user's umask.
-        let create = "umask 077; knarr create cluster -p 9090:80 --allow-host-loopback 7003";
+        let create = "umask 027; knarr create cluster -p 9090:80 --allow-host-loopback 7003";
         let created = self.run(&format!("{create} {flags}; knarr images load busybox nginx"));
         let warnings = created.err.clone();
         assert!(created.success().contains("Ingress: http://localhost:9090"));
@@ -204,7 +204,8 @@ fn cluster_works_with_one_id_and_without_cgroups() {
         let user = User::new(machine, "", String::new());
         let checked = user.run("knarr check host").success();
         assert!(checked.contains("limits are not enforced") && checked.contains("no subordinate"));
-        let warnings = user.create("--node-name node-1");
+        let warnings = user.create("--node-name node-1 --resolv-conf /run/hidden.conf");
+        assert!(warnings.contains("hidden.conf is not visible"), "{warnings}");
         assert!(warnings.contains("are not enforced") && warnings.contains("no subordinate"));
         user.assert_serves();
         user.assert_reaches_only_what_it_may();
