@@ -20,7 +20,7 @@ pub(crate) struct DnsRoleFlags {
     /// Path to the kubeconfig file [default: the Pod's ServiceAccount].
     #[arg(long, value_name = "FILE")]
     pub(crate) kubeconfig: Option<PathBuf>,
-    /// Enable autopath for the Pods of this node.
+    /// Has no effect.
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
     /// CIDR ranges whose reverse lookups are answered locally [default: read from the cluster].
@@ -37,17 +37,20 @@ pub(crate) struct DnsRoleFlags {
 }
 
 pub(crate) async fn run(flags: DnsRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    if flags.node_name.is_some() {
+        tracing::warn!("--node-name has no effect: clients follow their search path themselves");
+    }
+
     let client = connect(flags.kubeconfig.as_deref())?;
     let dns = flags.dns.settings();
     let instance = NodePaths::new(&flags.root_dir).instance;
-    let node = flags.node_name.unwrap_or_default();
     let mut cluster = ClusterInfo::fetch(&client).await?;
     let addresses = addresses(&dns, &cluster, &client).await?;
     cluster.domain = dns.domain.clone().unwrap_or(cluster.domain);
     if !flags.ranges.is_empty() {
         cluster = ClusterInfo { cluster_cidrs: flags.ranges, service_cidrs: Vec::new(), ..cluster };
     }
-    let mut config = config(&dns, addresses, &cluster, (&instance, &node));
+    let mut config = config(&dns, addresses, &cluster, &instance);
     config.port = flags.port;
     Ok(knarr_dns::run(config, Default::default(), Informers::new(client), shutdown).await?)
 }

@@ -47,7 +47,7 @@ pub(crate) fn config(
     settings: &DnsSettings,
     addresses: Vec<IpAddr>,
     cluster: &ClusterInfo,
-    (instance, node): (&str, &str),
+    instance: &str,
 ) -> DnsConfig {
     DnsConfig {
         addresses,
@@ -58,6 +58,5 @@ pub(crate) fn config(
         resolv_conf: knarr_dns::reachable_resolv_conf(&settings.resolv_conf),
         stub_domains: settings.stub_domains.clone(),
         host_addresses: settings.host_addresses.clone(),
-        node: node.to_owned(),
     }
 }

@@ -341,8 +341,7 @@ impl NodeBootstrap {
         let (address, second_address) =
             addresses(&settings.addresses, &cluster.cluster_cidrs, &identity.server)?;
         preflight::warn_of_overlaps(paths, &cluster).await;
-        let dns =
-            dns::config(&settings.dns, dns_servers, &cluster, (&paths.instance, &identity.name));
+        let dns = dns::config(&settings.dns, dns_servers, &cluster, &paths.instance);
         let gateway = (!self.follows_cluster).then_some(std::net::Ipv4Addr::LOCALHOST.into());
         let published = published_ports::config(settings, listeners, address, gateway);
         Ok(JoinedNode { client, certificates, cluster, address, second_address, dns, published })

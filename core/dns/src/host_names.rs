@@ -27,6 +27,12 @@ impl HostName {
         let alias = OF_OTHER_TOOLS.contains(&name).then_some(Self::Alias);
         (name == OWN).then_some(Self::Own).or(alias)
     }
+
+    /// The domain that a client may have appended to a name of the host, from its search path.
+    pub fn search_domain(name: &str) -> Option<&str> {
+        let mut names = OF_OTHER_TOOLS.into_iter().chain([OWN]);
+        names.find_map(|host| name.strip_prefix(host)?.strip_prefix('.'))
+    }
 }
 
 /// Whether an address can stand for the host. In a Pod, a loopback address is the Pod itself.

@@ -7,21 +7,19 @@
 
 extern crate alloc;
 
-mod clients;
+mod health;
 mod host_names;
 mod lookup;
 mod namespaces;
 mod node_names;
-mod search;
 mod wire;
 mod zone;
 
-pub use clients::Clients;
+pub use health::UpstreamHealth;
 pub use host_names::{HostName, address_reply, host_reply, is_host_address};
 pub use knarr_corefile_core as custom;
 pub use lookup::{Found, Record};
 pub use node_names::NodeName;
-pub use search::search_path;
 pub use wire::{Code, Malformed, Query, Reply, addresses_in, least_ttl, renamed, set_ttls};
 pub use zone::Zone;
 

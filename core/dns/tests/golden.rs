@@ -4,9 +4,7 @@ use std::fmt::Write;
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use knarr_dns_core::{
-    Code, Found, Query, Reply, Zone, addresses_in, kind, least_ttl, search_path, set_ttls,
-};
+use knarr_dns_core::{Code, Found, Query, Reply, Zone, addresses_in, kind, least_ttl, set_ttls};
 use knarr_json_core::Value;
 use knarr_kube_proxy_core::Services;
 use knarr_reconcile_core::Change;
@@ -172,17 +170,6 @@ fn record_ttls_are_read_and_decremented() {
     assert_eq!(least_ttl(&message), Some(0));
     let nothing = zone.reply(&query, &Found::Nothing, 1232, 0);
     assert_eq!(least_ttl(&nothing), Some(30));
-}
-
-#[test]
-fn search_path_is_expanded_only_for_the_client_namespace() {
-    let outer = ["corp.example".to_string()];
-    let path = |name: &str| search_path(name, "a", "cluster.local", &outer);
-    let steps = path("x.y.a.svc.cluster.local").unwrap();
-    assert_eq!(steps, ["x.y.svc.cluster.local", "x.y.cluster.local", "x.y.corp.example", "x.y"]);
-    assert_eq!(path("x.b.svc.cluster.local"), None);
-    assert_eq!(path("a.svc.cluster.local"), None);
-    assert_eq!(path("x\\032y.a.svc.cluster.local"), None, "an escaped name is not encoded again");
 }
 
 #[test]

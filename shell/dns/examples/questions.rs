@@ -61,7 +61,6 @@ fn ours(threads: &Threads) {
         resolv_conf: "/dev/null".into(),
         stub_domains: Vec::new(),
         host_addresses: Vec::new(),
-        node: String::new(),
     });
     let forwarder = Forwarder::new(resolvers, Trust::System).expect("none is asked by TLS");
     let answerer = Arc::new(Answerer::new(known, forwarder));

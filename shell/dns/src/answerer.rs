@@ -10,12 +10,12 @@ use std::time::Duration;
 use knarr_dns_core::custom::{self, Action, Decision, Question, Rcode};
 use knarr_dns_core::{
     Code, Found, HostName, Malformed, NodeName, Query, Record, Reply, address_reply, addresses_in,
-    host_reply, kind, renamed, search_path,
+    host_reply, kind, renamed,
 };
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::forward::{Forwarder, Servers};
+use crate::pool::Pool;
 use crate::{Known, LookupLog};
 
 /// The maximum length of a chain of CNAMEs and rewrites.
@@ -43,7 +43,7 @@ pub struct Answerer {
     known: Arc<RwLock<Known>>,
     forwarder: Arc<Forwarder>,
     turn: AtomicUsize,
-    pub(crate) waiting: Arc<Semaphore>,
+    pub(crate) waiting: Pool<IpAddr>,
     pub(crate) lookups: Arc<LookupLog>,
     /// For metrics.
     pub counters: Counters,
@@ -56,8 +56,6 @@ pub(crate) enum First {
     Forward,
     /// The name is a CNAME for an external one.
     Alias(String),
-    /// The name does not exist; try these from the search path.
-    Path(Vec<String>),
     /// `coredns-custom` applies to the query.
     Custom(Decision),
 }
@@ -82,7 +80,7 @@ impl Answerer {
             known,
             forwarder: Arc::new(forwarder),
             turn: AtomicUsize::new(0),
-            waiting: Arc::new(Semaphore::new(MAX_WAITING)),
+            waiting: Pool::new("pending DNS queries of a client; dropping some", MAX_WAITING),
             lookups: Arc::default(),
             counters: Counters::default(),
         }
@@ -133,38 +131,49 @@ impl Answerer {
 
     /// Answers a query as far as possible without forwarding.
     pub(crate) fn first(&self, query: &Query, client: IpAddr, limit: usize) -> First {
-        self.known(|known| match decide(known, query, client) {
+        let first = self.known(|known| match decide(known, query, client) {
             Some(decision) => First::Custom(decision),
-            None => self.in_zone(known, query, Some(client), limit),
-        })
+            None => self.in_zone(known, query, limit),
+        });
+        self.cached(query, &first).map_or(first, |reply| First::Reply(fit(query, reply, limit)))
     }
 
-    /// Looks a query up in the cluster zone. Without a client, no search path is followed.
-    fn in_zone(&self, known: &Known, query: &Query, client: Option<IpAddr>, limit: usize) -> First {
+    /// The cached response to a query that would be forwarded as it is.
+    fn cached(&self, query: &Query, first: &First) -> Option<Vec<u8>> {
+        let servers = match first {
+            First::Forward => None,
+            First::Custom(Decision { rewritten: None, action: Action::Forward(servers) }) => {
+                Some(servers.clone())
+            }
+            _ => return None,
+        };
+
+        // Upstream's response for these may be replaced.
+        let is_node = self.known(|known| !known.nodes.internal_addresses(&query.name).is_empty());
+        if is_node || HostName::of(&query.name).is_some() {
+            return None;
+        }
+
+        let reply = self.forwarder.cached(query, servers)?;
+        self.counters.forwarded.fetch_add(1, Ordering::Relaxed);
+        Some(reply)
+    }
+
+    /// Looks a query up in the cluster zone.
+    fn in_zone(&self, known: &Known, query: &Query, limit: usize) -> First {
         let found = known.zone.find(&query.name);
-        let for_addresses = matches!(query.kind, kind::A | kind::AAAA);
         match &found {
             Found::Elsewhere => return First::Forward,
-            Found::Name { records, .. } if for_addresses => {
+            Found::Name { records, .. } if matches!(query.kind, kind::A | kind::AAAA) => {
                 if let Some(Record::Alias(target)) = records.first() {
                     return First::Alias(target.clone());
                 }
             }
-            Found::Nothing if for_addresses => {
-                if let Some(path) = client.and_then(|client| self.path(known, query, client)) {
-                    return First::Path(path);
-                }
-            }
             _ => {}
         }
+
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         First::Reply(known.zone.reply(query, &found, limit, turn))
-    }
-
-    fn path(&self, known: &Known, query: &Query, client: IpAddr) -> Option<Vec<String>> {
-        let namespace = known.clients.namespace_of(client)?;
-        let outer = self.forwarder.resolvers.search();
-        search_path(&query.name, namespace, known.zone.domain(), &outer)
     }
 
     /// Completes a query that needs upstream servers or further lookups.
@@ -181,14 +190,6 @@ impl Answerer {
             First::Alias(target) => {
                 let found = self.addresses(&target, query.kind, origin).await;
                 found.map(|found| self.alias(query, &target, found.as_deref(), limit))
-            }
-            First::Path(names) => {
-                for name in names {
-                    if let Some(Some(found)) = self.addresses(&name, query.kind, origin).await {
-                        return self.alias(query, &name, Some(&found), limit);
-                    }
-                }
-                Some(self.known(|known| known.zone.reply(query, &Found::Nothing, limit, 0)))
             }
             First::Custom(Decision { rewritten: None, action }) => {
                 self.act(query, action, origin).await.map(|reply| fit(query, reply, limit))
@@ -221,7 +222,7 @@ impl Answerer {
     async fn act(&self, query: &Query, action: Action, origin: Origin) -> Option<Vec<u8>> {
         match action {
             Action::Default => {
-                let first = self.known(|known| self.in_zone(known, query, None, UNLIMITED));
+                let first = self.known(|known| self.in_zone(known, query, UNLIMITED));
                 self.follow(query, first, origin).await
             }
             Action::Forward(servers) => self.forward(query, Some(servers)).await,
@@ -265,6 +266,13 @@ impl Answerer {
     /// Answers a query for a name outside the zone.
     async fn forward(&self, query: &Query, servers: Servers) -> Option<Vec<u8>> {
         let host = &self.forwarder.resolvers.host_addresses;
+
+        // The host's names must resolve offline, and musl gives up when an earlier try fails.
+        let domain = HostName::search_domain(&query.name).filter(|_| !host.is_empty());
+        if domain.is_some_and(|domain| self.forwarder.resolvers.search().contains(&domain.into())) {
+            return Some(Reply::new(query, Code::NxDomain, UNLIMITED).finish());
+        }
+
         let upstream = match HostName::of(&query.name).filter(|_| !host.is_empty()) {
             None => return self.node_or_upstream(query, servers).await,
             Some(HostName::Own) => None,
@@ -306,10 +314,7 @@ impl Answerer {
         origin: Origin,
     ) -> Option<Option<Vec<IpAddr>>> {
         let query = Query::new(0, name, kind);
-        let first = self.known(|known| match decide(known, &query, origin.client) {
-            Some(decision) => First::Custom(decision),
-            None => self.in_zone(known, &query, None, UNLIMITED),
-        });
+        let first = self.first(&query, origin.client, UNLIMITED);
         let reply = self.follow(&query, first, origin).await?;
         match reply[3] & 15 {
             code if code == Code::NoError as u8 => Some(Some(addresses_in(&reply))),

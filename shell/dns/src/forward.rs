@@ -3,21 +3,19 @@
 //! entries are refreshed before they expire, like CoreDNS's `prefetch`.
 
 use std::collections::{HashMap, VecDeque};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use knarr_dns_core::custom::Upstream;
 use knarr_dns_core::{Query, least_ttl, set_ttls};
 use knarr_pki::{PkiError, Trust, client_config};
 use knarr_sync::lock;
-use tokio::net::UdpSocket;
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 use crate::resolvers::{Resolvers, Server};
-use crate::tcp;
 use crate::tls::TlsServers;
+use crate::upstreams::Upstreams;
 
 /// The timeout per upstream server when there is no stale answer.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -38,10 +36,6 @@ const POPULAR: u32 = 5;
 const POPULAR_GAP: Duration = Duration::from_secs(60);
 /// A popular answer is prefetched when `1 / RENEWED_AT` of its TTL remains, but at least a second.
 const RENEWED_AT: u32 = 10;
-/// The maximum number of upstream queries in flight. Further ones wait.
-const MAX_ASKING: usize = 1_000;
-const MAX_MESSAGE: usize = 4_096;
-const TRUNCATED: u8 = 0x02;
 const SERVFAIL: u8 = 2;
 const REFUSED: u8 = 5;
 
@@ -129,6 +123,11 @@ impl Cache {
     }
 }
 
+fn question_key(query: &Query, servers: Servers) -> QuestionKey {
+    let (name, kind, flags) = query.key();
+    (name.to_owned(), kind, flags, servers)
+}
+
 fn seconds(now: Instant, since: Instant) -> u32 {
     u32::try_from(now.duration_since(since).as_secs()).unwrap_or(u32::MAX)
 }
@@ -140,11 +139,9 @@ fn is_failure(message: &[u8]) -> bool {
 /// Forwards queries to upstream servers and caches the answers.
 pub struct Forwarder {
     pub(crate) resolvers: Resolvers,
-    /// Set once a server uses TLS; `None` if there are no trusted roots.
-    tls: OnceLock<Option<TlsServers>>,
+    upstreams: Arc<Upstreams>,
     cache: Mutex<Cache>,
     asking: Mutex<HashMap<QuestionKey, Arc<OnceCell<Option<Message>>>>>,
-    slots: Semaphore,
 }
 
 impl Forwarder {
@@ -153,17 +150,10 @@ impl Forwarder {
     /// # Errors
     /// There are no trusted roots.
     pub fn new(resolvers: Resolvers, trust: Trust<'_>) -> Result<Self, PkiError> {
-        let tls = match resolvers.use_tls() {
-            true => Some(TlsServers::new(client_config(trust, None)?)).into(),
-            false => OnceLock::new(),
-        };
-        Ok(Self {
-            resolvers,
-            tls,
-            cache: Mutex::default(),
-            asking: Mutex::default(),
-            slots: Semaphore::new(MAX_ASKING),
-        })
+        let tls = resolvers.use_tls().then(|| client_config(trust, None)).transpose()?;
+        let upstreams = Arc::new(Upstreams::new(tls.map(TlsServers::new)));
+
+        Ok(Self { resolvers, upstreams, cache: Mutex::default(), asking: Mutex::default() })
     }
 
     /// The response to a query, addressed to its sender; `None` if no server has one.
@@ -177,20 +167,28 @@ impl Forwarder {
         query: &Query,
         servers: Servers,
     ) -> Option<Vec<u8>> {
-        let (name, kind, flags) = query.key();
-        let key = (name.to_owned(), kind, flags, servers);
-        let known = lock(&self.cache).get(&key, Instant::now());
-        if let Some(Known { message, age, is_due }) = known {
-            let mut message = query.adopt(&message);
-            set_ttls(&mut message, age);
-            if is_due {
-                let (forwarder, query) = (self.clone(), query.clone());
-                drop(tokio::spawn(async move { forwarder.ask_once(&query, &key).await }));
-            }
-            return Some(message);
+        if let Some(reply) = self.cached(query, servers.clone()) {
+            return Some(reply);
         }
-        let found = self.ask_once(query, &key).await;
+
+        let found = self.ask_once(query, &question_key(query, servers)).await;
         found.map(|message| query.adopt(&message))
+    }
+
+    /// The response from the cache, if it has not expired.
+    pub(crate) fn cached(self: &Arc<Self>, query: &Query, servers: Servers) -> Option<Vec<u8>> {
+        let key = question_key(query, servers);
+        let Known { message, age, is_due } = lock(&self.cache).get(&key, Instant::now())?;
+
+        if is_due {
+            let forwarder = self.clone();
+            let query = query.clone();
+            tokio::spawn(async move { forwarder.ask_once(&query, &key).await });
+        }
+
+        let mut reply = query.adopt(&message);
+        set_ttls(&mut reply, age);
+        Some(reply)
     }
 
     /// Queries upstream, or joins an identical query in flight.
@@ -208,10 +206,13 @@ impl Forwarder {
             Some(servers) => servers.iter().filter_map(Server::of).collect(),
             None => self.resolvers.servers_for(&query.name),
         };
+        let servers = self.upstreams.responsive_first(servers);
+
         let Some(mut old) = old else {
             let asked = servers.iter().cycle().take(servers.len() * ROUNDS);
             return self.fetch(query, key, asked, PATIENCE).await;
         };
+
         // Split the timeout, so that a silent server does not keep the others from being queried.
         let share = STALE_PATIENCE / u32::try_from(servers.len().max(1)).unwrap_or(u32::MAX);
         let found = self.fetch(query, key, servers.iter(), share);
@@ -219,6 +220,7 @@ impl Forwarder {
         if let Some(found) = found.filter(|message| !is_failure(message)) {
             return Some(found);
         }
+
         let mut message = old.message.to_vec();
         let more = least_ttl(&message).unwrap_or(0).saturating_sub(STALE_LIFE);
         set_ttls(&mut message, more);
@@ -236,10 +238,11 @@ impl Forwarder {
         servers: impl Iterator<Item = &'a Server>,
         patience: Duration,
     ) -> Option<Message> {
-        let _slot = self.slots.acquire().await.ok()?;
         let mut last = None;
         for server in servers {
-            let Some(message) = self.exchange(query, server, patience).await else { continue };
+            let Some(message) = self.upstreams.exchange(query, server, patience).await else {
+                continue;
+            };
             let message = Arc::new(message);
             if is_failure(&message) {
                 last = Some(message);
@@ -256,65 +259,17 @@ impl Forwarder {
         }
         last
     }
-
-    /// Queries one server with a random id, which makes answers hard to forge (RFC 5452).
-    async fn exchange(
-        &self,
-        query: &Query,
-        server: &Server,
-        patience: Duration,
-    ) -> Option<Vec<u8>> {
-        let mut own = query.clone();
-        let mut id = [0; 2];
-        getrandom::fill(&mut id).ok()?;
-        own.id = u16::from_ne_bytes(id);
-        match &server.tls {
-            Some(name) => {
-                let answer =
-                    self.tls.get_or_init(system_tls).as_ref()?.exchange(&own, server, name);
-                timeout(patience, answer).await.ok()?.ok()
-            }
-            None => in_the_clear(&own, server.address, patience).await,
-        }
-    }
-}
-
-fn system_tls() -> Option<TlsServers> {
-    let failed = |error: &_| tracing::warn!(%error, "failed to set up DNS over TLS");
-    client_config(Trust::System, None).inspect_err(failed).ok().map(TlsServers::new)
-}
-
-/// Queries over UDP from a new port each time, and over TCP if the answer is truncated.
-async fn in_the_clear(query: &Query, server: SocketAddr, patience: Duration) -> Option<Vec<u8>> {
-    let answered = timeout(patience, by_udp(query, server)).await.ok()?.ok()?;
-    if answered[2] & TRUNCATED == 0 {
-        return Some(answered);
-    }
-    let longer = timeout(patience, tcp::exchange(query, server)).await.ok()?.ok();
-    longer.filter(|message| query.is_answered_by(message)).or(Some(answered))
-}
-
-async fn by_udp(query: &Query, server: SocketAddr) -> std::io::Result<Vec<u8>> {
-    let any: IpAddr =
-        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(server).await?;
-    socket.send(&query.bytes()).await?;
-    let mut buffer = vec![0; MAX_MESSAGE];
-    loop {
-        let length = socket.recv(&mut buffer).await?;
-        if query.is_answered_by(&buffer[..length]) {
-            buffer.truncate(length);
-            return Ok(buffer);
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::{IpAddr, SocketAddr};
+
     use knarr_dns_core::{Code, Record, Reply, addresses_in, kind};
+    use tokio::net::UdpSocket;
 
     use super::*;
+    use crate::upstreams::MAX_MESSAGE;
     use crate::{DnsConfig, StubDomain};
 
     fn answer(query: &Query, address: IpAddr) -> Vec<u8> {
@@ -334,7 +289,6 @@ mod tests {
             resolv_conf: "/dev/null".into(),
             stub_domains: vec![stub],
             host_addresses: Vec::new(),
-            node: String::new(),
         };
         Arc::new(Forwarder::new(Resolvers::new(&config), Trust::System).unwrap())
     }

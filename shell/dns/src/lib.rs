@@ -8,12 +8,14 @@ mod answerer;
 mod batch;
 mod forward;
 mod lookup_log;
+mod pool;
 mod port_rewrite;
 mod resolved;
 mod resolvers;
 mod server;
 mod tcp;
 mod tls;
+mod upstreams;
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -23,8 +25,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{ObjectKey, Resource};
+use knarr_dns_core::Zone;
 use knarr_dns_core::custom::{self, Custom};
-use knarr_dns_core::{Clients, Zone};
 use knarr_informer::{Informers, Scope};
 use knarr_json_core::Value;
 use knarr_kube_proxy_core::{NodeTable, Services};
@@ -50,7 +52,6 @@ pub use server::{Ports, Threads};
 const MAX_ITEMS: usize = 1024;
 /// The DNS port, which a resolver on the host may also want to bind.
 const STANDARD_PORT: u16 = 53;
-const PODS: Resource = Resource::new("v1", "pods");
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
 
 /// The configuration of a node's cluster DNS.
@@ -72,8 +73,6 @@ pub struct DnsConfig {
     pub stub_domains: Vec<StubDomain>,
     /// The addresses of `host.knarr.internal` and its aliases; without any, they are forwarded.
     pub host_addresses: Vec<IpAddr>,
-    /// The node whose Pods get server-side search path expansion (autopath); empty disables it.
-    pub node: String,
 }
 
 /// Why cluster DNS cannot start.
@@ -112,8 +111,6 @@ impl fmt::Display for DnsError {
 pub struct Known {
     /// The cluster's names.
     pub zone: Zone,
-    /// This node's Pods.
-    pub clients: Clients,
     /// All nodes, whose names resolve.
     pub nodes: NodeTable,
     /// The cluster's own records, rewrites and forwarding.
@@ -123,8 +120,7 @@ pub struct Known {
 impl Known {
     /// The state before any watch event but those of `zone`.
     pub fn new(zone: Zone) -> Self {
-        let (clients, nodes, custom) = Default::default();
-        Self { zone, clients, nodes, custom }
+        Self { zone, nodes: NodeTable::default(), custom: Custom::default() }
     }
 }
 
@@ -145,11 +141,7 @@ pub async fn run(
     for resource in [Services::SERVICES, Services::SLICES, Zone::NAMESPACES] {
         tasks.spawn(informers.subscribe(Scope::all(resource), send.clone()));
     }
-    tasks.spawn(informers.subscribe(Scope::network_of_nodes(), send.clone()));
-    if !config.node.is_empty() {
-        let scope = Scope::with_field(PODS, "spec.nodeName", &config.node);
-        tasks.spawn(informers.subscribe(scope, send));
-    }
+    tasks.spawn(informers.subscribe(Scope::network_of_nodes(), send));
     let (synced, mut ready) = watch::channel(false);
     tasks.spawn(learn(known.clone(), items, synced));
     let initial_sync = async {
@@ -220,7 +212,6 @@ async fn learn(
     while let Some((resource, change)) = items.recv().await {
         let mut known = known.write().unwrap_or_else(PoisonError::into_inner);
         let applied = match resource {
-            PODS => known.clients.apply(&change),
             NodeTable::NODES => known.nodes.apply(&change).map(drop),
             resource => known.zone.apply(resource, &change),
         };

@@ -1,6 +1,7 @@
 //! Upstream resolvers and stub domains, for names outside the cluster.
 
 use std::fmt;
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -168,8 +169,15 @@ impl Resolvers {
         let mut host = lock(&self.host);
         let changed = std::fs::metadata(&self.path).and_then(|found| found.modified()).ok();
         if changed.is_none() || changed != host.read_at {
-            let text = std::fs::read_to_string(&self.path).unwrap_or_default();
-            *host = Host { read_at: changed, ..parse(&text, &self.own) };
+            match std::fs::read(&self.path) {
+                Ok(bytes) => {
+                    let text = String::from_utf8_lossy(&bytes);
+                    *host = Host { read_at: changed, ..parse(&text, &self.own) };
+                }
+                Err(error) if error.kind() == ErrorKind::NotFound => *host = Host::default(),
+                // The last servers stay, and the next query reads the file again.
+                Err(_) => {}
+            }
         }
         read(&host)
     }

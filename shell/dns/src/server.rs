@@ -16,6 +16,8 @@ use crate::tcp;
 
 /// The maximum number of serving threads. One answers more than 100,000 queries a second.
 const MAX_THREADS: usize = 4;
+/// Half of what an upstream server may have, so that one client cannot take all of that.
+const MAX_WAITING_PER_CLIENT: usize = 500;
 const BACKLOG: i32 = 512;
 const SOCKET_BUFFER: usize = 1 << 20;
 
@@ -126,7 +128,7 @@ fn wait(
     query: Query,
     rest: First,
 ) {
-    let Ok(slot) = answerer.waiting.clone().try_acquire_owned() else { return };
+    let Some(slot) = answerer.waiting.acquire(client.ip(), MAX_WAITING_PER_CLIENT) else { return };
     let (answerer, socket) = (answerer.clone(), socket.clone());
     drop(tokio::spawn(async move {
         let limit = query.udp_limit;

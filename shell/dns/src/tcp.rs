@@ -8,14 +8,15 @@ use std::time::Duration;
 use knarr_dns_core::Query;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::answerer::Answerer;
+use crate::pool::Pool;
 
-/// The idle timeout of a client connection.
+/// The time in which a client must send a query, or read a response.
 const IDLE: Duration = Duration::from_secs(10);
 const MAX_CONNECTIONS: usize = 512;
+const MAX_PER_CLIENT: usize = 128;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
@@ -43,11 +44,11 @@ pub(crate) async fn exchange(query: &Query, server: SocketAddr) -> io::Result<Ve
 }
 
 pub(crate) async fn serve(answerer: Arc<Answerer>, listener: TcpListener) {
-    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let slots = Pool::new("DNS connections of a client; closing new ones", MAX_CONNECTIONS);
     loop {
-        let Ok(slot) = slots.clone().acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, client)) => {
+                let Some(slot) = slots.acquire(client.ip(), MAX_PER_CLIENT) else { continue };
                 let answerer = answerer.clone();
                 drop(tokio::spawn(async move {
                     // A client that disconnects is not an error.
@@ -69,7 +70,7 @@ async fn converse(
     loop {
         let message = timeout(IDLE, read(&mut stream)).await??;
         if let Some(reply) = answerer.answer(&message, client.ip(), Some(u16::MAX.into())).await {
-            write(&mut stream, &reply).await?;
+            timeout(IDLE, write(&mut stream, &reply)).await??;
         }
     }
 }

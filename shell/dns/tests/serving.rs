@@ -1,15 +1,19 @@
 //! DNS queries over real sockets, with a fake upstream server.
 
+mod clients;
 mod custom;
+mod failing_upstreams;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use knarr_dns::{Answerer, DnsConfig, Forwarder, Known, Resolvers, Server, StubDomain, Threads};
-use knarr_dns_core::{Clients, Code, Query, Record, Reply, Zone, addresses_in, kind};
+use knarr_dns_core::{Code, Query, Record, Reply, Zone, addresses_in, kind};
 use knarr_kube_proxy_core::Services;
 use knarr_pki::{Authority, Clients as TlsClients, Identity, Trust, Usage, server_config};
 use knarr_reconcile_core::Change;
@@ -88,6 +92,19 @@ async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) {
     stream.flush().await.unwrap();
 }
 
+fn config() -> DnsConfig {
+    DnsConfig {
+        addresses: vec![],
+        port: 0,
+        link: None,
+        domain: "cluster.local".into(),
+        ranges: vec![],
+        resolv_conf: "/nonexistent".into(),
+        stub_domains: vec![],
+        host_addresses: vec![[192, 0, 2, 99].into()],
+    }
+}
+
 struct Served {
     address: SocketAddr,
     known: Arc<RwLock<Known>>,
@@ -116,23 +133,10 @@ impl Served {
                 format!(r#"{{"metadata":{{"name":"{name}","namespace":"a"}},"spec":{spec}}}"#);
             zone.apply(Services::SERVICES, &Change::Put(service.into(), 1)).unwrap();
         }
-        let mut clients = Clients::default();
-        let pod =
-            r#"{"metadata":{"uid":"1","namespace":"a"},"status":{"podIPs":[{"ip":"127.0.0.1"}]}}"#;
-        clients.apply(&Change::Put(pod.into(), 1)).unwrap();
-        let known = Arc::new(RwLock::new(Known { clients, ..Known::new(zone) }));
+        let known = Arc::new(RwLock::new(Known::new(zone)));
         let stub = StubDomain { domain: domain.into(), servers };
-        let config = DnsConfig {
-            addresses: vec![],
-            port: 0,
-            link: None,
-            domain: "cluster.local".into(),
-            ranges: vec![],
-            resolv_conf: "/nonexistent".into(),
-            stub_domains: vec![StubDomain { domain: "internal".into(), ..stub.clone() }, stub],
-            host_addresses: vec![[192, 0, 2, 99].into()],
-            node: String::new(),
-        };
+        let stub_domains = vec![StubDomain { domain: "internal".into(), ..stub.clone() }, stub];
+        let config = DnsConfig { stub_domains, ..config() };
         let forwarder = Forwarder::new(Resolvers::new(&config), trust).unwrap();
         let answerer = Answerer::new(known.clone(), forwarder);
         let threads = Threads::start().unwrap();
@@ -144,19 +148,38 @@ impl Served {
     }
 
     async fn ask(&self, name: &str) -> Vec<u8> {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        self.ask_from(&UdpSocket::bind("127.0.0.1:0").await.unwrap(), name).await
+    }
+
+    /// Skips the responses to the socket's earlier queries.
+    async fn ask_from(&self, socket: &UdpSocket, name: &str) -> Vec<u8> {
         let query = Query::new(77, name, kind::A);
         socket.send_to(&query.bytes(), self.address).await.unwrap();
-        let mut buffer = vec![0; 4096];
-        let received = timeout(Duration::from_secs(60), socket.recv(&mut buffer)).await;
-        buffer.truncate(received.expect("an answer").unwrap());
-        assert!(query.is_answered_by(&buffer));
-        buffer
+
+        let mut buffer = [0; 4096];
+        loop {
+            let received = timeout(Duration::from_secs(60), socket.recv(&mut buffer)).await;
+            let reply = &buffer[..received.expect("an answer").unwrap()];
+            if query.is_answered_by(reply) {
+                return reply.to_vec();
+            }
+        }
     }
 
     async fn addresses(&self, name: &str) -> Vec<String> {
         addresses_in(&self.ask(name).await).iter().map(IpAddr::to_string).collect()
     }
+}
+
+/// A program that `scripts/setup` or `scripts/fetch-upstream` has installed.
+fn cached_program(path: &str) -> Command {
+    let home = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache");
+    let cache = std::env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from);
+    Command::new(cache.join("knarr").join(path))
+}
+
+fn coredns() -> Command {
+    cached_program("upstream/bin/coredns")
 }
 
 fn code(reply: &[u8]) -> u8 {
@@ -193,7 +216,7 @@ async fn host_names_resolve_unless_upstream_has_a_usable_answer_for_an_alias() {
     })
     .await;
     let dns = Served::new(vec![world.address]).await;
-    for name in ["knarr.internal", "k3d.internal.a.svc.cluster.local", "containers.internal"] {
+    for name in ["knarr.internal", "k3d.internal", "containers.internal"] {
         assert_eq!(dns.addresses(&format!("host.{name}")).await, ["192.0.2.99"], "{name}");
     }
     assert_eq!(dns.addresses("host.docker.internal").await, ["192.0.2.1"]);
@@ -228,17 +251,6 @@ async fn batched_queries_are_each_answered_to_their_sender() {
             assert_eq!(addresses_in(&buffer).len(), usize::from(name.starts_with("web")));
         }
     }
-}
-
-#[tokio::test]
-async fn search_path_is_resolved_in_one_round_trip() {
-    let world = Upstream::new().await;
-    let dns = Served::new(vec![world.address]).await;
-    assert_eq!(dns.addresses("web.a.a.svc.cluster.local").await, ["10.43.0.5"]);
-    assert_eq!(dns.addresses("www.example.com.a.svc.cluster.local").await, ["192.0.2.0"]);
-    // Autopath does not apply to a client in another namespace than the search path's.
-    let other = dns.ask("www.example.com.b.svc.cluster.local").await;
-    assert_eq!(code(&other), Code::NxDomain as u8);
 }
 
 #[tokio::test]

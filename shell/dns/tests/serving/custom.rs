@@ -2,7 +2,6 @@
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use knarr_dns_core::custom::Custom;
@@ -123,12 +122,10 @@ async fn changed_forwarding_does_not_serve_the_old_servers_answers() {
 }
 
 #[tokio::test]
-async fn custom_names_resolve_through_the_search_path_and_alias_loops_end() {
+async fn alias_loops_end() {
     let [public, _] = upstreams().await;
-    let text =
-        "hosts {\n192.0.2.9 nas.lan\n}\nrewrite name www.example.com far.a.svc.cluster.local";
+    let text = "rewrite name www.example.com far.a.svc.cluster.local";
     let dns = served(&public, json!({"a.override": text})).await;
-    assert_eq!(dns.addresses("nas.lan.a.svc.cluster.local").await, ["192.0.2.9"]);
     assert_eq!(code(&dns.ask("www.example.com").await), Code::ServFail as u8);
 }
 
@@ -167,9 +164,7 @@ mod long {
             format!(". {{\nimport *.override\nforward . {}\n}}\nimport *.server\n", public.address);
         std::fs::write(dir.path().join("Corefile"), corefile).unwrap();
         let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let home = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache");
-        let cache = std::env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from);
-        let mut coredns = std::process::Command::new(cache.join("knarr/upstream/bin/coredns"));
+        let mut coredns = crate::serving::coredns();
         let coredns = coredns.arg(format!("-dns.port={}", address.port())).current_dir(dir.path());
         let mut coredns = coredns.spawn().expect("scripts/fetch-upstream installs CoreDNS");
         let found = tokio::spawn(answers(address)).await;
