@@ -19,7 +19,7 @@ use knarr_kubelet_core::{
     Action, Decision, FailureReason, Memory, Observed, OrFail, StepError, apparmor, containers,
     decide, resize,
 };
-use knarr_typed_core::Pod;
+use knarr_typed_core::{Container, Pod};
 use tokio::sync::{Notify, watch};
 use tracing::warn;
 
@@ -46,6 +46,8 @@ pub(crate) struct Worker {
     admitted: watch::Receiver<AdmittedPod>,
     /// The allocated generation at the last sync.
     allocated_generation: Option<i64>,
+    /// The ID of the sandbox whose network policies this worker has seen in force.
+    protected_sandbox: Option<String>,
     wakeup: Arc<Notify>,
     memory: Memory,
     observer: Observer,
@@ -75,6 +77,7 @@ impl Worker {
             node,
             admitted,
             allocated_generation: None,
+            protected_sandbox: None,
             wakeup,
             memory: Memory::default(),
             failures: Failures::default(),
@@ -275,7 +278,10 @@ impl Worker {
         }
         match action {
             Action::Prepare => Some(self.volumes.prepare(node, pod).await),
-            Action::RunSandbox { attempt } => Some(sandbox::run_sandbox(node, pod, *attempt).await),
+            Action::RunSandbox { attempt } => {
+                let created = sandbox::run_sandbox(node, pod, *attempt).await;
+                Some(created.map(|id| self.protected_sandbox = Some(id)))
+            }
             Action::RemoveContainer { id } => {
                 Some(remove(node, id, Logs::Remove).await.or_fail(FailedKillPod))
             }
@@ -296,9 +302,7 @@ impl Worker {
             }
             Action::StartContainer { name, sandbox, attempt } => {
                 let container = containers(pod).find(|container| container.name == *name)?;
-                let (volumes, images) = (&self.volumes, &self.images);
-                let context = StartContext { node, pod, observed, volumes, images };
-                match context.request(&container, sandbox, *attempt).await {
+                match self.prepare_start(pod, observed, &container, sandbox, *attempt).await {
                     Ok(start) => starts.push(start),
                     Err(error) => {
                         self.handle_result(pod, TaskResult::Started(name.clone(), Err(error)))
@@ -324,6 +328,28 @@ impl Worker {
                 None
             }
         }
+    }
+
+    async fn prepare_start(
+        &mut self,
+        pod: &Pod,
+        observed: &Observed,
+        container: &Container,
+        sandbox: &str,
+        attempt: u32,
+    ) -> Result<Start, StepError> {
+        let Self { node, volumes, images, protected_sandbox, .. } = self;
+
+        // The wait at the sandbox's creation may have failed, or a restart may have ended it.
+        let is_first = !observed.sandbox_of.values().any(|id| id == sandbox);
+        if is_first && protected_sandbox.as_deref() != Some(sandbox) {
+            let enforced = sandbox::wait_for_policies(node, pod, &observed.addresses).await;
+            enforced.or_fail(FailureReason::CreateContainerError)?;
+            *protected_sandbox = Some(sandbox.to_owned());
+        }
+
+        let context = StartContext { node, pod, observed, volumes, images };
+        context.request(container, sandbox, attempt).await
     }
 
     fn lifecycle(&self, pod: &Arc<Pod>, observed: &Observed) -> ContainerLifecycle {

@@ -411,6 +411,26 @@ async fn containers_wait_until_network_policies_are_enforced() {
 }
 
 #[tokio::test]
+async fn failed_or_interrupted_wait_for_network_policies_is_repeated() {
+    let (send, mut events) = mpsc::channel(1);
+    let mut fixture = Fixture::with_policies(Some(send)).await;
+    let mut next_wait = async |fixture: &Fixture| {
+        tokio::select! {
+            new = started(&mut events) => new,
+            _ = fixture.wait_for_phase("p", "Running") => panic!("it runs without its policies"),
+        }
+    };
+
+    fixture.create("p", "Never").await;
+    drop(next_wait(&fixture).await);
+    let _interrupted = next_wait(&fixture).await;
+    fixture.replace_agent();
+
+    next_wait(&fixture).await.ready.send(()).unwrap();
+    fixture.wait_for_phase("p", "Running").await;
+}
+
+#[tokio::test]
 async fn container_exit_is_detected_after_a_missed_event() {
     let fixture = Fixture::new().await;
     fixture.create("p", "Never").await;

@@ -21,7 +21,8 @@ use crate::{files, networks};
 /// How long a new Pod waits for its network policies before that is an error.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn run_sandbox(node: &Node, pod: &Pod, attempt: u32) -> Result<(), StepError> {
+/// Returns the sandbox's ID, once its network policies are in force.
+pub(super) async fn run_sandbox(node: &Node, pod: &Pod, attempt: u32) -> Result<String, StepError> {
     let created = create(node, pod, attempt).await;
     count_sandbox_start(created.is_ok());
     let created = created.map_err(|error| format!("Failed to create pod sandbox: {error}"));
@@ -38,7 +39,7 @@ async fn create(
     node: &Node,
     pod: &Pod,
     attempt: u32,
-) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
     let node_files = NodeFiles::read(&node.config)?;
     let mut wanted = sandbox_config(node, &node_files, pod, attempt)?;
     if config::forwards_host_ports(pod) {
@@ -52,13 +53,15 @@ async fn create(
 
     let id = node.runtime.run_pod_sandbox(&wanted, &handler).await?;
     let addresses = pod_status::addresses(&node.runtime.pod_sandbox_status(&id).await?);
-    wait_for_policies(node, pod, &addresses).await?;
     let names = node_files.of_pod(&node.config, pod, &addresses);
-    Ok(files::write_names(&node.paths(pod), &names)?)
+    files::write_names(&node.paths(pod), &names)?;
+
+    wait_for_policies(node, pod, &addresses).await?;
+    Ok(id)
 }
 
 /// Waits until the network policies of a new Pod are in force.
-async fn wait_for_policies(
+pub(super) async fn wait_for_policies(
     node: &Node,
     pod: &Pod,
     addresses: &[String],
@@ -70,7 +73,7 @@ async fn wait_for_policies(
     let addresses = addresses.iter().filter_map(|address| address.parse().ok()).collect();
     let (ready, is_ready) = oneshot::channel();
     let new = NewPod { pod: Arc::new(pod.clone()), addresses, ready };
-    let unknown = "network policies are not synced yet";
+    let unknown = "network policies are not in force yet; see `knarr why node/NAME`";
     events.send(SandboxEvent::Started(new)).await.map_err(|_| unknown)?;
     let in_force = tokio::time::timeout(POLICY_TIMEOUT, is_ready).await;
     in_force.ok().and_then(Result::ok).ok_or(unknown)
