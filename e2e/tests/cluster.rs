@@ -1,9 +1,9 @@
 //! Starting, crashing, stopping and removing a cluster, and startup errors.
 
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
-use knarr_e2e::{Machine, Outcome, Running, UP, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;
 
 use crate::manifests::{READY_3, nginx};
@@ -237,5 +237,32 @@ fn kubectl_validates_and_creates_a_list_of_objects() {
         assert!(refused.contains("unknown field \"date\""), "{refused}");
         let paths = machine.kubectl("get --raw /openapi/v2");
         assert!(paths.starts_with("{"), "{}", &paths[..20]);
+    });
+}
+
+#[test]
+fn sigkill_during_network_setup_leaves_no_pod_without_a_network_and_no_address_in_use() {
+    alone(|machine| {
+        let mut up = machine.up();
+        machine.import("nginx");
+
+        // The sandbox runs when its address is allocated.
+        let addresses = machine.path("root/var/lib/knarr/addresses");
+        let mut strace = Command::new("strace");
+        strace.args(["-f", "-e", "inject=openat:signal=KILL", &format!("-p{}", up.pid()), "-P"]);
+        let strace = Running::start("strace", strace.arg(addresses.join("10.42.0.2")));
+        strace.until_output("attached", 1);
+        machine.try_kubectl("run web --image nginx:1 --image-pull-policy Never --restart Never");
+        up.wait();
+
+        // As after a power cut that has lost a sandbox's record.
+        std::fs::write(addresses.join("10.42.0.99"), "lost").unwrap();
+        let _up = machine.up();
+
+        machine.wait("pod/web", "condition=Ready");
+        let address = machine.value("pod/web", ".status.podIP");
+        assert_ne!(address, "");
+        eventually(PATIENCE, "the Pod answers", || TcpStream::connect((&*address, 80)).is_ok());
+        assert_eq!(std::fs::read_dir(addresses).unwrap().count(), 1);
     });
 }

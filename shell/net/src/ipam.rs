@@ -84,21 +84,25 @@ impl Pool {
     /// Loads the existing allocations.
     ///
     /// # Errors
-    /// When the directory cannot be made or read.
+    /// The directory cannot be made, or it or an allocation cannot be read.
     pub fn open(dir: &Path, subnets: &[Subnet]) -> Result<Self, PoolError> {
         let io = |error| PoolError::Io(dir.to_owned(), error);
         fs::create_dir_all(dir).map_err(io)?;
         let mut used = BTreeMap::new();
         for entry in fs::read_dir(dir).map_err(io)? {
             let entry = entry.map_err(io)?;
-            if let Ok(address) = entry.file_name().to_string_lossy().parse() {
-                match fs::read_to_string(entry.path()) {
-                    // A crash came before the owner was written, so no Pod has this address.
-                    Ok(owner) if owner.is_empty() => fs::remove_file(entry.path()).map_err(io)?,
-                    owner => drop(used.insert(address, owner.unwrap_or_default())),
-                }
+            let Ok(address) = entry.file_name().to_string_lossy().parse() else { continue };
+            let owner =
+                fs::read(entry.path()).map_err(|error| PoolError::Io(entry.path(), error))?;
+
+            if owner.iter().all(|byte| *byte == 0) {
+                // A crash came before the owner was written, so no Pod has this address.
+                fs::remove_file(entry.path()).map_err(io)?;
+            } else {
+                used.insert(address, String::from_utf8_lossy(&owner).into_owned());
             }
         }
+
         let subnets = subnets.iter().map(|subnet| (*subnet, 1)).collect();
         Ok(Self { dir: dir.to_owned(), subnets, used })
     }
@@ -133,7 +137,12 @@ impl Pool {
             let path = self.dir.join(address.to_string());
             let mut file =
                 fs::File::create_new(&path).map_err(|error| PoolError::Io(path.clone(), error))?;
-            file.write_all(owner.as_bytes()).map_err(|error| PoolError::Io(path, error))?;
+            if let Err(error) = file.write_all(owner.as_bytes()) {
+                // A full disk must not leave a file that every later attempt finds in its way.
+                fs::remove_file(&path).ok();
+                return Err(PoolError::Io(path, error));
+            }
+
             self.used.insert(address, owner.to_owned());
             self.subnets[at].1 = n;
             return Ok(());
@@ -211,6 +220,28 @@ mod tests {
         assert_eq!(given(&mut again, "a"), "fd00:1::2 10.1.2.2");
         again.release("a").expect("released");
         assert_eq!(given(&mut again, "b"), "fd00:1::2 10.1.2.2");
+    }
+
+    #[test]
+    fn unreadable_allocation_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("10.0.0.2")).unwrap();
+
+        assert!(matches!(Pool::open(dir.path(), &[]), Err(PoolError::Io(..))));
+    }
+
+    #[test]
+    fn address_is_allocated_once_a_full_disk_has_room_again() {
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("this test needs root");
+        let script =
+            "mount --make-rprivate /; mount -t tmpfs -o size=1 full /run; echo >/run/filler";
+        assert!(std::process::Command::new("sh").args(["-ec", script]).status().unwrap().success());
+        let mut pool = Pool::open(Path::new("/run"), &["10.0.0.0/30".parse().unwrap()]).unwrap();
+
+        pool.allocate("a").unwrap_err();
+        fs::remove_file("/run/filler").unwrap();
+
+        assert_eq!(given(&mut pool, "b"), "10.0.0.2");
     }
 
     #[test]

@@ -150,7 +150,7 @@ impl Runtime {
             events,
             streaming,
         });
-        network::end_unconnected(&inner).await;
+        network::recover(&inner).await;
         let mut tasks = JoinSet::new();
         tasks.spawn(network::tidy(inner.clone()));
         tasks.spawn(streaming::serve(inner.clone(), listener));

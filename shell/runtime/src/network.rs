@@ -4,6 +4,7 @@
 //! The configuration is read for each sandbox, so a change applies from the next one. A network is
 //! torn down the same way it was set up.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -17,7 +18,8 @@ use knarr_net::{
     Attachment, NetfilterError, Network, Pool, PoolError, Subnet, Table, TableWatch, VethMacs,
 };
 use knarr_oci_core::cri::{
-    NETWORK_READY, PodSandboxConfig, PodSandboxNetworkStatus, PodSandboxState, RuntimeCondition,
+    ContainerFilter, NETWORK_READY, PodSandboxConfig, PodSandboxNetworkStatus, PodSandboxState,
+    RuntimeCondition,
 };
 use knarr_sync::lock;
 use tracing::{info, warn};
@@ -320,13 +322,38 @@ impl PodNetwork {
     }
 }
 
-/// Stops sandboxes whose network setup was interrupted by a restart.
-pub(crate) async fn end_unconnected(inner: &Arc<Inner>) {
-    for id in inner.network.cni.unfinished() {
-        info!(sandbox = id, "stopping a sandbox whose network was never set up");
-        // The sandbox may be gone already.
-        blocking(inner, move |inner| inner.sandboxes.stop_pod_sandbox(&id)).await.ok();
+/// Undoes the work that a restart has interrupted. Call it before serving any request.
+pub(crate) async fn recover(inner: &Arc<Inner>) {
+    let sandboxes = inner.sandboxes.list_pod_sandbox();
+    let ids: BTreeSet<String> = sandboxes.into_iter().map(|sandbox| sandbox.id).collect();
+
+    let mut unconnected = BTreeSet::from_iter(inner.network.cni.unfinished());
+    unconnected.extend(ids.iter().filter(|id| may_lack_network(inner, id)).cloned());
+    for id in unconnected {
+        info!(sandbox = id, "stopping a sandbox whose network may be incomplete");
+        let stopped = blocking(inner, move |inner| inner.sandboxes.stop_pod_sandbox(&id)).await;
+        if let Err(error) = stopped {
+            warn!(%error, "failed to stop a sandbox");
+        }
     }
+
+    let owners: BTreeSet<String> = inner.network.pool().owners().map(str::to_owned).collect();
+    let is_id = |owner: &&String| owner.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    for lost in owners.difference(&ids).filter(is_id) {
+        inner.network.release_lost(lost).await;
+    }
+}
+
+/// Only a container shows that a sandbox's setup was completed. Without one, nothing is lost when
+/// the kubelet replaces it.
+fn may_lack_network(inner: &Inner, id: &str) -> bool {
+    let sandboxes = &inner.sandboxes;
+    let filter = ContainerFilter { pod_sandbox_id: id.to_owned(), ..ContainerFilter::default() };
+
+    // An unreadable sandbox lists no containers, and has no status.
+    sandboxes.pod_sandbox_status(id).is_ok_and(|status| status.state == PodSandboxState::Ready)
+        && sandboxes.list_containers(&filter).is_empty()
+        && sandboxes.config_and_netns(id).is_ok_and(|(_, netns)| netns.is_some())
 }
 
 /// Periodically detaches removed sandboxes and updates the built-in network's CNI configuration,
