@@ -14,8 +14,6 @@ pub(crate) const NO_NODES_AVAILABLE: &str = "no nodes available to schedule pods
 /// A Pod that fits on no node.
 #[derive(Debug)]
 pub(crate) struct FitError {
-    /// The reason of the Pod's condition.
-    pub(crate) reason: &'static str,
     pub(crate) message: String,
     /// The plugins that rejected the Pod. Their queueing hints decide about a retry.
     pub(crate) plugins: PluginSet,
@@ -29,7 +27,7 @@ impl FitError {
         // Any event may help.
         let (plugins, nomination) = (PluginSet::ALL, Nomination::None);
         let message = NO_NODES_AVAILABLE.into();
-        Self { reason: "SchedulerError", message, plugins, nomination, deallocation: Vec::new() }
+        Self { message, plugins, nomination, deallocation: Vec::new() }
     }
 
     /// Builds the error from the summary of node rejections and the PostFilter result.
@@ -44,8 +42,7 @@ impl FitError {
         if !message.is_empty() {
             text.push_str(&format!(" {message}"));
         }
-        let (reason, deallocation) = ("Unschedulable", Vec::new());
-        Self { reason, message: text, plugins, nomination, deallocation }
+        Self { message: text, plugins, nomination, deallocation: Vec::new() }
     }
 }
 

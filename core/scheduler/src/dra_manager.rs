@@ -2,7 +2,8 @@
 //! watches do not show yet.
 //!
 //! Invariant: the devices of an allocation that may have been stored go to no other claim. Its
-//! write is conditional on the claim's version, and is repeated until the outcome is known.
+//! write is conditional on the claim's version, and is repeated until the outcome is known, or
+//! until the API server still refuses it after [`UNKNOWN_OUTCOME_TIMEOUT`].
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,9 @@ use crate::scheduler::PodRef;
 
 /// The delay before an allocation is written again to the same version of its claim.
 const RETRY_DELAY: SignedDuration = SignedDuration::from_secs(2);
+/// How long a write without a response may still show in the watch: the API server's request
+/// timeout, and as much again for the watch.
+const UNKNOWN_OUTCOME_TIMEOUT: SignedDuration = SignedDuration::from_mins(2);
 
 /// An assumed allocation that its claim does not show yet.
 pub(crate) struct PendingAllocation {
@@ -32,8 +36,8 @@ pub(crate) struct PendingAllocation {
     status: Value,
     write: WriteState,
     retry_at: Option<Timestamp>,
-    /// Whether a write had an unknown outcome.
-    may_be_stored: bool,
+    /// When a response last left open whether the allocation is stored.
+    uncertain_at: Option<Timestamp>,
 }
 
 enum WriteState {
@@ -47,7 +51,7 @@ enum WriteState {
 impl PendingAllocation {
     pub(crate) fn new(pod: PodRef, allocation: Allocation, status: Value) -> Self {
         let write = WriteState::Unsent;
-        Self { pod, allocation, status, write, retry_at: None, may_be_stored: false }
+        Self { pod, allocation, status, write, retry_at: None, uncertain_at: None }
     }
 
     /// The request that writes it to this version of its claim, or to a claim yet to be created.
@@ -205,9 +209,21 @@ impl DraManager {
         // The watch has already shown what became of the claim.
         let Some(pending) = self.pending.get_mut(claim) else { return true };
 
-        pending.may_be_stored |= matches!(error, ClientError::Unknown(_));
+        let is_uncertain = match error {
+            ClientError::Unknown(_) => true,
+            // After a conflict, or while the server is overloaded or unavailable, the watch may
+            // lag behind an earlier write.
+            ClientError::Refused(status) => {
+                pending.uncertain_at.is_some() && matches!(status.code, 409 | 429 | 502..=504)
+            }
+        };
+        if is_uncertain {
+            pending.uncertain_at = Some(now);
+        }
         pending.retry_at = now.checked_add(RETRY_DELAY).ok();
-        pending.may_be_stored || error.is(Reason::Conflict)
+
+        let is_recent = |at| now.duration_since(at) < UNKNOWN_OUTCOME_TIMEOUT;
+        pending.uncertain_at.is_some_and(is_recent) || error.is(Reason::Conflict)
     }
 
     pub(crate) fn is_pending(&self, claim: &ObjectKey) -> bool {

@@ -10,6 +10,7 @@ use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{ClientError, ObjectKey};
+use knarr_dra_core::ConsumerReference;
 use knarr_json_core::{Value, json};
 
 use crate::cache::Cache;
@@ -213,6 +214,8 @@ impl Scheduler {
                 let has_freed = self.cache.listers.devices.take_freed();
                 ClusterEvent::ResourceClaimUpdate { claim: &key.name, has_freed }
             }
+            // Pod affinity terms select namespaces by label.
+            Kind::Namespace => return self.cache.note_change(),
             _ if self.cache.profiles.has_hard_defaults() => return self.cache.note_change(),
             _ => return,
         };
@@ -272,19 +275,36 @@ impl Scheduler {
 
     /// Requeues a waiting Pod, and deallocates its devices that were not bound in time.
     fn fail_pre_bind(&mut self, pod: &ObjectKey, failure: Failure, now: Timestamp) {
-        let Some(PreBindWait { binding, new_claim, .. }) = self.end_pre_bind(pod) else { return };
-
+        let Some(wait) = self.end_pre_bind(pod) else { return };
+        let PreBindWait { binding, new_claim, is_preempted, .. } = wait;
         let pod = &binding.pod;
+
+        // Pods that wait for the same failed device must not keep it allocated for each other.
+        let is_device_failure = failure.0 == DYNAMIC_RESOURCES && !is_preempted;
+        let can_release = |consumer: &ConsumerReference| {
+            let key = ObjectKey::new(&*pod.key.namespace, &*consumer.name);
+            *consumer.uid == *pod.uid || is_device_failure && self.is_unbound(&key, &consumer.uid)
+        };
+
         let requests = dynamic_resources::deallocate_unready(
             &self.cache.listers.devices,
-            (&*pod.info, &*pod.uid),
+            &pod.info,
             new_claim.as_ref(),
+            can_release,
         );
-        if !requests.is_empty() {
+        // A Pod that another client has bound in the meantime keeps its devices.
+        if !requests.is_empty() && self.cache.is_assumed(&pod.key) {
             self.actions.push_back(Action::PreBind(pod.reference(), requests));
         }
 
         self.refused(binding, failure, now);
+    }
+
+    /// Whether a Pod is queued or waits in PreBind.
+    fn is_unbound(&self, pod: &ObjectKey, uid: &str) -> bool {
+        let is_waiting = self.pre_bind_waits.contains_key(pod) && self.cache.is_assumed(pod);
+        let known = if is_waiting { self.cache.uid_of(pod) } else { self.queue.uid_of(pod) };
+        known == Some(uid)
     }
 
     /// Handles a failed PreBind. `left` holds the failed request and those after it.

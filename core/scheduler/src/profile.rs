@@ -26,12 +26,13 @@ const WITHOUT_EFFECT: [&str; 4] = ["PrioritySort", "DefaultBinder", "NodeName", 
 /// ([`FILTER_TIMEOUT`] seconds), and scales with a configured timeout.
 const DEVICE_STEPS: u64 = 500_000;
 const FILTER_TIMEOUT: f64 = 10.0;
-/// The extension points at which plugins can be enabled or disabled.
-const POINTS: [(&str, Point); 5] = [
+/// The extension points at which plugins can be enabled or disabled. Later ones override earlier.
+const POINTS: [(&str, Point); 6] = [
     ("multiPoint", Point::Every),
+    ("preScore", Point::PreScore),
     ("score", Point::Score),
-    ("filter", Point::Filter),
     ("preFilter", Point::Filter),
+    ("filter", Point::Filter),
     ("postFilter", Point::PostFilter),
 ];
 
@@ -40,6 +41,8 @@ enum Point {
     Every,
     Filter,
     PostFilter,
+    /// Switches nothing: a plugin's PreScore runs as part of its Score.
+    PreScore,
     Score,
 }
 
@@ -131,12 +134,17 @@ impl Profile {
     pub(crate) fn read(tree: &Value, at: &str) -> Result<Self, String> {
         let mut profile = Self::new(tree["schedulerName"].as_str().unwrap_or(DEFAULT_SCHEDULER));
         profile.percentage_of_nodes = tree["percentageOfNodesToScore"].as_u64();
-        for (name, set) in tree["plugins"].as_object().into_iter().flatten() {
-            let at = format!("{at}.plugins.{name}");
-            let point = POINTS.iter().find(|(known, _)| known == name);
-            let (_, point) = point.ok_or_else(|| format!("{at} cannot be changed here"))?;
-            profile.switch(*point, set, &at)?;
+
+        let plugins = &tree["plugins"];
+        for (name, _) in plugins.as_object().into_iter().flatten() {
+            if !POINTS.iter().any(|(known, _)| known == name) {
+                return Err(format!("{at}.plugins.{name} cannot be changed here"));
+            }
         }
+        for (name, point) in POINTS {
+            profile.switch(point, &plugins[name], &format!("{at}.plugins.{name}"))?;
+        }
+
         for (index, config) in tree["pluginConfig"].as_array().into_iter().flatten().enumerate() {
             let name = config["name"].as_str().unwrap_or_default();
             let at = format!("{at}.pluginConfig[{index}].args");
@@ -156,7 +164,7 @@ impl Profile {
                     if row.name == name || name == "*" {
                         found = true;
                         let weight = entry["weight"].as_i64().filter(|weight| *weight > 0);
-                        let weight = if is_enabled { weight.unwrap_or(row.weight) } else { 0 };
+                        let weight = if is_enabled { weight.unwrap_or(1) } else { 0 };
                         self.set(point, plugin, weight);
                     }
                 }

@@ -22,7 +22,7 @@ use crate::extender::{self, ExtenderCall, ExtenderResponses, Interruption, field
 use crate::framework::{Candidate, ClusterEvent, Nomination};
 use crate::listers::Kind;
 use crate::pod_info::{
-    PREEMPTION_BY_SCHEDULER, Pod, PodCondition, PodInfos, SchedulingState, Termination,
+    PREEMPTION_BY_SCHEDULER, Pod, PodCondition, PodInfo, PodInfos, SchedulingState, Termination,
 };
 use crate::pre_bind::{PreBindRequest, PreBindWait};
 use crate::profile::Profiles;
@@ -330,7 +330,7 @@ impl Scheduler {
         match &*node {
             _ if !changed => {}
             "" => self.withdraw(&key),
-            node => self.cache.nominate(Arc::new(key), info, node),
+            node => self.nominate(Arc::new(key), info, node),
         }
     }
 
@@ -359,6 +359,14 @@ impl Scheduler {
         self.end_pre_bind(key);
         self.withdraw(key);
         self.free(key);
+    }
+
+    /// Nominates a node for a Pod. Leaving another node requeues the Pods that this may help.
+    fn nominate(&mut self, key: Arc<ObjectKey>, info: Arc<PodInfo>, node: &str) {
+        if self.cache.nominated_node(&key) != self.cache.find(node) {
+            self.withdraw(&key);
+        }
+        self.cache.nominate(key, info, node);
     }
 
     /// Removes a Pod's nomination, and requeues the Pods that this may help.
@@ -577,7 +585,7 @@ impl Scheduler {
                     }
                     Nomination::Candidate(candidate) => Some(self.preempt(&pod, candidate, now)),
                 };
-                self.explain(&mut pod, error.reason, &error.message, nominated, now);
+                self.explain(&mut pod, "Unschedulable", &error.message, nominated, now);
                 self.queue.add_unschedulable(pod, error.plugins, now);
                 if is_late {
                     // Events during the extender calls may have made it schedulable.
@@ -610,14 +618,14 @@ impl Scheduler {
         let others = others.filter(|(_, info)| info.meta.priority < pod.info.meta.priority);
         let others: Vec<_> = others.map(|(key, _)| key.clone()).collect();
         for key in others {
-            self.cache.withdraw(&key);
+            self.withdraw(&key);
             if let Some(other) = self.queue.get(&key) {
                 let status = json!({"nominatedNodeName": null});
                 let body = json!({"metadata": {"uid": other.uid}, "status": status});
                 self.actions.push_back(Action::PatchStatus(other.reference(), body));
             }
         }
-        self.cache.nominate(pod.key.clone(), pod.info.clone(), &node);
+        self.nominate(pod.key.clone(), pod.info.clone(), &node);
         node
     }
 

@@ -69,7 +69,7 @@ fn check(state: &CycleState<'_>) -> Result<(), Status> {
     let devices = &state.cache.listers.devices;
     let claims = claims(devices, state.key, state.pod).map_err(Status::unresolvable)?;
 
-    let pod_uid = state.pod.resource_claims.first().map_or("", |entry| &entry.pod_uid);
+    let pod_uid = pod_uid(state.pod);
     let is_full = |claim: &ResourceClaim| {
         claim.reserved_for.len() >= MAX_RESERVATIONS && !claim.is_reserved_for(pod_uid)
     };
@@ -189,29 +189,42 @@ fn preference(devices: &DraManager, claim: &ObjectKey, allocation: &Value) -> i6
     first.map(|at| MAX_ALTERNATIVES - at as i64).sum()
 }
 
-/// An allocated claim that not every node can access, and that no other Pod has reserved.
-fn misplaced<'a>(state: &CycleState<'a>) -> Option<(ObjectKey, &'a ResourceClaim)> {
-    let cache = state.has_misplaced_claim.get().then_some(state.cache)?;
-    let claims = claims(&cache.listers.devices, state.key, state.pod).ok()?;
-    let uid = state.pod.resource_claims.first().map(|entry| &*entry.pod_uid)?;
-    claims.into_iter().find(|(_, claim)| {
-        let is_alone = claim.reserved_for.iter().all(|user| *user.uid == *uid);
-        let mut nodes = cache.order().iter().map(|at| &cache.node(*at).node);
-        is_alone && claim.allocation.is_some() && !nodes.all(|node| is_available_on(claim, node))
-    })
+/// The uid of a Pod that has ResourceClaims.
+fn pod_uid(pod: &PodInfo) -> &str {
+    pod.resource_claims.first().map_or("", |entry| &entry.pod_uid)
+}
+
+/// The Pod's allocated claims that not every node can access.
+fn misplaced<'a>(state: &CycleState<'a>) -> Claims<'a> {
+    if !state.has_misplaced_claim.get() {
+        return Vec::new();
+    }
+
+    let cache = state.cache;
+    let is_misplaced = |claim: &ResourceClaim| {
+        cache.order().iter().any(|at| !is_available_on(claim, &cache.node(*at).node))
+    };
+    let claims = claims(&cache.listers.devices, state.key, state.pod);
+    claims.into_iter().flatten().filter(|(_, claim)| is_misplaced(claim)).collect()
+}
+
+fn has_other_consumer(claim: &ResourceClaim, pod: &PodInfo) -> bool {
+    claim.reserved_for.iter().any(|consumer| *consumer.uid != *pod_uid(pod))
 }
 
 /// The PostFilter message.
 pub(crate) fn post_filter(state: &CycleState<'_>) -> &'static str {
-    match misplaced(state) {
-        _ if leftover(state).is_some() => "deletion of ResourceClaim completed",
-        _ if state.pod.resource_claims.is_empty()
-            && !is_concerned(&state.cache.listers.devices, state.pod) =>
-        {
-            "no new claims to deallocate"
-        }
-        Some(_) => "deallocation of ResourceClaim completed",
-        None => "still not schedulable",
+    let has_claims = !state.pod.resource_claims.is_empty()
+        || is_concerned(&state.cache.listers.devices, state.pod);
+
+    if !has_claims || check(state).is_err() {
+        "no new claims to deallocate"
+    } else if leftover(state).is_some() {
+        "deletion of ResourceClaim completed"
+    } else if misplaced(state).iter().any(|(_, claim)| !has_other_consumer(claim, state.pod)) {
+        "deallocation of ResourceClaim completed"
+    } else {
+        "still not schedulable"
     }
 }
 
@@ -220,11 +233,26 @@ pub(crate) fn deallocation(state: &CycleState<'_>) -> Vec<PreBindRequest> {
     if let Some((key, claim)) = leftover(state) {
         return removal(deallocate(key, claim));
     }
-    misplaced(state).map(|(key, claim)| deallocate(key, claim)).into_iter().collect()
+
+    let claims = misplaced(state);
+    let unshared = claims.iter().find(|(_, claim)| !has_other_consumer(claim, state.pod));
+    if let Some((key, claim)) = unshared {
+        return Vec::from([deallocate(key.clone(), claim)]);
+    }
+
+    // A reservation from a failed binding would keep the last consumer from deallocating.
+    let uid = pod_uid(state.pod);
+    let reserved = claims.into_iter().filter(|(_, claim)| claim.is_reserved_for(uid));
+    let status = json!({"reservedFor": [{"$patch": "delete", "uid": uid}]});
+    reserved.map(|(key, claim)| patch_status(key, claim, &status)).collect()
 }
 
 fn deallocate(key: ObjectKey, claim: &ResourceClaim) -> PreBindRequest {
-    let status = json!({"allocation": null, "devices": null, "reservedFor": null});
+    patch_status(key, claim, &json!({"allocation": null, "devices": null, "reservedFor": null}))
+}
+
+/// A patch that applies only to this version of the claim.
+fn patch_status(key: ObjectKey, claim: &ResourceClaim, status: &Value) -> PreBindRequest {
     let metadata = json!({"uid": claim.uid, "resourceVersion": claim.resource_version});
     let body = json!({"metadata": metadata, "status": status});
     PreBindRequest::patch(Kind::ResourceClaim, key, "status", body)
@@ -339,19 +367,20 @@ pub(crate) fn check_reservations(
 }
 
 /// Builds requests to remove the `new` claim and to deallocate unready claims, so that other
-/// devices are tried. Claims reserved by another Pod stay allocated.
+/// devices are tried. A claim stays allocated unless `can_release` holds for all its consumers.
 pub(crate) fn deallocate_unready(
     devices: &DraManager,
-    (pod, uid): (&PodInfo, &str),
+    pod: &PodInfo,
     new: Option<&ObjectKey>,
+    can_release: impl Fn(&ConsumerReference) -> bool,
 ) -> Vec<PreBindRequest> {
     let new = new.and_then(|key| Some((key.clone(), devices.claims.get(key)?)));
     let new = new.into_iter().flat_map(|(key, claim)| removal(deallocate(key, claim)));
     let claims = pod.resource_claim_keys().filter_map(|key| {
         let claim = devices.claims.get(&key)?;
-        let is_alone = claim.reserved_for.iter().all(|user| *user.uid == *uid);
+        let is_unused = claim.reserved_for.iter().all(&can_release);
         let is_late = claim.readiness() != knarr_dra_core::Readiness::Ready;
-        (is_alone && is_late).then(|| deallocate(key, claim))
+        (is_unused && is_late).then(|| deallocate(key, claim))
     });
     claims.chain(new).collect()
 }

@@ -131,16 +131,20 @@ fn between(shape: &[(i64, i64)], at: i64) -> i64 {
     }
 }
 
-/// Whether the node would have room for the Pod if it were empty.
+/// Whether the node might have room for the Pod if it were empty. Extended resources are left to
+/// the filter, since a DeviceClass may provide them or the profile may ignore them.
 fn fits_empty(pod: &PodInfo, node: &Node) -> bool {
+    let mut requests = pod.requests.iter().filter(|(id, _)| is_used_by_all(*id));
     node.allocatable.get(PODS) > 0
-        && pod.requests.iter().all(|(id, wanted)| wanted <= node.allocatable.get(id))
+        && requests.all(|(id, wanted)| wanted <= node.allocatable.get(id))
 }
 
-/// Whether the node's allocatable amount of a requested resource has grown.
+/// Whether the node's allocatable amount of a requested resource has grown, or may now come from a
+/// DeviceClass.
 fn grew(pod: &PodInfo, old: &Node, new: &Node) -> bool {
     let more = |id| new.allocatable.get(id) > old.allocatable.get(id);
-    more(PODS) || pod.requests.iter().any(|(id, _)| more(id))
+    let is_withdrawn = |id| old.allocatable.get(id) > 0 && new.allocatable.get(id) == 0;
+    more(PODS) || pod.requests.iter().any(|(id, _)| more(id) || is_withdrawn(id))
 }
 
 fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {

@@ -105,9 +105,12 @@ fn check(state: &CycleState<'_>) -> Result<(), Status> {
                 "PVC {key} was not created for pod {pod} (pod is not owner)"
             )));
         }
-        if let Binding::Immediate = Binding::of(claim, &state.cache.listers) {
-            return Err(Status::unresolvable("pod has unbound immediate PersistentVolumeClaims"));
-        }
+    }
+
+    let is_immediate =
+        |claim| matches!(Binding::of(claim, &state.cache.listers), Binding::Immediate);
+    if claims(state).filter_map(|(_, claim)| claim).any(is_immediate) {
+        return Err(Status::unresolvable("pod has unbound immediate PersistentVolumeClaims"));
     }
     Ok(())
 }
@@ -198,7 +201,7 @@ fn can_provision(class: &StorageClass, node: &Node) -> bool {
     };
     let mut topologies = class.allowed_topologies.iter().map(|term| {
         let all = term["matchLabelExpressions"].as_array();
-        all.into_iter().flatten().all(holds)
+        all.is_some_and(|all| !all.is_empty() && all.iter().all(holds))
     });
     &*class.provisioner != NO_PROVISIONER
         && (class.allowed_topologies.is_empty() || topologies.any(|holds| holds))
@@ -234,16 +237,20 @@ fn volume_on<'a>(
     taken: &[&str],
 ) -> Option<(&'a str, &'a PersistentVolume)> {
     let volumes = listers.volumes.iter().map(|(name, volume)| (&**name, volume));
-    let volumes = volumes.filter(|(name, it)| !taken.contains(name) && claim.takes(it));
+    let volumes = volumes.filter(|(name, _)| !taken.contains(name));
+
     let is_own = |volume: &PersistentVolume| {
         volume.claim.as_ref().is_some_and(|own| own.means(key, &claim.uid))
+            && claim.takes_own(volume)
     };
     // A claim with a pre-bound volume gets no other, even if the node cannot reach that volume.
     if let Some(own) = volumes.clone().find(|(_, volume)| is_own(volume)) {
         return Some(own).filter(|(_, volume)| reaches(volume, node));
     }
+
     volumes
-        .filter(|(_, it)| it.claim.is_none() && &*it.phase == "Available" && reaches(it, node))
+        .filter(|(_, it)| it.claim.is_none() && &*it.phase == "Available")
+        .filter(|(_, it)| claim.takes(it) && reaches(it, node))
         .min_by_key(|(name, volume)| (volume.terms.size, *name))
 }
 

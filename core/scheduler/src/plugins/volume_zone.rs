@@ -1,7 +1,6 @@
 //! VolumeZone: filters nodes by the zone and region labels of a Pod's PersistentVolumes.
 
 use alloc::format;
-use alloc::string::String;
 
 use knarr_pod_api_core::storage::PersistentVolume;
 
@@ -40,9 +39,11 @@ fn check(state: &CycleState<'_>) -> Result<(), Status> {
 }
 
 /// Whether a volume's topology matches a node. A label may have several values, separated by `__`.
+/// As upstream, a label with an empty value among them does not count.
 fn matches_topology(volume: &PersistentVolume, node: &Node) -> bool {
     LABELS.into_iter().all(|(label, of_node)| {
-        let values: Option<&String> = volume.labels.get(label);
+        let values =
+            volume.labels.get(label).filter(|values| !values.split("__").any(str::is_empty));
         let value = node.label(label).or_else(|| node.label(of_node));
         values.is_none_or(|values| {
             value.is_some_and(|value| values.split("__").any(|one| one.trim() == value))

@@ -35,9 +35,23 @@ pub fn key_of(tree: &Value) -> ObjectKey {
     ObjectKey::new(word("namespace"), word("name"))
 }
 
+/// A strategic merge patch, in which only lists of items with a uid are merged.
 fn merge(tree: &mut Value, patch: &Value) {
     match patch {
-        Value::Object(fields) => fields.iter().for_each(|(key, own)| merge(&mut tree[key], own)),
+        Value::Object(fields) => {
+            for (key, value) in fields {
+                merge(&mut tree[key], value);
+                if value.is_null() {
+                    tree.as_object_mut().unwrap().remove(key);
+                }
+            }
+        }
+        Value::Array(items) if patch[0]["uid"].is_string() => {
+            let old = tree.as_array().into_iter().flatten();
+            let kept = old.filter(|old| items.iter().all(|item| item["uid"] != old["uid"]));
+            let added = items.iter().filter(|item| item["$patch"] != "delete");
+            *tree = kept.chain(added).cloned().collect();
+        }
         other => *tree = other.clone(),
     }
 }
