@@ -88,6 +88,14 @@ fn all_controller_scenarios_match_upstream() {
 }
 
 #[test]
+fn all_corner_cases_match_upstream() {
+    alone_within(TIME_LIMIT, |machine| {
+        let _server = machine.server();
+        play(machine, "outcomes.py", "replay", ALL, &[]);
+    });
+}
+
+#[test]
 fn main_node_cases_match_upstream() {
     alone(|machine| {
         crate::kubeadm::host::isolate(machine);

@@ -28,6 +28,13 @@ fn restart_with(cluster: &mut Cluster<'_>, component: &'static str, flags: &[&st
     cluster.run(component, Upstream);
 }
 
+fn upstream_control_plane(machine: &Machine) -> Cluster<'_> {
+    let mut cluster = Cluster::without_node(machine);
+    let flags = ["--leader-elect=false", "--kube-api-qps=500", "--kube-api-burst=500"];
+    restart_with(&mut cluster, CONTROLLER_MANAGER, &flags);
+    cluster
+}
+
 fn upstream_node(machine: &Machine) -> Cluster<'_> {
     let mut cluster = Cluster::without_node(machine);
     cluster.containerd.import(&configured_image(machine));
@@ -43,9 +50,7 @@ fn upstream_node(machine: &Machine) -> Cluster<'_> {
 #[test]
 fn controller_records_are_upstreams_answers() {
     alone_within(TIME_LIMIT, |machine| {
-        let mut cluster = Cluster::without_node(machine);
-        let flags = ["--leader-elect=false", "--kube-api-qps=500", "--kube-api-burst=500"];
-        restart_with(&mut cluster, CONTROLLER_MANAGER, &flags);
+        let _cluster = upstream_control_plane(machine);
         play_with(
             script("controllers.py").env("REPLAY_ON_UPSTREAM", "1"),
             machine,
@@ -53,6 +58,14 @@ fn controller_records_are_upstreams_answers() {
             ALL,
             &[],
         );
+    });
+}
+
+#[test]
+fn outcome_records_are_upstreams_answers() {
+    alone_within(TIME_LIMIT, |machine| {
+        let _cluster = upstream_control_plane(machine);
+        play(machine, "outcomes.py", mode(), ALL, &[]);
     });
 }
 
