@@ -13,8 +13,8 @@ use core::time::Duration;
 use knarr_api_core::{Feature, LabelSelector, ObjectKey, Resource};
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
-    Ask, CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
-    Write, error_message,
+    API_SERVICES, Ask, CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan,
+    Wake, Watch, Write, error_message,
 };
 
 use crate::facts::{BY_LABEL, selected};
@@ -24,7 +24,7 @@ mod behavior;
 mod metrics;
 mod replicas;
 
-use behavior::{Bounds, History};
+use behavior::{Bounds, History, Rescale};
 use metrics::Metric;
 use replicas::{Calculator, Pod, Proposal};
 
@@ -43,6 +43,7 @@ pub fn controller() -> Controller {
         watches: Vec::from([
             Watch::new(AUTOSCALERS, Wake::Itself),
             Watch::new(PODS, Wake::Nobody).with_indexes(&[BY_LABEL]),
+            Watch::new(API_SERVICES, Wake::Nobody),
         ]),
         reconcile,
     }
@@ -57,12 +58,12 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     if (1..=PERIOD).contains(&rest) {
         return Plan::none().again_after(Duration::from_secs(rest.unsigned_abs()));
     }
-    let look = Look { row, view, ctx, history, tree: row.tree(), events: Vec::new() };
-    let plan = look.run();
-    match plan.asks.is_empty() {
-        true => plan.again_after(Duration::from_secs(PERIOD.unsigned_abs())),
-        false => plan,
-    }
+
+    let rescale = ctx.soft_state.and_then(Rescale::decode);
+    let unrecorded = rescale.filter(|rescale| rescale.is_missing_from(row, &history));
+    let look = Look { row, view, ctx, history, unrecorded, tree: row.tree(), events: Vec::new() };
+    // The period also limits the back-off after a query that times out.
+    look.run().again_after(Duration::from_secs(PERIOD.unsigned_abs()))
 }
 
 /// Why a sync ended without a replica count.
@@ -92,6 +93,8 @@ struct Look<'a> {
     view: &'a InformerCache,
     ctx: &'a Ctx<'a>,
     history: History,
+    /// The last rescale that was attempted, until a status update succeeds.
+    unrecorded: Option<Rescale>,
     /// The autoscaler as it will be written.
     tree: Value,
     events: Vec<Event>,
@@ -107,16 +110,24 @@ impl<'a> Look<'a> {
         }
         match self.decide() {
             Ok(plan) => self.finish(plan),
-            Err(Stop::Ask(asks)) => Plan::try_ask(asks),
+            Err(Stop::Ask(asks)) => Plan { soft_state: self.soft_state(), ..Plan::try_ask(asks) },
             Err(Stop::Failed) => self.finish(Plan::none()),
         }
+    }
+
+    fn soft_state(&self) -> Option<Value> {
+        self.unrecorded.as_ref().map(Rescale::encode)
     }
 
     /// Scales the target if its size differs from the desired one.
     fn decide(&mut self) -> Result<Plan, Stop> {
         let target = self.target()?;
         let current = int(target.scale, "/spec/replicas").unwrap_or(0);
+        if let Some(applied) = self.unrecorded.as_ref().filter(|it| it.replicas == current) {
+            self.history = applied.history.clone();
+        }
         self.history.begin(self.ctx.now, current);
+
         self.tree["status"]["currentReplicas"] = current.into();
         self.tree["status"]["currentMetrics"] = Value::Null;
         let bound = |pointer| int(&self.tree, pointer).unwrap_or(1);
@@ -141,24 +152,39 @@ impl<'a> Look<'a> {
             let wanted = self.normalize(Bounds { least, most }, current, proposal.replicas);
             (wanted.max(least), reason)
         };
+
         self.tree["status"]["desiredReplicas"] = wanted.into();
         if wanted == current {
             return Ok(Plan::none());
         }
+        Ok(self.rescale(target, current, wanted, &reason))
+    }
+
+    /// Updates the target's scale, and records that in the status and the history.
+    fn rescale(&mut self, target: Target<'_>, current: i64, wanted: i64, reason: &str) -> Plan {
         let message = format!("the HPA controller was able to update the target scale to {wanted}");
         self.condition("AbleToScale", "True", "SucceededRescale", &message);
         self.record_scaled_to_zero(wanted);
         self.tree["status"]["lastScaleTime"] = stamp(self.ctx).into();
+
         self.history.scaled(self.ctx.now, &self.tree["spec"]["behavior"], wanted - current);
+        self.history.looked = self.ctx.now.as_second();
+        self.unrecorded = Some(Rescale {
+            autoscaler_uid: self.row.meta.uid.to_string(),
+            replicas: wanted,
+            history: self.history.clone(),
+        });
+
         let message = format!("New size: {wanted}; reason: {reason}");
         let refused =
             self.event(EventKind::Warning, "FailedRescale", format!("{message}; error: "));
         let rescaled = self.event(EventKind::Normal, "SuccessfulRescale", message);
+
         let mut scale = target.scale.clone();
         scale["spec"]["replicas"] = wanted.into();
         let Target { resource, object, .. } = target;
         let write = Write::Put { resource, object, subresource: "scale", body: scale };
-        Ok(Plan { on_refusal: Some(refused), ..Plan::none().then_reported(write, rescaled) })
+        Plan { on_refusal: Some(refused), ..Plan::none().then_reported(write, rescaled) }
     }
 
     fn has_scale_to_zero(&self) -> bool {
@@ -240,7 +266,8 @@ impl<'a> Look<'a> {
         let specs: Vec<Value> = items(&self.tree, "/spec/metrics").cloned().collect();
         let metrics: Vec<Metric<'_>> = specs.iter().map(Metric::of).collect();
         let mut asks = Vec::from([Target::ask(target.resource, &target.object)]);
-        let paths = metrics.iter().map(|one| one.path(namespace, &selector, self.ctx.config));
+        let paths =
+            metrics.iter().map(|one| one.path(namespace, &selector, self.view, self.ctx.config));
         asks.extend(paths.map(Ask::Path));
         let Some(answers) = self.ctx.answers_to(&asks) else { return Err(Stop::Ask(asks)) };
         let pods = selected(self.view, PODS, &BY_LABEL, namespace, &selector);
@@ -397,7 +424,7 @@ impl<'a> Look<'a> {
         };
         let changed =
             shown(&self.tree) != shown(&self.row.tree()) || self.history != History::of(self.row);
-        let plan = Plan { events: self.events, ..plan };
+        let plan = Plan { soft_state: self.soft_state(), events: self.events, ..plan };
         if !changed {
             return plan;
         }

@@ -2,8 +2,12 @@
 //!
 //! All nodes share one key, so two reconciles cannot assign the same range. The search descends
 //! from the cluster CIDR through sixteen subranges per level and skips full ones.
+//!
+//! A patch that timed out may still be applied. So the soft state reserves a node's ranges, by its
+//! UID, for as long as the cache shows the node without any.
 
 use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -11,7 +15,7 @@ use core::iter;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::{Cidr, Family};
-use knarr_json_core::json;
+use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
@@ -54,22 +58,61 @@ fn some_node_waits(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 fn reconcile(view: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
+    let mut reservations = reservations(view, ctx);
+    let reserved: BTreeSet<String> = reservations.values().flatten().cloned().collect();
+    let unreserved = |cluster_cidr| {
+        let ranges = free_in(view, cluster_cidr).map(|range| range.to_string());
+        ranges.filter(|range| !reserved.contains(range))
+    };
     let cidrs = ctx.config.cluster_cidrs.iter().filter_map(|text| text.parse().ok());
-    let mut free: Vec<_> = cidrs.map(|cidr| free_in(view, cidr)).collect();
+    let mut free: Vec<_> = cidrs.map(unreserved).collect();
+
     let mut writes = Vec::new();
-    for row in view.by_index(NODES, &BY_RANGE, "") {
-        let given: Option<Vec<String>> =
-            free.iter_mut().map(|free| Some(free.next()?.to_string())).collect();
-        let Some(given) = given else {
-            let message = format!("Node {} status is now: CIDRNotAvailable", row.key.name);
-            let kind = EventKind::Normal;
-            let event = Event::about(row, "v1", "Node", kind, "CIDRNotAvailable", message);
-            return Plan::writes(writes).with_event(event);
+    let mut first_unserved = None;
+    for node in view.by_index(NODES, &BY_RANGE, "") {
+        let allocate = || free.iter_mut().map(Iterator::next).collect();
+        let Some(ranges) = reservations.remove(&*node.meta.uid).or_else(allocate) else {
+            first_unserved.get_or_insert(node);
+            continue;
         };
-        let spec = json!({"podCIDR": given.first(), "podCIDRs": given});
-        writes.push(Write::patch_exact(NODES, row, json!({"spec": spec})));
+
+        let spec = json!({"podCIDR": ranges.first(), "podCIDRs": ranges});
+        writes.push(Write::patch_exact(NODES, node, json!({"spec": spec})));
+        reservations.insert(&node.meta.uid, ranges);
     }
-    Plan::writes(writes)
+
+    let mut plan = Plan::writes(writes);
+    plan.soft_state = (!reservations.is_empty()).then(|| json!(reservations));
+    if let Some(node) = first_unserved {
+        let reason = "CIDRNotAvailable";
+        let message = format!("Node {} status is now: {reason}", node.key.name);
+        plan.events.push(Event::about(node, "v1", "Node", EventKind::Normal, reason, message));
+    }
+    plan
+}
+
+/// The ranges that the last plan chose for nodes that still have none, by UID.
+fn reservations<'a>(view: &'a InformerCache, ctx: &Ctx<'_>) -> BTreeMap<&'a str, Vec<String>> {
+    let Some(chosen) = ctx.soft_state else { return BTreeMap::new() };
+
+    // A node may have registered with such a range since.
+    let if_free = |range: &Value| {
+        let range: Cidr = range.as_str()?.parse().ok()?;
+        is_free(view, range).then(|| range.to_string())
+    };
+    let reservations = view.by_index(NODES, &BY_RANGE, "").filter_map(|node| {
+        let uid = &*node.meta.uid;
+        let ranges: Option<Vec<String>> = chosen[uid].as_array()?.iter().map(if_free).collect();
+        Some((uid, ranges?))
+    });
+    reservations.collect()
+}
+
+/// Whether no node's Pod CIDR overlaps a node-sized range.
+fn is_free(view: &InformerCache, range: Cidr) -> bool {
+    prefixes(range.family())
+        .filter_map(|prefix| Cidr::new(range.network(), prefix))
+        .all(|level| view.count(NODES, &BY_RANGE, &taken(&level.to_string())) == 0)
 }
 
 /// The prefix length of a node's Pod CIDR.

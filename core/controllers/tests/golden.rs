@@ -4,7 +4,7 @@ use knarr_reconcile_core::Controller;
 
 use crate::sim;
 
-fn named(name: &str) -> Vec<Controller> {
+pub fn named(name: &str) -> Vec<Controller> {
     let mut all = knarr_controllers_core::all(&knarr_reconcile_core::Config {
         kinds: sim::kinds(),
         ..Default::default()

@@ -14,6 +14,7 @@ mod rollout;
 mod sim;
 mod simulation;
 mod stale_volumes;
+mod timeouts;
 mod unreachable;
 mod upstream;
 mod zones;

@@ -390,6 +390,10 @@ impl Engine {
         let is_futile = !written.is_empty() && state.written == written;
         state.written.clone_from(&written);
         state.gate = Gate::new(written);
+        // Also after a failure: otherwise a retry would back off between its queries and its
+        // writes, and act on old answers.
+        state.rounds = 0;
+
         if failed {
             state.failures += 1;
             // A write that keeps failing does not postpone the key's other work, such as a
@@ -398,7 +402,7 @@ impl Engine {
             let wait = retry_delay(state.failures).min(timer);
             return queue.back_off(&job.key, now, later(now, wait));
         }
-        (state.failures, state.rounds) = (0, 0);
+        state.failures = 0;
         if let Some(first) = job.plan.back_off {
             let at = later(now, set_back(state, first));
             return queue.retry(&job.key, at, &self.view);

@@ -34,6 +34,30 @@ pub(super) struct History {
     changes: Vec<(i64, i64)>,
 }
 
+/// An attempted rescale, kept as soft state. If the status update after it fails, the scaling
+/// policies and the stabilization window must still count it.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Rescale {
+    pub(super) autoscaler_uid: String,
+    pub(super) replicas: i64,
+    /// The history if the rescale was applied.
+    pub(super) history: History,
+}
+
+impl Rescale {
+    pub(super) fn decode(soft_state: &Value) -> Option<Self> {
+        serde_json::from_str(soft_state.as_str()?).ok()
+    }
+
+    pub(super) fn encode(&self) -> Value {
+        serde_json::to_string(self).expect("it has a JSON form").into()
+    }
+
+    pub(super) fn is_missing_from(&self, autoscaler: &CachedObject, stored: &History) -> bool {
+        *self.autoscaler_uid == *autoscaler.meta.uid && self.history.looked > stored.looked
+    }
+}
+
 /// `minReplicas` and `maxReplicas`.
 #[derive(Clone, Copy)]
 pub(super) struct Bounds {

@@ -6,9 +6,9 @@ use alloc::string::{String, ToString};
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::quantity::Quantity;
-use knarr_api_core::{LabelSelector, encoded};
+use knarr_api_core::{LabelSelector, ObjectKey, encoded};
 use knarr_json_core::{Value, json};
-use knarr_reconcile_core::Config;
+use knarr_reconcile_core::{API_SERVICES, Config, InformerCache};
 
 use super::replicas::{Calculator, Goal, Proposal, Sample, Samples, Usage};
 use crate::fields::{items, text, time};
@@ -21,9 +21,40 @@ pub(super) struct Metric<'a> {
     source: &'a Value,
 }
 
-/// The milli-units of a quantity.
+/// The milli-units of a quantity, which may be a string or a number.
 fn milli(quantity: &Value) -> Option<i64> {
-    Some(quantity.as_str()?.parse::<Quantity>().ok()?.milli_value())
+    let text = quantity.as_str().map_or_else(|| quantity.to_string(), String::from);
+    Some(text.parse::<Quantity>().ok()?.milli_value())
+}
+
+/// The sum of the values in a custom or external metrics API's list.
+fn sum(list: &Value) -> Result<i64, String> {
+    items(list, "/items").try_fold(0_i64, |sum, item| {
+        let value = &item["value"];
+        let milli = milli(value).ok_or_else(|| format!("the value {value} is not a quantity"))?;
+        Ok(sum.saturating_add(milli))
+    })
+}
+
+/// The value in the response for an Object metric.
+fn object_value(answer: &Value) -> Result<i64, String> {
+    let list = check_response(answer, "custom")?;
+    match items(list, "/items").count() {
+        1 => sum(list),
+        count => Err(format!(
+            "unable to fetch metrics from custom metrics API: the custom metrics API server \
+             returned {count} results when we asked for exactly one"
+        )),
+    }
+}
+
+/// The version of the custom metrics API to use. The fields that are read are the same in both.
+fn custom_metrics_version(view: &InformerCache) -> &'static str {
+    let is_registered = |version: &str| {
+        let name = format!("{version}.custom.metrics.k8s.io");
+        view.get(API_SERVICES, &ObjectKey::new("", name)).is_some()
+    };
+    if is_registered("v1beta2") && !is_registered("v1beta1") { "v1beta2" } else { "v1beta1" }
 }
 
 fn quantity(milli: i64) -> Value {
@@ -106,10 +137,18 @@ impl<'a> Metric<'a> {
     }
 
     /// The metric's API path. `pods` selects the target's Pods.
-    pub(super) fn path(&self, namespace: &str, pods: &LabelSelector, config: &Config) -> String {
+    pub(super) fn path(
+        &self,
+        namespace: &str,
+        pods: &LabelSelector,
+        view: &InformerCache,
+        config: &Config,
+    ) -> String {
         let pods = encoded(&pods.to_string());
         let (metric, selector) = (encoded(self.name()), encoded(&self.selector()));
-        let custom = format!("/apis/custom.metrics.k8s.io/v1beta1/namespaces/{namespace}");
+        let version = custom_metrics_version(view);
+        let custom = format!("/apis/custom.metrics.k8s.io/{version}/namespaces/{namespace}");
+
         match self.kind {
             "Resource" | "ContainerResource" => {
                 let api = "/apis/metrics.k8s.io/v1beta1";
@@ -143,6 +182,12 @@ impl<'a> Metric<'a> {
         answer: &Value,
         calculator: &Calculator<'_>,
     ) -> Result<(Proposal, Value), String> {
+        // The API server does not validate this selector.
+        let selector = &self.source["metric"]["selector"];
+        if !selector.is_null() && LabelSelector::from_object(selector).is_none() {
+            return Err(format!("invalid metric selector: {selector}"));
+        }
+
         let (replicas, metric, current) = match self.kind {
             "Resource" | "ContainerResource" => self.resource(answer, calculator)?,
             "Pods" => {
@@ -212,34 +257,37 @@ impl<'a> Metric<'a> {
             selector if selector.is_empty() => "nil".to_string(),
             selector => selector,
         };
+
+        // An Object metric's target may have both values.
+        let value = milli(&target["value"]);
+        let average = milli(&target["averageValue"])
+            .filter(|_| value.is_none() || target["type"] == "AverageValue");
+
         let mut metric = format!("external metric {name}({selector})");
         let used = if self.kind == "Object" {
             let object = &self.source["describedObject"];
             let (kind, object) = (text(object, "/kind"), text(object, "/name"));
-            if !target["value"].is_null() {
+            if average.is_none() {
                 metric = format!("{kind} metric {name}");
             }
             // The odd word order is upstream's.
             let why =
                 |why| format!("unable to get metric {name}: {kind} on {namespace} {object}/{why}");
-            let answer = check_response(answer, "custom").map_err(why)?;
-            let value = items(answer, "/items").next().unwrap_or(answer);
-            milli(&value["value"]).unwrap_or(0)
+            object_value(answer).map_err(why)?
         } else {
             let why =
                 |why| format!("unable to get external metric {namespace}/{name}/{selector}: {why}");
-            let answer = listed(answer, "external").map_err(why)?;
-            let values = items(answer, "/items").filter_map(|item| milli(&item["value"]));
-            values.fold(0, i64::saturating_add)
+            listed(answer, "external").and_then(sum).map_err(why)?
         };
-        let (replicas, field, shown) =
-            match (milli(&target["averageValue"]), milli(&target["value"])) {
-                (Some(average), None) => {
-                    let (replicas, usage) = calculator.for_each(used, average);
-                    (replicas, "averageValue", usage)
-                }
-                (_, value) => (calculator.for_all(used, value.unwrap_or(0))?, "value", used),
-            };
+
+        let (replicas, field, shown) = match (average, value) {
+            (Some(average), _) => {
+                let (replicas, usage) = calculator.for_each(used, average);
+                (replicas, "averageValue", usage)
+            }
+            (None, Some(value)) => (calculator.for_all(used, value)?, "value", used),
+            (None, None) => return Err("the target has neither value nor averageValue".into()),
+        };
         let mut current = json!({});
         current[field] = quantity(shown);
         Ok((replicas, metric, current))
