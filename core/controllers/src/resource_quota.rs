@@ -10,6 +10,7 @@
 //! as upstream's can.
 
 use alloc::collections::BTreeMap;
+use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -32,13 +33,15 @@ const RAISE_ONLY: Resource = Resource::new("v1", "resourcequotas/status");
 /// Upstream's `--resource-quota-sync-period`, in seconds. Each quota waits between half and all of
 /// it, so that recounts spread out.
 const SYNC_PERIOD: u64 = 300;
+/// The first delay before a recount that waits for the list of a custom resource.
+const UNSYNCED_RETRY: Duration = Duration::from_secs(1);
 
 /// The controller's definition. `resources` are the namespaced ones.
 pub fn controller(resources: &[Resource]) -> Controller {
     let counted = resources.iter().chain([&CUSTOM_KINDS]).filter(|one| **one != RESOURCE_QUOTAS);
     let counted = counted.map(|resource| Watch::new(*resource, Wake::With(quotas_of)));
     let mut watches = Vec::from([Watch::new(RESOURCE_QUOTAS, Wake::With(own_key))]);
-    watches.push(Watch::new(DEFINITIONS, Wake::With(with_unknown_usage)));
+    watches.push(Watch::new(DEFINITIONS, Wake::With(quotas_of_definition)));
     watches.extend(counted);
     Controller {
         name: "resourcequota-controller",
@@ -52,18 +55,22 @@ fn group_resource(resource: Resource) -> GroupResource<'static> {
     GroupResource { group: resource.group(), resource: resource.plural }
 }
 
-/// The quotas that lack the usage of some resource, which a new CRD may make countable.
-fn with_unknown_usage(view: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
-    let lacking = view.all(RESOURCE_QUOTAS).filter(|quota| {
-        let status = quota.field(&["status"]);
-        resource_list(&status["hard"]).keys().any(|name| status["used"].get(name).is_none())
-    });
-    lacking.map(|quota| Key::new(RAISE_ONLY, quota.key.clone())).collect()
+/// The quotas that limit a CRD's objects.
+fn quotas_of_definition(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let name = format!("count/{}", delta.latest().key.name);
+    let is_limited = |quota: &&CachedObject| quota.field(&["spec", "hard"]).get(&name).is_some();
+    let quotas = view.all(RESOURCE_QUOTAS).filter(is_limited);
+    quotas.map(|quota| Key::new(RESOURCE_QUOTAS, quota.key.clone())).collect()
 }
 
 /// The key of a changed quota. A charge queues a recount only if the namespace has several quotas:
 /// then it is committed before the object's write, and must be undone if that fails.
 fn own_key(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    // The remaining quotas may count a deleted one.
+    if delta.new.is_none() {
+        return quotas_of(view, delta);
+    }
+
     let key = &delta.latest().key;
     let is_alone = view.in_namespace(RESOURCE_QUOTAS, &key.namespace).count() == 1;
     let has_same_spec = !delta.differs(|quota| json::raw(&quota.bytes, &["spec"]));
@@ -143,12 +150,16 @@ fn has_initial_resources(pod: &CachedObject) -> bool {
     Pod::of(pod).generation == 1 && !pod.meta.deleting()
 }
 
+fn is_countable(name: &str, resources: &[Resource]) -> bool {
+    resources.iter().any(|resource| Evaluator::of(group_resource(*resource)).counts(name))
+}
+
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(RESOURCE_QUOTAS, &key.object) else { return Plan::none() };
-    if row.meta.deleting() {
-        return Plan::none();
-    }
-    let resources: Vec<Resource> = view.resources().collect();
+
+    // The engine does not wait for the lists of custom resources.
+    let (resources, unsynced): (Vec<Resource>, Vec<Resource>) =
+        view.resources().partition(|resource| view.synced(*resource));
     let groups: Vec<GroupResource<'_>> = resources.iter().copied().map(group_resource).collect();
     let objects = |wanted: GroupResource<'_>| {
         let resource = resources.iter().find(|one| group_resource(**one) == wanted);
@@ -157,14 +168,15 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     };
     let tree = row.tree();
     let mut status = recount(&tree, &groups, objects, ctx.now);
-    if let Some(used) = status["used"].as_object_mut() {
-        // Do not add a usage for an unknown resource, but keep an existing one.
-        used.retain(|name, _| {
-            !name.starts_with("count/")
-                || tree["status"]["used"].get(name).is_some()
-                || groups.iter().any(|resource| Evaluator::of(*resource).counts(name))
-        });
+
+    // A usage that cannot be counted stays as it is, or absent.
+    let hard = resource_list(&tree["spec"]["hard"]);
+    for name in hard.keys() {
+        if name.starts_with("count/") && !is_countable(name, &resources) {
+            status["used"][name] = tree["status"]["used"][name].clone();
+        }
     }
+
     if key.resource == RAISE_ONLY {
         let charged = resource_list(&tree["status"]["used"]);
         for (name, counted) in resource_list(&status["used"]) {
@@ -173,10 +185,17 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
             }
         }
     }
+
     for part in ["hard", "used"] {
         drop_missing(&mut status[part], &tree["status"][part]);
     }
     let plan = Plan::writes(Write::status(RESOURCE_QUOTAS, row, &status).into_iter().collect());
-    let period = Duration::from_secs(SYNC_PERIOD - ctx.seed % (SYNC_PERIOD / 2));
-    if key.resource == RAISE_ONLY { plan } else { plan.again_after(period) }
+
+    if key.resource == RAISE_ONLY {
+        plan
+    } else if hard.keys().any(|name| is_countable(name, &unsynced)) {
+        plan.back_off(UNSYNCED_RETRY)
+    } else {
+        plan.again_after(Duration::from_secs(SYNC_PERIOD - ctx.seed % (SYNC_PERIOD / 2)))
+    }
 }

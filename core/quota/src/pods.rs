@@ -17,6 +17,8 @@ use crate::{one, selects, text};
 const REQUESTS: &str = "requests.";
 const LIMITS: &str = "limits.";
 const HUGE_PAGES: &str = "hugepages-";
+/// The prefix of a DeviceClass's implicit extended resource.
+const DEVICE_CLASS: &str = "deviceclass.resource.kubernetes.io/";
 const COMPUTE: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 /// If a quota limits one of these resources, every container must specify it.
 const REQUIRED: [&str; 6] =
@@ -33,7 +35,7 @@ pub(crate) fn counts(name: &str) -> bool {
 }
 
 fn is_extended(name: &str) -> bool {
-    name.contains('/') && !name.contains("kubernetes.io/")
+    name.starts_with(DEVICE_CLASS) || name.contains('/') && !name.contains("kubernetes.io/")
 }
 
 /// The fields that decide the scopes and the usage of a Pod that is neither resized nor deleted.

@@ -218,7 +218,7 @@ impl Sim {
         // A newly defined kind has no objects yet.
         for resource in self.engine.resources() {
             if !self.engine.view().synced(resource) {
-                self.engine.handle(resource, &Change::Synced(self.revision));
+                self.notify(resource, Change::Synced(self.revision));
             }
         }
         self.revision
