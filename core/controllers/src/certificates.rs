@@ -91,10 +91,18 @@ fn pem(tree: &Value) -> Option<String> {
     String::from_utf8(STANDARD.decode(text(tree, "/spec/request")).ok()?).ok()
 }
 
+/// A subresource whose `create` permission approves a request, and the approval's message.
+type Permission = (&'static str, &'static str);
+
+const SELF_NODE_CLIENT: Permission =
+    ("selfnodeclient", "Auto approving self kubelet client certificate after SubjectAccessReview.");
+const NODE_CLIENT: Permission =
+    ("nodeclient", "Auto approving kubelet client certificate after SubjectAccessReview.");
+
 /// The condition for approving a request, with the approval's message.
 enum Approval {
-    /// The requester must be allowed to create this subresource.
-    Review(&'static str, &'static str),
+    /// The requester must have one of these permissions.
+    Review(&'static [Permission]),
     /// No SubjectAccessReview is needed.
     Given(&'static str),
 }
@@ -108,14 +116,8 @@ fn approval(tree: &Value, request: &Request) -> Option<Approval> {
     let signer = text(tree, "/spec/signerName");
     fault(tree, signer, request).map_or(Some(()), |_| None)?;
     match signer {
-        KUBELET_CLIENT if itself => Some(Approval::Review(
-            "selfnodeclient",
-            "Auto approving self kubelet client certificate after SubjectAccessReview.",
-        )),
-        KUBELET_CLIENT => Some(Approval::Review(
-            "nodeclient",
-            "Auto approving kubelet client certificate after SubjectAccessReview.",
-        )),
+        KUBELET_CLIENT if itself => Some(Approval::Review(&[SELF_NODE_CLIENT, NODE_CLIENT])),
+        KUBELET_CLIENT => Some(Approval::Review(&[NODE_CLIENT])),
         KUBELET_SERVING if itself && is_node(tree) && names_itself(request) => {
             Some(Approval::Given("Auto approving self kubelet serving certificate."))
         }
@@ -177,26 +179,33 @@ fn client_usages_fault(usages: &[&str]) -> Option<String> {
     missing.then(|| "missing required usage for client certificate: client auth".to_owned())
 }
 
+/// Whether the requester may create a subresource.
+fn access_review(csr: &Value, subresource: &str) -> Ask {
+    let spec = &csr["spec"];
+    Ask::Access(json!({
+        "user": spec["username"], "uid": spec["uid"], "groups": spec["groups"],
+        "extra": spec["extra"],
+        "resourceAttributes": {"group": CSRS.group(), "resource": CSRS.plural,
+            "verb": "create", "subresource": subresource, "version": "*"},
+    }))
+}
+
 fn approve(row: &CachedObject, mut tree: Value, approval: &Approval, ctx: &Ctx<'_>) -> Plan {
     let message = match approval {
         Approval::Given(message) => message,
-        Approval::Review(subresource, message) => {
-            let part = |name: &str| tree["spec"].get(name).cloned().unwrap_or_default();
-            let review = json!({
-                "user": part("username"), "uid": part("uid"), "groups": part("groups"),
-                "extra": part("extra"),
-                "resourceAttributes": {"group": CSRS.group(), "resource": CSRS.plural,
-                    "verb": "create", "subresource": subresource, "version": "*"},
-            });
-            let ask = Ask::Access(review);
-            match ctx.answer(&ask) {
-                None => return Plan::ask([ask].into()),
-                Some(status) if status["allowed"] == true => message,
+        Approval::Review(permissions) => {
+            let reviews: Vec<Ask> =
+                permissions.iter().map(|(name, _)| access_review(&tree, name)).collect();
+            let Some(statuses) = ctx.answers_to(&reviews) else { return Plan::ask(reviews) };
+
+            match permissions.iter().zip(statuses).find(|(_, status)| status["allowed"] == true) {
+                Some(((_, message), _)) => message,
                 // The permission may be granted later.
-                Some(_) => return Plan::none().again_after(DENIED),
+                None => return Plan::none().again_after(DENIED),
             }
         }
     };
+
     let now = stamp(ctx);
     let condition = json!({"type": "Approved", "status": "True", "reason": "AutoApproved",
         "message": message, "lastUpdateTime": now, "lastTransitionTime": now});

@@ -48,7 +48,7 @@ fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CLUSTER_ROLES, &key.object) else { return Plan::none() };
     let tree = row.tree();
     let selectors = selectors(&tree);
-    if selectors.is_empty() || row.meta.deleting() {
+    if selectors.is_empty() {
         return Plan::none();
     }
     let mut rules: Vec<Value> = Vec::new();

@@ -18,7 +18,7 @@ use crate::facts::Node;
 use crate::fields::{NODES, timestamp};
 
 /// Finds nodes by zone and health. Not-ready nodes are further split into those awaiting eviction
-/// and those evicted, by time. Ready nodes are also indexed across all zones.
+/// and those evicted, by time. The nodes that count are also indexed by health across all zones.
 pub(crate) const BY_HEALTH: Index = Index {
     name: "health",
     values: |row| {
@@ -33,7 +33,7 @@ pub(crate) const BY_HEALTH: Index = Index {
             }
         };
         match is_counted {
-            true => Vec::from([state, format!("{zone} {SILENT}"), zone]),
+            true => Vec::from([state, SILENT.to_string(), format!("{zone} {SILENT}"), zone]),
             false => Vec::from([state]),
         }
     },
@@ -70,7 +70,7 @@ pub(crate) enum Eviction {
 /// Applies the zone's rate limit to a NotReady node.
 pub(crate) fn eviction(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>) -> Eviction {
     let count = |value: &str| view.count(NODES, &BY_HEALTH, value);
-    if count(READY) == 0 {
+    if count(READY) == 0 && count(SILENT) > 0 {
         return Eviction::Cancelled;
     }
     if Node::of(node).eviction().is_some() {
