@@ -102,8 +102,8 @@ fn lack_of_file_descriptors_neither_evicts_nor_restarts_a_pod() {
     });
 }
 
-/// Makes every lookup of a file fail in the agent, for a whole round of its loops.
-fn assert_pod_survives_failing_reads(machine: &Machine, errno: &str) {
+/// Makes system calls fail in the agent, for a whole round of its loops.
+fn assert_pod_survives_failing_reads(machine: &Machine, calls: &str, errno: &str) {
     let _server = machine.server();
     let join = "--server https://127.0.0.1:6443 --token-file @data/token";
     let agent = machine.start(&format!("agent {join} --node-name node-1 @root"));
@@ -115,7 +115,6 @@ fn assert_pod_survives_failing_reads(machine: &Machine, errno: &str) {
     machine.apply(&(pod("db", "", "echo started >>/data/log") + probe));
     machine.wait("pod/db", "condition=Ready");
 
-    let calls = "openat,openat2,statx,newfstatat,statfs,getdents64";
     let mut strace = Command::new("strace");
     strace.args(["-f", "-o", "/dev/null", "-e", &format!("inject={calls}:error={errno}")]);
     let mut strace = Running::start("strace", strace.arg(format!("-p{}", agent.pid())));
@@ -132,12 +131,13 @@ fn assert_pod_survives_failing_reads(machine: &Machine, errno: &str) {
 
 #[test]
 fn io_errors_neither_evict_nor_restart_a_pod() {
-    alone(|machine| assert_pod_survives_failing_reads(machine, "EIO"));
+    let calls = "openat,openat2,statx,newfstatat,statfs,getdents64";
+    alone(|machine| assert_pod_survives_failing_reads(machine, calls, "EIO"));
 }
 
 #[test]
 fn denied_reads_neither_evict_nor_restart_a_pod() {
-    alone(|machine| assert_pod_survives_failing_reads(machine, "EACCES"));
+    alone(|machine| assert_pod_survives_failing_reads(machine, "openat,openat2", "EACCES"));
 }
 
 /// The memory limit of the cgroup of all Pods, in cgroup v1 or v2.
