@@ -84,6 +84,8 @@ fn plain(text: &str, leases: &mut Vec<String>) -> String {
     let mut json = |line: &str| match serde_json::from_str::<Value>(line) {
         // Later gateways answer 400 where 3.4's answered 412.
         Ok(value) if value == 412 => "400".to_owned(),
+        // The gateway of Debian 13's build answers an unknown path in JSON.
+        Ok(value) if value["message"] == "Not Found" => "Not Found\n".to_owned(),
         Ok(mut value) => {
             blank(&mut value, leases);
             value.to_string()
@@ -129,6 +131,10 @@ fn numbered(lease: &str, leases: &mut Vec<String>) -> String {
 fn blank(value: &mut Value, leases: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {
+            // The gateway of Debian 13's build does not repeat an error's message.
+            if fields.get("error") == fields.get("message") {
+                fields.remove("error");
+            }
             for (name, value) in fields {
                 match name.as_str() {
                     "cluster_id" | "member_id" | "raft_term" | "version" if value.is_string() => {

@@ -211,10 +211,15 @@ fn begin(root: &Path, archive: &Path) {
     run(Command::new("sh").args(["-c", pack, "sh"]).arg(root).arg(archive));
 }
 
-/// A kernel module, preceded by its dependencies.
+/// A kernel module, preceded by its dependencies; nothing if it is built in.
 fn with_needed(name: &str) -> Vec<PathBuf> {
     let versions = fs::read_dir(kernel_dir().join("lib/modules")).unwrap();
     let dir = versions.map(|entry| entry.unwrap().path()).next().unwrap();
+    let built_in = fs::read_to_string(dir.join("modules.builtin")).unwrap();
+    if built_in.contains(&format!("/{name}.ko\n")) {
+        return Vec::new();
+    }
+
     let known = fs::read_to_string(dir.join("modules.dep")).unwrap();
     let own = format!("/{name}.ko:");
     let line = known.lines().find(|line| line.contains(&own)).unwrap().replace(':', "");
