@@ -18,7 +18,7 @@ use knarr_rootless_core::network::{HOST, NODE, NODE_V6};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 use crate::base::fatal::Fatal;
-use crate::base::{init, selection, umask};
+use crate::base::{init, sd_notify, selection, umask};
 use crate::config::local::UpFlags;
 
 /// The role of the process that waits outside. The root directory and a command line follow it.
@@ -131,6 +131,10 @@ fn replace_hidden_resolv_conf(path: &mut PathBuf) {
 
     // Logging has not started yet.
     let shown = path.display();
-    eprintln!("knarr: --resolv-conf {shown} is not visible without root; using /etc/resolv.conf");
+    let warning =
+        format!("--resolv-conf {shown} is not visible without root; using /etc/resolv.conf");
+    eprintln!("knarr: {warning}");
+    sd_notify::warning(&warning);
+
     *path = "/etc/resolv.conf".into();
 }
