@@ -25,6 +25,8 @@ LOOP_MAJOR = 7
 # As in the unit.
 RESTART_DELAY = 2
 WATCHDOG = 60 * PATIENCE
+# By default, a node takes no Pods for five minutes after its disk was full.
+NODE_FLAGS = "--eviction-pressure-transition-period 10s"
 
 BOOT = """
     hostname {name}
@@ -239,7 +241,7 @@ class Machine:
         }
         with open(self.directory / "log", "a") as output:
             self.service = subprocess.Popen(
-                [*self.inside(), "sh", "-c", f"exec knarr {self.arguments}"],
+                [*self.inside(), "sh", "-c", f"exec knarr {self.arguments} {NODE_FLAGS}"],
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
