@@ -265,14 +265,12 @@ impl Answerer {
 
     /// Answers a query for a name outside the zone.
     async fn forward(&self, query: &Query, servers: Servers) -> Option<Vec<u8>> {
-        let host = &self.forwarder.resolvers.host_addresses;
-
-        // The host's names must resolve offline, and musl gives up when an earlier try fails.
-        let domain = HostName::search_domain(&query.name).filter(|_| !host.is_empty());
-        if domain.is_some_and(|domain| self.forwarder.resolvers.search().contains(&domain.into())) {
+        // Local names must resolve offline, and musl gives up when an earlier try fails.
+        if self.is_local_name_with_search_domain(&query.name) {
             return Some(Reply::new(query, Code::NxDomain, UNLIMITED).finish());
         }
 
+        let host = &self.forwarder.resolvers.host_addresses;
         let upstream = match HostName::of(&query.name).filter(|_| !host.is_empty()) {
             None => return self.node_or_upstream(query, servers).await,
             Some(HostName::Own) => None,
@@ -285,6 +283,17 @@ impl Answerer {
             }
         };
         Some(host_reply(query, upstream, host))
+    }
+
+    /// Whether it is the full name of a Service or of the host, with a search domain of the node.
+    fn is_local_name_with_search_domain(&self, name: &str) -> bool {
+        let resolvers = &self.forwarder.resolvers;
+        let services = self.known(|known| format!(".svc.{}.", known.zone.domain()));
+
+        let of_service = name.split_once(&services).map(|(_, domain)| domain);
+        let of_host =
+            HostName::search_domain(name).filter(|_| !resolvers.host_addresses.is_empty());
+        of_service.or(of_host).is_some_and(|domain| resolvers.search().contains(&domain.into()))
     }
 
     async fn node_or_upstream(&self, query: &Query, servers: Servers) -> Option<Vec<u8>> {

@@ -67,17 +67,15 @@ impl Upstreams {
 
         let sent_at = self.started.elapsed();
         let mut sending = pin!(self.send(query, server, patience));
-        let response = match timeout(patience / 2, &mut sending).await {
-            Ok(response) => response,
-            Err(_) => {
-                self.check_health(server);
-                sending.await
-            }
-        };
+        // A prompt error costs no time, and may be this node's own.
+        if let Ok(response) = timeout(patience / 4, &mut sending).await {
+            return response;
+        }
 
+        self.check_health(server);
+        let response = sending.await;
         if response.is_none() && lock(&self.health).record_failure(server.address, sent_at) {
             warn!(%server, "an upstream DNS server does not respond; trying it last");
-            self.check_health(server);
         }
         response
     }

@@ -92,6 +92,21 @@ async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) {
     stream.flush().await.unwrap();
 }
 
+fn zone() -> Zone {
+    let mut zone = Zone::new("cluster.local", vec!["10.0.0.0/8".parse().unwrap()]);
+    for (name, spec) in [
+        ("web", r#"{"clusterIP":"10.43.0.5","clusterIPs":["10.43.0.5"],"ports":[]}"#),
+        ("far", r#"{"type":"ExternalName","externalName":"www.example.com"}"#),
+        ("near", r#"{"type":"ExternalName","externalName":"web.a.svc.cluster.local"}"#),
+        ("loop", r#"{"type":"ExternalName","externalName":"loop.a.svc.cluster.local"}"#),
+    ] {
+        let service =
+            format!(r#"{{"metadata":{{"name":"{name}","namespace":"a"}},"spec":{spec}}}"#);
+        zone.apply(Services::SERVICES, &Change::Put(service.into(), 1)).unwrap();
+    }
+    zone
+}
+
 fn config() -> DnsConfig {
     DnsConfig {
         addresses: vec![],
@@ -122,18 +137,7 @@ impl Served {
     }
 
     async fn with_stub(domain: &str, servers: Vec<Server>, trust: Trust<'_>) -> Self {
-        let mut zone = Zone::new("cluster.local", vec!["10.0.0.0/8".parse().unwrap()]);
-        for (name, spec) in [
-            ("web", r#"{"clusterIP":"10.43.0.5","clusterIPs":["10.43.0.5"],"ports":[]}"#),
-            ("far", r#"{"type":"ExternalName","externalName":"www.example.com"}"#),
-            ("near", r#"{"type":"ExternalName","externalName":"web.a.svc.cluster.local"}"#),
-            ("loop", r#"{"type":"ExternalName","externalName":"loop.a.svc.cluster.local"}"#),
-        ] {
-            let service =
-                format!(r#"{{"metadata":{{"name":"{name}","namespace":"a"}},"spec":{spec}}}"#);
-            zone.apply(Services::SERVICES, &Change::Put(service.into(), 1)).unwrap();
-        }
-        let known = Arc::new(RwLock::new(Known::new(zone)));
+        let known = Arc::new(RwLock::new(Known::new(zone())));
         let stub = StubDomain { domain: domain.into(), servers };
         let stub_domains = vec![StubDomain { domain: "internal".into(), ..stub.clone() }, stub];
         let config = DnsConfig { stub_domains, ..config() };

@@ -57,7 +57,7 @@ impl Host {
 
     fn set_search_domains(&self, domains: &str) {
         let search = format!("a.svc.cluster.local svc.cluster.local cluster.local {domains}");
-        let text = format!("nameserver 127.0.0.10\nsearch {search}\noptions ndots:5\n");
+        let text = format!("nameserver 127.0.0.10\nsearch {search}\noptions ndots:5 timeout:30\n");
         fs::write("/etc/resolv.conf", text).unwrap();
     }
 
@@ -95,7 +95,7 @@ fn clients_resolve_external_names_behind_silent_resolvers_and_empty_answers() {
     let host = Host::new();
     let config = DnsConfig { resolv_conf: host.dir.path().join("node.conf"), ..config() };
     let forwarder = Forwarder::new(Resolvers::new(&config), Trust::System).unwrap();
-    let known = Arc::new(RwLock::new(Known::new(Zone::new("cluster.local", Vec::new()))));
+    let known = Arc::new(RwLock::new(Known::new(zone())));
     let answerer = Arc::new(Answerer::new(known, forwarder));
     let threads = Threads::start().unwrap();
     threads.serve(&answerer, "127.0.0.10:53".parse().unwrap()).unwrap();
@@ -104,6 +104,7 @@ fn clients_resolve_external_names_behind_silent_resolvers_and_empty_answers() {
 
     host.set_search_domains("broken.test");
     assert_eq!(host.look_up("musl", "host.knarr.internal"), "host.knarr.internal 192.0.2.99");
+    assert!(host.look_up("musl", "web.a.svc.cluster.local").ends_with(" 10.43.0.5"));
 
     // A read that fails leaves the last resolvers in use.
     fs::remove_file(&config.resolv_conf).unwrap();
