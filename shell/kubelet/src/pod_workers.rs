@@ -29,7 +29,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::{debug, info, warn};
 
-pub(crate) use self::orphans::grace_annotation;
 use crate::agent::Node;
 use crate::container_manager::Admission;
 use crate::node_status::own_key;
@@ -39,7 +38,7 @@ use crate::{NODES, PODS, files, key, now};
 
 /// The retry delay after the runtime failed to answer.
 const RUNTIME_RETRY: Duration = Duration::from_secs(1);
-/// The grace period of a force-deleted Pod, in seconds.
+/// The grace period of a force-deleted Pod, and of an orphan, in seconds.
 const FORCED_GRACE: i64 = 2;
 /// An in-place restore sets this annotation on the Pods that it is about to remove. Without it, the
 /// removal looks like a forced deletion.
@@ -227,7 +226,7 @@ pub(crate) struct PodWorkers {
     node: Arc<Node>,
     running: HashMap<String, Running>,
     tasks: JoinSet<String>,
-    /// The Pods of a list that is not complete yet.
+    /// The Pods of a list that is not complete or not applied yet.
     listed: Option<Vec<(Pod, Bytes)>>,
     /// The UIDs of Pods that exist but could not be decoded, since the last list began.
     undecodable: HashSet<String>,
@@ -261,7 +260,11 @@ impl PodWorkers {
             tokio::select! {
                 () = tokio::time::sleep(crate::health::HEARTBEAT) => {}
                 Some(()) = OptionFuture::from(self.orphan_check_at.map(sleep_until)) => {
-                    self.remove_orphans(&HashSet::new()).await;
+                    match self.listed {
+                        Some(_) => self.handle_list().await,
+                        None => drop(self.remove_orphans(&HashSet::new()).await),
+                    }
+                    self.node.pods_changed.notify_one();
                 }
                 Ok(()) = static_pods.changed() => {
                     self.end_static_pods();
@@ -310,7 +313,10 @@ impl PodWorkers {
                     // The bytes of an in-process watch lack the resourceVersion.
                     pod.metadata.resource_version = Some(revision.to_string());
                     match &mut self.listed {
-                        Some(listed) => listed.push((pod, bytes)),
+                        Some(listed) => {
+                            listed.retain(|(older, _)| older.metadata.uid != pod.metadata.uid);
+                            listed.push((pod, bytes));
+                        }
                         None => self.handle_pod(pod, &bytes).await,
                     }
                 }
@@ -323,6 +329,10 @@ impl PodWorkers {
             },
             Change::Deleted(bytes, _) => {
                 let Ok(pod) = Pod::decode(&bytes) else { return self.abandon_undecodable(&bytes) };
+                if let Some(listed) = &mut self.listed {
+                    listed.retain(|(other, _)| other.metadata.uid != pod.metadata.uid);
+                }
+
                 if let Some(uid) = mirrored_uid(&pod) {
                     if let Some(mirror) = self.node.mirrors().get_mut(uid) {
                         mirror.is_going |= Some(&mirror.uid) == pod.metadata.uid.as_ref();
@@ -353,7 +363,10 @@ impl PodWorkers {
             of_api.filter(|(uid, _)| !uids.contains(uid) && !self.undecodable.contains(*uid));
         let gone: Vec<_> = gone.map(|(uid, worker)| (key(&worker.latest), uid.clone())).collect();
         gone.iter().for_each(|(key, uid)| self.abandon(key, uid, Removal::Vanished));
-        self.remove_orphans(&uids).await;
+        if self.remove_orphans(&uids).await.is_err() {
+            self.listed = Some(listed);
+            return;
+        }
 
         for mirror in self.node.mirrors().values_mut().filter(|it| !uids.contains(&it.uid)) {
             mirror.is_going = true;
@@ -620,7 +633,7 @@ impl PodWorkers {
             return known.update(pod);
         }
 
-        let predecessor_ended = self.wait_for_predecessor(&pod);
+        let predecessors_ended = self.wait_for_predecessors(&pod);
         let news = Arc::new(Notify::new());
         let eviction = self.node.reboot.get().cloned();
         let admitted = watch::Sender::new(AdmittedPod {
@@ -629,6 +642,7 @@ impl PodWorkers {
             eviction,
             ..AdmittedPod::default()
         });
+        let mut updates = admitted.subscribe();
         let worker = Worker::new(self.node.clone(), admitted.subscribe(), news.clone());
         let (latest, allocation, is_resized) = (Arc::default(), self.allocation(&pod), false);
         let mut running = Running { latest, allocation, is_resized, admitted, news };
@@ -637,7 +651,11 @@ impl PodWorkers {
 
         let node = self.node.clone();
         self.tasks.spawn(async move {
-            predecessor_ended.await;
+            tokio::select! {
+                () = predecessors_ended => {}
+                _ = updates.wait_for(|update| is_terminating(&update.pod)) => {}
+            }
+
             worker.run().await;
             // The Pod's sandbox may have stopped before this agent started.
             node.notify_stopped(&uid).await;
@@ -645,22 +663,24 @@ impl PodWorkers {
         });
     }
 
-    /// Waits while a removed Pod of the same name uses its grace period. Both may have the same
+    /// Waits while removed Pods of the same name use their grace periods. They may have the same
     /// volumes, as when a restore brings back a StatefulSet's earlier Pod.
-    fn wait_for_predecessor(&self, pod: &Pod) -> impl Future<Output = ()> + use<> {
+    fn wait_for_predecessors(&self, pod: &Pod) -> impl Future<Output = ()> + use<> {
         let name = key(pod);
-        let is_terminating = |pod: &Pod| pod.metadata.deletion_timestamp.is_some();
-        let is_predecessor = |other: &&Running| {
-            !is_terminating(pod) && is_terminating(&other.latest) && key(&other.latest) == name
-        };
-        let predecessor = self.running.values().find(is_predecessor);
-        let predecessor = predecessor.map(|other| (other.admitted.clone(), grace(&other.latest)));
+        let predecessors: Vec<_> = self
+            .running
+            .values()
+            .filter(|other| is_terminating(&other.latest) && key(&other.latest) == name)
+            .map(|other| (other.admitted.clone(), grace(&other.latest)))
+            .collect();
 
         async move {
-            let Some((admitted, seconds)) = predecessor else { return };
-            // Its worker holds the receiver. A stuck clean-up must not hold up the new Pod.
-            let limit = Duration::from_secs(seconds).saturating_add(FREED_WITHIN);
-            tokio::time::timeout(limit, admitted.closed()).await.ok();
+            for (admitted, seconds) in predecessors {
+                debug!(pod = %name, seconds, "waiting for an earlier Pod of this name to stop");
+                // Its worker holds the receiver. A stuck clean-up must not hold up the new Pod.
+                let limit = Duration::from_secs(seconds).saturating_add(FREED_WITHIN);
+                tokio::time::timeout(limit, admitted.closed()).await.ok();
+            }
         }
     }
 
@@ -681,9 +701,14 @@ impl PodWorkers {
 
         match self.running.get(uid) {
             Some(known) => self.abandon(&key(&known.latest), uid, Removal::Vanished),
-            None => self.orphan_check_at = self.listed.is_none().then(Instant::now),
+            None if self.listed.is_none() => self.orphan_check_at = Some(Instant::now()),
+            None => {}
         }
     }
+}
+
+fn is_terminating(pod: &Pod) -> bool {
+    pod.metadata.deletion_timestamp.is_some()
 }
 
 /// The Pod, marked as deleted now.

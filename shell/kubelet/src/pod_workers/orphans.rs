@@ -1,75 +1,77 @@
 //! Orphaned Pods: those that the runtime or the disk has, and the API does not.
+//!
+//! As upstream, they get only a short grace period. Nothing enforces their network policies or
+//! counts their resources, and they may have been deleted by force.
 
 use std::collections::HashSet;
-use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_kubelet_core::config::POD_UID_LABEL;
-use knarr_kubelet_core::grace;
-use knarr_oci_core::cri::{Container, ContainerFilter, PodSandboxFilter, PodSandboxMetadata};
+use knarr_cri::CriError;
+use knarr_oci_core::cri::{PodSandboxFilter, PodSandboxMetadata};
 use knarr_typed_core::{Pod, PodSpec};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::{PodWorkers, Removal, deleted};
+use super::{PodWorkers, RUNTIME_RETRY, Removal, deleted};
 use crate::agent::{Node, blocking};
 use crate::pod_volumes::release_volumes;
 use crate::{csi, files};
 
-/// Upstream's container annotation for the Pod's `terminationGracePeriodSeconds`.
-const GRACE_ANNOTATION: &str = "io.kubernetes.pod.terminationGracePeriod";
-/// The delay after a failed search for orphans.
-const CHECK_RETRY: Duration = Duration::from_secs(5);
+/// The delay after a failed search for orphans' directories.
+const DISK_RETRY: Duration = Duration::from_secs(60);
 /// The first retry delay of a failed unmount; it grows each time.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(120);
 
-/// Records a Pod's grace period on a container, for when its spec is gone.
-pub(crate) fn grace_annotation(pod: &Pod) -> (String, String) {
-    (GRACE_ANNOTATION.to_owned(), grace(pod).to_string())
-}
-
 impl PodWorkers {
     /// Removes the sandboxes and directories of the Pods that are neither known nor `listed`.
-    pub(super) async fn remove_orphans(&mut self, listed: &HashSet<&String>) {
-        self.orphan_check_at = None;
-
-        if let Err(error) = self.try_remove_orphans(listed).await {
-            warn!(%error, "failed to look for orphaned Pods; will retry");
-            self.orphan_check_at = Some(Instant::now() + CHECK_RETRY);
-        }
-    }
-
-    async fn try_remove_orphans(
+    ///
+    /// # Errors
+    /// The runtime does not answer. The error is logged, and another attempt is scheduled.
+    pub(super) async fn remove_orphans(
         &mut self,
         listed: &HashSet<&String>,
-    ) -> Result<(), Box<dyn Error + Send + Sync>> {
-        let runtime = &self.node.runtime;
-        let sandboxes = runtime.list_pod_sandbox(&PodSandboxFilter::default()).await?;
-        let containers = runtime.list_containers(&ContainerFilter::default()).await?;
+    ) -> Result<(), CriError> {
+        self.orphan_check_at = None;
 
+        let sandboxes = self.node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await;
+        let sandboxes = sandboxes.inspect_err(|error| {
+            warn!(%error, "failed to look for orphaned Pods; will retry");
+            self.orphan_check_at = Some(Instant::now() + RUNTIME_RETRY);
+        })?;
         for sandbox in sandboxes {
-            let PodSandboxMetadata { name, uid, namespace, .. } = &sandbox.metadata;
+            let uid = &sandbox.metadata.uid;
             // The UID becomes part of paths, and any CRI client may have chosen it.
             let is_uid = !uid.is_empty() && !uid.contains(['/', '.']);
-            if !is_uid || listed.contains(uid) || self.is_known(uid) {
-                continue;
+            if is_uid && !listed.contains(uid) && !self.is_known(uid) {
+                self.stop_orphan(sandbox.metadata);
             }
-
-            info!(pod = name, namespace, uid, "stopping an orphaned Pod");
-            let pod = reconstruct_pod(sandbox.metadata, &containers);
-            self.update(deleted(&self.node, pod, Removal::Vanished), None);
         }
 
         // Pods without a sandbox may still have directories and partly mounted volumes.
-        for uid in files::pod_uids(&self.node.config)? {
+        let uids = files::pod_uids(&self.node.config).inspect_err(|error| {
+            warn!(%error, "failed to look for directories of orphaned Pods; will retry");
+            self.orphan_check_at = Some(Instant::now() + DISK_RETRY);
+        });
+        for uid in uids.into_iter().flatten() {
             if !listed.contains(&uid) && !self.is_known(&uid) {
                 self.tasks.spawn(remove_folders(self.node.clone(), uid));
             }
         }
         Ok(())
+    }
+
+    fn stop_orphan(&mut self, sandbox: PodSandboxMetadata) {
+        let PodSandboxMetadata { name, uid, namespace, .. } = sandbox;
+        info!(pod = name, namespace, uid, "stopping an orphaned Pod");
+
+        let mut pod = Pod { spec: Some(PodSpec::default()), ..Pod::default() };
+        pod.metadata.name = Some(name);
+        pod.metadata.namespace = Some(namespace);
+        pod.metadata.uid = Some(uid);
+        self.update(deleted(&self.node, pod, Removal::Deleted), None);
     }
 
     /// Whether a Pod has a worker, or may get one once it is decoded or its mirror Pod is
@@ -79,22 +81,6 @@ impl PodWorkers {
             || self.undecodable.contains(uid)
             || self.node.static_pods.borrow().contains_key(uid)
     }
-}
-
-/// A sandbox's Pod, with only its identity and grace period. Containers of release 0.3.0 and
-/// earlier record none, so the default applies.
-fn reconstruct_pod(sandbox: PodSandboxMetadata, containers: &[Container]) -> Pod {
-    let termination_grace_period_seconds = containers
-        .iter()
-        .filter(|container| container.labels.get(POD_UID_LABEL) == Some(&sandbox.uid))
-        .find_map(|container| container.annotations.get(GRACE_ANNOTATION)?.parse().ok());
-    let spec = PodSpec { termination_grace_period_seconds, ..PodSpec::default() };
-
-    let mut pod = Pod { spec: Some(spec), ..Pod::default() };
-    pod.metadata.name = Some(sandbox.name);
-    pod.metadata.namespace = Some(sandbox.namespace);
-    pod.metadata.uid = Some(sandbox.uid);
-    pod
 }
 
 /// Removes a Pod's directories, after its drivers have released it. Retries, since drivers may

@@ -84,7 +84,6 @@ impl StartContext<'_> {
         files::prepare_sub_paths(container, &config.mounts)?;
         config.annotations.extend(message.iter().flat_map(|m| m.annotations.clone()));
         config.annotations.extend(crate::facts::annotation(container, self.volumes.sources()));
-        config.annotations.extend([crate::pod_workers::grace_annotation(pod)]);
 
         let node_files = NodeFiles::read(&node.config).or_fail(CreateContainerConfigError)?;
         let sandbox_attempt = status.map_or(0, |it| it.metadata.attempt);

@@ -94,39 +94,38 @@ async fn pod_that_is_missing_from_a_relist_gets_its_own_grace_period() {
 }
 
 #[tokio::test]
-async fn pod_that_was_replaced_while_the_kubelet_was_down_ends_before_its_successor_starts() {
-    let mut fixture = Fixture::new().await;
-    fixture.run_pod(&slow_pod()).await;
+async fn orphan_ends_before_its_successor_starts() {
+    for does_first_search_fail in [false, true] {
+        let mut fixture = Fixture::new().await;
+        fixture.run_pod(&slow_pod()).await;
 
-    fixture.agent = Agent(None);
-    fixture.runtime.state().calls.clear();
-    fixture.remove_pod().await;
-    fixture.client.create(PODS, "default", &slow_pod()).await.unwrap();
-    fixture.runtime.holds_stops.send_replace(true);
-    fixture.replace_agent();
+        fixture.agent = Agent(None);
+        fixture.runtime.state().calls.clear();
+        fixture.runtime.state().refuses_next_full_list = does_first_search_fail;
+        fixture.remove_pod().await;
+        fixture.client.create(PODS, "default", &slow_pod()).await.unwrap();
+        fixture.replace_agent();
+        fixture.wait_for_phase("p", "Running").await;
 
-    fixture.run_later_pod().await;
-    assert!(!fixture.has_called("run sandbox p-0"));
-    assert!(fixture.grace_period().await > Duration::from_mins(59));
-
-    fixture.runtime.holds_stops.send_replace(false);
-    fixture.wait_for_phase("p", "Running").await;
+        let expected = ["stop c-0", "stop sandbox p-0", "remove c-0", "remove sandbox p-0"];
+        let calls = fixture.runtime.state().calls.clone();
+        assert!(calls.iter().take(4).eq(expected), "{calls:?}");
+    }
 }
 
 #[tokio::test]
-async fn orphan_is_stopped_once_the_runtime_answers() {
-    let mut fixture = Fixture::new().await;
-    fixture.run_pod(&slow_pod()).await;
-
-    fixture.agent = Agent(None);
+async fn pod_that_waits_for_its_predecessor_can_be_deleted() {
+    let fixture = Fixture::new().await;
+    fixture.run_pod(&marked_pod()).await;
+    fixture.runtime.holds_stops.send_replace(true);
     fixture.remove_pod().await;
-    fixture.runtime.refuse_lists(true);
-    fixture.replace_agent();
-    fixture.create_with("later", "Always", json!({"name": "later"})).await;
-    fixture.wait_for_event("FailedSync", "too busy").await;
 
-    fixture.runtime.refuse_lists(false);
-    eventually!("the orphan is removed", fixture.has_called("remove sandbox p-0"));
+    fixture.create_with("p", "Always", json!({"name": "successor"})).await;
+    fixture.run_later_pod().await;
+    fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
+
+    fixture.wait("p", |pod| pod.is_none()).await;
+    assert!(!fixture.has_called("start successor-0"));
 }
 
 #[tokio::test]

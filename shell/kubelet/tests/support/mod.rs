@@ -52,6 +52,8 @@ pub(crate) struct State {
     pub(crate) layer_bytes: BTreeMap<&'static str, u64>,
     listeners: Vec<mpsc::Sender<ContainerEventResponse>>,
     refuses_lists: bool,
+    /// Whether the next list of all sandboxes fails.
+    pub(crate) refuses_next_full_list: bool,
     /// The crash point at which the caller dies: twice the call's index, plus one if the call takes
     /// effect first.
     pub(crate) death: Option<usize>,
@@ -229,7 +231,11 @@ impl RuntimeService for FakeRuntime {
     }
 
     async fn list_pod_sandbox(&self, filter: &PodSandboxFilter) -> Cri<Vec<PodSandbox>> {
-        let state = self.listed()?;
+        let mut state = self.listed()?;
+        if filter.label_selector.is_empty() && std::mem::take(&mut state.refuses_next_full_list) {
+            return Err(CriError { code: Code::Unknown, message: "too busy".to_owned() });
+        }
+
         let listed = state.sandboxes.values().cloned().map(|own| PodSandbox {
             id: own.id,
             metadata: own.metadata,
@@ -263,7 +269,6 @@ impl RuntimeService for FakeRuntime {
             metadata: config.metadata.clone(),
             image_id: config.image.image.clone(),
             labels: config.labels.clone(),
-            annotations: config.annotations.clone(),
             ..Container::default()
         };
         let status = ContainerStatus {

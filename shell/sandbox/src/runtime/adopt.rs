@@ -39,7 +39,12 @@ impl Inner {
 
     /// The sandboxes that count as unreadable, although their records can be read now.
     pub(crate) fn readable_again(&self) -> Vec<String> {
-        let mut ids: Vec<String> = self.lock().unreadable.keys().cloned().collect();
+        // Without its configuration, a sandbox's host ports were not restored. It needs a restart.
+        let mut ids: Vec<String> = (self.lock().unreadable.iter())
+            .filter(|(_, sandbox)| !sandbox.config.metadata.name.is_empty())
+            .map(|(id, _)| id.clone())
+            .collect();
+
         ids.retain(|id| matches!(read(&self.sandbox_dir(id)), Ok(Some(_))));
         ids
     }
