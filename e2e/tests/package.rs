@@ -54,6 +54,11 @@ fn build_uses_thin_lto_on_a_small_machine_but_never_for_a_release() {
 }
 
 #[test]
+fn vendor_repository_is_not_taken_for_the_debian_mirror() {
+    alone(|machine| run_script(&machine.path(""), "mirror.sh", &[]));
+}
+
+#[test]
 fn get_script_installs_only_verified_downloads_and_configures_the_service() {
     alone(|machine| run_script(&machine.path(""), "get.sh", &[]));
 }

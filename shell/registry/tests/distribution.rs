@@ -4,9 +4,12 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
+use std::time::Duration;
 
 use knarr_json_core::{Value, json};
 use knarr_registry::{Registry, Writers};
+use knarr_registry_core::access::MAX_CONNECTIONS;
+use rustix::process::Uid;
 use sha2::{Digest as _, Sha256, Sha512};
 use tokio::runtime::Runtime;
 
@@ -211,4 +214,25 @@ fn web_pages_are_refused_and_the_own_process_can_only_read() {
         stream.read_to_string(&mut text).unwrap();
         assert_eq!(&text[9..12], status, "{text}");
     }
+}
+
+#[test]
+fn idle_connections_of_another_user_do_not_block_the_owner() {
+    let registry = Served::new();
+    let address = ("127.0.0.1", registry.port);
+
+    // A socket belongs to the user of the thread that creates it.
+    let other_user = std::thread::spawn(move || {
+        rustix::thread::set_thread_uid(Uid::from_raw(65534)).expect("this needs root");
+        [(); MAX_CONNECTIONS].map(|()| TcpStream::connect(address).unwrap())
+    });
+    let _idle = other_user.join().unwrap();
+
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    write!(stream, "GET /v2/ HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
+
+    let mut text = String::new();
+    stream.read_to_string(&mut text).expect("the registry responds");
+    assert_eq!(&text[9..12], "200", "{text}");
 }
