@@ -4,7 +4,6 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
-use std::time::Duration;
 
 use knarr_json_core::{Value, json};
 use knarr_registry::{Registry, Writers};
@@ -226,13 +225,13 @@ fn idle_connections_of_another_user_do_not_block_the_owner() {
         rustix::thread::set_thread_uid(Uid::from_raw(65534)).expect("this needs root");
         [(); MAX_CONNECTIONS].map(|()| TcpStream::connect(address).unwrap())
     });
-    let _idle = other_user.join().unwrap();
+    let idle = other_user.join().unwrap();
 
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    write!(stream, "GET /v2/ HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
-
-    let mut text = String::new();
-    stream.read_to_string(&mut text).expect("the registry responds");
-    assert_eq!(&text[9..12], "200", "{text}");
+    // The first connection is still open afterwards, so the owner did not wait for its timeout.
+    for mut stream in [&TcpStream::connect(address).unwrap(), &idle[0]] {
+        write!(stream, "GET /v2/ HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
+        let mut text = String::new();
+        stream.read_to_string(&mut text).unwrap();
+        assert_eq!(text.get(9..12), Some("200"), "{text}");
+    }
 }
