@@ -27,8 +27,7 @@ fn apparmor_tests_pass_in_a_guest() {
     let mut guest = guest();
     // With the parser, containers get the default profile.
     guest.program("/usr/sbin/apparmor_parser");
-    // With the features that Debian 13 pins, Linux 6.17 denies Unix sockets to a profile without
-    // an ABI.
+    // These select the ABI that the profile is compiled for.
     for path in [
         "/etc/apparmor/parser.conf",
         "/usr/share/apparmor-features/features",
