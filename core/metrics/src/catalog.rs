@@ -181,12 +181,25 @@ catalog! {
     }
 
     mod gateway "Gateway"
-        "`/metrics` of the API server in the same process. Requests that match no rule, or that a \
-         source list denies, have empty labels. Series of deleted routes stay until a restart."
+        "`/metrics` of the API server on the same machine. Requests that match no rule, or that a \
+         source list denies, have empty labels. Series of deleted routes stay until the gateway's \
+         process is replaced."
     {
+        Gauge knarr_gateway_pool_limit(&["pool"]) "The size of a pool.";
+        Counter knarr_gateway_pool_rejections_total(&["pool", "reason"])
+            "Refusals because a pool was full, or a client or upstream had its share.";
+        Gauge knarr_gateway_pool_usage(&["pool"]) "How much of a pool is in use.";
         Histogram knarr_gateway_request_duration_seconds(ROUTE) [DEFAULT]
             "Time until the response headers, by Ingress, HTTPRoute or GRPCRoute.";
         Counter knarr_gateway_requests_total(ROUTE_CODE) "Requests by route and status class.";
+    }
+
+    mod data_plane "Data plane"
+        "`/metrics` of the kubelet."
+    {
+        Counter knarr_data_plane_pool_rejections_total(&["pool", "reason"])
+            "Queries and connections that DNS or a published port refused, because a pool was \
+             full, or a client or upstream had its share.";
     }
 
     mod etcd "etcd API"

@@ -4,6 +4,7 @@
 
 mod process_stats;
 mod recorder;
+mod remote;
 
 use std::sync::OnceLock;
 
@@ -11,6 +12,7 @@ use knarr_metrics_core::zpages::{Component, Process, ZPage};
 pub use knarr_metrics_core::*;
 pub use process_stats::{open_files, process_page};
 pub use recorder::{Family, add, count, observe, recorded, remove, retain, set};
+pub use remote::{Scrape, of_data_plane, set_data_plane};
 
 /// The `Content-Type` of a page.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
