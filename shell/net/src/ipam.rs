@@ -1,6 +1,10 @@
 //! Host-local IPAM: one file per allocated address, containing its owner.
 //!
 //! The files are the state: they survive a kubelet restart, and operators can inspect them.
+//!
+//! Addresses are allocated in turn, so that a released one rests while other nodes still send to
+//! it. The position is the name of an empty file beside the directory, `DIR.last-ADDRESS`: renaming
+//! that is atomic, and needs no data block on a full disk.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,6 +13,9 @@ use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+
+use knarr_api_core::ip;
+use tracing::warn;
 
 /// Why an address cannot be allocated.
 #[derive(Debug)]
@@ -63,11 +70,44 @@ impl Subnet {
         1_u32.checked_shl(u32::from(bits.min(16))).unwrap_or(1 << 16)
     }
 
+    /// The inverse of [`Self::nth`].
+    fn offset(&self, address: IpAddr) -> Option<u32> {
+        let offset = ip::number(address).checked_sub(ip::number(self.base))?;
+        u32::try_from(offset).ok().filter(|n| *n < self.size() && self.nth(*n) == address)
+    }
+
     fn nth(&self, n: u32) -> IpAddr {
         match self.base {
             IpAddr::V4(base) => Ipv4Addr::from(u32::from(base) + n).into(),
             IpAddr::V6(base) => Ipv6Addr::from(u128::from(base) + u128::from(n)).into(),
         }
+    }
+}
+
+fn position_file(dir: &Path, address: IpAddr) -> PathBuf {
+    dir.with_extension(format!("last-{address}"))
+}
+
+/// The addresses that have a position file.
+fn read_positions(dir: &Path) -> std::io::Result<Vec<IpAddr>> {
+    let mut positions = Vec::new();
+
+    for entry in fs::read_dir(dir.with_file_name("."))? {
+        let name = entry?.file_name();
+        let address = name.to_str().and_then(|name| name.rsplit('-').next()?.parse().ok());
+        positions.extend(address.filter(|address| position_file(dir, *address).ends_with(&name)));
+    }
+    Ok(positions)
+}
+
+/// Stores the last allocated address of a family.
+fn write_position(dir: &Path, address: IpAddr) -> std::io::Result<()> {
+    let file = position_file(dir, address);
+    let previous = read_positions(dir)?.into_iter().find(|it| it.is_ipv4() == address.is_ipv4());
+
+    match previous {
+        Some(previous) => fs::rename(position_file(dir, previous), file),
+        None => fs::write(file, ""),
     }
 }
 
@@ -103,7 +143,14 @@ impl Pool {
             }
         }
 
-        let subnets = subnets.iter().map(|subnet| (*subnet, 1)).collect();
+        // Earlier releases stored no position; the highest address in use is the best guess.
+        let positions = read_positions(dir).map_err(io)?;
+        let position = |subnet: &Subnet| {
+            let mut candidates = positions.iter().chain(used.keys().rev());
+            candidates.find_map(|address| subnet.offset(*address)).unwrap_or(1)
+        };
+
+        let subnets = subnets.iter().map(|subnet| (*subnet, position(subnet))).collect();
         Ok(Self { dir: dir.to_owned(), subnets, used })
     }
 
@@ -128,7 +175,7 @@ impl Pool {
             return Ok(());
         }
         let size = subnet.size();
-        for step in 1..size {
+        for step in 1..=size {
             let n = (last + step) % size;
             let address = subnet.nth(n);
             if n < 2 || n == size - 1 || self.used.contains_key(&address) {
@@ -145,6 +192,9 @@ impl Pool {
 
             self.used.insert(address, owner.to_owned());
             self.subnets[at].1 = n;
+            if let Err(error) = write_position(&self.dir, address) {
+                warn!(%error, %address, "failed to store the last allocated Pod address");
+            }
             return Ok(());
         }
         Err(PoolError::Exhausted(subnet))
@@ -197,12 +247,13 @@ mod tests {
     fn addresses_are_allocated_once_and_survive_a_restart() {
         let dir = tempfile::tempdir().expect("a folder");
         let subnet: Subnet = "10.1.2.0/29".parse().expect("a subnet");
-        let mut pool = Pool::open(dir.path(), &[subnet]).expect("a pool");
+        let mut pool = Pool::open(&dir.path().join("addresses"), &[subnet]).expect("a pool");
         let last: Vec<String> =
             ["a", "b", "c", "d", "e"].iter().map(|owner| given(&mut pool, owner)).collect();
         assert_eq!(last, ["10.1.2.2", "10.1.2.3", "10.1.2.4", "10.1.2.5", "10.1.2.6"]);
         assert!(matches!(pool.allocate("f"), Err(PoolError::Exhausted(_))));
-        let mut again = Pool::open(dir.path(), &[subnet]).expect("the same pool");
+        let mut again =
+            Pool::open(&dir.path().join("addresses"), &[subnet]).expect("the same pool");
         assert_eq!(given(&mut again, "c"), "10.1.2.4");
         again.release("c").expect("released");
         assert_eq!(given(&mut again, "f"), "10.1.2.4");
@@ -212,34 +263,79 @@ mod tests {
     fn dual_stack_allocation_is_all_or_nothing() {
         let dir = tempfile::tempdir().expect("a folder");
         let subnets = ["fd00:1::/64", "10.1.2.0/30"].map(|text| text.parse().expect("a subnet"));
-        let mut pool = Pool::open(dir.path(), &subnets).expect("a pool");
+        let mut pool = Pool::open(&dir.path().join("addresses"), &subnets).expect("a pool");
         assert_eq!(given(&mut pool, "a"), "fd00:1::2 10.1.2.2");
         assert!(matches!(pool.allocate("b"), Err(PoolError::Exhausted(_))));
         assert_eq!(pool.of("b"), [] as [IpAddr; 0], "half an allocation stayed");
-        let mut again = Pool::open(dir.path(), &subnets).expect("the same pool");
+        let mut again = Pool::open(&dir.path().join("addresses"), &subnets).expect("the same pool");
         assert_eq!(given(&mut again, "a"), "fd00:1::2 10.1.2.2");
         again.release("a").expect("released");
-        assert_eq!(given(&mut again, "b"), "fd00:1::2 10.1.2.2");
+        assert_eq!(given(&mut again, "b"), "fd00:1::4 10.1.2.2");
     }
 
     #[test]
     fn unreadable_allocation_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join("10.0.0.2")).unwrap();
+        fs::create_dir_all(dir.path().join("addresses/10.0.0.2")).unwrap();
 
-        assert!(matches!(Pool::open(dir.path(), &[]), Err(PoolError::Io(..))));
+        assert!(matches!(Pool::open(&dir.path().join("addresses"), &[]), Err(PoolError::Io(..))));
+    }
+
+    /// Mounts a file system with room for one file's content at /run, for this thread.
+    fn small_disk() -> &'static Path {
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("this test needs root");
+        let script = "mount --make-rprivate /; mount -t tmpfs -o size=1 small /run";
+        assert!(std::process::Command::new("sh").args(["-ec", script]).status().unwrap().success());
+        Path::new("/run")
+    }
+
+    fn open(state: &Path, subnet: &str) -> Pool {
+        Pool::open(&state.join("addresses"), &[subnet.parse().unwrap()]).unwrap()
     }
 
     #[test]
     fn address_is_allocated_once_a_full_disk_has_room_again() {
-        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("this test needs root");
-        let script =
-            "mount --make-rprivate /; mount -t tmpfs -o size=1 full /run; echo >/run/filler";
-        assert!(std::process::Command::new("sh").args(["-ec", script]).status().unwrap().success());
-        let mut pool = Pool::open(Path::new("/run"), &["10.0.0.0/30".parse().unwrap()]).unwrap();
+        let disk = small_disk();
+        fs::write(disk.join("filler"), "x").unwrap();
+        let mut pool = open(disk, "10.0.0.0/30");
 
         pool.allocate("a").unwrap_err();
-        fs::remove_file("/run/filler").unwrap();
+        fs::remove_file(disk.join("filler")).unwrap();
+
+        assert_eq!(given(&mut pool, "b"), "10.0.0.2");
+    }
+
+    #[test]
+    fn position_survives_restarts_when_each_allocation_fills_the_disk() {
+        let disk = small_disk();
+
+        for host in [2, 3, 4, 5, 6, 2, 3] {
+            let mut pool = open(disk, "10.0.0.0/29");
+            assert_eq!(given(&mut pool, "a"), format!("10.0.0.{host}"));
+            pool.release("a").unwrap();
+        }
+
+        assert_eq!(given(&mut open(disk, "10.0.1.0/29"), "a"), "10.0.1.2");
+        assert_eq!(fs::read_dir(disk.join("addresses")).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(disk).unwrap().count(), 2);
+    }
+
+    #[test]
+    fn pool_of_an_earlier_release_continues_after_its_highest_address() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("addresses")).unwrap();
+        fs::write(dir.path().join("addresses/10.0.0.7"), "a").unwrap();
+
+        assert_eq!(given(&mut open(dir.path(), "10.0.0.0/24"), "b"), "10.0.0.8");
+    }
+
+    #[test]
+    fn last_allocated_address_is_reused_if_no_other_is_free() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut pool = open(dir.path(), "10.0.0.0/30");
+
+        pool.allocate("a").unwrap();
+        pool.release("a").unwrap();
 
         assert_eq!(given(&mut pool, "b"), "10.0.0.2");
     }
@@ -255,8 +351,9 @@ mod tests {
     fn address_with_an_empty_allocation_file_is_free() {
         let dir = tempfile::tempdir().expect("a folder");
         let subnets = ["10.0.0.0/30".parse().expect("a subnet")];
-        fs::write(dir.path().join("10.0.0.2"), "").expect("written");
-        let mut pool = Pool::open(dir.path(), &subnets).expect("opened");
+        fs::create_dir(dir.path().join("addresses")).unwrap();
+        fs::write(dir.path().join("addresses/10.0.0.2"), "").expect("written");
+        let mut pool = Pool::open(&dir.path().join("addresses"), &subnets).expect("opened");
         assert_eq!(pool.allocate("a").expect("free"), [IpAddr::from([10, 0, 0, 2])]);
     }
 }
