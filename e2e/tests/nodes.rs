@@ -9,16 +9,16 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use crate::manifests::{busybox, nginx};
 
 /// The first node is `node-1`; the second is named after it.
-const SECOND: &str = "node-1-2";
+pub(crate) const SECOND: &str = "node-1-2";
 
-fn two_nodes(machine: &Machine, more: &str) -> Running {
+pub(crate) fn two_nodes(machine: &Machine, more: &str) -> Running {
     let up = machine.start(&format!("{UP} --nodes 2 {more}"));
     up.line("Ready", |line| line.starts_with("Ready: nodes node-1, node-1-2"));
     up
 }
 
 /// Puts an image into both nodes' stores.
-fn import(machine: &Machine, word: &str) {
+pub(crate) fn import(machine: &Machine, word: &str) {
     machine.import(word);
     let archive = machine.archive(word);
     let root = machine.path("root/var/lib/knarr/nodes").join(SECOND);
@@ -27,7 +27,7 @@ fn import(machine: &Machine, word: &str) {
 }
 
 /// A Pod that is bound to a node and tolerates all taints.
-fn sleeper(name: &str, node: &str) -> String {
+pub(crate) fn sleeper(name: &str, node: &str) -> String {
     format!(
         "---
 apiVersion: v1
@@ -75,7 +75,7 @@ fn until_gone(process: Pid) {
     }
 }
 
-fn ip(args: &str) -> String {
+pub(crate) fn ip(args: &str) -> String {
     let done = Command::new("ip").args(args.split(' ')).output().unwrap();
     assert!(done.status.success(), "ip {args}: {}", String::from_utf8_lossy(&done.stderr));
     String::from_utf8(done.stdout).unwrap()
@@ -140,7 +140,7 @@ fn network_check_passes_and_detects_a_blackholed_route() {
         assert_eq!((kept, told.lines().count()), (9, 9), "{told}");
         assert_eq!(machine.kubectl("get namespaces -o name").matches("knarr-check").count(), 0);
 
-        let route = ip("route show proto 107");
+        let route = ip("route show proto 107 type unicast");
         // A deleted route would be restored.
         let blackhole = format!("blackhole {}", route.split(' ').next().unwrap());
         ip(&format!("route add {blackhole}"));
@@ -273,7 +273,7 @@ fn part(machine: &Machine, addresses: [&str; 2]) {
 /// Waits until `knarr trace` shows this path. Nodes publish their subnets after they change their
 /// routes.
 #[track_caller]
-fn until_traced(machine: &Machine, way: &str) {
+pub(crate) fn until_traced(machine: &Machine, way: &str) {
     let end = std::time::Instant::now() + knarr_e2e::PATIENCE;
     let trace = || machine.knarr("trace pod/one pod/two:80 --kubeconfig @admin.kubeconfig");
     while !trace().success().contains(way) {
@@ -283,7 +283,7 @@ fn until_traced(machine: &Machine, way: &str) {
 }
 
 /// Runs a script in a Pod.
-fn shell(machine: &Machine, pod: &str, script: &str) -> String {
+pub(crate) fn shell(machine: &Machine, pod: &str, script: &str) -> String {
     let mut command = machine.kubectl_command(&format!("exec {pod} -- sh -c"));
     Outcome::of(command.arg(script)).success()
 }

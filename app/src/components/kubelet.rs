@@ -15,6 +15,7 @@ use knarr_host_network::HostNetworkConfig;
 use knarr_images::Peers;
 use knarr_informer::Informers;
 use knarr_kube_proxy::{ProxyConfig, ProxyListeners, loopback};
+use knarr_kube_proxy_core::paths::PodRouting;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kubelet::{Certificates, FactSources, ImagePeers, NodeConfig};
 use knarr_kubelet_core::dns_config::ClusterDns;
@@ -114,6 +115,7 @@ pub(crate) struct PreparedNode {
     published: loopback::Config,
     reserved: ReservedPorts,
     encryption: Encryption,
+    pod_routing: Option<PodRouting>,
     host_network: HostNetworkConfig,
     /// `None` if kube-proxy is disabled.
     proxy_listeners: Option<ProxyListeners>,
@@ -176,6 +178,7 @@ impl PreparedNode {
             node_name: self.config.name.clone(),
             instance: self.config.instance.clone(),
             encryption: self.encryption,
+            routing: self.pod_routing,
             external_ips: self.config.cloud.external_ips.clone(),
             cluster_cidrs: self.cluster_cidrs.clone(),
         };
@@ -381,6 +384,7 @@ impl NodeBootstrap {
         if let RuntimeConfig::Embedded(runtime) = &mut runtime {
             runtime.cni.wait_for_config |= cluster.disabled.contains(&AddOn::PodNetwork);
         }
+        let pod_routing = settings.pod_routing.or(runtime.default_pod_routing());
         config.stop_pods = Some(self.stop_pods.subscribe());
         config.node_key = Some(identity.node_key()?);
         let runtime = ContainerRuntime::new(runtime, paths, peers);
@@ -403,6 +407,7 @@ impl NodeBootstrap {
             dns,
             published: node.published,
             encryption: settings.encryption,
+            pod_routing,
             proxy_listeners: self.proxy_listeners(&cluster.disabled).await?,
             disabled: cluster.disabled,
         })

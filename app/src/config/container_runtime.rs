@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use knarr_kube_proxy_core::paths::PodRouting;
 use knarr_paths::NodePaths;
 
 use crate::base::fatal::Fatal;
@@ -13,6 +14,14 @@ use crate::config::kubelet::NodeFlags;
 pub(crate) enum RuntimeConfig {
     Embedded(knarr_runtime::Config),
     Remote(Endpoints),
+}
+
+impl RuntimeConfig {
+    /// `None` if the Pod network is a CNI provider's, whose addresses and routes knarr cannot know.
+    pub(crate) fn default_pod_routing(&self) -> Option<PodRouting> {
+        let is_built_in = matches!(self, Self::Embedded(runtime) if !runtime.cni.wait_for_config);
+        is_built_in.then_some(PodRouting::Auto)
+    }
 }
 
 /// The CRI endpoints of an external runtime.

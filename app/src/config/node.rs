@@ -8,6 +8,7 @@ use std::time::Duration;
 use knarr_api_core::ip::Cidr;
 use knarr_host_network::FirewallMode;
 use knarr_json_core::Value;
+use knarr_kube_proxy_core::paths::PodRouting;
 use knarr_kubelet::{
     CloudConfig, CpuManagerConfig, CredentialProviderConfig, EvictionConfig, GracePeriod,
     ImageConfig, ImageGcPolicy, LogRotationPolicy, MemoryManagerConfig, Reservations, SwapBehavior,
@@ -37,6 +38,7 @@ pub(crate) struct NodeSettings {
     pub(crate) local_node_cidrs: Vec<Cidr>,
     pub(crate) dns: DnsSettings,
     pub(crate) encryption: Encryption,
+    pub(crate) pod_routing: Option<PodRouting>,
     pub(crate) firewall: FirewallMode,
     /// Interval of full resyncs with the kernel's network state.
     pub(crate) resync_period: Duration,
@@ -85,6 +87,7 @@ impl NodeFlags {
             local_node_cidrs: self.local_node_cidrs.clone(),
             dns: self.dns.settings(),
             encryption: if self.wireguard { Encryption::WireGuard } else { Encryption::None },
+            pod_routing: self.host_network.pod_routing,
             firewall: self.host_network.firewall(),
             resync_period: self.host_network.network_resync_period,
         }

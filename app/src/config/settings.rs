@@ -540,6 +540,12 @@ mod tests {
     }
 
     #[test]
+    fn flannel_backend_selects_the_pod_routing() {
+        assert_eq!(added("up", "flannel-backend: vxlan"), "--pod-routing=prefer-vxlan");
+        assert_eq!(added("up", "flannel-backend: host-gw"), "--pod-routing=direct");
+    }
+
+    #[test]
     fn k3s_keys_are_merged_with_flags_warned_about_or_rejected() {
         let config = "disable: coredns\nflannel-backend: none\nflannel-ipv6-masq: false";
         let Completed { args, notes, .. } = with("up --disable=traefik", config).unwrap();

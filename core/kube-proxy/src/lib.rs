@@ -23,6 +23,7 @@ pub mod loopback;
 mod model;
 pub mod nft;
 mod nodes;
+pub mod paths;
 mod policies;
 pub mod primary;
 mod routes;

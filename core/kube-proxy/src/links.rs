@@ -46,16 +46,22 @@ pub enum Sysctl {
     ForwardV6,
     /// A Pod cannot become the node's IPv6 router.
     IgnoreRouterAdvertisements,
+    /// ICMP redirects on the link are ignored, provided that it forwards.
+    IgnoreRedirectsV4,
     /// ICMPv6 redirects on the link are ignored.
-    IgnoreRedirects,
+    IgnoreRedirectsV6,
     /// Connections from the node's loopback address may use the link.
     RouteLocalnet,
 }
 
 impl Sysctl {
     /// The settings of a link that knarr made and that carries Pods' packets.
-    pub const ROUTER: [Self; 4] =
-        [Self::ForwardV4, Self::ForwardV6, Self::IgnoreRouterAdvertisements, Self::IgnoreRedirects];
+    pub const ROUTER: [Self; 4] = [
+        Self::ForwardV4,
+        Self::ForwardV6,
+        Self::IgnoreRouterAdvertisements,
+        Self::IgnoreRedirectsV6,
+    ];
 
     /// Whether the kernel sends a netlink notification when it changes.
     pub fn has_notification(self) -> bool {
@@ -68,7 +74,8 @@ impl Sysctl {
             Self::ForwardV4 => ("ipv4", "forwarding", "1"),
             Self::ForwardV6 => ("ipv6", "force_forwarding", "1"),
             Self::IgnoreRouterAdvertisements => ("ipv6", "accept_ra", "0"),
-            Self::IgnoreRedirects => ("ipv6", "accept_redirects", "0"),
+            Self::IgnoreRedirectsV4 => ("ipv4", "accept_redirects", "0"),
+            Self::IgnoreRedirectsV6 => ("ipv6", "accept_redirects", "0"),
             Self::RouteLocalnet => ("ipv4", "route_localnet", "1"),
         }
     }

@@ -11,10 +11,12 @@ use knarr_reconcile_core::Change;
 use serde::Deserialize;
 
 use crate::endpoint_selection::NodeTopology;
+use crate::paths::PodRouting;
 use crate::rules::Nodes;
 use crate::wireguard::PublicKey;
 
 const ZONE: &str = "topology.kubernetes.io/zone";
+const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Node {
@@ -31,6 +33,9 @@ pub(crate) struct Node {
     pub(crate) external: Vec<IpAddr>,
     /// See [`crate::POD_ROUTERS`].
     pub(crate) routers: Vec<IpAddr>,
+    /// `None` if the node answers no path probes.
+    pub(crate) routing: Option<PodRouting>,
+    pub(crate) is_server: bool,
 }
 
 /// The nodes, by name.
@@ -68,6 +73,9 @@ struct RawAnnotations {
     /// [`crate::POD_ROUTERS`]
     #[serde(default, rename = "network.knarr.io/pod-routers")]
     routers: String,
+    /// [`crate::LINKS`]
+    #[serde(default, rename = "network.knarr.io/links")]
+    links: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -97,19 +105,30 @@ fn decode(bytes: &[u8]) -> Result<(String, Node), serde_json::Error> {
     let internal = internal.filter_map(|raw| raw.address.parse().ok()).collect();
     let pod_cidrs = spec.pod_cidrs.unwrap_or_default();
     let pod_cidrs = pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect();
+    let is_server = metadata.labels.iter().any(|labels| labels.contains_key(CONTROL_PLANE));
     let zone = metadata.labels.and_then(|mut labels| labels.remove(ZONE)).unwrap_or_default();
     // Skip the host names.
     let addresses = addresses.iter().filter_map(|raw| raw.address.parse().ok()).collect();
-    let RawAnnotations { key, external, routers } = metadata.annotations.unwrap_or_default();
+    let RawAnnotations { key, external, routers, links } = metadata.annotations.unwrap_or_default();
     let key = key.and_then(|key| key.parse().ok());
     let parse = |list: String| list.split(',').filter_map(|ip| ip.parse().ok()).collect();
     let (external, routers) = (parse(external), parse(routers));
     let kubelet_port = status.daemon_endpoints["kubeletEndpoint"]["Port"].as_u64();
     let kubelet_port = kubelet_port.and_then(|port| port.try_into().ok()).unwrap_or_default();
-    Ok((
-        metadata.name,
-        Node { zone, kubelet_port, addresses, internal, pod_cidrs, key, external, routers },
-    ))
+
+    let node = Node {
+        zone,
+        kubelet_port,
+        addresses,
+        internal,
+        pod_cidrs,
+        key,
+        external,
+        routers,
+        routing: PodRouting::from_links(&links),
+        is_server,
+    };
+    Ok((metadata.name, node))
 }
 
 impl NodeTable {
@@ -129,6 +148,11 @@ impl NodeTable {
     /// A Node's [`crate::POD_ROUTERS`] annotation; `None` if the Node is unknown.
     pub fn pod_routers(&self, node: &str) -> Option<&[IpAddr]> {
         Some(&self.nodes.get(node)?.routers)
+    }
+
+    /// The setting that a Node publishes; `None` if it is unknown or answers no path probes.
+    pub fn pod_routing(&self, node: &str) -> Option<PodRouting> {
+        self.nodes.get(node)?.routing
     }
 
     /// Applies a watch event. Returns whether a relevant field changed.

@@ -1,7 +1,7 @@
 //! Routes to the Pods of other nodes. A node on the same link is reached through its InternalIP
 //! (host-gw), others through a tunnel (VXLAN-GPE, which carries IP without Ethernet frames), so
 //! routers need no Pod routes. If both nodes advertise their ranges by BGP, packets go to the
-//! router unencapsulated.
+//! router unencapsulated. [`crate::paths`] can select the tunnel on the same link too.
 //!
 //! A node with a WireGuard key sends only encrypted traffic to remote Pods, so it cannot reach a
 //! node without a key. All nodes decide that from the Node object.
@@ -14,10 +14,11 @@ use core::net::IpAddr;
 use knarr_api_core::ip::{Cidr, Family};
 
 use crate::nodes::{Node, NodeTable};
+use crate::paths::{Path, PodRouting, Selection, Transport};
 use crate::wireguard::{self, Peer, Site};
 
-/// A Node annotation with its comma-separated on-link subnets. Without it, others cannot tell which
-/// routes the node uses.
+/// A Node annotation with its comma-separated on-link subnets and its [`PodRouting`]. Without it,
+/// others cannot tell which routes the node uses.
 pub const LINKS: &str = "network.knarr.io/links";
 
 /// A Node annotation with the comma-separated on-link routers that have its Pod CIDRs by BGP. Both
@@ -42,7 +43,8 @@ pub enum Way {
     Tunnel(IpAddr),
     /// Encrypted by WireGuard.
     WireGuard,
-    /// Unreachable: encryption is required, and no node with a key has these Pods.
+    /// Unreachable: the node's own unused addresses or, with encryption, Pods of no node with a
+    /// key.
     Unreachable,
 }
 
@@ -52,7 +54,7 @@ impl fmt::Display for PodRoute {
             Way::Gateway(gateway) => write!(f, "{} via {gateway}", self.pods),
             Way::Tunnel(remote) => write!(f, "{} in packets to {remote}", self.pods),
             Way::WireGuard => write!(f, "{} by WireGuard", self.pods),
-            Way::Unreachable => write!(f, "{} unreachable without a key", self.pods),
+            Way::Unreachable => write!(f, "{} unreachable", self.pods),
         }
     }
 }
@@ -68,6 +70,12 @@ pub struct RoutePlan {
     pub own: Vec<IpAddr>,
     /// All addresses of the nodes that tunnels lead to, encrypted or not.
     pub far: BTreeSet<IpAddr>,
+    /// The paths to probe.
+    pub paths: Vec<Path>,
+    /// All addresses of the on-link nodes that may start to use the tunnel at any time.
+    pub standby: BTreeSet<IpAddr>,
+    /// Whether probes need the tunnel's link, even if no route does.
+    pub probes_tunnel: bool,
     /// The WireGuard peers; `None` without encryption.
     pub peers: Option<Vec<Peer>>,
     /// With encryption, the CIDRs of all Pods. Packets from remote Pods are accepted only on the
@@ -92,11 +100,47 @@ impl RoutePlan {
         self.routes.extend(rest.map(|range| PodRoute { pods: *range, way: Way::Unreachable }));
         self.encrypted = cluster.to_vec();
     }
+
+    /// Makes the node's unused Pod addresses unreachable. Otherwise their packets follow the
+    /// default route, and the sender gets an ICMP redirect that it still obeys when a Pod has the
+    /// address.
+    ///
+    /// A range is skipped if that would hide one of the `foreign` routes, such as a CNI provider's.
+    pub fn reject_unused_addresses(&mut self, foreign: &[Cidr]) {
+        for pods in &self.own_pods {
+            let planned = self.routes.iter().map(|route| &route.pods);
+            let covers = |range: &Cidr| range.prefix() <= pods.prefix() && range.overlaps(pods);
+
+            if !planned.chain(foreign).any(covers) {
+                self.routes.insert(PodRoute { pods: *pods, way: Way::Unreachable });
+            }
+        }
+    }
+
+    /// Adds a path to a node, and returns its route.
+    fn add_path(&mut self, path: Path, node: &Node, selection: &Selection) -> Way {
+        let way = match path.routing.transport(selection.transport(path.pods)) {
+            Transport::Direct => Way::Gateway(path.next_hop),
+            Transport::Tunnel => Way::Tunnel(path.next_hop),
+        };
+
+        if path.routing != PodRouting::Direct {
+            self.standby.extend(&node.addresses);
+            self.probes_tunnel = selection.probes_tunnel;
+        }
+        self.paths.push(path);
+        way
+    }
 }
 
 impl NodeTable {
     /// The routes of the node called `own`, whose links lead to the ranges `links`.
     pub fn routes(&self, own: &str, links: &[Cidr]) -> RoutePlan {
+        self.selected_routes(own, links, &Selection::default())
+    }
+
+    /// Like [`Self::routes`], with the results of path probes.
+    pub fn selected_routes(&self, own: &str, links: &[Cidr], selection: &Selection) -> RoutePlan {
         let mut plan = RoutePlan::default();
         if let Some((_, node)) = self.iter().find(|(name, _)| *name == own) {
             (plan.own_pods, plan.own) = (node.pod_cidrs.clone(), node.internal.clone());
@@ -104,6 +148,10 @@ impl NodeTable {
         }
         let routers = self.pod_routers(own).unwrap_or_default();
         let external = self.wireguard_endpoints(own).unwrap_or_default();
+        let own_routing = self.pod_routing(own);
+        let servers = self.iter().filter(|(_, node)| node.is_server);
+        let server_routing = servers.filter_map(|(_, node)| node.routing).max();
+
         // If two nodes claim one range, the first by name wins.
         let mut taken = BTreeSet::new();
         for (name, node) in self.iter() {
@@ -121,7 +169,18 @@ impl NodeTable {
                         .or_else(|| endpoint(node, &plan.own).map(Way::Tunnel)),
                 };
                 // The node has not reported its addresses yet.
-                let Some(way) = way else { continue };
+                let Some(mut way) = way else { continue };
+
+                if let Way::Gateway(next_hop) = way
+                    && node.internal.contains(&next_hop)
+                    && let Some(routing) = pair_routing([own_routing, node.routing], server_routing)
+                    && let Some(&own_pods) =
+                        plan.own_pods.iter().find(|it| it.family() == pods.family())
+                {
+                    let path = Path { node: name.into(), next_hop, pods: *pods, own_pods, routing };
+                    way = plan.add_path(path, node, selection);
+                }
+
                 if matches!(way, Way::Tunnel(_) | Way::WireGuard) {
                     plan.far.extend(&node.addresses);
                 }
@@ -129,6 +188,15 @@ impl NodeTable {
             }
         }
         plan
+    }
+}
+
+/// The setting between two nodes; `None` unless both answer probes. Nodes without a preference
+/// follow the servers, because k3s has `flannel-backend` only there.
+fn pair_routing(ends: [Option<PodRouting>; 2], servers: Option<PodRouting>) -> Option<PodRouting> {
+    match ends[0]?.max(ends[1]?) {
+        PodRouting::Auto => servers.or(Some(PodRouting::Auto)),
+        routing => Some(routing),
     }
 }
 

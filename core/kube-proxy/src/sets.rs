@@ -39,6 +39,8 @@ pub enum Role {
     TunnelPort,
     /// Addresses of nodes that tunnels lead to.
     FarNodes,
+    /// Addresses of nodes that may send to the tunnel.
+    TunnelPeers,
     /// Local Pods that are isolated for ingress.
     IsolatedIngress,
     /// Their allowed ingress ports, as a list number.
@@ -127,7 +129,7 @@ pub struct Row {
     pub shape: Shape,
 }
 
-const ROLES: [(Role, &str); 38] = [
+const ROLES: [(Role, &str); 39] = [
     (Role::ClusterIps, "cluster-ips"),
     (Role::NodeIps, "node-ips"),
     (Role::Services, "services"),
@@ -143,6 +145,7 @@ const ROLES: [(Role, &str); 38] = [
     (Role::HostPorts, "host-ports"),
     (Role::TunnelPort, "tunnel-port"),
     (Role::FarNodes, "far-nodes"),
+    (Role::TunnelPeers, "tunnel-peers"),
     (Role::IsolatedIngress, "isolated-ingress"),
     (Role::IngressPorts, "ingress-ports"),
     (Role::IsolatedEgress, "isolated-egress"),
@@ -199,7 +202,7 @@ impl TableKind {
         let has = move |role: &Role| match self {
             Self::Services => *role < Role::HostPorts,
             Self::HostPorts => matches!(role, Role::HostPorts | Role::Hairpin),
-            Self::Tunnels => matches!(role, Role::TunnelPort | Role::FarNodes),
+            Self::Tunnels => matches!(role, Role::TunnelPort | Role::FarNodes | Role::TunnelPeers),
             Self::Policies => *role >= Role::IsolatedIngress,
             Self::Sources => false,
         };
@@ -217,6 +220,7 @@ impl Set {
             Role::ClusterIps
             | Role::NodeIps
             | Role::FarNodes
+            | Role::TunnelPeers
             | Role::IsolatedIngress
             | Role::IsolatedEgress
             | Role::Subjects => (&[address], &[], Shape::Set),

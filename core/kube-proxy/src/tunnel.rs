@@ -8,6 +8,7 @@
 //! With encryption, a node accepts packets from remote Pod addresses only on its WireGuard link.
 
 use alloc::collections::BTreeMap;
+use alloc::format;
 use alloc::string::ToString;
 use alloc::vec;
 use alloc::vec::Vec;
@@ -31,7 +32,7 @@ const BEFORE_ALL: i32 = -300;
 /// The whole table of a node with this plan, whose Pods' links begin with `links`, and which has
 /// the link `wireguard` if it encrypts. Without rules `None`.
 pub fn tunnel_rules(plan: &RoutePlan, links: &str, wireguard: &str) -> Option<Delta> {
-    if plan.far.is_empty() && plan.encrypted.is_empty() {
+    if plan.far.is_empty() && plan.standby.is_empty() && plan.encrypted.is_empty() {
         return None;
     }
     let element =
@@ -41,24 +42,29 @@ pub fn tunnel_rules(plan: &RoutePlan, links: &str, wireguard: &str) -> Option<De
     let far = plan.far.iter().map(|address| {
         element(Role::FarNodes, Family::of(*address), Bytes::default().address(address))
     });
+    let peers = plan.far.union(&plan.standby).map(|address| {
+        element(Role::TunnelPeers, Family::of(*address), Bytes::default().address(address))
+    });
+
     // Sorted in the kernel's order, without duplicates.
-    let add: BTreeMap<ElementKey, Value> = ports.into_iter().chain(far).collect();
+    let add: BTreeMap<ElementKey, Value> = ports.into_iter().chain(far).chain(peers).collect();
     let add: Vec<Element> = add.into_iter().collect();
     Some(Delta { remove: Vec::new(), chains: chains(plan, links, wireguard), add })
 }
 
 fn chains(plan: &RoutePlan, links: &str, wireguard: &str) -> Vec<Chain> {
     let drop = || Statement::Go(Verdict::Drop);
+    let peer = |family, side, sense| member(Role::TunnelPeers, family, side, sense);
     let strangers =
-        |family| vec![vec![to_tunnel(family), far(family, Side::Source, Sense::IsNot), drop()]];
+        |family| vec![vec![to_tunnel(family), peer(family, Side::Source, Sense::IsNot), drop()]];
     let pods = |family| {
         let pod = Statement::FromLinks(links.to_string());
-        vec![vec![pod, to_tunnel(family), far(family, Side::Destination, Sense::Is), drop()]]
+        vec![vec![pod, to_tunnel(family), peer(family, Side::Destination, Sense::Is), drop()]]
     };
     let to_nodes = |family| {
         let own = plan.own_pods.iter().filter(|pods| pods.family() == family);
         let from = own.map(|pods| Statement::Range(Side::Source, Sense::Is, *pods));
-        let node = || far(family, Side::Destination, Sense::Is);
+        let node = || member(Role::FarNodes, family, Side::Destination, Sense::Is);
         from.map(|pods| vec![pods, node(), Statement::Masquerade]).collect()
     };
     let mut chains = vec![
@@ -69,6 +75,11 @@ fn chains(plan: &RoutePlan, links: &str, wireguard: &str) -> Vec<Chain> {
     if !plan.encrypted.is_empty() {
         let base = (Purpose::Filter, Hook::Prerouting, BEFORE_ALL);
         chains.push(chain("filter-prerouting", base, |family| decrypted(plan, wireguard, family)));
+    } else if !plan.standby.is_empty() && !plan.has_tunnels() {
+        // A tunnel without routes carries only probes, which are read before this hook.
+        let rules = vec![vec![Statement::FromLinks(format!("{links}vx")), drop()]];
+        let base = Some((Purpose::Filter, Hook::Prerouting, BEFORE_ALL));
+        chains.push(Chain { name: "filter-prerouting".to_string(), base, rules });
     }
     chains
 }
@@ -102,7 +113,7 @@ fn to_tunnel(family: Family) -> Statement {
     Statement::Member(vec![Load::Protocol, Load::Port], Sense::Is, set)
 }
 
-fn far(family: Family, side: Side, sense: Sense) -> Statement {
-    let set = Set { role: Role::FarNodes, family };
+fn member(role: Role, family: Family, side: Side, sense: Sense) -> Statement {
+    let set = Set { role, family };
     Statement::Member(vec![Load::Address(family, side)], sense, set)
 }

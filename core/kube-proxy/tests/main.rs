@@ -7,5 +7,6 @@ mod host;
 mod host_ports;
 mod limits;
 mod model;
+mod paths;
 mod policies;
 mod routes;

@@ -95,7 +95,7 @@ fn wireguard_mode_neither_sends_nor_accepts_plaintext() {
     plan.encrypt(&cluster);
     let routes: Vec<String> = plan.routes.iter().map(ToString::to_string).collect();
     let wanted = ["10.42.0.0/16", "10.42.1.0/24", "fd42::/48"];
-    assert_eq!(routes, wanted.map(|pods| format!("{pods} unreachable without a key")));
+    assert_eq!(routes, wanted.map(|pods| format!("{pods} unreachable")));
     let rules = tunnel_rules(&plan, "kn1", "kn1wg").unwrap();
     let wanted = r#"chain filter-prerouting {
   type filter hook prerouting priority -300

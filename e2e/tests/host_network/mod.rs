@@ -281,7 +281,8 @@ fn routes_to_other_nodes_are_restored_after_a_link_flap_or_flush() {
         let up = start(machine, "--nodes 2", None);
         let netns = machine.path("root/var/lib/knarr/nodes/node-1-2/netns");
         let second = |command: &str| sh(&format!("nsenter --net={} {command}", netns.display()));
-        let routes = || [sh("ip route show proto 107"), second("ip route show proto 107")];
+        let show = "ip route show proto 107 type unicast";
+        let routes = || [sh(show), second(show)];
         eventually(PATIENCE, "both nodes have routes", || {
             routes().iter().all(|found| !found.is_empty())
         });

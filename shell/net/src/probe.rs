@@ -10,7 +10,7 @@ use nix::sched::{CloneFlags, unshare};
 
 use crate::nfnetlink::Messages;
 use crate::routes::PROTOCOL;
-use crate::rtnetlink::{Route, link, put_veth_peer};
+use crate::rtnetlink::{Route, UNREACHABLE, link, put_veth_peer};
 use crate::veth::{NetError, Network, during, refused, within};
 use crate::{Table, inside};
 
@@ -85,5 +85,7 @@ impl Network {
 
 /// A route's destination and the name of its link.
 pub(crate) fn routed_range(route: &Route) -> Option<(Cidr, String)> {
-    Some((route.range()?, if_indextoname(route.link?).ok()?.to_string_lossy().into_owned()))
+    // An unreachable IPv6 route names the loopback link.
+    let link = route.link.filter(|_| route.kind != UNREACHABLE)?;
+    Some((route.range()?, if_indextoname(link).ok()?.to_string_lossy().into_owned()))
 }

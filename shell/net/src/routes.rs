@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use knarr_api_core::ip::{Cidr, Family};
+use knarr_kube_proxy_core::links::Sysctl;
 use knarr_kube_proxy_core::{PodRoute, RoutePlan, Way};
 use nix::net::if_::if_indextoname;
 
 use crate::monitor::{KernelChange, Monitor};
-use crate::rtnetlink::{Route, SCOPE_LINK, UNREACHABLE};
+use crate::rtnetlink::{MAIN_TABLE, Route, SCOPE_LINK, UNICAST, UNREACHABLE};
 use crate::veth::{NetError, Network, during, refused};
 use crate::{tunnel, wireguard};
 
@@ -51,7 +52,10 @@ impl RouteWatch {
             KernelChange::Link | KernelChange::AddressRemoved => true,
             // A virtual IP is a deprecated address, and is renewed all the time.
             KernelChange::AddressAdded { deprecated } => !deprecated,
-            KernelChange::Route { protocol, prefix } => protocol == PROTOCOL || prefix == 0,
+            // Any route but a host route may cover the node's Pod CIDR.
+            KernelChange::Route { protocol, prefix } => {
+                protocol == PROTOCOL || !matches!(prefix, 32 | 128)
+            }
             _ => false,
         };
         self.0.next(matters).await;
@@ -129,6 +133,74 @@ impl Network {
         let present = self.pod_routes(metric(instance), links).await?;
         let present: BTreeSet<PodRoute> = present.into_iter().map(|(route, _)| route).collect();
         Ok(plan.routes.symmetric_difference(&present).copied().collect())
+    }
+
+    /// The Pod CIDRs that the kernel routes through an instance's tunnel.
+    ///
+    /// # Errors
+    /// [`NetError`].
+    pub async fn tunnelled_ranges(&self, instance: &str) -> Result<BTreeSet<Cidr>, NetError> {
+        let links = Links { tunnel: None, wireguard: None };
+        let routes = self.pod_routes(metric(instance), links).await?;
+
+        let tunnelled = routes.iter().filter(|(route, _)| matches!(route.way, Way::Tunnel(_)));
+        Ok(tunnelled.map(|(route, _)| route.pods).collect())
+    }
+
+    /// The destinations of other programs' routes and of subnets that overlap `ranges`. Default
+    /// routes are left out, also in the two halves that VPNs use.
+    ///
+    /// # Errors
+    /// [`NetError`].
+    pub async fn foreign_routes(&self, ranges: &[Cidr]) -> Result<Vec<Cidr>, NetError> {
+        let overlaps = |destination: Cidr| ranges.iter().any(|range| range.overlaps(&destination));
+        let routes = self.routes_where(|route| {
+            route.protocol != PROTOCOL
+                && route.table == MAIN_TABLE
+                && route.kind == UNICAST
+                && route.prefix > 1
+                && route.range().is_some_and(overlaps)
+        });
+        Ok(routes.await?.iter().filter_map(Route::range).collect())
+    }
+
+    /// The indexes of the links on which the probes of a plan's paths arrive.
+    ///
+    /// # Errors
+    /// [`NetError`].
+    pub async fn probe_links(
+        &self,
+        instance: &str,
+        plan: &RoutePlan,
+    ) -> Result<BTreeSet<u32>, NetError> {
+        let mut subnets = self.links_of_ranges().await?;
+        subnets.retain(|(_, subnet)| plan.paths.iter().any(|path| subnet.contains(path.next_hop)));
+
+        let tunnel = self.find(&tunnel::link_name(instance)).await?.map(|link| link.index);
+        Ok(subnets.into_iter().map(|(link, _)| link).chain(tunnel).collect())
+    }
+
+    /// Ignores ICMP redirects on the links of a plan's direct routes, which they would override for
+    /// five minutes. Machine-wide forwarding implies this, but forwarding per link does not.
+    ///
+    /// # Errors
+    /// [`NetError`].
+    pub async fn ignore_redirects(&self, plan: &RoutePlan) -> Result<(), NetError> {
+        for (link, subnet) in self.links_of_ranges().await? {
+            let uses_link =
+                |route: &PodRoute| matches!(route.way, Way::Gateway(hop) if subnet.contains(hop));
+            if !plan.routes.iter().any(uses_link) {
+                continue;
+            }
+
+            let sysctl = match subnet.family() {
+                Family::V4 => Sysctl::IgnoreRedirectsV4,
+                Family::V6 => Sysctl::IgnoreRedirectsV6,
+            };
+            let name = if_indextoname(link).map_err(during("find the name of a link"))?;
+            self.manage_sysctls(&name.to_string_lossy(), &[sysctl])?;
+        }
+        Ok(())
     }
 
     /// The uplink MTUs for the families of these addresses. The kernel is asked for the route to an

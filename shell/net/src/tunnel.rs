@@ -1,4 +1,4 @@
-//! The VXLAN tunnel to nodes that are not on the same link. One device serves all of them: routes
+//! The VXLAN tunnel to nodes that no direct route reaches. One device serves all of them: routes
 //! carry each packet's destination (`external`), and the payload is an IP packet without an
 //! Ethernet header (`gpe`), so no MAC addresses need to be learned or distributed.
 
@@ -79,19 +79,61 @@ impl Network {
             self.tunnel_rules(instance, |table| table.replace(guard))?;
         }
         if !plan.has_tunnels() {
-            self.detach(&name).await?;
+            if !self.keeps_unrouted_tunnel(&name, plan).await? {
+                self.detach(&name).await?;
+            }
             if guard.is_none() {
                 self.tunnel_rules(instance, Table::remove)?;
             }
             return Ok(None);
         }
-        if self.find(&name).await?.is_none() {
-            // The tunnel link has no MAC address, so udev has none to replace.
-            let made =
-                self.netlink(|host| host.create_link((&name, "vxlan"), 0, |_| {}, vxlan_options));
-            made.await.map_err(refused(format!("create the tunnel {name}")))?;
-        }
+
+        self.create_tunnel(&name).await?;
         self.bring_up(&name, OVERHEAD, plan).await.map(Some)
+    }
+
+    /// Whether the link stays without routes: for probes, or because connections from before a
+    /// change to direct routes may use its address.
+    async fn keeps_unrouted_tunnel(&self, name: &str, plan: &RoutePlan) -> Result<bool, NetError> {
+        if plan.standby.is_empty() {
+            return Ok(false);
+        }
+        let Some(link) = self.find(name).await? else { return Ok(false) };
+
+        let is_own = |address| plan.own_pods.iter().any(|pods| pods.network() == address);
+        let addresses = self.all_addresses().await?;
+        Ok(plan.probes_tunnel
+            || addresses.iter().any(|it| it.link == link.index && is_own(it.local)))
+    }
+
+    /// Makes the tunnel receive probes, if the plan asks for that. [`Self::set_pod_routes`] must
+    /// have loaded the plan's rules. This is a separate step so that its failure affects no route.
+    ///
+    /// # Errors
+    /// The kernel lacks VXLAN, or the port is in use.
+    pub async fn open_tunnel_for_probes(
+        &self,
+        instance: &str,
+        plan: &RoutePlan,
+    ) -> Result<(), NetError> {
+        let name = link_name(instance);
+        if !plan.probes_tunnel || self.find(&name).await?.is_some_and(|link| link.up) {
+            return Ok(());
+        }
+
+        self.create_tunnel(&name).await?;
+        let sysctls = router_sysctls(plan.own_pods.iter().map(Cidr::network));
+        self.set_up(&name, &LinkSpec { up: true, sysctls, ..LinkSpec::default() }).await
+    }
+
+    async fn create_tunnel(&self, name: &str) -> Result<(), NetError> {
+        if self.find(name).await?.is_some() {
+            return Ok(());
+        }
+
+        // The tunnel link has no MAC address, so udev has none to replace.
+        let made = self.netlink(|host| host.create_link((name, "vxlan"), 0, |_| {}, vxlan_options));
+        made.await.map_err(refused(format!("create the tunnel {name}")))
     }
 
     /// Brings a tunnel link up, with its MTU reduced by `overhead`. Returns its index.

@@ -3,15 +3,20 @@
 //! Routes that the kernel or another program removes are restored. The routes stay on exit, so
 //! traffic keeps flowing.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod annotations;
+mod probing;
+
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::Cidr;
-use knarr_client::{Client, ClientError, PatchType};
+use knarr_client::{Client, ClientError};
 use knarr_informer::{Informers, Scope};
 use knarr_json_core::{Value, json};
+use knarr_kube_proxy_core::paths::{
+    PATH_REPORT, PathReport, PodRouting, Selection, links_annotation,
+};
 use knarr_kube_proxy_core::{
     LINKS, NodeTable, POD_ROUTERS, PodRoute, PublicKey, RoutePlan, WIREGUARD_ENDPOINTS,
     WIREGUARD_KEY,
@@ -20,6 +25,8 @@ use knarr_net::{HostNetwork, NetError, Network, RouteWatch};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
+
+use crate::probing::Targets;
 
 /// The length of the queue of watch events.
 const MAX_ITEMS: usize = 256;
@@ -47,6 +54,9 @@ pub struct RoutesConfig {
     pub instance: String,
     /// The encryption of Pod traffic between nodes.
     pub encryption: Encryption,
+    /// How nodes on the same link are reached. `None` if a CNI provider owns the Pod network: then
+    /// no path is probed, and the node's own Pod CIDRs get no route.
+    pub routing: Option<PodRouting>,
     /// The node's public addresses, if it is behind NAT.
     pub external_ips: Vec<IpAddr>,
     /// The cluster's Pod CIDRs.
@@ -61,8 +71,13 @@ struct Routes {
     network: Network,
     nodes: NodeTable,
     client: Client,
-    /// The published value of the Node's links annotation.
-    told: String,
+    /// The annotations for [`annotations::publish`].
+    annotations: watch::Sender<Value>,
+    /// `None` until the first plan.
+    probe_targets: watch::Sender<Option<Targets>>,
+    probe_results: watch::Receiver<(Selection, PathReport)>,
+    /// Why the tunnel cannot receive probes.
+    tunnel_error: Option<String>,
     /// This node's WireGuard key, if it encrypts.
     key: Option<PublicKey>,
     /// Whether the kernel's routes are up to date.
@@ -99,6 +114,11 @@ fn joined(addresses: &[IpAddr]) -> Option<String> {
     (!words.is_empty()).then(|| words.join(","))
 }
 
+/// Sends a value, unless the channel already holds it.
+fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| std::mem::replace(current, value) != *current);
+}
+
 /// Waits for the shutdown signal.
 async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
@@ -127,27 +147,14 @@ pub async fn run(
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), NetError> {
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
-    let mut subscription = JoinSet::new();
-    subscription.spawn(informers.subscribe(Scope::network_of_nodes(), send));
+    let mut tasks = JoinSet::new();
+    tasks.spawn(informers.subscribe(Scope::network_of_nodes(), send));
+
     let network = Network::open()?;
-    let (mut kernel, table) = (RouteWatch::open()?, network.watch_tunnel_rules(&config.instance)?);
-    let key = match config.encryption {
-        Encryption::None => None,
-        Encryption::WireGuard => Some(network.wireguard(&config.instance).await?),
-    };
-    let mut routes = Routes {
-        config,
-        network,
-        key,
-        nodes: NodeTable::default(),
-        client: informers.client().clone(),
-        told: String::new(),
-        done: false,
-        applied: None,
-        drifted: Vec::new(),
-        failure: String::new(),
-        started: Instant::now(),
-    };
+    let mut kernel = RouteWatch::open()?;
+    let table = network.watch_tunnel_rules(&config.instance)?;
+    let mut routes = Routes::start(config, network, informers.client(), &mut tasks).await?;
+
     loop {
         let waits = routes.nodes.is_synced() && !routes.done;
         tokio::select! {
@@ -161,6 +168,10 @@ pub async fn run(
                 }
             }
             Ok(()) = routes.config.pod_routers.changed() => {
+                routes.done = false;
+                routes.commit().await;
+            }
+            Ok(()) = routes.probe_results.changed() => {
                 routes.done = false;
                 routes.commit().await;
             }
@@ -185,6 +196,46 @@ pub async fn run(
 }
 
 impl Routes {
+    /// Reads the kernel's state, and adds the prober and the annotation writer to `tasks`.
+    async fn start(
+        config: RoutesConfig,
+        network: Network,
+        client: &Client,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<Self, NetError> {
+        let key = match config.encryption {
+            Encryption::None => None,
+            Encryption::WireGuard => Some(network.wireguard(&config.instance).await?),
+        };
+
+        // The previous process's routes stay until probes say otherwise.
+        let tunnelled = network.tunnelled_ranges(&config.instance).await?;
+        let inherited = Selection { tunnelled, probes_tunnel: false };
+        let (results, probe_results) = watch::channel((inherited, PathReport::default()));
+        let (probe_targets, targets) = watch::channel(None);
+        tasks.spawn(probing::run(targets, results));
+
+        let (annotations, wanted) = watch::channel(Value::Null);
+        tasks.spawn(annotations::publish(client.clone(), config.node_name.clone(), wanted));
+
+        Ok(Self {
+            config,
+            network,
+            key,
+            nodes: NodeTable::default(),
+            client: client.clone(),
+            annotations,
+            probe_targets,
+            probe_results,
+            tunnel_error: None,
+            done: false,
+            applied: None,
+            drifted: Vec::new(),
+            failure: String::new(),
+            started: Instant::now(),
+        })
+    }
+
     /// Applies pending changes, once the Node watch has synced.
     async fn commit(&mut self) {
         if self.done || !self.nodes.is_synced() {
@@ -223,8 +274,15 @@ impl Routes {
     /// The connected subnets, the route plan and the uplink's MTU.
     async fn plan(&self) -> Result<(Vec<Cidr>, (RoutePlan, u32)), NetError> {
         let links = self.network.neighbourhoods().await?;
-        let mut plan = self.nodes.routes(&self.config.node_name, &links);
+        let selection = self.probe_results.borrow().0.clone();
+
+        let mut plan = self.nodes.selected_routes(&self.config.node_name, &links, &selection);
         plan.encrypt(&self.config.cluster_cidrs);
+        if self.config.routing.is_some() {
+            let foreign = self.network.foreign_routes(&plan.own_pods).await?;
+            plan.reject_unused_addresses(&foreign);
+        }
+
         let mtu = self.network.mtu_of(&plan.own).await?;
         Ok((links, (plan, mtu)))
     }
@@ -240,8 +298,10 @@ impl Routes {
         }
         self.drifted = self.network.drifted_pod_routes(&self.config.instance, &wanted.0).await?;
         self.done &= self.drifted.is_empty();
-        self.follow_uplinks(&wanted.0.own, &links).await;
-        Ok(())
+
+        self.configure_uplinks(&wanted.0).await;
+        self.open_tunnel_for_probes(&wanted.0).await;
+        self.publish(&wanted.0, &links).await
     }
 
     /// Whether the Node's annotations have this node's key and endpoints (or none, without
@@ -289,8 +349,18 @@ impl Routes {
         if self.applied.is_some() && self.drifted.is_empty() {
             self.drifted = self.network.drifted_pod_routes(&self.config.instance, &plan).await?;
         }
-        let done = self.network.set_pod_routes(&self.config.instance, &plan).await?;
-        if done.added + done.removed > 0 {
+
+        let applied = self.network.set_pod_routes(&self.config.instance, &plan).await;
+        if applied.is_ok() {
+            self.configure_uplinks(&plan).await;
+            self.open_tunnel_for_probes(&plan).await;
+        }
+        // Also after a failure, which a changed setting or a probe result may be needed to end.
+        self.publish(&plan, &links).await?;
+        let done = applied?;
+
+        let has_peers = plan.routes.iter().any(|route| !plan.own_pods.contains(&route.pods));
+        if done.removed > 0 || (done.added > 0 && has_peers) {
             info!(
                 added = done.added,
                 removed = done.removed,
@@ -302,44 +372,65 @@ impl Routes {
                 if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
             HostNetwork::current().restored(&format!("routes to other nodes: {first}{more}"));
         }
-        self.follow_uplinks(&plan.own, &links).await;
         self.applied = Some((plan, mtu));
         Ok(links)
     }
 
-    async fn follow_uplinks(&mut self, own: &[IpAddr], links: &[Cidr]) {
-        if let Err(error) = self.network.forward_from_uplinks(own).await {
+    async fn configure_uplinks(&self, plan: &RoutePlan) {
+        if let Err(error) = self.network.forward_from_uplinks(&plan.own).await {
             warn!(
                 %error,
                 "failed to enable forwarding; traffic from other machines may not reach Pods"
             );
         }
-        if !own.is_empty() {
-            self.publish_links(links).await;
+        if let Err(error) = self.network.ignore_redirects(plan).await {
+            warn!(%error, "failed to turn off ICMP redirects, which can divert Pod traffic");
         }
     }
 
-    /// Publishes the connected subnets on the Node, for path tracing. Host routes, such as those of
-    /// Pods, are left out.
-    async fn publish_links(&mut self, links: &[Cidr]) {
-        let wide = |link: &&Cidr| link.prefix() < link.family().bits();
-        let ranges = links.iter().filter(wide).filter(|link| !link.network().is_loopback());
-        let ranges: BTreeSet<String> = ranges.map(ToString::to_string).collect();
-        let links = ranges.into_iter().collect::<Vec<_>>().join(",");
-        if links == self.told {
-            return;
+    async fn open_tunnel_for_probes(&mut self, plan: &RoutePlan) {
+        let opened = self.network.open_tunnel_for_probes(&self.config.instance, plan).await;
+        let error = opened.err().map(|error| {
+            format!("failed to {error}; it needs the kernel module vxlan and a free UDP port 4790")
+        });
+
+        if let Some(error) = error.as_ref().filter(|_| error != self.tunnel_error) {
+            warn!("{error}");
         }
-        match self.annotate(json!({LINKS: links})).await {
-            Ok(()) => self.told = links,
-            Err(error) => warn!(%error, "failed to publish the Node's link networks"),
+        self.tunnel_error = error;
+    }
+
+    /// Passes the plan's paths to the prober, and the subnets and probe results to the Node.
+    async fn publish(&self, plan: &RoutePlan, links: &[Cidr]) -> Result<(), NetError> {
+        // The Node is not registered yet.
+        if plan.own.is_empty() {
+            return Ok(());
         }
+
+        let targets = Targets {
+            paths: plan.paths.clone(),
+            links: self.network.probe_links(&self.config.instance, plan).await?,
+        };
+        send_if_changed(&self.probe_targets, Some(targets));
+
+        let mut report = self.probe_results.borrow().1.clone();
+        report.tunnel_error.clone_from(&self.tunnel_error);
+        let routing = self.config.routing.filter(|_| self.key.is_none());
+        let links = links_annotation(links, routing);
+        let annotations = json!({LINKS: links, PATH_REPORT: report.annotation()});
+
+        if self.nodes.pod_routing(&self.config.node_name) == routing {
+            send_if_changed(&self.annotations, annotations);
+        } else {
+            // Written even if unchanged: the Node may have lost its annotations.
+            self.annotations.send_replace(annotations);
+        }
+        Ok(())
     }
 
     /// Sets annotations of the Node.
     async fn annotate(&self, annotations: Value) -> Result<(), ClientError> {
-        let key = ObjectKey::new("", &self.config.node_name);
-        let patch = json!({"metadata": {"annotations": annotations}});
-        self.client.patch(NodeTable::NODES, &key, "", PatchType::Merge, &patch).await.map(drop)
+        annotations::patch(&self.client, &self.config.node_name, annotations).await
     }
 }
 

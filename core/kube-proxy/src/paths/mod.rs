@@ -1,0 +1,121 @@
+//! Chooses between a direct route and the tunnel for nodes on the same link.
+//!
+//! Sharing a subnet does not prove that a direct route works: cloud networks drop packets whose
+//! source or destination is not the machine's address. Nodes therefore exchange [`Probe`]s with
+//! Pod addresses, the [`Prober`] chooses a [`Transport`] for each [`Path`], and each Node carries
+//! the result as a [`PathReport`].
+//!
+//! Both ends must choose alike, or `rp_filter` drops their packets. They derive the setting from
+//! the same Node objects, and a probe is a round trip, so they also measure the same.
+
+mod probe;
+mod prober;
+mod report;
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use knarr_api_core::ip::Cidr;
+
+pub use probe::{PROBE_HOP_LIMIT, PROBE_PORT, Probe, ProbeKind};
+pub use prober::{Prober, Selection};
+pub use report::{PATH_REPORT, PathReport, PathState};
+
+/// Precedes a node's [`PodRouting`] in its [`crate::LINKS`] annotation. Releases without probes
+/// overwrite that annotation at startup, so a rollback withdraws the setting.
+const ROUTING_PREFIX: &str = "routing=";
+
+/// The setting of `--pod-routing`. Between two nodes, the greater one applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PodRouting {
+    /// A direct route, or the tunnel if only that works.
+    Auto,
+    /// The tunnel, once it is shown to work.
+    PreferVxlan,
+    /// Always the tunnel.
+    Vxlan,
+    /// Always a direct route.
+    Direct,
+}
+
+impl PodRouting {
+    /// All settings.
+    pub const ALL: [Self; 4] = [Self::Auto, Self::Direct, Self::PreferVxlan, Self::Vxlan];
+
+    /// The flag's value.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::PreferVxlan => "prefer-vxlan",
+            Self::Vxlan => "vxlan",
+            Self::Direct => "direct",
+        }
+    }
+
+    /// The inverse of [`Self::name`].
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|routing| routing.name() == name)
+    }
+
+    /// Reads a [`crate::LINKS`] annotation. `None` if the node answers no probes.
+    pub(crate) fn from_links(annotation: &str) -> Option<Self> {
+        annotation.split(',').find_map(|word| Self::parse(word.strip_prefix(ROUTING_PREFIX)?))
+    }
+
+    fn preferred(self) -> Transport {
+        match self {
+            Self::Auto | Self::Direct => Transport::Direct,
+            Self::PreferVxlan | Self::Vxlan => Transport::Tunnel,
+        }
+    }
+
+    fn fallback(self) -> Option<Transport> {
+        match self {
+            Self::Auto => Some(Transport::Tunnel),
+            Self::PreferVxlan => Some(Transport::Direct),
+            Self::Vxlan | Self::Direct => None,
+        }
+    }
+
+    /// The transport to use, given the one that probes have selected.
+    pub(crate) fn transport(self, selected: Transport) -> Transport {
+        if self.fallback().is_some() { selected } else { self.preferred() }
+    }
+}
+
+/// The value of a node's [`crate::LINKS`] annotation. Single addresses are left out.
+pub fn links_annotation(links: &[Cidr], routing: Option<PodRouting>) -> String {
+    let is_subnet = |link: &&Cidr| link.prefix() < link.family().bits();
+    let subnets = links.iter().filter(is_subnet).filter(|link| !link.network().is_loopback());
+    let subnets: BTreeSet<String> = subnets.map(ToString::to_string).collect();
+
+    let routing = routing.map(|routing| format!("{ROUTING_PREFIX}{}", routing.name()));
+    subnets.into_iter().chain(routing).collect::<Vec<_>>().join(",")
+}
+
+/// How packets travel to a node on the same link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    /// With their Pod addresses.
+    Direct,
+    /// Encapsulated in VXLAN-GPE.
+    Tunnel,
+}
+
+/// The path to one Pod CIDR of an on-link node that answers probes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Path {
+    /// The peer's name.
+    pub node: String,
+    /// The peer's on-link address, which is also its tunnel endpoint.
+    pub next_hop: IpAddr,
+    /// The peer's Pod CIDR.
+    pub pods: Cidr,
+    /// This node's Pod CIDR of the same family.
+    pub own_pods: Cidr,
+    /// The setting that applies to the two nodes.
+    pub routing: PodRouting,
+}

@@ -1,0 +1,37 @@
+//! Writes the annotations of this node's Node.
+
+use knarr_api_core::ObjectKey;
+use knarr_client::{Client, ClientError, PatchType};
+use knarr_json_core::{Value, json};
+use knarr_kube_proxy_core::NodeTable;
+use tokio::sync::watch;
+use tracing::warn;
+
+use crate::RETRY;
+
+/// Sets annotations; a null value removes one.
+pub(crate) async fn patch(
+    client: &Client,
+    node: &str,
+    annotations: Value,
+) -> Result<(), ClientError> {
+    let key = ObjectKey::new("", node);
+    let patch = json!({"metadata": {"annotations": annotations}});
+    client.patch(NodeTable::NODES, &key, "", PatchType::Merge, &patch).await.map(drop)
+}
+
+/// Writes the latest annotations whenever they change, at most once per [`RETRY`].
+pub(crate) async fn publish(client: Client, node: String, mut wanted: watch::Receiver<Value>) {
+    let mut has_failed = false;
+
+    while has_failed || wanted.changed().await.is_ok() {
+        let annotations = wanted.borrow_and_update().clone();
+        let patched = patch(&client, &node, annotations).await;
+
+        if let (Err(error), false) = (&patched, has_failed) {
+            warn!(%error, "failed to publish the Node's subnets and path probes; will retry");
+        }
+        has_failed = patched.is_err();
+        tokio::time::sleep(RETRY).await;
+    }
+}
