@@ -73,6 +73,7 @@ mod package;
 mod past;
 mod pod_certificates;
 mod pod_facts;
+mod pod_routing;
 mod policies;
 mod programs;
 mod prometheus;

@@ -6,4 +6,5 @@ extern crate alloc;
 
 pub mod host;
 pub mod objects;
+pub mod paths;
 pub mod verdict;

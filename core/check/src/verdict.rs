@@ -59,6 +59,8 @@ pub struct Findings {
     pub services: Vec<String>,
     /// The Service's node port.
     pub node_port: u16,
+    /// See [`crate::paths::notes`].
+    pub path_notes: Vec<String>,
 }
 
 impl NodeInfo {
@@ -442,7 +444,7 @@ mod tests {
             ],
             services: vec!["10.43.0.9".to_owned()],
             node_port: 30000,
-            clients: Vec::new(),
+            ..Findings::default()
         };
         for client in [
             probe("client-0", "a", "10.42.1.3", false),

@@ -1,15 +1,15 @@
-//! Explains which network policies block a connection between two Pods.
+//! Explains which network policies or routes block a connection between two Pods.
 
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_kube_proxy_core::{Access, Connection, Direction, Protocol};
+use knarr_kube_proxy_core::{Access, Connection, Direction, Family, Protocol};
 
 use crate::policies::{addresses, judge, pair};
 use crate::snapshot::{Unknown, or_nothing};
 use crate::target::pod;
-use crate::{Code, Finding, Snapshot};
+use crate::{Code, Finding, Snapshot, node_paths};
 
 /// Why a Pod does not reach a port of another: `FROM TO:PORT`, each a Pod or a workload.
 ///
@@ -48,6 +48,11 @@ fn between(
         }
     }
     let whom = format!("TCP port {port} of pod/{}", to.name());
+
+    if let Some(blocked) = node_paths::between_pods([&from, &to], Family::of(other), cluster) {
+        let finding = from.finding(Code::ConnectionDenied, &format!("cannot connect to {whom}"));
+        return Ok(finding.because(causes).because([blocked]));
+    }
     Ok(match causes.is_empty() {
         true => {
             let free = format!("can connect to {whom}: no network policy denies it");

@@ -48,6 +48,7 @@ mod names;
 mod namespaces;
 mod network_policy;
 mod node;
+mod node_paths;
 mod object;
 mod pod;
 mod policies;

@@ -9,7 +9,7 @@ use knarr_api_core::{LabelSelector, Resource};
 
 use crate::references::alternatives;
 use crate::snapshot::Unknown;
-use crate::{Code, Finding, NODES, Object, Snapshot, labels, text};
+use crate::{Code, Finding, NODES, Object, Snapshot, labels, node_paths, text};
 
 pub(crate) const RUNTIME_CLASSES: Resource = Resource::new("node.k8s.io/v1", "runtimeclasses");
 
@@ -29,7 +29,7 @@ pub(crate) fn addresses(node: &Object<'_>) -> Vec<IpAddr> {
 }
 
 /// Why a node takes no Pods, or is unreachable.
-pub(crate) fn explain(node: &Object<'_>, _: &Snapshot) -> Option<Finding> {
+pub(crate) fn explain(node: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let check = "check that the machine is up, reaches the API server, and runs `knarr agent`";
     let ready = match node.condition("Ready") {
         None => Some(
@@ -57,7 +57,8 @@ pub(crate) fn explain(node: &Object<'_>, _: &Snapshot) -> Option<Finding> {
             .remedy(format!("kubectl uncordon {}", node.name()))
     });
     let finding = node.finding(Code::NodeUnavailable, "is not fully available for Pods");
-    finding.because(ready).because(pressure).because(cordoned).if_caused()
+    let blocked = node_paths::of_node(node, cluster);
+    finding.because(ready).because(pressure).because(blocked).because(cordoned).if_caused()
 }
 
 pub(crate) fn runtime_class(class: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {

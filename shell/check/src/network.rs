@@ -92,6 +92,10 @@ impl Check {
         progress(&format!("{count} {noun}, image {image}, namespace {}", self.namespace));
         self.start_servers(&image, &mut findings).await?;
         self.run_clients(&image, &mut findings).await?;
+
+        // Listed again, because a node that has just started had no probe results yet.
+        let list = self.client.list(NODES, "", "").await?;
+        findings.path_notes = knarr_check_core::paths::notes(&list);
         Ok(findings)
     }
 

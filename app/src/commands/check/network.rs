@@ -73,6 +73,10 @@ fn report(findings: &Findings) -> Result<(), Fatal> {
         reasons.iter().for_each(|why| println!("         {why}"));
         failed += usize::from(!reasons.is_empty());
     }
+    if failed > 0 {
+        findings.path_notes.iter().for_each(|note| println!("note   {note}"));
+    }
+
     let skipped: Vec<&str> =
         findings.nodes.iter().filter(|node| !node.ready).map(|node| node.name.as_str()).collect();
     match (failed, skipped.is_empty()) {

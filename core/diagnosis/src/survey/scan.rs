@@ -11,7 +11,7 @@ use knarr_json_core::Value;
 use super::{Limits, Survey, sample};
 use crate::object::singular;
 use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS};
-use crate::{CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, items, pod, text};
+use crate::{CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, items, node_paths, pod, text};
 
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
 
@@ -194,8 +194,13 @@ impl<'a> Scan<'a> {
 
     fn add_kind(&mut self, resource: Resource, suspect: Option<Suspect>) -> Result<(), String> {
         let (objects, _) = self.list(resource, "", resource.plural)?;
-        let suspects = objects.into_iter().filter(|it| suspect.is_none_or(|test| test(it)));
-        let groups: Vec<Vec<&Value>> = suspects.map(|it| [it].into()).collect();
+        let (mut suspects, others): (Vec<_>, Vec<_>) =
+            objects.into_iter().partition(|it| suspect.is_none_or(|test| test(it)));
+        if resource == NODES {
+            suspects.extend(node_paths::blocked_among(&others));
+        }
+
+        let groups: Vec<Vec<&Value>> = suspects.into_iter().map(|it| [it].into()).collect();
         let max = self.limits.explained * if suspect.is_some() { 1 } else { 4 };
         self.add_groups(resource, &groups, max, resource.plural);
         Ok(())

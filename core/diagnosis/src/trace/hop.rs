@@ -7,9 +7,10 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_api_core::ip::Cidr;
+use knarr_api_core::ip::{Cidr, Family};
 use knarr_api_core::{ObjectKey, encoded};
 use knarr_json_core::Value;
+use knarr_kube_proxy_core::paths::{Path, PathState, PodRouting};
 use knarr_kube_proxy_core::{
     Access, Connection, Direction, LINKS, TUNNEL_PORT, Target, WIREGUARD_PORT, Way,
 };
@@ -21,7 +22,8 @@ use crate::listeners::Listeners;
 use crate::policies::{addresses, judge, pair};
 use crate::snapshot::Unknown;
 use crate::{
-    Code, Finding, NODE_SUMMARIES, Object, PODS, items, network_policy, pod, policy_rules, text,
+    Code, Finding, NODE_SUMMARIES, Object, PODS, items, network_policy, node_paths, pod,
+    policy_rules, text,
 };
 
 /// The number of endpoints whose nodes are asked for their sockets.
@@ -154,6 +156,13 @@ impl Client<'_> {
             steps.push(Step::end("route", Finding::new(Code::NoRoute, route).remedy(remedy)));
             return Ok((kind, steps));
         }
+        if let Place::Pod(pod) = place
+            && let Some(blocked) =
+                node_paths::between_pods([&self.pod, pod], Family::of(to), self.cluster)
+        {
+            steps.push(Step::end("route", blocked));
+            return Ok((kind, steps));
+        }
         steps.push(Step::passed("route", Finding::new(Code::Passed, route)));
         let Place::Pod(pod) = place else { return Ok((kind, steps)) };
         let is_local = in_host_network(&self.pod) && node_of(pod) == node_of(&self.pod);
@@ -220,6 +229,13 @@ impl Client<'_> {
         let plan = nodes.routes(own, links.as_deref().unwrap_or_default());
         let route = plan.routes.iter().find(|route| route.pods.contains(to));
         let routers = nodes.pod_routers(own).unwrap_or_default();
+
+        if let Some(path) = plan.paths.iter().find(|path| path.pods.contains(to)) {
+            let state = PathState::between([self.node(own)?, self.node(node)?], Family::of(to));
+            let (kind, how) = describe_path(path, state);
+            return Ok((kind, format!("{ends}, {how}")));
+        }
+
         Ok(match route.map(|route| route.way) {
             Some(Way::Gateway(at)) if routers.contains(&at) => {
                 (Kind::Router, format!("{ends}, via the BGP router {at}"))
@@ -329,4 +345,19 @@ fn in_host_network(pod: &Object<'_>) -> bool {
 
 fn node_of<'a>(pod: &Object<'a>) -> &'a str {
     pod.text("/spec/nodeName")
+}
+
+/// The route to a node on the same link, given the state that its ends report.
+fn describe_path(path: &Path, state: Option<PathState>) -> (Kind, String) {
+    let at = path.next_hop;
+    let forced = (path.routing == PodRouting::Vxlan).then_some(PathState::Tunnel);
+
+    match state.or(forced) {
+        Some(state @ (PathState::Tunnel | PathState::TunnelFallback)) => {
+            let cause = state.cause();
+            (Kind::Tunnel, format!("tunnelled to UDP port {TUNNEL_PORT} of {at}: {cause}"))
+        }
+        Some(state) => (Kind::Gateway, format!("directly via {at}: {}", state.cause())),
+        None => (Kind::Gateway, format!("directly via {at}")),
+    }
 }
