@@ -3,8 +3,9 @@
 //!
 //! A port on the nodes goes to one Service, and reserved ports to none. The current holder keeps it
 //! ([`precedence`]); otherwise the owner of an old Service could take over another's traffic.
-//! Services with a `loadBalancerClass` are ignored.
+//! Services with a `loadBalancerClass` are ignored, except the [`gateway`]'s.
 
+mod gateway;
 mod pool_status;
 mod pools;
 mod reserved;
@@ -102,7 +103,8 @@ fn rivals(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     keys.extend(reserved::affected(view, delta).into_iter().map(key));
     let wanted = |row| {
         let service = Service::of(row);
-        (&service.ingress, &service.wish, &service.balanced_ports, &service.cluster_ips)
+        let addresses = (&service.ingress, service.assigned());
+        (addresses, &service.wish, &service.balanced_ports, &service.cluster_ips)
     };
     if view.all(IP_POOLS).next().is_some() && delta.differs(wanted) {
         let addresses: BTreeSet<String> = delta.rows().flat_map(BY_ADDRESS.values).collect();
@@ -119,7 +121,7 @@ fn ports_at_nodes<'a>(
     row: &'a CachedObject,
 ) -> impl Iterator<Item = &'a str> + use<'a> {
     let service = Service::of(row);
-    let elsewhere = matches!(Source::of(view, row), Source::Pools(_));
+    let elsewhere = service.gateway.is_none() && matches!(Source::of(view, row), Source::Pools(_));
     let balanced = service.balanced_ports.iter().filter(move |_| !elsewhere);
     balanced.chain(&service.node_ports).map(|port| &**port)
 }
@@ -192,11 +194,12 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 /// Assigns or removes a Service's load balancer addresses.
 fn balance(view: &InformerCache, row: &CachedObject) -> Plan {
     let service = Service::of(row);
-    // Addresses from other controllers are left alone. The gateway gets an Event if one of its
-    // ports is taken.
+    if service.gateway.is_some() {
+        return gateway::balance(view, row);
+    }
+    // Addresses from other controllers are left alone.
     if service.has_other_balancer {
-        let refused = refusal(view, row).filter(|_| !service.balanced_ports.is_empty());
-        return refused.map_or(Plan::none(), |why| Plan::none().with_event(failed(row, &why)));
+        return Plan::none();
     }
     if service.balanced_ports.is_empty() || row.meta.deleting() {
         return Plan::writes(publish(row, &[]).into_iter().collect());
@@ -245,6 +248,8 @@ fn failed(row: &CachedObject, why: &str) -> Event {
 fn publish(row: &CachedObject, addresses: &[String]) -> Option<Write> {
     let tree = row.tree();
     let current = items(&tree, "/status/loadBalancer/ingress").map(|one| text(one, "/ip"));
+    // The gateways' own addresses stay until one from a pool replaces them.
+    let current = current.filter(|_| !Service::of(row).has_gateway_status());
     if current.eq(addresses.iter().map(String::as_str)) {
         return None;
     }
@@ -266,7 +271,9 @@ fn refusal(view: &InformerCache, row: &CachedObject) -> Option<String> {
         }
         let others = view.by_index(SERVICES, &BY_HOST_PORT, port);
         let mut others = others.filter(|other| other.key != row.key);
-        let at_nodes = |other| matches!(Source::of(view, other), Source::Nodes);
+        let at_nodes = |other| {
+            Service::of(other).gateway.is_some() || matches!(Source::of(view, other), Source::Nodes)
+        };
         let has_it = |other| {
             Service::of(other).node_ports.contains(port)
                 || precedence(view, other) < own && at_nodes(other)
@@ -290,8 +297,10 @@ enum Hold {
 /// The order in a port conflict: the current holder first, then the oldest Service.
 fn precedence(view: &InformerCache, row: &CachedObject) -> impl Ord + use<> {
     let service = Service::of(row);
+    let is_registered = service.gateway.as_ref().is_some_and(|it| !it.hosts.is_empty());
     let hold = match service.has_other_balancer {
-        true if !service.ingress.is_empty() => Hold::Some,
+        // The gateway's status is empty for a moment after it has lost a pool address.
+        true if is_registered || !service.ingress.is_empty() => Hold::Some,
         false if !held(view, row).is_empty() => Hold::All,
         _ => Hold::None,
     };

@@ -1,6 +1,7 @@
 //! The fields of Services that controllers read.
 
 use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -35,6 +36,8 @@ pub(crate) struct Service {
     pub(crate) has_other_balancer: bool,
     /// The addresses in its load balancer status, from any controller.
     pub(crate) ingress: Box<[IpAddr]>,
+    /// Set for the gateway's Service.
+    pub(crate) gateway: Option<Box<GatewayFacts>>,
     /// Its address request, if knarr assigns its addresses.
     pub(crate) wish: Option<Box<AddressWish>>,
     /// Whether it enables topology aware hints, which take precedence over `trafficDistribution`.
@@ -42,9 +45,48 @@ pub(crate) struct Service {
     has_local_policy: bool,
 }
 
+/// The fields that only the gateway's Service has.
+#[derive(Debug)]
+pub(crate) struct GatewayFacts {
+    /// The addresses of the gateways' hosts.
+    pub(crate) hosts: Vec<IpAddr>,
+    /// Its ports at an address from a pool, as `TCP/80`.
+    ports: Box<[Box<str>]>,
+    /// Whether its status is from a pool. Otherwise the gateways have written it.
+    has_pool_address: bool,
+}
+
+impl GatewayFacts {
+    fn of(annotations: &Annotations, spec: &Spec, status: &Status) -> Self {
+        let hosts = annotations.host_addresses.iter().flat_map(|list| list.split(','));
+        let mut modes = status.load_balancer.ingress.iter().map(|it| it.ip_mode.as_deref());
+
+        Self {
+            hosts: hosts.filter_map(|ip| ip.parse().ok()).collect(),
+            ports: spec.numbered(|port| port.port),
+            has_pool_address: modes.any(|mode| mode == Some("VIP")),
+        }
+    }
+}
+
 impl Service {
     pub(crate) fn of(row: &CachedObject) -> &Self {
         row.facts()
+    }
+
+    /// Whether the gateways, and no load balancer, have written its status.
+    pub(crate) fn has_gateway_status(&self) -> bool {
+        self.gateway.as_ref().is_some_and(|gateway| !gateway.has_pool_address)
+    }
+
+    /// The addresses that a load balancer has assigned to it.
+    pub(crate) fn assigned(&self) -> &[IpAddr] {
+        if self.has_gateway_status() { &[] } else { &self.ingress }
+    }
+
+    /// Its ports at an address from a pool.
+    fn pool_ports(&self) -> &[Box<str>] {
+        self.gateway.as_ref().map_or(&self.balanced_ports, |gateway| &gateway.ports)
     }
 
     /// Whether it has load balancer ports and the external traffic policy Local.
@@ -66,7 +108,7 @@ impl Service {
         let same_nodes = !self.has_local_policy && !other.has_local_policy
             || self.has_local_policy == other.has_local_policy && self.selector == other.selector;
         key(self).is_some_and(|own| Some(own) == key(other))
-            && !self.balanced_ports.iter().any(|port| other.balanced_ports.contains(port))
+            && !self.pool_ports().iter().any(|port| other.pool_ports().contains(port))
             && same_nodes
     }
 
@@ -98,6 +140,11 @@ pub(crate) struct AddressWish {
 }
 
 impl AddressWish {
+    /// Whether it names an address or a pool.
+    fn is_explicit(&self) -> bool {
+        !self.addresses.is_empty() || self.unreadable.is_some() || self.pool.is_some()
+    }
+
     fn of(annotations: Annotations, spec: &Spec) -> Self {
         let addresses = annotations.ips.or(annotations.metallb_ips).or(annotations.legacy_ips);
         let addresses = addresses.as_ref().or(spec.load_balancer_ip.as_ref());
@@ -140,6 +187,8 @@ struct Metadata {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Annotations {
+    #[serde(rename = "knarr.io/host-addresses")]
+    host_addresses: Option<Box<str>>,
     #[serde(rename = "service.kubernetes.io/topology-mode")]
     topology_mode: Option<Box<str>>,
     #[serde(rename = "service.kubernetes.io/topology-aware-hints")]
@@ -179,8 +228,9 @@ struct LoadBalancerStatus {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 struct Ingress {
+    ip_mode: Option<Box<str>>,
     ip: Option<Box<str>>,
 }
 
@@ -209,9 +259,17 @@ struct Port {
     protocol: Option<String>,
     port: u16,
     node_port: u16,
+    target_port: Value,
 }
 
 impl Spec {
+    /// The gateway's ports on the nodes. Several of its ports can have the same target.
+    fn host_ports(&self) -> Box<[Box<str>]> {
+        let target = |port: &Port| port.target_port.as_u64()?.try_into().ok();
+        let all = self.numbered(|port| target(port).unwrap_or(port.port));
+        BTreeSet::from_iter(all).into_iter().collect()
+    }
+
     /// Ports as `PROTOCOL/NUMBER`, without those that are 0.
     fn numbered(&self, number: impl Fn(&Port) -> u16) -> Box<[Box<str>]> {
         let ports = self.ports.iter().filter(|port| number(port) != 0);
@@ -229,24 +287,35 @@ impl From<Object> for Service {
         let is_balancer = spec.kind.as_deref() == Some("LoadBalancer");
         let class = spec.load_balancer_class.as_deref();
         let is_ours = is_balancer && class.is_none();
-        let is_balanced = is_ours || is_balancer && class == Some(GATEWAY_CONTROLLER);
-        let ingress = status.load_balancer.ingress.into_iter();
+        let is_gateway = is_balancer && class == Some(GATEWAY_CONTROLLER);
+        let gateway =
+            is_gateway.then(|| Box::new(GatewayFacts::of(&metadata.annotations, &spec, &status)));
+        let balanced_ports = match is_ours {
+            true => spec.numbered(|port| port.port),
+            false if is_gateway => spec.host_ports(),
+            false => Box::default(),
+        };
+
         let Annotations { topology_aware_hints, topology_mode, .. } = &metadata.annotations;
         let mode = topology_aware_hints.as_deref().or(topology_mode.as_deref());
+        let wants_hints = matches!(mode, Some("Auto" | "auto"));
+
+        // The gateway gets an address from a pool only on request.
+        let wish = AddressWish::of(metadata.annotations, &spec);
+        let is_assignable = is_ours || is_gateway && wish.is_explicit();
+
+        let ingress = status.load_balancer.ingress.into_iter();
         Self {
-            wants_hints: matches!(mode, Some("Auto" | "auto")),
+            wants_hints,
             selector: selects.then(|| LabelSelector::from_map(&spec.selector)),
-            balanced_ports: if is_balanced {
-                spec.numbered(|port| port.port)
-            } else {
-                Box::default()
-            },
+            balanced_ports,
+            gateway,
             node_ports: spec.numbered(|port| port.node_port),
             external_ports: spec
                 .numbered(|port| if spec.external_ips.is_empty() { 0 } else { port.port }),
             has_other_balancer: is_balancer && !is_ours,
             ingress: ingress.filter_map(|one| one.ip?.parse().ok()).collect(),
-            wish: is_ours.then(|| Box::new(AddressWish::of(metadata.annotations, &spec))),
+            wish: is_assignable.then(|| Box::new(wish)),
             has_local_policy: spec.external_traffic_policy.as_deref() == Some("Local"),
             external: spec.kind.as_deref() == Some("ExternalName"),
             cluster_ips: spec.cluster_ips.into_iter().filter(|ip| **ip != *"None").collect(),

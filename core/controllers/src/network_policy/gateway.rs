@@ -65,8 +65,9 @@ pub(super) fn groups(view: &InformerCache) -> Vec<Group> {
     let slice = view.get(ENDPOINT_SLICES, &servers()).map(CachedObject::tree).unwrap_or_default();
     let servers = items(&slice, "/endpoints").map(|endpoint| text(endpoint, "/addresses/0"));
     let mut addresses: BTreeSet<IpAddr> = servers.filter_map(|ip| ip.parse().ok()).collect();
-    let published = view.get(SERVICES, &service()).into_iter();
-    let known = addresses.iter().chain(published.flat_map(|row| &Service::of(row).ingress));
+    let published = view.get(SERVICES, &service()).map(Service::of).into_iter();
+    let registered = published.clone().flat_map(|it| &it.gateway).flat_map(|it| &it.hosts);
+    let known = addresses.iter().chain(registered).chain(published.flat_map(|it| &it.ingress));
     let hosts: Vec<String> = known.map(ToString::to_string).chain([CONTROL_PLANE.into()]).collect();
     let nodes = hosts.iter().flat_map(|host| view.by_index(NODES, &HOSTS, host));
     addresses.extend(nodes.flat_map(|node| &Node::of(node).addresses));

@@ -29,7 +29,7 @@ pub(super) const LACKING: Index = Index {
     name: "lacks a load balancer address",
     values: |row| {
         let service = Service::of(row);
-        let has = |family| service.ingress.iter().any(|ip| Family::of(*ip) == family);
+        let has = |family| service.assigned().iter().any(|ip| Family::of(*ip) == family);
         let lacks = service.wish.is_some() && service.families().any(|family| !has(family));
         lacks.then(String::new).into_iter().collect()
     },
@@ -128,7 +128,7 @@ pub(super) fn assign(view: &InformerCache) -> Plan {
 /// Removes the addresses that a Service may not keep, and reports why it gets none.
 pub(super) fn settle(view: &InformerCache, row: &CachedObject, pools: &[&CachedObject]) -> Plan {
     let service = Service::of(row);
-    let kept = service.ingress.iter().filter(|address| may_keep(view, row, pools, **address));
+    let kept = service.assigned().iter().filter(|address| may_keep(view, row, pools, **address));
     let kept: Vec<String> = kept.map(ToString::to_string).collect();
     let plan = Plan::writes(publish(row, &kept).into_iter().collect());
     if plan.has_requests() {
@@ -214,7 +214,7 @@ impl<'a> Assignment<'a> {
         let mut refusal = None;
         for family in service.families() {
             let of_family = |ip: &&IpAddr| Family::of(**ip) == family;
-            let own = service.ingress.iter().find(of_family);
+            let own = service.assigned().iter().find(of_family);
             let address = match (own, wish.addresses.iter().find(of_family)) {
                 (Some(own), _) => Ok(*own),
                 (None, Some(asked)) => self.check(row, pools, *asked),
