@@ -38,6 +38,7 @@ mod existing_pki;
 mod external_etcd;
 mod faults;
 mod gateway;
+mod gateway_addresses;
 mod groups;
 mod guestbook;
 mod helm;

@@ -83,6 +83,9 @@ impl<'a> User<'a> {
     fn assert_serves(&self) {
         let fetch = "timeout 3 wget -qO- http://web";
         eventually(PATIENCE, "the Service answers", || self.exec("client", fetch).out == "web\n");
+        let by_name =
+            "timeout 3 wget -qO- --header Host:web.example http://gateway.kube-system.svc";
+        eventually(PATIENCE, "the gateway answers", || self.exec("client", by_name).out == "web\n");
         for port in [9090, 8080] {
             let curl = format!("curl -qsf --noproxy '*' -H 'Host: web.example' 127.0.0.1:{port}");
             eventually(PATIENCE, "the Ingress answers", || self.run(&curl).out == "web\n");

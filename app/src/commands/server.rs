@@ -24,7 +24,7 @@ pub(crate) async fn run(flags: ServerFlags, shutdown: ShutdownSignal) -> Result<
         plane.install_kubeconfig(Some(file));
     }
     plane.start_controllers(flags.controllers(), &shutdown).await?;
-    plane.start_gateway(flags.gateway.settings(&[])?, &shutdown);
+    plane.start_gateway(flags.gateway.settings(&[])?.with_virtual_ip(flags.virtual_ip), &shutdown);
     plane.start_host_tasks(tasks, &shutdown);
     tokio::spawn(match plane.detected_address {
         Some(address) if address.is_loopback() => {

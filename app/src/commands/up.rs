@@ -125,7 +125,10 @@ async fn start_control_plane(
     let Some(mut plane) = plane else { return Ok(None) };
     started::when_serving(flags);
     plane.start_controllers(server.controllers(), shutdown).await?;
-    plane.start_gateway(server.gateway.settings(&flags.node.node_ip)?, shutdown);
+    // The additional servers of `--servers` can hold the virtual IP, but run no gateway.
+    let virtual_ip = server.virtual_ip.filter(|_| flags.servers == 1);
+    let gateway = server.gateway.settings(&flags.node.node_ip)?.with_virtual_ip(virtual_ip);
+    plane.start_gateway(gateway.on_node(first_node::name(flags)?), shutdown);
     plane.start_host_tasks(tasks, shutdown);
     host_access::announce(&bootstrap_client(plane.server.clone()), flags.registry.port()).await;
     Ok(Some(plane))

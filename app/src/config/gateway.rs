@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use clap::Args;
 use knarr_api_core::ip::Cidr;
-use knarr_gateway::{Config, Key};
+use knarr_gateway::{AddressSource, Config, Identity, Key};
 
 use crate::base::address::own_address;
 use crate::base::fatal::Fatal;
@@ -26,10 +26,10 @@ pub(crate) struct GatewayFlags {
     /// bound from the start, and the default is the first free port from 8443.
     #[arg(long, default_value_t = 443, value_name = "PORT")]
     pub(crate) gateway_https_port: u16,
-    /// Addresses to publish in Ingress and Gateway status [default: the host's default IP].
+    /// Addresses to publish in Ingress and Gateway status [default: those of the live gateways].
     ///
     /// The first of each IP family is shared; the others are for Gateways that get a dedicated
-    /// address.
+    /// address. Without this flag, an address from an IPPool or the virtual IP comes first.
     #[arg(long, value_name = "IP", value_delimiter = ',')]
     pub(crate) gateway_address: Vec<IpAddr>,
     /// CIDR ranges of load balancers that are trusted to send the PROXY protocol.
@@ -83,6 +83,28 @@ pub(crate) struct GatewaySettings {
     pub(crate) acme: Option<knarr_acme::Config>,
 }
 
+impl GatewaySettings {
+    /// Names the Node on the gateway's host.
+    pub(crate) fn on_node(mut self, name: String) -> Self {
+        self.config.identity.node_name = Some(name);
+        self
+    }
+
+    /// Publishes the virtual IP in place of the host's address of that family, unless
+    /// `--gateway-address` is set. Every server that can hold it must run a gateway.
+    pub(crate) fn with_virtual_ip(mut self, virtual_ip: Option<IpAddr>) -> Self {
+        let Config { addresses, identity, .. } = &mut self.config;
+        if let Some(virtual_ip) = virtual_ip
+            && identity.address_source == AddressSource::Host
+        {
+            addresses.retain(|ip| ip.is_ipv4() != virtual_ip.is_ipv4() && !ip.is_loopback());
+            addresses.insert(0, virtual_ip);
+            identity.address_source = AddressSource::VirtualIp;
+        }
+        self
+    }
+}
+
 impl GatewayFlags {
     /// Converts the flags for a control plane. `own` are known addresses of this machine.
     pub(crate) fn settings(&self, own: &[IpAddr]) -> Result<GatewaySettings, Fatal> {
@@ -98,17 +120,22 @@ impl GatewayFlags {
     /// Converts the flags to the gateway's configuration. `own` are known addresses of this
     /// machine.
     pub(crate) fn config(&self, own: &[IpAddr]) -> Config {
-        let addresses = match (&self.gateway_address[..], own) {
-            ([], []) => vec![own_address(Ipv4Addr::UNSPECIFIED.into())],
-            ([], own) => own.to_vec(),
-            (given, _) => given.to_vec(),
+        let host_addresses = match own {
+            [] => vec![own_address(Ipv4Addr::UNSPECIFIED.into())],
+            own => own.to_vec(),
         };
+        let (addresses, address_source) = match &self.gateway_address[..] {
+            [] => (host_addresses.clone(), AddressSource::Host),
+            given => (given.to_vec(), AddressSource::Flag),
+        };
+
         let first = |ip: &IpAddr| addresses.iter().find(|one| one.is_ipv4() == ip.is_ipv4());
         let (shared, own) = addresses.iter().partition(|ip| first(ip) == Some(ip));
         Config {
             http_port: self.gateway_http_port,
             https_port: self.gateway_https_port,
             addresses: shared,
+            identity: Identity { node_name: None, host_addresses, address_source },
             own_addresses: own,
             external_ranges: self.gateway_external_ranges.as_slice().into(),
             trusted_proxies: self.trusted_proxies.as_slice().into(),

@@ -19,7 +19,7 @@ use crate::objects::Metadata;
 use crate::owners::{Owner, Owners};
 use crate::shards::Shards;
 
-const PATH: &str = "/.well-known/acme-challenge/";
+pub(crate) const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 const MAX_TOKEN: usize = 128;
 
 /// A Secret's name and the hosts of its certificate.
@@ -49,7 +49,7 @@ impl Challenges {
     /// The token in a challenge's path.
     pub fn token(path: &str) -> Option<&str> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-        let token = path.strip_prefix(PATH)?;
+        let token = path.strip_prefix(CHALLENGE_PATH)?;
         ((1..=MAX_TOKEN).contains(&token.len()) && token.bytes().all(is_allowed)).then_some(token)
     }
 
@@ -113,7 +113,7 @@ pub(crate) fn requests<C: Clone + PartialEq>(
     };
     let ownership = |host: &str| match candidates(host).find_map(|it| Some((it, owners.get(it)?))) {
         None => Ownership::Unclaimed,
-        Some((_, owner)) if *owner.namespace != *key.namespace => Ownership::Foreign,
+        Some((_, owner)) if !owner.includes(&key.namespace) => Ownership::Foreign,
         Some((name, _)) if claims.is_recorded(name, &key.namespace) => Ownership::Owned,
         Some(_) => Ownership::Pending,
     };

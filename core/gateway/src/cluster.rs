@@ -6,10 +6,12 @@ use alloc::format;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::net::IpAddr;
 
 use knarr_api_core::Resource;
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_ingress_annotations_core::{SERVED_CLASS, is_token};
+use knarr_kube_proxy_core::gateway_service::Published;
 use knarr_kube_proxy_core::{Key, Services};
 use knarr_reconcile_core::{Change, or_default};
 use serde::Deserialize;
@@ -21,8 +23,10 @@ use crate::filters::Headers;
 use crate::ingress::Ingress;
 use crate::listeners::Listener;
 use crate::middlewares::{Middleware, RawTraefik};
+use crate::model::Config;
 use crate::objects::{Metadata, Objects};
 use crate::route_rules::is_framing;
+use crate::router::{Port, Protocol};
 use crate::secret::{Credentials, HasCertificate, ReadKeyPair, Secret};
 use crate::sets::TakenSets;
 
@@ -39,7 +43,7 @@ pub enum Kind {
     Credentials,
     /// ConfigMaps with authorities or headers.
     ConfigMap,
-    /// Namespaces, for their labels.
+    /// Namespaces, for their labels and the shared hostnames.
     Namespace,
     /// Grants of cross-namespace references, keyed by namespace alone.
     ReferenceGrant,
@@ -210,15 +214,26 @@ struct ClassSpec {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Labelled {
-    metadata: Labels,
+struct RawNamespace {
+    metadata: Namespace,
 }
 
-#[derive(Default, Deserialize)]
+/// The used fields of a Namespace's metadata.
+#[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-struct Labels {
+pub(crate) struct Namespace {
     #[serde(deserialize_with = "or_default")]
     labels: BTreeMap<String, String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) annotations: NamespaceAnnotations,
+}
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub(crate) struct NamespaceAnnotations {
+    /// [`crate::SHARED_HOSTS`]
+    #[serde(rename = "network.knarr.io/shared-hosts")]
+    pub(crate) shared_hosts: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -264,7 +279,7 @@ pub(crate) struct Cluster<C> {
     pub(crate) secrets: Objects<Secret<C>>,
     pub(crate) credentials: Objects<Credentials>,
     pub(crate) config_maps: Objects<ConfigData>,
-    pub(crate) namespaces: Objects<BTreeMap<String, String>>,
+    pub(crate) namespaces: Objects<Namespace>,
     pub(crate) grants: Objects<Grant>,
     pub(crate) definitions: Objects<Definition>,
     middlewares: BTreeMap<Kind, Objects<Middleware>>,
@@ -280,6 +295,27 @@ pub(crate) struct Cluster<C> {
     pub(crate) listeners: BTreeMap<Id, Vec<Listener<C>>>,
     /// The ListenerSets that Gateways accept.
     pub(crate) sets: TakenSets,
+    /// What all gateways have last published in their Service.
+    pub(crate) published: Published,
+}
+
+impl<C> Cluster<C> {
+    /// The shared addresses for the status of Ingresses and Gateways.
+    pub(crate) fn status_addresses<'a>(&'a self, config: &'a Config) -> &'a [IpAddr] {
+        match &*self.published.addresses {
+            [] => &config.addresses,
+            published => published,
+        }
+    }
+
+    /// Whether a gateway on another host has bound a port that this one failed to bind.
+    pub(crate) fn is_bound_elsewhere(&self, (port, protocol): Port) -> bool {
+        let hosts = &self.published.host_addresses;
+        let ipv4 = hosts.iter().filter(|ip| ip.is_ipv4()).count();
+        let has_other_host = ipv4 > 1 || hosts.len() - ipv4 > 1;
+
+        has_other_host && protocol != Protocol::Udp && self.published.is_bound(port)
+    }
 }
 
 impl<C: Clone + PartialEq> Cluster<C> {
@@ -307,6 +343,7 @@ impl<C: Clone + PartialEq> Cluster<C> {
             routes,
             listeners,
             sets,
+            published: Published::default(),
         }
     }
 
@@ -331,7 +368,7 @@ impl<C: Clone + PartialEq> Cluster<C> {
                 self.config_maps.apply(change, |map| ConfigData::new(map, has_certificate))
             }
             Kind::Namespace => {
-                self.namespaces.apply(change, |namespace: Labelled| namespace.metadata.labels)
+                self.namespaces.apply(change, |namespace: RawNamespace| namespace.metadata)
             }
             Kind::ReferenceGrant => self.grants.apply(change, |grant| grant),
             Kind::Definition => self.definitions.apply(change, Definition::new),
@@ -469,7 +506,7 @@ impl<C: Clone + PartialEq> Cluster<C> {
         match selection.from.as_deref().unwrap_or(usual) {
             "All" => true,
             "Selector" => {
-                let labels = self.namespaces.get(&Key::new("", namespace));
+                let labels = self.namespaces.get(&Key::new("", namespace)).map(|it| &it.labels);
                 let selector = selection.selector.as_ref();
                 selector.zip(labels).is_some_and(|(selector, labels)| selector.matches_map(labels))
             }

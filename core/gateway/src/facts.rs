@@ -50,11 +50,19 @@ pub(crate) struct Gateway {
 }
 
 /// The addresses in a Gateway's status.
-#[derive(Debug, Default, PartialEq, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct GatewayStatus {
     #[serde(deserialize_with = "or_default")]
     pub(crate) addresses: Vec<Address>,
+}
+
+/// A new status does not count as a change of the Gateway. Gateways that disagree, as with one of
+/// an earlier release, would otherwise answer each other's writes for ever.
+impl PartialEq for GatewayStatus {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]

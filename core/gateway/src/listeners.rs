@@ -151,7 +151,7 @@ pub(crate) fn find<C: Clone + PartialEq>(
         listener(owner, spec, conflict, (cluster, config), &mut references)
     });
     let mut listeners: Vec<_> = listeners.collect();
-    let (addresses, unusable) = addresses(gateway, config, own);
+    let (addresses, unusable) = addresses(gateway, cluster, config, own);
     let accepted = accepted(gateway, &listeners, cluster);
     // Listeners stay served when their port is in use, so that binding it is retried.
     let is_refused = !matches!(accepted.reason, "Accepted" | "ListenersNotValid");
@@ -287,17 +287,22 @@ fn accepted<C: Clone + PartialEq>(
 }
 
 /// A Gateway's addresses, and the first requested one that is unavailable.
-fn addresses(
+fn addresses<C>(
     gateway: &Gateway,
+    cluster: &Cluster<C>,
     config: &Config,
     own: Option<IpAddr>,
 ) -> (Vec<IpAddr>, Option<String>) {
     let wanted: Vec<&str> = gateway.spec.addresses.iter().map(|address| &*address.value).collect();
     let wanted: Vec<&str> = wanted.into_iter().filter(|value| !value.is_empty()).collect();
+    let shared = cluster.status_addresses(config);
     if wanted.is_empty() {
-        return (own.map_or_else(|| config.addresses.clone(), |own| vec![own]), None);
+        return (own.map_or_else(|| shared.to_vec(), |own| vec![own]), None);
     }
-    let all = || config.addresses.iter().chain(&config.own_addresses);
+
+    let hosts = &cluster.published.host_addresses;
+    let local = [&config.addresses, &config.own_addresses, &config.identity.host_addresses];
+    let all = || shared.iter().chain(hosts).chain(local.into_iter().flatten());
     let own = |text: &&str| text.parse().ok().filter(|ip| all().any(|own| own == ip));
     let unusable = wanted.iter().find(|text| own(text).is_none());
     (wanted.iter().filter_map(own).collect(), unusable.map(|text| String::from(*text)))

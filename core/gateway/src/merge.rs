@@ -1,20 +1,37 @@
-//! Merges the claims of one namespace to a hostname and port into a table.
+//! Merges the claims to a hostname and port into a table.
 
 use alloc::vec::Vec;
 
 use crate::access::Access;
+use crate::acme::CHALLENGE_PATH;
 use crate::canary;
 use crate::model::{Claim, Role};
+use crate::owners::Owner;
+use crate::rule::{Entry, PathMatch};
 use crate::table::{HostTable, Terms};
 
-/// Builds a hostname's routing table, from one namespace only: that of its first primary claim, or
-/// else of its first follower. `all` also includes the claims that the owner does not admit.
-pub(crate) fn table<C: Clone>(claims: &[&Claim<C>], all: &[&Claim<C>]) -> Option<HostTable<C>> {
+/// Builds a hostname's routing table from one namespace, and those that share the hostname with it:
+/// that of its first primary claim, or else of its first follower. `all` also includes the claims
+/// that the owner does not admit.
+pub(crate) fn table<C: Clone>(
+    claims: &[&Claim<C>],
+    all: &[&Claim<C>],
+    owner: Option<&Owner>,
+) -> Option<HostTable<C>> {
     let first = |role| claims.iter().find(|claim| claim.role == role);
     let first = first(Role::Primary).or(first(Role::Follower))?;
     let is_implicit = first.role == Role::Follower;
-    let own = claims.iter().copied();
-    let own = own.filter(|claim| claim.claimant.namespace == first.claimant.namespace);
+
+    let namespace = &first.claimant.namespace;
+    let owner = owner.filter(|owner| owner.includes(namespace));
+    let is_merged = |claim: &Claim<C>| {
+        let other = &claim.claimant.namespace;
+        other == namespace || owner.is_some_and(|owner| owner.includes(other))
+    };
+    let own = claims.iter().copied().filter(|claim| is_merged(claim));
+    let namespaces = own.clone().map(|claim| &claim.claimant.namespace);
+    let sharers = namespaces.filter(|other| *other != namespace).cloned().collect();
+
     let is_ingress = |claim: &Claim<C>| claim.terms.listener.is_none();
     let has_ingress =
         is_implicit || own.clone().any(|claim| claim.role == Role::Primary && is_ingress(claim));
@@ -25,6 +42,7 @@ pub(crate) fn table<C: Clone>(claims: &[&Claim<C>], all: &[&Claim<C>]) -> Option
         true => passthrough(&own).map(|claim| &claim.terms),
         false => Some(&first.terms),
     };
+
     let terms = Terms {
         listener: own.iter().find_map(|claim| claim.terms.listener.clone()),
         certificate: own.iter().find_map(|claim| claim.terms.certificate.clone()),
@@ -33,18 +51,39 @@ pub(crate) fn table<C: Clone>(claims: &[&Claim<C>], all: &[&Claim<C>]) -> Option
             .min_by_key(|clients| !clients.is_required),
         check: own.iter().find_map(|claim| claim.terms.check.clone()),
         expects_tls: own.iter().any(|claim| claim.terms.expects_tls),
-        alias_of: (first.terms.alias_of.clone())
-            .filter(|_| own.iter().all(|claim| claim.terms.alias_of.is_some())),
+        alias_of: (own.iter().find_map(|claim| claim.terms.alias_of.clone()))
+            .filter(|_| own.iter().all(|claim| claim.terms.alias_of.is_some() || is_solver(claim))),
         is_passthrough: stream.is_some_and(|terms| terms.is_passthrough),
         stream: stream.and_then(|terms| terms.stream.clone()),
     };
+
     let mut entries: Vec<_> = own.iter().flat_map(|claim| &claim.entries).cloned().collect();
     let canaries = canary::attach(&mut entries, canaries.iter().flat_map(|claim| &claim.entries));
+    let has_only_challenges = own.iter().any(|claim| is_solver(claim))
+        && own.iter().all(|claim| is_solver(claim) || claim.terms.alias_of.is_some());
+
     let mut table = HostTable::new(entries.into_iter(), terms, first.claimant.clone());
     (table.canaries, table.is_implicit) = (canaries, is_implicit);
-    let foreign = all.iter().filter(|claim| claim.claimant.namespace != first.claimant.namespace);
+    table.sharers = sharers;
+    table.has_only_challenges = has_only_challenges;
+    let foreign = all.iter().filter(|claim| !is_merged(claim));
     table.foreign = foreign.flat_map(|claim| &claim.entries).cloned().collect();
     Some(table)
+}
+
+/// Whether a claim has only paths of ACME challenges, and no setting for the whole host.
+fn is_solver<C>(claim: &Claim<C>) -> bool {
+    let is_challenge = |entry: &Entry| match &entry.path {
+        PathMatch::Exact(path) | PathMatch::Prefix(path) | PathMatch::Location { path, .. } => {
+            path.starts_with(CHALLENGE_PATH) || **path == *CHALLENGE_PATH.trim_end_matches('/')
+        }
+        PathMatch::Regex(_) => false,
+    };
+
+    !claim.entries.is_empty()
+        && claim.entries.iter().all(|entry| is_challenge(entry))
+        && claim.terms.check.is_none()
+        && claim.terms.stream.is_none()
 }
 
 /// The TLS passthrough Ingress, unless passthrough would bypass another Ingress's restrictions.

@@ -1,6 +1,7 @@
 //! Builds a [`Router`] and statuses from objects, incrementally: a change recomputes only its
 //! dependents, however many objects exist.
 
+mod cluster_settings;
 mod needs;
 
 use alloc::boxed::Box;
@@ -23,6 +24,7 @@ use crate::facts::{Address, Policy};
 use crate::listeners::Listener;
 use crate::objects::Metadata;
 use crate::owners::{Claimant, Owners};
+use crate::registration::Identity;
 use crate::router::{Backend, LocalPort, Protocol, Router};
 use crate::routes::Context;
 use crate::rule::{Entry, Origin};
@@ -38,8 +40,10 @@ pub struct Config {
     pub http_port: u16,
     /// The HTTPS port; 0 disables it.
     pub https_port: u16,
-    /// The gateway's shared addresses.
+    /// The gateway's shared addresses. Statuses have them until the gateways have published theirs.
     pub addresses: Vec<IpAddr>,
+    /// Where the gateway runs.
+    pub identity: Identity,
     /// Dedicated addresses. Each Gateway gets one until they run out.
     pub own_addresses: Vec<IpAddr>,
     /// The ports that are unavailable.
@@ -58,6 +62,14 @@ pub struct Config {
 }
 
 impl Config {
+    /// The addresses at which Pods reach the gateway's host.
+    pub(crate) fn host_addresses(&self) -> Vec<IpAddr> {
+        match &*self.sources {
+            [] => self.identity.host_addresses.clone(),
+            sources => sources.iter().map(|(_, address)| *address).collect(),
+        }
+    }
+
     /// The host port for a listener's port.
     pub(crate) fn port(&self, port: u16) -> u16 {
         match port {
@@ -210,6 +222,7 @@ impl<C: Clone + PartialEq> Model<C> {
     /// If the object cannot be decoded. Nothing changes then.
     pub fn apply(&mut self, kind: Kind, change: &Change) -> Result<(), serde_json::Error> {
         for key in self.cluster.apply(kind, change)? {
+            self.note_settings(kind, &key);
             match kind {
                 Kind::EndpointSlice => self.resolve(&key),
                 Kind::Service => {
@@ -320,17 +333,18 @@ impl<C: Clone + PartialEq> Model<C> {
         }
         let mut namespaces = BTreeSet::new();
         for (host, port) in places {
-            namespaces.extend(self.serving_namespace(port, &host));
+            namespaces.extend(self.serving_namespaces(port, &host));
             self.merge(port, &host);
-            namespaces.extend(self.serving_namespace(port, &host));
+            namespaces.extend(self.serving_namespaces(port, &host));
         }
         namespaces.iter().for_each(|namespace| self.review_auth_urls(namespace));
         self.update_defaults();
         self.router.clone()
     }
 
-    fn serving_namespace(&self, port: LocalPort, host: &str) -> Option<Box<str>> {
-        Some(self.router.ports.get(&port)?.get(host)?.claimant.namespace.clone())
+    fn serving_namespaces(&self, port: LocalPort, host: &str) -> Vec<Box<str>> {
+        let table = self.router.ports.get(&port).and_then(|hosts| hosts.get(host));
+        table.into_iter().flat_map(|table| table.namespaces()).map(Box::from).collect()
     }
 
     /// Rechecks `auth-url` conflicts. An `auth-url` can target any host of its Ingress's namespace.
@@ -693,20 +707,21 @@ impl<C: Clone + PartialEq> Model<C> {
     }
 
     /// Rebuilds a hostname's routing table. Of the namespaces that the hostname's owner admits, the
-    /// first one with rules supplies all of them.
+    /// first one with rules supplies all of them, together with those that share the hostname.
     fn merge(&mut self, port: LocalPort, host: &str) {
         let place = (host.into(), port);
         let claimants = self.claimants.get(&place).into_iter().flatten();
         let all: Vec<&Claim<C>> =
             claimants.filter_map(|id| self.offers.get(id)?.claims.get(&place)).collect();
         let mut claims = all.clone();
-        if let Some(owner) = self.router.owners.get(host) {
+        let owner = self.router.owners.get(host).map(|owner| &**owner);
+        if let Some(owner) = owner {
             claims.retain(|claim| owner.admits(&claim.claimant));
         }
         claims.sort_by_cached_key(|&claim| {
             (!claim.has_rules(), self.owners.seniority(&claim.claimant), &claim.origin)
         });
-        let table = merge::table(&claims, &all);
+        let table = merge::table(&claims, &all, owner);
         let hosts = self.router.ports.entry(port).or_default();
         let old = hosts.get(host).map(|table| ingress::outcome(table));
         if old != table.as_ref().map(ingress::outcome) {
@@ -729,7 +744,13 @@ impl<C: Clone + PartialEq> Model<C> {
                 Kind::Ingress => {
                     let offer = self.offers.get(&(kind, key.clone())).filter(|it| it.has_status)?;
                     let auth = self.auth_problems.get(&key).copied().flatten();
-                    ingress::status(offer, auth, &self.router, &self.config, &mut warnings)
+                    let context = ingress::StatusContext {
+                        router: &self.router,
+                        config: &self.config,
+                        cluster: &self.cluster,
+                        shared: self.owners.shared(),
+                    };
+                    ingress::status(offer, auth, context, &mut warnings)
                 }
                 Kind::Gateway => self.gateway_status(&key)?,
                 Kind::ListenerSet => self.listener_set_status(&key)?,

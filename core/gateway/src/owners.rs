@@ -1,5 +1,5 @@
 //! Hostname ownership: a hostname belongs to the first namespace that claims it or a matching
-//! wildcard.
+//! wildcard. An administrator can let it share the hostname with others ([`SharedHosts`]).
 //!
 //! An object's age does not show when it first named a host, and its author can forge its content.
 //! The order of claims is therefore recorded in a ConfigMap that all gateways read and write, one
@@ -24,6 +24,7 @@ use crate::objects::Objects;
 use crate::router::Port;
 use crate::rule::Origin;
 use crate::shards::Shards;
+use crate::shared_hosts::{Namespaces, SharedHosts};
 
 /// The namespace and name of the ConfigMap that records the order of claims.
 pub const RECORD: (&str, &str) = ("kube-system", "gateway-hostnames");
@@ -56,10 +57,10 @@ impl Claimant {
         *self.name == *host && !host.starts_with(['.', ':'])
     }
 
-    /// Whether both claims have the same namespace and the same hostname, or both have no hostname.
-    pub(crate) fn is_same_host(&self, other: &Self) -> bool {
+    /// Whether both claims have the same hostname, or both have no hostname.
+    pub(crate) fn has_same_name(&self, other: &Self) -> bool {
         let are_ports = self.name.starts_with(':') && other.name.starts_with(':');
-        self.namespace == other.namespace && (self.name == other.name || are_ports)
+        self.name == other.name || are_ports
     }
 }
 
@@ -70,12 +71,19 @@ pub(crate) struct Owner {
     /// The Gateways through which the owner claims the name. Conflicts within one Gateway and its
     /// ListenerSets follow the Gateway API's rules.
     gateways: BTreeSet<Key>,
+    /// The namespaces that share the name, including the owner's. Empty unless it is shared.
+    sharers: Namespaces,
 }
 
 impl Owner {
+    /// Whether a namespace owns or shares the name.
+    pub(crate) fn includes(&self, namespace: &str) -> bool {
+        *self.namespace == *namespace || self.sharers.contains(namespace)
+    }
+
     /// Whether a claimant may serve the name.
     pub(crate) fn admits(&self, claimant: &Claimant) -> bool {
-        self.namespace == claimant.namespace
+        self.includes(&claimant.namespace)
             || claimant.gateway.as_ref().is_some_and(|gateway| self.gateways.contains(gateway))
     }
 }
@@ -113,6 +121,7 @@ pub(crate) struct Owners {
     claims: ByName<Claims>,
     record: Objects<Record>,
     lines: ByName<usize>,
+    shared: SharedHosts,
     round: u64,
     /// The names whose owner may have changed.
     changed: BTreeSet<Box<str>>,
@@ -123,6 +132,15 @@ pub(crate) struct Owners {
 impl Owners {
     pub(crate) fn is_synced(&self) -> bool {
         self.record.is_synced
+    }
+
+    pub(crate) fn shared(&self) -> &SharedHosts {
+        &self.shared
+    }
+
+    pub(crate) fn set_shared(&mut self, shared: SharedHosts) {
+        self.shared = shared;
+        self.changed.extend(self.claims.keys().cloned());
     }
 
     fn record(&self) -> Option<&Record> {
@@ -222,7 +240,8 @@ impl Owners {
         let own = all.iter().filter(|(other, _)| *other == namespace);
         let gateways =
             own.flat_map(|(_, claims)| claims.counts.keys().flatten().cloned()).collect();
-        Some(Owner { namespace: namespace.clone(), gateways })
+        let sharers = self.shared.namespaces(name, namespace);
+        Some(Owner { namespace: namespace.clone(), gateways, sharers })
     }
 
     /// The request that writes the record; `None` if it is up to date.

@@ -10,7 +10,7 @@ use core::net::{IpAddr, SocketAddr};
 use knarr_api_core::ip::{Cidr, Class};
 
 use crate::access::Denial;
-use crate::acme::Challenges;
+use crate::acme::{CHALLENGE_PATH, Challenges};
 use crate::auth_target::Conflict;
 use crate::checks::{Check, ExternalAuth};
 use crate::clients::ClientTls;
@@ -52,8 +52,11 @@ pub struct Router<C> {
     pub(crate) ingress_ports: (u16, u16),
     /// Whether any Ingress is served.
     pub(crate) has_ingresses: bool,
-    /// Whether the HTTPS port is reserved, or a LoadBalancer Service has it in its spec.
+    /// Whether the HTTPS port is reserved, or a LoadBalancer Service wants it on the nodes.
     pub(crate) is_https_port_contested: bool,
+    /// Whether a LoadBalancer Service has or had the HTTPS port, so that the node may still forward
+    /// it on the loopback.
+    pub(crate) may_forward_https_port: bool,
     /// The certificate for hosts without their own.
     pub(crate) default_certificate: Option<Arc<C>>,
     /// The proxies whose forwarding headers are trusted.
@@ -73,6 +76,7 @@ impl<C> Clone for Router<C> {
             ingress_ports: self.ingress_ports,
             has_ingresses: self.has_ingresses,
             is_https_port_contested: self.is_https_port_contested,
+            may_forward_https_port: self.may_forward_https_port,
             default_certificate: self.default_certificate.clone(),
             trusted_proxies: self.trusted_proxies.clone(),
             has_access_log: self.has_access_log,
@@ -93,6 +97,7 @@ impl<C> Default for Router<C> {
             ingress_ports,
             has_ingresses,
             is_https_port_contested: false,
+            may_forward_https_port: false,
             default_certificate,
             trusted_proxies,
             has_access_log,
@@ -184,7 +189,7 @@ impl<C> Router<C> {
         let has_listener =
             ports.contains(&at(Protocol::Tcp)) || ports.contains(&at(Protocol::Http));
         let is_unwanted = has_listener && self.is_https_implicit()
-            || self.is_https_port_contested && self.optional_port().is_some();
+            || self.is_https_port_contested && self.is_https_optional();
         if is_unwanted {
             ports.remove(&at(Protocol::Tls));
         }
@@ -194,12 +199,17 @@ impl<C> Router<C> {
         ports
     }
 
-    /// The HTTPS port, if neither an object nor a default certificate asks for TLS there. The
-    /// gateway then leaves it to any Service or program that wants it.
+    /// The port whose bind is not retried, so that a program that restarts keeps it. The node's own
+    /// forwarder is no such program: it yields once the gateway has claimed the port.
     pub fn optional_port(&self) -> Option<LocalPort> {
-        let (http, https) = self.ingress_ports;
-        (http != 0 && !self.has_default_certificate() && self.is_https_implicit())
-            .then_some((None, (https, Protocol::Tls)))
+        (self.is_https_optional() && !self.may_forward_https_port)
+            .then_some((None, (self.ingress_ports.1, Protocol::Tls)))
+    }
+
+    /// Whether neither an object nor a default certificate asks for TLS at the HTTPS port. The
+    /// gateway then leaves it to any Service or program that wants it.
+    fn is_https_optional(&self) -> bool {
+        self.ingress_ports.0 != 0 && !self.has_default_certificate() && self.is_https_implicit()
     }
 
     fn is_https_implicit(&self) -> bool {
@@ -239,12 +249,36 @@ impl<C> Router<C> {
     /// do not ask for TLS.
     pub(crate) fn host(&self, port: LocalPort, host: &str) -> Option<&HostTable<C>> {
         let mut tables = self.tables(port, host);
-        let first = tables.next()?;
+        let mut first = tables.next()?;
+
+        // The solver of an ACME challenge does not hide the rules that served its host before.
+        if first.has_only_challenges && first.terms.alias_of.is_none() {
+            let listener = &first.terms.listener;
+            let next =
+                tables.next().filter(|it| listener.is_none() || it.terms.listener == *listener);
+            first = next.unwrap_or(first);
+        }
+
         let explicit = first.is_implicit.then(|| tables.find(|it| !it.is_implicit)).flatten();
         let table = explicit.filter(|it| it.terms.listener.is_some()).unwrap_or(first);
         let Some(name) = &table.terms.alias_of else { return Some(table) };
         let target = self.ports.get(&(None, port.1))?.get(name)?;
-        (target.claimant.namespace == table.claimant.namespace).then_some(target)
+        target.serves(&table.claimant.namespace).then_some(target)
+    }
+
+    /// The table of an ACME solver, if it has a rule for the request.
+    fn solver(
+        &self,
+        port: LocalPort,
+        head: &RequestHead<'_>,
+        steps: &Steps,
+    ) -> Option<&HostTable<C>> {
+        if !head.path.starts_with(CHALLENGE_PATH) {
+            return None;
+        }
+
+        let table = self.tables(port, head.host).next()?;
+        (table.has_only_challenges && table.best_match(head, steps).is_some()).then_some(table)
     }
 
     /// Routes a request that arrived on a port.
@@ -253,7 +287,8 @@ impl<C> Router<C> {
     /// [`NoRoute`].
     pub fn route(&self, port: LocalPort, head: &RequestHead<'_>) -> Result<Decision, NoRoute> {
         let steps = Steps::default();
-        let table = self.host(port, head.host).ok_or(NoRoute::NotFound)?;
+        let table = self.solver(port, head, &steps).or_else(|| self.host(port, head.host));
+        let table = table.ok_or(NoRoute::NotFound)?;
         let mut checks = Vec::new();
         let found = table.find(head, &steps, &mut checks).map_err(NoRoute::Denied)?;
         let backend = found.and_then(|(rule, _)| rule.canary.as_ref()?.choose(head, &steps));
@@ -288,8 +323,7 @@ impl<C> Router<C> {
     ) -> bool {
         let has_tls = || {
             let secure = self.host((address, (self.ingress_ports.1, Protocol::Tls)), host);
-            secure
-                .is_some_and(|it| it.terms.expects_tls && it.claimant.is_same_host(&table.claimant))
+            secure.is_some_and(|it| it.terms.expects_tls && it.is_same_host(table))
         };
         let needs_certificate =
             table.terms.check.as_deref().is_some_and(Check::requires_certificate);
@@ -317,13 +351,13 @@ impl<C> Router<C> {
             true => (443, (self.ingress_ports.1, Protocol::Tls)),
             false => (80, (self.ingress_ports.0, Protocol::Http)),
         };
-        let claimant = &self.host((None, port), host)?.claimant;
+        let table = self.host((None, port), host)?;
         let is_meant = match auth.url.host {
-            Some(_) => claimant.is_for(host),
-            None => claimant.is_same_host(&self.host(arrival, host)?.claimant),
+            Some(_) => table.claimant.is_for(host),
+            None => table.is_same_host(self.host(arrival, host)?),
         };
         let is_at_port = [usual, port.0].contains(&auth.url.port);
-        (claimant.namespace == auth.namespace && is_meant && is_at_port).then_some((None, port))
+        (table.serves(&auth.namespace) && is_meant && is_at_port).then_some((None, port))
     }
 
     /// Whether a handshake for this SNI name is answered. The port of Ingresses accepts no name,
@@ -339,11 +373,13 @@ impl<C> Router<C> {
     pub fn certificate(&self, port: LocalPort, name: &str) -> Option<&C> {
         let own = self.host(port, name).and_then(|table| {
             let others = self.tables(port, name);
-            let mut others = others.filter(|it| it.claimant.namespace == table.claimant.namespace);
+            let mut others = others.filter(|it| table.serves(&it.claimant.namespace));
             let inherited = || others.find_map(|it| it.terms.certificate.as_ref());
-            let alias = self.tables(port, name).next().filter(|it| it.terms.alias_of.is_some());
-            let of_alias = alias.and_then(|it| it.terms.certificate.as_ref());
-            of_alias.or(table.terms.certificate.as_ref()).or_else(inherited)
+            // An alias and a solver use another table's rules, but keep their own certificates.
+            let first = self.tables(port, name).next();
+            let first = first.filter(|it| it.terms.alias_of.is_some() || it.has_only_challenges);
+            let of_first = first.and_then(|it| it.terms.certificate.as_ref());
+            of_first.or(table.terms.certificate.as_ref()).or_else(inherited)
         });
         own.or(self.default_certificate.as_deref())
     }

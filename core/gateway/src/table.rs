@@ -13,6 +13,7 @@ use crate::clients::ClientTls;
 use crate::owners::Claimant;
 use crate::path::{backend_readings, nginx_path};
 use crate::rule::{Entry, PathMatch, RequestHead, Rule};
+use crate::shared_hosts::Namespaces;
 use crate::steps::Steps;
 
 /// How a hostname is served at a port.
@@ -80,6 +81,10 @@ pub(crate) struct HostTable<C> {
     pub(crate) terms: Terms<C>,
     /// The owner of the rules.
     pub(crate) claimant: Claimant,
+    /// The other namespaces with rules here, if the hostname is shared.
+    pub(crate) sharers: Namespaces,
+    /// Whether all rules are for ACME challenges, as those of cert-manager's solver.
+    pub(crate) has_only_challenges: bool,
     exact: BTreeMap<Box<str>, Vec<Arc<Entry>>>,
     /// Keyed by prefix, without a trailing slash.
     prefixes: BTreeMap<Box<str>, Vec<Arc<Entry>>>,
@@ -113,6 +118,8 @@ impl<C> HostTable<C> {
         let mut table = Self {
             terms,
             claimant,
+            sharers: Namespaces::new(),
+            has_only_challenges: false,
             exact,
             prefixes,
             locations,
@@ -162,6 +169,20 @@ impl<C> HostTable<C> {
             length(other).cmp(&length(one)).then_with(|| one.rank.cmp(&other.rank))
         });
         table
+    }
+
+    /// The namespaces that supply the rules.
+    pub(crate) fn namespaces(&self) -> impl Iterator<Item = &str> {
+        [&self.claimant.namespace].into_iter().chain(&self.sharers).map(|it| &**it)
+    }
+
+    pub(crate) fn serves(&self, namespace: &str) -> bool {
+        self.namespaces().any(|own| own == namespace)
+    }
+
+    /// Whether both tables have the same hostname and a namespace in common.
+    pub(crate) fn is_same_host(&self, other: &Self) -> bool {
+        self.claimant.has_same_name(&other.claimant) && other.namespaces().any(|it| self.serves(it))
     }
 
     /// Finds a request's rule and the length of its matched prefix. The result is invalid if

@@ -7,5 +7,6 @@ mod ingress_annotations;
 mod matcher;
 mod nginx_paths;
 mod prediction;
+mod registration;
 mod traefik;
 mod world;

@@ -1,5 +1,6 @@
 //! Decodes API objects into the model, reading only the fields that it needs.
 
+use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -8,6 +9,7 @@ use core::net::IpAddr;
 use serde::{Deserialize, Deserializer};
 
 use crate::chains::any_address;
+use crate::gateway_service::{self, Published};
 use crate::model::{
     Endpoint, EndpointPort, Key, Policy, Protocol, Service, ServicePort, ServiceType, Slice, Target,
 };
@@ -245,6 +247,14 @@ pub(crate) fn service(bytes: &[u8]) -> Result<(Key, Service), serde_json::Error>
         _ => !spec.external_ips.is_empty(),
     };
     let external_policy = policy(spec.external_traffic_policy.as_deref().filter(|_| external));
+
+    let gateways = match (&*metadata.namespace, &*metadata.name) {
+        (gateway_service::NAMESPACE, gateway_service::NAME) => {
+            Published::of(&serde_json::from_slice(bytes)?).map(Box::new)
+        }
+        _ => None,
+    };
+
     let service = Service {
         kind,
         cluster_ips: spec.cluster_ips(),
@@ -261,7 +271,9 @@ pub(crate) fn service(bytes: &[u8]) -> Result<(Key, Service), serde_json::Error>
         traffic_distribution: spec.traffic_distribution.unwrap_or_default(),
         external_name: spec.external_name,
         ports: spec.ports.into_iter().map(service_port).collect(),
-        unproxied: metadata.unproxied(),
+        // The gateways' Service can have such a label only for the sake of earlier releases.
+        unproxied: metadata.unproxied() && gateways.is_none(),
+        gateways,
     };
     Ok((metadata.key(), service))
 }

@@ -15,6 +15,7 @@ mod conntrack;
 mod decode;
 pub mod drift;
 mod endpoint_selection;
+pub mod gateway_service;
 mod health;
 pub mod host_firewall;
 mod host_ports;

@@ -1,20 +1,19 @@
 //! Decides which ports of Services are served on the host's loopback, and their targets.
 
 use alloc::borrow::ToOwned;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::json::text;
+use knarr_api_core::json::{items, text};
 use knarr_json_core::{Value, json};
 use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_reconcile_core::{Change, Event, EventKind};
 
-/// The annotation of the gateway's Service that lists its bound TCP ports, each as the listener's
-/// port and the host's: `80=18080,5432=5432`.
-pub const BOUND_PORTS: &str = "knarr.io/bound-ports";
+use crate::gateway_service::{self, Published};
 
 /// Whose network namespace a node is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +31,8 @@ struct Service {
     uid: String,
     created: String,
     targets: Targets,
+    /// Its load balancer addresses.
+    addresses: Vec<IpAddr>,
 }
 
 /// The local ports of each Service.
@@ -44,6 +45,9 @@ pub struct Services {
     /// The gateway's host port for each of its listeners' ports.
     gateway_ports: BTreeMap<u16, u16>,
     gateway_address: Option<IpAddr>,
+    /// The TCP ports that the gateways need on their hosts, bound or not.
+    gateway_host_ports: BTreeSet<u16>,
+    gateway_hosts: Vec<IpAddr>,
 }
 
 impl Services {
@@ -61,10 +65,14 @@ impl Services {
                 if key(&service) == gateway() {
                     self.set_gateway(&service);
                 }
-                let created = text(&service, "/metadata/creationTimestamp").to_owned();
-                let uid = text(&service, "/metadata/uid").to_owned();
-                self.known
-                    .insert(key(&service), Service { uid, created, targets: targets(&service) });
+
+                let known = Service {
+                    uid: text(&service, "/metadata/uid").to_owned(),
+                    created: text(&service, "/metadata/creationTimestamp").to_owned(),
+                    targets: targets(&service),
+                    addresses: addresses(&service),
+                };
+                self.known.insert(key(&service), known);
             }
             Change::Deleted(object, _) => {
                 let key = key(&read(&object));
@@ -77,13 +85,14 @@ impl Services {
     }
 
     fn set_gateway(&mut self, service: &Value) {
-        let pair = |word: &str| {
-            let (listener, host) = word.split_once('=')?;
-            listener.parse().ok().zip(host.parse().ok())
-        };
-        let bound = service["metadata"]["annotations"][BOUND_PORTS].as_str().unwrap_or_default();
-        self.gateway_ports = bound.split(',').filter_map(pair).collect();
-        self.gateway_address = text(service, "/status/loadBalancer/ingress/0/ip").parse().ok();
+        self.gateway_ports = gateway_service::bound_ports(service);
+        self.gateway_address = addresses(service).first().copied();
+        self.gateway_hosts =
+            Published::of(service).map_or_else(|| addresses(service), |it| it.host_addresses);
+
+        let tcp = items(service, "/spec/ports").filter(|port| port["protocol"] != "UDP");
+        let numbers = tcp.filter_map(|port| port["targetPort"].as_u64().or(port["port"].as_u64()));
+        self.gateway_host_ports = numbers.filter_map(|port| port.try_into().ok()).collect();
     }
 
     /// The ports that get a listener without `--publish`. `local` is the address of a gateway in
@@ -99,10 +108,18 @@ impl Services {
         all
     }
 
-    /// The ports that `--publish` can name: those of Services, and else those of the gateway.
+    /// The ports that `--publish` can name: those of Services, and else those of the gateway. The
+    /// gateway comes first for its host ports.
     pub fn published(&self, local: Option<IpAddr>) -> Targets {
         let by_host_port = self.gateway_targets(local).map(|(_, target)| (target.port(), target));
-        by_host_port.chain(self.gateway_targets(local)).chain(self.targets()).collect()
+        let mut all: Targets = by_host_port.chain(self.gateway_targets(local)).collect();
+
+        for (port, target) in self.targets() {
+            if !(all.contains_key(&port) && self.belongs_to_gateway(port)) {
+                all.insert(port, target);
+            }
+        }
+        all
     }
 
     /// The Event for a port that cannot be bound. A port of no other Service is the gateway's.
@@ -129,32 +146,45 @@ impl Services {
         ports.filter_map(move |(port, host)| Some((*port, SocketAddr::new(address?, *host))))
     }
 
-    /// If two Services use the same port, the first by name wins. The gateway's has no endpoints.
+    /// If two Services use the same port, the first by name wins. The gateway's is left out.
     fn targets(&self) -> Targets {
         let others = self.known.iter().rev().filter(|(key, _)| **key != gateway());
         let all = others.flat_map(|(_, service)| &service.targets);
         all.map(|(port, target)| (*port, *target)).collect()
     }
 
-    /// Whether the cluster needs a port, or the gateway has the oldest claim to it. A listener on
-    /// 127.0.0.1 would keep the gateway from binding the port on any address.
+    /// Whether the cluster or the gateway needs a port. A listener on 127.0.0.1 would keep the
+    /// gateway from binding the port on any address.
     fn is_reserved(&self, port: u16) -> bool {
-        let gateway = gateway();
-        let has_port = |service: &Service| service.targets.contains_key(&port);
-        let is_oldest = || {
-            let claims = self.known.iter().filter(|(_, service)| has_port(service));
-            claims
-                .map(|(key, service)| (&service.created, key))
-                .min()
-                .is_some_and(|(_, key)| *key == gateway)
+        self.reserved.contains("TCP", port) || self.belongs_to_gateway(port)
+    }
+
+    /// The gateway yields a port only to an older Service that has it at the address of a gateway's
+    /// host. A Service with an address from a pool does not compete.
+    fn belongs_to_gateway(&self, port: u16) -> bool {
+        if !self.gateway_host_ports.contains(&port) {
+            return false;
+        }
+        let Some((own_key, own)) = self.known.get_key_value(&gateway()) else { return false };
+
+        let holds_port = |service: &Service| {
+            service.targets.get(&port).is_some_and(|target| {
+                let is_node_port = target.port() != port;
+                is_node_port || service.addresses.iter().any(|ip| self.gateway_hosts.contains(ip))
+            })
         };
-        self.reserved.contains("TCP", port)
-            || self.known.get(&gateway).is_some_and(has_port) && is_oldest()
+        let mut holders = self.known.iter().filter(|(_, service)| holds_port(service));
+        !holders.any(|(key, service)| (&service.created, key) < (&own.created, own_key))
     }
 }
 
 fn gateway() -> ObjectKey {
-    ObjectKey::new("kube-system", "gateway")
+    ObjectKey::new(gateway_service::NAMESPACE, gateway_service::NAME)
+}
+
+fn addresses(service: &Value) -> Vec<IpAddr> {
+    let all = items(service, "/status/loadBalancer/ingress");
+    all.filter_map(|it| text(it, "/ip").parse().ok()).collect()
 }
 
 fn key(service: &Value) -> ObjectKey {
@@ -182,9 +212,32 @@ fn targets(service: &Value) -> Targets {
 #[cfg(test)]
 mod tests {
     use alloc::string::ToString;
-    use alloc::vec::Vec;
 
     use super::*;
+    use crate::gateway_service::{ADDRESSES, BOUND_PORTS, HOST_ADDRESSES};
+
+    #[test]
+    fn pool_service_leaves_the_host_ports_to_the_gateway() {
+        let pool_service = json!({
+            "metadata": {"namespace": "default", "name": "older"},
+            "spec": {"type": "LoadBalancer", "clusterIP": "10.43.0.8",
+                "ports": [{"port": 80}, {"port": 443}, {"port": 5432}]},
+            "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.240"}]}}});
+        let gateway = json!({
+            "metadata": {"namespace": "kube-system", "name": "gateway", "annotations":
+                {BOUND_PORTS: "80=80", ADDRESSES: "192.0.2.100", HOST_ADDRESSES: "192.0.2.1"}},
+            "spec": {"type": "LoadBalancer", "clusterIP": "10.43.0.9",
+                "ports": [{"port": 80}, {"port": 443, "targetPort": 8443}, {"port": 5432}]}});
+
+        let mut services = Services::default();
+        for service in [pool_service, gateway] {
+            services.apply(Change::Put(service.to_string().into(), 1));
+        }
+
+        let local = "127.0.0.1".parse().ok();
+        assert_eq!(Vec::from_iter(services.automatic(Network::Host, local).into_keys()), [443]);
+        assert_eq!(services.published(local)[&80].to_string(), "127.0.0.1:80");
+    }
 
     #[test]
     fn gateway_keeps_its_ports_unless_another_service_is_older() {
@@ -198,7 +251,8 @@ mod tests {
             let service = json!({
                 "metadata": {"namespace": namespace, "name": name, "creationTimestamp": created},
                 "spec": {"type": "LoadBalancer", "clusterIP": "10.43.0.9",
-                    "ports": ports.map(|port| json!({"port": port}))}});
+                    "ports": ports.map(|port| json!({"port": port}))},
+                "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
             services.apply(Change::Put(service.to_string().into(), 1));
         }
         let reserved = [80, 81, 443, 444].map(|port| services.is_reserved(port));

@@ -1,5 +1,6 @@
 //! A compact model of Services and their EndpointSlices, for the packet rules and the DNS zone.
 
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -12,6 +13,7 @@ use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_reconcile_core::Change;
 
 use crate::decode;
+use crate::gateway_service::Published;
 
 /// The limit on a Service's ports × addresses × (endpoints + source ranges + 1). Each combination
 /// is an nftables element on every node.
@@ -165,6 +167,8 @@ pub struct Service {
     /// Whether kube-proxy skips it, because of the label `service.kubernetes.io/service-proxy-name`
     /// or `service.kubernetes.io/headless`.
     pub unproxied: bool,
+    /// What the gateways have published, if this is their Service.
+    pub gateways: Option<Box<Published>>,
 }
 
 impl Service {

@@ -7,6 +7,7 @@ use core::cmp::Reverse;
 
 use knarr_api_core::LabelSelector;
 use knarr_api_core::json::{items, text};
+use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_json_core::Value;
 
 use crate::tree::{go_type, group_kind, name};
@@ -18,6 +19,12 @@ const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 pub fn selector(object: &Value) -> Result<String> {
     let selector = &object["spec"]["selector"];
     let parsed = match group_kind(object) {
+        ("", "Service") if object["spec"]["loadBalancerClass"] == GATEWAY_CONTROLLER => {
+            let problem = "the gateway runs on the servers, not in Pods: connect to the address \
+                           that `kubectl get ingress` shows, or to localhost on a server (see \
+                           `knarr status`), if necessary through `ssh -L 8080:localhost:80 SERVER`";
+            return Err(problem.into());
+        }
         ("", "Service") if selector.as_object().is_none_or(|it| it.is_empty()) => {
             let problem = "Service is defined without a selector";
             return Err(format!("invalid service '{}': {problem}", name(object)).into());

@@ -20,7 +20,6 @@ mod exchange;
 mod external_auth;
 mod headers;
 mod host_claims;
-mod host_ports;
 mod keys;
 mod limits;
 mod nginx_headers;
@@ -29,6 +28,7 @@ mod pool;
 mod preread;
 mod proxy;
 mod query_escaping;
+mod registration;
 mod rejections;
 mod resolver;
 mod sessions;
@@ -55,7 +55,9 @@ use tracing::warn;
 pub use classes::serve_classes;
 pub use definitions::install;
 pub use keys::{KeyPair, has_certificate, read as read_key_pair};
+pub use knarr_gateway_core::registration::{AddressSource, HostPorts, Identity};
 pub use knarr_gateway_core::{Config, Effect, Key, Model, PredictionSettings, Problem, predict};
+pub use registration::Registration;
 pub use sockets::Sockets;
 
 use host_claims::Recorder;
@@ -117,12 +119,12 @@ pub async fn run(
     let mut watches = Watches { client: client.clone(), send, kinds, reflectors };
     let mut recorder = Recorder::new(client.clone());
     let (host_ports, kept) = watch::channel(None);
+    let (_serving, serves) = watch::channel(true);
+    let registration = Registration::start(client.clone(), &config, kept, serves);
     let mut keeper = JoinSet::new();
-    keeper.spawn(host_ports::sync_service(client.clone(), config.addresses.clone(), kept));
     let (new_thumbprint, mut thumbprint) = watch::channel(String::new());
     keeper.spawn(acme::follow_thumbprint(client.clone(), new_thumbprint));
     keeper.spawn(rejections::record(client.clone()));
-    let web_ports = (config.http_port, config.https_port);
     let mut model = Model::new(config, read_key_pair, has_certificate);
     let current = Current::default();
     let mut sockets = Sockets::new(current.clone(), &balancers);
@@ -154,12 +156,13 @@ pub async fn run(
             if model.set_taken_ports(taken.clone()) {
                 current.store(Arc::new(model.router()));
             }
-            let ports = Some(host_ports::of(&current.load(), &taken, web_ports));
+            let ports = Some(HostPorts::of(&current.load(), &taken));
             send_if_new(&host_ports, ports);
             send_if_new(&demand, wanted);
             statuses.write(model.statuses());
         }
     }
+    registration.withdraw().await;
     sockets.drain().await;
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
 use knarr_api_core::Reason;
-use knarr_client::{Client, ClientError};
+use knarr_client::{Client, ClientError, is_transient};
 use knarr_gateway_core::StatusUpdate;
 use knarr_informer::{Recorder, RecorderTask};
 use knarr_reconcile_core::EventSource;
@@ -15,7 +15,7 @@ use tracing::debug;
 
 /// The maximum number of concurrent status writes.
 const MAX_REQUESTS: usize = 8;
-/// The delay after a request without a response.
+/// The delay after a transient failure.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The pending writes by path. One runs at a time per path, so that a retry cannot overwrite a
@@ -107,8 +107,8 @@ async fn write(client: Client, recorder: Recorder, update: StatusUpdate) -> Opti
     match written.await {
         Ok(()) => None,
         Err(error) if error.is(Reason::Conflict) => Some(update),
-        Err(ClientError::Unknown(why)) => {
-            debug!(?update, why, "failed to update a status; will retry");
+        Err(error) if is_transient(&error) => {
+            debug!(?update, %error, "failed to update a status; will retry");
             tokio::time::sleep(RETRY).await;
             Some(update)
         }

@@ -9,37 +9,46 @@ use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::Key;
 
 use crate::auth_target::AuthProblem;
+use crate::cluster::Cluster;
 use crate::model::{Claim, Config, Offer, Role};
 use crate::router::{Port, Protocol, Router};
+use crate::shared_hosts::{SHARED_HOSTS, SharedHosts};
 use crate::table::HostTable;
 
 /// The start of the warning about a host without a certificate.
 pub(crate) const SELF_SIGNED: &str = "Self-signed certificate: ";
 
 /// The parts of a table that [`status`] depends on.
-pub(crate) fn outcome<C>(table: &HostTable<C>) -> (&str, &BTreeSet<Key>, [bool; 2]) {
+pub(crate) fn outcome<C>(table: &HostTable<C>) -> (Vec<&str>, &BTreeSet<Key>, [bool; 2]) {
     let terms = [table.terms.is_passthrough, table.terms.certificate.is_some()];
-    (&table.claimant.namespace, &table.canaries, terms)
+    (table.namespaces().collect(), &table.canaries, terms)
+}
+
+/// The state that an Ingress's status depends on.
+pub(crate) struct StatusContext<'a, C> {
+    pub(crate) router: &'a Router<C>,
+    pub(crate) config: &'a Config,
+    pub(crate) cluster: &'a Cluster<C>,
+    pub(crate) shared: &'a SharedHosts,
 }
 
 /// An Ingress's status. It has addresses unless it is refused, none of its hosts is served, or none
-/// of its ports is bound.
+/// of its ports is bound by any gateway.
 pub(crate) fn status<C>(
     offer: &Offer<C>,
     auth: Option<AuthProblem>,
-    router: &Router<C>,
-    config: &Config,
+    StatusContext { router, config, cluster, shared }: StatusContext<'_, C>,
     warnings: &mut Vec<String>,
 ) -> Value {
     let (mut is_served, mut problem) = (offer.claims.is_empty(), None);
     for ((host, port), claim) in offer.claims.iter().filter(|it| it.1.role != Role::Follower) {
         let table = router.ports.get(port).and_then(|hosts| hosts.get(host));
-        let own = table.filter(|table| table.claimant.namespace == claim.claimant.namespace);
+        let own = table.filter(|table| table.serves(&claim.claimant.namespace));
         let is_used = |table: &HostTable<C>| {
             claim.role == Role::Primary || table.canaries.contains(&claim.origin.object)
         };
         is_served |= own.is_some_and(|table| is_used(table));
-        problem = problem.or_else(|| host_problem(host, claim, own.map(|table| &**table)));
+        problem = problem.or_else(|| host_problem(host, claim, own.map(|table| &**table), shared));
     }
     let is_canary = offer.claims.values().any(|claim| claim.role == Role::Canary);
     let unused = (!is_served).then_some(match is_canary {
@@ -51,10 +60,10 @@ pub(crate) fn status<C>(
     });
     warnings.extend(offer.warnings.iter().cloned().chain(problem.or(unused.map(String::from))));
     warnings.extend(auth.map(AuthProblem::message));
-    let is_bound = has_bound_port(offer, config, warnings);
+    let is_bound = has_bound_port(offer, config, cluster, warnings);
     let is_refused = offer.is_refused || auth.is_some_and(|problem| problem.is_total) || !is_bound;
     warnings.extend(self_signed(offer, router, config).filter(|_| is_served && !is_refused));
-    let addresses = config.addresses.iter().map(|ip| json!({"ip": ip.to_string()}));
+    let addresses = cluster.status_addresses(config).iter().map(|ip| json!({"ip": ip.to_string()}));
     let addresses = (is_served && !is_refused).then(|| addresses.collect::<Value>());
     json!({"loadBalancer": {"ingress": addresses}})
 }
@@ -65,7 +74,7 @@ fn self_signed<C>(offer: &Offer<C>, router: &Router<C>, config: &Config) -> Opti
     let ((host, _), _) = claims.find(|((host, port), claim)| {
         let table = router.host(*port, host);
         port.1.1 == Protocol::Tls
-            && table.is_some_and(|table| table.claimant.namespace == claim.claimant.namespace)
+            && table.is_some_and(|table| table.serves(&claim.claimant.namespace))
             && !claim.terms.is_passthrough
             && !host.is_empty()
             && router.certificate(*port, host).is_none()
@@ -82,12 +91,19 @@ fn self_signed<C>(offer: &Offer<C>, router: &Router<C>, config: &Config) -> Opti
 }
 
 /// Warns of each port that another program holds: requests there do not reach this gateway.
-fn has_bound_port<C>(offer: &Offer<C>, config: &Config, warnings: &mut Vec<String>) -> bool {
+fn has_bound_port<C>(
+    offer: &Offer<C>,
+    config: &Config,
+    cluster: &Cluster<C>,
+    warnings: &mut Vec<String>,
+) -> bool {
     let claims = offer.claims.iter().filter(|(_, claim)| claim.role != Role::Follower);
     let ports: BTreeSet<Port> = claims.map(|((_, (_, port)), _)| *port).collect();
     let is_taken = |port: &&Port| config.taken_ports.iter().any(|(_, taken)| taken == *port);
     let taken: Vec<&Port> = ports.iter().filter(is_taken).collect();
-    let is_bound = taken.is_empty() || taken.len() < ports.len();
+    let is_bound = taken.is_empty()
+        || taken.len() < ports.len()
+        || taken.iter().any(|port| cluster.is_bound_elsewhere(**port));
     warnings.extend(taken.iter().map(|(port, protocol)| {
         let scheme = if *protocol == Protocol::Http { "http" } else { "https" };
         format!(
@@ -99,17 +115,35 @@ fn has_bound_port<C>(offer: &Offer<C>, config: &Config, warnings: &mut Vec<Strin
     is_bound
 }
 
-fn host_problem<C>(host: &str, claim: &Claim<C>, own: Option<&HostTable<C>>) -> Option<String> {
+fn host_problem<C>(
+    host: &str,
+    claim: &Claim<C>,
+    own: Option<&HostTable<C>>,
+    shared: &SharedHosts,
+) -> Option<String> {
     let wildcard = if host.starts_with('.') { "*" } else { "" };
     match own {
         _ if claim.role == Role::Canary => None,
         None if !host.is_empty() => {
-            Some(format!("The host {wildcard}{host} is not served: another namespace owns it"))
+            Some(foreign_host(&format!("{wildcard}{host}"), &claim.claimant.namespace, shared))
         }
         Some(table) if claim.terms.is_passthrough && !table.terms.is_passthrough => Some(format!(
             "ssl-passthrough is ignored for {wildcard}{host}: it would bypass the rules or access \
              restrictions of another object"
         )),
         _ => None,
+    }
+}
+
+/// Does not name the owner, which may be another tenant.
+fn foreign_host(host: &str, namespace: &str, shared: &SharedHosts) -> String {
+    let message = format!(
+        "The host {host} is not served: another namespace owns it; to share it, an administrator \
+         adds {host}=OWNER,{namespace} to the annotation {SHARED_HOSTS} of namespace kube-system"
+    );
+
+    match &shared.malformed {
+        Some(entry) => format!("{message}, whose entry {entry:?} is malformed"),
+        None => message,
     }
 }

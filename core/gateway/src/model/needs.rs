@@ -6,6 +6,7 @@ use alloc::sync::Arc;
 
 use knarr_acme_core::Demand;
 use knarr_json_core::Value;
+use knarr_kube_proxy_core::gateway_service::{NAME, NAMESPACE};
 use knarr_kube_proxy_core::{Key, Protocol as Transport, ServicePort, ServiceType};
 
 use super::Model;
@@ -75,23 +76,42 @@ impl<C: Clone + PartialEq> Model<C> {
         }
     }
 
-    /// Records whether a changed Service competes for the HTTPS port. The gateway's own is
-    /// unproxied.
+    /// Records whether a changed Service is another LoadBalancer with the HTTPS port.
     pub(super) fn note_https_service(&mut self, key: &Key) {
+        if key.namespace == NAMESPACE && key.name == NAME {
+            return;
+        }
+
         let is_https =
             |it: &ServicePort| (it.port, it.protocol) == (self.config.https_port, Transport::Tcp);
         let competes = self.cluster.services.get(key).is_some_and(|it| {
             it.kind == ServiceType::LoadBalancer && !it.unproxied && it.ports.iter().any(is_https)
         });
+
+        self.router.may_forward_https_port |= competes;
         match competes {
             true => self.https_services.insert(key.clone()),
             false => self.https_services.remove(key),
         };
     }
 
+    /// Whether a Service has the HTTPS port at a gateway's host, or may be waiting for it. One with
+    /// an address from a pool does not compete.
+    fn has_https_rival(&self) -> bool {
+        let is_host = |ip| {
+            self.cluster.published.host_addresses.contains(ip)
+                || self.config.addresses.contains(ip)
+                || self.config.host_addresses().contains(ip)
+        };
+
+        let mut services =
+            self.https_services.iter().filter_map(|it| self.cluster.services.get(it));
+        services.any(|it| it.ingress_ips.is_empty() || it.ingress_ips.iter().any(is_host))
+    }
+
     /// Updates the default certificate, and the use of the HTTPS port by Ingresses without TLS.
     pub(super) fn update_defaults(&mut self) {
-        self.router.is_https_port_contested = !self.https_services.is_empty()
+        self.router.is_https_port_contested = self.has_https_rival()
             || self.cluster.services.reserved_ports().contains("TCP", self.config.https_port);
         let secret = self.config.default_certificate.as_ref().or(self.cluster.default_secret());
         let pair = secret.and_then(|key| self.cluster.secrets.get(key)?.key_pair().ok());

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use knarr_gateway_core::{
     Check, Config, Denial, Kind, Model, NoRoute, PathStep, Place, Protocol, RequestHead, Router,
-    StatusUpdate, UrlRedirect, normalised,
+    SHARED_HOSTS, StatusUpdate, UrlRedirect, normalised,
 };
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Change;
@@ -77,6 +77,9 @@ fn object(kind: Kind, name: &str, rest: &str) -> Value {
         Kind::Secret => json!({"data": {"tls.crt": rest}}),
         Kind::Credentials => json!({"data": yaml()}),
         Kind::ConfigMap => json!({"data": {"ca.crt": rest}}),
+        Kind::Namespace if !rest.starts_with('{') => {
+            json!({"metadata": {"annotations": {SHARED_HOSTS: rest}}})
+        }
         Kind::Namespace => json!({"metadata": {"labels": yaml()}}),
         Kind::Service if rest.starts_with('{') => json!({"spec": yaml()}),
         Kind::Service => json!({"spec": {"ports": yaml()}}),

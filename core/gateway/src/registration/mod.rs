@@ -1,0 +1,215 @@
+//! Registers a gateway among the cluster's live gateways, and publishes them in the Service
+//! `kube-system/gateway` and its EndpointSlices.
+//!
+//! All gateways share one Lease, so that their Role can name it and gives no access to the Leases
+//! of leader elections. Everything that they publish is a function of that Lease, so they agree
+//! without a leader. Every write is conditional on the version that was read.
+//!
+//! A gateway is removed when another has renewed its own entry [`MAX_MISSED`] times in a row
+//! without seeing it renew. No clocks are compared, and nothing expires while the API accepts no
+//! writes. A single gateway has no observer, and does not renew.
+//!
+//! The caller reads the Service and the slices *before* the Lease, so that an outdated Lease never
+//! replaces what a newer one produced. It sends the request of [`Registrar::plan`], reports the
+//! outcome, and then writes [`service_request`], [`status_request`] and [`slice_requests`].
+
+mod instance;
+mod service;
+mod slices;
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use core::time::Duration;
+
+use knarr_api_core::{ApiRequest, Method, ObjectKey, Resource};
+use knarr_json_core::{Value, json};
+use knarr_kube_proxy_core::gateway_service::{NAME, NAMESPACE};
+
+pub use instance::{AddressSource, HostPorts, Identity, Instance};
+pub use service::{Writer, service_request, status_request};
+pub use slices::{SLICE_SELECTOR, slice_requests};
+
+/// The Lease resource.
+pub const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
+/// The time between two renewals.
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of renewals that a gateway may miss.
+pub const MAX_MISSED: u32 = 4;
+/// How long a successor leaves its predecessor's entry alone while its own proxy starts.
+const START_GRACE: Duration = Duration::from_secs(15);
+/// The Lease's annotation with the [`Registry`] as JSON.
+const INSTANCES: &str = "knarr.io/gateways";
+
+/// The registered gateways by ID.
+pub type Registry = BTreeMap<String, Instance>;
+
+/// The key of the Service, and of the Lease.
+pub fn key() -> ObjectKey {
+    ObjectKey::new(NAMESPACE, NAME)
+}
+
+/// Reads the registry from the Lease, which is null if it does not exist.
+///
+/// # Errors
+/// If its annotation is malformed.
+pub fn decode(lease: &Value) -> Result<Registry, serde_json::Error> {
+    serde_json::from_str(lease["metadata"]["annotations"][INSTANCES].as_str().unwrap_or("{}"))
+}
+
+/// The last renewal that was seen of another gateway.
+#[derive(Clone, Copy, Debug)]
+struct Observation {
+    renewals: u64,
+    missed: u32,
+}
+
+/// One gateway's part in the registry. Times are measured from its start, on a monotonic clock.
+#[derive(Clone, Debug)]
+pub struct Registrar {
+    id: String,
+    /// This gateway's state at the last successful update.
+    registered: Option<Instance>,
+    has_served: bool,
+    next_renewal: Duration,
+    peers: BTreeMap<String, Observation>,
+}
+
+/// A planned update of the Lease.
+#[derive(Debug)]
+pub struct Update {
+    /// The write, if one is needed.
+    pub request: Option<ApiRequest>,
+    /// The registry after that write.
+    pub registry: Registry,
+    /// When to plan again, even if nothing changes.
+    pub deadline: Option<Duration>,
+    /// Replaces the registrar once the write has succeeded.
+    pub registrar: Registrar,
+}
+
+impl Registrar {
+    /// A registrar for the gateway with this ID.
+    pub fn new(id: String) -> Self {
+        Self {
+            id,
+            registered: None,
+            has_served: false,
+            next_renewal: Duration::ZERO,
+            peers: BTreeMap::new(),
+        }
+    }
+
+    /// Records a failed request. The other gateways may have been unable to renew too.
+    pub fn handle_failure(&mut self) {
+        self.peers.clear();
+    }
+
+    /// Plans the next update of `lease`, whose content is `stored`.
+    pub fn plan(&self, lease: &Value, stored: &Registry, own: &Instance, now: Duration) -> Update {
+        let mut next = self.clone();
+        let mut registry = stored.clone();
+        next.has_served |= own.is_serving;
+
+        let is_due = now >= self.next_renewal;
+        let is_starting = !next.has_served && now < START_GRACE;
+        let entry = registry.entry(self.id.clone()).or_insert_with(|| own.clone());
+        // During a handover, two processes have this ID. Neither answers the other's write at once.
+        if !is_starting && (is_due || self.registered.as_ref() != Some(own)) {
+            *entry = Instance { renewals: entry.renewals, ..own.clone() };
+            next.registered = Some(own.clone());
+        }
+        let is_outdated = Instance { renewals: own.renewals, ..entry.clone() } != *own;
+
+        if is_due {
+            next.next_renewal = now + RENEW_INTERVAL;
+            next.renew(&mut registry);
+        }
+        if !has_ports(&registry) {
+            registry.clear();
+        }
+
+        Update {
+            request: lease_request(lease, stored, &registry),
+            deadline: (registry.len() > 1 || is_outdated).then_some(next.next_renewal),
+            registry,
+            registrar: next,
+        }
+    }
+
+    /// Plans the removal of this gateway.
+    pub fn withdraw(&self, lease: &Value, stored: &Registry) -> Update {
+        let mut registry = stored.clone();
+        registry.remove(&self.id);
+
+        Update {
+            request: lease_request(lease, stored, &registry),
+            deadline: None,
+            registry,
+            registrar: self.clone(),
+        }
+    }
+
+    /// Renews this gateway's entry if there are others, and removes those that have expired.
+    fn renew(&mut self, registry: &mut Registry) {
+        let before = core::mem::take(&mut self.peers);
+        if registry.len() == 1 {
+            return;
+        }
+
+        registry.retain(|id, instance| {
+            if *id == self.id {
+                instance.renewals = instance.renewals.wrapping_add(1);
+                return true;
+            }
+
+            let unchanged = before.get(id).filter(|seen| seen.renewals == instance.renewals);
+            let missed = unchanged.map_or(0, |seen| seen.missed + 1);
+            if missed >= MAX_MISSED {
+                return false;
+            }
+
+            self.peers.insert(id.clone(), Observation { renewals: instance.renewals, missed });
+            true
+        });
+    }
+}
+
+fn has_ports(registry: &Registry) -> bool {
+    registry.values().any(|instance| !instance.ports.is_empty())
+}
+
+fn lease_request(lease: &Value, stored: &Registry, wanted: &Registry) -> Option<ApiRequest> {
+    if wanted.is_empty() {
+        return (!lease.is_null()).then(|| delete(LEASES, lease));
+    }
+    if wanted == stored {
+        return None;
+    }
+
+    let text = serde_json::to_string(wanted).expect("all keys are strings");
+    let object = json!({"apiVersion": LEASES.api_version, "kind": "Lease",
+        "metadata": {"namespace": NAMESPACE, "name": NAME, "annotations": {INSTANCES: text}}});
+    Some(create_or_replace(LEASES, lease, object))
+}
+
+/// Replaces `live` unless it has changed, or creates the object if `live` is null.
+fn create_or_replace(resource: Resource, live: &Value, mut object: Value) -> ApiRequest {
+    if live.is_null() {
+        return ApiRequest::new(Method::Post, resource.path(NAMESPACE), Some(object));
+    }
+
+    object["metadata"]["resourceVersion"] = live["metadata"]["resourceVersion"].clone();
+    ApiRequest::new(Method::Put, path(resource, live), Some(object))
+}
+
+/// Deletes `live` unless it has changed.
+fn delete(resource: Resource, live: &Value) -> ApiRequest {
+    let preconditions = json!({"resourceVersion": live["metadata"]["resourceVersion"]});
+    let options = json!({"preconditions": preconditions});
+    ApiRequest::new(Method::Delete, path(resource, live), Some(options))
+}
+
+fn path(resource: Resource, object: &Value) -> String {
+    let name = knarr_api_core::json::text(object, "/metadata/name");
+    resource.object_path(&ObjectKey::new(NAMESPACE, name), "")
+}

@@ -1,0 +1,56 @@
+//! The hostnames that an administrator lets several namespaces share.
+//!
+//! They are listed on the Namespace `kube-system`. A tenant's own Namespace would not do: a Role
+//! in a namespace can allow changes to that Namespace.
+
+use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::names::{dns1123_label, dns1123_subdomain};
+
+use crate::host::{covers, hostname};
+
+/// The annotation, with entries `HOST=NAMESPACE,NAMESPACE` that are separated by white space.
+pub const SHARED_HOSTS: &str = "network.knarr.io/shared-hosts";
+
+/// A set of namespaces.
+pub(crate) type Namespaces = BTreeSet<Box<str>>;
+
+/// The content of [`SHARED_HOSTS`].
+#[derive(Debug, Default, PartialEq)]
+pub struct SharedHosts {
+    entries: Vec<(Box<str>, Namespaces)>,
+    /// The first malformed entry. Such entries share nothing.
+    pub(crate) malformed: Option<String>,
+}
+
+impl SharedHosts {
+    /// Parses the annotation's value.
+    pub fn parse(text: &str) -> Self {
+        let words = text.split_whitespace();
+        Self {
+            entries: words.clone().filter_map(parse_entry).collect(),
+            malformed: words.clone().find(|word| parse_entry(word).is_none()).map(String::from),
+        }
+    }
+
+    /// The namespaces that share a host with its owner.
+    pub fn namespaces(&self, host: &str, owner: &str) -> Namespaces {
+        let host = hostname(host);
+        let entries = self.entries.iter();
+        let matching = entries.filter(|(name, all)| covers(name, &host) && all.contains(owner));
+        matching.flat_map(|(_, all)| all).cloned().collect()
+    }
+}
+
+fn parse_entry(word: &str) -> Option<(Box<str>, Namespaces)> {
+    let (host, list) = word.split_once('=')?;
+    let namespaces: Namespaces = list.split(',').map(Box::from).collect();
+
+    let is_valid = dns1123_subdomain(host.strip_prefix("*.").unwrap_or(host)).is_ok()
+        && namespaces.len() > 1
+        && namespaces.iter().all(|namespace| dns1123_label(namespace).is_ok());
+    is_valid.then(|| (hostname(host), namespaces))
+}

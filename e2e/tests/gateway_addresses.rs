@@ -1,0 +1,144 @@
+//! The gateway's addresses: its Service's name, the statuses with several gateways, and IPPools.
+
+use std::net::TcpStream;
+use std::process::Command;
+
+use knarr_e2e::{Machine, Neighbour, Outcome, PATIENCE, UP, alone, eventually};
+use rustix::process::Signal;
+
+const SERVICE: &str = "service/gateway -n kube-system";
+const ADDRESSES: &str = ".status.loadBalancer.ingress[*].ip";
+const CREATE_INGRESS: &str = "create ingress web --rule web.example/*=web:80";
+
+/// A server whose page `/cgi-bin/client` has the client's address, as the gateway reports it.
+const WEB: &str = r#"
+apiVersion: v1
+kind: Pod
+metadata: {name: web, labels: {app: web}}
+spec:
+  nodeName: NODE
+  terminationGracePeriodSeconds: 0
+  containers:
+  - name: main
+    image: busybox:1
+    command:
+    - sh
+    - -c
+    - |
+      mkdir /tmp/cgi-bin; cd /tmp/cgi-bin
+      echo '#!/bin/sh' >client
+      echo 'printf "Content-Type: text/plain\r\n\r\n$HTTP_X_FORWARDED_FOR"' >>client
+      chmod +x client
+      exec httpd -f -h /tmp
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web}
+spec:
+  type: LoadBalancer
+  selector: {app: web}
+  ports: [{name: http, port: 80}, {name: https, port: 443, targetPort: 80}]
+"#;
+
+fn start_web(machine: &Machine) {
+    machine.import("busybox");
+    let nodes = machine.values("nodes", ".items[*].metadata.name");
+    machine.apply(&WEB.replace("NODE", nodes.last().unwrap()));
+    machine.wait("pod/web", "condition=Ready");
+}
+
+/// The client address that the backend gets for a request to `url`; empty unless the gateway
+/// forwarded it.
+fn client_address(mut curl: Command, url: &str) -> String {
+    curl.args(["-skf", "-m", "2", "-H", "Host: web.example", &format!("{url}/cgi-bin/client")]);
+    Outcome::of(&mut curl).out
+}
+
+#[track_caller]
+fn wait_for_addresses(machine: &Machine, expected: &str) {
+    for object in ["ingress/web", SERVICE] {
+        let get = format!("get {object} -o jsonpath={{{ADDRESSES}}}");
+        eventually(PATIENCE, expected, || machine.try_kubectl(&get).out == expected);
+    }
+}
+
+#[test]
+fn service_name_answers_on_ports_80_and_443_from_another_node() {
+    alone(|machine| {
+        let flags = "--nodes 2 --gateway-http-port 8080 --gateway-https-port 8443";
+        let up = machine.start(&format!("{UP} {flags}"));
+        up.line("Ready", |line| line.starts_with("Ready: nodes"));
+        start_web(machine);
+        machine.kubectl(CREATE_INGRESS);
+
+        let fetch = "exec web -- timeout 3 wget -qO- --header Host:web.example \
+                     http://gateway.kube-system.svc/cgi-bin/client";
+        let pod = machine.value("pod/web", ".status.podIP");
+        eventually(PATIENCE, "the Pod's address", || machine.try_kubectl(fetch).out == pod);
+
+        let https = format!("https://{}", machine.value(SERVICE, ".spec.clusterIP"));
+        eventually(PATIENCE, "HTTPS", || !client_address(Command::new("curl"), &https).is_empty());
+        assert!(!machine.values("service/web", ADDRESSES).is_empty(), "port 80 is not reserved");
+
+        let forward = format!("kubectl @kubeconfig port-forward {SERVICE} 8000:80");
+        let refusal = machine.knarr(&forward).failure();
+        assert!(refusal.contains("the gateway runs on the servers"), "{refusal}");
+    });
+}
+
+#[test]
+fn gateway_works_beside_a_pool_service_and_gets_a_pool_address() {
+    alone(|machine| {
+        let client = Neighbour::build("client", 9);
+        Outcome::of(Command::new("ip").args("address add 10.9.0.1/24 dev lan".split(' ')))
+            .success();
+        let flags = "--node-ip 10.9.0.1 --load-balancer-ip-range 10.9.0.100/31";
+        let up = machine.start(&format!("{UP} {flags}"));
+        up.line("Ready", |line| line.starts_with("Ready"));
+
+        start_web(machine);
+        machine.kubectl("annotate service web metallb.io/loadBalancerIPs=10.9.0.101");
+        machine.wait("service/web", "jsonpath={.status.loadBalancer.ingress[0].ip}=10.9.0.101");
+        eventually(PATIENCE, "the forwarder", || TcpStream::connect("127.0.0.1:443").is_ok());
+
+        let wait_for_page = |url: &str| {
+            eventually(PATIENCE, url, || client_address(client.inside("curl"), url) == "10.9.0.9");
+        };
+        machine.kubectl(CREATE_INGRESS);
+        wait_for_page("http://10.9.0.1");
+        wait_for_page("https://10.9.0.1");
+
+        let local = r#"{"spec":{"externalTrafficPolicy":"Local"}}"#;
+        machine.kubectl(&format!("patch {SERVICE} -p {local}"));
+        machine.kubectl(&format!("annotate {SERVICE} metallb.io/loadBalancerIPs=10.9.0.100"));
+        wait_for_addresses(machine, "10.9.0.100");
+        wait_for_page("http://10.9.0.100");
+
+        machine.kubectl("delete ingress web");
+        machine.wait(SERVICE, "jsonpath={.spec.ports[0].name}=udp-9");
+        machine.kubectl(CREATE_INGRESS);
+        wait_for_addresses(machine, "10.9.0.100");
+        wait_for_page("https://10.9.0.100");
+
+        machine.kubectl(&format!("annotate {SERVICE} metallb.io/loadBalancerIPs-"));
+        wait_for_addresses(machine, "10.9.0.1");
+    });
+}
+
+#[test]
+fn status_names_all_gateways_until_one_stops() {
+    alone(|machine| {
+        let server = machine.start("server @data @kubeconfig --gateway-address 192.0.2.1");
+        server.line("Ready", |line| line.starts_with("Ready"));
+        let flags = "--gateway-address 192.0.2.2 --gateway-http-port 81 --gateway-https-port 0";
+        let mut second = machine.start(&format!("gateway @kubeconfig {flags}"));
+
+        machine.kubectl(CREATE_INGRESS);
+        wait_for_addresses(machine, "192.0.2.1 192.0.2.2");
+
+        second.end(Signal::TERM);
+        let slices = "endpointslices -n kube-system -l kubernetes.io/service-name=gateway";
+        assert_eq!(machine.values(slices, ".items[*].metadata.name").len(), 1);
+        wait_for_addresses(machine, "192.0.2.1");
+    });
+}

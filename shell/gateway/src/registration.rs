@@ -1,0 +1,317 @@
+//! Keeps this gateway in the registry of live gateways, and the Service `kube-system/gateway` in
+//! sync with that registry. [`knarr_gateway_core::registration`] makes the decisions.
+//!
+//! Watches only wake the loop. Each pass reads the objects, because their order matters.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_api_core::json::items;
+use knarr_api_core::{Method, Reason, Resource};
+use knarr_client::{Client, ClientError};
+use knarr_gateway_core::gateway_service::{NAME, NAMESPACE, Published};
+use knarr_gateway_core::registration::{
+    self, HostPorts, Instance, LEASES, RENEW_INTERVAL, Registrar, Registry, SLICE_SELECTOR, Writer,
+};
+use knarr_gateway_core::{Config, Kind};
+use knarr_informer::{Scope, reflect};
+use knarr_json_core::Value;
+use knarr_reconcile_core::Change;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::{debug, info, warn};
+
+/// The time limit of one pass.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a withdrawal may delay the shutdown.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay after a failed pass.
+const RETRY: Duration = Duration::from_secs(1);
+/// The least time between two passes. It batches watch events.
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+/// The capacity of the queue of watch events.
+const MAX_ITEMS: usize = 16;
+
+/// A gateway's registration. Dropping it stops the renewals, and leaves the entry to a successor.
+pub struct Registration {
+    client: Client,
+    id: String,
+    ports: watch::Receiver<Option<HostPorts>>,
+    task: JoinSet<()>,
+}
+
+impl Registration {
+    /// Registers the gateway while any gateway has ports. `ports` is `None` until they are known,
+    /// and `serves` is true while the proxy serves.
+    pub fn start(
+        client: Client,
+        config: &Config,
+        ports: watch::Receiver<Option<HostPorts>>,
+        serves: watch::Receiver<bool>,
+    ) -> Self {
+        let instance = Instance::new(config);
+        let id = instance.id();
+
+        let mut task = JoinSet::new();
+        task.spawn(run(client.clone(), instance, ports.clone(), serves));
+        Self { client, id, ports, task }
+    }
+
+    /// Removes the gateway from the statuses and endpoints, at a final stop.
+    pub async fn withdraw(mut self) {
+        self.task.shutdown().await;
+        if self.ports.borrow().as_ref().is_some_and(HostPorts::is_empty) {
+            return;
+        }
+
+        let registrar = Registrar::new(self.id);
+        let attempts = async {
+            loop {
+                match withdraw(&self.client, &registrar).await {
+                    Err(error) if is_race(&error) => sleep(MIN_INTERVAL).await,
+                    result => return result,
+                }
+            }
+        };
+        if let Err(error) = within(WITHDRAW_TIMEOUT, attempts).await {
+            warn!(%error, "failed to deregister the gateway; the other gateways will remove it");
+        }
+    }
+}
+
+async fn run(
+    client: Client,
+    instance: Instance,
+    mut ports: watch::Receiver<Option<HostPorts>>,
+    mut serves: watch::Receiver<bool>,
+) {
+    let (send, mut events) = mpsc::channel(MAX_ITEMS);
+    let mut reconciler = Reconciler::new(client, instance.id(), send);
+
+    loop {
+        while events.try_recv().is_ok() {}
+        let current_ports = ports.borrow_and_update().clone();
+        let is_serving = *serves.borrow_and_update();
+
+        let deadline = match current_ports {
+            Some(ports) => reconciler.reconcile(&instance.with_state(ports, is_serving)).await,
+            None => None,
+        };
+        sleep(MIN_INTERVAL).await;
+
+        // A gateway that renews reads the Lease anyway, and need not follow the others' renewals.
+        let relevant_event = async {
+            while events.recv().await.is_some_and(|(of, _)| of == LEASES && deadline.is_some()) {}
+        };
+        tokio::select! {
+            Ok(()) = ports.changed() => {}
+            Ok(()) = serves.changed() => {}
+            () = relevant_event => {}
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
+        }
+    }
+}
+
+struct Reconciler {
+    client: Client,
+    registrar: Registrar,
+    started: Instant,
+    events: mpsc::Sender<(Resource, Change)>,
+    /// Empty until the gateway has registered.
+    watches: JoinSet<()>,
+    /// The state that was last published without access to the Lease.
+    unregistered: Option<Instance>,
+    is_failing: bool,
+}
+
+impl Reconciler {
+    fn new(client: Client, id: String, events: mpsc::Sender<(Resource, Change)>) -> Self {
+        Self {
+            client,
+            registrar: Registrar::new(id),
+            started: Instant::now(),
+            events,
+            watches: JoinSet::new(),
+            unregistered: None,
+            is_failing: false,
+        }
+    }
+
+    /// Runs one pass. Returns when the next is due.
+    async fn reconcile(&mut self, own: &Instance) -> Option<Instant> {
+        match within(SYNC_TIMEOUT, self.sync(own)).await {
+            Ok(deadline) => {
+                self.is_failing = false;
+                deadline
+            }
+            Err(error) if is_race(&error) => {
+                debug!(%error, "the gateway's registration conflicted with another write");
+                Some(Instant::now() + MIN_INTERVAL)
+            }
+            Err(error) => {
+                self.registrar.handle_failure();
+                if !std::mem::replace(&mut self.is_failing, true) {
+                    warn!(%error, "failed to publish the gateway's ports and address; will retry");
+                }
+                Some(Instant::now() + RETRY)
+            }
+        }
+    }
+
+    async fn sync(&mut self, own: &Instance) -> Result<Option<Instant>, ClientError> {
+        let objects = Objects::read(&self.client).await?;
+        let Some((lease, stored)) = read_lease(&self.client).await? else {
+            self.sync_unregistered(objects.service, own).await?;
+            return Ok(Some(Instant::now() + RENEW_INTERVAL));
+        };
+        self.unregistered = None;
+
+        let update = self.registrar.plan(&lease, &stored, own, self.started.elapsed());
+        if let Some(request) = &update.request {
+            self.client.request(request).await?;
+        }
+        self.registrar = update.registrar;
+
+        if !update.registry.is_empty() {
+            self.start_watches();
+            for gateway in stored.keys().filter(|id| !update.registry.contains_key(*id)) {
+                info!(gateway, "removed a gateway that stopped renewing its registration");
+            }
+        }
+
+        objects.write(&self.client, &update.registry, Writer::Registered).await?;
+        Ok(update.deadline.map(|deadline| self.started + deadline))
+    }
+
+    /// Reserves the ports with the permissions of an earlier release. Writes only after this
+    /// gateway's own changes, so that several such gateways do not overwrite each other for ever.
+    async fn sync_unregistered(&mut self, live: Value, own: &Instance) -> Result<(), ClientError> {
+        if self.unregistered.as_ref() == Some(own) {
+            return Ok(());
+        }
+
+        if Published::of(&live).is_none() {
+            let registry = Registry::from([(own.id(), own.clone())]);
+            write_service(&self.client, live, &registry, Writer::Unregistered).await?;
+        }
+
+        if self.unregistered.replace(own.clone()).is_none() {
+            warn!(
+                "the gateway may not read the Lease {NAMESPACE}/{NAME}, so it is no endpoint of \
+                 {NAME}.{NAMESPACE}.svc; allow it to manage that Lease and EndpointSlices in \
+                 {NAMESPACE}"
+            );
+        }
+        Ok(())
+    }
+
+    fn start_watches(&mut self) {
+        if !self.watches.is_empty() {
+            return;
+        }
+
+        let slices = Scope {
+            namespace: NAMESPACE,
+            selector: SLICE_SELECTOR.to_owned(),
+            ..Scope::all(Kind::EndpointSlice.resource())
+        };
+        let service = Scope::object(Kind::Service.resource(), NAMESPACE, NAME);
+        for scope in [slices, service, Scope::object(LEASES, NAMESPACE, NAME)] {
+            let events = self.events.clone();
+            self.watches.spawn(reflect(self.client.clone(), scope, Arc::default(), events));
+        }
+    }
+}
+
+/// The objects that are derived from the registry.
+struct Objects {
+    /// Null if it does not exist.
+    service: Value,
+    slices: Vec<Value>,
+}
+
+impl Objects {
+    async fn read(client: &Client) -> Result<Self, ClientError> {
+        // The gateway may list Services, but not get one.
+        let by_name = format!("fieldSelector=metadata.name%3D{NAME}");
+        let services = client.list(Kind::Service.resource(), NAMESPACE, &by_name).await?;
+        let slices = client.list(Kind::EndpointSlice.resource(), NAMESPACE, SLICE_SELECTOR).await?;
+
+        Ok(Self {
+            service: services["items"][0].clone(),
+            slices: items(&slices, "/items").cloned().collect(),
+        })
+    }
+
+    async fn write(
+        self,
+        client: &Client,
+        registry: &Registry,
+        writer: Writer,
+    ) -> Result<(), ClientError> {
+        let service = write_service(client, self.service, registry, writer).await?;
+        for request in registration::slice_requests(&self.slices, &service, registry) {
+            client.request(&request).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the Service as written; null if it does not exist.
+async fn write_service(
+    client: &Client,
+    mut service: Value,
+    registry: &Registry,
+    writer: Writer,
+) -> Result<Value, ClientError> {
+    if let Some(request) = registration::service_request(&service, registry, writer) {
+        service = client.request(&request).await?;
+        if request.method == Method::Delete {
+            return Ok(Value::Null);
+        }
+    }
+
+    match registration::status_request(&service, registry, writer) {
+        Some(request) => client.request(&request).await,
+        None => Ok(service),
+    }
+}
+
+/// The Lease, which is null if it does not exist, and its content. `None` if access is forbidden.
+async fn read_lease(client: &Client) -> Result<Option<(Value, Registry)>, ClientError> {
+    let lease = match client.get(LEASES, &registration::key()).await {
+        Err(error) if error.is(Reason::Forbidden) => return Ok(None),
+        Err(error) if error.is(Reason::NotFound) => Value::Null,
+        result => result?,
+    };
+
+    let registry = registration::decode(&lease).map_err(|error| {
+        ClientError::Unknown(format!("invalid Lease {NAMESPACE}/{NAME}: {error}; delete it"))
+    })?;
+    Ok(Some((lease, registry)))
+}
+
+async fn withdraw(client: &Client, registrar: &Registrar) -> Result<(), ClientError> {
+    let objects = Objects::read(client).await?;
+    let Some((lease, stored)) = read_lease(client).await? else { return Ok(()) };
+
+    let update = registrar.withdraw(&lease, &stored);
+    if let Some(request) = &update.request {
+        client.request(request).await?;
+    }
+    objects.write(client, &update.registry, Writer::Withdrawn).await
+}
+
+/// Whether another gateway has changed the object since it was read.
+fn is_race(error: &ClientError) -> bool {
+    [Reason::Conflict, Reason::AlreadyExists, Reason::NotFound].into_iter().any(|it| error.is(it))
+}
+
+async fn within<T>(
+    limit: Duration,
+    requests: impl Future<Output = Result<T, ClientError>>,
+) -> Result<T, ClientError> {
+    let timed_out = |_| ClientError::Unknown(format!("no response within {limit:?}"));
+    timeout(limit, requests).await.map_err(timed_out)?
+}
