@@ -128,6 +128,8 @@ codes! {
         FinalizerPending "A finalizer is not removed",
         Forbidden "RBAC denies a request",
         GatewayLimitReached "Requests exceed a limit of an Ingress",
+        GatewayOverloaded "The gateway has recently reached one of its own limits",
+        GatewayUnavailable "No gateway is live",
         GracePeriodTooShort "A preStop hook uses up the grace period",
         HeadlessPortNotMapped "A headless Service does not map ports",
         HookFailed "A lifecycle hook fails",

@@ -10,8 +10,8 @@ use knarr_api_core::names::GATEWAY_CONTROLLER;
 use crate::ingress_backends::Proxy;
 use crate::references::{alternatives, dangling, field_or};
 use crate::{
-    Code, Finding, Object, SECRETS, Snapshot, conditions, credentials, ingress_backends, items,
-    text,
+    Code, Finding, Object, SECRETS, Snapshot, conditions, credentials, gateway_service,
+    ingress_backends, items, text,
 };
 
 const API: &str = "gateway.networking.k8s.io/v1";
@@ -47,6 +47,10 @@ pub(crate) fn gateway(gateway: &Object<'_>, cluster: &Snapshot) -> Option<Findin
 pub(crate) fn route(route: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let mut causes = parents(route, cluster);
     let is_own = route.list("/status/parents").any(|it| it["controllerName"] == GATEWAY_CONTROLLER);
+    if is_own {
+        causes.extend(gateway_service::outages(cluster));
+    }
+
     let proxy = if is_own && route.kind != "udproute" { Proxy::Knarr } else { Proxy::Other };
     let backends = route.list("/spec/rules").flat_map(|rule| items(rule, "/backendRefs"));
     for backend in backends.filter(|it| field_or(it, "/kind", "Service") == "Service") {

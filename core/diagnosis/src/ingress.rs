@@ -5,6 +5,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_gateway_core::{SHARED_HOSTS, SharedHosts};
 use knarr_ingress_annotations_core::{
     CLASS, CONFIG_MAP, DEFAULT_CERTIFICATE, INGRESS_CLASSES, INGRESSES, Review, class, is_served,
     unhonoured_settings,
@@ -17,7 +18,8 @@ use crate::ingress_backends::{self, MAX_ROUTES, NGINX, Proxy, routes};
 use crate::object::{pairs, strings};
 use crate::references::{dangling, missing};
 use crate::{
-    Answer, CONFIG_MAPS, Code, Finding, Object, SECRETS, SERVICES, Snapshot, events, text,
+    Answer, CONFIG_MAPS, Code, Finding, NAMESPACES, Object, SECRETS, SERVICES, Snapshot, events,
+    gateway_service, text,
 };
 
 /// The reasons of Events whose causes are checked directly.
@@ -61,11 +63,13 @@ pub(crate) fn explain(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Findin
             )
         }
         Controller::Knarr => {
+            causes.extend(gateway_service::outages(cluster));
             causes.extend(crate::acme::problem(ingress, cluster));
             causes.extend(taken_hosts(ingress, cluster));
             causes.extend(paths(ingress, cluster));
             causes.extend(ingress_backends::mismatches(ingress, cluster));
-            causes.extend(events::current_warnings(ingress, CHECKED, cluster));
+            let warnings = events::current_warnings(ingress, CHECKED, cluster).into_iter();
+            causes.extend(warnings.filter(|it| !is_outdated_refusal(it, ingress, cluster)));
             causes.extend(ingress_backends::reached_limits(ingress, cluster));
             causes.extend(self_signed(ingress, cluster));
             let refusal = gateway_refusal(ingress, cluster).filter(|_| !review.is_refused());
@@ -245,15 +249,33 @@ fn taken_hosts(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
                 .is_some_and(|it| it.matches('.').count() > 1 && host.ends_with(it))
         };
         let (_, owner) = claims.find(|(name, _)| *name == host || is_above(name))?;
-        (owner != ingress.namespace()).then(|| {
+        let own = ingress.namespace();
+        (owner != own && !shared_hosts(cluster).namespaces(host, owner).contains(own)).then(|| {
             Finding::new(
                 Code::HostClaimed,
                 format!("host {host} belongs to namespace {owner}, which claimed it first"),
             )
             .remedy("use another host, or move the Ingress to that namespace")
+            .remedy(format!(
+                "to share the host, add {host}={owner},{own} to the annotation {SHARED_HOSTS} of \
+                 namespace kube-system"
+            ))
         })
     });
     taken.collect()
+}
+
+fn shared_hosts(cluster: &Snapshot) -> SharedHosts {
+    let namespace = cluster.find(NAMESPACES, "", "kube-system");
+    let text = namespace.and_then(|it| it.at("/metadata/annotations")[SHARED_HOSTS].as_str());
+    SharedHosts::parse(text.unwrap_or_default())
+}
+
+/// Whether an Event is about a host of another namespace that has since been shared.
+fn is_outdated_refusal(event: &Finding, ingress: &Object<'_>, cluster: &Snapshot) -> bool {
+    let refusal = event.text.split_once(" is not served: another namespace owns it");
+    let host = refusal.and_then(|(start, _)| start.rsplit(' ').next());
+    host.is_some_and(|host| !shared_hosts(cluster).namespaces(host, ingress.namespace()).is_empty())
 }
 
 /// Paths that another Ingress also has, or that are written as patterns but matched literally.

@@ -34,6 +34,7 @@ mod events;
 mod facts;
 mod finding;
 mod gateway_api;
+mod gateway_service;
 mod grants;
 mod helm;
 mod image;

@@ -17,15 +17,19 @@ use crate::object::pairs;
 use crate::references::dangling;
 use crate::workloads::{self, DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS};
 use crate::{
-    Code, Finding, NODE_SUMMARIES, Object, PODS, SERVICES, Snapshot, events, labels,
-    network_policy, pod, ports, target_ports, text,
+    Code, Finding, NODE_SUMMARIES, Object, PODS, SERVICES, Snapshot, events, gateway_service,
+    labels, network_policy, pod, ports, target_ports, text,
 };
 
 const SERVICE_NAME: &str = "/metadata/labels/kubernetes.io~1service-name";
 /// Services in `kube-system` that knarr's own processes answer, without endpoints.
-const BUILT_IN: [&str; 3] = ["kube-dns", "gateway", "reserved-ports"];
+const BUILT_IN: [&str; 2] = ["kube-dns", "reserved-ports"];
 
 pub(crate) fn service(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    if gateway_service::is_gateway(service) {
+        return gateway_service::explain(service, cluster);
+    }
+
     let blocked = network_policy::blocked_ports(service, cluster);
     let blocked =
         service.finding(Code::ServiceBlocked, "is blocked by network policies").because(blocked);
@@ -269,6 +273,9 @@ fn no_pods(service: &Object<'_>, cluster: &Snapshot) -> Finding {
 }
 
 fn without_selector(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    if gateway_service::is_gateway(service) {
+        return gateway_service::explain(service, cluster);
+    }
     if service.namespace() == "kube-system" && BUILT_IN.contains(&service.name()) {
         return None;
     }

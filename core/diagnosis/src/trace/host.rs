@@ -8,6 +8,7 @@ use core::net::IpAddr;
 use knarr_api_core::ip::Cidr;
 use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::Key;
+use knarr_kube_proxy_core::gateway_service::{NAME, NAMESPACE, Published};
 
 use super::gateway::Request;
 use super::{Client, Step, Wanted, names};
@@ -147,12 +148,20 @@ impl Client<'_> {
         port: u16,
     ) -> Option<u16> {
         let is_balanced = has_address(service, address)
-            || address.is_loopback() && service.text("/spec/type") == "LoadBalancer";
+            || address.is_loopback()
+                && service.text("/spec/type") == "LoadBalancer"
+                && !self.is_gateway_port(port);
         let fits = |own: &&Value| {
             ports::protocol(own).eq_ignore_ascii_case(self.protocol.name())
                 && (is_node && own["nodePort"] == port || is_balanced && own["port"] == port)
         };
         service.list("/spec/ports").find(fits)?["port"].as_u64()?.try_into().ok()
+    }
+
+    /// Whether the gateway has bound a port, so that no Service has it on the loopback.
+    fn is_gateway_port(&self, port: u16) -> bool {
+        let service = self.cluster.find(SERVICES, NAMESPACE, NAME);
+        service.and_then(|it| Published::of(it.tree)).is_some_and(|it| it.is_bound(port))
     }
 
     /// Follows a connection to a Service's cluster IP, without a lookup.

@@ -11,7 +11,10 @@ use knarr_kube_proxy_core::{Endpoint, Key, Policy, Service, ServicePort, Service
 use super::{Client, Step, names};
 use crate::finding::some;
 use crate::snapshot::Unknown;
-use crate::{Code, Finding, Object, traffic};
+use crate::{Code, Finding, Object, gateway_service, traffic};
+
+const GATEWAY_HINT: &str =
+    "the gateway routes by the request's host: `knarr trace ingress/NAME` continues from there";
 
 impl Client<'_> {
     /// The endpoints to which the node sends a connection to a Service address. Empty if the
@@ -41,6 +44,12 @@ impl Client<'_> {
         else {
             return Ok(None);
         };
+
+        let gateway = self.gateway_object(key)?;
+        if !service.is_proxied() && gateway.is_some() {
+            steps.push(Step::end("service", self.no_endpoints(key, service)?));
+            return Ok(Some(Vec::new()));
+        }
         if !service.is_proxied() {
             return Err(format!("service/{} is handled by another service proxy", key.name).into());
         }
@@ -58,7 +67,11 @@ impl Client<'_> {
             false => {
                 let all = chosen.iter().map(|(ip, port)| endpoint(*ip, *port));
                 let text = format!("port {port} of service/{} forwards to {}", key.name, some(all));
-                Step::passed("service", Finding::new(Code::Passed, text).because(others))
+                let hint = gateway.map(|_| Finding::detail(GATEWAY_HINT));
+                Step::passed(
+                    "service",
+                    Finding::new(Code::Passed, text).because(others).because(hint),
+                )
             }
         });
         Ok(Some(chosen))
@@ -78,7 +91,10 @@ impl Client<'_> {
     /// Why a Service has no ready endpoints.
     fn no_endpoints(&self, key: &Key, service: &Service) -> Result<Finding, Unknown> {
         let object = self.service_object(key)?;
-        let why = object.as_ref().and_then(|object| traffic::no_endpoints(object, self.cluster));
+        let why = object.as_ref().and_then(|object| match gateway_service::is_gateway(object) {
+            true => gateway_service::explain(object, self.cluster),
+            false => traffic::no_endpoints(object, self.cluster),
+        });
         Ok(why.unwrap_or_else(|| {
             let why = match (service.selects, service.internal_policy) {
                 (_, Policy::Local) => {
@@ -89,6 +105,14 @@ impl Client<'_> {
             };
             Finding::new(Code::NoEndpoints, format!("service/{} {why}", key.name))
         }))
+    }
+
+    /// The Service, if it is the gateway's.
+    fn gateway_object(&self, key: &Key) -> Result<Option<Object<'_>>, Unknown> {
+        if key.name != knarr_kube_proxy_core::gateway_service::NAME {
+            return Ok(None);
+        }
+        Ok(self.service_object(key)?.filter(gateway_service::is_gateway))
     }
 
     fn service_object(&self, key: &Key) -> Result<Option<Object<'_>>, Unknown> {
