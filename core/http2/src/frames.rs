@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use crate::hpack;
+use crate::hpack::{self, Field};
 
 /// The HTTP/2 client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -39,16 +39,21 @@ enum State {
 pub struct AuthorityRewriter {
     state: State,
     /// The frames of an incomplete header block, or an incomplete frame header.
-    buffer: Vec<u8>,
+    pub(crate) buffer: Vec<u8>,
+    field: Field,
 }
 
 impl Default for AuthorityRewriter {
     fn default() -> Self {
-        Self { state: State::Preface(0), buffer: Vec::new() }
+        Self::of(Field::Authority)
     }
 }
 
 impl AuthorityRewriter {
+    pub(crate) fn of(field: Field) -> Self {
+        Self { state: State::Preface(0), buffer: Vec::new(), field }
+    }
+
     /// Consumes the client's next bytes, and appends those ready for the server to `output`.
     pub fn push(&mut self, mut input: &[u8], output: &mut Vec<u8>) {
         while !input.is_empty() {
@@ -104,7 +109,7 @@ impl AuthorityRewriter {
         if self.buffer[start + 4] & END_HEADERS == 0 {
             return State::FrameHeader(self.buffer.len());
         }
-        if rewrite(&self.buffer, output).is_none() {
+        if rewrite(&self.buffer, self.field, output).is_none() {
             output.extend(&self.buffer);
         }
         self.buffer.clear();
@@ -121,9 +126,9 @@ fn split_frame(frames: &[u8]) -> (&[u8], &[u8]) {
     frames[FRAME_HEADER..].split_at(payload_length(frames))
 }
 
-/// Writes the frames of one header block with another authority and without padding. Writes nothing
-/// if the block has no literal authority or is malformed.
-fn rewrite(frames: &[u8], output: &mut Vec<u8>) -> Option<()> {
+/// Writes the frames of one header block with the field replaced and without padding. Writes
+/// nothing if the block needs no change or is malformed.
+fn rewrite(frames: &[u8], field: Field, output: &mut Vec<u8>) -> Option<()> {
     let (flags, stream) = (frames[4], &frames[5..FRAME_HEADER]);
     let (mut first, mut rest) = split_frame(frames);
     if flags & PADDED != 0 {
@@ -138,7 +143,7 @@ fn rewrite(frames: &[u8], output: &mut Vec<u8>) -> Option<()> {
         block.extend(fragment);
         rest = later;
     }
-    let payload = [priority, &hpack::replace_authority(&block)?].concat();
+    let payload = [priority, &hpack::replace(&block, field)?].concat();
     let last = payload.len().div_ceil(MAX_PAYLOAD) - 1;
     for (number, piece) in payload.chunks(MAX_PAYLOAD).enumerate() {
         let (kind, flags) = match number {

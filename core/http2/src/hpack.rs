@@ -5,6 +5,8 @@
 
 use alloc::vec::Vec;
 
+use crate::paths::{Escape, invalid_path};
+
 /// The index of `:authority` in the static table.
 const AUTHORITY: usize = 1;
 const AUTHORITY_NAME: &[u8] = b":authority";
@@ -15,6 +17,31 @@ const CODES_BY_LENGTH: [u32; 30] = [
     0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3, 0, 0, 0, 3, 8, 13, 26, 29, 12, 4, 15, 19, 29,
     0, 4,
 ];
+/// The symbols in the order of their codes (RFC 7541, appendix B).
+const SYMBOLS: [u8; 256] = [
+    48, 49, 50, 97, 99, 101, 105, 111, 115, 116, 32, 37, 45, 46, 47, 51, 52, 53, 54, 55, 56, 57,
+    61, 65, 95, 98, 100, 102, 103, 104, 108, 109, 110, 112, 114, 117, 58, 66, 67, 68, 69, 70, 71,
+    72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 89, 106, 107, 113, 118, 119,
+    120, 121, 122, 38, 42, 44, 59, 88, 90, 33, 34, 40, 41, 63, 39, 43, 124, 35, 62, 0, 36, 64, 91,
+    93, 126, 94, 125, 60, 96, 123, 92, 195, 208, 128, 130, 131, 162, 184, 194, 224, 226, 153, 161,
+    167, 172, 176, 177, 179, 209, 216, 217, 227, 229, 230, 129, 132, 133, 134, 136, 146, 154, 156,
+    160, 163, 164, 169, 170, 173, 178, 181, 185, 186, 187, 189, 190, 196, 198, 228, 232, 233, 1,
+    135, 137, 138, 139, 140, 141, 143, 147, 149, 150, 151, 152, 155, 157, 158, 165, 166, 168, 174,
+    175, 180, 182, 183, 188, 191, 197, 231, 239, 9, 142, 144, 145, 148, 159, 171, 206, 215, 225,
+    236, 237, 199, 207, 234, 235, 192, 193, 200, 201, 202, 205, 210, 213, 218, 219, 238, 240, 242,
+    243, 255, 203, 204, 211, 212, 214, 221, 222, 223, 241, 244, 245, 246, 247, 248, 250, 251, 252,
+    253, 254, 2, 3, 4, 5, 6, 7, 8, 11, 12, 14, 15, 16, 17, 18, 19, 20, 21, 23, 24, 25, 26, 27, 28,
+    29, 30, 31, 127, 220, 249, 10, 13, 22,
+];
+/// The indexes of `:path` in the static table.
+const PATH: [usize; 2] = [4, 5];
+
+/// The field to replace.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Field {
+    Authority,
+    Path(Escape),
+}
 
 /// A string literal as it is encoded.
 enum Literal<'a> {
@@ -22,8 +49,17 @@ enum Literal<'a> {
     Huffman(&'a [u8]),
 }
 
-/// The block with each literal authority replaced; `None` if it has none, or is malformed.
-pub(crate) fn replace_authority(block: &[u8]) -> Option<Vec<u8>> {
+impl Literal<'_> {
+    fn decode(&self) -> Option<Vec<u8>> {
+        match self {
+            Self::Plain(bytes) => Some(bytes.to_vec()),
+            Self::Huffman(bytes) => decode_huffman(bytes),
+        }
+    }
+}
+
+/// The block with the field's literal values replaced; `None` if there is none, or it is malformed.
+pub(crate) fn replace(block: &[u8], field: Field) -> Option<Vec<u8>> {
     let (mut rest, mut copied, mut output) = (block, 0, Vec::new());
     while let Some(first) = rest.first() {
         let (prefix_bits, has_value) = match first {
@@ -45,14 +81,19 @@ pub(crate) fn replace_authority(block: &[u8]) -> Option<Vec<u8>> {
         };
         let start = block.len() - rest.len();
         let value = read_literal(&mut rest)?;
-        if is_authority {
-            let length = match value {
-                Literal::Plain(bytes) => bytes.len(),
-                Literal::Huffman(bytes) => count_symbols(bytes)?,
-            };
+        let replacement = match field {
+            Field::Authority if is_authority => Some(b"x".repeat(value.decode()?.len())),
+            Field::Path(escape) if PATH.contains(&index) => {
+                let path = value.decode()?;
+                let is_indexed = *first >= 0x40;
+                escape(&path).map(|new| if is_indexed { invalid_path(path.len()) } else { new })
+            }
+            _ => None,
+        };
+        if let Some(replacement) = replacement {
             output.extend(&block[copied..start]);
-            write_length(length, &mut output);
-            output.resize(output.len() + length, b'x');
+            write_length(replacement.len(), &mut output);
+            output.extend(replacement);
             copied = block.len() - rest.len();
         }
     }
@@ -99,19 +140,22 @@ fn write_length(length: usize, output: &mut Vec<u8>) {
     output.push(low(rest));
 }
 
-/// The decoded length of a Huffman-coded string; `None` if its padding is wrong or it has EOS.
-fn count_symbols(bytes: &[u8]) -> Option<usize> {
+/// Decodes a Huffman-coded string; `None` if its padding is wrong or it has EOS.
+fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
     // `first` is the lowest code with as many bits as `code` has.
-    let (mut code, mut first, mut bits, mut symbols) = (0_u32, 0_u32, 0, 0);
+    let (mut code, mut first, mut bits, mut shorter_codes) = (0_u32, 0_u32, 0, 0);
+    let mut symbols = Vec::with_capacity(bytes.len() * 8 / 5);
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1)) {
         code = code << 1 | u32::from(bit);
         let count = CODES_BY_LENGTH.get(bits)?;
         if code == (1 << 30) - 1 {
             return None;
         } else if code < first + count {
-            (code, first, bits, symbols) = (0, 0, 0, symbols + 1);
+            symbols.push(SYMBOLS[(shorter_codes + code - first) as usize]);
+            (code, first, bits, shorter_codes) = (0, 0, 0, 0);
         } else {
             (first, bits) = ((first + count) << 1, bits + 1);
+            shorter_codes += count;
         }
     }
     (bits < 8 && code == (1 << bits) - 1).then_some(symbols)

@@ -6,6 +6,8 @@
 //! client sends and replaces each authority by as many `x`. The length is kept so that the HPACK
 //! dynamic tables of both sides evict at the same moments; no table is needed here.
 //!
+//! [`PathRewriter`] repairs `:path` in the same way, for the gateway.
+//!
 //! Nothing is validated: input that is not understood, or exceeds a limit, passes unchanged to the
 //! server, which judges it. Refused alternatives: a fork of `h2`; decoding and encoding all fields.
 #![no_std]
@@ -14,5 +16,7 @@ extern crate alloc;
 
 mod frames;
 mod hpack;
+mod paths;
 
 pub use frames::{AuthorityRewriter, MAX_BUFFERED, PREFACE};
+pub use paths::{Escape, PathRewriter};
