@@ -123,13 +123,21 @@ fn ingress(name: &str, host: &str, block: &str, class: Option<&str>) -> Value {
             "rules": [{"host": host, "http": {"paths": [path]}}]}})
 }
 
+fn lowercase_header_names(output: &str) -> String {
+    let lowercase = |line: &str| match line.split_once(": ") {
+        Some((name, value)) if !name.contains(' ') => format!("{}: {value}", name.to_lowercase()),
+        _ => line.to_owned(),
+    };
+    output.split_inclusive('\n').map(lowercase).collect()
+}
+
 /// Runs a command until its output fits, because the gateway sees the objects one by one. The
 /// output of a known difference must not fit.
 fn check(machine: &Machine, host: &str, command: &str) {
     let (script, expected) = command.split_once('\n').unwrap();
     let (expected, began) = (expected.replace("$H", host), Instant::now());
     loop {
-        let output = shell(machine, host, script);
+        let output = lowercase_header_names(&shell(machine, host, script));
         let fits = |line: &str| output.contains(&line[2..]) == line.starts_with('=');
         let wrong = expected.lines().find(|line| line.starts_with(['=', '!']) && !fits(line));
         if expected.starts_with('~') {

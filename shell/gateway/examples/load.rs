@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use knarr_gateway::{Config, Current, Model, Sockets, has_certificate, read_key_pair};
+use knarr_gateway::{Capacity, Config, Current, Model, Sockets, has_certificate, read_key_pair};
 use knarr_gateway_core::Kind;
 use knarr_reconcile_core::Change;
 use rustls::pki_types::ServerName;
@@ -120,7 +120,8 @@ fn serve(dir: &Path) -> Outcome<()> {
     runtime.block_on(async {
         let current = Current::default();
         current.store(Arc::new(model.router()));
-        let mut sockets = Sockets::new(current, &[]);
+        let capacity = Capacity { descriptors: 4096, memory_bytes: 1 << 30 };
+        let mut sockets = Sockets::new(current, &[], capacity);
         let taken = sockets.follow().await;
         assert!(taken.is_empty(), "ports are taken: {taken:?}");
         std::future::pending::<()>().await;

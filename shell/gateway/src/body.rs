@@ -2,21 +2,21 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use knarr_http::LingeringBody;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
+use crate::admission::{Duplex, ResponseState};
+use crate::buffers::BodyMeter;
+use crate::mirrors::{MirrorBody, MirrorFeed};
+use crate::multiplexed::{StreamGuard, bind_upload};
 use crate::upload::{Phase, Upload};
 
 pub(crate) type Error = Box<dyn std::error::Error + Send + Sync>;
-
-/// The number of body chunks buffered per mirror. A slower mirror is dropped.
-const MAX_PARTS: usize = 64;
 
 /// The idle timeout of a body without a deadline.
 const IDLE: Duration = Duration::from_secs(300);
@@ -31,11 +31,25 @@ pub(crate) struct TimedBody {
     silent_until: Option<Pin<Box<Sleep>>>,
     /// Tracks the upload of a request body.
     pub(crate) upload: Option<Arc<Upload>>,
+    pub(crate) meter: Option<BodyMeter>,
+    /// Links a request body to its response.
+    pub(crate) duplex: Option<Arc<Duplex>>,
+    /// The endpoint's HTTP/2 stream that a request body is sent on.
+    pub(crate) stream: Option<Arc<StreamGuard>>,
 }
 
 impl From<LingeringBody> for TimedBody {
     fn from(body: LingeringBody) -> Self {
-        Self { body, deadline: None, idle: IDLE, silent_until: None, upload: None }
+        Self {
+            body,
+            deadline: None,
+            idle: IDLE,
+            silent_until: None,
+            upload: None,
+            meter: None,
+            duplex: None,
+            stream: None,
+        }
     }
 }
 
@@ -53,6 +67,17 @@ impl TimedBody {
         if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Poll::Ready(timed_out());
         }
+
+        if let Some(duplex) = &self.duplex
+            && self.stream.is_some()
+        {
+            ready!(bind_upload(duplex));
+        }
+        let response = self.duplex.as_ref().map(|duplex| duplex.response_state(cx.waker()));
+        if response == Some(ResponseState::Aborted) {
+            return Poll::Ready(Some(Err("the response was aborted".into())));
+        }
+
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         if let Some(upload) = &self.upload {
             let (phase, bytes) = match &polled {
@@ -68,24 +93,60 @@ impl TimedBody {
                 return Poll::Ready(Some(Err("the request body is too large".into())));
             }
         }
+
         if let Poll::Ready(frame) = polled {
             self.silent_until = None;
-            return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
+            return Poll::Ready(frame.map(|frame| self.charge(frame?)));
         }
-        let end = || self.deadline.unwrap_or_else(|| Instant::now() + self.idle);
-        let wait =
-            self.silent_until.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(end())));
-        wait.as_mut().poll(cx).map(|()| timed_out())
+
+        if let Some(meter) = &mut self.meter {
+            meter.release();
+        }
+
+        // While a response is streaming, its own timeout covers both directions.
+        while self.poll_silence(cx).is_ready() {
+            if response != Some(ResponseState::Streaming) {
+                return Poll::Ready(timed_out());
+            }
+            self.silent_until = None;
+        }
+        Poll::Pending
+    }
+
+    fn poll_silence(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let start = || match self.deadline {
+            Some(deadline) => Box::pin(tokio::time::sleep_until(deadline)),
+            None => Box::pin(tokio::time::sleep(self.idle)),
+        };
+        self.silent_until.get_or_insert_with(start).as_mut().poll(cx)
+    }
+
+    fn charge(&mut self, mut frame: Frame<Bytes>) -> Result<Frame<Bytes>, Error> {
+        if let Some((meter, data)) = self.meter.as_mut().zip(frame.data_mut()) {
+            *data = meter.track(std::mem::take(data)).map_err(|_| BuffersFull)?;
+        }
+        Ok(frame)
     }
 }
 
+/// The error of a body that the pool `buffered_bytes` has cut off.
+#[derive(Debug)]
+pub(crate) struct BuffersFull;
+
+impl std::fmt::Display for BuffersFull {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("the gateway's buffers are full")
+    }
+}
+
+impl std::error::Error for BuffersFull {}
+
 pub(crate) enum RequestBody {
-    /// Streamed from the client.
-    Stream(TimedBody),
-    /// Streamed from the client, and copied to mirrors.
-    Shared(TimedBody, Vec<mpsc::Sender<Bytes>>),
+    /// Streamed from the client, and copied to any mirrors. Boxed, because each backend connection
+    /// allocates a queue for 32 requests.
+    Stream(Box<TimedBody>, Vec<MirrorFeed>),
     /// A mirror's copy.
-    Copy(mpsc::Receiver<Bytes>),
+    Copy(MirrorBody),
     /// Fully buffered.
     Whole(Bytes),
 }
@@ -99,17 +160,11 @@ impl RequestBody {
         }
     }
 
-    /// Creates `count` copies for mirrors, which are fed as the original is read.
-    pub(crate) fn mirror_bodies(&mut self, count: usize) -> Vec<Self> {
-        if let Some(known) = self.try_clone() {
-            return (0..count).filter_map(|_| known.try_clone()).collect();
+    /// Feeds a mirror as a streamed body is read.
+    pub(crate) fn add_mirror(&mut self, feed: MirrorFeed) {
+        if let Self::Stream(_, mirrors) = self {
+            mirrors.push(feed);
         }
-        let (senders, copies) = (0..count).map(|_| mpsc::channel(MAX_PARTS)).unzip();
-        if let Self::Stream(body) = std::mem::replace(self, Self::Whole(Bytes::new())) {
-            *self = Self::Shared(body, senders);
-        }
-        let copies: Vec<_> = copies;
-        copies.into_iter().map(Self::Copy).collect()
     }
 }
 
@@ -122,19 +177,18 @@ impl Body for RequestBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         match &mut *self {
-            Self::Stream(body) => body.poll(cx),
-            Self::Shared(body, others) => {
-                let polled = body.poll(cx);
-                if let Poll::Ready(Some(Ok(frame))) = &polled
-                    && let Some(part) = frame.data_ref()
-                {
-                    others.retain(|other| other.try_send(part.clone()).is_ok());
+            Self::Stream(body, mirrors) => {
+                let frame = ready!(body.poll(cx)).transpose()?;
+                let chunk = frame.as_ref().and_then(Frame::data_ref);
+                if let Some(chunk) = chunk {
+                    mirrors.retain(|mirror| mirror.send(chunk));
                 }
-                polled
+                if chunk.is_none() || body.body.is_end_stream() {
+                    mirrors.drain(..).for_each(MirrorFeed::finish);
+                }
+                Poll::Ready(frame.map(Ok))
             }
-            Self::Copy(parts) => {
-                parts.poll_recv(cx).map(|part| part.map(|part| Ok(Frame::data(part))))
-            }
+            Self::Copy(copy) => copy.poll(cx),
             Self::Whole(bytes) => {
                 let bytes = std::mem::take(bytes);
                 Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(bytes))))
@@ -144,7 +198,7 @@ impl Body for RequestBody {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Stream(body) | Self::Shared(body, _) => body.body.is_end_stream(),
+            Self::Stream(body, _) => body.body.is_end_stream(),
             Self::Copy(_) => false,
             Self::Whole(bytes) => bytes.is_empty(),
         }
@@ -152,7 +206,7 @@ impl Body for RequestBody {
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Stream(body) | Self::Shared(body, _) => body.body.size_hint(),
+            Self::Stream(body, _) => body.body.size_hint(),
             Self::Copy(_) => SizeHint::default(),
             Self::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
         }

@@ -1,5 +1,6 @@
 //! Runs the checks of a request before it is forwarded.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
@@ -51,7 +52,7 @@ impl Proxy {
                 Check::Limit(_) => admission.limit(check, self)?,
                 Check::Certificate(auth) => self.check_certificate(auth, verdict, head)?,
                 Check::Basic(auth) if self.is_exempt(auth.exempt.as_deref()) => {}
-                Check::Basic(auth) => basic(auth, head).await?,
+                Check::Basic(auth) => basic(auth, self.client, head).await?,
                 Check::External(auth) => self.external(auth, verdict, head, &mut admission).await?,
             }
         }
@@ -80,7 +81,7 @@ impl Proxy {
     ) -> Result<(), Rejection> {
         let is_exempt = self.is_exempt(auth.exempt.as_deref());
         let password = match &auth.alternative {
-            Some(alternative) if !is_exempt => Some(basic(alternative, head).await),
+            Some(alternative) if !is_exempt => Some(basic(alternative, self.client, head).await),
             _ => None,
         };
         if is_exempt || matches!(password, Some(Ok(()))) {
@@ -96,9 +97,9 @@ impl Proxy {
     }
 }
 
-async fn basic(auth: &BasicAuth, head: &mut Parts) -> Result<(), Rejection> {
+async fn basic(auth: &BasicAuth, client: IpAddr, head: &mut Parts) -> Result<(), Rejection> {
     let busy = |_| reject(StatusCode::SERVICE_UNAVAILABLE, "too many password checks\n");
-    if passwords::verify(auth, head.headers.get(AUTHORIZATION)).await.map_err(busy)? {
+    if passwords::verify(auth, client, head.headers.get(AUTHORIZATION)).await.map_err(busy)? {
         if let Some(name) = &auth.user_header {
             let user = head.headers.get(AUTHORIZATION).and_then(passwords::credentials);
             let user = user.and_then(|(user, _)| HeaderValue::try_from(user).ok());

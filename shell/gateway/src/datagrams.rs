@@ -13,12 +13,13 @@ use knarr_sync::lock;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::Current;
 use crate::dial::Target;
 use crate::pool::Pool;
+use crate::quotas::{Holder, Quotas, Slot};
 
 /// The idle timeout of a flow. Afterwards the client may get another endpoint.
 const IDLE: Duration = Duration::from_secs(60);
@@ -37,19 +38,20 @@ struct Flow {
     socket: UdpSocket,
     /// Notified when the client sends a datagram.
     used: Notify,
-    _permit: OwnedSemaphorePermit,
+    _slots: [Slot; 2],
 }
 
-/// Forwards datagrams until it is dropped. Each flow takes a permit of `budget`; without one, a
-/// client's datagrams are dropped.
+/// Forwards datagrams until it is dropped. Those that get no flow are dropped.
 pub(crate) async fn serve(
     socket: UdpSocket,
     port: LocalPort,
     current: Current,
-    budget: Arc<Semaphore>,
+    quotas: Arc<Quotas>,
 ) {
+    quotas.start_gauges();
+
     let listener = Arc::new(Listener { socket, answer: vec![0; MAX_DATAGRAM].into() });
-    let pool = Pool::default();
+    let pool = Pool::new(quotas.clone());
     let mut flows: HashMap<SocketAddr, (Arc<Flow>, AbortHandle)> = HashMap::new();
     let mut tasks = JoinSet::new();
     let mut datagram = vec![0; MAX_DATAGRAM];
@@ -74,11 +76,13 @@ pub(crate) async fn serve(
         }
         if !flows.contains_key(&client)
             && let Some(target) = endpoint(&current, port, &pool)
-            && let Some(permit) = permit(&budget, flows.len())
+            && let Ok(of_client) = quotas.udp_client_flows.acquire(Holder::client(client.ip()))
+            && let Ok(of_port) = quotas.udp_port_flows.acquire(Holder::Port(port.1.0))
             && let Ok(socket) = target.udp()
         {
             let (endpoint, used) = (target.address, Notify::new());
-            let flow = Arc::new(Flow { client, endpoint, socket, used, _permit: permit });
+            let flow =
+                Arc::new(Flow { client, endpoint, socket, used, _slots: [of_client, of_port] });
             flows.insert(
                 client,
                 (flow.clone(), tasks.spawn(forward_replies(flow, listener.clone()))),
@@ -90,11 +94,6 @@ pub(crate) async fn serve(
             flow.used.notify_one();
         }
     }
-}
-
-/// Takes a permit for a new flow. One port may hold at most as many as remain for the others.
-fn permit(budget: &Arc<Semaphore>, taken: usize) -> Option<OwnedSemaphorePermit> {
-    (taken < budget.available_permits()).then(|| budget.clone().try_acquire_owned().ok())?
 }
 
 fn endpoint(current: &Current, port: LocalPort, pool: &Pool) -> Option<Target> {
@@ -123,18 +122,5 @@ async fn forward_replies(flow: Arc<Flow>, listener: Arc<Listener>) -> SocketAddr
         if !goes_on {
             return flow.client;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn flooded_udp_port_leaves_flow_budget_for_other_ports() {
-        let budget = Arc::new(Semaphore::new(16));
-        let flood = || (0..100).map_while(|taken| permit(&budget, taken)).collect::<Vec<_>>();
-        let (first, second) = (flood(), flood());
-        assert_eq!((first.len(), second.len()), (8, 4));
     }
 }

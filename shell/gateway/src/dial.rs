@@ -44,7 +44,7 @@ impl Target {
             }
         }
         let stream = tokio::time::timeout(timeout, socket.connect(self.address)).await??;
-        stream.set_nodelay(true)?;
+        crate::stalls::configure(&stream)?;
         Ok(stream)
     }
 

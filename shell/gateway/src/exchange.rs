@@ -1,12 +1,13 @@
 //! One request and its response: fails over to the next endpoint if one does not accept the
 //! request, and retries if the rule says so.
 
+use std::error::Error as _;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::header::HOST;
+use http::header::{CONTENT_LENGTH, HOST, HeaderValue, TRANSFER_ENCODING};
 use http::uri::Scheme;
 use http::{Request, Response, StatusCode, Uri, Version};
 use http_body::Body;
@@ -16,26 +17,37 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use crate::backend_tls::Trust;
-use crate::body::RequestBody;
+use crate::body::{BuffersFull, RequestBody};
 use crate::dial::{CONNECT, Target};
 use crate::pool::{Answer, Endpoint, Pool};
 use crate::proxy::Refusal;
+use crate::quotas::{Holder, OVERLOADED};
 use crate::sessions;
 
 /// The maximum number of endpoints tried for one request.
 const MAX_ENDPOINTS: usize = 5;
 /// Larger bodies are not buffered for retries.
-const MAX_KEPT: u64 = 64 << 10;
+pub(crate) const MAX_KEPT: u64 = 64 << 10;
 
 pub(crate) const TIMED_OUT: Refusal =
     (StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the endpoint\n");
+const NO_RESPONSE: Refusal = (StatusCode::BAD_GATEWAY, "no response from the endpoint\n");
 
 /// The endpoint that answered, and its answer.
 type Outcome = Result<(SocketAddr, Response<Answer>), Refusal>;
 
+/// Why an endpoint gave no response.
+enum Failure {
+    /// The request can be sent to another endpoint.
+    Retriable(Request<RequestBody>),
+    Final(Refusal),
+}
+
 /// The forwarding of one request to a backend.
 pub(crate) struct Exchange<'a> {
     pub(crate) pool: &'a Arc<Pool>,
+    /// The backend's name, for its share of requests.
+    pub(crate) name: &'a str,
     pub(crate) backend: &'a Backend,
     pub(crate) rule: &'a Rule,
     /// A fraction of 2^32 that selects the first endpoint.
@@ -47,7 +59,12 @@ pub(crate) struct Exchange<'a> {
 impl Exchange<'_> {
     /// Sends a request within the rule's timeout.
     pub(crate) async fn forward(&self, request: Request<RequestBody>) -> Outcome {
-        with_timeout(self.rule.timeout, pin!(self.with_retries(request))).await
+        let slot = self.pool.quotas.backend_requests.acquire(Holder::Backend(self.name))?;
+
+        let (endpoint, mut response) =
+            with_timeout(self.rule.timeout, pin!(self.with_retries(request))).await?;
+        response.body_mut().backend_request = Some(slot);
+        Ok((endpoint, response))
     }
 
     /// Sends a request as often as the rule allows.
@@ -57,7 +74,10 @@ impl Exchange<'_> {
         if length.is_some_and(|length| length <= MAX_KEPT) {
             let (head, body) = request.into_parts();
             let body = body.collect().await;
-            let body = body.map_err(|_| (StatusCode::BAD_REQUEST, "half a request\n"))?;
+            let body = body.map_err(|error| match error.is::<BuffersFull>() {
+                true => OVERLOADED,
+                false => (StatusCode::BAD_REQUEST, "half a request\n"),
+            })?;
             request = Request::from_parts(head, RequestBody::Whole(body.to_bytes()));
         }
         for _ in 0..retry.attempts {
@@ -100,21 +120,19 @@ impl Exchange<'_> {
             let endpoint = Endpoint { target: Target::new(self.backend, address), is_http2, trust };
             request = match self.send_to(endpoint, request).await {
                 Ok(response) => return Ok((address, response)),
-                Err(Some(again)) => again,
-                Err(None) => {
-                    return Err((StatusCode::BAD_GATEWAY, "no response from the endpoint\n"));
-                }
+                Err(Failure::Retriable(again)) => again,
+                Err(Failure::Final(refusal)) => return Err(refusal),
             };
         }
         Err((StatusCode::BAD_GATEWAY, "no endpoint is reachable\n"))
     }
 
-    /// Sends a request to one endpoint. The error returns the request if it can be retried.
+    /// Sends a request to one endpoint.
     async fn send_to(
         &self,
         endpoint: Endpoint,
         mut request: Request<RequestBody>,
-    ) -> Result<Response<Answer>, Option<Request<RequestBody>>> {
+    ) -> Result<Response<Answer>, Failure> {
         let timeout = self.rule.transport.as_ref().and_then(|transport| transport.connect_timeout);
         loop {
             let idle = self.pool.take(&endpoint);
@@ -122,13 +140,16 @@ impl Exchange<'_> {
             let mut sender = match idle {
                 Some(sender) => sender,
                 None => {
-                    match Box::pin(self.pool.connect(endpoint.clone(), timeout.unwrap_or(CONNECT)))
-                        .await
-                    {
+                    let holder = Holder::Endpoint(endpoint.target.address);
+                    let slot = self.pool.quotas.backend_connections.acquire(holder);
+                    let slot = slot.map_err(Failure::Final)?;
+
+                    let timeout = timeout.unwrap_or(CONNECT);
+                    match Box::pin(self.pool.connect(endpoint.clone(), timeout, slot)).await {
                         Ok(sender) => sender,
                         Err(error) => {
                             debug!(?endpoint, %error, "failed to connect to an endpoint");
-                            return Err(Some(request));
+                            return Err(Failure::Retriable(request));
                         }
                     }
                 }
@@ -144,9 +165,12 @@ impl Exchange<'_> {
                 Err(mut error) => {
                     let back = error.take_message().or(copy);
                     debug!(?endpoint, error = %error.error(), "no response from an endpoint");
+                    let is_full = error.error().source().is_some_and(|it| it.is::<BuffersFull>());
                     match back {
                         Some(again) if was_idle => request = again,
-                        back => return Err(back),
+                        Some(again) => return Err(Failure::Retriable(again)),
+                        None if is_full => return Err(Failure::Final(OVERLOADED)),
+                        None => return Err(Failure::Final(NO_RESPONSE)),
                     }
                 }
             }
@@ -166,11 +190,18 @@ async fn with_timeout(timeout: Option<Duration>, answer: impl Future<Output = Ou
 
 /// A copy of a request, if its body is buffered.
 fn try_clone(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
-    let mut copy = Request::new(request.body().try_clone()?);
+    Some(with_body(request, request.body().try_clone()?))
+}
+
+/// A copy of a request with another body.
+pub(crate) fn with_body(request: &Request<RequestBody>, body: RequestBody) -> Request<RequestBody> {
+    let mut copy = Request::new(body);
     copy.method_mut().clone_from(request.method());
     copy.uri_mut().clone_from(request.uri());
     copy.headers_mut().clone_from(request.headers());
-    Some(copy)
+    // These have the case of the header names.
+    copy.extensions_mut().clone_from(request.extensions());
+    copy
 }
 
 /// Adapts a request to the endpoint's protocol: HTTP/2 has the host in the URI.
@@ -180,6 +211,13 @@ fn adapt_to_endpoint(
 ) -> Request<RequestBody> {
     if !endpoint.is_http2 {
         *request.version_mut() = Version::HTTP_11;
+
+        // Without this header, hyper drops the body of a GET or HEAD request.
+        let has_length = request.body().size_hint().exact().is_some()
+            || request.headers().contains_key(CONTENT_LENGTH);
+        if !has_length && !request.body().is_end_stream() {
+            request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        }
         return request;
     }
     *request.version_mut() = Version::HTTP_2;

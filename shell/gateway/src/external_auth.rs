@@ -19,6 +19,7 @@ use crate::checks::{Admission, Rejection, reject};
 use crate::headers::replace;
 use crate::pool::Answer;
 use crate::proxy::{Proxy, Refusal, Verdict, find_backend, redirect};
+use crate::quotas::OVERLOADED;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A response body is read up to this size, so that its connection can be reused.
@@ -33,7 +34,10 @@ impl Proxy {
         head: &mut Parts,
         admission: &mut Admission,
     ) -> Result<(), Rejection> {
-        let failed = |(_, why): Refusal| {
+        let failed = |(code, why): Refusal| {
+            if (code, why) == OVERLOADED {
+                return reject(code, why);
+            }
             debug!(route = ?verdict.decision.rule.route, why, "external authentication failed");
             reject(StatusCode::INTERNAL_SERVER_ERROR, FAILED)
         };
@@ -76,7 +80,8 @@ impl Proxy {
     ) -> Result<http::response::Parts, Refusal> {
         let response: Response<Answer> = self.forward(target, request).await?;
         let (head, body) = response.into_parts();
-        Limited::new(body, MAX_BODY).collect().await.ok();
+        let mut body = Limited::new(body, MAX_BODY);
+        while let Some(Ok(_)) = body.frame().await {}
         Ok(head)
     }
 
@@ -129,6 +134,8 @@ fn subrequest(
     let request = Request::builder().method(&*auth.method);
     let request = request.uri(format!("{}{}", url.path, query.unwrap_or_default()));
     let mut request = request.body(RequestBody::Whole(Bytes::new())).ok()?;
+    // These have the case of the header names.
+    request.extensions_mut().clone_from(&head.extensions);
     let headers = request.headers_mut();
     headers.clone_from(&head.headers);
     headers.remove(CONTENT_LENGTH);

@@ -128,7 +128,7 @@ fn is_allowed_upgrade(protocol: &str) -> bool {
 }
 
 /// Removes matching headers in one pass, which is cheaper than looking up each usually absent name.
-fn remove_where(headers: &mut HeaderMap, is_unwanted: impl Fn(&HeaderName) -> bool) {
+pub(crate) fn remove_where(headers: &mut HeaderMap, is_unwanted: impl Fn(&HeaderName) -> bool) {
     while let Some(name) = headers.keys().find(|name| is_unwanted(name)).cloned() {
         headers.remove(name);
     }
@@ -166,6 +166,19 @@ fn join_cookies(headers: &mut HeaderMap) {
     if let Ok(joined) = HeaderValue::from_bytes(&joined) {
         headers.insert(COOKIE, joined);
     }
+}
+
+/// Like [`edit`], but also removes the aliases of the headers that are removed or set.
+pub(crate) fn edit_request(headers: &mut HeaderMap, filter: &HeaderEdit) {
+    for name in filter.remove.iter().chain(filter.set.iter().map(|(name, _)| name)) {
+        remove_where(headers, |known| is_alias(known, name) && !is_protected(known));
+    }
+    edit(headers, filter);
+}
+
+/// Whether a header must stay when a filter names only an alias of it, such as `Content_Length`.
+fn is_protected(name: &HeaderName) -> bool {
+    name == CONTENT_LENGTH || IDENTITY.contains(name)
 }
 
 /// Applies a rule's header filter. Invalid headers are skipped.

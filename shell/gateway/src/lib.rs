@@ -4,13 +4,17 @@
 //! each with its own connections to endpoints. They always use the current router, so a change
 //! needs no reload and closes no connection.
 
+mod accept;
 mod access_log;
 mod acme;
+mod admission;
 mod backend_tls;
 mod body;
+mod buffers;
 mod checks;
 mod classes;
 mod client_certificates;
+mod client_stream;
 mod connection;
 mod crds;
 mod datagrams;
@@ -21,19 +25,23 @@ mod external_auth;
 mod headers;
 mod host_claims;
 mod host_ports;
+mod http_server;
 mod keys;
 mod limits;
+mod mirrors;
+mod multiplexed;
 mod nginx_headers;
 mod passwords;
 mod pool;
 mod preread;
 mod proxy;
-mod query_escaping;
+mod quotas;
 mod rejections;
 mod resolver;
 mod sessions;
 mod small_writes;
 mod sockets;
+mod stalls;
 mod statuses;
 mod upload;
 mod workers;
@@ -55,7 +63,9 @@ use tracing::warn;
 pub use classes::serve_classes;
 pub use definitions::install;
 pub use keys::{KeyPair, has_certificate, read as read_key_pair};
-pub use knarr_gateway_core::{Config, Effect, Key, Model, PredictionSettings, Problem, predict};
+pub use knarr_gateway_core::{
+    Capacity, Config, Effect, Key, Model, PredictionSettings, Problem, predict,
+};
 pub use sockets::Sockets;
 
 use host_claims::Recorder;
@@ -125,7 +135,9 @@ pub async fn run(
     let web_ports = (config.http_port, config.https_port);
     let mut model = Model::new(config, read_key_pair, has_certificate);
     let current = Current::default();
-    let mut sockets = Sockets::new(current.clone(), &balancers);
+    let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    let capacity = Capacity { descriptors: files.unwrap_or(u64::MAX), memory_bytes: 1 << 30 };
+    let mut sockets = Sockets::new(current.clone(), &balancers, capacity);
     let mut statuses = Statuses::new(client);
     loop {
         model.kinds().for_each(|kind| watches.add(kind));

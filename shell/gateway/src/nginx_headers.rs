@@ -3,7 +3,13 @@
 use http::header::{HeaderMap, HeaderValue, STRICT_TRANSPORT_SECURITY};
 use knarr_gateway_core::{Place, ResponseRewrite};
 
-use crate::headers::replace;
+use crate::headers::{remove_where, replace};
+
+/// Removes a client's headers with `_`, `.` and the like in their names, as nginx does by default.
+pub(crate) fn remove_invalid(headers: &mut HeaderMap) {
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    remove_where(headers, |name| !name.as_str().bytes().all(is_valid));
+}
 
 /// Copies the client's own forwarding headers. Call this before they are replaced.
 pub(crate) fn keep_original(headers: &mut HeaderMap) {

@@ -4,6 +4,7 @@
 //! workers, namespaces take turns, and passwords that were correct are remembered.
 
 use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, Mutex, Weak};
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
@@ -17,16 +18,19 @@ use knarr_sync::lock;
 use md5::{Digest as _, Md5};
 use tokio::sync::Semaphore;
 
+use crate::quotas::{Holder, Quota};
+
+pub(crate) const POOL: &str = "password_checks";
 /// The longest password, in bytes.
 const MAX_PASSWORD: usize = 256;
 /// The most requests of one namespace that wait for a hash.
-const MAX_WAITING: usize = 64;
+pub(crate) const MAX_WAITING: u64 = 64;
 /// The most remembered passwords.
 const MAX_VERIFIED: usize = 4096;
 
 static HASHER: Semaphore = Semaphore::const_new(1);
 /// The queue of each namespace that has waiting requests.
-static QUEUES: LazyLock<Mutex<HashMap<Box<str>, Weak<Semaphore>>>> = LazyLock::new(Mutex::default);
+static QUEUES: LazyLock<Mutex<HashMap<Box<str>, Weak<Queue>>>> = LazyLock::new(Mutex::default);
 /// A keyed digest of each hash with its correct password.
 static VERIFIED: LazyLock<Mutex<HashSet<Vec<u8>>>> = LazyLock::new(Mutex::default);
 static KEY: LazyLock<hmac::Key> = LazyLock::new(|| {
@@ -34,11 +38,20 @@ static KEY: LazyLock<hmac::Key> = LazyLock::new(|| {
     key.expect("the kernel has randomness")
 });
 
-/// Too many requests of the namespace are waiting.
+struct Queue {
+    turn: Arc<Semaphore>,
+    waiting: Arc<Quota>,
+}
+
+/// Too many requests of the namespace or of the client are waiting.
 pub(crate) struct Busy;
 
 /// Whether an `Authorization` header has the password of a user.
-pub(crate) async fn verify(auth: &BasicAuth, header: Option<&HeaderValue>) -> Result<bool, Busy> {
+pub(crate) async fn verify(
+    auth: &BasicAuth,
+    client: IpAddr,
+    header: Option<&HeaderValue>,
+) -> Result<bool, Busy> {
     let Some((user, password)) = header.and_then(credentials) else { return Ok(false) };
     let Some(hash) = auth.users.0.get(&*user).cloned() else { return Ok(false) };
     let tag = hmac::sign(&KEY, &[hash.as_bytes(), b"\n", &password].concat()).as_ref().to_vec();
@@ -46,14 +59,17 @@ pub(crate) async fn verify(auth: &BasicAuth, header: Option<&HeaderValue>) -> Re
     if is_known() {
         return Ok(true);
     }
-    let permit = queue(&auth.namespace)?.acquire_owned().await.map_err(|_| Busy)?;
+
+    let queue = queue(&auth.namespace);
+    let slot = queue.waiting.acquire(Holder::client(client)).map_err(|_| Busy)?;
+    let permit = queue.turn.clone().acquire_owned().await.map_err(|_| Busy)?;
     if is_known() {
         return Ok(true);
     }
     let hasher = HASHER.acquire().await.map_err(|_| Busy)?;
     // The permits move into the task, because a client that disconnects does not stop the hashing.
     let hashed = tokio::task::spawn_blocking(move || {
-        let _permits = (permit, hasher);
+        let _permits = (queue, slot, permit, hasher);
         let is_correct = is_password(&hash, &password);
         let mut verified = lock(&VERIFIED);
         if verified.len() >= MAX_VERIFIED {
@@ -65,13 +81,24 @@ pub(crate) async fn verify(auth: &BasicAuth, header: Option<&HeaderValue>) -> Re
     hashed.await.map_err(|_| Busy)
 }
 
-fn queue(namespace: &str) -> Result<Arc<Semaphore>, Busy> {
+fn queue(namespace: &str) -> Arc<Queue> {
     let mut queues = lock(&QUEUES);
     queues.retain(|_, queue| queue.strong_count() > 0);
     let queue = queues.get(namespace).and_then(Weak::upgrade);
-    let queue = queue.unwrap_or_else(|| Arc::new(Semaphore::new(1)));
+    let queue = queue.unwrap_or_else(|| {
+        Arc::new(Queue {
+            turn: Arc::new(Semaphore::new(1)),
+            waiting: Quota::new(POOL, MAX_WAITING),
+        })
+    });
     queues.insert(namespace.into(), Arc::downgrade(&queue));
-    if Arc::strong_count(&queue) > MAX_WAITING { Err(Busy) } else { Ok(queue) }
+    queue
+}
+
+/// The most waiting requests of any namespace.
+pub(crate) fn longest_queue() -> u64 {
+    let queues = lock(&QUEUES);
+    queues.values().filter_map(Weak::upgrade).map(|queue| queue.waiting.used()).max().unwrap_or(0)
 }
 
 /// The user and the password in an `Authorization` header.

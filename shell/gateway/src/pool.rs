@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -11,28 +11,42 @@ use bytes::Bytes;
 use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
-use hyper::client::conn::{TrySendError, http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper::client::conn::{TrySendError, http1};
+use hyper_util::rt::TokioIo;
+use knarr_gateway_core::Claim;
 use knarr_http::LingeringBody;
-use knarr_http_client::{Filtered, UncleanClose};
+use knarr_http_client::{Filtered, ReadFilter, UncleanClose};
 use knarr_sync::lock;
-use tokio::io::{AsyncRead, AsyncWrite, join};
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, join};
+use tokio::task::AbortHandle;
 
+use crate::admission::{ResponseState, Ticket};
 use crate::backend_tls::{Trust, Trusts};
 use crate::body::{Error, RequestBody, TimedBody};
+use crate::buffers::ShortReads;
 use crate::client_certificates::Verifiers;
 use crate::dial::Target;
 use crate::limits::Permit;
+use crate::multiplexed::{Multiplexed, Stream};
+use crate::quotas::{Holder, Quotas, Slot};
 use crate::resolver::Resolver;
 use crate::small_writes::SmallWrites;
+use crate::stalls::{LONG_STALL, WriteTimeout};
 
 /// Shorter than the usual idle timeouts of endpoints, so that none closes a connection as it is
 /// reused.
-const IDLE: Duration = Duration::from_secs(20);
+pub(crate) const IDLE: Duration = Duration::from_secs(20);
 /// The maximum number of idle connections per endpoint.
 const MAX_IDLE: usize = 256;
 /// The most headers of an HTTP/1 message.
 pub(crate) const MAX_HEADER_COUNT: usize = 256;
+/// The maximum size of a response's headers.
+pub(crate) const MAX_RESPONSE_HEADERS: usize = 256 << 10;
+/// The most unsent bytes of an HTTP/2 stream or a client's TLS connection.
+pub(crate) const SEND_BUFFER: usize = 16 << 10;
+/// An HTTP/2 endpoint always reads, so it has vanished if it acknowledges nothing for this long.
+const HTTP2_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An endpoint and its protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -44,46 +58,74 @@ pub(crate) struct Endpoint {
 
 /// A connection that a request can be sent on.
 pub(crate) enum Sender {
-    Http1(http1::SendRequest<RequestBody>),
-    /// An HTTP/2 connection, shared by many requests.
-    Http2(http2::SendRequest<RequestBody>),
+    Http1(Http1),
+    Http2(Stream),
+}
+
+pub(crate) struct Http1 {
+    sender: http1::SendRequest<RequestBody>,
+    task: AbortHandle,
+    /// Whether a response is awaited or unfinished.
+    is_busy: bool,
+}
+
+impl Drop for Http1 {
+    fn drop(&mut self) {
+        // hyper would first flush, and wait for an endpoint that does not read.
+        if self.is_busy {
+            self.task.abort();
+        }
+    }
 }
 
 type Sent = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
 
 impl Sender {
     /// Sends a request. The error returns it if it was not sent.
-    pub(crate) async fn send(&mut self, request: Request<RequestBody>) -> Sent {
+    pub(crate) async fn send(&mut self, mut request: Request<RequestBody>) -> Sent {
         match self {
-            Self::Http1(sender) => sender.try_send_request(request).await,
-            Self::Http2(sender) => sender.try_send_request(request).await,
-        }
-    }
-
-    fn is_usable(&self) -> bool {
-        match self {
-            Self::Http1(sender) => sender.is_ready(),
-            Self::Http2(sender) => sender.is_ready(),
-        }
-    }
-
-    fn is_closed(&self) -> bool {
-        match self {
-            Self::Http1(sender) => sender.is_closed(),
-            Self::Http2(sender) => sender.is_closed(),
+            Self::Http1(connection) => {
+                connection.is_busy = true;
+                connection.sender.try_send_request(request).await
+            }
+            Self::Http2(stream) => {
+                if let RequestBody::Stream(body, _) = request.body_mut() {
+                    body.stream = Some(stream.guard.clone());
+                }
+                stream.sender.try_send_request(request).await
+            }
         }
     }
 }
 
 struct Idle {
-    sender: Sender,
+    connection: Http1,
     since: Instant,
+    _slot: Slot,
+}
+
+/// Holds a connection's slot for as long as its socket is open, and keeps its reads short.
+struct Counted {
+    _slot: Slot,
+}
+
+impl<S: AsyncRead> ReadFilter<S> for Counted {
+    fn poll_read(
+        &mut self,
+        stream: Pin<&mut S>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        ShortReads.poll_read(stream, cx, buffer)
+    }
 }
 
 /// The state of a worker thread: idle connections by endpoint, and caches.
-#[derive(Default)]
 pub(crate) struct Pool {
     idle: Mutex<HashMap<Endpoint, Vec<Idle>>>,
+    multiplexed: Multiplexed,
+    is_sweeping: AtomicBool,
+    pub(crate) quotas: Arc<Quotas>,
     trusts: Trusts,
     samples: AtomicU32,
     pub(crate) verifiers: Verifiers,
@@ -91,6 +133,19 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
+    pub(crate) fn new(quotas: Arc<Quotas>) -> Arc<Self> {
+        Arc::new(Self {
+            idle: Mutex::default(),
+            multiplexed: Multiplexed::default(),
+            is_sweeping: AtomicBool::new(false),
+            resolver: Resolver::new(quotas.external_names.clone()),
+            quotas,
+            trusts: Trusts::default(),
+            samples: AtomicU32::new(0),
+            verifiers: Verifiers::default(),
+        })
+    }
+
     /// The next pair of a low-discrepancy sequence.
     pub(crate) fn next_sample(&self) -> (u32, u32) {
         let index = self.samples.fetch_add(1, Ordering::Relaxed);
@@ -104,30 +159,40 @@ impl Pool {
 
     /// Takes an existing connection to an endpoint.
     pub(crate) fn take(&self, endpoint: &Endpoint) -> Option<Sender> {
+        if endpoint.is_http2 {
+            return self.multiplexed.take(endpoint).map(Sender::Http2);
+        }
+
         let mut idle = self.idle();
         let all = idle.get_mut(endpoint)?;
-        let usable = |one: &Idle| one.since.elapsed() < IDLE && one.sender.is_usable();
+        let usable = |one: &Idle| one.since.elapsed() < IDLE && one.connection.sender.is_ready();
         let at = all.iter().rposition(usable)?;
-        if let Sender::Http2(sender) = &all[at].sender {
-            let sender = sender.clone();
-            all[at].since = Instant::now();
-            return Some(Sender::Http2(sender));
-        }
-        Some(all.swap_remove(at).sender)
+        Some(Sender::Http1(all.swap_remove(at).connection))
     }
 
-    /// Returns a usable connection to the pool.
-    pub(crate) fn put(self: &Arc<Self>, endpoint: Endpoint, sender: Sender) {
-        if sender.is_closed() {
+    /// Keeps a connection for reuse, if there is room.
+    fn put(self: &Arc<Self>, endpoint: Endpoint, mut connection: Http1) {
+        connection.is_busy = false;
+        if connection.sender.is_closed() {
             return;
         }
+
+        let holder = Holder::Endpoint(endpoint.target.address);
+        let Ok(slot) = self.quotas.idle_connections.try_acquire(holder, Claim::Upstream, 1) else {
+            return;
+        };
+
+        self.start_sweeping();
         let mut idle = self.idle();
-        if idle.is_empty() {
-            tokio::spawn(sweep(self.clone()));
-        }
         let all = idle.entry(endpoint).or_default();
         if all.len() < MAX_IDLE {
-            all.push(Idle { sender, since: Instant::now() });
+            all.push(Idle { connection, since: Instant::now(), _slot: slot });
+        }
+    }
+
+    fn start_sweeping(self: &Arc<Self>) {
+        if !self.is_sweeping.swap(true, Ordering::Relaxed) {
+            tokio::spawn(sweep(self.clone()));
         }
     }
 
@@ -136,17 +201,22 @@ impl Pool {
         self: &Arc<Self>,
         endpoint: Endpoint,
         timeout: Duration,
+        slot: Slot,
     ) -> std::io::Result<Sender> {
         let stream = endpoint.target.tcp(timeout).await?;
+        if endpoint.is_http2 {
+            SockRef::from(&stream).set_tcp_user_timeout(Some(HTTP2_USER_TIMEOUT))?;
+        }
+
         match &endpoint.trust {
             None => {
                 let (reader, writer) = stream.into_split();
-                self.handshake(endpoint, join(reader, SmallWrites(writer))).await
+                self.handshake(endpoint, join(reader, SmallWrites(writer)), slot).await
             }
             Some(trust) => {
                 let begun = self.trusts.connect(trust, endpoint.is_http2, stream);
                 let stream = tokio::time::timeout(timeout, begun).await??;
-                self.handshake(endpoint, Filtered(stream, UncleanClose)).await
+                self.handshake(endpoint, Filtered(Box::new(stream), UncleanClose), slot).await
             }
         }
     }
@@ -155,25 +225,32 @@ impl Pool {
         self: &Arc<Self>,
         endpoint: Endpoint,
         stream: S,
+        slot: Slot,
     ) -> std::io::Result<Sender>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let failed = std::io::Error::other;
+        let stream = WriteTimeout::new(Filtered(stream, Counted { _slot: slot }), LONG_STALL);
         if endpoint.is_http2 {
-            let mut builder = http2::Builder::new(TokioExecutor::new());
-            builder.timer(TokioTimer::new()).keep_alive_interval(IDLE);
-            let handshake = builder.handshake(TokioIo::new(stream)).await;
-            let (sender, connection) = handshake.map_err(failed)?;
-            tokio::spawn(connection);
-            self.put(endpoint, Sender::Http2(sender.clone()));
-            return Ok(Sender::Http2(sender));
+            let stream = self.multiplexed.add(endpoint, stream).await.map_err(failed)?;
+            self.start_sweeping();
+            return Ok(Sender::Http2(stream));
         }
-        let mut builder = http1::Builder::new();
-        let handshake = builder.max_headers(MAX_HEADER_COUNT).handshake(TokioIo::new(stream)).await;
-        let (sender, connection) = handshake.map_err(failed)?;
-        tokio::spawn(connection.with_upgrades());
-        Ok(Sender::Http1(sender))
+
+        let (sender, connection) = http1::Builder::new()
+            .max_headers(MAX_HEADER_COUNT)
+            .max_buf_size(MAX_RESPONSE_HEADERS)
+            .preserve_header_case(true)
+            .ignore_invalid_headers_in_responses(true)
+            // These two are repaired (RFC 9112, 5), since ignoring them could change the framing.
+            .allow_spaces_after_header_name_in_responses(true)
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .handshake(TokioIo::new(stream.delaying_errors()))
+            .await
+            .map_err(failed)?;
+        let task = tokio::spawn(connection.with_upgrades()).abort_handle();
+        Ok(Sender::Http1(Http1 { sender, task, is_busy: false }))
     }
 }
 
@@ -183,10 +260,11 @@ async fn sweep(pool: Arc<Pool>) {
         tokio::time::sleep(IDLE).await;
         let mut idle = pool.idle();
         idle.retain(|_, all| {
-            all.retain(|one| one.since.elapsed() < IDLE && !one.sender.is_closed());
+            all.retain(|one| one.since.elapsed() < IDLE && !one.connection.sender.is_closed());
             !all.is_empty()
         });
-        if idle.is_empty() {
+        if !pool.multiplexed.sweep() && idle.is_empty() {
+            pool.is_sweeping.store(false, Ordering::Relaxed);
             return;
         }
     }
@@ -198,14 +276,16 @@ pub(crate) struct Answer {
     lease: Option<(Arc<Pool>, Endpoint, Sender)>,
     /// The connection limits that the request counts against.
     pub(crate) permits: Vec<Permit>,
+    pub(crate) ticket: Option<Ticket>,
+    pub(crate) backend_request: Option<Slot>,
 }
 
 impl Answer {
     pub(crate) fn new(body: Incoming, pool: Arc<Pool>, endpoint: Endpoint, sender: Sender) -> Self {
-        // An HTTP/2 connection stays in the pool while it is in use.
-        let lease = matches!(sender, Sender::Http1(_)).then_some((pool, endpoint, sender));
+        let lease = Some((pool, endpoint, sender));
         let timed = LingeringBody::disabled(body).into();
-        let mut answer = Self { timed, lease, permits: Vec::new() };
+        let mut answer =
+            Self { timed, lease, permits: Vec::new(), ticket: None, backend_request: None };
         if answer.is_end_stream() {
             answer.release();
         }
@@ -213,8 +293,13 @@ impl Answer {
     }
 
     fn release(&mut self) {
-        if let Some((pool, endpoint, sender)) = self.lease.take() {
-            pool.put(endpoint, sender);
+        if let Some(ticket) = &self.ticket {
+            ticket.set_state(ResponseState::Complete);
+        }
+
+        // An HTTP/2 connection stays in the pool while it is in use.
+        if let Some((pool, endpoint, Sender::Http1(connection))) = self.lease.take() {
+            pool.put(endpoint, connection);
         }
     }
 }
@@ -230,7 +315,7 @@ impl Body for Answer {
         let polled = self.timed.poll(cx);
         match &polled {
             Poll::Ready(Some(Err(_))) => self.lease = None,
-            Poll::Ready(Some(Ok(_))) if !self.is_end_stream() => {}
+            Poll::Ready(Some(Ok(frame))) if frame.is_data() && !self.is_end_stream() => {}
             Poll::Ready(_) => self.release(),
             Poll::Pending => {}
         }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::header::{
-    ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, CONNECTION, HOST, HeaderValue,
-    LOCATION, ORIGIN, SET_COOKIE, UPGRADE,
+    ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, CONNECTION, CONTENT_LENGTH,
+    HOST, HeaderValue, LOCATION, ORIGIN, SET_COOKIE, UPGRADE,
 };
 use http::request::Parts;
 use http::uri::PathAndQuery;
@@ -26,15 +26,17 @@ use knarr_gateway_core::{
 };
 use knarr_http::LingeringBody;
 use rustls::pki_types::CertificateDer;
+use tokio::io::copy_bidirectional;
 use tokio::sync::Notify;
 
 use crate::Current;
 use crate::access_log::Observation;
-use crate::body::{RequestBody, TimedBody};
+use crate::admission::Ticket;
+use crate::body::RequestBody;
 use crate::checks::Admission;
 use crate::connection::Open;
 use crate::exchange::Exchange;
-use crate::headers::{FORWARDED_PREFIX, Forwarded, edit, put_all, remove_hop_by_hop};
+use crate::headers::{FORWARDED_PREFIX, Forwarded, edit, edit_request, put_all, remove_hop_by_hop};
 use crate::keys::KeyPair;
 use crate::pool::{Answer, Pool};
 use crate::upload::Upload;
@@ -98,6 +100,12 @@ impl Verdict {
 
     fn chosen(&self) -> Option<&WeightedBackend> {
         self.chosen.map(|at| &self.rule().backends[at])
+    }
+
+    /// The Service port or external host of the chosen backend.
+    fn backend_name(&self) -> &str {
+        let Some(chosen) = self.chosen() else { return "" };
+        chosen.external.as_ref().map_or(&chosen.name, |external| &external.host)
     }
 
     /// The filters of the rule, then those of its backend.
@@ -363,6 +371,7 @@ impl Proxy {
         if !verdict.rule().is_nginx {
             return self.forwarded.put(headers, &verdict.host);
         }
+        nginx_headers::remove_invalid(headers);
         nginx_headers::keep_original(headers);
         self.forwarded.put(headers, &verdict.host);
         nginx_headers::describe_request(headers, self.forwarded.scheme());
@@ -378,6 +387,9 @@ impl Proxy {
         let (mut head, body) = request.into_parts();
         let transport = verdict.rule().transport.as_deref();
         let upload = transport.map(|transport| Upload::begin(transport, &body)).transpose()?;
+        let ticket = Ticket::new(self, verdict.rule(), &head, &body)?;
+        let mut body = Box::new(ticket.request_body(verdict.rule(), head.version, body)?);
+
         let protocol = remove_hop_by_hop(&mut head.headers);
         self.put_forwarding_headers(verdict, &mut head.headers);
         head.uri = origin_form(&head.uri);
@@ -393,14 +405,16 @@ impl Proxy {
             head.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
             head.headers.insert(UPGRADE, protocol.clone());
         }
-        let mut body = TimedBody::from(body);
+
         body.upload.clone_from(&upload);
-        let request = Request::from_parts(head, RequestBody::Stream(body));
+        let request = Request::from_parts(head, RequestBody::Stream(body, Vec::new()));
         let forwarded = pin!(self.forward(verdict, request));
         let mut response = match transport.zip(upload) {
             Some((transport, upload)) => Box::pin(upload.supervise(transport, forwarded)).await?,
             None => forwarded.await?,
         };
+
+        ticket.attach(&mut response)?;
         for cookie in admission.cookies {
             response.headers_mut().append(SET_COOKIE, cookie);
         }
@@ -416,11 +430,12 @@ impl Proxy {
         verdict: &Verdict,
         request: Request<RequestBody>,
     ) -> Result<Response<Answer>, Refusal> {
+        let rule = verdict.rule();
+        let namespace = rule.route.as_ref().map_or("", |route| &route.namespace);
         let backend = &*match verdict.chosen().and_then(|chosen| chosen.external.as_ref()) {
-            Some(name) => Box::pin(self.pool.resolver.backend(name)).await?,
+            Some(name) => Box::pin(self.pool.resolver.backend(name, namespace)).await?,
             None => verdict.backend.clone()?,
         };
-        let rule = verdict.rule();
         let session = rule.session.as_ref();
         let stays =
             session.and_then(|one| Some(sessions::read_token(one, request.headers())?.to_owned()));
@@ -428,9 +443,23 @@ impl Proxy {
         let rewrite = rule.filters.as_ref().and_then(|it| it.response_rewrite.as_ref());
         let rewrite = rewrite.map(|rewrite| (rewrite, head.uri.clone()));
         verdict.filters().try_for_each(|filters| self.apply(filters, verdict, &mut head))?;
-        let exchange = Exchange { pool: &self.pool, backend, rule, turn: verdict.turn, stays };
+
+        let exchange = Exchange {
+            pool: &self.pool,
+            name: verdict.backend_name(),
+            backend,
+            rule,
+            turn: verdict.turn,
+            stays,
+        };
         let mut request = Request::from_parts(head, body);
-        self.mirror(verdict, &mut request);
+        for mirror in verdict.filters().flat_map(|filters| &filters.mirrors) {
+            if u64::from(self.pool.next_sample().0) < mirror.share {
+                // The pool reports a refusal, which must not fail the client's request.
+                self.mirror(mirror, verdict.turn, &mut request).ok();
+            }
+        }
+
         let (endpoint, mut response) = exchange.forward(request).await?;
         if let Some((rewrite, uri)) = &rewrite {
             nginx_headers::rewrite(response.headers_mut(), rewrite, &self.place(verdict, uri));
@@ -443,7 +472,7 @@ impl Proxy {
     }
 
     fn apply(&self, filters: &Filters, verdict: &Verdict, head: &mut Parts) -> Result<(), Refusal> {
-        edit(&mut head.headers, &filters.request);
+        edit_request(&mut head.headers, &filters.request);
         if let Some(host) = filters.host.as_deref().and_then(|host| host.parse().ok()) {
             head.headers.insert(HOST, host);
         }
@@ -483,6 +512,11 @@ impl Proxy {
         let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         let endpoint = switches.then(|| hyper::upgrade::on(&mut response));
         let protocol = remove_hop_by_hop(response.headers_mut());
+        if response.status() == StatusCode::NO_CONTENT {
+            // HTTP/2 clients treat a length without a body as a protocol error.
+            response.headers_mut().remove(CONTENT_LENGTH);
+        }
+
         if let Some(endpoint) = endpoint {
             let unasked =
                 (StatusCode::BAD_GATEWAY, "the backend sent an unrequested protocol upgrade\n");
@@ -490,13 +524,18 @@ impl Proxy {
             let headers = response.headers_mut();
             headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
             headers.insert(UPGRADE, protocol);
-            let (open, outdated) = (self.open.clone(), self.outdated());
-            let permits = std::mem::take(&mut response.body_mut().permits);
+
+            let answer = response.body_mut();
+            let permits = std::mem::take(&mut answer.permits);
+            let slots = (self.open.clone(), answer.ticket.take(), answer.backend_request.take());
+            let outdated = self.outdated();
             tokio::spawn(async move {
-                let _permits = permits;
+                let _held = (permits, slots);
                 if let (Ok(client), Ok(endpoint)) = tokio::join!(client, endpoint) {
+                    let mut client = TokioIo::new(client);
+                    let mut endpoint = TokioIo::new(endpoint);
                     tokio::select! {
-                        () = open.join(TokioIo::new(client), TokioIo::new(endpoint)) => {}
+                        _ = copy_bidirectional(&mut client, &mut endpoint) => {}
                         () = outdated => {}
                     }
                 }
@@ -517,32 +556,6 @@ impl Proxy {
                     return std::future::pending().await;
                 }
             }
-        }
-    }
-
-    /// Sends copies to the rule's mirrors in the background.
-    fn mirror(&self, verdict: &Verdict, request: &mut Request<RequestBody>) {
-        let router = self.current.load();
-        let wanted = verdict.filters().flat_map(|filters| &filters.mirrors);
-        let wanted = wanted.filter(|mirror| u64::from(self.pool.next_sample().0) < mirror.share);
-        let backends = wanted.filter_map(|mirror| router.backend(&mirror.backend).cloned());
-        let backends: Vec<Arc<Backend>> = backends.collect();
-        if backends.is_empty() {
-            return;
-        }
-        let bodies = request.body_mut().mirror_bodies(backends.len());
-        for (backend, body) in backends.into_iter().zip(bodies) {
-            let mut copy = Request::new(body);
-            copy.method_mut().clone_from(request.method());
-            copy.uri_mut().clone_from(request.uri());
-            copy.headers_mut().clone_from(request.headers());
-            let (pool, turn) = (self.pool.clone(), verdict.turn);
-            tokio::spawn(async move {
-                let rule = Rule::default();
-                let (pool, backend) = (&pool, &backend);
-                let exchange = Exchange { pool, backend, rule: &rule, turn, stays: None };
-                exchange.forward(copy).await.ok();
-            });
         }
     }
 }

@@ -11,45 +11,63 @@ use knarr_sync::lock;
 use tokio::sync::watch;
 
 use crate::proxy::Refusal;
+use crate::quotas::{Holder, Quota, Slot};
 
 /// How long addresses are reused.
 const TTL: Duration = Duration::from_secs(30);
-/// The most names that a worker thread looks up within [`TTL`].
-const MAX_NAMES: usize = 256;
 
 type Lookup = watch::Receiver<Option<Vec<IpAddr>>>;
 
 /// Recent lookups by name.
-#[derive(Default)]
-pub(crate) struct Resolver(Mutex<HashMap<Box<str>, (Instant, Lookup)>>);
+pub(crate) struct Resolver {
+    known: Mutex<HashMap<Box<str>, Entry>>,
+    quota: Arc<Quota>,
+}
+
+struct Entry {
+    began: Instant,
+    lookup: Lookup,
+    _slot: Slot,
+}
 
 impl Resolver {
-    pub(crate) async fn backend(&self, name: &ExternalName) -> Result<Arc<Backend>, Refusal> {
+    pub(crate) fn new(quota: Arc<Quota>) -> Self {
+        Self { known: Mutex::default(), quota }
+    }
+
+    /// Resolves a name for a route of `namespace`.
+    pub(crate) async fn backend(
+        &self,
+        name: &ExternalName,
+        namespace: &str,
+    ) -> Result<Arc<Backend>, Refusal> {
         let why = "the external name has no address within --gateway-external-ranges\n";
         let refusal = (StatusCode::SERVICE_UNAVAILABLE, why);
-        let mut lookup = Some(name)
-            .filter(|it| it.is_reachable())
-            .and_then(|it| self.lookup(&it.host))
-            .ok_or(refusal)?;
+        if !name.is_reachable() {
+            return Err(refusal);
+        }
+
+        let mut lookup = self.lookup(&name.host, namespace)?;
         let addresses = lookup.wait_for(Option::is_some).await.map_err(|_| refusal)?.clone();
         let backend = name.backend(&addresses.unwrap_or_default());
         if backend.endpoints.is_empty() { Err(refusal) } else { Ok(Arc::new(backend)) }
     }
 
-    fn lookup(&self, host: &str) -> Option<Lookup> {
-        let mut known = lock(&self.0);
-        known.retain(|_, (began, lookup)| match &*lookup.borrow() {
+    fn lookup(&self, host: &str, namespace: &str) -> Result<Lookup, Refusal> {
+        let mut known = lock(&self.known);
+        known.retain(|_, Entry { began, lookup, .. }| match &*lookup.borrow() {
             Some(addresses) => began.elapsed() < if addresses.is_empty() { TTL / 10 } else { TTL },
             None => true,
         });
-        if !known.contains_key(host) && known.len() < MAX_NAMES {
+        if !known.contains_key(host) {
+            let slot = self.quota.acquire(Holder::Namespace(namespace))?;
             let ((send, lookup), name) = (watch::channel(None), host.to_owned());
             tokio::spawn(async move {
                 let found = tokio::net::lookup_host((name, 0)).await;
                 send.send_replace(Some(found.into_iter().flatten().map(|it| it.ip()).collect()));
             });
-            known.insert(host.into(), (Instant::now(), lookup));
+            known.insert(host.into(), Entry { began: Instant::now(), lookup, _slot: slot });
         }
-        known.get(host).map(|(_, lookup)| lookup.clone())
+        Ok(known[host].lookup.clone())
     }
 }

@@ -7,27 +7,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_api_core::ip::Cidr;
-use knarr_gateway_core::{LocalPort, Port, Protocol};
-use rustix::process::{Resource, getrlimit};
+use knarr_gateway_core::{Capacity, LocalPort, Protocol};
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::connection::{AcceptedConnection, Open};
+use crate::accept::ListeningPort;
 use crate::keys::Tls;
+use crate::quotas::Quotas;
 use crate::workers::Workers;
 use crate::{Current, datagrams};
 
 /// The delay after a failed bind.
 const RETRY: Duration = Duration::from_secs(5);
-/// The pause after a failed accept.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long requests in flight may take at shutdown.
 const DRAIN: Duration = Duration::from_secs(10);
-/// The maximum number of connections, if the file limit allows.
-const MAX_CONNECTIONS: u64 = 1 << 16;
 
 /// The gateway's listening sockets.
 pub struct Sockets {
@@ -40,21 +36,13 @@ pub struct Sockets {
     retry: Option<Instant>,
     drain: watch::Sender<bool>,
     routed: watch::Sender<()>,
-    /// One permit per connection.
-    permits: Arc<Semaphore>,
-    max_connections: u32,
-    /// One permit per UDP flow. UDP sources can be forged, so flows do not use `permits`.
-    flows: Arc<Semaphore>,
+    quotas: Arc<Quotas>,
 }
 
 impl Sockets {
     /// Starts without sockets. Connections from `balancers` begin with a PROXY protocol header.
-    pub fn new(current: Current, balancers: &[Cidr]) -> Self {
+    pub fn new(current: Current, balancers: &[Cidr], capacity: Capacity) -> Self {
         let ((drain, _), (routed, _)) = (watch::channel(false), watch::channel(()));
-        // The API server may be in this process, and needs file descriptors too.
-        let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let max_connections = (files / 4).clamp(1, MAX_CONNECTIONS) as u32;
-        let permits = Arc::new(Semaphore::new(max_connections as usize));
         Self {
             current,
             balancers: balancers.into(),
@@ -64,9 +52,7 @@ impl Sockets {
             retry: None,
             drain,
             routed,
-            permits,
-            max_connections,
-            flows: Arc::new(Semaphore::new(max_connections.div_ceil(2) as usize)),
+            quotas: Quotas::new(capacity),
         }
     }
 
@@ -130,7 +116,7 @@ impl Sockets {
                 socket,
                 port,
                 self.current.clone(),
-                self.flows.clone(),
+                self.quotas.clone(),
             ));
             return Ok(acceptor);
         }
@@ -140,7 +126,7 @@ impl Sockets {
         let workers = match &self.workers {
             Some(workers) => workers.clone(),
             None => {
-                let workers = Workers::start().map_err(|error| error.to_string())?;
+                let workers = Workers::start(&self.quotas).map_err(|error| error.to_string())?;
                 self.workers.insert(Arc::new(workers)).clone()
             }
         };
@@ -151,7 +137,7 @@ impl Sockets {
             balancers: self.balancers.clone(),
             drain: self.drain.subscribe(),
             routed: self.routed.subscribe(),
-            permits: self.permits.clone(),
+            quotas: self.quotas.clone(),
         };
         acceptor.spawn(place.accept(listener, workers));
         Ok(acceptor)
@@ -161,8 +147,7 @@ impl Sockets {
     pub async fn drain(mut self) {
         self.open.clear();
         self.drain.send_replace(true);
-        let all = self.permits.acquire_many(self.max_connections);
-        tokio::time::timeout(DRAIN, all).await.ok();
+        tokio::time::timeout(DRAIN, self.drain.closed()).await.ok();
         if let Some(workers) = self.workers.and_then(Arc::into_inner) {
             tokio::task::spawn_blocking(|| workers.end()).await.ok();
         }
@@ -183,55 +168,5 @@ async fn bind<T>(
             bind((Ipv4Addr::UNSPECIFIED, port).into()).await
         }
         other => other,
-    }
-}
-
-struct ListeningPort {
-    port: Port,
-    tls: Option<Arc<Tls>>,
-    current: Current,
-    balancers: Arc<[Cidr]>,
-    drain: watch::Receiver<bool>,
-    routed: watch::Receiver<()>,
-    permits: Arc<Semaphore>,
-}
-
-impl ListeningPort {
-    async fn accept(self, listener: TcpListener, workers: Arc<Workers>) {
-        loop {
-            let Ok(permit) = self.permits.clone().acquire_owned().await else { return };
-            let (stream, client) = match listener.accept().await.and_then(|(stream, client)| {
-                stream.set_nodelay(true)?;
-                // The worker thread that gets the stream has its own reactor.
-                Ok((stream.into_std()?, client))
-            }) {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    // Most likely out of file descriptors, so wait for connections to close.
-                    warn!(%error, "failed to accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                    continue;
-                }
-            };
-            let client = SocketAddr::new(client.ip().to_canonical(), client.port());
-            let local = stream.local_addr().ok().map(|local| local.ip().to_canonical());
-            let tls = self.tls.clone();
-            let open = Open {
-                drain: self.drain.clone(),
-                routed: self.routed.clone(),
-                _permit: Arc::new(permit),
-            };
-            workers.spawn(|pool| {
-                let arrival = AcceptedConnection {
-                    port: (local, self.port),
-                    client,
-                    is_balanced: self.balancers.iter().any(|range| range.contains(client.ip())),
-                    current: self.current.clone(),
-                    pool,
-                    open,
-                };
-                arrival.serve(stream, tls)
-            });
-        }
     }
 }

@@ -9,6 +9,12 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
 use crate::pool::Pool;
+use crate::quotas::Quotas;
+
+/// The number of worker threads.
+pub(crate) fn count() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
 
 struct Worker {
     runtime: Handle,
@@ -24,8 +30,7 @@ pub(crate) struct Workers {
 
 impl Workers {
     /// Starts one thread per CPU.
-    pub(crate) fn start() -> std::io::Result<Self> {
-        let count = std::thread::available_parallelism().map_or(1, usize::from);
+    pub(crate) fn start(quotas: &Arc<Quotas>) -> std::io::Result<Self> {
         let (stop, stopped) = watch::channel(false);
         let start = |number| {
             let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -35,9 +40,9 @@ impl Workers {
             let thread = std::thread::Builder::new().name(format!("gateway-{number}"));
             let thread =
                 thread.spawn(move || runtime.block_on(until_stopped).unwrap_or_default())?;
-            Ok(Worker { runtime: handle, pool: Arc::default(), thread })
+            Ok(Worker { runtime: handle, pool: Pool::new(quotas.clone()), thread })
         };
-        let all = (0..count).map(start).collect::<std::io::Result<_>>()?;
+        let all = (0..count()).map(start).collect::<std::io::Result<_>>()?;
         Ok(Self { all, next: AtomicUsize::new(0), stop })
     }
 

@@ -1,6 +1,8 @@
 //! Requests through a gateway without a cluster: objects are fed directly to the model, and
 //! endpoints are local sockets.
 
+mod drain;
+mod pools;
 mod requests;
 mod tls;
 
@@ -41,18 +43,18 @@ fn forwarding_headers_are_replaced_and_hop_by_hop_headers_removed() {
     assert!(asked.starts_with("HTTP/1.1 200"), "{asked}");
     for line in [
         "GET /a?b=c HTTP/1.1",
-        "host: h.example:8080",
-        "x-forwarded-for: 127.0.0.1",
-        "x-real-ip: 127.0.0.1",
+        "Host: h.example:8080",
+        "X-Forwarded-For: 127.0.0.1",
+        "X-Real-IP: 127.0.0.1",
         "x-forwarded-proto: http",
         "x-forwarded-host: h.example:8080",
-        "x-kept: 2",
+        "X-Kept: 2",
     ] {
         assert!(asked.lines().any(|it| it == line), "no {line} in {asked}");
     }
     assert!(!asked.contains("6.6.6.6"), "{asked}");
     for gone in ["x-secret", "keep-alive", "te:", "forwarded: "] {
-        assert!(!asked.contains(&format!("\n{gone}")), "{gone} in {asked}");
+        assert!(!asked.to_lowercase().contains(&format!("\n{gone}")), "{gone} in {asked}");
     }
 }
 
@@ -93,7 +95,7 @@ fn ambiguous_requests_cannot_be_smuggled() {
         "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\nTransfer-Encoding: chunked\r\n\
          Connection: close\r\n\r\n0\r\n\r\nGET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n",
     );
-    assert!(asked.contains("\ntransfer-encoding: chunked") && !asked.contains("content-length: 4"));
+    assert!(asked.contains("\nTransfer-Encoding: chunked") && !asked.contains("Content-Length: 4"));
     assert!(!asked.contains("smuggled"), "{asked}");
 }
 
@@ -103,14 +105,14 @@ const RULES: &[(&str, &[&str])] = &[
         "matches: [{path: {value: /foo}}], filters: [{type: URLRewrite, urlRewrite: {hostname: \
          new.example, path: {type: ReplacePrefixMatch, replacePrefixMatch: /x}}}], \
          backendRefs: [{name: echo, port: 80}]",
-        &["GET /x/bar?q HTTP/1.1", "host: new.example", "x-forwarded-host: h"],
+        &["GET /x/bar?q HTTP/1.1", "Host: new.example", "x-forwarded-host: h"],
     ),
     (
         "filters: [{type: RequestHeaderModifier, requestHeaderModifier: {set: [{name: X-Set, \
          value: a}], add: [{name: X-Old, value: b}], remove: [X-Gone]}}, {type: \
          ResponseHeaderModifier, responseHeaderModifier: {add: [{name: X-Answer, value: c}]}}], \
          backendRefs: [{name: echo, port: 80}]",
-        &["x-set: a", "x-old: 1", "x-old: b", "x-answer: c"],
+        &["x-set: a", "X-Old: 1", "x-old: b", "x-answer: c"],
     ),
     (
         "matches: [{path: {value: /foo}}], filters: [{type: RequestRedirect, requestRedirect: \
@@ -176,7 +178,7 @@ fn route_filters_timeouts_and_retries_are_applied() {
         for line in *lines {
             assert!(answer.lines().any(|it| it == *line), "{rule}: no {line} in {answer}");
         }
-        assert!(!answer.contains("x-gone") || !rule.contains("X-Gone"), "{answer}");
+        assert!(!answer.contains("X-Gone") || !rule.contains("X-Gone"), "{answer}");
     }
 }
 
@@ -246,7 +248,7 @@ const UPGRADE: &str =
 fn websocket() -> SocketAddr {
     endpoint(|stream| {
         let head = world::read_head(stream);
-        assert!(head.contains("upgrade: websocket"), "{head}");
+        assert!(head.contains("Upgrade: websocket"), "{head}");
         let answer = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: \
                       websocket\r\n\r\n";
         stream.write_all(answer.as_bytes()).unwrap();

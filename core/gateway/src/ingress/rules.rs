@@ -8,6 +8,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use knarr_ingress_annotations_core::{Review, Settings, Template, is_plain_path};
 
@@ -32,6 +33,8 @@ const CORS_METHODS: &str = "GET PUT POST DELETE PATCH OPTIONS";
 const CORS_HEADERS: &str = "DNT Keep-Alive User-Agent X-Requested-With If-Modified-Since \
                             Cache-Control Content-Type Range Authorization";
 const CORS_MAX_AGE: u32 = 1_728_000;
+/// ingress-nginx's default `proxy-send-timeout` and `proxy-read-timeout`.
+const NGINX_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pattern for a header: it matches anywhere in the value.
 pub(super) fn header_pattern(pattern: &str) -> String {
@@ -71,16 +74,18 @@ impl<'a> Rules<'a> {
         if ingress.has_too_many_hosts() {
             errors.push("its rules times its TLS hosts exceed 4096 × 4096; split it".into());
         }
+
+        let is_nginx = ingress.class() == "nginx";
+        let default_timeout = is_nginx.then_some(NGINX_TIMEOUT);
         let transport = Transport {
             tls,
             connect_timeout: settings.proxy_connect_timeout,
-            send_timeout: settings.proxy_send_timeout,
-            read_timeout: settings.proxy_read_timeout,
+            send_timeout: settings.proxy_send_timeout.or(default_timeout),
+            read_timeout: settings.proxy_read_timeout.or(default_timeout),
             max_body: settings.proxy_body_size.filter(|size| *size > 0),
         };
         let is_refused = review.is_refused() || !errors.is_empty();
         let access = |sources| if is_refused { Access::Refused } else { Access::of(sources) };
-        let is_nginx = ingress.class() == "nginx";
         // The causes of a refusal do not count towards the limit of warnings.
         lookup.offer.warnings.splice(..0, errors.iter().map(|why| format!("Not served: {why}")));
         let mut filters = filters(settings, lookup);

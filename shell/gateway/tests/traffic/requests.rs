@@ -1,17 +1,17 @@
 //! Tests which requests reach endpoints, and in what form.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::sync::mpsc;
 use std::time::Duration;
 
 use knarr_gateway_core::Kind;
 
 use super::{TO_ECHO, route};
-use crate::world::{Gateway, PATIENCE, echo, endpoint, grpc, read_head};
+use crate::world::{Gateway, PATIENCE, echo, endpoint, frames, grpc, read_head};
 
 /// A gateway with one rule, and these endpoints of the Service `echo`.
-fn gateway(rule: &str, endpoints: &[SocketAddr]) -> Gateway {
+pub(super) fn gateway(rule: &str, endpoints: &[SocketAddr]) -> Gateway {
     let gateway = Gateway::new();
     gateway.service("echo", endpoints);
     gateway.put(Kind::HttpRoute, "r", &route(rule));
@@ -76,7 +76,7 @@ fn only_websocket_upgrades_are_allowed() {
     let gateway = gateway(TO_ECHO, &[echo()]);
     let ask = |to| gateway.get("/", &format!("Connection: Upgrade\r\nUpgrade: {to}\r\n"));
     for protocol in ["h2c", "websocket, h2c"] {
-        let answer = ask(protocol);
+        let answer = ask(protocol).replace("Upgrade", "upgrade");
         assert!(answer.starts_with("HTTP/1.1 200") && !answer.contains("upgrade"), "{answer}");
     }
     for (asked, given) in [("websocket", "h2c"), ("h2c", "websocket")] {
@@ -196,5 +196,62 @@ fn udp_flow_moves_when_its_endpoint_is_removed() {
             server.recv_from(&mut [0]).unwrap()
         });
         assert_eq!(first, second, "one flow while the endpoint stays");
+    }
+}
+
+#[test]
+fn header_filter_also_removes_the_aliases_of_a_name() {
+    let edit = "{remove: [Remote-User], set: [{name: X-Role, value: guest}]}";
+    let filter = format!("{{type: RequestHeaderModifier, requestHeaderModifier: {edit}}}");
+    let gateway = gateway(&format!("filters: [{filter}], {TO_ECHO}"), &[echo()]);
+
+    let answer = gateway.get("/", "Remote_User: admin\r\nX.Role: admin\r\nApi_Key: 1\r\n");
+    assert!(answer.contains("Api_Key: 1") && !answer.contains("admin"), "{answer}");
+}
+
+#[test]
+fn response_of_an_endpoint_that_refuses_an_upload_reaches_the_client() {
+    let refuses = endpoint(|stream| {
+        read_head(stream);
+        stream.write_all(b"HTTP/1.1 403 No\r\ncontent-length: 0\r\n\r\n").unwrap();
+    });
+    let gateway = gateway(TO_ECHO, &[refuses]);
+
+    let body = "x".repeat(10 << 20);
+    let head = "PUT / HTTP/1.1\r\nHost: h\r\nConnection: close\r\nContent-Length";
+    let answer = gateway.ask(&format!("{head}: {}\r\n\r\n{body}", body.len()));
+    assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
+}
+
+#[test]
+fn mirror_sees_the_end_of_a_chunked_body_only_if_it_is_complete() {
+    let mirror = "{type: RequestMirror, requestMirror: {backendRef: {name: mirror, port: 80}}}";
+    let [primary, copies] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let rule = format!("filters: [{mirror}], {TO_ECHO}");
+    let gateway = gateway(&rule, &[primary.local_addr().unwrap()]);
+    gateway.service("mirror", &[copies.local_addr().unwrap()]);
+
+    for (rest, is_complete) in [("0\r\n\r\n", true), ("invalid\r\n", false)] {
+        let mut client = gateway.connect();
+        let head = "GET / HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n";
+        write!(client, "{head}1\r\na\r\n").unwrap();
+        let (mut copy, _) = copies.accept().unwrap();
+        read_head(&mut copy);
+
+        client.write_all(rest.as_bytes()).unwrap();
+        assert_eq!(read_head(&mut copy) == "1\r\na\r\n0\r\n\r\n", is_complete);
+    }
+}
+
+#[test]
+fn http2_path_that_cannot_be_escaped_gets_400_and_keeps_the_hpack_table() {
+    let gateway = gateway(TO_ECHO, &[echo()]);
+    let mut client = gateway.connect();
+    client.write_all(frames::PREFACE).unwrap();
+
+    // The path `/?"` as a literal with indexing, and then as the table's first entry.
+    for (stream, path) in [(1, &b"\x44\x03/?\""[..]), (3, b"\xbe")] {
+        frames::get(&mut client, stream, path);
+        assert_eq!(frames::next(&mut client, frames::HEADERS)[0], frames::STATUS_400);
     }
 }

@@ -1,5 +1,7 @@
 //! An in-process gateway, with endpoints that run on threads.
 
+pub mod frames;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io::{BufRead, Read, Write};
@@ -13,13 +15,16 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use knarr_gateway::{Config, Current, KeyPair, Model, Sockets, has_certificate, read_key_pair};
+use knarr_gateway::{
+    Capacity, Config, Current, KeyPair, Model, Sockets, has_certificate, read_key_pair,
+};
 use knarr_gateway_core::Kind;
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Change;
 use tokio::runtime::Runtime;
 
 pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const CAPACITY: Capacity = Capacity { descriptors: 4096, memory_bytes: 1 << 30 };
 
 /// The gateway's model and its router.
 struct State {
@@ -35,16 +40,24 @@ pub struct Gateway {
     ports: BTreeMap<&'static str, u16>,
 }
 
+/// A port that stays bound without listening, so that the kernel gives it to no other test.
 pub fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([0, 0, 0, 0], 0).into()).unwrap();
+    Box::leak(Box::new(socket)).local_addr().unwrap().port()
 }
 
 impl Gateway {
     pub fn new() -> Self {
+        Self::with(Config::default(), CAPACITY)
+    }
+
+    pub fn with(config: Config, capacity: Capacity) -> Self {
         let runtime = Runtime::new().unwrap();
         let current = Current::default();
-        let sockets = Sockets::new(current.clone(), &["127.0.0.9/32".parse().unwrap()]);
-        let model = Model::new(Config::default(), read_key_pair, has_certificate);
+        let sockets = Sockets::new(current.clone(), &["127.0.0.9/32".parse().unwrap()], capacity);
+        let model = Model::new(config, read_key_pair, has_certificate);
         let state = Mutex::new(State { model, sockets });
         let ports: BTreeMap<_, _> = ["http", "tcp", "udp"].map(|name| (name, free_port())).into();
         let gateway = Self { runtime, current, state, ports };
@@ -66,7 +79,8 @@ impl Gateway {
     }
 
     pub fn tell(&self, kind: Kind, name: &str, object: Value) {
-        let namespace = if kind == Kind::GatewayClass { "" } else { "a" };
+        let is_class = matches!(kind, Kind::GatewayClass | Kind::IngressClass);
+        let namespace = if is_class { "" } else { "a" };
         self.tell_in(namespace, kind, name, object);
     }
 
@@ -124,12 +138,24 @@ impl Gateway {
 
     /// Like [`Self::ask`], from another local address.
     pub fn ask_from(&self, address: &str, request: &str) -> String {
+        answer(self.connect_from(address, "http"), request)
+    }
+
+    pub fn connect_from(&self, address: &str, listener: &str) -> TcpStream {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind(format!("{address}:0").parse().unwrap()).unwrap();
-        let to = ([127, 0, 0, 1], self.port("http")).into();
+        let to = ([127, 0, 0, 1], self.port(listener)).into();
         let stream = self.runtime.block_on(socket.connect(to)).unwrap().into_std().unwrap();
         stream.set_nonblocking(false).unwrap();
-        answer(stream, request)
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream
+    }
+
+    /// Begins a drain, which goes on in the background.
+    pub fn drain(&self) -> tokio::task::JoinHandle<()> {
+        let unused = Sockets::new(Current::default(), &[], CAPACITY);
+        let sockets = std::mem::replace(&mut self.state.lock().unwrap().sockets, unused);
+        self.runtime.spawn(sockets.drain())
     }
 
     /// Makes a gRPC call. Returns the response body and its `grpc-status`.

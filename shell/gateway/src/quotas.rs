@@ -1,0 +1,257 @@
+//! Counts the use of the proxy's bounded pools, and reports those that are full.
+//!
+//! A claim takes no lock and never waits. Holders are counted in a count-min sketch with a random
+//! key, so that the number of clients costs no memory.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock, Mutex, Once};
+use std::time::{Duration, Instant};
+
+use http::StatusCode;
+use knarr_gateway_core::{Capacity, Claim, PoolUsage, Shortage, client_network};
+use knarr_metrics::{count, gateway, set};
+use knarr_sync::lock;
+use tracing::warn;
+
+use crate::passwords;
+use crate::proxy::Refusal;
+
+pub(crate) const OVERLOADED: Refusal =
+    (StatusCode::SERVICE_UNAVAILABLE, "the gateway is overloaded; try again later\n");
+
+/// The counters in each of the sketch's two rows.
+const ROW: usize = 1024;
+/// The least time between two warnings about one pool, in seconds.
+const WARNING_INTERVAL: u64 = 60;
+const GAUGE_INTERVAL: Duration = Duration::from_secs(2);
+/// The most cached DNS lookups for each worker thread.
+const NAMES_PER_WORKER: u64 = 256;
+
+static FULL_POOLS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+/// A message for each pool that has logged a refusal since the last call. None names a client.
+#[cfg_attr(not(test), expect(dead_code, reason = "no Event is recorded for these yet"))]
+pub(crate) fn take_full_pools() -> Vec<String> {
+    std::mem::take(&mut *lock(&FULL_POOLS)).into_iter().collect()
+}
+
+/// The owner of a share.
+#[derive(Clone, Copy, Debug, Hash)]
+pub(crate) enum Holder<'a> {
+    Client(IpAddr),
+    Backend(&'a str),
+    Endpoint(SocketAddr),
+    Namespace(&'a str),
+    Port(u16),
+    /// No share applies, as for a trusted proxy.
+    Exempt,
+}
+
+impl Holder<'_> {
+    pub(crate) fn client(address: IpAddr) -> Self {
+        Self::Client(client_network(address))
+    }
+}
+
+/// The counters of one pool.
+pub(crate) struct Quota {
+    name: &'static str,
+    size: u64,
+    used: AtomicU64,
+    held: Box<[AtomicU64]>,
+    hasher: RandomState,
+    /// In seconds since [`EPOCH`].
+    next_warning: AtomicU64,
+}
+
+/// A part of a pool, which is returned when this is dropped.
+pub(crate) struct Slot {
+    quota: Arc<Quota>,
+    counters: Option<[usize; 2]>,
+    amount: u64,
+}
+
+impl Quota {
+    pub(crate) fn new(name: &'static str, size: u64) -> Arc<Self> {
+        Arc::new(Self {
+            name,
+            size,
+            used: AtomicU64::new(0),
+            held: (0..2 * ROW).map(|_| AtomicU64::new(0)).collect(),
+            hasher: RandomState::new(),
+            next_warning: AtomicU64::new(0),
+        })
+    }
+
+    /// Takes one unit.
+    pub(crate) fn acquire(self: &Arc<Self>, holder: Holder<'_>) -> Result<Slot, Refusal> {
+        let is_client = matches!(holder, Holder::Client(_));
+        self.acquire_many(holder, if is_client { Claim::Client } else { Claim::Upstream }, 1)
+    }
+
+    /// Takes some units, or reports the refusal.
+    pub(crate) fn acquire_many(
+        self: &Arc<Self>,
+        holder: Holder<'_>,
+        claim: Claim,
+        amount: u64,
+    ) -> Result<Slot, Refusal> {
+        self.try_acquire(holder, claim, amount).map_err(|shortage| {
+            self.report(holder, shortage);
+            OVERLOADED
+        })
+    }
+
+    /// Like [`Self::acquire_many`], where a refusal harms no request and is not reported.
+    pub(crate) fn try_acquire(
+        self: &Arc<Self>,
+        holder: Holder<'_>,
+        claim: Claim,
+        amount: u64,
+    ) -> Result<Slot, Shortage> {
+        let counters = (!matches!(holder, Holder::Exempt)).then(|| {
+            let hash = self.hasher.hash_one(holder) as usize;
+            [hash % ROW, ROW + hash / ROW % ROW]
+        });
+
+        // Counting comes first, so that two threads cannot both take the last unit.
+        let used = self.used.fetch_add(amount, Relaxed);
+        let held = counters.iter().flatten().map(|at| self.held[*at].fetch_add(amount, Relaxed));
+        let usage = PoolUsage { size: self.size, used, held: held.min().unwrap_or(0) };
+        let slot = Slot { quota: self.clone(), counters, amount };
+
+        usage.admit(claim, amount).map(|()| slot)
+    }
+
+    pub(crate) fn used(&self) -> u64 {
+        self.used.load(Relaxed).min(self.size)
+    }
+
+    pub(crate) fn is_scarce(&self) -> bool {
+        PoolUsage { size: self.size, used: self.used(), held: 0 }.is_scarce(Claim::Client)
+    }
+
+    fn report(&self, holder: Holder<'_>, shortage: Shortage) {
+        let Self { name: pool, size: limit, .. } = self;
+        let (reason, state) = match shortage {
+            Shortage::Full => ("full", "is full, so traffic is refused"),
+            Shortage::Share => ("share", "is nearly full, so its largest users are refused"),
+        };
+        count(gateway::knarr_gateway_pool_rejections_total, &[pool, reason]);
+
+        let now = EPOCH.elapsed().as_secs();
+        let due = self.next_warning.load(Relaxed);
+        if due <= now && self.next_warning.swap(now + WARNING_INTERVAL, Relaxed) == due {
+            warn!(pool, limit, used = self.used(), ?holder, "a pool of the gateway {state}");
+            lock(&FULL_POOLS).insert(format!("The gateway's pool {pool} (limit {limit}) {state}"));
+        }
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.quota.used.fetch_sub(self.amount, Relaxed);
+        for at in self.counters.iter().flatten() {
+            self.quota.held[*at].fetch_sub(self.amount, Relaxed);
+        }
+    }
+}
+
+/// The pools of a proxy. Requests and UDP flows are counted twice: by client, and by destination.
+pub(crate) struct Quotas {
+    pub(crate) client_connections: Arc<Quota>,
+    pub(crate) overflow_connections: Arc<Quota>,
+    pub(crate) http2_streams: Arc<Quota>,
+    pub(crate) client_requests: Arc<Quota>,
+    pub(crate) backend_requests: Arc<Quota>,
+    pub(crate) mirror_requests: Arc<Quota>,
+    pub(crate) backend_connections: Arc<Quota>,
+    pub(crate) idle_connections: Arc<Quota>,
+    pub(crate) buffered_bytes: Arc<Quota>,
+    pub(crate) udp_client_flows: Arc<Quota>,
+    pub(crate) udp_port_flows: Arc<Quota>,
+    pub(crate) external_names: Arc<Quota>,
+    gauges: Once,
+}
+
+impl Quotas {
+    pub(crate) fn new(capacity: Capacity) -> Arc<Self> {
+        let sizes = capacity.pool_sizes();
+        let workers = crate::workers::count() as u64;
+
+        Arc::new(Self {
+            client_connections: Quota::new("client_connections", sizes.client_connections),
+            overflow_connections: Quota::new("overflow_connections", sizes.overflow_connections),
+            http2_streams: Quota::new("http2_streams", sizes.http2_streams),
+            client_requests: Quota::new("client_requests", sizes.requests),
+            backend_requests: Quota::new("backend_requests", sizes.requests),
+            mirror_requests: Quota::new("mirror_requests", sizes.mirror_requests),
+            backend_connections: Quota::new("backend_connections", sizes.backend_connections),
+            idle_connections: Quota::new("idle_connections", sizes.idle_connections),
+            buffered_bytes: Quota::new("buffered_bytes", sizes.buffered_bytes),
+            udp_client_flows: Quota::new("udp_client_flows", sizes.udp_flows),
+            udp_port_flows: Quota::new("udp_port_flows", sizes.udp_flows),
+            external_names: Quota::new("external_names", workers * NAMES_PER_WORKER),
+            gauges: Once::new(),
+        })
+    }
+
+    /// Updates the gauges periodically from now on; setting them for each claim would take a lock.
+    pub(crate) fn start_gauges(self: &Arc<Self>) {
+        let quotas = Arc::downgrade(self);
+        self.gauges.call_once(|| {
+            tokio::spawn(async move {
+                while quotas.upgrade().inspect(|quotas| quotas.set_gauges()).is_some() {
+                    tokio::time::sleep(GAUGE_INTERVAL).await;
+                }
+            });
+        });
+    }
+
+    fn set_gauges(&self) {
+        for quota in [
+            &self.client_connections,
+            &self.overflow_connections,
+            &self.http2_streams,
+            &self.client_requests,
+            &self.backend_requests,
+            &self.mirror_requests,
+            &self.backend_connections,
+            &self.idle_connections,
+            &self.buffered_bytes,
+            &self.udp_client_flows,
+            &self.udp_port_flows,
+            &self.external_names,
+        ] {
+            set_gauges(quota.name, quota.used(), quota.size);
+        }
+        set_gauges(passwords::POOL, passwords::longest_queue(), passwords::MAX_WAITING);
+    }
+}
+
+fn set_gauges(pool: &str, used: u64, size: u64) {
+    set(gateway::knarr_gateway_pool_usage, &[pool], used as f64);
+    set(gateway::knarr_gateway_pool_limit, &[pool], size as f64);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_pool_is_reported_once_and_recovers() {
+        let quota = Quota::new("seats", 8);
+        let take_all = || Vec::from_iter((0..99).flat_map(|_| quota.acquire(Holder::Exempt)));
+
+        assert_eq!(take_all().len(), 8);
+        let message = "The gateway's pool seats (limit 8) is full, so traffic is refused";
+        assert!(take_full_pools().contains(&message.into()));
+
+        assert_eq!(take_all().len(), 8);
+        assert!(!take_full_pools().contains(&message.into()));
+    }
+}
