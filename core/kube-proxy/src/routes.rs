@@ -68,6 +68,8 @@ pub struct RoutePlan {
     pub own_pods: Vec<Cidr>,
     /// Its own addresses.
     pub own: Vec<IpAddr>,
+    /// The only destinations that tunnel packets may have. Empty if they are unknown.
+    pub tunnel_destinations: Vec<IpAddr>,
     /// All addresses of the nodes that tunnels lead to, encrypted or not.
     pub far: BTreeSet<IpAddr>,
     /// The paths to probe.
@@ -145,6 +147,11 @@ impl NodeTable {
         if let Some((_, node)) = self.iter().find(|(name, _)| *name == own) {
             (plan.own_pods, plan.own) = (node.pod_cidrs.clone(), node.internal.clone());
             plan.peers = node.key.map(|_| Vec::new());
+
+            // An InternalIP on none of the links may be translated to an unlisted address.
+            if node.internal.iter().all(|ip| links.iter().any(|link| link.contains(*ip))) {
+                plan.tunnel_destinations.extend(&node.addresses);
+            }
         }
         let routers = self.pod_routers(own).unwrap_or_default();
         let external = self.wireguard_endpoints(own).unwrap_or_default();

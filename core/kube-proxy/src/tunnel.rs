@@ -55,8 +55,10 @@ pub fn tunnel_rules(plan: &RoutePlan, links: &str, wireguard: &str) -> Option<De
 fn chains(plan: &RoutePlan, links: &str, wireguard: &str) -> Vec<Chain> {
     let drop = || Statement::Go(Verdict::Drop);
     let peer = |family, side, sense| member(Role::TunnelPeers, family, side, sense);
-    let strangers =
-        |family| vec![vec![to_tunnel(family), peer(family, Side::Source, Sense::IsNot), drop()]];
+    let strangers = |family| {
+        let by_source = vec![to_tunnel(family), peer(family, Side::Source, Sense::IsNot), drop()];
+        [by_source].into_iter().chain(unlisted_destinations(plan, family)).collect()
+    };
     let pods = |family| {
         let pod = Statement::FromLinks(links.to_string());
         vec![vec![pod, to_tunnel(family), peer(family, Side::Destination, Sense::Is), drop()]]
@@ -82,6 +84,22 @@ fn chains(plan: &RoutePlan, links: &str, wireguard: &str) -> Vec<Chain> {
         chains.push(Chain { name: "filter-prerouting".to_string(), base, rules });
     }
     chains
+}
+
+/// Drops tunnel packets to an address that the Node does not list. Peers cannot block their Pods'
+/// packets to it, and masquerade them to an accepted source.
+fn unlisted_destinations(plan: &RoutePlan, family: Family) -> Option<Rule> {
+    if plan.tunnel_destinations.is_empty() {
+        return None;
+    }
+
+    let listed = plan.tunnel_destinations.iter().filter(|ip| Family::of(**ip) == family);
+    let hosts = listed.filter_map(|ip| Cidr::new(*ip, family.bits()));
+
+    let mut rule = vec![to_tunnel(family)];
+    rule.extend(hosts.map(|host| Statement::Range(Side::Destination, Sense::IsNot, host)));
+    rule.push(Statement::Go(Verdict::Drop));
+    Some(rule)
 }
 
 /// Drops unencrypted packets whose source is a Pod on another node.

@@ -291,3 +291,26 @@ fn own_range_is_unreachable_unless_that_hides_another_route() {
         assert_eq!(own.map(|route| route.way), is_unreachable.then_some(Way::Unreachable));
     }
 }
+
+#[test]
+fn working_fallback_is_left_after_three_consecutive_replies() {
+    let mut prober = Prober::new(7, Selection::default());
+    prober.set_paths(&[path(0, 1, Auto)], TICK);
+
+    let mut is_tunnelled = false;
+    for (direct_replies, expected) in [("-----", true), ("++-+--++", true), ("+", false)] {
+        for reply in direct_replies.chars() {
+            let now = prober.deadline().unwrap();
+            for (_, request) in prober.handle_timeout(now) {
+                if reply == '+' || request.transport == Tunnel {
+                    prober.handle_probe(&reply_to(request), now);
+                }
+            }
+        }
+
+        if let Some((selection, _)) = prober.poll_change() {
+            is_tunnelled = !selection.tunnelled.is_empty();
+        }
+        assert_eq!(is_tunnelled, expected, "{direct_replies}");
+    }
+}

@@ -113,3 +113,17 @@ fn wireguard_mode_neither_sends_nor_accepts_plaintext() {
     assert_eq!(plan.routes.len(), 1);
     assert!(tunnel_rules(&plan, "kn1", "kn1wg").is_none());
 }
+
+#[test]
+fn tunnel_accepts_only_listed_destinations_unless_they_are_translated() {
+    let mut table = NodeTable::default();
+    for line in ["node a 10.0.0.1 10.42.0.0/24", "node b 10.0.1.2 10.42.1.0/24"] {
+        table.apply(&change(line).unwrap()).unwrap();
+    }
+
+    for (link, is_filtered) in [("10.0.0.0/24", true), ("192.168.0.0/24", false)] {
+        let plan = table.routes("a", &[link.parse().unwrap()]);
+        let input = tunnel_rules(&plan, "kn1", "kn1wg").unwrap().chains[0].to_string();
+        assert_eq!(input.contains("ip daddr != 10.0.0.1"), is_filtered, "{input}");
+    }
+}

@@ -28,6 +28,8 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 const FALLBACK_THRESHOLD: u32 = 3;
 /// The same once the preferred transport has worked, so that packet loss moves no route.
 const CONFIRMED_FALLBACK_THRESHOLD: u32 = 10;
+/// The consecutive replies over the preferred transport before a path leaves a working fallback.
+const RECOVERY_THRESHOLD: u32 = 3;
 /// The unanswered attempts after which a path counts as down.
 const DOWN_THRESHOLD: u32 = 10;
 
@@ -58,7 +60,9 @@ struct Session {
     is_confirmed: bool,
     /// Attempts since the last reply over the preferred transport, with the one in flight.
     preferred_misses: u32,
-    /// How many of those the fallback answered.
+    /// Consecutive replies over the preferred transport, while the fallback is in use.
+    recovery_replies: u32,
+    /// The fallback's replies since the preferred transport was last selected.
     fallback_replies: u32,
     /// Attempts since the last reply of any kind, with the one in flight.
     misses: u32,
@@ -73,6 +77,7 @@ impl Session {
             phase: Duration::ZERO,
             is_confirmed: false,
             preferred_misses: 0,
+            recovery_replies: 0,
             fallback_replies: 0,
             misses: 0,
         }
@@ -106,11 +111,7 @@ impl Session {
 
     fn record_reply(&mut self, transport: Transport) {
         if transport == self.path.routing.preferred() {
-            self.transport = transport;
-            self.is_confirmed = true;
-            self.preferred_misses = 0;
-            self.fallback_replies = 0;
-            self.misses = 0;
+            self.record_preferred_reply();
         } else if self.path.routing.fallback().is_some() && self.misses > 0 {
             self.fallback_replies = self.fallback_replies.saturating_add(1);
             self.misses = 0;
@@ -121,6 +122,26 @@ impl Session {
                 self.transport = transport;
             }
         }
+    }
+
+    fn record_preferred_reply(&mut self) {
+        let preferred = self.path.routing.preferred();
+        let uses_working_fallback = self.transport != preferred
+            && self.fallback_replies > 0
+            && self.misses <= FALLBACK_THRESHOLD;
+
+        // A duplicate reply does not count.
+        self.recovery_replies += u32::from(self.preferred_misses > 0);
+        self.preferred_misses = 0;
+        self.misses = 0;
+        if uses_working_fallback && self.recovery_replies < RECOVERY_THRESHOLD {
+            return;
+        }
+
+        self.transport = preferred;
+        self.is_confirmed = true;
+        self.recovery_replies = 0;
+        self.fallback_replies = 0;
     }
 
     /// Whether the next attempt can wait for the routine interval.
@@ -230,6 +251,9 @@ impl Prober {
         let mut requests = Vec::new();
         for key in keys {
             self.update(key, |session| {
+                if session.preferred_misses > 0 {
+                    session.recovery_replies = 0;
+                }
                 session.misses = session.misses.saturating_add(1);
                 session.preferred_misses = session.preferred_misses.saturating_add(1);
                 session.due =
@@ -261,7 +285,7 @@ impl Prober {
             let interval = self.interval();
             self.update(probe.source, |session| {
                 session.record_reply(probe.transport);
-                session.due = if session.is_settled() {
+                session.due = if session.is_settled() && session.recovery_replies == 0 {
                     session.next_turn(now, interval)
                 } else {
                     now + RETRY
