@@ -179,6 +179,8 @@ struct Object {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Metadata {
+    namespace: String,
+    name: String,
     #[serde(deserialize_with = "or_default")]
     annotations: Annotations,
 }
@@ -287,7 +289,10 @@ impl From<Object> for Service {
         let is_balancer = spec.kind.as_deref() == Some("LoadBalancer");
         let class = spec.load_balancer_class.as_deref();
         let is_ours = is_balancer && class.is_none();
-        let is_gateway = is_balancer && class == Some(GATEWAY_CONTROLLER);
+        let is_gateway = is_balancer
+            && class == Some(GATEWAY_CONTROLLER)
+            && metadata.namespace == "kube-system"
+            && metadata.name == "gateway";
         let gateway =
             is_gateway.then(|| Box::new(GatewayFacts::of(&metadata.annotations, &spec, &status)));
         let balanced_ports = match is_ours {
