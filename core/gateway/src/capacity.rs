@@ -125,7 +125,9 @@ impl PoolUsage {
             Claim::Client => free.div_ceil(16),
             Claim::Upstream | Claim::Transfer => free.div_ceil(4),
         };
-        if self.is_scarce(claim) && self.held + amount > share {
+        // Judged at the claim's last unit, so that a large claim cannot take the reserve.
+        let before_last = Self { used: self.used + amount.saturating_sub(1), ..self };
+        if before_last.is_scarce(claim) && self.held + amount > share {
             return Err(Shortage::Share);
         }
         Ok(())
@@ -148,6 +150,13 @@ mod tests {
     fn take_all(used: u64, claim: Claim) -> u64 {
         let usage = |held| PoolUsage { size: 4096, used: used + held, held };
         (0..=4096).find(|held| usage(*held).admit(claim, 1).is_err()).unwrap()
+    }
+
+    #[test]
+    fn large_claim_cannot_take_the_reserve() {
+        let usage = PoolUsage { size: 4096, used: 2048, held: 2048 };
+        assert_eq!(usage.admit(Claim::Client, 1024), Ok(()));
+        assert_eq!(usage.admit(Claim::Client, 1025), Err(Shortage::Share));
     }
 
     #[test]

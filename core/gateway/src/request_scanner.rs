@@ -152,7 +152,7 @@ impl RequestScanner {
             State::RequestLine if is_empty => (State::RequestLine, None),
             State::RequestLine => (State::Header, escape_request_line(line)),
             State::Header if is_empty => (State::AwaitingFraming, None),
-            State::Header => (State::Header, has_delimiter_in_name(line).then(Vec::new)),
+            State::Header => (State::Header, is_droppable(line).then(Vec::new)),
             _ => (State::Header, None),
         };
 
@@ -169,6 +169,15 @@ fn first_line(input: &[u8]) -> Option<&[u8]> {
 fn chunk_size(line: &[u8]) -> Option<u64> {
     let digits = line.split(|byte| !byte.is_ascii_hexdigit()).next()?;
     u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
+}
+
+/// A line with a control byte is left for the parser to refuse: another proxy may take a bare CR
+/// for a line end.
+fn is_droppable(line: &[u8]) -> bool {
+    let text = line.strip_suffix(b"\n").unwrap_or(line);
+    let text = text.strip_suffix(b"\r").unwrap_or(text);
+    has_delimiter_in_name(text)
+        && text.iter().all(|byte| *byte == b'\t' || !byte.is_ascii_control())
 }
 
 fn has_delimiter_in_name(line: &[u8]) -> bool {

@@ -329,3 +329,13 @@ fn pool_service_leaves_port_443_to_the_gateway_which_retries_it() {
     }
     assert_eq!(model.router().optional_port(), None);
 }
+
+#[test]
+fn internal_traffic_policy_outlives_the_last_ingress() {
+    let (mut api, _) = cluster([config(1)]);
+    api.service["spec"]["internalTrafficPolicy"] = "Local".into();
+
+    let request = service_request(&api.service, &Registry::new(), Writer::Registered).unwrap();
+    assert_eq!(request.method, Method::Patch);
+    assert!(request.body.unwrap()["spec"]["internalTrafficPolicy"].is_null());
+}

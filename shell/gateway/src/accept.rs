@@ -58,7 +58,7 @@ impl ListeningPort {
         let client = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         let is_balanced = is_trusted(&self.balancers, client.ip());
         let holder = if is_balanced { Holder::Exempt } else { holder(&self.current, client.ip()) };
-        let Some(seat) = Seat::take(&self.quotas, holder) else { return Ok(()) };
+        let Some(slot) = ConnectionSlot::take(&self.quotas, holder) else { return Ok(()) };
 
         stalls::configure(&stream)?;
         let local = stream.local_addr()?.ip().to_canonical();
@@ -72,7 +72,7 @@ impl ListeningPort {
                 is_balanced,
                 current: self.current.clone(),
                 pool,
-                open: Open { drain: self.drain.clone(), routed: self.routed.clone(), seat },
+                open: Open { drain: self.drain.clone(), routed: self.routed.clone(), slot },
             };
             connection.serve(stream, self.tls.clone())
         });
@@ -89,14 +89,14 @@ pub(crate) fn holder(current: &Current, client: IpAddr) -> Holder<'static> {
 }
 
 /// A client connection's slot.
-pub(crate) struct Seat {
+pub(crate) struct ConnectionSlot {
     pub(crate) holder: Holder<'static>,
     /// Whether the connection is open only to be answered with status 503.
     pub(crate) is_overflow: bool,
     _slot: Slot,
 }
 
-impl Seat {
+impl ConnectionSlot {
     pub(crate) fn take(quotas: &Quotas, holder: Holder<'static>) -> Option<Arc<Self>> {
         let regular = quotas.client_connections.acquire(holder);
         let is_overflow = regular.is_err();

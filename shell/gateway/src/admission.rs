@@ -2,8 +2,9 @@
 //!
 //! The bodies run in different tasks, and either can outlast the other.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::Waker;
+use std::time::Duration;
 
 use http::request::Parts;
 use http::{Response, Version};
@@ -11,6 +12,9 @@ use http_body::Body;
 use knarr_gateway_core::{Claim, Rule};
 use knarr_http::LingeringBody;
 use knarr_sync::lock;
+use tokio::runtime::Handle;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep};
 
 use crate::body::TimedBody;
 use crate::buffers::{Account, BodyMeter, HTTP1_READ_AHEAD, header_bytes};
@@ -23,6 +27,8 @@ use crate::quotas::{Holder, OVERLOADED, Slot};
 
 /// Response headers of up to this size are part of the memory that every request has.
 const FREE_HEADER_BYTES: usize = 8 << 10;
+/// The longest pause of an upload whose response is complete.
+const LATE_UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The progress of a response.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,13 +40,41 @@ pub(crate) enum ResponseState {
 }
 
 /// The state that a request's two bodies share.
-pub(crate) struct Duplex {
+pub(crate) struct ExchangeState {
     /// With the task that reads the request body.
     response: Mutex<(ResponseState, Option<Waker>)>,
+    uploaded_at: Mutex<Option<Instant>>,
+    /// The task of the HTTP/1 connection that sends the request body.
+    connection: Mutex<Option<AbortHandle>>,
     _slots: [Slot; 2],
 }
 
-impl Duplex {
+impl ExchangeState {
+    fn new(slots: [Slot; 2]) -> Arc<Self> {
+        Arc::new(Self {
+            response: Mutex::new((ResponseState::Awaited, None)),
+            uploaded_at: Mutex::default(),
+            connection: Mutex::default(),
+            _slots: slots,
+        })
+    }
+
+    pub(crate) fn set_connection(&self, task: AbortHandle) {
+        *lock(&self.connection) = Some(task);
+    }
+
+    pub(crate) fn note_upload_progress(&self) {
+        *lock(&self.uploaded_at) = Some(Instant::now());
+    }
+
+    fn abort(&self) {
+        let (state, reader) = &mut *lock(&self.response);
+        *state = ResponseState::Aborted;
+        if let Some(reader) = reader.take() {
+            reader.wake();
+        }
+    }
+
     /// The state of the response. `waker` is woken if the response is aborted.
     pub(crate) fn response_state(&self, waker: &Waker) -> ResponseState {
         let (state, reader) = &mut *lock(&self.response);
@@ -50,22 +84,22 @@ impl Duplex {
 }
 
 /// An admitted request. Dropping it before the response is complete aborts the request body.
-pub(crate) struct Ticket {
-    duplex: Arc<Duplex>,
+pub(crate) struct RequestPermit {
+    exchange: Arc<ExchangeState>,
     account: Account,
     /// A response to a request that may have had an effect is refused last.
     response_claim: Claim,
     response_headers: Option<Slot>,
 }
 
-impl Ticket {
+impl RequestPermit {
     pub(crate) fn new(
         proxy: &Proxy,
         rule: &Rule,
         head: &Parts,
         body: &LingeringBody,
     ) -> Result<Self, Refusal> {
-        if proxy.open.seat.is_overflow {
+        if proxy.open.slot.is_overflow {
             proxy.outdated.notify_one();
             return Err(OVERLOADED);
         }
@@ -79,9 +113,8 @@ impl Ticket {
         let bytes = 2 * target + header_bytes(&head.headers) + kept as usize;
         let buffers = account.charge(Claim::Client, bytes)?;
 
-        let response = Mutex::new((ResponseState::Awaited, None));
         Ok(Self {
-            duplex: Arc::new(Duplex { response, _slots: [request, buffers] }),
+            exchange: ExchangeState::new([request, buffers]),
             account,
             response_claim: if head.method.is_safe() { Claim::Client } else { Claim::Transfer },
             response_headers: None,
@@ -97,12 +130,10 @@ impl Ticket {
         let mut timed = TimedBody::from(body);
         let window = if version == Version::HTTP_2 { UPLOAD_WINDOW } else { HTTP1_READ_AHEAD };
         self.meter(&mut timed, window, Claim::Client)?;
-        timed.duplex = Some(self.duplex.clone());
+        timed.exchange = Some(self.exchange.clone());
 
         // The client of a bidirectional stream may be silent for as long as its backend.
-        let read_timeout = rule.transport.as_ref().and_then(|transport| transport.read_timeout);
-        let timeouts = [read_timeout, rule.timeout, rule.backend_timeout];
-        timed.idle = timeouts.into_iter().flatten().fold(timed.idle, Ord::max);
+        timed.idle = timed.idle.max(longest_timeout(rule));
         Ok(timed)
     }
 
@@ -120,12 +151,12 @@ impl Ticket {
 
         let is_empty = answer.is_end_stream();
         self.set_state(if is_empty { ResponseState::Complete } else { ResponseState::Streaming });
-        answer.ticket = Some(self);
+        answer.request_permit = Some(self);
         Ok(())
     }
 
     pub(crate) fn set_state(&self, state: ResponseState) {
-        lock(&self.duplex.response).0 = state;
+        lock(&self.exchange.response).0 = state;
     }
 
     fn meter(&self, timed: &mut TimedBody, window: u32, claim: Claim) -> Result<(), Refusal> {
@@ -136,16 +167,58 @@ impl Ticket {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for RequestPermit {
     fn drop(&mut self) {
-        let (state, reader) = &mut *lock(&self.duplex.response);
-        if *state == ResponseState::Complete {
-            return;
+        if lock(&self.exchange.response).0 != ResponseState::Complete {
+            return self.exchange.abort();
         }
 
-        *state = ResponseState::Aborted;
-        if let Some(reader) = reader.take() {
-            reader.wake();
+        let is_uploading = Arc::strong_count(&self.exchange) > 1;
+        if is_uploading && let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(end_stalled_upload(Arc::downgrade(&self.exchange), LATE_UPLOAD_TIMEOUT));
         }
+    }
+}
+
+/// The longest timeout that a rule sets; zero if it has none.
+pub(crate) fn longest_timeout(rule: &Rule) -> Duration {
+    let read_timeout = rule.transport.as_ref().and_then(|transport| transport.read_timeout);
+    read_timeout.max(rule.timeout).max(rule.backend_timeout).unwrap_or_default()
+}
+
+/// Aborts an upload that pauses for `limit`. hyper does not poll a body that it cannot send.
+async fn end_stalled_upload(exchange: Weak<ExchangeState>, limit: Duration) {
+    let began_at = Instant::now();
+    loop {
+        // No pool counts this task, so it must end soon after its upload.
+        sleep(limit / 30).await;
+        let Some(exchange) = exchange.upgrade() else { return };
+
+        let idle_since = lock(&exchange.uploaded_at).map_or(began_at, |at| at.max(began_at));
+        if idle_since.elapsed() >= limit {
+            if let Some(connection) = lock(&exchange.connection).take() {
+                connection.abort();
+            }
+            return exchange.abort();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::quotas::Quota;
+
+    #[tokio::test]
+    async fn stalled_upload_is_aborted_with_its_connection() {
+        let quota = Quota::new("uploads", 8);
+        let exchange = ExchangeState::new([(); 2].map(|()| quota.acquire(Holder::Exempt).unwrap()));
+        let connection = tokio::spawn(std::future::pending::<()>());
+        exchange.set_connection(connection.abort_handle());
+
+        end_stalled_upload(Arc::downgrade(&exchange), Duration::from_millis(10)).await;
+
+        assert!(exchange.response_state(Waker::noop()) == ResponseState::Aborted);
+        assert!(connection.await.unwrap_err().is_cancelled());
     }
 }

@@ -10,7 +10,7 @@ use http_body::{Body, Frame, SizeHint};
 use knarr_http::LingeringBody;
 use tokio::time::{Instant, Sleep};
 
-use crate::admission::{Duplex, ResponseState};
+use crate::admission::{ExchangeState, ResponseState};
 use crate::buffers::BodyMeter;
 use crate::mirrors::{MirrorBody, MirrorFeed};
 use crate::multiplexed::{StreamGuard, bind_upload};
@@ -19,7 +19,7 @@ use crate::upload::{Phase, Upload};
 pub(crate) type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// The idle timeout of a body without a deadline.
-const IDLE: Duration = Duration::from_secs(300);
+pub(crate) const IDLE: Duration = Duration::from_secs(300);
 
 /// A client's or an endpoint's body, with a timeout.
 pub(crate) struct TimedBody {
@@ -33,7 +33,7 @@ pub(crate) struct TimedBody {
     pub(crate) upload: Option<Arc<Upload>>,
     pub(crate) meter: Option<BodyMeter>,
     /// Links a request body to its response.
-    pub(crate) duplex: Option<Arc<Duplex>>,
+    pub(crate) exchange: Option<Arc<ExchangeState>>,
     /// The endpoint's HTTP/2 stream that a request body is sent on.
     pub(crate) stream: Option<Arc<StreamGuard>>,
 }
@@ -47,7 +47,7 @@ impl From<LingeringBody> for TimedBody {
             silent_until: None,
             upload: None,
             meter: None,
-            duplex: None,
+            exchange: None,
             stream: None,
         }
     }
@@ -68,12 +68,12 @@ impl TimedBody {
             return Poll::Ready(timed_out());
         }
 
-        if let Some(duplex) = &self.duplex
+        if let Some(exchange) = &self.exchange
             && self.stream.is_some()
         {
-            ready!(bind_upload(duplex));
+            ready!(bind_upload(exchange));
         }
-        let response = self.duplex.as_ref().map(|duplex| duplex.response_state(cx.waker()));
+        let response = self.exchange.as_ref().map(|exchange| exchange.response_state(cx.waker()));
         if response == Some(ResponseState::Aborted) {
             return Poll::Ready(Some(Err("the response was aborted".into())));
         }
@@ -95,6 +95,9 @@ impl TimedBody {
         }
 
         if let Poll::Ready(frame) = polled {
+            if let Some(exchange) = &self.exchange {
+                exchange.note_upload_progress();
+            }
             self.silent_until = None;
             return Poll::Ready(frame.map(|frame| self.charge(frame?)));
         }

@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::buffers::Account;
+use crate::http_server::MAX_HEADERS;
 use crate::quotas::Slot;
 
 /// nginx's `lingering_timeout` and `lingering_time`.
@@ -180,6 +181,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
                 let count = this.output.len().min(buffer.remaining());
                 buffer.put_slice(&this.output.split_to(count));
                 return Poll::Ready(Ok(()));
+            }
+
+            // hyper's own limit does not count the lines that were dropped.
+            if lock(&this.activity).scanner.head_bytes() > MAX_HEADERS {
+                return Poll::Ready(Err(io::Error::other("the request's headers are too large")));
             }
 
             ready!(Pin::new(&mut this.stream).poll_read(cx, buffer))?;

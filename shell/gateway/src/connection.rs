@@ -13,7 +13,7 @@ use tokio_rustls::TlsAcceptor;
 use tracing::debug;
 
 use crate::Current;
-use crate::accept::{Seat, holder};
+use crate::accept::{ConnectionSlot, holder};
 use crate::dial::{CONNECT, Target};
 use crate::headers::Forwarded;
 use crate::http_server::HttpServer;
@@ -45,7 +45,7 @@ pub(crate) struct Open {
     pub(crate) drain: watch::Receiver<bool>,
     /// Notified whenever the router is replaced.
     pub(crate) routed: watch::Receiver<()>,
-    pub(crate) seat: Arc<Seat>,
+    pub(crate) slot: Arc<ConnectionSlot>,
 }
 
 impl AcceptedConnection {
@@ -61,13 +61,13 @@ impl AcceptedConnection {
             self.client = named.unwrap_or(self.client);
 
             // From here on, the connection counts towards its client's share.
-            drop(self.open.seat);
+            drop(self.open.slot);
             let holder = holder(&self.current, self.client.ip());
-            let Some(seat) = Seat::take(&self.pool.quotas, holder) else { return };
-            self.open.seat = seat;
+            let Some(slot) = ConnectionSlot::take(&self.pool.quotas, holder) else { return };
+            self.open.slot = slot;
         }
 
-        let is_overflow = self.open.seat.is_overflow;
+        let is_overflow = self.open.slot.is_overflow;
         tokio::select! {
             () = self.serve_protocol(opening, tls) => {}
             () = tokio::time::sleep(OVERFLOW), if is_overflow => {}
@@ -129,11 +129,11 @@ impl AcceptedConnection {
     /// Proxies the whole connection to an endpoint, chosen by the port and the SNI server name.
     /// A drain does not end it.
     async fn join<S: AsyncRead + AsyncWrite + Unpin>(self, name: &str, stream: S) {
-        if self.open.seat.is_overflow {
+        if self.open.slot.is_overflow {
             return;
         }
         let quotas = &self.pool.quotas;
-        let Ok(_request) = quotas.client_requests.acquire(self.open.seat.holder) else { return };
+        let Ok(_request) = quotas.client_requests.acquire(self.open.slot.holder) else { return };
         let Some((endpoints, _backend_request)) = self.endpoints(name) else { return };
 
         for target in endpoints {

@@ -33,10 +33,10 @@ use crate::client_stream::{Activity, ClientStream};
 use crate::drained;
 use crate::pool::{MAX_HEADER_COUNT, SEND_BUFFER};
 use crate::proxy::{Proxy, ResponseBody};
-use crate::stalls::{self, WriteTimeout};
+use crate::stalls::{self, StallLimit, WriteTimeout};
 
 /// The maximum size of a request's headers.
-const MAX_HEADERS: usize = 64 << 10;
+pub(crate) const MAX_HEADERS: usize = 64 << 10;
 /// The maximum number of concurrent HTTP/2 streams.
 const MAX_STREAMS: u32 = 250;
 /// The HTTP/2 window for a request body.
@@ -51,11 +51,17 @@ pub(crate) struct HttpServer {
     proxy: Proxy,
     activity: Arc<Mutex<Activity>>,
     opened_at: Instant,
+    stall_limit: StallLimit,
 }
 
 impl HttpServer {
     pub(crate) fn new(proxy: Proxy) -> Arc<Self> {
-        Arc::new(Self { proxy, activity: Arc::default(), opened_at: Instant::now() })
+        Arc::new(Self {
+            proxy,
+            activity: Arc::default(),
+            opened_at: Instant::now(),
+            stall_limit: CLIENT_TIMEOUT.into(),
+        })
     }
 
     pub(crate) async fn serve<S>(self: Arc<Self>, mut stream: S) -> Result<(), Error>
@@ -69,8 +75,8 @@ impl HttpServer {
         let is_http2 = first.starts_with(PREFACE);
         lock(&self.activity).is_http2 = is_http2;
 
-        let account = Account::new(&self.proxy.pool.quotas, self.proxy.open.seat.holder);
-        let stream = WriteTimeout::new(stream, CLIENT_TIMEOUT);
+        let account = Account::new(&self.proxy.pool.quotas, self.proxy.open.slot.holder);
+        let stream = WriteTimeout::new(stream, self.stall_limit.clone());
         let stream = ClientStream::new(stream, first, self.activity.clone(), account);
         let stream = TokioIo::new(Filtered(stream, ShortReads));
         let server = self.clone();
@@ -180,7 +186,7 @@ impl HttpServer {
         // Unlike `borrow`, `has_changed` takes no lock. The signal is the only change.
         let open = &self.proxy.open;
         let is_draining = open.drain.has_changed().unwrap_or(true);
-        if is_draining || open.seat.is_overflow || !activity.scanner.is_body_complete() {
+        if is_draining || open.slot.is_overflow || !activity.scanner.is_body_complete() {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
     }
@@ -222,6 +228,10 @@ impl InFlight {
         let is_own = matches!(response.body(), Either::Right(_));
         if is_own && response.status() != StatusCode::GATEWAY_TIMEOUT {
             unread.discard().await;
+        }
+
+        if let Either::Left(answer) = response.body() {
+            self.0.stall_limit.raise_to(answer.route_timeout);
         }
 
         self.0.announce_close(&mut response);
@@ -273,11 +283,12 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamE
     fn execute(&self, task: F) {
         // Even an error needs memory until it is read. Dropping the task resets the stream.
         let Proxy { pool, open, .. } = &self.0.proxy;
-        let Ok(slot) = pool.quotas.http2_streams.acquire(open.seat.holder) else { return };
+        let Ok(slot) = pool.quotas.http2_streams.acquire(open.slot.holder) else { return };
 
         let task = Box::pin(task);
+        let limit = self.0.stall_limit.clone();
         tokio::spawn(async move {
-            stalls::supervise_stream(task, CLIENT_TIMEOUT).await;
+            stalls::supervise_stream(task, limit).await;
             drop(slot);
         });
     }

@@ -19,7 +19,7 @@ use hyper_util::rt::TokioIo;
 use knarr_sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::admission::{Duplex, ResponseState};
+use crate::admission::{ExchangeState, ResponseState};
 use crate::body::RequestBody;
 use crate::pool::{Endpoint, IDLE, MAX_RESPONSE_HEADERS, SEND_BUFFER};
 
@@ -154,16 +154,16 @@ impl Multiplexed {
 
 tokio::task_local! {
     /// The request whose body this task sends.
-    static UPLOAD: OnceCell<Arc<Duplex>>;
+    static UPLOAD: OnceCell<Arc<ExchangeState>>;
 }
 
 /// Ends the current task when the request's response is aborted.
 ///
 /// hyper first polls a body in the connection's task. There this is pending, which makes hyper
 /// move the body to a task of its own.
-pub(crate) fn bind_upload(duplex: &Arc<Duplex>) -> Poll<()> {
+pub(crate) fn bind_upload(exchange: &Arc<ExchangeState>) -> Poll<()> {
     let bound = UPLOAD.try_with(|upload| {
-        upload.get_or_init(|| duplex.clone());
+        upload.get_or_init(|| exchange.clone());
     });
     bound.map_or(Poll::Pending, Poll::Ready)
 }

@@ -13,7 +13,6 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1};
 use hyper_util::rt::TokioIo;
-use knarr_gateway_core::Claim;
 use knarr_http::LingeringBody;
 use knarr_http_client::{Filtered, ReadFilter, UncleanClose};
 use knarr_sync::lock;
@@ -21,7 +20,7 @@ use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, join};
 use tokio::task::AbortHandle;
 
-use crate::admission::{ResponseState, Ticket};
+use crate::admission::{RequestPermit, ResponseState};
 use crate::backend_tls::{Trust, Trusts};
 use crate::body::{Error, RequestBody, TimedBody};
 use crate::buffers::ShortReads;
@@ -86,6 +85,11 @@ impl Sender {
         match self {
             Self::Http1(connection) => {
                 connection.is_busy = true;
+                if let RequestBody::Stream(body, _) = request.body()
+                    && let Some(exchange) = &body.exchange
+                {
+                    exchange.set_connection(connection.task.clone());
+                }
                 connection.sender.try_send_request(request).await
             }
             Self::Http2(stream) => {
@@ -178,7 +182,7 @@ impl Pool {
         }
 
         let holder = Holder::Endpoint(endpoint.target.address);
-        let Ok(slot) = self.quotas.idle_connections.try_acquire(holder, Claim::Upstream, 1) else {
+        let Some(slot) = self.quotas.idle_connections.acquire_optional(holder) else {
             return;
         };
 
@@ -276,16 +280,24 @@ pub(crate) struct Answer {
     lease: Option<(Arc<Pool>, Endpoint, Sender)>,
     /// The connection limits that the request counts against.
     pub(crate) permits: Vec<Permit>,
-    pub(crate) ticket: Option<Ticket>,
+    pub(crate) request_permit: Option<RequestPermit>,
     pub(crate) backend_request: Option<Slot>,
+    /// The longest timeout of the route.
+    pub(crate) route_timeout: Duration,
 }
 
 impl Answer {
     pub(crate) fn new(body: Incoming, pool: Arc<Pool>, endpoint: Endpoint, sender: Sender) -> Self {
         let lease = Some((pool, endpoint, sender));
         let timed = LingeringBody::disabled(body).into();
-        let mut answer =
-            Self { timed, lease, permits: Vec::new(), ticket: None, backend_request: None };
+        let mut answer = Self {
+            timed,
+            lease,
+            permits: Vec::new(),
+            request_permit: None,
+            backend_request: None,
+            route_timeout: Duration::ZERO,
+        };
         if answer.is_end_stream() {
             answer.release();
         }
@@ -293,8 +305,8 @@ impl Answer {
     }
 
     fn release(&mut self) {
-        if let Some(ticket) = &self.ticket {
-            ticket.set_state(ResponseState::Complete);
+        if let Some(request_permit) = &self.request_permit {
+            request_permit.set_state(ResponseState::Complete);
         }
 
         // An HTTP/2 connection stays in the pool while it is in use.

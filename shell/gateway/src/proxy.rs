@@ -31,7 +31,7 @@ use tokio::sync::Notify;
 
 use crate::Current;
 use crate::access_log::Observation;
-use crate::admission::Ticket;
+use crate::admission::{RequestPermit, longest_timeout};
 use crate::body::RequestBody;
 use crate::checks::Admission;
 use crate::connection::Open;
@@ -39,7 +39,7 @@ use crate::exchange::Exchange;
 use crate::headers::{FORWARDED_PREFIX, Forwarded, edit, edit_request, put_all, remove_hop_by_hop};
 use crate::keys::KeyPair;
 use crate::pool::{Answer, Pool};
-use crate::upload::Upload;
+use crate::upload::{Upload, upload_limits};
 use crate::{acme, nginx_headers, rejections, sessions};
 
 /// A response body: an endpoint's, or the gateway's own.
@@ -385,10 +385,11 @@ impl Proxy {
     ) -> Result<Response<ResponseBody>, Refusal> {
         let client = hyper::upgrade::on(&mut request);
         let (mut head, body) = request.into_parts();
-        let transport = verdict.rule().transport.as_deref();
+        let limits = upload_limits(verdict.rule(), &body);
+        let transport = limits.as_ref();
         let upload = transport.map(|transport| Upload::begin(transport, &body)).transpose()?;
-        let ticket = Ticket::new(self, verdict.rule(), &head, &body)?;
-        let mut body = Box::new(ticket.request_body(verdict.rule(), head.version, body)?);
+        let request_permit = RequestPermit::new(self, verdict.rule(), &head, &body)?;
+        let mut body = Box::new(request_permit.request_body(verdict.rule(), head.version, body)?);
 
         let protocol = remove_hop_by_hop(&mut head.headers);
         self.put_forwarding_headers(verdict, &mut head.headers);
@@ -414,11 +415,12 @@ impl Proxy {
             None => forwarded.await?,
         };
 
-        ticket.attach(&mut response)?;
+        request_permit.attach(&mut response)?;
         for cookie in admission.cookies {
             response.headers_mut().append(SET_COOKIE, cookie);
         }
         let answer = response.body_mut();
+        answer.route_timeout = longest_timeout(verdict.rule());
         answer.permits = admission.permits;
         answer.timed.idle = transport.and_then(|it| it.read_timeout).unwrap_or(answer.timed.idle);
         self.finish(response, protocol.map(|_| client))
@@ -527,7 +529,8 @@ impl Proxy {
 
             let answer = response.body_mut();
             let permits = std::mem::take(&mut answer.permits);
-            let slots = (self.open.clone(), answer.ticket.take(), answer.backend_request.take());
+            let slots =
+                (self.open.clone(), answer.request_permit.take(), answer.backend_request.take());
             let outdated = self.outdated();
             tokio::spawn(async move {
                 let _held = (permits, slots);

@@ -14,7 +14,7 @@ use http::StatusCode;
 use knarr_gateway_core::{Capacity, Claim, PoolUsage, Shortage, client_network};
 use knarr_metrics::{count, gateway, set};
 use knarr_sync::lock;
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::passwords;
 use crate::proxy::Refusal;
@@ -29,6 +29,8 @@ const WARNING_INTERVAL: u64 = 60;
 const GAUGE_INTERVAL: Duration = Duration::from_secs(2);
 /// The most cached DNS lookups for each worker thread.
 const NAMES_PER_WORKER: u64 = 256;
+
+const EXTERNAL_NAMES: &str = "external_names";
 
 static FULL_POOLS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -106,8 +108,19 @@ impl Quota {
         })
     }
 
-    /// Like [`Self::acquire_many`], where a refusal harms no request and is not reported.
-    pub(crate) fn try_acquire(
+    /// Takes one unit for an upstream, where a refusal harms no request and needs no Event.
+    pub(crate) fn acquire_optional(self: &Arc<Self>, holder: Holder<'_>) -> Option<Slot> {
+        let result = self.try_acquire(holder, Claim::Upstream, 1);
+        if let Err(shortage) = result
+            && self.count_refusal(shortage)
+        {
+            let Self { name: pool, size: limit, .. } = &**self;
+            info!(pool, limit, ?holder, "a pool of the gateway has no room; no request is refused");
+        }
+        result.ok()
+    }
+
+    fn try_acquire(
         self: &Arc<Self>,
         holder: Holder<'_>,
         claim: Claim,
@@ -135,20 +148,38 @@ impl Quota {
         PoolUsage { size: self.size, used: self.used(), held: 0 }.is_scarce(Claim::Client)
     }
 
-    fn report(&self, holder: Holder<'_>, shortage: Shortage) {
-        let Self { name: pool, size: limit, .. } = self;
-        let (reason, state) = match shortage {
-            Shortage::Full => ("full", "is full, so traffic is refused"),
-            Shortage::Share => ("share", "is nearly full, so its largest users are refused"),
+    /// Returns whether a log line is due.
+    fn count_refusal(&self, shortage: Shortage) -> bool {
+        let reason = match shortage {
+            Shortage::Full => "full",
+            Shortage::Share => "share",
         };
-        count(gateway::knarr_gateway_pool_rejections_total, &[pool, reason]);
+        count(gateway::knarr_gateway_pool_rejections_total, &[self.name, reason]);
 
         let now = EPOCH.elapsed().as_secs();
         let due = self.next_warning.load(Relaxed);
-        if due <= now && self.next_warning.swap(now + WARNING_INTERVAL, Relaxed) == due {
-            warn!(pool, limit, used = self.used(), ?holder, "a pool of the gateway {state}");
-            lock(&FULL_POOLS).insert(format!("The gateway's pool {pool} (limit {limit}) {state}"));
+        due <= now && self.next_warning.swap(now + WARNING_INTERVAL, Relaxed) == due
+    }
+
+    fn report(&self, holder: Holder<'_>, shortage: Shortage) {
+        if !self.count_refusal(shortage) {
+            return;
         }
+
+        let Self { name: pool, size: limit, .. } = self;
+        let state = match shortage {
+            Shortage::Full => "is full, so traffic is refused",
+            Shortage::Share => "is nearly full, so its largest users are refused",
+        };
+        let remedy = match *pool {
+            EXTERNAL_NAMES => "route to fewer ExternalName Services",
+            passwords::POOL => "use a cheaper password hash or a rate limit",
+            _ => "raise --gateway-max-memory and --gateway-max-open-files",
+        };
+
+        warn!(pool, limit, used = self.used(), ?holder, "a pool of the gateway {state}; {remedy}");
+        let message = format!("The gateway's pool {pool} (limit {limit}) {state}; {remedy}");
+        lock(&FULL_POOLS).insert(message);
     }
 }
 
@@ -195,7 +226,7 @@ impl Quotas {
             buffered_bytes: Quota::new("buffered_bytes", sizes.buffered_bytes),
             udp_client_flows: Quota::new("udp_client_flows", sizes.udp_flows),
             udp_port_flows: Quota::new("udp_port_flows", sizes.udp_flows),
-            external_names: Quota::new("external_names", workers * NAMES_PER_WORKER),
+            external_names: Quota::new(EXTERNAL_NAMES, workers * NAMES_PER_WORKER),
             gauges: Once::new(),
         })
     }
@@ -243,12 +274,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn optional_claim_is_logged_when_refused() {
+        let quota = Quota::new("spare", 0);
+        assert!(quota.acquire_optional(Holder::Exempt).is_none());
+        assert!(!quota.count_refusal(Shortage::Full), "the log line is rate-limited");
+    }
+
+    #[test]
     fn full_pool_is_reported_once_and_recovers() {
-        let quota = Quota::new("seats", 8);
+        let quota = Quota::new("slots", 8);
         let take_all = || Vec::from_iter((0..99).flat_map(|_| quota.acquire(Holder::Exempt)));
 
         assert_eq!(take_all().len(), 8);
-        let message = "The gateway's pool seats (limit 8) is full, so traffic is refused";
+        let message = "The gateway's pool slots (limit 8) is full, so traffic is refused; \
+            raise --gateway-max-memory and --gateway-max-open-files";
         assert!(take_full_pools().contains(&message.into()));
 
         assert_eq!(take_all().len(), 8);

@@ -6,9 +6,11 @@ use std::cell::Cell;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use knarr_sync::lock;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -39,17 +41,41 @@ pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
     }
 }
 
+/// How long a connection's peer may read nothing. Clones share the value.
+#[derive(Clone)]
+pub(crate) struct StallLimit(Arc<Mutex<Duration>>);
+
+impl From<Duration> for StallLimit {
+    fn from(limit: Duration) -> Self {
+        Self(Arc::new(Mutex::new(limit)))
+    }
+}
+
+impl StallLimit {
+    /// Stands in for "unlimited", and cannot overflow an instant.
+    const MAX: Duration = Duration::from_hours(365 * 24);
+
+    pub(crate) fn raise_to(&self, wanted: Duration) {
+        let mut limit = lock(&self.0);
+        *limit = wanted.min(Self::MAX).max(*limit);
+    }
+
+    fn get(&self) -> Duration {
+        *lock(&self.0)
+    }
+}
+
 /// A stream whose writes fail when they make no progress.
 pub(crate) struct WriteTimeout<S> {
     stream: S,
-    timeout: Duration,
+    timeout: StallLimit,
     timer: Option<Pin<Box<Sleep>>>,
     delays_errors: bool,
 }
 
 impl<S: Unpin> WriteTimeout<S> {
-    pub(crate) fn new(stream: S, timeout: Duration) -> Self {
-        Self { stream, timeout, timer: None, delays_errors: false }
+    pub(crate) fn new(stream: S, timeout: impl Into<StallLimit>) -> Self {
+        Self { stream, timeout: timeout.into(), timer: None, delays_errors: false }
     }
 
     /// For an HTTP/1 backend, which may refuse an upload and close. hyper would report the failed
@@ -64,7 +90,7 @@ impl<S: Unpin> WriteTimeout<S> {
         write: impl FnOnce(Pin<&mut S>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         let (wait, error) = match write(Pin::new(&mut self.stream), cx) {
-            Poll::Pending => (self.timeout, io::ErrorKind::TimedOut.into()),
+            Poll::Pending => (self.timeout.get(), io::ErrorKind::TimedOut.into()),
             Poll::Ready(Err(error)) if self.delays_errors => (ERROR_DELAY, error),
             ready => {
                 self.timer = None;
@@ -134,7 +160,10 @@ pub(crate) fn note_body_poll<T>(polled: &Poll<T>) {
 }
 
 /// Runs the task of an HTTP/2 stream, and resets the stream if its window stays closed.
-pub(crate) async fn supervise_stream(mut task: impl Future<Output = ()> + Unpin, limit: Duration) {
+pub(crate) async fn supervise_stream(
+    mut task: impl Future<Output = ()> + Unpin,
+    limit: StallLimit,
+) {
     let mut timer = None;
     let supervised = poll_fn(|cx| {
         if Pin::new(&mut task).poll(cx).is_ready() {
@@ -142,6 +171,7 @@ pub(crate) async fn supervise_stream(mut task: impl Future<Output = ()> + Unpin,
         }
 
         let Some(since) = BLOCKED_SINCE.with(Cell::get) else { return Poll::Pending };
+        let limit = limit.get();
         let timer = timer.get_or_insert_with(|| Box::pin(sleep(limit)));
         timer.as_mut().reset(since + limit);
         timer.as_mut().poll(cx)
@@ -156,6 +186,17 @@ mod tests {
     use super::*;
 
     const LIMIT: Duration = Duration::from_millis(10);
+
+    #[tokio::test]
+    async fn raised_limit_allows_a_longer_pause() {
+        let (stream, _peer) = tokio::io::duplex(1);
+        let limit = StallLimit::from(LIMIT);
+        let mut stream = WriteTimeout::new(stream, limit.clone());
+
+        limit.raise_to(Duration::MAX);
+        limit.raise_to(Duration::ZERO);
+        assert!(tokio::time::timeout(LIMIT * 5, stream.write_all(b"ab")).await.is_err());
+    }
 
     #[tokio::test]
     async fn write_to_a_peer_that_does_not_read_times_out() {
@@ -176,7 +217,7 @@ mod tests {
             std::future::pending().await
         });
 
-        supervise_stream(task, LIMIT).await;
+        supervise_stream(task, LIMIT.into()).await;
         assert!(has_survived);
     }
 }

@@ -7,15 +7,31 @@ use std::time::Duration;
 
 use http::StatusCode;
 use http_body::Body;
-use knarr_gateway_core::Transport;
+use knarr_gateway_core::{Rule, Transport};
 use knarr_sync::lock;
 use tokio::time::Instant;
 
+use crate::admission::longest_timeout;
+use crate::body::IDLE;
 use crate::exchange::TIMED_OUT;
 use crate::proxy::Refusal;
 
 pub(crate) const TOO_LARGE: Refusal =
     (StatusCode::PAYLOAD_TOO_LARGE, "the request body is too large\n");
+
+/// The rule's settings with a default send timeout; `None` if there is nothing to supervise.
+///
+/// While an endpoint does not read, the gateway does not either, and cannot see the client leave.
+pub(crate) fn upload_limits(rule: &Rule, body: &impl Body) -> Option<Transport> {
+    let configured = rule.transport.as_deref().cloned();
+    if body.is_end_stream() {
+        return configured;
+    }
+
+    let mut transport = configured.unwrap_or_default();
+    transport.send_timeout.get_or_insert(IDLE.max(longest_timeout(rule)));
+    Some(transport)
+}
 
 /// What a request is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,7 +82,7 @@ impl Upload {
         lock(&self.0).since = Instant::now();
         let mut response = pin!(response);
         let timeouts = [transport.send_timeout, transport.read_timeout];
-        let shortest = timeouts.into_iter().flatten().min().unwrap_or(Duration::from_hours(1));
+        let shortest = timeouts.into_iter().flatten().fold(Duration::from_hours(1), Ord::min);
         loop {
             // A change of phase can bring the deadline forward, but to no earlier than this.
             let next = Instant::now() + shortest;
@@ -87,6 +103,20 @@ impl Upload {
             Phase::Sending => transport.send_timeout,
             Phase::Sent => transport.read_timeout,
         };
-        Some(progress.since + timeout?)
+        progress.since.checked_add(timeout?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn send_timeout_is_five_minutes_unless_the_route_allows_more() {
+        for (route, expected) in [(None, 300), (Some(1), 300), (Some(900), 900)] {
+            let rule = Rule { timeout: route.map(Duration::from_secs), ..Rule::default() };
+            let limits = upload_limits(&rule, &String::from("body")).unwrap();
+            assert_eq!(limits.send_timeout, Some(Duration::from_secs(expected)));
+        }
     }
 }

@@ -1,8 +1,10 @@
 //! Registers a gateway among the cluster's live gateways, and publishes them in the Service
 //! `kube-system/gateway` and its EndpointSlices.
 //!
-//! All gateways share one Lease, so that their Role can name it and gives no access to the Leases
-//! of leader elections. Everything that they publish is a function of that Lease, so they agree
+//! All gateways share one Lease, so that their Role can name it. They cannot read or change the
+//! Leases of leader elections, but could create a missing one: RBAC cannot limit `create` by name.
+//!
+//! Everything that they publish is a function of that Lease, so they agree
 //! without a leader. Every write is conditional on the version that was read.
 //!
 //! A gateway is removed when another has renewed its own entry [`MAX_MISSED`] times in a row

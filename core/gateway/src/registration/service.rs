@@ -139,6 +139,7 @@ fn is_customized(live: &Value) -> bool {
         || has_other_key(&live["metadata"]["labels"], &[PROXY_NAME])
         || optional.iter().any(|field| !spec[*field].is_null())
         || spec["externalTrafficPolicy"] == "Local"
+        || spec["internalTrafficPolicy"] == "Local"
         || text(spec, "/ipFamilyPolicy").ends_with("DualStack")
 }
 

@@ -255,3 +255,27 @@ fn http2_path_that_cannot_be_escaped_gets_400_and_keeps_the_hpack_table() {
         assert_eq!(frames::next(&mut client, frames::HEADERS)[0], frames::STATUS_400);
     }
 }
+
+#[test]
+fn header_with_a_control_byte_is_refused_instead_of_dropped() {
+    let gateway = gateway(TO_ECHO, &[echo()]);
+    for (value, status) in [("a\tb", 200), ("a\rContent-Length: 5", 400), ("a\r", 400), ("\0", 400)]
+    {
+        let answer = gateway.get("/", &format!("X[a]: {value}\r\n"));
+        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{value:?}: {answer}");
+    }
+}
+
+#[test]
+fn dropped_headers_count_towards_the_size_limit() {
+    let gateway = gateway(TO_ECHO, &[echo()]);
+    for (lines, is_served) in [(5_000, true), (20_000, false)] {
+        let request = format!("GET / HTTP/1.1\r\nHost: h\r\n{}\r\n", "X[a]: 1\r\n".repeat(lines));
+        let mut stream = gateway.connect();
+        let mut status = [0; 12];
+
+        let result =
+            stream.write_all(request.as_bytes()).and_then(|()| stream.read_exact(&mut status));
+        assert_eq!(&status == b"HTTP/1.1 200", is_served, "{lines}: {result:?}");
+    }
+}
