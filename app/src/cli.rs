@@ -50,6 +50,7 @@ use crate::commands::upgrade::{self, UpgradeFlags};
 use crate::commands::version::{self, VersionFlags};
 use crate::commands::why::{self, WhyFlags};
 use crate::commands::{etcd, kubelet, server, up};
+use crate::components::data_plane::lifetime::Directories;
 use crate::components::node_shutdown;
 use crate::config::etcd::EtcdFlags;
 use crate::config::etcd::sources::CommandLine;
@@ -329,11 +330,24 @@ fn prepare_cluster(cli: &mut Cli, completed: &mut Completed) -> Result<(), Fatal
 /// Runs a role that includes a node.
 fn run_node<F: Future<Output = Result<(), Fatal>>>(
     paths: &NodePaths,
+    data: Option<PathBuf>,
     role: impl FnOnce(process::ShutdownSignal) -> F,
 ) -> Result<(), Fatal> {
-    let result = process::run(role);
+    let result = Directories { data, node: Some(paths.clone()) }.run(role);
     node_shutdown::stop_remaining_containers(paths);
     result
+}
+
+fn run_agent(flags: AgentFlags) -> Result<(), Fatal> {
+    let paths = flags.node.paths();
+    let is_child_node = flags.end_with_stdin;
+    let role = |shutdown| agent::run(flags, shutdown);
+
+    // The parent of a child node stops its containers.
+    match is_child_node {
+        true => Directories { data: None, node: Some(paths) }.run(role),
+        false => run_node(&paths, None, role),
+    }
 }
 
 fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
@@ -341,15 +355,15 @@ fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
         Command::Up(flags) if flags.server_number.is_some() => {
             process::run(|shutdown| up::run(flags, shutdown))
         }
-        Command::Up(flags) => run_node(&flags.node.paths(), |shutdown| up::run(flags, shutdown)),
-        Command::Server(flags) => process::run(|shutdown| server::run(flags, shutdown)),
-        // The parent of a child node stops its containers.
-        Command::Agent(flags) if flags.end_with_stdin => {
-            process::run(|shutdown| agent::run(flags, shutdown))
+        Command::Up(flags) => {
+            let data = Some(flags.server.data_dir.clone());
+            run_node(&flags.node.paths(), data, |shutdown| up::run(flags, shutdown))
         }
-        Command::Agent(flags) => {
-            run_node(&flags.node.paths(), |shutdown| agent::run(flags, shutdown))
+        Command::Server(flags) => {
+            let directories = Directories { data: Some(flags.data_dir.clone()), node: None };
+            directories.run(|shutdown| server::run(flags, shutdown))
         }
+        Command::Agent(flags) => run_agent(flags),
         Command::KubeApiserver(flags) => {
             process::run(|shutdown| kube_apiserver::run(flags, shutdown))
         }

@@ -10,6 +10,7 @@ pub(crate) mod container_runtime;
 pub(crate) mod control_plane;
 pub(crate) mod controller_manager;
 pub(crate) mod credentials;
+pub(crate) mod data_plane;
 pub(crate) mod dns;
 pub(crate) mod etcd;
 pub(crate) mod gateway;

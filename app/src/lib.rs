@@ -17,6 +17,7 @@ use crate::base::fatal::Fatal;
 use crate::base::process::{ALLOCATOR, POD_SHIM};
 use crate::base::{init, logging, sd_notify, selection};
 use crate::commands::{cni, kubectl};
+use crate::components::data_plane;
 
 /// How the binary is linked to the C library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +55,9 @@ pub fn run(linkage: Linkage) -> ExitCode {
     exit_on_broken_pipe();
     ALLOCATOR.give_back_soon();
     wait_for_entropy();
+    if args.get(1).is_some_and(|arg| arg == data_plane::program::SUBCOMMAND) {
+        return data_plane::program::main(&args[2..]);
+    }
     match cli::run(args) {
         Ok(code) => code,
         Err(why) => {

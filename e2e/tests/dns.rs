@@ -16,9 +16,7 @@ const API: &str = "kubernetes.default.svc.cluster.local";
 
 fn up(machine: &Machine, flags: &str) -> Running {
     let up = machine.start(&format!("{UP} {flags}"));
-    for _ in 0..2 {
-        up.line("Ready and DNS", |line| line.starts_with("Ready") || line.contains("serving DNS"));
-    }
+    up.line("Ready", |line| line.starts_with("Ready"));
     up
 }
 

@@ -21,6 +21,7 @@ mod cri;
 mod csi;
 mod custom_kinds;
 mod dashboard;
+mod data_plane;
 mod deploy;
 mod device_plugins;
 mod differential;

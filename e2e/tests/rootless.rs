@@ -121,6 +121,13 @@ impl<'a> User<'a> {
         let ids = || self.machine.value("pods", "..containerID");
         let before = ids();
         self.exec("client", "echo kept >/data/file; chmod 700 /data/file").success();
+
+        let pid = r"knarr status | sed -n 's/^control plane: running (process \([0-9]*\).*/\1/p'";
+        self.run(&format!("kill -KILL $({pid})")).success();
+        eventually(PATIENCE, "knarr has ended", || self.run(pid).out.is_empty());
+        let curl = "curl -qsf --noproxy '*' -H 'Host: web.example' 127.0.0.1:9090";
+        assert_eq!(self.run(curl).success(), "web\n", "after a crash");
+
         self.run("knarr down").success();
         let _holder = TcpListener::bind("127.0.0.1:8443").unwrap();
         let warnings = self.run("knarr up -d 2>&1").success();

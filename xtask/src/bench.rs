@@ -296,9 +296,20 @@ fn memory(site: &Site) -> Outcome<Vec<Row>> {
     (0..PODS_AT_ONCE).try_for_each(|n| pods.create(&format!("pod-{n}")))?;
     pods.all_running(PODS_AT_ONCE)?;
     let (busy, busy_anonymous) = look(&cluster)?;
+
+    drop((pods, cluster));
+    let cluster = site.up()?;
+    let ingress = r#"{"metadata": {"name": "web"},
+        "spec": {"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}}}"#;
+    let ingresses = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
+    cluster.connect()?.send("POST", ingresses, ingress)?;
+    let (with_ingress, _) = look(&cluster)?;
+    std::net::TcpStream::connect("127.0.0.1:80")?;
+
     Ok(vec![
         Row::new("memory, idle", "MB", idle).at_most(45.0),
         Row::new("memory, idle, without pages of files", "MB", idle_anonymous),
+        Row::new("memory, idle with an Ingress", "MB", with_ingress).at_most(52.0),
         Row::new("memory, 30 Pods", "MB", busy),
         Row::new("memory, 30 Pods, without pages of files", "MB", busy_anonymous),
     ])

@@ -25,7 +25,8 @@ pub(crate) fn run() -> io::Result<ExitCode> {
 
 /// Runs a command, forwards signals to it, and returns its exit code.
 pub(crate) fn supervise(command: &mut Command) -> io::Result<ExitCode> {
-    let signals = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGINT, Signal::SIGTERM]);
+    let signals =
+        SigSet::from_iter([Signal::SIGCHLD, Signal::SIGINT, Signal::SIGTERM, Signal::SIGUSR2]);
     signals.thread_block()?;
     let child = Pid::from_raw(command.spawn()?.id().cast_signed());
     loop {

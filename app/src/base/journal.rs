@@ -32,7 +32,7 @@ impl Journal {
 impl Write for Journal {
     /// Expects whole lines, as the subscriber writes them.
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        io::stderr().write_all(&self.prefixed(text)).map(|()| text.len())
+        super::log_queue::Output.write_all(&self.prefixed(text)).map(|()| text.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -1,6 +1,9 @@
 //! Sets up `tracing` for a terminal, a file or the systemd journal.
 
+use std::fmt;
 use std::io::{IsTerminal as _, Write as _};
+use std::str::FromStr;
+use std::sync::OnceLock;
 
 use clap::ValueEnum;
 use tracing::Level;
@@ -22,19 +25,70 @@ pub(crate) enum LogFormat {
     Json,
 }
 
+/// How a process logs to standard error. The data plane's processes get those of knarr.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogSettings {
+    verbosity: u8,
+    format: LogFormat,
+    is_journal: bool,
+}
+
+static CURRENT: OnceLock<LogSettings> = OnceLock::new();
+
+impl LogSettings {
+    pub(crate) fn current() -> Self {
+        *CURRENT.get().expect("logging starts before any role")
+    }
+
+    /// Installs the global subscriber.
+    pub(crate) fn apply(self) {
+        let Self { verbosity, format, is_journal } = *CURRENT.get_or_init(|| self);
+        if !is_journal {
+            return log_to(
+                BoxMakeWriter::new(|| super::log_queue::Output),
+                level(verbosity),
+                format,
+            );
+        }
+
+        let writer = BoxMakeWriter::new(Journal(Level::INFO));
+        match format {
+            LogFormat::Text => {
+                let builder = subscriber(writer, level(verbosity)).with_target(false);
+                builder.without_time().with_level(false).init();
+            }
+            LogFormat::Json => log_to(writer, level(verbosity), format),
+        }
+    }
+}
+
+impl fmt::Display for LogSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let format = if self.format == LogFormat::Json { "json" } else { "text" };
+        let output = if self.is_journal { "journal" } else { "stderr" };
+        write!(f, "{},{format},{output}", self.verbosity)
+    }
+}
+
+impl FromStr for LogSettings {
+    type Err = Fatal;
+
+    fn from_str(text: &str) -> Result<Self, Fatal> {
+        let [verbosity, format, output] = text.split(',').collect::<Vec<_>>()[..] else {
+            return Err(Fatal(format!("invalid log settings {text:?}")));
+        };
+
+        Ok(Self {
+            verbosity: verbosity.parse()?,
+            format: ValueEnum::from_str(format, false).map_err(Fatal)?,
+            is_journal: output == "journal",
+        })
+    }
+}
+
 /// Sends logs to standard error.
 pub(crate) fn log_to_stderr(verbosity: u8, format: LogFormat) {
-    if !journal::is_stderr() {
-        return log_to(BoxMakeWriter::new(std::io::stderr), level(verbosity), format);
-    }
-    let writer = BoxMakeWriter::new(Journal(Level::INFO));
-    match format {
-        LogFormat::Text => {
-            let builder = subscriber(writer, level(verbosity)).with_target(false);
-            builder.without_time().with_level(false).init();
-        }
-        LogFormat::Json => log_to(writer, level(verbosity), format),
-    }
+    LogSettings { verbosity, format, is_journal: journal::is_stderr() }.apply();
 }
 
 /// Reports the error that ends the process.

@@ -11,8 +11,9 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 use rustix::process::{
     Flock, FlockType, Pid, PidfdFlags, Signal, fcntl_getlk, pidfd_open, pidfd_send_signal,
@@ -24,6 +25,9 @@ use crate::base::{invocation, process};
 /// How long to wait for a process after each signal.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(15);
 const NAME: &str = "pid";
+/// The length of the locked range. Releases before 0.4 lock the whole file, which tells a data
+/// plane that they will not adopt it.
+const LOCKED_BYTES: libc::off_t = 64;
 
 /// Terminates the process that uses a directory, if there is one.
 pub(crate) fn terminate_running(dir: &Path) -> io::Result<()> {
@@ -95,7 +99,7 @@ fn lock_and(dir: &Path, then: impl FnOnce(&File) -> io::Result<()>) -> Result<()
         return Ok(());
     }
     let file = open(&path).map_err(failed(&path))?;
-    match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
+    match try_lock(&file) {
         Err(Errno::AGAIN | Errno::ACCESS) => {
             return Err(Fatal(format!(
                 "{} is in use by another knarr process, possibly in a container: stop it first",
@@ -107,6 +111,39 @@ fn lock_and(dir: &Path, then: impl FnOnce(&File) -> io::Result<()>) -> Result<()
     then(&file).map_err(failed(&path))?;
     held.push(file);
     Ok(())
+}
+
+fn try_lock(file: &File) -> Result<(), Errno> {
+    let range = libc::flock {
+        l_type: libc::F_WRLCK as _,
+        l_whence: libc::SEEK_SET as _,
+        l_start: 0,
+        l_len: LOCKED_BYTES,
+        l_pid: 0,
+    };
+    let locked = fcntl(file, FcntlArg::F_SETLK(&range));
+    locked.map(drop).map_err(|errno| Errno::from_raw_os_error(errno as i32))
+}
+
+/// The lock that another process has on a directory.
+fn foreign_lock(dir: &Path) -> Option<Flock> {
+    let path = dir.join(NAME);
+    let held = locked_files();
+    if is_among(&held, &path) {
+        return None;
+    }
+
+    // Any user may take a read lock, so only write locks count.
+    fcntl_getlk(File::open(path).ok()?, &Flock::from(FlockType::ReadLock)).ok()?
+}
+
+pub(crate) fn is_locked_by_another(dir: &Path) -> bool {
+    foreign_lock(dir).is_some()
+}
+
+/// Whether a release without a data plane uses a directory.
+pub(crate) fn is_locked_by_earlier_release(dir: &Path) -> bool {
+    foreign_lock(dir).is_some_and(|lock| lock.length == 0)
 }
 
 /// Writes the pid of a child process that is about to lock the directory.

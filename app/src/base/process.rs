@@ -2,15 +2,16 @@
 
 use std::future::Future;
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use knarr_apiserver_core::PLATFORM;
 use knarr_metrics::{component, set};
 use rustix::process::{Pid, Resource, Rlimit, WaitOptions, getrlimit, setrlimit, waitpid};
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
 use signal_hook::flag;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, watch};
@@ -29,11 +30,12 @@ const WORKER_STACK_BYTES: usize = 8 << 20;
 static RESTART: Notify = Notify::const_new();
 
 static IS_RESTARTING: AtomicBool = AtomicBool::new(false);
+static IS_PARENT_ENDING: AtomicBool = AtomicBool::new(false);
 
 /// How long a restart waits for the role to drain. Acknowledged writes are durable regardless.
 const RESTART_DRAIN: Duration = Duration::from_secs(10);
 /// How often free memory is returned to the kernel and inherited children are reaped.
-const TIDY_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const TIDY_EVERY: Duration = Duration::from_secs(1);
 
 #[global_allocator]
 pub(crate) static ALLOCATOR: knarr_allocator::ByRole = knarr_allocator::ByRole(POD_SHIM);
@@ -60,6 +62,7 @@ pub(crate) fn or_end_of_stdin(mut shutdown: ShutdownSignal) -> ShutdownSignal {
     let ended = send.clone();
     std::thread::spawn(move || {
         std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).ok();
+        IS_PARENT_ENDING.store(true, Ordering::SeqCst);
         ended.send_replace(true);
     });
     tokio::spawn(async move {
@@ -123,13 +126,16 @@ pub(crate) fn is_restarting() -> bool {
     IS_RESTARTING.load(Ordering::Relaxed)
 }
 
+/// The path of the binary. After an upgrade, it names the new one.
+pub(crate) fn own_path() -> std::io::Result<PathBuf> {
+    Ok(std::env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").into())
+}
+
 fn exec_again() -> Result<(), Fatal> {
-    let path = std::env::current_exe()?.to_string_lossy().into_owned();
-    // After an upgrade, this path names the new binary.
-    let path = path.trim_end_matches(" (deleted)");
+    let path = own_path()?;
     let error =
-        Command::new(path).args(std::env::args_os().skip(1)).envs(selection::variables()).exec();
-    Err(Fatal(format!("failed to restart {path}: {error}")))
+        Command::new(&path).args(std::env::args_os().skip(1)).envs(selection::variables()).exec();
+    Err(Fatal(format!("failed to restart {}: {error}", path.display())))
 }
 
 /// The children from before a [`restart`], such as shims, which nothing else waits for.
@@ -142,16 +148,61 @@ fn inherited_children() -> Vec<Pid> {
 pub(crate) fn run<F: Future<Output = Result<(), Fatal>>>(
     role: impl FnOnce(ShutdownSignal) -> F,
 ) -> Result<(), Fatal> {
-    run_with_exec(role, exec_again)
+    run_with_exec(role, &[SIGINT, SIGTERM], |_| Ok(()), exec_again)
+}
+
+/// Why a role has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// By [`restart`] or SIGUSR2; or it is a child node, whose parent decides.
+    Restart,
+    /// By SIGTERM, which a service manager also sends for a restart.
+    Terminated,
+    /// By an error.
+    Failed,
+    /// By SIGINT or SIGHUP, or by itself.
+    Stopped,
+}
+
+/// As [`run`], for a role whose children outlive it. SIGHUP and SIGUSR2 set its shutdown signal
+/// too, and `at_end` is called before the process exits or restarts.
+pub(crate) fn run_service<F: Future<Output = Result<(), Fatal>>>(
+    role: impl FnOnce(ShutdownSignal) -> F,
+    at_end: impl Fn(Ending) -> Result<(), Fatal>,
+) -> Result<(), Fatal> {
+    let mut signals = vec![SIGINT, SIGTERM, SIGUSR2];
+    signals.extend((is_ignored(SIGHUP) == Some(false)).then_some(SIGHUP));
+    run_with_exec(role, &signals, at_end, exec_again)
+}
+
+/// Whether this process was started with a signal ignored, as by `nohup`.
+fn is_ignored(signal: i32) -> Option<bool> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    Some(u64::from_str_radix(mask.trim(), 16).ok()? >> (signal - 1) & 1 == 1)
+}
+
+/// `last_signal` is 0 without one.
+fn ending(last_signal: i32, result: &Result<(), Fatal>) -> Ending {
+    match last_signal {
+        _ if IS_PARENT_ENDING.load(Ordering::SeqCst) => Ending::Restart,
+        SIGUSR2 => Ending::Restart,
+        SIGTERM => Ending::Terminated,
+        0 if result.is_err() => Ending::Failed,
+        _ => Ending::Stopped,
+    }
 }
 
 fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
     role: impl FnOnce(ShutdownSignal) -> F,
+    shutdown_signals: &[i32],
+    at_end: impl Fn(Ending) -> Result<(), Fatal>,
     exec: fn() -> Result<(), Fatal>,
 ) -> Result<(), Fatal> {
     // Tokio reports a signal later than its handler runs, and not at all once the role has
     // returned. A restart would lose such a signal.
-    let [is_signalled, is_in_exec] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
+    let last_signal = Arc::new(AtomicUsize::new(0));
+    let is_in_exec = Arc::new(AtomicBool::new(false));
     raise_open_files_limit();
     let minor = knarr_api_core::kubernetes_version!(minor).to_string();
     let build = [super::version::VERSION, "1", &minor, "", "rustc", "", "clean", "", PLATFORM];
@@ -161,10 +212,11 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
     let runtime = runtime.thread_stack_size(WORKER_STACK_BYTES).enable_all().build()?;
     let result = runtime.block_on(async {
         let (send, shutdown) = watch::channel(false);
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut terminate = signal(SignalKind::terminate())?;
-        for number in [SIGINT, SIGTERM] {
-            flag::register(number, is_signalled.clone())?;
+        let mut received = tokio::task::JoinSet::new();
+        for &number in shutdown_signals {
+            let mut stream = signal(SignalKind::from_raw(number))?;
+            received.spawn(async move { stream.recv().await });
+            flag::register_usize(number, last_signal.clone(), number as usize)?;
             flag::register_conditional_shutdown(number, 0, is_in_exec.clone())?;
         }
         let restart = async {
@@ -175,8 +227,7 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
         };
         let signals = async {
             tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
+                _ = received.join_next() => {}
                 () = restart => return,
             }
             IS_RESTARTING.store(false, Ordering::Relaxed);
@@ -198,11 +249,18 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
             () = tidy => Ok(()),
         }
     });
-    if !is_restarting() {
-        return result;
+
+    let last_signal = || last_signal.load(Ordering::SeqCst) as i32;
+    if !is_restarting() || last_signal() != 0 {
+        // No task may start a child after `at_end`.
+        drop(runtime);
+        let ended = at_end(ending(last_signal(), &result));
+        return result.and(ended);
     }
+
+    at_end(Ending::Restart)?;
     is_in_exec.store(true, Ordering::SeqCst);
-    if is_signalled.load(Ordering::SeqCst) { result } else { exec() }
+    if last_signal() == 0 { exec() } else { at_end(ending(last_signal(), &result)).and(result) }
 }
 
 #[cfg(test)]
@@ -219,6 +277,10 @@ mod tests {
             raise(Signal::SIGTERM).unwrap();
             Ok(())
         };
-        run_with_exec(role, || Err(Fatal("restarted".into()))).unwrap();
+        let at_end = |ending| {
+            assert_eq!(ending, Ending::Terminated);
+            Ok(())
+        };
+        run_with_exec(role, &[SIGTERM], at_end, || Err(Fatal("restarted".into()))).unwrap();
     }
 }

@@ -2,6 +2,7 @@
 //! `knarr up --detach`. Without `NOTIFY_SOCKET` it does nothing.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use knarr_api_core::{ObjectKey, Resource};
@@ -21,6 +22,8 @@ pub(crate) const WARNING: &str = "X_KNARR_WARNING=";
 const START_TIMEOUT_USEC: u32 = 180_000_000;
 const EXTEND_EVERY: Duration = Duration::from_secs(2);
 
+static HAS_BEEN_READY: AtomicBool = AtomicBool::new(false);
+
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         debug!(%error, "failed to notify the service manager of {states:?}");
@@ -29,13 +32,20 @@ fn notify(states: &[NotifyState<'_>]) {
 
 /// Reports that startup is complete.
 pub(crate) fn ready(status: &str) {
+    HAS_BEEN_READY.store(true, Ordering::Relaxed);
     notify(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
 /// Ends startup although the node does not run, so that the API server is left running.
 pub(crate) fn degraded(why: &str) {
+    HAS_BEEN_READY.store(true, Ordering::Relaxed);
     let why = why.replace('\n', " ");
     notify(&[NotifyState::Custom(DEGRADED), NotifyState::Ready, NotifyState::Status(&why)]);
+}
+
+/// Whether startup has ended.
+pub(crate) fn has_been_ready() -> bool {
+    HAS_BEEN_READY.load(Ordering::Relaxed)
 }
 
 /// Reports a one-line status, such as what startup is waiting for.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use knarr_api_core::ip::Cidr;
+use knarr_client::Backoff;
 use knarr_informer::KnownServers;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::token::{JoinToken, TokenSource};
@@ -16,13 +17,19 @@ use crate::base::fatal::Fatal;
 use crate::base::output::print_line;
 use crate::base::parse::duration;
 use crate::base::process::{ShutdownSignal, or_end_of_stdin};
-use crate::base::{sd_notify, version_skew};
+use crate::base::{pid_file, sd_notify, state_format, version_skew};
+use crate::components::data_plane::{self, DataPlane};
 use crate::components::kubelet::{NodeBootstrap, PreparedNode, node_name};
 use crate::components::node_identity::token_reader;
 use crate::components::node_shutdown::{self, StopPods};
 use crate::components::preflight;
 use crate::config::kubelet::NodeFlags;
 use crate::config::monitoring::MonitoringFlags;
+
+/// Part of the TLS error for a server of another cluster.
+const OTHER_CA: &str = "CA is not the one";
+const FIRST_RETRY: Duration = Duration::from_millis(250);
+const LONGEST_RETRY: Duration = Duration::from_secs(6);
 
 /// Flags of `knarr agent`.
 #[derive(Clone, Debug, Args)]
@@ -66,27 +73,45 @@ pub(crate) async fn run(flags: AgentFlags, shutdown: ShutdownSignal) -> Result<(
     let shutdown = if flags.end_with_stdin { or_end_of_stdin(shutdown) } else { shutdown };
     let (shutdown, stop_pods) = node_shutdown::after_pods(shutdown, is_embedded);
     let (server, mut stopped) = (flags.server.clone(), shutdown.clone());
+
+    let data_plane = start_data_plane(&flags.node, &shutdown)?;
+    tokio::spawn(sd_notify::watchdog_of_process());
+    let join = join(flags, stop_pods, data_plane);
     let (bootstrap, node) = tokio::select! {
-        joined = sd_notify::waiting("joining the cluster", join(flags, stop_pods)) => joined?,
+        joined = sd_notify::waiting("joining the cluster", join) => joined?,
         _ = stopped.wait_for(|shutdown| *shutdown) => return Ok(()),
     };
     tokio::spawn(RestartWhen::Replaced(bootstrap.detected_addresses(&node)).run());
     let joined = format!("Joined {server} as {}", node.config.name);
     print_line(&joined);
     sd_notify::ready(&joined);
-    tokio::spawn(sd_notify::watchdog_of_process());
     bootstrap.run_with_cert_rotation(node, shutdown).await
+}
+
+/// Serves the Pods of a node that has run before, without waiting for a server.
+fn start_data_plane(node: &NodeFlags, shutdown: &ShutdownSignal) -> Result<DataPlane, Fatal> {
+    let paths = node.paths();
+    let data_plane = DataPlane::of_node(&paths, &paths.pid_dir(), shutdown);
+    data_plane::export_metrics(&[&data_plane]);
+
+    if stored_ca(&paths.state).is_some() {
+        state_format::check(&paths.state)?;
+        pid_file::write_pid(&paths.pid_dir())?;
+        data_plane.serve_stored_state(&node.publish)?;
+    }
+    Ok(data_plane)
 }
 
 async fn join(
     flags: AgentFlags,
     stop_pods: StopPods,
+    data_plane: DataPlane,
 ) -> Result<(NodeBootstrap, PreparedNode), Fatal> {
     let token = TokenSource { text: flags.token, file: flags.token_file };
     let state = flags.node.paths().state;
     let servers =
         KnownServers::new(&flags.server, Some(knarr_node_identity::file(&state, "servers"))).urls();
-    let ca = cluster_ca(&servers, &token, &state).await?;
+    let ca = cluster_ca(&servers, &token, &state, &data_plane).await?;
     let configs = version_configs(&servers, &ca, &token, &state);
     version_skew::check_node(&configs).await?;
     let name =
@@ -104,6 +129,7 @@ async fn join(
             read_token: token_reader(token),
             signer: None,
         },
+        data_plane,
         follows_cluster: true,
         check_interval: flags.certificate_check_interval,
         stop_pods,
@@ -125,8 +151,14 @@ fn version_configs(servers: &str, ca: &str, token: &TokenSource, state: &Path) -
     [Some(anonymous), as_node, as_joiner].into_iter().flatten().collect()
 }
 
-/// The CAs of the cluster to join: the stored ones, unless the token names another cluster.
-async fn cluster_ca(servers: &str, token: &TokenSource, state: &Path) -> Result<String, Fatal> {
+/// The CAs of the cluster to join: the stored ones, unless the token names another cluster. A node
+/// that has Pods to serve waits for a server of its own cluster.
+async fn cluster_ca(
+    servers: &str,
+    token: &TokenSource,
+    state: &Path,
+    data_plane: &DataPlane,
+) -> Result<String, Fatal> {
     let stored = stored_ca(state);
     let token = match (token.read(), &stored) {
         (Err(error), Some(_)) => {
@@ -143,10 +175,28 @@ async fn cluster_ca(servers: &str, token: &TokenSource, state: &Path) -> Result<
         (None, Some(token)) => vec![check_token(token)?.ca_hash],
         (None, None) => Vec::new(),
     };
+
+    let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
+    loop {
+        match fetch_ca(servers, &hashes).await {
+            Ok(ca) => return Ok(stored.unwrap_or(ca)),
+            Err(why) if hashes.len() == 1 && why.0.contains(OTHER_CA) => return Err(why),
+            Err(Fatal(why)) if stored.is_some() && data_plane.may_be_running() => {
+                warn!("{why}; running Pods are served from the last known state meanwhile");
+                sd_notify::degraded(&why);
+            }
+            Err(why) => return Err(why),
+        }
+        backoff.sleep().await;
+    }
+}
+
+/// The servers' CA, if it has one of these hashes.
+async fn fetch_ca(servers: &str, hashes: &[String]) -> Result<String, Fatal> {
     let mut why = NO_TOKEN.to_owned();
     for hash in hashes {
-        match knarr_client::fetch_ca(servers, &hash).await {
-            Ok(ca) => return Ok(stored.unwrap_or(ca)),
+        match knarr_client::fetch_ca(servers, hash).await {
+            Ok(ca) => return Ok(ca),
             Err(error) => {
                 why = format!(
                     "failed to connect to {servers}: {error}; check --server, that the server \

@@ -52,5 +52,8 @@ pub(crate) async fn run(flags: DnsRoleFlags, shutdown: ShutdownSignal) -> Result
     }
     let mut config = config(&dns, addresses, &cluster, &instance);
     config.port = flags.port;
-    Ok(knarr_dns::run(config, Default::default(), Informers::new(client), shutdown).await?)
+
+    let (ready, _) = tokio::sync::oneshot::channel();
+    let phase = knarr_handover::Phase::until_shutdown(shutdown);
+    Ok(knarr_dns::run(config, Default::default(), Informers::new(client), ready, phase).await?)
 }

@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use tokio::sync::watch;
+use knarr_gateway::{Controller, Proxy};
+use knarr_handover::Phase;
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::components::connection::connect;
-use crate::config::gateway::GatewayFlags;
+use crate::config::gateway::{GatewayFlags, GatewaySettings};
 
 /// Flags of `knarr gateway`.
 #[derive(Clone, Debug, Args)]
@@ -22,16 +23,18 @@ pub(crate) struct GatewayRoleFlags {
 
 pub(crate) async fn run(flags: GatewayRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     let client = connect(flags.kubeconfig.as_deref())?.named("knarr-gateway");
+    let GatewaySettings { gateway, classes, acme, .. } = flags.gateway.settings(&[])?;
     // Without the flag, the classes are left to the servers.
-    if !flags.gateway.ingress_classes.is_empty() {
-        knarr_gateway::serve_classes(&client, &flags.gateway.ingress_classes).await;
+    if !classes.is_empty() {
+        knarr_gateway::serve_classes(&client, &classes).await;
     }
-    let balancers = flags.gateway.gateway_proxy_protocol.clone();
-    let (demand, wanted) = watch::channel(Default::default());
+
+    let proxy = Proxy::threads(&gateway);
+    let controller = Controller::new(gateway.config, client.clone(), proxy);
     // Without the flag, the certificates and the Events about them are left to the servers.
-    if let Some(acme) = flags.gateway.acme.config()? {
-        tokio::spawn(knarr_acme::run(Some(acme), client.clone(), wanted));
+    if acme.is_some() {
+        tokio::spawn(knarr_acme::run(acme, client, controller.demand.subscribe()));
     }
-    knarr_gateway::run(flags.gateway.config(&[]), balancers, client, demand, shutdown).await;
-    Ok(())
+
+    Ok(controller.run(Phase::until_shutdown(shutdown)).await?)
 }

@@ -7,6 +7,7 @@ use crate::base::fatal::Fatal;
 use crate::base::process::{self, ShutdownSignal};
 use crate::components::certificates::LocalNodes;
 use crate::components::control_plane::{ControlPlane, report_ready};
+use crate::components::data_plane::{self, DataPlane};
 use crate::components::witness;
 use crate::config::server::ServerFlags;
 
@@ -24,7 +25,12 @@ pub(crate) async fn run(flags: ServerFlags, shutdown: ShutdownSignal) -> Result<
         plane.install_kubeconfig(Some(file));
     }
     plane.start_controllers(flags.controllers(), &shutdown).await?;
-    plane.start_gateway(flags.gateway.settings(&[])?.with_virtual_ip(flags.virtual_ip), &shutdown);
+
+    let gateway = DataPlane::of_gateway(&flags.data_dir, None, &shutdown);
+    data_plane::export_metrics(&[&gateway]);
+    let settings = flags.gateway.settings(&[])?.with_virtual_ip(flags.virtual_ip);
+    plane.start_gateway(settings, gateway, &shutdown)?;
+
     plane.start_host_tasks(tasks, &shutdown);
     tokio::spawn(match plane.detected_address {
         Some(address) if address.is_loopback() => {
@@ -32,6 +38,7 @@ pub(crate) async fn run(flags: ServerFlags, shutdown: ShutdownSignal) -> Result<
         }
         address => RestartWhen::Replaced(address.into_iter().collect()).run(),
     });
+    plane.wait_for_gateway().await;
     report_ready(&plane);
     plane.finish(shutdown).await;
     Ok(())

@@ -1,10 +1,11 @@
 //! `knarr status`: lists the clusters, and the knarr processes and nodes of one of them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use knarr_client::Client;
+use knarr_data_plane::{ControlSocket, Role};
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 
@@ -144,6 +145,8 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
         .chain(further)
         .collect();
     let mut lines: Vec<_> = parts.iter().map(|(state, what, dir)| state.text(what, dir)).collect();
+    let data_plane = data_plane(place);
+    lines.extend(data_plane.iter().map(|(state, what, dir)| state.text(what, dir)));
     let is_running = parts.iter().any(|(state, ..)| matches!(state, State::Running(_)));
     let known = if is_running { known_nodes(place) } else { Vec::new() };
     let word = |is_ready: &bool| if *is_ready { "Ready" } else { "NotReady" };
@@ -166,7 +169,10 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
     let ready: Vec<_> =
         known.iter().map(|(name, ready)| json!({"name": name, "ready": ready})).collect();
     let processes: Vec<_> = parts.iter().map(|(state, what, dir)| state.json(what, dir)).collect();
+    let data_plane: Vec<_> =
+        data_plane.iter().map(|(state, what, dir)| state.json(what, dir)).collect();
     let tree = json!({"running": is_running, "processes": processes, "nodes": ready,
+        "dataPlane": data_plane,
         "kubeconfig": file, "gateway": gateway, "publishedPorts": published, "clusters": names,
         "clusterStates": states});
     flags.output.print(&tree, &lines.join("\n"))?;
@@ -174,6 +180,29 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
     let others = all.iter().map(|listed| listed.state).filter(|_| !is_explicit && !has_default);
     let states = parts.iter().map(|(state, ..)| *state).chain(others);
     verdict(&states.collect::<Vec<_>>())
+}
+
+/// The processes of the data plane, each with its name and directory.
+fn data_plane(place: &InstanceFlags) -> Vec<(State, String, PathBuf)> {
+    let pid = |dir: &Path, role| Some(ControlSocket::new(dir, role).pid().ok()??.as_raw_pid());
+    let mut found = Vec::new();
+
+    for (node, paths) in nodes(place) {
+        let missing = State::of(&paths.pid_dir()).pid().map(|_| State::Stopped);
+        let state = pid(&paths.state, Role::Node).map(State::Running).or(missing);
+        found.extend(state.map(|state| (state, format!("data plane of {node}"), paths.state)));
+    }
+
+    if let Some(controller) = pid(&place.data_dir, Role::Gateway) {
+        let row = |pid, name: &str| (State::Running(pid), name.to_owned(), place.data_dir.clone());
+        found.push(row(controller, "gateway controller"));
+
+        // Its main thread starts no other process.
+        let children = format!("/proc/{controller}/task/{controller}/children");
+        let proxy = std::fs::read_to_string(children).ok().and_then(|it| it.trim().parse().ok());
+        found.extend(proxy.map(|pid| row(pid, "gateway proxy")));
+    }
+    found
 }
 
 fn verdict(states: &[State]) -> Result<(), Fatal> {

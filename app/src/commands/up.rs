@@ -18,6 +18,7 @@ use crate::base::process::ShutdownSignal;
 use crate::base::{journal, log_file, pid_file, sd_notify, selection, state_format};
 use crate::components::certificates::LocalNodes;
 use crate::components::control_plane::{ControlPlane, bootstrap_client};
+use crate::components::data_plane::{self, DataPlane};
 use crate::components::node_shutdown;
 use crate::config::local::UpFlags;
 use crate::local::first_node::{self, FirstNode, Progress};
@@ -29,6 +30,7 @@ use crate::local::{detach, host_access, ports, started};
 /// The startup time limit. It is shorter than the unit's `TimeoutStartSec`, after which systemd
 /// would stop the API server too.
 const START_LIMIT: Duration = Duration::from_secs(165);
+const STOPPED: &str = "Stopped. Containers keep running; the next `knarr up` adopts them.";
 
 /// Adds the control-plane role label, as kubeadm does. A node may not set it itself.
 pub(crate) async fn mark_control_plane(server: &Arc<Server>, name: &str) {
@@ -55,13 +57,13 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     print_line(format_args!("Starting the control plane in {} …", flags.server.data_dir.display()));
     let (network, local_nodes, offline) = choose_addresses(&mut flags).await?;
     let _host_access = host_access::start(&mut flags)?;
-    ports::resolve(&mut flags, network.as_ref());
-    ports::reserve_gateway_ports(&mut flags);
+    let data_plane = start_data_plane(&mut flags, network.as_ref(), &shutdown)?;
     let mut servers = match &network {
         Some(network) => Servers::open(&mut flags, network).await?,
         None => Servers::default(),
     };
-    let Some(plane) = start_control_plane(&flags, &local_nodes, &shutdown).await? else {
+    let Some(plane) = start_control_plane(&flags, &local_nodes, &data_plane, &shutdown).await?
+    else {
         return servers.end();
     };
     tokio::spawn(sd_notify::watchdog(plane.server.clone()));
@@ -76,11 +78,13 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
             servers.start_new(&flags, network).await?;
             children = nodes::start_children(&flags, network, &plane, &mut names).await?;
         }
+        nodes::stop_surplus_data_planes(&flags, &names)?;
         let (fail, failed) = watch::channel(Vec::new());
         let supervise =
             nodes::supervise(children, fail, shutdown.clone(), stop_further.subscribe());
         further = Some(tokio::spawn(supervise));
         let (ready, servers) = (readiness.wait(&names, failed).await?, servers.all_ready().await?);
+        tokio::join!(data_plane.ready(), plane.wait_for_gateway());
         mark_control_plane(&plane.server, &names[0]).await;
         started::when_ready(&flags, &plane).await;
         print_ready(&flags, &plane, &[("node", &ready), ("server", &servers)], began);
@@ -90,6 +94,7 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     let first = FirstNode {
         flags: &flags,
         plane: &plane,
+        data_plane: data_plane.clone(),
         name,
         providers,
         stop_pods,
@@ -106,16 +111,33 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     }
     plane.finish(shutdown).await;
     servers.end()?;
-    print_line(selection::qualify(
-        "Stopped. Containers keep running; the next `knarr up` adopts them.",
-    ));
+    print_line(selection::qualify(STOPPED));
     Ok(())
+}
+
+/// Settles the host's ports, and serves the node's last state while the control plane starts.
+fn start_data_plane(
+    flags: &mut UpFlags,
+    network: Option<&NodeNetwork>,
+    shutdown: &ShutdownSignal,
+) -> Result<DataPlane, Fatal> {
+    let paths = flags.node.paths();
+    let data_plane = DataPlane::of_node(&paths, &flags.server.data_dir, shutdown);
+
+    ports::resolve(flags, network);
+    ports::reserve_gateway_ports(flags, &data_plane);
+
+    if !pid_file::is_locked_by_another(&paths.pid_dir()) {
+        data_plane.serve_stored_state(&flags.node.publish)?;
+    }
+    Ok(data_plane)
 }
 
 /// Starts the API server, the controllers and the gateway. Returns `None` after shutdown.
 async fn start_control_plane(
     flags: &UpFlags,
     local_nodes: &LocalNodes,
+    node_process: &DataPlane,
     shutdown: &ShutdownSignal,
 ) -> Result<Option<ControlPlane>, Fatal> {
     let server = &flags.server;
@@ -128,7 +150,9 @@ async fn start_control_plane(
     // The additional servers of `--servers` can hold the virtual IP, but run no gateway.
     let virtual_ip = server.virtual_ip.filter(|_| flags.servers == 1);
     let gateway = server.gateway.settings(&flags.node.node_ip)?.with_virtual_ip(virtual_ip);
-    plane.start_gateway(gateway.on_node(first_node::name(flags)?), shutdown);
+    let gateway_process = DataPlane::of_gateway(&server.data_dir, Some(node_process), shutdown);
+    data_plane::export_metrics(&[node_process, &gateway_process]);
+    plane.start_gateway(gateway.on_node(first_node::name(flags)?), gateway_process, shutdown)?;
     plane.start_host_tasks(tasks, shutdown);
     host_access::announce(&bootstrap_client(plane.server.clone()), flags.registry.port()).await;
     Ok(Some(plane))

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use knarr_api_core::ip::Cidr;
 use knarr_apiserver::{Credentials, Server, ServerConfig};
@@ -33,6 +34,7 @@ use crate::components::bootstrap::{self, NodeSettings};
 use crate::components::certificates::{self, Certificates, LocalNodes, Urls};
 use crate::components::cluster_info::{ClusterInfo, DOMAIN, server_ports};
 use crate::components::credentials::CredentialSources;
+use crate::components::data_plane::DataPlane;
 use crate::components::kubelet::optional;
 use crate::components::virtual_ip::VirtualIpHolder;
 use crate::components::{
@@ -51,6 +53,7 @@ const SUPERSEDED: &str =
     "this server is superseded by a newer epoch of its group: start it again to join that";
 /// The listen backlog of the virtual IP's socket.
 const BACKLOG: u32 = 1024;
+const GATEWAY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running control plane.
 pub(crate) struct ControlPlane {
@@ -65,6 +68,8 @@ pub(crate) struct ControlPlane {
     pub(crate) url: String,
     /// The URL for clients on this machine: loopback where possible, which never changes.
     pub(crate) local_url: String,
+    /// A URL at which this server listens. The advertised address may be that of a NAT.
+    listen_url: String,
     /// The advertised address, if it was detected and may change. A group member's never does.
     pub(crate) detected_address: Option<IpAddr>,
     /// The URL for nodes: the virtual IP if there is one.
@@ -72,6 +77,7 @@ pub(crate) struct ControlPlane {
     /// The URL in the admin kubeconfig: `endpoint`, or the host's address without root.
     pub(crate) admin_url: String,
     pub(crate) cluster_cidrs: Vec<Cidr>,
+    has_gateway_started: watch::Receiver<bool>,
     tasks: JoinSet<()>,
     /// Notified after an in-place restore.
     restored: watch::Receiver<()>,
@@ -125,9 +131,7 @@ impl ControlPlane {
         let target = RestoreTarget::new(config.apiserver.encrypts(), restored_sender);
         let joined = storage::open(&config.backend, data, advertise, target.clone()).await?;
         let store = joined.store.clone();
-        pid_file::write_pid(data)?;
-        state_format::write(data)?;
-        let authority = load_authority(config)?;
+        let authority = claim_data_dir(config)?;
         sd_notify::waiting("waiting for quorum", storage::wait_for_group(&store, data)).await;
         *opened = Some(store.clone());
         let authority = catch_up(config, &store, authority).await?;
@@ -165,6 +169,7 @@ impl ControlPlane {
         info!(url, "API server ready");
         Ok(Self {
             local_url: local_url(config.bind.ip(), port).unwrap_or_else(|| url.clone()),
+            listen_url: url_of(config.listen_address()),
             detected_address: detects_address(config, &server).then_some(advertise),
             server,
             authority,
@@ -175,6 +180,7 @@ impl ControlPlane {
             endpoint,
             admin_url,
             cluster_cidrs: ranges.pods,
+            has_gateway_started: watch::channel(true).1,
             tasks,
             restored,
             others: joined.served,
@@ -298,28 +304,47 @@ impl ControlPlane {
         Ok(gauges)
     }
 
-    /// Starts the gateway in this process, unless it is disabled.
-    pub(crate) fn start_gateway(&mut self, settings: GatewaySettings, shutdown: &ShutdownSignal) {
+    /// Starts the gateway, unless it is disabled.
+    pub(crate) fn start_gateway(
+        &mut self,
+        settings: GatewaySettings,
+        data_plane: DataPlane,
+        shutdown: &ShutdownSignal,
+    ) -> Result<(), Fatal> {
+        let GatewaySettings { mut gateway, host_addresses, classes, acme } = settings;
         if self.disabled.contains(&AddOn::Gateway) {
-            if settings.acme.is_some() {
+            if acme.is_some() {
                 warn!("--acme-email has no effect with --disable gateway");
             }
-            return;
+            // It may be left from before the restart.
+            tokio::task::block_in_place(|| data_plane.socket.stop(0))?;
+            return Ok(());
         }
-        let client = self.server.clone().client(connection::user(gateway::USER));
-        let client = client.named("knarr-gateway");
-        let GatewaySettings { config, balancers, host_addresses, classes, acme } = settings;
+
         let advertised =
             self.url.trim_start_matches("https://").parse().map(|at: SocketAddr| at.ip());
         let candidates: Vec<IpAddr> = host_addresses.into_iter().chain(advertised).collect();
-        let sources = gateway::sources(&self.cluster_cidrs, &candidates);
-        let config = knarr_gateway::Config { sources, ..config };
-        let (demand, wanted) = watch::channel(Default::default());
-        self.tasks.spawn(knarr_gateway::run(config, balancers, client, demand, shutdown.clone()));
-        let issuer = self.server.clone().client(connection::user(gateway::ACME_USER));
-        let issuer = knarr_acme::run(acme, issuer.named("knarr-acme"), wanted);
-        let issuer = process::unless_shutdown(shutdown.clone(), issuer);
-        self.tasks.spawn(async { issuer.await.unwrap_or_default() });
+        gateway.config.sources = gateway::sources(&self.cluster_cidrs, &candidates);
+
+        let client = self.server.clone().client(connection::user(gateway::USER));
+        let has_started = watch::Sender::default();
+        self.has_gateway_started = has_started.subscribe();
+        let gateway = gateway::Gateway {
+            settings: knarr_data_plane::GatewaySettings { gateway, agent: None, acme },
+            has_started,
+            data_plane,
+            client: client.named("knarr-gateway"),
+            authority: self.authority.clone().expect("`kube-apiserver` has no gateway"),
+            url: self.listen_url.clone(),
+        };
+        let gateway = process::unless_shutdown(shutdown.clone(), gateway.run());
+        self.tasks.spawn(async {
+            if let Some(Err(error)) = gateway.await {
+                tracing::error!(%error, "failed to run the gateway; restarting");
+                process::restart();
+            }
+        });
+
         let (server, mut restored) = (Arc::downgrade(&self.server), self.restored.clone());
         tokio::spawn(async move {
             while let Some(server) = server.upgrade() {
@@ -330,6 +355,15 @@ impl ControlPlane {
                 }
             }
         });
+        Ok(())
+    }
+
+    /// Waits for the gateway's start, but not for long: its repair may need the API.
+    pub(crate) async fn wait_for_gateway(&self) {
+        let mut has_started = self.has_gateway_started.clone();
+        if tokio::time::timeout(GATEWAY_TIMEOUT, has_started.wait_for(|it| *it)).await.is_err() {
+            warn!("the gateway has not started yet");
+        }
     }
 
     /// Waits until serving has ended, then closes the store.
@@ -378,6 +412,13 @@ fn check_data_dir(config: &ControlPlaneConfig, ranges: &Ranges) -> Result<(), Fa
     recovery::check_complete(data)?;
     version_skew::check(data, &ranges.services)?;
     if config.apiserver.pki.existing.is_set() { Ok(()) } else { recovery::check_ca(data) }
+}
+
+/// Marks the data directory as this process's, and returns its CA.
+fn claim_data_dir(config: &ControlPlaneConfig) -> Result<Option<Arc<Authority>>, Fatal> {
+    pid_file::write_pid(&config.data_dir)?;
+    state_format::write(&config.data_dir)?;
+    load_authority(config)
 }
 
 /// `None` in an existing cluster.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use knarr_api_core::ip::{Cidr, Family};
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::Client;
+use knarr_data_plane::{Credentials, Desired, Settings, without_reused_addresses};
 use knarr_dns::DnsConfig;
 use knarr_host_network::HostNetworkConfig;
 use knarr_images::Peers;
@@ -19,7 +20,6 @@ use knarr_kube_proxy_core::paths::PodRouting;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kubelet::{Certificates, FactSources, ImagePeers, NodeConfig};
 use knarr_kubelet_core::dns_config::ClusterDns;
-use knarr_lb_speaker::{AnnounceConfig, PodRouters};
 use knarr_net::{HostNetwork, Network, Table};
 use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_network_policy::{DropLog, PoliciesConfig};
@@ -37,6 +37,7 @@ use crate::base::version::VERSION;
 use crate::base::{pid_file, state_format};
 use crate::components::cluster_info::{self, ClusterInfo};
 use crate::components::container_runtime::{ContainerRuntime, Nodes, PodCgroups};
+use crate::components::data_plane::DataPlane;
 use crate::components::node_identity::follow_cluster;
 use crate::components::node_shutdown::StopPods;
 use crate::components::{dns, health, preflight, published_ports, service_route};
@@ -54,6 +55,7 @@ pub(crate) struct NodeBootstrap {
     /// Pod ranges; if empty, they are read from the cluster.
     pub(crate) cluster_cidrs: Vec<Cidr>,
     pub(crate) identity: Identity,
+    pub(crate) data_plane: DataPlane,
     /// Whether the node restarts when the cluster's settings change. A node in a server's process
     /// uses that server's settings instead.
     pub(crate) follows_cluster: bool,
@@ -79,6 +81,11 @@ impl NodeBootstrap {
         let mut tasks = JoinSet::new();
         let servers = self.identity.known_servers();
         node.config.tunnel_servers = Some(servers.subscribe());
+
+        let ca = self.identity.ca.clone();
+        let access = follow_access(ca, certificates.subscribe(), servers.subscribe(), &mut tasks);
+        self.data_plane.supervise(node.desired_data_plane(access))?;
+
         tasks.spawn(servers.follow_shared(node.informers.clone()));
         let disabled = self.follows_cluster.then(|| node.disabled.clone());
         tasks.spawn(async move {
@@ -89,6 +96,33 @@ impl NodeBootstrap {
         });
         node.run(shutdown).await
     }
+}
+
+/// The node's credentials and servers, as they change.
+fn follow_access(
+    ca: String,
+    mut certificates: watch::Receiver<Certificates>,
+    mut servers: watch::Receiver<String>,
+    tasks: &mut JoinSet<()>,
+) -> watch::Receiver<Credentials> {
+    let access = move |Certificates { client, .. }: &Certificates, servers: &str| Credentials {
+        servers: servers.to_owned(),
+        ca: ca.clone(),
+        clients: vec![(client.certificate.clone(), client.key.clone())],
+    };
+    let (sender, current) = watch::channel(access(&certificates.borrow(), &servers.borrow()));
+
+    tasks.spawn(async move {
+        loop {
+            tokio::select! {
+                Ok(()) = certificates.changed() => {}
+                Ok(()) = servers.changed() => {}
+                else => return,
+            }
+            sender.send_replace(access(&certificates.borrow(), &servers.borrow()));
+        }
+    });
+    current
 }
 
 /// A node that has its certificates, its addresses and the cluster's settings.
@@ -106,6 +140,7 @@ pub(crate) struct JoinedNode {
 pub(crate) struct PreparedNode {
     pub(crate) config: NodeConfig,
     runtime: ContainerRuntime,
+    data_plane: DataPlane,
     informers: Informers,
     certificates: watch::Sender<Certificates>,
     cluster_cidrs: Vec<Cidr>,
@@ -149,32 +184,51 @@ impl PreparedNode {
         Ok(())
     }
 
+    fn serves_dns(&self) -> bool {
+        !self.disabled.contains(&AddOn::Dns) && !self.dns.addresses.is_empty()
+    }
+
+    fn desired_data_plane(&self, credentials: watch::Receiver<Credentials>) -> Desired {
+        let settings = Settings::Node(knarr_data_plane::NodeSettings {
+            node_name: self.config.name.clone(),
+            dns: self.serves_dns().then(|| self.dns.clone()),
+            ports: self.published.clone(),
+        });
+        Desired {
+            settings,
+            credentials,
+            informers: Some(self.informers.clone()),
+            is_offline: false,
+        }
+    }
+
     /// The configuration of network policies, and the records that they and DNS keep if they run.
     fn policies_and_facts(&self) -> (PoliciesConfig, FactSources) {
         let runs = |add_on| !self.disabled.contains(&add_on);
         let (node_name, instance) = (self.config.name.clone(), self.config.instance.clone());
         let drops = DropLog::new(&instance);
         let facts = FactSources {
-            lookups: (runs(AddOn::Dns) && !self.dns.addresses.is_empty()).then(Arc::default),
+            pods: Some(self.data_plane.pods.clone()),
+            lookups: self.serves_dns().then(|| self.data_plane.lookups()),
             drops: runs(AddOn::NetworkPolicy).then(|| drops.clone()),
             cluster_ranges: self.dns.ranges.clone(),
         };
         (PoliciesConfig { node_name, instance, drops }, facts)
     }
 
-    /// Runs the kubelet, kube-proxy, routes, network policies, DNS and the load balancer speaker,
-    /// all with the node's credentials and the same informers.
+    /// Runs the kubelet, kube-proxy, routes and network policies, all with the node's credentials
+    /// and the same informers.
     pub(crate) async fn run(self, shutdown: ShutdownSignal) -> Result<(), Fatal> {
         self.remove_disabled().await?;
         let (policies, facts) = self.policies_and_facts();
+        let serves_dns = self.serves_dns();
         let runs_policies = !self.disabled.contains(&AddOn::NetworkPolicy);
         let (instance, services) = (self.config.instance.clone(), self.service_cidrs.clone());
         let informers = self.informers.clone();
         let mut tasks = JoinSet::new();
         tasks.spawn(service_route::route_services(instance, services, self.addresses()));
-        let pod_routers = PodRouters::default();
         let routes = RoutesConfig {
-            pod_routers: pod_routers.subscribe(),
+            pod_routers: self.data_plane.pod_routers.subscribe(),
             node_name: self.config.name.clone(),
             instance: self.config.instance.clone(),
             encryption: self.encryption,
@@ -195,18 +249,6 @@ impl PreparedNode {
         let proxy = optional(self.proxy_listeners.map(|listeners| {
             knarr_kube_proxy::run(proxy, listeners, informers.clone(), shutdown.clone())
         }));
-        let dns = facts
-            .lookups
-            .clone()
-            .map(|lookups| knarr_dns::run(self.dns, lookups, informers.clone(), shutdown.clone()));
-        let announce = AnnounceConfig { node_name: self.config.name.clone(), pod_routers };
-        let announce = knarr_lb_speaker::run(announce, informers.clone(), shutdown.clone());
-        let name = self.config.name.clone();
-        let local = loopback::run(informers.clone(), self.published, name, shutdown.clone());
-        let local = async {
-            local.await;
-            Ok(())
-        };
         let (sandbox_events, sandboxes) = mpsc::channel(MAX_SANDBOX_EVENTS);
         let sandboxes = runs_policies.then_some(sandboxes);
         let policies =
@@ -219,9 +261,7 @@ impl PreparedNode {
         let (cri, cgroups) = self.runtime.open(of_pods, self.reserved, shutdown.clone()).await?;
         let node = knarr_kubelet::run(config, cri, cgroups, informers.clone(), shutdown.clone());
         let proxy = async { proxy.await.map_err(Fatal::from) };
-        let dns = async { optional(dns).await.map_err(Fatal::from) };
         let routes = async { routes.await.map_err(Fatal::from) };
-        let announce = async { announce.await.map_err(Fatal::from) };
         let node = async { node.await.map_err(Fatal::from) };
         let host = knarr_host_network::run(
             self.host_network,
@@ -229,7 +269,16 @@ impl PreparedNode {
             shutdown.clone(),
         );
         let host = async { host.await.map_err(Fatal::from) };
-        tokio::try_join!(host, node, proxy, dns, routes, policies, announce, local)?;
+        let data_plane = async {
+            self.data_plane.started().await?;
+            // An adopted process does not repair its link.
+            if let Some(link) = self.dns.link.as_ref().filter(|_| serves_dns && !*shutdown.borrow())
+            {
+                Network::open()?.anchor(link, &self.dns.addresses).await?;
+            }
+            Ok(())
+        };
+        tokio::try_join!(host, node, proxy, routes, policies, data_plane)?;
         Ok(())
     }
 }
@@ -336,7 +385,7 @@ impl NodeBootstrap {
         let Self { settings, identity, .. } = self;
         let paths = &settings.paths;
         ranges::node_ips(&settings.addresses)?;
-        let listeners = published_ports::bind(&settings.published)?;
+        published_ports::check(settings, &self.data_plane)?;
         claim_dirs(paths)?;
         let (client, certificates) = identity.connect().await?;
         let cluster = self.cluster_info(&client).await?;
@@ -346,7 +395,7 @@ impl NodeBootstrap {
         preflight::warn_of_overlaps(paths, &cluster).await;
         let dns = dns::config(&settings.dns, dns_servers, &cluster, &paths.instance);
         let gateway = (!self.follows_cluster).then_some(std::net::Ipv4Addr::LOCALHOST.into());
-        let published = published_ports::config(settings, listeners, address, gateway);
+        let published = published_ports::config(settings, address, gateway);
         Ok(JoinedNode { client, certificates, cluster, address, second_address, dns, published })
     }
 
@@ -390,7 +439,11 @@ impl NodeBootstrap {
         let runtime = ContainerRuntime::new(runtime, paths, peers);
         // All of the node's network components share this setting.
         HostNetwork::current().set_resync_period(settings.resync_period);
+        let watches = Informers::reflectors(client.clone());
+        let pods = self.data_plane.pods.subscribe();
+        let source = without_reused_addresses(watches, identity.name.clone(), pods);
         Ok(PreparedNode {
+            data_plane: self.data_plane.clone(),
             host_network: HostNetworkConfig {
                 node_name: config.name.clone(),
                 instance: config.instance.clone(),
@@ -399,7 +452,7 @@ impl NodeBootstrap {
             reserved: cluster_info::node_ports(&client, config.port).await?,
             config,
             runtime,
-            informers: Informers::new(client),
+            informers: Informers::with_source(client, source),
             certificates,
             cluster_cidrs: cluster.cluster_cidrs,
             service_cidrs: cluster.service_cidrs,

@@ -64,6 +64,16 @@ pub(crate) struct ControllersConfig {
     pub(crate) addresses: ComponentAddresses,
 }
 
+impl ControlPlaneConfig {
+    /// An address at which other processes of this machine reach the API server.
+    pub(crate) fn listen_address(&self) -> IpAddr {
+        match self.bind.ip() {
+            any if any.is_unspecified() => std::net::Ipv4Addr::LOCALHOST.into(),
+            bound => bound,
+        }
+    }
+}
+
 impl ServerFlags {
     pub(crate) fn controllers(&self) -> ControllersConfig {
         let mut controllers = self.controllers.config(self.features());

@@ -54,11 +54,22 @@ pub(crate) struct GatewayFlags {
     /// Log each HTTP request through the gateway.
     #[arg(long)]
     pub(crate) gateway_access_log: bool,
+    /// Limit of open files of the gateway's proxy [default: 262144].
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(128..))]
+    pub(crate) gateway_max_open_files: Option<u64>,
+    /// Memory limit of the gateway's proxy, such as 512Mi [default: a quarter of the memory].
+    #[arg(long, value_name = "SIZE", value_parser = memory_limit)]
+    pub(crate) gateway_max_memory: Option<u64>,
     /// IngressClasses of other controllers to serve too, such as nginx,traefik.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub(crate) ingress_classes: Vec<String>,
     #[command(flatten)]
     pub(crate) acme: AcmeFlags,
+}
+
+fn memory_limit(text: &str) -> Result<u64, String> {
+    let size = u64::try_from(super::kubelet::bytes(text)?).ok();
+    size.filter(|size| *size >= 80 << 20).ok_or_else(|| "must be at least 80Mi".to_owned())
 }
 
 fn secret_key(text: &str) -> Result<Key, &'static str> {
@@ -70,11 +81,9 @@ fn secret_key(text: &str) -> Result<Key, &'static str> {
     }
 }
 
-/// The configuration of a gateway that runs in a control plane's process.
+/// The configuration of a gateway.
 pub(crate) struct GatewaySettings {
-    pub(crate) config: Config,
-    /// The load balancers that are trusted to send the PROXY protocol.
-    pub(crate) balancers: Vec<Cidr>,
+    pub(crate) gateway: knarr_gateway::Settings,
     /// Known addresses of this machine.
     pub(crate) host_addresses: Vec<IpAddr>,
     /// The IngressClasses to serve besides `knarr`.
@@ -86,14 +95,14 @@ pub(crate) struct GatewaySettings {
 impl GatewaySettings {
     /// Names the Node on the gateway's host.
     pub(crate) fn on_node(mut self, name: String) -> Self {
-        self.config.identity.node_name = Some(name);
+        self.gateway.config.identity.node_name = Some(name);
         self
     }
 
     /// Publishes the virtual IP in place of the host's address of that family, unless
     /// `--gateway-address` is set. Every server that can hold it must run a gateway.
     pub(crate) fn with_virtual_ip(mut self, virtual_ip: Option<IpAddr>) -> Self {
-        let Config { addresses, identity, .. } = &mut self.config;
+        let Config { addresses, identity, .. } = &mut self.gateway.config;
         if let Some(virtual_ip) = virtual_ip
             && identity.address_source == AddressSource::Host
         {
@@ -109,8 +118,12 @@ impl GatewayFlags {
     /// Converts the flags for a control plane. `own` are known addresses of this machine.
     pub(crate) fn settings(&self, own: &[IpAddr]) -> Result<GatewaySettings, Fatal> {
         Ok(GatewaySettings {
-            config: self.config(own),
-            balancers: self.gateway_proxy_protocol.clone(),
+            gateway: knarr_gateway::Settings {
+                config: self.config(own),
+                balancers: self.gateway_proxy_protocol.clone(),
+                max_open_files: self.gateway_max_open_files,
+                max_memory: self.gateway_max_memory,
+            },
             host_addresses: own.to_vec(),
             classes: self.ingress_classes.clone(),
             acme: self.acme.config()?,

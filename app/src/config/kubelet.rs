@@ -22,7 +22,7 @@ use crate::config::registration::{Label, parse_taint};
 use crate::config::tls::TlsFlags;
 
 /// Parses a quantity such as `10Mi` to bytes.
-fn bytes(text: &str) -> Result<i64, String> {
+pub(super) fn bytes(text: &str) -> Result<i64, String> {
     let size: Result<Quantity, _> = text.parse();
     size.map(|size| size.value()).map_err(|error| error.to_string())
 }

@@ -18,6 +18,7 @@ use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::base::sd_notify;
 use crate::components::control_plane::{ControlPlane, bootstrap_client, client_of};
+use crate::components::data_plane::DataPlane;
 use crate::components::kubelet::{self, NodeBootstrap, PreparedNode};
 use crate::components::node_shutdown::StopPods;
 use crate::components::preflight;
@@ -43,6 +44,7 @@ pub(crate) enum Progress {
 pub(crate) struct FirstNode<'a> {
     pub(crate) flags: &'a UpFlags,
     pub(crate) plane: &'a ControlPlane,
+    pub(crate) data_plane: DataPlane,
     pub(crate) name: String,
     pub(crate) providers: CredentialProviderConfig,
     pub(crate) stop_pods: StopPods,
@@ -139,6 +141,7 @@ impl FirstNode<'_> {
             settings: flags.node.settings(),
             cluster_cidrs: Vec::new(),
             identity: local_identity(flags, self.plane, self.name.clone(), state),
+            data_plane: self.data_plane.clone(),
             follows_cluster: false,
             check_interval: flags.server.certificate_check_interval,
             stop_pods: self.stop_pods.clone(),

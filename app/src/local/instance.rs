@@ -11,6 +11,7 @@ use tracing::warn;
 use crate::base::fatal::Fatal;
 use crate::base::pid_file::{is_hidden, running, terminate};
 use crate::components::container_runtime;
+use crate::components::data_plane::lifetime::{DRAIN_SECONDS, Directories};
 use crate::config::container_runtime::cni_config;
 use crate::config::instance::InstanceFlags;
 
@@ -51,7 +52,11 @@ pub(crate) fn stop(flags: &InstanceFlags) -> Result<bool, Fatal> {
             Fatal(format!("failed to stop process {}: {error}", pid.as_raw_nonzero()))
         })?;
     }
-    Ok(!pids.is_empty())
+
+    // After a crash, the data plane runs alone.
+    let node = Some(NodePaths::new(&flags.root_dir));
+    let data_plane = Directories { data: Some(flags.data_dir.clone()), node };
+    Ok(data_plane.stop(DRAIN_SECONDS)? || !pids.is_empty())
 }
 
 /// Runs CNI DEL for each sandbox, while its network namespace still exists.
@@ -77,6 +82,7 @@ pub(crate) async fn stop_containers(node: &NodePaths) -> Result<(), Fatal> {
         knarr_sandbox::cleanup(&runtime)
             .map_err(|error| Fatal(format!("failed to remove containers: {error}")))?;
     }
+    knarr_data_plane::remove_snapshot(&node.state)?;
     unbind_local_volumes(node)
 }
 

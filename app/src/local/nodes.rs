@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use knarr_api_core::ip::{Cidr, Family};
+use knarr_data_plane::{ControlSocket, Role};
 use knarr_kubelet_core::cpu_manager::CpuManagerPolicy;
 use knarr_kubelet_core::memory_manager::MemoryManagerPolicy;
 use knarr_membership::token::TokenSource;
@@ -205,6 +206,16 @@ pub(crate) async fn start_children(
         further.push(network.start(number, name, &child_config).await?);
     }
     Ok(further)
+}
+
+/// Stops the data planes of the child nodes that the last start had, and this one has not.
+pub(crate) fn stop_surplus_data_planes(flags: &UpFlags, names: &[String]) -> Result<(), Fatal> {
+    for (name, paths) in flags.node.paths().child_nodes() {
+        if !names.contains(&name) {
+            ControlSocket::new(&paths.state, Role::Node).stop(0)?;
+        }
+    }
+    Ok(())
 }
 
 /// Waits for shutdown, then stops the child nodes. At a host shutdown they stop first, while the

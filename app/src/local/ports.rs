@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::fatal::Fatal;
 use crate::base::output::print_line;
 use crate::base::{sd_notify, selection};
+use crate::components::data_plane::DataPlane;
 use crate::config::local::UpFlags;
 use crate::config::publish::Published;
 use crate::local::nodes::NodeNetwork;
@@ -96,14 +97,16 @@ pub(crate) fn print(flags: &UpFlags) {
 
 /// Makes the node of a rootless cluster hold the gateway's ports on the host from its start, so
 /// that other users' clusters are not given them. Warns of those that are taken.
-pub(crate) fn reserve_gateway_ports(flags: &mut UpFlags) {
+pub(crate) fn reserve_gateway_ports(flags: &mut UpFlags, data_plane: &DataPlane) {
     let Some(ports) = GatewayPorts::of(flags).filter(|_| selection::is_rootless()) else { return };
     for (scheme, port) in [("http", ports.http), ("https", ports.https)] {
         if port == 0 {
             continue;
         }
         flags.node.gateway_ports.push(port);
-        if let Err(error) = knarr_net::listen_on_host((Ipv4Addr::LOCALHOST, port).into()) {
+        if !data_plane.socket.is_running()
+            && let Err(error) = knarr_net::listen_on_host((Ipv4Addr::LOCALHOST, port).into())
+        {
             sd_notify::warning(&format!(
                 "failed to listen on 127.0.0.1:{port} for Ingresses: {error}; restart with another \
                  --gateway-{scheme}-port"

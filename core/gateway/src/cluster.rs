@@ -31,7 +31,7 @@ use crate::secret::{Credentials, HasCertificate, ReadKeyPair, Secret};
 use crate::sets::TakenSets;
 
 /// A watched kind. Each sorts after the kinds that it depends on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, Deserialize)]
 pub enum Kind {
     /// A Service; its EndpointSlices are read with it.
     Service,
@@ -85,7 +85,7 @@ const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
 
 impl Kind {
     /// The kind's name in objects and references.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Service => "Service",
             Self::EndpointSlice => "EndpointSlice",

@@ -452,7 +452,6 @@ fn find_certificate<C: Clone + PartialEq>(
             return Err(("InvalidCertificateRef", "certificates must be in Secrets".into()));
         }
         let key = reference.key(own);
-        references.insert((Kind::Secret, key.clone()));
         if key.namespace != own {
             references.insert((Kind::ReferenceGrant, Key::new(&key.namespace, "")));
             if !cluster.grants((GROUP, kind.name(), own), ("", "Secret", &key)) {
@@ -460,6 +459,7 @@ fn find_certificate<C: Clone + PartialEq>(
                 return Err(why);
             }
         }
+        references.insert((Kind::Secret, key.clone()));
         match cluster.secrets.get(&key).map(|secret| secret.key_pair()) {
             None => why.1 = format!("there is no Secret {key} of type kubernetes.io/tls"),
             Some(Err(error)) => why.1 = format!("Secret {key}: {error}"),

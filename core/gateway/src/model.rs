@@ -3,6 +3,7 @@
 
 mod cluster_settings;
 mod needs;
+mod replication;
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -163,6 +164,8 @@ pub struct Model<C> {
     attached: BTreeMap<Id, BTreeMap<Box<str>, usize>>,
     /// The dedicated addresses of Gateways.
     assigned: BTreeMap<Key, IpAddr>,
+    /// Whether another model assigns them.
+    is_replica: bool,
     /// The objects to reconcile.
     changed: BTreeSet<Id>,
     /// The Gateways whose ListenerSets have changed.
@@ -205,6 +208,7 @@ impl<C: Clone + PartialEq> Model<C> {
             wanted,
             attached,
             assigned,
+            is_replica: false,
             changed,
             regrouped,
             referenced: BTreeSet::new(),
@@ -529,6 +533,10 @@ impl<C: Clone + PartialEq> Model<C> {
 
     /// A Gateway's dedicated address: the requested one, its previous one, or the next free one.
     fn own_address(&self, key: &Key) -> Option<IpAddr> {
+        if self.is_replica {
+            return self.assigned.get(key).copied();
+        }
+
         let gateway = self.cluster.gateways.get(key)?;
         let class = &gateway.spec.gateway_class_name;
         if !self.cluster.is_own_class(Kind::GatewayClass, class) {

@@ -24,7 +24,9 @@ use crate::steps::Steps;
 use crate::table::HostTable;
 
 /// The protocol of a listening port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
 pub enum Protocol {
     /// HTTP.
     Http,

@@ -83,3 +83,26 @@ fn gateway_accepts_only_the_oldest_100_listener_sets() {
     );
     assert!(told.contains("listenersets b/s Accepted=True") && !is_taken(&told, 100), "{told}");
 }
+
+#[test]
+fn proxy_has_a_secret_only_while_a_permitted_reference_names_it() {
+    let mut world = Fixture::new();
+    world.line("gatewayclass knarr knarr.io/gateway");
+    world.line("secret b/unused YQ==");
+    world.line("secret b/tls YQ==");
+
+    let gateway = "gateway a/g {gatewayClassName: knarr, listeners: [{name: l, port: 443, \
+        protocol: HTTPS, tls: {certificateRefs: [{namespace: b, name: tls}]}}]}";
+    let grant = "grant b/g {from: [{group: gateway.networking.k8s.io, kind: Gateway, \
+        namespace: a}], to: [{group: '', kind: Secret}]}";
+    for (line, secrets) in [
+        (gateway, "{}"),
+        (grant, r#"{"tls"}"#),
+        ("restart", r#"{"tls"}"#),
+        ("delete gateway a/g", "{}"),
+        ("secret b/tls Yg==", "{}"),
+    ] {
+        world.line(line);
+        assert_eq!(world.line("secrets"), format!("=> {secrets}\n"), "{line}");
+    }
+}

@@ -22,7 +22,9 @@ pub const MAX_SERVICE_SIZE: usize = 1 << 18;
 const INGRESS_IPS_PER_ADDRESS: usize = 16;
 
 /// A Service by namespace and name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
 pub struct Key {
     /// Its namespace.
     pub namespace: String,

@@ -31,7 +31,7 @@ const WHILE_READY: Duration = Duration::from_secs(600);
 const OFF: &str = "automatic certificates are off: start the servers with --acme-email";
 
 /// The settings of automatic certificates.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Config {
     /// The account's contact.
     pub email: String,

@@ -32,8 +32,7 @@ impl Server {
         let events = self.audit_counts.events.load(Ordering::Relaxed);
         page.sample(apiserver::apiserver_audit_event_total, &[], events);
         self.audit_counts.errors.write(&mut page);
-        let gateway = knarr_metrics::recorded(knarr_metrics::gateway::ALL);
-        component_page(page.into_text() + &gateway, apiserver::ALL)
+        component_page(page.into_text(), apiserver::ALL)
     }
 
     fn write_config_hashes(&self, page: &mut Page) {

@@ -13,7 +13,8 @@ impl Server {
         let Body::Own(path) = &response.body else { return response };
         match path.trim_matches('/') {
             "metrics" => {
-                response = Response::text(200, self.metrics_page());
+                let gateway = knarr_metrics::of_data_plane(knarr_metrics::gateway::ALL).await;
+                response = Response::text(200, self.metrics_page() + &gateway);
                 response.content_type = CONTENT_TYPE;
             }
             "metrics/slis" => {

@@ -12,10 +12,10 @@ use knarr_dns_core::{
     Code, Found, HostName, Malformed, NodeName, Query, Record, Reply, address_reply, addresses_in,
     host_reply, kind, renamed,
 };
+use knarr_pool::Pool;
 use tokio::time::timeout;
 
 use crate::forward::{Forwarder, Servers};
-use crate::pool::Pool;
 use crate::{Known, LookupLog};
 
 /// The maximum length of a chain of CNAMEs and rewrites.
@@ -44,6 +44,7 @@ pub struct Answerer {
     forwarder: Arc<Forwarder>,
     turn: AtomicUsize,
     pub(crate) waiting: Pool<IpAddr>,
+    pub(crate) connections: Pool<IpAddr>,
     pub(crate) lookups: Arc<LookupLog>,
     /// For metrics.
     pub counters: Counters,
@@ -80,7 +81,12 @@ impl Answerer {
             known,
             forwarder: Arc::new(forwarder),
             turn: AtomicUsize::new(0),
-            waiting: Pool::new("pending DNS queries of a client; dropping some", MAX_WAITING),
+            connections: crate::tcp::pool(),
+            waiting: Pool::new(
+                "dns_queries",
+                "pending DNS queries of a client; dropping some",
+                MAX_WAITING,
+            ),
             lookups: Arc::default(),
             counters: Counters::default(),
         }

@@ -8,7 +8,6 @@ mod answerer;
 mod batch;
 mod forward;
 mod lookup_log;
-mod pool;
 mod port_rewrite;
 mod resolved;
 mod resolvers;
@@ -22,11 +21,13 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 
 use knarr_api_core::ip::Cidr;
-use knarr_api_core::{ObjectKey, Resource};
+use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_dns_core::Zone;
 use knarr_dns_core::custom::{self, Custom};
+use knarr_handover::Phase;
 use knarr_informer::{Informers, Scope};
 use knarr_json_core::Value;
 use knarr_kube_proxy_core::{NodeTable, Services};
@@ -34,7 +35,8 @@ use knarr_net::{NetError, NetfilterError, Network};
 use knarr_pki::{PkiError, Trust};
 use knarr_reconcile_core::Change;
 use rustix::io::Errno;
-use tokio::sync::{mpsc, watch};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
@@ -53,9 +55,11 @@ const MAX_ITEMS: usize = 1024;
 /// The DNS port, which a resolver on the host may also want to bind.
 const STANDARD_PORT: u16 = 53;
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
+/// The interval at which a start checks whether it may read `coredns-custom` at all.
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The configuration of a node's cluster DNS.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DnsConfig {
     /// The listen addresses: the cluster IPs of the `kube-dns` Service.
     pub addresses: Vec<IpAddr>,
@@ -66,10 +70,12 @@ pub struct DnsConfig {
     /// The cluster's domain.
     pub domain: String,
     /// The cluster's address ranges, whose reverse lookups are answered locally.
+    #[serde(with = "knarr_handover::texts")]
     pub ranges: Vec<Cidr>,
     /// The node's `resolv.conf`, which names the upstream resolvers.
     pub resolv_conf: PathBuf,
     /// Domains that are forwarded to specific servers.
+    #[serde(with = "knarr_handover::texts")]
     pub stub_domains: Vec<StubDomain>,
     /// The addresses of `host.knarr.internal` and its aliases; without any, they are forwarded.
     pub host_addresses: Vec<IpAddr>,
@@ -84,7 +90,7 @@ pub enum DnsError {
     Listen(IpAddr, u16, std::io::Error),
     /// The trust roots for DNS over TLS cannot be loaded.
     Tls(PkiError),
-    /// The threads cannot be started.
+    /// The threads cannot be started, or do not serve.
     Threads(std::io::Error),
 }
 
@@ -95,7 +101,7 @@ impl fmt::Display for DnsError {
         match self {
             Self::Link(error) => write!(f, "failed to set up the cluster DNS address: {error}"),
             Self::Tls(error) => write!(f, "failed to set up DNS over TLS: {error}"),
-            Self::Threads(error) => write!(f, "failed to start DNS threads: {error}"),
+            Self::Threads(error) => write!(f, "the DNS threads have failed: {error}"),
             Self::Listen(address, port, error) => write!(
                 f,
                 "failed to serve DNS on {address} port {port}: {error} (another program uses \
@@ -124,40 +130,37 @@ impl Known {
     }
 }
 
-/// Runs a node's DNS until `drain` is signalled.
+/// What [`run`] watches. The last is `coredns-custom`.
+pub fn scopes() -> [Scope; 5] {
+    [
+        Scope::all(Services::SERVICES),
+        Scope::all(Services::SLICES),
+        Scope::all(Zone::NAMESPACES),
+        Scope::network_of_nodes(),
+        Scope::object(CONFIG_MAPS, custom::NAMESPACE, custom::NAME),
+    ]
+}
+
+/// Runs a node's DNS until it stops, or has drained. Signals `ready` once it answers.
 ///
 /// # Errors
-/// [`DnsError`] if it cannot start.
+/// [`DnsError`] if it cannot serve.
 pub async fn run(
     config: DnsConfig,
     lookups: Arc<LookupLog>,
     informers: Informers,
-    mut drain: watch::Receiver<bool>,
+    ready: oneshot::Sender<()>,
+    phase: watch::Receiver<Phase>,
 ) -> Result<(), DnsError> {
     let zone = Zone::new(&config.domain, config.ranges.clone());
     let known = Arc::new(RwLock::new(Known::new(zone)));
-    let (send, items) = mpsc::channel(MAX_ITEMS);
     let mut tasks = JoinSet::new();
-    for resource in [Services::SERVICES, Services::SLICES, Zone::NAMESPACES] {
-        tasks.spawn(informers.subscribe(Scope::all(resource), send.clone()));
-    }
-    tasks.spawn(informers.subscribe(Scope::network_of_nodes(), send));
-    let (synced, mut ready) = watch::channel(false);
-    tasks.spawn(learn(known.clone(), items, synced));
-    let initial_sync = async {
-        // A read, because the watch never syncs if it is forbidden, as by an older server.
-        let key = ObjectKey::new(custom::NAMESPACE, custom::NAME);
-        if let Ok(config_map) = informers.client().get_with_retry(CONFIG_MAPS, &key).await {
-            set_custom(&known, &config_map);
-        }
-        tasks.spawn(follow_custom(known.clone(), informers.clone()));
-        ready.wait_for(|ready| *ready).await.ok();
-    };
     tokio::select! {
         // Serve only after the initial sync, so that no existing name gets NXDOMAIN.
-        () = initial_sync => {}
-        _ = drain.wait_for(|drain| *drain) => return Ok(()),
+        () = sync(&known, &informers, &mut tasks) => {}
+        _ = Phase::Draining.reached(&phase) => return Ok(()),
     }
+
     if let Some(link) = &config.link {
         let network = Network::open().map_err(DnsError::Link)?;
         network.anchor(link, &config.addresses).await.map_err(DnsError::Link)?;
@@ -177,8 +180,56 @@ pub async fn run(
         rewrites.push(listening.map_err(|error| DnsError::Listen(*address, config.port, error))?);
     }
     info!(addresses = ?config.addresses, "serving DNS");
-    drain.wait_for(|drain| *drain).await.ok();
+    ready.send(()).ok();
+
+    tokio::select! {
+        _ = Phase::Draining.reached(&phase) => {}
+        error = threads.failure() => return Err(DnsError::Threads(error)),
+    }
+
+    drop(rewrites);
+    threads.stop_receiving().await;
+    tokio::select! {
+        _ = async { tokio::join!(answerer.waiting.drained(), answerer.connections.drained()) } => {}
+        _ = Phase::Stopping.reached(&phase) => {}
+    }
     Ok(())
+}
+
+/// Starts the watches, and waits for their initial lists.
+async fn sync(known: &Arc<RwLock<Known>>, informers: &Informers, tasks: &mut JoinSet<()>) {
+    let [of_zone @ .., of_custom] = scopes();
+
+    let (send, items) = mpsc::channel(MAX_ITEMS);
+    for scope in of_zone {
+        tasks.spawn(informers.subscribe(scope, send.clone()));
+    }
+    let (synced, mut is_zone_synced) = watch::channel(false);
+    tasks.spawn(learn(known.clone(), items, synced));
+
+    let (send, items) = mpsc::channel(1);
+    tasks.spawn(informers.subscribe(of_custom, send));
+    let (synced, mut is_custom_synced) = watch::channel(false);
+    tasks.spawn(follow_custom(known.clone(), items, synced));
+
+    // That watch never syncs if it is forbidden, as by an older server.
+    let forbidden = async {
+        let key = ObjectKey::new(custom::NAMESPACE, custom::NAME);
+        loop {
+            tokio::time::sleep(ACCESS_CHECK_INTERVAL).await;
+            match informers.client().get(CONFIG_MAPS, &key).await {
+                Ok(config_map) => return set_custom(known, &config_map),
+                Err(error) if error.is(Reason::Forbidden) || error.is(Reason::NotFound) => return,
+                Err(_) => {}
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = is_custom_synced.changed() => {}
+        () = forbidden => {}
+    }
+    is_zone_synced.changed().await.ok();
 }
 
 /// Serves an address through port rewriting, without binding its port. Falls back to binding the
@@ -225,13 +276,17 @@ async fn learn(
 }
 
 /// Applies each change of `coredns-custom`.
-async fn follow_custom(known: Arc<RwLock<Known>>, informers: Informers) {
-    let (send, mut changes) = mpsc::channel(1);
-    let mut watch = JoinSet::new();
-    let scope = Scope::object(CONFIG_MAPS, custom::NAMESPACE, custom::NAME);
-    watch.spawn(informers.subscribe(scope, send));
+async fn follow_custom(
+    known: Arc<RwLock<Known>>,
+    mut changes: mpsc::Receiver<(Resource, Change)>,
+    synced: watch::Sender<bool>,
+) {
     let mut is_listed = false;
     while let Some((_, change)) = changes.recv().await {
+        if matches!(change, Change::Synced(_)) {
+            synced.send_replace(true);
+        }
+
         match change {
             Change::Restarted(_) => is_listed = false,
             Change::Put(bytes, _) => {

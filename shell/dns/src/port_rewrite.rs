@@ -6,9 +6,12 @@
 //! tracking, firewalls and network policies see port 53 only, which they would not with NAT.
 //!
 //! The table is owned by its netlink socket (Linux 5.12): `nft flush ruleset` skips it, no other
-//! process can change it, and it disappears when the socket is closed.
+//! process can change it, and it disappears when the socket is closed. A successor inherits the
+//! socket, and so the table, together with the ports.
 
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 use knarr_net::NetfilterError;
 use knarr_net::nfnetlink::{F_APPEND, F_CREATE, Messages, Socket};
@@ -49,7 +52,7 @@ enum Side {
 
 /// The rules for one address, in force until this is dropped.
 pub(crate) struct PortRewrite {
-    _owner: Socket,
+    _owner: Arc<OwnedFd>,
 }
 
 impl PortRewrite {
@@ -61,6 +64,11 @@ impl PortRewrite {
     /// Redirects packets for `public` to `ports` of the same address. Fails with EPERM if another
     /// process already does so.
     pub(crate) fn install(public: SocketAddr, ports: Ports) -> Result<Self, NetfilterError> {
+        let name = format!("port rewrite {public}");
+        Ok(Self { _owner: knarr_handover::open(&name, || Self::create_table(public, ports))? })
+    }
+
+    fn create_table(public: SocketAddr, ports: Ports) -> Result<OwnedFd, NetfilterError> {
         let mut table = Table::new(public.ip());
         // A table of this name without an owner was restored from a saved ruleset.
         table.message(NEW_TABLE, F_CREATE, |_| {});
@@ -84,7 +92,7 @@ impl PortRewrite {
         table.out.end_batch(SUBSYSTEM);
         let mut owner = Socket::open()?;
         owner.exchange(&table.out, |_| {})?;
-        Ok(Self { _owner: owner })
+        Ok(owner.into())
     }
 }
 

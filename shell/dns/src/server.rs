@@ -2,13 +2,18 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex};
 use std::thread::available_parallelism;
+use std::time::Duration;
 
 use knarr_dns_core::{Query, Reply};
+use knarr_handover::{HANG_SECONDS, Listener};
+use knarr_sync::lock;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinSet;
 
 use crate::answerer::{Answerer, First, Origin};
 use crate::batch::{self, Batch};
@@ -20,10 +25,15 @@ const MAX_THREADS: usize = 4;
 const MAX_WAITING_PER_CLIENT: usize = 500;
 const BACKLOG: i32 = 512;
 const SOCKET_BUFFER: usize = 1 << 20;
+const HANG_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Dedicated serving threads, so that queries never wait for the rest of the node. Dropping this
 /// joins them and closes their sockets.
-pub struct Threads(Option<Runtime>);
+pub struct Threads {
+    runtime: Option<Runtime>,
+    /// The tasks that read from the listening sockets.
+    receivers: Mutex<JoinSet<()>>,
+}
 
 impl Threads {
     /// Starts the threads.
@@ -33,25 +43,67 @@ impl Threads {
     pub fn start() -> io::Result<Self> {
         let count = available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
         let mut builder = Builder::new_multi_thread();
-        Ok(Self(Some(builder.worker_threads(count).thread_name("dns").enable_all().build()?)))
+        let runtime = builder.worker_threads(count).thread_name("dns").enable_all().build()?;
+        Ok(Self { runtime: Some(runtime), receivers: Mutex::default() })
     }
 
     /// Listens on an address over UDP (one socket per thread) and TCP. For port 0 the kernel picks.
     ///
     /// # Errors
     /// The address cannot be bound.
-    pub fn serve(&self, answerer: &Arc<Answerer>, mut address: SocketAddr) -> io::Result<Ports> {
-        let runtime = self.0.as_ref().expect("it is there until the drop");
-        let _inside = runtime.enter();
-        let listener = listening(address)?;
+    pub fn serve(&self, answerer: &Arc<Answerer>, address: SocketAddr) -> io::Result<Ports> {
+        let _inside = self.runtime().enter();
+        let mut receivers = lock(&self.receivers);
+
+        let listener = Listener::open(address, listening)?;
         let tcp = listener.local_addr()?.port();
-        tokio::spawn(tcp::serve(answerer.clone(), listener));
-        for _ in 0..runtime.metrics().num_workers() {
-            let socket = receiving(address)?;
-            address = socket.local_addr()?;
-            tokio::spawn(receive(answerer.clone(), socket));
+        receivers.spawn(tcp::serve(answerer.clone(), listener));
+
+        let mut bound = address;
+        for number in 0.. {
+            // The kernel spreads queries over all sockets, also if a predecessor had more threads.
+            let name = format!("udp {address} #{number}");
+            let has_thread = number < self.runtime().metrics().num_workers();
+            if !has_thread && !knarr_handover::is_inherited(&name) {
+                break;
+            }
+
+            let for_successor = knarr_handover::open(&name, || receiving(bound))?;
+            let socket = UdpSocket::from_std(for_successor.try_clone()?.into())?;
+            bound = socket.local_addr()?;
+
+            let receiving = receive(answerer.clone(), Arc::new(socket));
+            receivers.spawn(async move {
+                receiving.await;
+                drop(for_successor);
+            });
         }
-        Ok(Ports { udp: address.port(), tcp })
+        Ok(Ports { udp: bound.port(), tcp })
+    }
+
+    fn runtime(&self) -> &Runtime {
+        self.runtime.as_ref().expect("it is there until the drop")
+    }
+
+    /// Stops reading from the listening sockets. What has been read is still answered.
+    pub(crate) async fn stop_receiving(&self) {
+        let mut receivers = std::mem::take(&mut *lock(&self.receivers));
+        receivers.shutdown().await;
+    }
+
+    /// Waits until the threads are hung, or a socket is no longer read.
+    pub(crate) async fn failure(&self) -> io::Error {
+        loop {
+            tokio::time::sleep(HANG_CHECK_INTERVAL).await;
+            if let Some(Err(panic)) = lock(&self.receivers).try_join_next() {
+                return panic.into();
+            }
+
+            let probe = async { Ok(self.runtime().spawn(async {}).await?) };
+            if let Err(error) = knarr_handover::within(HANG_SECONDS, probe).await {
+                return error;
+            }
+        }
     }
 }
 
@@ -67,19 +119,19 @@ pub struct Ports {
 impl Drop for Threads {
     fn drop(&mut self) {
         // A Tokio runtime cannot be dropped on another runtime's thread.
-        let runtime = self.0.take();
+        let runtime = self.runtime.take();
         std::thread::spawn(|| drop(runtime)).join().ok();
     }
 }
 
-fn receiving(address: SocketAddr) -> io::Result<Arc<UdpSocket>> {
+fn receiving(address: SocketAddr) -> io::Result<OwnedFd> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_reuse_port(true)?;
     // A smaller buffer than requested is acceptable.
     socket.set_recv_buffer_size(SOCKET_BUFFER).ok();
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
-    Ok(Arc::new(UdpSocket::from_std(socket.into())?))
+    Ok(socket.into())
 }
 
 fn listening(address: SocketAddr) -> io::Result<TcpListener> {

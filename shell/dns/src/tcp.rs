@@ -1,17 +1,18 @@
 //! DNS over TCP: two bytes of length before each message (RFC 7766).
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_dns_core::Query;
+use knarr_handover::Listener;
+use knarr_pool::Pool;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::answerer::Answerer;
-use crate::pool::Pool;
 
 /// The time in which a client must send a query, or read a response.
 const IDLE: Duration = Duration::from_secs(10);
@@ -43,8 +44,12 @@ pub(crate) async fn exchange(query: &Query, server: SocketAddr) -> io::Result<Ve
     read(&mut stream).await
 }
 
-pub(crate) async fn serve(answerer: Arc<Answerer>, listener: TcpListener) {
-    let slots = Pool::new("DNS connections of a client; closing new ones", MAX_CONNECTIONS);
+pub(crate) fn pool() -> Pool<IpAddr> {
+    Pool::new("dns_connections", "DNS connections of a client; closing new ones", MAX_CONNECTIONS)
+}
+
+pub(crate) async fn serve(answerer: Arc<Answerer>, listener: Listener) {
+    let slots = &answerer.connections;
     loop {
         match listener.accept().await {
             Ok((stream, client)) => {

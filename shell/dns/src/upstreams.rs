@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use knarr_dns_core::{Query, UpstreamHealth, kind};
 use knarr_pki::{Trust, client_config};
+use knarr_pool::Pool;
 use knarr_sync::lock;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use crate::pool::Pool;
 use crate::resolvers::Server;
 use crate::tcp;
 use crate::tls::TlsServers;
@@ -41,7 +41,11 @@ impl Upstreams {
             tls: tls.map_or_else(OnceLock::new, |tls| Some(tls).into()),
             health: Mutex::default(),
             started: Instant::now(),
-            in_flight: Pool::new("DNS queries to an upstream server; skipping it", MAX_QUERIES),
+            in_flight: Pool::new(
+                "dns_upstream_queries",
+                "DNS queries to an upstream server; skipping it",
+                MAX_QUERIES,
+            ),
         }
     }
 

@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use knarr_gateway::{Capacity, Config, Current, Model, Sockets, has_certificate, read_key_pair};
+use knarr_gateway::{
+    Capacity, Config, Current, Listeners, Model, Sockets, has_certificate, read_key_pair,
+};
 use knarr_gateway_core::Kind;
 use knarr_reconcile_core::Change;
 use rustls::pki_types::ServerName;
@@ -122,8 +124,10 @@ fn serve(dir: &Path) -> Outcome<()> {
         current.store(Arc::new(model.router()));
         let capacity = Capacity { descriptors: 4096, memory_bytes: 1 << 30 };
         let mut sockets = Sockets::new(current, &[], capacity);
-        let taken = sockets.follow().await;
-        assert!(taken.is_empty(), "ports are taken: {taken:?}");
+        let mut listeners = Listeners::default();
+        listeners.follow(&model.router());
+        assert!(listeners.taken.is_empty(), "ports are taken: {:?}", listeners.taken);
+        sockets.serve(&listeners.bound).await.expect("the workers start");
         std::future::pending::<()>().await;
     });
     Ok(())

@@ -1,14 +1,11 @@
 //! The gateway's part in automatic certificates: follows the account's thumbprint, and answers
 //! HTTP-01 challenges.
 
-use std::sync::Arc;
-
 use http::{HeaderValue, Response};
 use http_body_util::{Either, Full};
 use knarr_acme_core::{ORDER_LOG, OrderLog};
-use knarr_client::Client;
 use knarr_gateway_core::{Challenges, HttpsRedirect, Kind, Rule, normalised};
-use knarr_informer::{Scope, reflect};
+use knarr_informer::{Scope, Source};
 use knarr_reconcile_core::Change;
 use tokio::sync::{mpsc, watch};
 
@@ -16,7 +13,7 @@ use crate::Current;
 use crate::proxy::ResponseBody;
 
 /// Sends each new thumbprint. A deleted order log changes nothing, since the account stays.
-pub(crate) async fn follow_thumbprint(client: Client, thumbprint: watch::Sender<String>) {
+pub(crate) async fn follow_thumbprint(source: Source, thumbprint: watch::Sender<String>) {
     let (send, mut changes) = mpsc::channel(1);
     let scope = Scope::object(Kind::ConfigMap.resource(), ORDER_LOG.0, ORDER_LOG.1);
     let follow = async {
@@ -27,7 +24,7 @@ pub(crate) async fn follow_thumbprint(client: Client, thumbprint: watch::Sender<
             }
         }
     };
-    tokio::join!(reflect(client, scope, Arc::default(), send), follow);
+    tokio::join!(source(scope, send), follow);
 }
 
 /// The response to a challenge of knarr's own order. A rule for challenges, as cert-manager

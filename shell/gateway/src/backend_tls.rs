@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use knarr_gateway_core::{AltName, BackendTls, Redacted};
 use knarr_pki::{Roots, ServerPolicy, client_config_with_policy};
@@ -88,7 +88,7 @@ impl Verifier {
     fn new(wanted: &BackendTls) -> Self {
         let mut roots = Roots::from_readable(&wanted.authorities);
         if wanted.authorities.is_empty() && !wanted.skips_verification {
-            roots = roots.with_system();
+            roots = SYSTEM_ROOTS.clone();
         }
         Self { roots, names: wanted.names.clone(), accepts_any: wanted.skips_verification }
     }
@@ -110,6 +110,13 @@ impl Verifier {
         let is_it = self.names.iter().any(has);
         is_it.then_some(()).ok_or(CertificateError::NotValidForName.into())
     }
+}
+
+static SYSTEM_ROOTS: LazyLock<Roots> = LazyLock::new(|| Roots::from_readable("").with_system());
+
+/// Reads the system's CAs now, for a process that cannot later.
+pub(crate) fn load_system_roots() {
+    LazyLock::force(&SYSTEM_ROOTS);
 }
 
 fn has_uri(certificate: &CertificateDer<'_>, wanted: &str) -> bool {

@@ -1,14 +1,10 @@
-//! Watches and writes the ConfigMap that records the owner of each hostname.
+//! Writes the ConfigMap that records the owner of each hostname.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_api_core::{ApiRequest, Reason, Resource};
+use knarr_api_core::{ApiRequest, Reason};
 use knarr_client::Client;
-use knarr_gateway_core::{Kind, Model, RECORD};
-use knarr_informer::{Scope, reflect};
-use knarr_reconcile_core::Change;
-use tokio::sync::mpsc;
+use knarr_gateway_core::Model;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::warn;
@@ -19,11 +15,9 @@ use crate::KeyPair;
 /// recorded time to arrive, so that it is not mistaken for a released one.
 const DELAY: Duration = Duration::from_secs(1);
 
-/// The watch of the record, and its next write.
+/// The next write of the record.
 pub(crate) struct Recorder {
     client: Client,
-    items: mpsc::Receiver<(Resource, Change)>,
-    _reflector: JoinSet<()>,
     /// At most one write is in flight.
     writes: JoinSet<()>,
     due: Option<Instant>,
@@ -31,11 +25,7 @@ pub(crate) struct Recorder {
 
 impl Recorder {
     pub(crate) fn new(client: Client) -> Self {
-        let (send, items) = mpsc::channel(1);
-        let scope = Scope::object(Kind::ConfigMap.resource(), RECORD.0, RECORD.1);
-        let mut reflector = JoinSet::new();
-        reflector.spawn(reflect(client.clone(), scope, Arc::default(), send));
-        Self { client, items, _reflector: reflector, writes: JoinSet::new(), due: None }
+        Self { client, writes: JoinSet::new(), due: None }
     }
 
     /// Waits for one event and handles it. Cancel safe.
@@ -43,11 +33,6 @@ impl Recorder {
         let is_wanted = self.writes.is_empty() && model.has_unrecorded_claims();
         self.due = is_wanted.then(|| self.due.unwrap_or_else(|| Instant::now() + DELAY));
         tokio::select! {
-            Some((_, change)) = self.items.recv() => {
-                if let Err(error) = model.apply_record(&change) {
-                    warn!(%error, "failed to read the hostname claims");
-                }
-            }
             Some(_) = self.writes.join_next() => {}
             () = tokio::time::sleep_until(self.due.unwrap_or_else(Instant::now)), if is_wanted => {
                 self.due = None;

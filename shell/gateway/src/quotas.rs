@@ -36,7 +36,6 @@ static FULL_POOLS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// A message for each pool that has logged a refusal since the last call. None names a client.
-#[cfg_attr(not(test), expect(dead_code, reason = "no Event is recorded for these yet"))]
 pub(crate) fn take_full_pools() -> Vec<String> {
     std::mem::take(&mut *lock(&FULL_POOLS)).into_iter().collect()
 }

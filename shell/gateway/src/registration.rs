@@ -75,7 +75,8 @@ impl Registration {
             }
         };
         if let Err(error) = within(WITHDRAW_TIMEOUT, attempts).await {
-            warn!(%error, "failed to deregister the gateway; the other gateways will remove it");
+            // Without another server, the API has ended by now.
+            info!(%error, "the gateway stays registered until another gateway removes it");
         }
     }
 }

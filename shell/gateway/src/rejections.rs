@@ -1,4 +1,5 @@
-//! Records a Warning Event for an Ingress whose body size limit or timeout has ended a request.
+//! Records Warning Events: for the gateway's Service when a pool is full, and for an Ingress whose
+//! body size limit or timeout has ended a request.
 //! Only the client sees that otherwise: the backend gets no request, or no error.
 //!
 //! Anyone can cause such requests, so an Ingress gets at most one Event a minute for each reason,
@@ -9,19 +10,22 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use knarr_api_core::ObjectKey;
+use knarr_api_core::names::dns1123_subdomain;
 use knarr_client::Client;
-use knarr_gateway_core::{Kind, RouteName};
+use knarr_gateway_core::{Kind, RouteName, gateway_service};
 use knarr_informer::Recorder;
 use knarr_json_core::json;
 use knarr_reconcile_core::{Event, EventKind, EventSource};
 use knarr_sync::lock;
-use tokio::sync::Notify;
+use serde::{Deserialize, Serialize};
 
 use crate::exchange::TIMED_OUT;
 use crate::proxy::Refusal;
 use crate::upload::TOO_LARGE;
 
 const INTERVAL: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_secs(1);
+const MAX_MESSAGE_BYTES: usize = 256;
 /// The limit on the Events of one interval.
 const MAX_PENDING: usize = 100;
 /// Each refusal with the reason and the message of its Event.
@@ -30,41 +34,93 @@ const EVENTS: [(Refusal, &str, &str); 2] = [
     (TIMED_OUT, "BackendTimeout", "A request got status 504: the backend exceeded a timeout"),
 ];
 
-/// An Ingress, and an index of [`EVENTS`].
-type Rejection = (Arc<RouteName>, usize);
+#[derive(PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) enum Rejection {
+    /// `event` is an index of [`EVENTS`].
+    Request {
+        namespace: String,
+        ingress: String,
+        event: usize,
+    },
+    FullPool {
+        message: String,
+    },
+}
+
+impl Rejection {
+    /// The object, the reason and the message; `None` if the proxy's process has sent nonsense.
+    fn describe(&self) -> Option<(Kind, ObjectKey, &'static str, &str)> {
+        match self {
+            Self::Request { namespace, ingress, event } => {
+                dns1123_subdomain(namespace).and(dns1123_subdomain(ingress)).ok()?;
+                let (_, reason, message) = EVENTS.get(*event)?;
+                Some((Kind::Ingress, ObjectKey::new(namespace, ingress), reason, message))
+            }
+            Self::FullPool { message } => {
+                let key = ObjectKey::new(gateway_service::NAMESPACE, gateway_service::NAME);
+                let described = (Kind::Service, key, "GatewayOverloaded", &**message);
+                (message.len() <= MAX_MESSAGE_BYTES).then_some(described)
+            }
+        }
+    }
+}
 
 static PENDING: LazyLock<Mutex<HashSet<Rejection>>> = LazyLock::new(Mutex::default);
-static ADDED: Notify = Notify::const_new();
 
 /// Notes that the gateway has answered a request of a route itself.
 pub(crate) fn note(route: Option<&Arc<RouteName>>, refusal: Refusal) {
-    let at = EVENTS.iter().position(|(known, ..)| *known == refusal);
-    if let Some((route, at)) = route.filter(|route| route.kind == "Ingress").zip(at) {
-        let mut pending = lock(&PENDING);
-        if pending.len() < MAX_PENDING && pending.insert((route.clone(), at)) {
-            ADDED.notify_one();
-        }
+    let event = EVENTS.iter().position(|(known, ..)| *known == refusal);
+    if let Some((route, event)) = route.filter(|route| route.kind == "Ingress").zip(event) {
+        let namespace = route.namespace.to_string();
+        extend(vec![Rejection::Request { namespace, ingress: route.name.to_string(), event }]);
     }
+}
+
+/// Adds to the pending rejections, as far as there is room.
+pub(crate) fn extend(rejections: Vec<Rejection>) {
+    let mut pending = lock(&PENDING);
+    let room = MAX_PENDING - pending.len();
+    pending.extend(rejections.into_iter().filter(|it| it.describe().is_some()).take(room));
+}
+
+/// The rejections since the last call.
+pub(crate) fn take() -> Vec<Rejection> {
+    let full_pools = crate::quotas::take_full_pools().into_iter();
+    let full_pools = full_pools.map(|message| Rejection::FullPool { message });
+    full_pools.chain(lock(&PENDING).drain()).collect()
 }
 
 /// Records the Events until it is cancelled.
 pub(crate) async fn record(client: Client) {
     let (recorder, _task) = Recorder::start();
     loop {
-        ADDED.notified().await;
-        let pending = std::mem::take(&mut *lock(&PENDING));
-        for (route, at) in pending {
-            let (resource, (_, reason, message)) = (Kind::Ingress.resource(), EVENTS[at]);
-            let key = ObjectKey::new(&*route.namespace, &*route.name);
+        let pending = take();
+        for rejection in &pending {
             // An Event is not worth a retry: the next such request causes another.
-            let Ok(live) = client.get(resource, &key).await else { continue };
-            let regarding = json!({"apiVersion": resource.api_version, "kind": route.kind,
-                "namespace": route.namespace, "name": route.name, "uid": live["metadata"]["uid"]});
-            let (reason, message) = (reason.into(), message.into());
-            let event = Event { kind: EventKind::Warning, reason, message, regarding };
-            let source = EventSource { component: "gateway", host: String::new() };
-            recorder.record(&client, source, event);
+            if let Some(event) = event(&client, rejection).await {
+                let source = EventSource { component: "gateway", host: String::new() };
+                recorder.record(&client, source, event);
+            }
         }
-        tokio::time::sleep(INTERVAL).await;
+
+        tokio::time::sleep(if pending.is_empty() { POLL } else { INTERVAL }).await;
     }
+}
+
+async fn event(client: &Client, rejection: &Rejection) -> Option<Event> {
+    let (kind, ObjectKey { namespace, name }, reason, message) = rejection.describe()?;
+
+    // The gateway may list Services, but not get one.
+    let by_name = format!("fieldSelector=metadata.name%3D{name}");
+    let list = client.list(kind.resource(), &namespace, &by_name).await.ok()?;
+    let uid = list["items"][0]["metadata"]["uid"].as_str()?;
+
+    let regarding = json!({"apiVersion": kind.resource().api_version, "kind": kind.name(),
+        "namespace": namespace, "name": name, "uid": uid});
+    Some(Event {
+        kind: EventKind::Warning,
+        reason: reason.into(),
+        message: message.into(),
+        regarding,
+    })
 }

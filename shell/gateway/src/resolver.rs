@@ -11,6 +11,7 @@ use knarr_sync::lock;
 use tokio::sync::watch;
 
 use crate::proxy::Refusal;
+use crate::proxy_process::lookups;
 use crate::quotas::{Holder, Quota, Slot};
 
 /// How long addresses are reused.
@@ -63,8 +64,7 @@ impl Resolver {
             let slot = self.quota.acquire(Holder::Namespace(namespace))?;
             let ((send, lookup), name) = (watch::channel(None), host.to_owned());
             tokio::spawn(async move {
-                let found = tokio::net::lookup_host((name, 0)).await;
-                send.send_replace(Some(found.into_iter().flatten().map(|it| it.ip()).collect()));
+                send.send_replace(Some(lookups::lookup(name).await));
             });
             known.insert(host.into(), Entry { began: Instant::now(), lookup, _slot: slot });
         }

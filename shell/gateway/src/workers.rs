@@ -1,8 +1,8 @@
 //! Worker threads. A connection and all its work stay on one thread, so a request never waits for
 //! another thread.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use tokio::runtime::{Builder, Handle};
@@ -13,7 +13,9 @@ use crate::quotas::Quotas;
 
 /// The number of worker threads.
 pub(crate) fn count() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
+    // A confined process cannot read its CPU quota again.
+    static COUNT: OnceLock<usize> = OnceLock::new();
+    *COUNT.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from))
 }
 
 struct Worker {
@@ -54,6 +56,14 @@ impl Workers {
         let next = self.next.fetch_add(1, Ordering::Relaxed);
         let worker = &self.all[next % self.all.len()];
         worker.runtime.spawn(task(worker.pool.clone()));
+    }
+
+    /// Returns once each thread has run a task.
+    pub(crate) async fn probe(&self) -> std::io::Result<()> {
+        for worker in &self.all {
+            worker.runtime.spawn(async {}).await?;
+        }
+        Ok(())
     }
 
     /// Stops the threads, cancelling their tasks.

@@ -13,8 +13,8 @@ use jiff::Timestamp;
 pub use knarr_reconcile_core::Subset;
 pub use known_servers::KnownServers;
 pub use recorder::{Recorder, RecorderTask};
-pub use reflector::{Restart, Scope, reflect};
-pub use shared::Informers;
+pub use reflector::{ENDPOINT_SLICES, Restart, Scope, Sender, reflect};
+pub use shared::{Informers, Source};
 
 /// The wall clock.
 #[must_use]

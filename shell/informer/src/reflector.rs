@@ -10,13 +10,15 @@ use knarr_reconcile_core::{Change, Cursor, WatchItem};
 use tokio::sync::{Notify, mpsc};
 use tracing::warn;
 
-pub(crate) const ENDPOINT_SLICES: Resource = Resource::new("discovery.k8s.io/v1", "endpointslices");
+/// The resource of EndpointSlices.
+pub const ENDPOINT_SLICES: Resource = Resource::new("discovery.k8s.io/v1", "endpointslices");
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LAST_RETRY: Duration = Duration::from_secs(10);
 /// A watch that the server closes sooner than this counts as failed.
 const SHORTEST_WATCH: Duration = Duration::from_secs(1);
 
-pub(crate) type Sender = mpsc::Sender<(Resource, Change)>;
+/// Receives the changes of a watch.
+pub type Sender = mpsc::Sender<(Resource, Change)>;
 
 /// The resource and selector of a watch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,10 +2,12 @@
 //! [`Scope`], for any number of subscribers. [`SharedCache`] decides what each receives.
 
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
 
+use knarr_api_core::Resource;
 use knarr_client::Client;
-use knarr_reconcile_core::{SharedCache, SubscriberId, Subset};
+use knarr_reconcile_core::{Change, SharedCache, SubscriberId, Subset};
 use knarr_sync::lock;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -16,18 +18,49 @@ use crate::reflector::{Scope, Sender, reflect};
 /// The capacity of the channel between a reflector and its cache.
 const MAX_ITEMS: usize = 64;
 
+/// Streams the changes of a scope until the receiver is dropped, as [`reflect`] does.
+pub type Source =
+    Arc<dyn Fn(Scope, Sender) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
+
 /// The shared informers of one identity; clones share them. An informer starts with its first
 /// subscriber and stops with its last.
 #[derive(Clone)]
 pub struct Informers {
     client: Client,
+    source: Source,
     running: Arc<Mutex<BTreeMap<Scope, Weak<Informer>>>>,
 }
 
 impl Informers {
     /// Informers that watch with this client's credentials.
     pub fn new(client: Client) -> Self {
-        Self { client, running: Arc::default() }
+        Self::with_source(client.clone(), Self::reflectors(client))
+    }
+
+    /// Informers that get their objects from `source`.
+    pub fn with_source(client: Client, source: Source) -> Self {
+        Self { client, source, running: Arc::default() }
+    }
+
+    /// The usual source.
+    pub fn reflectors(client: Client) -> Source {
+        Arc::new(move |scope, send| {
+            Box::pin(reflect(client.clone(), scope.coalescing_slices(), Arc::default(), send))
+        })
+    }
+
+    /// The list that a new subscriber would get, for each informer that has synced.
+    pub fn lists(&self) -> Vec<(Resource, Vec<Change>)> {
+        let list = |(scope, informer): (&Scope, &Weak<Informer>)| {
+            let informer = informer.upgrade()?;
+            let mut cache = lock(&informer.cache);
+
+            let id = cache.subscribe(Subset::All);
+            let changes: Vec<Change> = std::iter::from_fn(|| cache.poll(id)).collect();
+            cache.unsubscribe(id);
+            (!changes.is_empty()).then_some((scope.resource, changes))
+        };
+        lock(&self.running).iter().filter_map(list).collect()
     }
 
     /// The client that opens the watches.
@@ -75,7 +108,7 @@ impl Informers {
     fn informer(&self, scope: Scope) -> Arc<Informer> {
         let mut running = lock(&self.running);
         running.get(&scope).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let informer = Arc::new(Informer::start(self.client.clone(), scope.clone()));
+            let informer = Arc::new(Informer::start(&self.source, scope.clone()));
             running.insert(scope, Arc::downgrade(&informer));
             informer
         })
@@ -90,12 +123,12 @@ struct Informer {
 }
 
 impl Informer {
-    fn start(client: Client, scope: Scope) -> Self {
+    fn start(source: &Source, scope: Scope) -> Self {
         let (send, mut items) = mpsc::channel(MAX_ITEMS);
         let (notify, changed) = watch::channel(());
         let cache = Arc::<Mutex<SharedCache>>::default();
         let (filled, mut tasks) = (cache.clone(), JoinSet::new());
-        tasks.spawn(reflect(client, scope.coalescing_slices(), Arc::default(), send));
+        tasks.spawn(source(scope, send));
         tasks.spawn(async move {
             while let Some((resource, change)) = items.recv().await {
                 let handled = lock(&filled).handle(change);

@@ -5,19 +5,23 @@
 //! to the Service's cluster IP. TCP only.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
+use std::{fmt, io};
 
 use knarr_api_core::Resource;
+use knarr_handover::{Listener, Phase};
 use knarr_informer::{Informers, Recorder, Scope};
-pub use knarr_kube_proxy_core::loopback::Network;
-use knarr_kube_proxy_core::loopback::{Services, Targets};
+use knarr_kube_proxy_core::loopback::{Network, Services, Targets};
 use knarr_net::listen_on_host;
+use knarr_pool::{Pool, Slot};
 use knarr_reconcile_core::EventSource;
+use rustix::net::sockopt;
+use rustix::process::getrlimit;
+use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -29,6 +33,8 @@ const BACKLOG: u32 = 1024;
 /// Delay after a failed `accept`, for example when out of file descriptors.
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const BIND_RETRY: Duration = Duration::from_secs(5);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// The least time between two warnings about one port.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const NO_TARGET: &str = "no Ingress, Gateway, LoadBalancer Service or node port has this port";
@@ -36,10 +42,24 @@ const NO_TARGET: &str = "no Ingress, Gateway, LoadBalancer Service or node port 
 /// `None` until the Services have been listed.
 type CurrentTargets = watch::Receiver<Option<Targets>>;
 
+/// The limit of connections, each of which has 16 KiB of buffers and two descriptors. Half of the
+/// process's descriptors are left to DNS.
+static MAX_CONNECTIONS: LazyLock<usize> = LazyLock::new(|| {
+    let descriptors = getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
+    (descriptors / 4).min(16_384) as usize
+});
+static CONNECTIONS: LazyLock<Pool<IpAddr>> = LazyLock::new(|| {
+    let name = "connections to published ports; closing new ones";
+    Pool::new("published_connections", name, *MAX_CONNECTIONS)
+});
+
 /// A port of `--publish`.
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct Published {
-    /// Its sockets on the host.
-    pub listeners: Vec<TcpListener>,
+    /// The host's address; `None` for the loopback addresses.
+    pub address: Option<IpAddr>,
+    /// The host's port.
+    pub host_port: u16,
     /// The port of a Service or of the gateway.
     pub port: u16,
     /// The node whose host port gets the connections if neither has the port.
@@ -47,15 +67,81 @@ pub struct Published {
 }
 
 /// The proxy's configuration.
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Config {
     /// The ports of `--publish`.
     pub published: Vec<Published>,
-    /// Whose network namespace the node is in.
-    pub network: Network,
-    /// The address of a gateway in that namespace.
+    /// Whether the node is in a network namespace of its own, and not in the host's.
+    pub is_rootless: bool,
+    /// The address of a gateway in the node's namespace.
     pub gateway: Option<IpAddr>,
     /// Its ports that get a listener even before it binds them.
     pub gateway_ports: Vec<u16>,
+}
+
+/// Why a port of `--publish` cannot be bound.
+#[derive(Debug)]
+pub struct BindError {
+    /// The address on the host.
+    pub address: SocketAddr,
+    port: u16,
+    /// The kernel's error.
+    pub cause: io::Error,
+}
+
+impl std::error::Error for BindError {}
+
+impl fmt::Display for BindError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { address, port, cause } = self;
+        let remedy = match cause.kind() {
+            io::ErrorKind::PermissionDenied => {
+                "without root, use a port from 1024, or lower net.ipv4.ip_unprivileged_port_start"
+            }
+            io::ErrorKind::AddrInUse => "stop the program that uses it, or choose another port",
+            _ => "choose an address of this machine",
+        };
+        write!(f, "--publish {address}:{port}: failed to listen on {address}: {cause}; {remedy}")
+    }
+}
+
+impl Config {
+    fn network(&self) -> Network {
+        if self.is_rootless { Network::Private } else { Network::Host }
+    }
+
+    /// Binds the ports of `--publish`.
+    pub fn bind(self) -> Proxy {
+        let listeners = self.published.iter().map(|it| it.bind(self.network())).collect();
+        Proxy { config: self, listeners }
+    }
+}
+
+impl Published {
+    fn bind(&self, network: Network) -> Result<Vec<Listener>, BindError> {
+        let ip = self.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        let address = SocketAddr::new(ip, self.host_port);
+
+        let listeners = match self.address {
+            Some(_) => Listener::open(address, listen_on_host).map(|listener| vec![listener]),
+            None => listen_on_loopback(self.host_port, network),
+        };
+        listeners.map_err(|cause| BindError { address, port: self.port, cause })
+    }
+
+    /// Forwards the port as soon as it can be bound.
+    async fn retry(self, network: Network, forwarder: Forwarder) {
+        let listeners = loop {
+            tokio::time::sleep(BIND_RETRY).await;
+            if let Ok(listeners) = self.bind(network) {
+                break listeners;
+            }
+        };
+
+        let mut tasks = JoinSet::new();
+        forwarder.spawn(listeners, &mut tasks);
+        tasks.join_all().await;
+    }
 }
 
 /// Only a private network uses the supervisor: its child nodes listen in their own namespaces.
@@ -70,12 +156,11 @@ fn listen(address: SocketAddr, network: Network) -> io::Result<TcpListener> {
 }
 
 /// Listens on the host's 127.0.0.1 and, where it exists, `[::1]`.
-///
-/// # Errors
-/// The IPv4 port cannot be bound.
-pub fn listen_on_loopback(port: u16, network: Network) -> io::Result<Vec<TcpListener>> {
-    let first = listen((Ipv4Addr::LOCALHOST, port).into(), network)?;
-    let second = listen((Ipv6Addr::LOCALHOST, port).into(), network).inspect_err(|error| {
+fn listen_on_loopback(port: u16, network: Network) -> io::Result<Vec<Listener>> {
+    let open = |ip: IpAddr| Listener::open((ip, port).into(), |address| listen(address, network));
+
+    let first = open(Ipv4Addr::LOCALHOST.into())?;
+    let second = open(Ipv6Addr::LOCALHOST.into()).inspect_err(|error| {
         if error.kind() == io::ErrorKind::AddrInUse {
             warn!(port, %error, "failed to listen on [::1]; use 127.0.0.1 instead of localhost");
         }
@@ -83,53 +168,107 @@ pub fn listen_on_loopback(port: u16, network: Network) -> io::Result<Vec<TcpList
     Ok([first].into_iter().chain(second).collect())
 }
 
-/// Forwards connections until shutdown.
-pub async fn run(
-    informers: Informers,
+/// A proxy that is not running yet.
+pub struct Proxy {
     config: Config,
-    node_name: String,
-    mut shutdown: watch::Receiver<bool>,
-) {
-    let Config { published, network, gateway, gateway_ports } = config;
-    let (recorder, _recording) = Recorder::start();
-    let source = EventSource { component: "kube-proxy", host: node_name };
-    let (send, mut items) = mpsc::channel(MAX_ITEMS);
-    let mut tasks = JoinSet::new();
-    tasks.spawn(informers.subscribe(Scope::all(SERVICES), send));
-    let listeners = published.iter().flat_map(|it| &it.listeners);
-    let addresses = listeners.filter_map(|listener| listener.local_addr().ok());
-    let covers_loopback = |at: &SocketAddr| at.ip().is_unspecified() || at.ip().is_loopback();
-    let own: BTreeSet<u16> = addresses.filter(covers_loopback).map(|at| at.port()).collect();
-    let (targets, nodes) = (watch::Sender::new(None), published.iter().filter_map(|it| it.node));
-    let nodes: Vec<IpAddr> = nodes.collect();
-    for Published { listeners, port, node } in published {
-        let forwarder = Forwarder::new(port, targets.subscribe());
-        Forwarder { node, nodes: nodes.clone(), ..forwarder }.spawn(listeners, &mut tasks);
+    /// Those of each published port.
+    listeners: Vec<Result<Vec<Listener>, BindError>>,
+}
+
+impl Proxy {
+    /// The first published port that is not bound. [`Self::run`] retries those.
+    pub fn error(&self) -> Option<&BindError> {
+        self.listeners.iter().find_map(|listeners| listeners.as_ref().err())
     }
-    let (mut services, mut automatic) = (Services::default(), AutomaticPorts::default());
-    let held = gateway_ports.into_iter().filter(|port| !own.contains(port));
-    let held: Targets =
-        held.filter_map(|port| Some((port, SocketAddr::new(gateway?, port)))).collect();
-    // Failures are reported once the Services are known.
-    automatic.follow(held.clone(), network);
-    automatic.failed.clear();
-    loop {
+
+    /// Forwards connections until it stops, or has drained. Signals `ready` once it accepts them.
+    pub async fn run(
+        self,
+        informers: Informers,
+        node_name: String,
+        ready: oneshot::Sender<()>,
+        phase: watch::Receiver<Phase>,
+    ) {
         tokio::select! {
-            Some((_, change)) = items.recv() => {
-                services.apply(change);
-                if services.synced && items.is_empty() {
-                    let mut wanted = held.clone();
-                    wanted.extend(services.automatic(network, gateway));
-                    wanted.retain(|port, _| !own.contains(port));
-                    for (port, error) in automatic.follow(wanted, network) {
-                        let event = services.bind_failure(port, &error.to_string());
-                        warn!(port, "{}", event.message);
-                        recorder.record(informers.client(), source.clone(), event);
-                    }
-                    targets.send_replace(Some(services.published(gateway)));
+            () = self.follow_services(informers, node_name, ready, phase.clone()) => {}
+            _ = Phase::Draining.reached(&phase) => {}
+        }
+
+        tokio::select! {
+            () = CONNECTIONS.drained() => {}
+            _ = Phase::Stopping.reached(&phase) => {}
+        }
+    }
+
+    /// The ports of the loopback that `--publish` has.
+    fn published_on_loopback(&self) -> BTreeSet<u16> {
+        let addresses =
+            self.listeners.iter().flatten().flatten().filter_map(|it| it.local_addr().ok());
+        let covers_loopback = |at: &SocketAddr| at.ip().is_unspecified() || at.ip().is_loopback();
+        addresses.filter(covers_loopback).map(|at| at.port()).collect()
+    }
+
+    async fn follow_services(
+        self,
+        informers: Informers,
+        node_name: String,
+        ready: oneshot::Sender<()>,
+        mut phase: watch::Receiver<Phase>,
+    ) {
+        let own = self.published_on_loopback();
+        let network = self.config.network();
+        let Config { published, gateway, gateway_ports, .. } = self.config;
+        let (recorder, _recording) = Recorder::start();
+        let source = EventSource { component: "kube-proxy", host: node_name };
+
+        let (send, mut items) = mpsc::channel(MAX_ITEMS);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(informers.subscribe(Scope::all(SERVICES), send));
+
+        let targets = watch::Sender::new(None);
+        let nodes: Vec<IpAddr> = published.iter().filter_map(|it| it.node).collect();
+        for (published, listeners) in published.into_iter().zip(self.listeners) {
+            let forwarder = Forwarder::new(published.port, targets.subscribe());
+            let forwarder = Forwarder { node: published.node, nodes: nodes.clone(), ..forwarder };
+            match listeners {
+                Ok(listeners) => forwarder.spawn(listeners, &mut tasks),
+                Err(error) => {
+                    warn!("{error}; will retry");
+                    tasks.spawn(published.retry(network, forwarder));
                 }
             }
-            () = async { drop(shutdown.wait_for(|shutdown| *shutdown).await) } => return,
+        }
+
+        let to_gateway = |port: u16| Some((port, SocketAddr::new(gateway?, port)));
+        let held: Targets = gateway_ports.into_iter().filter_map(to_gateway).collect();
+        let mut services = Services::default();
+        let mut automatic = AutomaticPorts::default();
+        let mut ready = Some(ready);
+
+        loop {
+            tokio::select! {
+                Some((_, change)) = items.recv() => services.apply(change),
+                // The predecessor may have freed a port.
+                Ok(()) = phase.changed() => {}
+                else => return,
+            }
+            if !services.synced || !items.is_empty() {
+                continue;
+            }
+
+            let mut wanted = held.clone();
+            wanted.extend(services.automatic(network, gateway));
+            wanted.retain(|port, _| !own.contains(port));
+            for (port, error) in automatic.follow(wanted, network) {
+                let event = services.bind_failure(port, &error.to_string());
+                warn!(port, "{}", event.message);
+                recorder.record(informers.client(), source.clone(), event);
+            }
+
+            targets.send_replace(Some(services.published(gateway)));
+            if let Some(ready) = ready.take() {
+                ready.send(()).ok();
+            }
         }
     }
 }
@@ -184,17 +323,24 @@ impl Forwarder {
         Self { port, targets, node: None, nodes: Vec::new(), last_warning: Mutex::default() }
     }
 
-    fn spawn(self, listeners: Vec<TcpListener>, tasks: &mut JoinSet<()>) {
+    fn spawn(self, listeners: Vec<Listener>, tasks: &mut JoinSet<()>) {
         let this = Arc::new(self);
         for listener in listeners {
             tasks.spawn(this.clone().accept(listener));
         }
     }
 
-    async fn accept(self: Arc<Self>, listener: TcpListener) {
+    async fn accept(self: Arc<Self>, listener: Listener) {
+        // Until the Services are listed, connections wait in the queue, or go to a predecessor.
+        self.targets.clone().wait_for(Option::is_some).await.ok();
+
         loop {
             match listener.accept().await {
-                Ok((stream, _)) => drop(tokio::spawn(self.clone().forward(stream))),
+                Ok((stream, client)) => {
+                    if let Some(slot) = CONNECTIONS.acquire(client.ip(), *MAX_CONNECTIONS / 4 * 3) {
+                        tokio::spawn(self.clone().forward(stream, slot));
+                    }
+                }
                 Err(error) => {
                     self.report(&error).await;
                     tokio::time::sleep(ACCEPT_DELAY).await;
@@ -203,7 +349,7 @@ impl Forwarder {
         }
     }
 
-    async fn forward(self: Arc<Self>, mut from: TcpStream) {
+    async fn forward(self: Arc<Self>, mut from: TcpStream, _slot: Slot<IpAddr>) {
         let mut to = match self.connect(&from).await {
             Ok(to) => to,
             Err(error) => return self.report(&error).await,
@@ -214,10 +360,7 @@ impl Forwarder {
     }
 
     async fn connect(&self, from: &TcpStream) -> io::Result<TcpStream> {
-        let mut targets = self.targets.clone();
-        // Just after startup, the Services have not been listed yet.
-        let known = targets.wait_for(Option::is_some).await.ok();
-        let target = known.and_then(|known| known.as_ref()?.get(&self.port).copied());
+        let target = self.targets.borrow().as_ref().and_then(|all| all.get(&self.port).copied());
         // Without a Pod for the host port, a connection to the node may arrive here again.
         let (peer, local) = (from.peer_addr()?.ip(), from.local_addr()?.ip());
         let is_loop = peer == local && self.nodes.contains(&local.to_canonical());
@@ -228,6 +371,10 @@ impl Forwarder {
         let to = to.map_err(|error| io::Error::other(format!("{target}: {error}")))?;
         from.set_nodelay(true)?;
         to.set_nodelay(true)?;
+
+        // A client that has vanished would keep its slot for ever.
+        sockopt::set_socket_keepalive(from, true)?;
+        sockopt::set_tcp_keepidle(from, KEEPALIVE_IDLE)?;
         Ok(to)
     }
 
@@ -247,13 +394,13 @@ mod tests {
 
     use super::*;
 
-    async fn bind() -> TcpListener {
-        TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap()
+    fn bind() -> Listener {
+        Listener::open((Ipv4Addr::LOCALHOST, 0).into(), listen_on_host).unwrap()
     }
 
     #[tokio::test]
     async fn connection_waits_for_the_list_of_services_and_closes_without_a_target() {
-        let (proxy, backend, mut tasks) = (bind().await, bind().await, JoinSet::new());
+        let (proxy, backend, mut tasks) = (bind(), bind(), JoinSet::new());
         let (address, (publish, targets)) = (proxy.local_addr().unwrap(), watch::channel(None));
         Forwarder::new(80, targets).spawn(vec![proxy], &mut tasks);
         let mut client = TcpStream::connect(address).await.unwrap();
@@ -267,7 +414,7 @@ mod tests {
 
     #[tokio::test]
     async fn host_port_that_is_the_listener_itself_is_not_dialled() {
-        let (proxy, (_publish, targets)) = (bind().await, watch::channel(Some(Targets::new())));
+        let (proxy, (_publish, targets)) = (bind(), watch::channel(Some(Targets::new())));
         let at = proxy.local_addr().unwrap();
         let forwarder = Forwarder::new(at.port(), targets);
         let forwarder = Forwarder { node: Some(at.ip()), nodes: vec![at.ip()], ..forwarder };
@@ -278,7 +425,7 @@ mod tests {
 
     #[tokio::test]
     async fn taken_port_is_reported_once() {
-        let (holder, mut automatic) = (bind().await, AutomaticPorts::default());
+        let (holder, mut automatic) = (bind(), AutomaticPorts::default());
         let at = holder.local_addr().unwrap();
         let mut failures = || automatic.follow([(at.port(), at)].into(), Network::Host).len();
         assert_eq!([failures(), failures()], [1, 0]);

@@ -20,17 +20,16 @@ use std::time::Duration;
 use jiff::Timestamp;
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{ObjectKey, Reason};
-use knarr_dns::LookupLog;
+use knarr_data_plane_core::{LocalPod, LocalPods};
 use knarr_json_core::Value;
 use knarr_kubelet_core::config;
 use knarr_network_policy::DropLog;
 use knarr_oci_core::cri::{ContainerStatus, PodSandboxState, PodSandboxStatus};
 use knarr_pod_facts_core::{FileFacts, PodFacts, UnresolvedName};
-use knarr_pod_inspection_core::lookups::Lookups;
 use knarr_pod_inspection_core::text;
 use knarr_sync::lock;
 use knarr_typed_core::{Pod, Typed};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::containers::preserve_files;
@@ -50,11 +49,16 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_READERS: usize = 64;
 const MAX_NAMESPACE_READERS: usize = 2 * MAX_ACTIVE;
 
+/// A Pod's UID, and the receiver of its unresolved names with the times of their last failures.
+pub type LookupQuery = (String, oneshot::Sender<std::io::Result<Vec<(String, i64)>>>);
+
 /// The network components that contribute to Pod facts.
 #[derive(Clone, Debug, Default)]
 pub struct FactSources {
-    /// The failed lookups, if the node serves the cluster's DNS.
-    pub lookups: Option<Arc<LookupLog>>,
+    /// Receives each Pod's addresses before its containers start.
+    pub pods: Option<watch::Sender<LocalPods>>,
+    /// Answers with the failed lookups, if the node serves the cluster's DNS.
+    pub lookups: Option<mpsc::Sender<LookupQuery>>,
     /// The dropped connections, if the node enforces network policies.
     pub drops: Option<DropLog>,
     /// The cluster's Pod and Service ranges.
@@ -194,7 +198,7 @@ async fn collect(subject: &Subject<'_>) -> PodFacts {
     let mut facts = PodFacts::default();
     let unchecked = &mut facts.unchecked;
     facts.listeners = checked("listeners", listeners::of(subject).await, unchecked);
-    facts.unresolved = checked("unresolved names", unresolved(subject), unchecked);
+    facts.unresolved = checked("unresolved names", unresolved(subject).await, unchecked);
     facts.dropped = checked("dropped connections", drops::of(subject).await, unchecked);
     facts.containers = containers::of(subject, unchecked).await;
     let Some(redactor) = checked("names and paths", secrets::redactor(subject).await, unchecked)
@@ -223,7 +227,7 @@ fn without_texts(mut facts: PodFacts) -> PodFacts {
     facts
 }
 
-fn unresolved(subject: &Subject<'_>) -> Result<Vec<UnresolvedName>, String> {
+async fn unresolved(subject: &Subject<'_>) -> Result<Vec<UnresolvedName>, String> {
     let log = subject.node.config.facts.lookups.as_ref();
     let log = log.ok_or("the node does not run knarr's cluster DNS")?;
     if subject.has_host_network() {
@@ -235,31 +239,45 @@ fn unresolved(subject: &Subject<'_>) -> Result<Vec<UnresolvedName>, String> {
     if spec["dnsPolicy"] == "Default" || spec["dnsPolicy"] == "None" && !is_named {
         return Err("the Pod does not use the cluster's DNS".into());
     }
+
+    let (sender, answer) = oneshot::channel();
+    log.send((subject.uid().to_owned(), sender)).await.ok();
+    let names = answer.await.map_err(|_| "the node is stopping")?;
+    let names = names.map_err(|error| format!("failed to ask the node's DNS: {error}"))?;
+
     let since = secrets::known_since(subject) / 1_000_000_000;
-    let names = log.unresolved(subject.uid()).into_iter().filter(|(_, at)| *at >= since);
+    let names = names.into_iter().filter(|(_, at)| *at >= since);
     let time = |at| Timestamp::from_second(at).map(stamp).unwrap_or_default();
     Ok(names.map(|(name, at)| UnresolvedName { name, last_seen: time(at) }).collect())
 }
 
-/// Attributes the DNS queries from a Pod's current addresses to it.
-pub(crate) fn track_lookups(node: &Node, pod: &Pod, sandboxes: &[PodSandboxStatus]) {
-    let Some(log) = node.config.facts.lookups.as_ref().filter(|_| !config::host_network(pod))
-    else {
+/// Tells the data plane a Pod's current addresses.
+pub(crate) fn track_addresses(node: &Node, pod: &Pod, sandboxes: &[PodSandboxStatus]) {
+    let Some(pods) = node.config.facts.pods.as_ref().filter(|_| !config::host_network(pod)) else {
         return;
     };
     let ready = sandboxes.iter().filter(|sandbox| sandbox.state == PodSandboxState::Ready);
     let addresses = ready.flat_map(pod_status::addresses).filter_map(|it| it.parse().ok());
-    log.assign(uid(pod), addresses.collect(), || {
+
+    let describe = || {
         // Without the search list, failed lookups are only reported under their full names.
         let node_files = etc_files::NodeFiles::read(&node.config);
         let search = node_files.map(|files| files.sandbox_dns(&node.config, pod).searches);
-        Lookups::new(&search.unwrap_or_default(), &node.config.cluster_dns.domain)
-    });
+        LocalPod {
+            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+            name: pod.metadata.name.clone().unwrap_or_default(),
+            addresses: Vec::new(),
+            search: search.unwrap_or_default(),
+        }
+    };
+    pods.send_if_modified(|pods| pods.assign(uid(pod), addresses.collect(), describe));
 }
 
 /// Discards the records about a Pod that has left the node.
 pub(crate) fn forget(node: &Node, pod: &Pod) {
-    node.config.facts.lookups.iter().for_each(|log| log.forget(uid(pod)));
+    if let Some(pods) = &node.config.facts.pods {
+        pods.send_if_modified(|pods| pods.0.remove(uid(pod)).is_some());
+    }
     lock(&node.facts.preserved).remove(uid(pod));
 }
 

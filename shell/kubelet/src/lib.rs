@@ -72,7 +72,7 @@ pub use agent::{AgentError, Cri, ImageConfig, NodeConfig, run};
 pub use credential_providers::CredentialProviderConfig;
 pub use disk_health::DISK_CHECK_FILE;
 pub use docker_config::node_credentials;
-pub use facts::FactSources;
+pub use facts::{FactSources, LookupQuery};
 pub use image_peers::ImagePeers;
 pub use knarr_kubelet_core::cloud_provider::CloudConfig;
 pub use knarr_kubelet_core::cpu_manager::CpuManagerConfig;

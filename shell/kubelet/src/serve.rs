@@ -238,7 +238,9 @@ impl Server {
             }
             "metrics" => {
                 let pods = local_pods(&self.pods).await.unwrap_or_default();
-                let page = |stats: &NodeStats| metrics::page(&self.node, &pods, stats);
+                let data_plane = knarr_metrics::of_data_plane(knarr_metrics::data_plane::ALL).await;
+                let page =
+                    |stats: &NodeStats| metrics::page(&self.node, &pods, stats) + &data_plane;
                 typed(TEXT, self.stats(Detail::Claims, page).await)
             }
             "metrics/slis" => typed(TEXT, answer(200, slis_page())),

@@ -195,7 +195,7 @@ impl Worker {
     async fn observe(&mut self, admitted: AdmittedPod) -> Result<Observed, CriError> {
         let (node, pod) = (&self.node, &*admitted.pod);
         let observed = self.observer.observe(node, pod).await?;
-        facts::track_lookups(node, pod, &observed.sandboxes);
+        facts::track_addresses(node, pod, &observed.sandboxes);
         Ok(Observed {
             images: self.images.observe(node, pod).await,
             pulls: self.images.pulls.snapshot(),

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use knarr_api_core::Resource;
+use knarr_handover::Phase;
 use knarr_informer::{Informers, Scope};
 use knarr_lb_speaker_core::Cluster;
 use knarr_net::NetError;
@@ -106,26 +107,23 @@ impl Watches {
     }
 }
 
-/// Waits for the shutdown signal.
-async fn drained(drain: &mut watch::Receiver<bool>) {
-    drain.wait_for(|drain| *drain).await.ok();
-}
-
-/// Announces addresses until `drain` is signalled. It starts its own thread when first needed,
-/// because other nodes would consider it dead if the rest of the node delayed it.
+/// Announces addresses while the phase is [`Phase::Serving`]. It starts its own thread when first
+/// needed, because other nodes would consider it dead if the rest of the process delayed it.
 ///
 /// # Errors
 /// [`AnnounceError`], only at startup.
 pub async fn run(
     config: AnnounceConfig,
     informers: Informers,
-    mut drain: watch::Receiver<bool>,
+    phase: watch::Receiver<Phase>,
 ) -> Result<(), AnnounceError> {
     let mut watches = Watches::new(&config.node_name, informers);
-    while !watches.cluster.is_needed() {
+    let mut is_serving = false;
+    while !is_serving || !watches.cluster.is_needed() {
         tokio::select! {
             () = watches.changed() => {}
-            () = drained(&mut drain) => return Ok(()),
+            Phase::Serving = Phase::Serving.reached(&phase), if !is_serving => is_serving = true,
+            _ = Phase::Draining.reached(&phase) => return Ok(()),
         }
     }
     let (send, done) = oneshot::channel();
@@ -136,7 +134,7 @@ pub async fn run(
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let announced = runtime
             .map_err(AnnounceError::Thread)
-            .and_then(|runtime| runtime.block_on(announce(watches, config.pod_routers, drain)));
+            .and_then(|runtime| runtime.block_on(announce(watches, config.pod_routers, phase)));
         // The caller may have been cancelled.
         send.send(announced).ok();
     });
@@ -147,11 +145,14 @@ pub async fn run(
 async fn announce(
     mut watches: Watches,
     pod_routers: PodRouters,
-    mut drain: watch::Receiver<bool>,
+    phase: watch::Receiver<Phase>,
 ) -> Result<(), AnnounceError> {
     let mut announcer = Announcer::new().map_err(AnnounceError::Network)?;
     let (client, runtime) = (watches.informers.client().clone(), watches.runtime.clone());
     let mut speakers = Speakers::new(Passwords { client, runtime }, pod_routers);
+    announcer.schedule_reconcile();
+    speakers.follow(&watches.cluster);
+
     loop {
         tokio::select! {
             () = watches.changed() => {
@@ -159,10 +160,14 @@ async fn announce(
                 speakers.follow(&watches.cluster);
             }
             event = announcer.next() => announcer.handle(event, &watches.cluster).await,
-            () = drained(&mut drain) => break,
+            _ = Phase::Draining.reached(&phase) => break,
         }
     }
-    announcer.leave();
+
+    // A successor resumes the heartbeats before other nodes miss them.
+    if *phase.borrow() == Phase::Stopping {
+        announcer.leave();
+    }
     speakers.finish().await;
     Ok(())
 }

@@ -268,6 +268,12 @@ pub struct Socket {
     header: usize,
 }
 
+impl From<Socket> for OwnedFd {
+    fn from(socket: Socket) -> Self {
+        socket.fd
+    }
+}
+
 impl Socket {
     /// Opens a netfilter socket.
     ///

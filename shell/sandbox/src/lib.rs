@@ -22,6 +22,7 @@
 mod apparmor;
 mod cgroup;
 mod cleanup;
+mod confinement;
 mod netns;
 mod overlay;
 mod probe;
@@ -39,6 +40,7 @@ mod watch;
 pub use apparmor::has_apparmor;
 pub use cgroup::{Hierarchies, remove_cgroup};
 pub use cleanup::cleanup;
+pub use confinement::confine;
 pub use probe::{probe_cgroups, probe_overlay};
 pub use propagation::{is_on_shared_mount, prepare_propagation};
 pub use runtime::{Config, CreateContainer, Event, Events, Runtime};

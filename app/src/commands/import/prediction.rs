@@ -186,7 +186,7 @@ async fn list(server: &Server, client: &Client, findings: &mut Findings) -> Vec<
 
 fn ingresses(objects: &[Value], gateway: GatewaySettings, findings: &mut Findings) {
     let settings = PredictionSettings {
-        config: gateway.config,
+        config: gateway.gateway.config,
         ingress_classes: gateway.classes,
         read_key_pair: knarr_gateway::read_key_pair,
         has_certificate: knarr_gateway::has_certificate,

@@ -5,6 +5,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use knarr_data_plane::{ControlSocket, Role};
+use knarr_paths::NodePaths;
 use knarr_upgrade::{Installation, systemd};
 use knarr_upgrade_core::plan::Record;
 use knarr_upgrade_core::service::{AGENT, Restart, SERVER, UNITS, Unit};
@@ -13,6 +15,7 @@ use knarr_upgrade_core::{Error, group};
 use super::{UpgradeFlags, cluster};
 use crate::base::fatal::Fatal;
 use crate::base::output::print_line;
+use crate::components::data_plane::program::is_outdated;
 use crate::config::instance::InstanceFlags;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -146,10 +149,26 @@ impl Services {
         }
     }
 
+    /// A predecessor keeps serving while its successor fails to start.
+    fn check_data_plane(&self, name: &str, unit: &Unit) -> Result<(), Error> {
+        let state = NodePaths::new(&self.place.root_dir).state;
+        let node = (name != SERVER).then(|| ControlSocket::new(&state, Role::Node));
+        let gateway =
+            (name != AGENT).then(|| ControlSocket::new(&self.place.data_dir, Role::Gateway));
+
+        match node.iter().chain(&gateway).find(|socket| is_outdated(socket, unit.pid)) {
+            Some(ControlSocket { role, .. }) => {
+                Err(Error(format!("the {}'s data plane still runs another binary", role.name())))
+            }
+            None => Ok(()),
+        }
+    }
+
     /// systemd's state is not enough: an agent is active once it has joined, and `knarr up` also
     /// when its node has failed. `since` is a time at which the previous process had exited.
     async fn health(&self, name: &str, unit: &Unit, since: Option<Timestamp>) -> Result<(), Error> {
         unit.check_active()?;
+        self.check_data_plane(name, unit)?;
         if name != AGENT
             && let Some(status) = cluster::group(&self.place.data_dir).await?
         {

@@ -1,14 +1,14 @@
 //! A test fixture that builds a cluster from script lines and queries its router.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use bytes::Bytes;
 use knarr_gateway_core::{
-    Check, Config, Denial, Kind, Model, NoRoute, PathStep, Place, Protocol, RequestHead, Router,
-    SHARED_HOSTS, StatusUpdate, UrlRedirect, normalised,
+    Check, Config, Denial, Kind, Model, NoRoute, PathStep, Place, Protocol, Replica, RequestHead,
+    Router, SHARED_HOSTS, StatusUpdate, Topic, UrlRedirect, normalised,
 };
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Change;
@@ -41,9 +41,13 @@ const KINDS: [(&str, Kind); 22] = [
 /// The generation of every object.
 const GENERATION: i64 = 7;
 
-/// The model and its current router.
+/// The controller's model, and the proxy's, whose router answers the queries.
 pub struct Fixture {
     model: Model<String>,
+    replica: Replica,
+    proxy: Model<String>,
+    /// The Secrets that the proxy has.
+    secrets: BTreeSet<String>,
     router: Router<String>,
     /// The dedicated address that requests arrive at; `None` for a shared one.
     at: Option<IpAddr>,
@@ -177,7 +181,10 @@ impl Fixture {
             ..Config::default()
         };
         Self {
-            model: Model::new(config, key_pair, has_certificate),
+            model: Model::new(config.clone(), key_pair, has_certificate),
+            replica: Replica::default(),
+            proxy: Model::new(config, key_pair, has_certificate),
+            secrets: BTreeSet::new(),
             router: Router::default(),
             at: None,
             ages: BTreeMap::new(),
@@ -212,10 +219,12 @@ impl Fixture {
             "taken" => {
                 let port = (None, (rest.parse().unwrap(), Protocol::Http));
                 self.model.set_taken_ports([port].into());
-                self.router = self.model.router();
+                self.proxy.set_taken_ports([port].into());
+                self.route();
                 let told: String = self.model.statuses().iter().map(status).collect();
                 format!("{told}=> wanted: {}\n", self.router.ports().contains(&port))
             }
+            "secrets" => format!("=> {:?}\n", self.secrets),
             "at" => {
                 self.at = rest.parse().ok();
                 String::new()
@@ -243,16 +252,37 @@ impl Fixture {
         let Some(map) = map else { return "=> unchanged\n".to_owned() };
         let change = self.record.insert(Change::Put(map.to_string().into(), 1));
         self.model.apply_record(change).unwrap();
-        self.router = self.model.router();
+        self.replica.apply(Topic::Record, change);
+        self.route();
         format!("=> {}\n", map["data"]["claims"].as_str().unwrap().trim_end().replace('\n', ", "))
+    }
+
+    fn route(&mut self) {
+        self.model.router();
+        for (topic, change) in self.replica.changes(&self.model) {
+            self.proxy.apply_topic(topic, &change).unwrap();
+
+            if let Topic::Objects(Kind::Secret | Kind::Credentials) = topic
+                && let Change::Put(object, _) | Change::Deleted(object, _) = &change
+            {
+                let object: Value = serde_json::from_slice(object).unwrap();
+                let name = object["metadata"]["name"].as_str().unwrap();
+                self.secrets.remove(name);
+                self.secrets.extend(object.get("data").map(|_| name.to_owned()));
+            }
+        }
+
+        self.proxy.set_dedicated_addresses(self.model.dedicated_addresses().clone());
+        self.router = self.proxy.router();
     }
 
     /// A new model, which sees all objects at once.
     fn restart(&mut self) {
-        self.model = Self::new().model;
+        Self { model: self.model, proxy: self.proxy, secrets: self.secrets, .. } = Self::new();
+        self.replica.reset();
         self.history.iter().for_each(|(kind, change)| self.model.apply(*kind, change).unwrap());
         self.record.iter().for_each(|change| self.model.apply_record(change).unwrap());
-        self.router = self.model.router();
+        self.route();
         self.model.statuses();
     }
 
@@ -271,8 +301,9 @@ impl Fixture {
         let bytes = Bytes::from(serde_json::to_vec(&object).unwrap());
         let change = if gone { Change::Deleted(bytes, 1) } else { Change::Put(bytes, 1) };
         self.model.apply(kind, &change).unwrap();
+        self.replica.apply(Topic::Objects(kind), &change);
         self.history.push((kind, change));
-        self.router = self.model.router();
+        self.route();
         self.model.statuses().iter().map(status).collect()
     }
 

@@ -16,7 +16,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use knarr_gateway::{
-    Capacity, Config, Current, KeyPair, Model, Sockets, has_certificate, read_key_pair,
+    Capacity, Config, Current, KeyPair, Listeners, Model, Sockets, has_certificate, read_key_pair,
 };
 use knarr_gateway_core::Kind;
 use knarr_json_core::{Value, json};
@@ -29,6 +29,7 @@ pub const CAPACITY: Capacity = Capacity { descriptors: 4096, memory_bytes: 1 << 
 /// The gateway's model and its router.
 struct State {
     model: Model<KeyPair>,
+    listeners: Listeners,
     sockets: Sockets,
 }
 
@@ -58,7 +59,7 @@ impl Gateway {
         let current = Current::default();
         let sockets = Sockets::new(current.clone(), &["127.0.0.9/32".parse().unwrap()], capacity);
         let model = Model::new(config, read_key_pair, has_certificate);
-        let state = Mutex::new(State { model, sockets });
+        let state = Mutex::new(State { model, listeners: Listeners::default(), sockets });
         let ports: BTreeMap<_, _> = ["http", "tcp", "udp"].map(|name| (name, free_port())).into();
         let gateway = Self { runtime, current, state, ports };
         gateway.tell(
@@ -89,11 +90,15 @@ impl Gateway {
         object["metadata"]["namespace"] = namespace.into();
         let bytes = Bytes::from(serde_json::to_vec(&object).unwrap());
         let mut state = self.state.lock().unwrap();
-        let State { model, sockets } = &mut *state;
+        let State { model, listeners, sockets } = &mut *state;
         model.apply(kind, &Change::Put(bytes, 1)).unwrap();
         self.current.store(Arc::new(model.router()));
-        let taken = self.runtime.block_on(sockets.follow());
-        assert!(taken.is_empty(), "{taken:?}");
+
+        self.runtime.block_on(async {
+            listeners.follow(&self.current.load());
+            sockets.serve(&listeners.bound).await.unwrap();
+        });
+        assert!(listeners.taken.is_empty(), "{:?}", listeners.taken);
     }
 
     /// An object with this `spec`, in YAML.
@@ -154,8 +159,9 @@ impl Gateway {
     /// Begins a drain, which goes on in the background.
     pub fn drain(&self) -> tokio::task::JoinHandle<()> {
         let unused = Sockets::new(Current::default(), &[], CAPACITY);
-        let sockets = std::mem::replace(&mut self.state.lock().unwrap().sockets, unused);
-        self.runtime.spawn(sockets.drain())
+        let mut state = self.state.lock().unwrap();
+        state.listeners = Listeners::default();
+        self.runtime.spawn(std::mem::replace(&mut state.sockets, unused).drain(PATIENCE))
     }
 
     /// Makes a gRPC call. Returns the response body and its `grpc-status`.

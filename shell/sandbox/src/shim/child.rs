@@ -399,7 +399,7 @@ fn drop_privileges(process: &Process, identity: &Identity) -> Result<(), Failure
 }
 
 /// Drops the capabilities outside `kept` from the bounding set.
-pub(super) fn drop_bounds(kept: u64) {
+pub(crate) fn drop_bounds(kept: u64) {
     for bit in (0..=63).filter(|bit| kept >> bit & 1 == 0) {
         // Past the last capability of this kernel the call fails, with nothing to drop.
         let _ = sys::prctl(libc::PR_CAPBSET_DROP, bit, 0);
@@ -407,7 +407,7 @@ pub(super) fn drop_bounds(kept: u64) {
 }
 
 /// The architecture that filters are made for.
-pub(super) const ARCH: Arch =
+pub(crate) const ARCH: Arch =
     if cfg!(target_arch = "aarch64") { Arch::Aarch64 } else { Arch::X86_64 };
 
 fn load_filter(process: &Process) -> Result<(), Failure> {

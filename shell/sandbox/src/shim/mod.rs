@@ -14,6 +14,8 @@ mod namespaces;
 mod rootfs;
 mod single_user;
 
+pub(crate) use child::{ARCH, drop_bounds};
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};

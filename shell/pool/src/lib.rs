@@ -6,13 +6,18 @@ use std::hash::Hash;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use knarr_metrics::{count, data_plane};
 use knarr_sync::lock;
 use tracing::warn;
 
 /// The least time between two warnings about one pool.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const DRAIN_POLL: Duration = Duration::from_millis(50);
 
-pub(crate) struct Pool<K> {
+/// A pool whose holders are of type `K`.
+pub struct Pool<K> {
+    /// Its label in metrics.
+    label: &'static str,
     /// What a slot stands for, for the log.
     name: &'static str,
     size: usize,
@@ -26,23 +31,27 @@ struct Usage<K> {
 }
 
 /// Returns to its pool when it is dropped.
-pub(crate) struct Slot<K: Eq + Hash> {
+pub struct Slot<K: Eq + Hash> {
     holder: K,
     usage: Arc<Mutex<Usage<K>>>,
 }
 
 impl<K: Copy + Display + Eq + Hash> Pool<K> {
-    pub(crate) fn new(name: &'static str, size: usize) -> Self {
+    /// A pool without holders.
+    pub fn new(label: &'static str, name: &'static str, size: usize) -> Self {
         let usage = Usage { total: 0, by_holder: HashMap::new(), warned_at: None };
-        Self { name, size, usage: Arc::new(Mutex::new(usage)) }
+        Self { label, name, size, usage: Arc::new(Mutex::new(usage)) }
     }
 
     /// A slot, unless the pool is full or the holder has `share` of them. It never waits.
-    pub(crate) fn acquire(&self, holder: K, share: usize) -> Option<Slot<K>> {
+    pub fn acquire(&self, holder: K, share: usize) -> Option<Slot<K>> {
         let mut usage = lock(&self.usage);
         let held = usage.by_holder.get(&holder).copied().unwrap_or(0);
 
         if held >= share || usage.total >= self.size {
+            let reason = if held >= share { "share" } else { "full" };
+            count(data_plane::knarr_data_plane_pool_rejections_total, &[self.label, reason]);
+
             if usage.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
                 warn!(peer = %holder, held, total = usage.total, "too many {}", self.name);
                 usage.warned_at = Some(Instant::now());
@@ -53,6 +62,13 @@ impl<K: Copy + Display + Eq + Hash> Pool<K> {
         usage.total += 1;
         usage.by_holder.insert(holder, held + 1);
         Some(Slot { holder, usage: self.usage.clone() })
+    }
+
+    /// Waits until no slot is in use.
+    pub async fn drained(&self) {
+        while lock(&self.usage).total > 0 {
+            tokio::time::sleep(DRAIN_POLL).await;
+        }
     }
 }
 
@@ -74,7 +90,7 @@ mod tests {
 
     #[test]
     fn slots_are_limited_per_holder_and_in_total() {
-        let pool = Pool::new("slots", 3);
+        let pool = Pool::new("test", "slots", 3);
         let of_first = [pool.acquire("a", 2).unwrap(), pool.acquire("a", 2).unwrap()];
         assert!(pool.acquire("a", 2).is_none());
 
@@ -84,5 +100,9 @@ mod tests {
         drop(of_first);
         assert!(pool.acquire("a", 1).is_some());
         assert_eq!(lock(&pool.usage).by_holder.len(), 1);
+
+        let page = knarr_metrics::recorded(data_plane::ALL);
+        assert!(page.contains(r#"{pool="test",reason="share"} 1"#), "{page}");
+        assert!(page.contains(r#"{pool="test",reason="full"} 1"#), "{page}");
     }
 }

@@ -1,0 +1,134 @@
+//! Decides which objects the proxy's process gets from the controller, to build its own [`Model`].
+//!
+//! Invariant: it gets a Secret or a ConfigMap only while a route, a listener or a setting refers to
+//! it. The objects stay here, so that a new proxy starts without the API.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::{String, ToString as _};
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use knarr_json_core::json;
+use knarr_kube_proxy_core::Key;
+use knarr_reconcile_core::Change;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::Kind;
+use crate::model::Model;
+
+const CONFIDENTIAL: [Kind; 3] = [Kind::Secret, Kind::Credentials, Kind::ConfigMap];
+
+/// A watch of the controller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Topic {
+    /// For [`Model::apply`].
+    Objects(Kind),
+    /// For [`Model::apply_record`].
+    Record,
+}
+
+impl Topic {
+    fn is_confidential(self) -> bool {
+        matches!(self, Self::Objects(kind) if CONFIDENTIAL.contains(&kind))
+    }
+}
+
+type Id = (Topic, Key);
+
+#[derive(Deserialize)]
+struct Named {
+    metadata: Name,
+}
+
+#[derive(Deserialize)]
+struct Name {
+    #[serde(default)]
+    namespace: String,
+    name: String,
+}
+
+/// The controller's objects, and what the proxy lacks of them.
+#[derive(Default)]
+pub struct Replica {
+    objects: BTreeMap<Id, Bytes>,
+    /// The objects that a list in progress has not had yet.
+    unlisted: BTreeSet<Id>,
+    changed: BTreeSet<Id>,
+    /// The confidential objects that the proxy may have.
+    referenced: BTreeSet<Id>,
+}
+
+impl Replica {
+    /// Records a watch event that the controller's model has accepted.
+    pub fn apply(&mut self, topic: Topic, change: &Change) {
+        // Definitions are large, and routing does not depend on them.
+        if topic == Topic::Objects(Kind::Definition) {
+            return;
+        }
+
+        match change {
+            Change::Restarted(_) => {
+                self.unlisted.extend(self.objects.keys().filter(|id| id.0 == topic).cloned());
+            }
+            Change::Synced(_) => {
+                for id in self.unlisted.extract_if(.., |id| id.0 == topic) {
+                    self.objects.remove(&id);
+                    self.changed.insert(id);
+                }
+            }
+            Change::Put(object, _) | Change::Deleted(object, _) => {
+                let Ok(Named { metadata }) = serde_json::from_slice(object) else { return };
+                let id = (topic, Key { namespace: metadata.namespace, name: metadata.name });
+                self.unlisted.remove(&id);
+
+                if matches!(change, Change::Deleted(..)) {
+                    self.objects.remove(&id);
+                } else if self.objects.get(&id) == Some(object) {
+                    return;
+                } else {
+                    // A received object would keep its whole read buffer alive.
+                    self.objects.insert(id.clone(), Bytes::copy_from_slice(object));
+                }
+                self.changed.insert(id);
+            }
+        }
+    }
+
+    /// Makes the next [`Self::changes`] complete, for a new proxy.
+    pub fn reset(&mut self) {
+        self.changed = self.objects.keys().cloned().collect();
+        self.referenced.clear();
+    }
+
+    /// The events that bring the proxy up to date with `model`, as of its last [`Model::router`].
+    pub fn changes<C: Clone + PartialEq>(&mut self, model: &Model<C>) -> Vec<(Topic, Change)> {
+        let mut changed = core::mem::take(&mut self.changed);
+        // Endpoints change most often, and refer to nothing.
+        let may_refer = changed.iter().any(|id| id.0 != Topic::Objects(Kind::EndpointSlice));
+        changed.retain(|id| self.is_disclosed(id));
+
+        if may_refer {
+            let of =
+                |kind| model.referenced(kind).map(move |it| (Topic::Objects(kind), it.clone()));
+            let referenced: BTreeSet<Id> = CONFIDENTIAL.into_iter().flat_map(of).collect();
+            changed.extend(referenced.symmetric_difference(&self.referenced).cloned());
+            self.referenced = referenced;
+        }
+        changed.iter().map(|id| (id.0, self.event(id))).collect()
+    }
+
+    fn is_disclosed(&self, id: &Id) -> bool {
+        !id.0.is_confidential() || self.referenced.contains(id)
+    }
+
+    fn event(&self, id: &Id) -> Change {
+        match self.objects.get(id).filter(|_| self.is_disclosed(id)) {
+            Some(object) => Change::Put(object.clone(), 0),
+            None => {
+                let Key { namespace, name } = &id.1;
+                let tombstone = json!({"metadata": {"namespace": namespace, "name": name}});
+                Change::Deleted(tombstone.to_string().into(), 0)
+            }
+        }
+    }
+}

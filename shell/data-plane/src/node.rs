@@ -1,0 +1,164 @@
+//! The node's data plane: DNS, published ports and the load balancer speaker.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use knarr_dns::DnsConfig;
+use knarr_handover::Phase;
+use knarr_informer::Informers;
+use knarr_kube_proxy::loopback;
+use knarr_lb_speaker::AnnounceConfig;
+use knarr_pod_inspection_core::lookups::Lookups;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{oneshot, watch};
+
+use crate::process::State;
+use crate::protocol::{Failure, Occasion};
+use crate::snapshot::{StoredLists, Writer};
+use crate::sources;
+
+/// How long a stalled disk may delay the end of the servers.
+const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The settings of a node's data plane.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct NodeSettings {
+    /// The Node's name.
+    pub node_name: String,
+    /// `None` if DNS is disabled.
+    pub dns: Option<DnsConfig>,
+    /// The ports on the host.
+    pub ports: loopback::Config,
+}
+
+pub(crate) async fn run(
+    settings: NodeSettings,
+    state: &State,
+    occasion: Occasion,
+) -> Result<(), Failure> {
+    let dir = &state.config.socket.dir;
+    let client = state.clients[0].clone().named("kubelet").multiplexed();
+    let stored = if occasion == Occasion::Offline {
+        StoredLists::read(dir)?
+    } else {
+        StoredLists::default()
+    };
+    let source = sources::relayed(client.clone(), state.link.subscribe(), stored);
+    let informers = Informers::with_source(client, source);
+
+    let writer = Writer::new(dir, settings.clone(), informers.clone(), state.pods.subscribe())?;
+    let (phase_sender, phase) = watch::channel(Phase::Starting);
+    let domain = settings.dns.as_ref().map(|dns| dns.domain.clone()).unwrap_or_default();
+    let background = async {
+        tokio::join!(
+            state.follow_servers(|known| known.follow_shared(informers.clone())),
+            attribute_lookups(state, &domain),
+            write_snapshots(state, writer, phase_sender),
+        )
+    };
+
+    tokio::select! {
+        result = serve(settings, occasion, state, &informers, phase) => result,
+        _ = background => Ok(()),
+    }
+}
+
+async fn serve(
+    settings: NodeSettings,
+    occasion: Occasion,
+    state: &State,
+    informers: &Informers,
+    phase: watch::Receiver<Phase>,
+) -> Result<(), Failure> {
+    let NodeSettings { node_name, dns, ports } = settings;
+    let ports = ports.bind();
+    if let Some(error) = ports.error().filter(|_| occasion == Occasion::FirstStart) {
+        let is_blocked_by_predecessor = error.cause.kind() == ErrorKind::AddrInUse
+            && knarr_handover::conflicts_with_inherited(error.address);
+        return Err(Failure { message: error.to_string(), is_blocked_by_predecessor });
+    }
+
+    let (ports_ready, are_ports_ready) = oneshot::channel();
+    let ports = async {
+        ports.run(informers.clone(), node_name.clone(), ports_ready, phase.clone()).await;
+        Ok(())
+    };
+
+    let (dns_ready, is_dns_ready) = oneshot::channel();
+    let dns = async {
+        let Some(config) = dns else {
+            dns_ready.send(()).ok();
+            return Ok(());
+        };
+        let lookups = state.lookups.clone();
+        Ok(knarr_dns::run(config, lookups, informers.clone(), dns_ready, phase.clone()).await?)
+    };
+
+    let ready = async {
+        state.is_ready.send_replace(are_ports_ready.await.and(is_dns_ready.await).is_ok());
+        Ok(())
+    };
+
+    let speaker = async {
+        let pod_routers = state.pod_routers.clone();
+        let config = AnnounceConfig { node_name: node_name.clone(), pod_routers };
+        knarr_lb_speaker::run(config, informers.clone(), phase.clone()).await?;
+
+        // Otherwise the process exits at once, which releases everything.
+        state.is_released.send_replace(*phase.borrow() == Phase::Draining);
+        Ok(())
+    };
+    tokio::try_join!(ports, dns, ready, speaker).map(drop)
+}
+
+/// Keeps the snapshot current, and passes the phases on to the servers. Their caches end with them,
+/// so the last write comes first.
+async fn write_snapshots(state: &State, mut writer: Writer, servers: watch::Sender<Phase>) {
+    let phase = state.phase.subscribe();
+    let mut link = state.link.subscribe();
+
+    if Phase::Serving.reached(&phase).await == Phase::Serving {
+        servers.send_replace(Phase::Serving);
+        let write = async {
+            writer.write().await;
+            while *phase.borrow() == Phase::Serving {
+                tokio::select! {
+                    () = writer.due(&mut link) => {}
+                    _ = Phase::Stopping.reached(&phase) => {}
+                }
+                writer.write().await;
+            }
+        };
+        let deadline = async {
+            if Phase::Draining.reached(&phase).await == Phase::Stopping {
+                tokio::time::sleep(LAST_WRITE_TIMEOUT).await;
+            }
+        };
+        tokio::select! {
+            () = write => {}
+            () = deadline => {}
+        }
+    }
+
+    servers.send_replace(Phase::Draining.reached(&phase).await);
+    servers.send_replace(Phase::Stopping.reached(&phase).await);
+}
+
+/// Attributes the queries from each Pod's addresses to it.
+async fn attribute_lookups(state: &State, domain: &str) {
+    let mut pods = state.pods.subscribe();
+    pods.mark_changed();
+    let mut known = BTreeSet::<String>::new();
+
+    while pods.changed().await.is_ok() {
+        let pods = &pods.borrow().0;
+        for gone in known.iter().filter(|uid| !pods.contains_key(*uid)) {
+            state.lookups.forget(gone);
+        }
+        for (uid, pod) in pods {
+            state.lookups.assign(uid, pod.addresses.clone(), || Lookups::new(&pod.search, domain));
+        }
+        known = pods.keys().cloned().collect();
+    }
+}

@@ -1,0 +1,97 @@
+//! The proxy's side.
+
+use std::io::{self, ErrorKind};
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_gateway_core::{Capacity, Model};
+use knarr_handover::{Channel, Frame};
+use knarr_reconcile_core::Change;
+use rustix::process::{Resource, Rlimit, setrlimit};
+
+use super::{Commit, Request, Start, lookups};
+use crate::listeners::Bound;
+use crate::{Current, KeyPair, Sockets, backend_tls, has_certificate, read_key_pair, rejections};
+
+/// Runs the process that a [`super::ProxyProcess`] has started, until it has drained. `confine` is
+/// called before any object or connection is read, and before any thread is started.
+pub async fn run_proxy(confine: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    let mut controller = Channel::new(io::stdin().as_fd().try_clone_to_owned()?)?;
+    lookups::delegate_to(Channel::new(io::stdout().as_fd().try_clone_to_owned()?)?);
+    let Start { settings, descriptors, memory_bytes } = controller.receive().await?.message;
+
+    let current = Current::default();
+    let capacity = Capacity { descriptors, memory_bytes };
+    let mut proxy = Proxy {
+        sockets: Sockets::new(current.clone(), &settings.balancers, capacity),
+        model: Model::new(settings.config, read_key_pair, has_certificate),
+        bound: Bound::new(),
+        current,
+    };
+
+    backend_tls::load_system_roots();
+    setrlimit(Resource::Nofile, Rlimit { current: Some(descriptors), maximum: Some(descriptors) })?;
+    confine()?;
+
+    loop {
+        match controller.receive().await {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
+            frame => proxy.handle(frame?, &mut controller).await?,
+        }
+    }
+
+    proxy.bound.clear();
+    proxy.sockets.stop_accepting().await;
+    controller.shutdown().await?;
+    // The controller has the time limit.
+    proxy.sockets.drain(Duration::MAX).await;
+    Ok(())
+}
+
+struct Proxy {
+    model: Model<KeyPair>,
+    current: Current,
+    bound: Bound,
+    sockets: Sockets,
+}
+
+impl Proxy {
+    async fn handle(&mut self, frame: Frame<Request>, controller: &mut Channel) -> io::Result<()> {
+        let Frame { message, payload, descriptor } = frame;
+        match message {
+            Request::Put(topic) => self.model.apply_topic(topic, &Change::Put(payload, 0))?,
+            Request::Delete(topic) => {
+                self.model.apply_topic(topic, &Change::Deleted(payload, 0))?
+            }
+            Request::Listen(port) => self.bound.extend(descriptor.map(|it| (port, Arc::new(it)))),
+            Request::Commit(commit) => {
+                self.commit(commit).await?;
+                controller.send(&rejections::take()).await?;
+            }
+            Request::Check { wants_metrics } => {
+                self.sockets.probe().await?;
+
+                let metrics = if wants_metrics { knarr_metrics::gateway::ALL } else { &[] };
+                let page = knarr_metrics::recorded(metrics);
+                controller.send_with(&rejections::take(), page.as_bytes(), None).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn commit(&mut self, commit: Commit) -> io::Result<()> {
+        let Commit { bound, taken, dedicated_addresses, thumbprint } = commit;
+        self.model.set_dedicated_addresses(dedicated_addresses.into_iter().collect());
+        self.model.set_taken_ports(taken);
+
+        // The challenges depend on the owners of hostnames, which the first call settles.
+        self.model.router();
+        self.model.acme_demand(&thumbprint);
+        self.current.store(Arc::new(self.model.router()));
+        self.model.discard_statuses();
+
+        self.bound.retain(|port, _| bound.contains(port));
+        self.sockets.serve(&self.bound).await
+    }
+}
