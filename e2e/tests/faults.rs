@@ -20,3 +20,8 @@ fn run(arguments: &str) {
 fn short_seed_loses_duplicates_and_leaks_nothing() {
     run("--seed 1 --rounds 2 --agents 1 --hold 10");
 }
+
+#[test]
+fn traffic_has_no_gap_without_quorum_and_follows_another_server() {
+    run("--agents 1 --hold 5 --faults kill:s1,pause:s2 --faults restart:a1,reroute:s3");
+}

@@ -14,7 +14,7 @@ import workloads
 from cluster import DATA_DIR, Cluster
 from machine import FREEZE, SHUTDOWN, SUBNET, THAW, Machine
 from support import attempt, retry, wait_until
-from traffic import FORCE_DELETED, Traffic
+from traffic import FORCE_DELETED, Traffic, get
 
 Fault = Callable[[Cluster, Traffic, Machine], Iterator[None]]
 
@@ -26,7 +26,7 @@ def kill(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]
 
 
 def restart(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
-    machine.stop()
+    machine.stop(signal.SIGUSR2)
     machine.start()
     yield
 
@@ -179,6 +179,17 @@ def rotate_ca(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[
             retry(functools.partial(cluster.load_credentials, server))
 
 
+def reroute(cluster: Cluster, traffic: Traffic, machine: Machine) -> Iterator[None]:
+    """Changes a route while a server's knarr is dead. Its gateway must follow another server."""
+    machine.stop(signal.SIGKILL)
+    retry(lambda: cluster.kubectl("create ingress moved --rule /moved=missing:80"))
+    wait_until("the route is served", lambda: "404" not in get(machine.address, path="/moved"))
+    yield
+
+    machine.start()
+    retry(lambda: cluster.kubectl("delete ingress moved --ignore-not-found"))
+
+
 def reboot(machine: Machine) -> None:
     machine.power_off()
     machine.power_on()
@@ -207,6 +218,6 @@ DISTURBANCES: list[Fault] = [
     restart,
     stalled_disk,
 ]
-BY_NAME = {fault.__name__: fault for fault in OPERATIONS + DISTURBANCES}
+BY_NAME = {fault.__name__: fault for fault in [*OPERATIONS, *DISTURBANCES, reroute]}
 # These are healed after the machines run again.
-HEALED_THROUGH_THE_API = [*OPERATIONS, churn, drain]
+HEALED_THROUGH_THE_API = [*OPERATIONS, churn, drain, reroute]

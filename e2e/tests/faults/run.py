@@ -2,7 +2,8 @@
 """Injects pairs of faults into a whole cluster under traffic. Needs root.
 
 A round injects two faults, holds them, heals them, and checks that the cluster converges and has
-lost, duplicated and leaked nothing. The seed fixes the faults, not the timing. No packet leaves.
+lost, duplicated and leaked nothing, and that traffic had no gap that the faults do not explain. The
+seed fixes the faults, not the timing. No packet leaves.
 """
 
 import argparse
@@ -17,6 +18,7 @@ from pathlib import Path
 
 import checks
 import faults
+import gaps
 from cluster import Cluster
 from support import PATIENCE, log, retry, wait_until
 from traffic import Traffic
@@ -57,13 +59,25 @@ def converge(cluster: Cluster) -> None:
     retry(check, 150)
 
 
+def recover(traffic: Traffic) -> None:
+    converged_at = time.monotonic()
+
+    def check() -> None:
+        if found := traffic.failing(converged_at):
+            raise TimeoutError(f"the cluster has converged, but these requests fail: {found}")
+
+    retry(check, 15)
+
+
 def run_round(cluster: Cluster, traffic: Traffic, plan: str, hold: int) -> list[str]:
     log("--faults", plan)
     began = time.monotonic()
 
     injected = {}
+    targets = []
     for name, machine in (part.split(":") for part in plan.split(",")):
         fault = faults.BY_NAME[name]
+        targets.append((fault, machine))
         steps = fault(cluster, traffic, cluster.machines[machine])
         next(steps)
         injected[steps] = fault in faults.HEALED_THROUGH_THE_API
@@ -73,9 +87,11 @@ def run_round(cluster: Cluster, traffic: Traffic, plan: str, hold: int) -> list[
         next(steps, None)
     log("healed")
     converge(cluster)
+    recover(traffic)
 
     violations = checks.lost_secrets(cluster, traffic) + checks.lost_lines(cluster, traffic)
     violations += [f"{name} ran twice" for name in traffic.duplicates]
+    violations += gaps.unexcused(traffic.gaps(began), targets)
     lines = sum(map(len, traffic.lines.values()))
     log(f"checked {len(traffic.secrets)} Secrets and {lines} lines; gaps:", traffic.gaps(began))
     return violations
@@ -87,6 +103,7 @@ def run_rounds(cluster: Cluster, arguments: argparse.Namespace) -> None:
     traffic = Traffic(cluster)
     traffic.start()
     wait_until("writes are acknowledged", lambda: traffic.secrets and traffic.lines)
+    recover(traffic)
 
     generator = random.Random(arguments.seed)
     seeded = [draw(generator, list(cluster.machines)) for _ in range(arguments.rounds)]

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 
 from cluster import BALANCER_IP, VIRTUAL_IP, Cluster
-from support import attempt, command_lines
+from support import PATIENCE, attempt, command_lines
 from workloads import DATABASE_PORT, WEB_PORT
 
 CLUSTER_DNS = ("10.43.0.10", 53)
@@ -22,11 +22,12 @@ CLUSTER_DNS = ("10.43.0.10", 53)
 QUERY = struct.pack("!6H", 1, 256, 1, 0, 0, 0) + b"\3web\7default\3svc\7cluster\5local\0\0\1\0\1"
 # Force deletion gives up the guarantee of one Pod per name, as upstream.
 FORCE_DELETED = "db-2"
+TIMEOUT = 2 * PATIENCE
 LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def get(host: str, port: int = 80, path: str = "/") -> str:
-    with contextlib.closing(http.client.HTTPConnection(host, port, timeout=2)) as connection:
+    with contextlib.closing(http.client.HTTPConnection(host, port, timeout=TIMEOUT)) as connection:
         connection.request("GET", path)
         return connection.getresponse().read().decode().strip()
 
@@ -47,7 +48,7 @@ def resolves_in_pod(node: str) -> bool:
             LIBC.setns(host.fileno(), 0)
 
     with client:
-        client.settimeout(2)
+        client.settimeout(TIMEOUT)
         client.sendto(QUERY, CLUSTER_DNS)
         answers = client.recv(512)[7]
     return answers > 0
@@ -74,7 +75,11 @@ class Traffic:
         self.repeat("balancer", functools.partial(serves_page, BALANCER_IP, WEB_PORT), 0.5)
         self.repeat("ingress", functools.partial(serves_page, VIRTUAL_IP), 0.5)
         for name in self.cluster.machines:
-            self.repeat(f"dns-{name}", functools.partial(resolves_in_pod, name), 1)
+            self.repeat(f"dns-{name}", functools.partial(resolves_in_pod, name), 0.5)
+        for server in self.cluster.servers:
+            self.repeat(
+                f"gateway-{server.name}", functools.partial(serves_page, server.address), 0.5
+            )
 
     def repeat(self, name: str, request: Callable[[], bool], interval: float) -> None:
         samples = self.samples[name] = []
@@ -111,6 +116,14 @@ class Traffic:
         twice = {name for name, found in namespaces.items() if len(found) > 1}
         self.duplicates |= twice - {FORCE_DELETED}
         return True
+
+    def failing(self, since: float) -> list[str]:
+        """The probes whose last request has failed, or began before `since`."""
+        return [
+            name
+            for name, samples in self.samples.items()
+            if not samples or samples[-1][0] < since or not samples[-1][1]
+        ]
 
     def gaps(self, since: float) -> dict[str, float]:
         """The longest outage of each probe, in seconds."""
