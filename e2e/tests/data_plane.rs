@@ -4,6 +4,8 @@ mod isolation;
 pub(crate) mod load;
 
 use std::fs;
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
@@ -126,7 +128,12 @@ fn no_request_fails_across_a_crash_a_restart_and_an_upgrade() {
         assert_follows_the_api(machine, "upgraded");
         load.assert_no_failure("after an upgrade");
 
+        let mut in_flight = TcpStream::connect("127.0.0.1:8081").unwrap();
+        in_flight.write_all(b"GET / HTTP/1.0\r\n").unwrap();
+        load.assert_no_failure("before the stop");
         knarr.end(Signal::INT);
+        in_flight.write_all(b"\r\n").unwrap();
+        assert!(std::io::read_to_string(in_flight).unwrap().starts_with("HTTP/1.1 200"));
         assert_eq!(listeners(), "");
     });
 }

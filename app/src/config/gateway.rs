@@ -55,7 +55,7 @@ pub(crate) struct GatewayFlags {
     #[arg(long)]
     pub(crate) gateway_access_log: bool,
     /// Limit of open files of the gateway's proxy [default: 262144].
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(128..))]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(128..=1 << 30))]
     pub(crate) gateway_max_open_files: Option<u64>,
     /// Memory limit of the gateway's proxy, such as 512Mi [default: a quarter of the memory].
     #[arg(long, value_name = "SIZE", value_parser = memory_limit)]

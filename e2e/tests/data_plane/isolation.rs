@@ -1,7 +1,6 @@
 //! The proxy's confinement and limits, and the supervision of the data plane's processes.
 
-use std::io::Write as _;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::os::unix::fs::FileExt as _;
 
 use super::*;

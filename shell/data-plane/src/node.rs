@@ -105,11 +105,18 @@ async fn serve(
         let config = AnnounceConfig { node_name: node_name.clone(), pod_routers };
         knarr_lb_speaker::run(config, informers.clone(), phase.clone()).await?;
 
-        // Otherwise the process exits at once, which releases everything.
+        // The successor's speaker waits for this, and must not wait for DNS to drain.
         state.is_released.send_replace(*phase.borrow() == Phase::Draining);
         Ok(())
     };
-    tokio::try_join!(ports, dns, ready, speaker).map(drop)
+
+    // Forwarded connections may outlast the other two.
+    let dns_and_speaker = async {
+        let ended: Result<_, Failure> = tokio::try_join!(dns, speaker);
+        state.is_released.send_replace(ended.is_ok());
+        ended
+    };
+    tokio::try_join!(ports, ready, dns_and_speaker).map(drop)
 }
 
 /// Keeps the snapshot current, and passes the phases on to the servers. Their caches end with them,

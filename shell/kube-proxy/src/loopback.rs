@@ -181,7 +181,7 @@ impl Proxy {
         self.listeners.iter().find_map(|listeners| listeners.as_ref().err())
     }
 
-    /// Forwards connections until it stops, or has drained. Signals `ready` once it accepts them.
+    /// Forwards connections until it has drained. Signals `ready` once it accepts them.
     pub async fn run(
         self,
         informers: Informers,
@@ -194,10 +194,7 @@ impl Proxy {
             _ = Phase::Draining.reached(&phase) => {}
         }
 
-        tokio::select! {
-            () = CONNECTIONS.drained() => {}
-            _ = Phase::Stopping.reached(&phase) => {}
-        }
+        CONNECTIONS.drained().await;
     }
 
     /// The ports of the loopback that `--publish` has.
