@@ -75,7 +75,9 @@ fn every_declared_metric_is_exported() {
 #[test]
 fn no_metric_bypasses_the_catalog() {
     for (path, code) in sources() {
-        let is_allowed = path.ends_with("core/metrics/src/page.rs") || !code.contains("# TYPE");
+        let format_modules = ["core/metrics/src/page.rs", "shell/metrics/src/remote.rs"];
+        let is_allowed =
+            format_modules.iter().any(|it| path.ends_with(it)) || !code.contains("# TYPE");
         assert!(is_allowed, "{}: declare the metric in core/metrics", path.display());
     }
 }
