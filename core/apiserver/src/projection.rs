@@ -64,6 +64,11 @@ pub fn project_node(stored: &Bytes) -> Bytes {
     if let Some(ready) = conditions.find(|condition| condition["type"] == "Ready") {
         projected["status"]["conditions"] = json!([{"type": "Ready", "status": ready["status"]}]);
     }
+    if let Some(version) =
+        node["status"]["nodeInfo"]["kubeletVersion"].as_str().filter(|it| !it.is_empty())
+    {
+        projected["status"]["nodeInfo"] = json!({"kubeletVersion": version});
+    }
     Bytes::copy_from_slice(&knarr_schema_core::encode("Node", "v1", &projected))
 }
 

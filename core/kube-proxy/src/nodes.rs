@@ -73,9 +73,9 @@ struct RawAnnotations {
     /// [`crate::POD_ROUTERS`]
     #[serde(default, rename = "network.knarr.io/pod-routers")]
     routers: String,
-    /// [`crate::LINKS`]
-    #[serde(default, rename = "network.knarr.io/links")]
-    links: String,
+    /// [`crate::paths::POD_ROUTING`]
+    #[serde(default, rename = "network.knarr.io/pod-routing")]
+    routing: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -89,6 +89,14 @@ struct RawStatus {
     addresses: Option<Vec<RawAddress>>,
     #[serde(default, rename = "daemonEndpoints")]
     daemon_endpoints: knarr_json_core::Value,
+    #[serde(default, rename = "nodeInfo")]
+    node_info: RawNodeInfo,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct RawNodeInfo {
+    kubelet_version: String,
 }
 
 #[derive(Deserialize)]
@@ -109,7 +117,8 @@ fn decode(bytes: &[u8]) -> Result<(String, Node), serde_json::Error> {
     let zone = metadata.labels.and_then(|mut labels| labels.remove(ZONE)).unwrap_or_default();
     // Skip the host names.
     let addresses = addresses.iter().filter_map(|raw| raw.address.parse().ok()).collect();
-    let RawAnnotations { key, external, routers, links } = metadata.annotations.unwrap_or_default();
+    let RawAnnotations { key, external, routers, routing } =
+        metadata.annotations.unwrap_or_default();
     let key = key.and_then(|key| key.parse().ok());
     let parse = |list: String| list.split(',').filter_map(|ip| ip.parse().ok()).collect();
     let (external, routers) = (parse(external), parse(routers));
@@ -125,7 +134,7 @@ fn decode(bytes: &[u8]) -> Result<(String, Node), serde_json::Error> {
         key,
         external,
         routers,
-        routing: PodRouting::from_links(&links),
+        routing: PodRouting::of_node(&routing, &status.node_info.kubelet_version),
         is_server,
     };
     Ok((metadata.name, node))

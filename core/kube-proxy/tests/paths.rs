@@ -7,9 +7,9 @@ use knarr_json_core::json;
 use knarr_kube_proxy_core::paths::PodRouting::{self, Auto, PreferVxlan, Vxlan};
 use knarr_kube_proxy_core::paths::Transport::{self, Direct, Tunnel};
 use knarr_kube_proxy_core::paths::{
-    Path, PathReport, PathState, Probe, ProbeKind, Prober, Selection, links_annotation,
+    POD_ROUTING, Path, PathReport, PathState, Probe, ProbeKind, Prober, Selection,
 };
-use knarr_kube_proxy_core::{Cidr, LINKS, NodeTable, RoutePlan, Way, tunnel_rules};
+use knarr_kube_proxy_core::{Cidr, NodeTable, RoutePlan, Way, tunnel_rules};
 use knarr_reconcile_core::Change;
 
 const TICK: Duration = Duration::from_millis(10);
@@ -228,11 +228,14 @@ fn plan(settings: [Option<PodRouting>; 3], selection: &Selection) -> RoutePlan {
 
     for (index, routing) in settings.into_iter().enumerate() {
         let role = if index == 2 { "node-role.kubernetes.io/control-plane" } else { "agent" };
+        // A node without a setting is rolled back, and has kept its annotation.
+        let version = if routing.is_some() { "v1.36.2+knarr0.4.0" } else { "v1.36.2+knarr0.3.0" };
         let node = json!({
             "metadata": {"name": format!("n{index}"), "labels": {role: ""},
-                "annotations": {LINKS: links_annotation(&links, routing)}},
+                "annotations": {POD_ROUTING: routing.map_or("vxlan", PodRouting::name)}},
             "spec": {"podCIDRs": [pods(index).to_string()]},
-            "status": {"addresses": [{"type": "InternalIP", "address": format!("10.0.1.{index}")}]},
+            "status": {"addresses": [{"type": "InternalIP", "address": format!("10.0.1.{index}")}],
+                "nodeInfo": {"kubeletVersion": version}},
         });
         table.apply(&Change::Put(serde_json::to_vec(&node).unwrap().into(), 1)).unwrap();
     }

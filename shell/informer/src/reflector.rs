@@ -56,8 +56,8 @@ impl Scope {
     }
 
     /// Every Node, reduced to the fields that node networking reads: name, labels, Pod CIDRs,
-    /// addresses, kubelet port, readiness and `network.knarr.io` annotations. Changes to other
-    /// fields cause no event. A server that does not know the projection sends whole Nodes.
+    /// addresses, kubelet port and version, readiness and `network.knarr.io` annotations. Changes
+    /// to other fields cause no event. A server without the projection sends whole Nodes.
     pub fn network_of_nodes() -> Self {
         let selector = "knarr.io/projection=network".to_owned();
         Self { selector, ..Self::all(Resource::new("v1", "nodes")) }

@@ -15,7 +15,7 @@ use knarr_client::{Client, ClientError};
 use knarr_informer::{Informers, Scope};
 use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::paths::{
-    PATH_REPORT, PathReport, PodRouting, Selection, links_annotation,
+    PATH_REPORT, POD_ROUTING, PathReport, PodRouting, Selection, links_annotation,
 };
 use knarr_kube_proxy_core::{
     LINKS, NodeTable, POD_ROUTERS, PodRoute, PublicKey, RoutePlan, WIREGUARD_ENDPOINTS,
@@ -416,8 +416,11 @@ impl Routes {
         let mut report = self.probe_results.borrow().1.clone();
         report.tunnel_error.clone_from(&self.tunnel_error);
         let routing = self.config.routing.filter(|_| self.key.is_none());
-        let links = links_annotation(links, routing);
-        let annotations = json!({LINKS: links, PATH_REPORT: report.annotation()});
+        let annotations = json!({
+            LINKS: links_annotation(links),
+            POD_ROUTING: routing.map(PodRouting::name),
+            PATH_REPORT: report.annotation(),
+        });
 
         if self.nodes.pod_routing(&self.config.node_name) == routing {
             send_if_changed(&self.annotations, annotations);

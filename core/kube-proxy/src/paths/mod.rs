@@ -13,7 +13,6 @@ mod prober;
 mod report;
 
 use alloc::collections::BTreeSet;
-use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
@@ -24,9 +23,10 @@ pub use probe::{PROBE_HOP_LIMIT, PROBE_PORT, Probe, ProbeKind};
 pub use prober::{Prober, Selection};
 pub use report::{PATH_REPORT, PathReport, PathState};
 
-/// Precedes a node's [`PodRouting`] in its [`crate::LINKS`] annotation. Releases without probes
-/// overwrite that annotation at startup, so a rollback withdraws the setting.
-const ROUTING_PREFIX: &str = "routing=";
+/// The annotation with the [`PodRouting`] of a Node that answers probes.
+pub const POD_ROUTING: &str = "network.knarr.io/pod-routing";
+/// These leave the annotation behind after a rollback.
+const RELEASES_WITHOUT_PROBES: [&str; 3] = ["+knarr0.1.", "+knarr0.2.", "+knarr0.3."];
 
 /// The setting of `--pod-routing`. Between two nodes, the greater one applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,9 +60,10 @@ impl PodRouting {
         Self::ALL.into_iter().find(|routing| routing.name() == name)
     }
 
-    /// Reads a [`crate::LINKS`] annotation. `None` if the node answers no probes.
-    pub(crate) fn from_links(annotation: &str) -> Option<Self> {
-        annotation.split(',').find_map(|word| Self::parse(word.strip_prefix(ROUTING_PREFIX)?))
+    /// Reads a Node's [`POD_ROUTING`] annotation. `None` if the node answers no probes.
+    pub(crate) fn of_node(annotation: &str, kubelet_version: &str) -> Option<Self> {
+        let is_rolled_back = RELEASES_WITHOUT_PROBES.iter().any(|it| kubelet_version.contains(it));
+        Self::parse(annotation).filter(|_| !is_rolled_back)
     }
 
     fn preferred(self) -> Transport {
@@ -87,13 +88,12 @@ impl PodRouting {
 }
 
 /// The value of a node's [`crate::LINKS`] annotation. Single addresses are left out.
-pub fn links_annotation(links: &[Cidr], routing: Option<PodRouting>) -> String {
+pub fn links_annotation(links: &[Cidr]) -> String {
     let is_subnet = |link: &&Cidr| link.prefix() < link.family().bits();
     let subnets = links.iter().filter(is_subnet).filter(|link| !link.network().is_loopback());
     let subnets: BTreeSet<String> = subnets.map(ToString::to_string).collect();
 
-    let routing = routing.map(|routing| format!("{ROUTING_PREFIX}{}", routing.name()));
-    subnets.into_iter().chain(routing).collect::<Vec<_>>().join(",")
+    subnets.into_iter().collect::<Vec<_>>().join(",")
 }
 
 /// How packets travel to a node on the same link.

@@ -12,8 +12,8 @@ use knarr_api_core::json::{items, text};
 use knarr_json_core::Value;
 use serde::{Deserialize, Serialize};
 
+use super::POD_ROUTING;
 use super::PodRouting;
-use crate::LINKS;
 
 /// The Node annotation with a [`PathReport`]. It is outside `network.knarr.io/`, whose changes are
 /// sent to every node.
@@ -109,7 +109,8 @@ impl PathReport {
     /// Reads a Node's report. One that was left behind by a node that no longer probes is ignored.
     pub fn of(node: &Value) -> Option<Self> {
         let annotations = &node["metadata"]["annotations"];
-        PodRouting::from_links(annotations[LINKS].as_str()?)?;
+        let version = node["status"]["nodeInfo"]["kubeletVersion"].as_str().unwrap_or_default();
+        PodRouting::of_node(annotations[POD_ROUTING].as_str()?, version)?;
         serde_json::from_str(annotations[PATH_REPORT].as_str()?).ok()
     }
 

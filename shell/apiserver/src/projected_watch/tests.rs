@@ -54,7 +54,8 @@ fn node(name: &str) -> Value {
         "metadata": {"name": name, "labels": {"zone": "z"}, "annotations": annotations},
         "spec": {"podCIDR": "10.42.0.0/24", "podCIDRs": ["10.42.0.0/24"], "providerID": "p"},
         "status": {"addresses": addresses(1), "conditions": ready("True", 0),
-            "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}, "capacity": {"cpu": "2"}}})
+            "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}, "capacity": {"cpu": "2"},
+            "nodeInfo": {"kubeletVersion": "v1", "bootID": "b"}}})
 }
 
 async fn start() -> Arc<Server> {
@@ -97,7 +98,8 @@ async fn projected_node_has_only_the_network_fields() {
             "annotations": {"network.knarr.io/pod-routers": "10.0.0.254"}},
         "spec": {"podCIDR": "10.42.0.0/24", "podCIDRs": ["10.42.0.0/24"]},
         "status": {"addresses": addresses(1), "conditions": [{"type": "Ready", "status": "True"}],
-            "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}}});
+            "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},
+            "nodeInfo": {"kubeletVersion": "v1"}}});
     assert_eq!((event, projected), (Added, expected));
 }
 
