@@ -14,6 +14,7 @@ use tracing::warn;
 pub const ENDPOINT_SLICES: Resource = Resource::new("discovery.k8s.io/v1", "endpointslices");
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LAST_RETRY: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A watch that the server closes sooner than this counts as failed.
 const SHORTEST_WATCH: Duration = Duration::from_secs(1);
 
@@ -105,6 +106,7 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
     let first = Backoff::new(FIRST_RETRY, LAST_RETRY);
     // Separate back-offs for watches that are refused and for those that fail once open.
     let (mut backoff, mut reopening) = (first.clone(), first.clone());
+    let mut warned_at = None::<Instant>;
     while !send.is_closed() {
         let (query, begins) = cursor.begin(restart.asked());
         match client.watch(resource, scope.namespace, &format!("{query}{selector}")).await {
@@ -127,8 +129,9 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
                     for change in begins.into_iter().chain([Change::Synced(0)]) {
                         send.send((resource, change)).await.ok();
                     }
-                } else {
+                } else if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
                     warn!(%resource, %error, "failed to start a watch");
+                    warned_at = Some(Instant::now());
                 }
                 backoff.sleep().await;
             }
