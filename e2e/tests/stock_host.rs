@@ -1,7 +1,6 @@
 //! The Debian package on a stock Debian host that also runs Docker.
 
 mod long;
-mod restarts;
 mod rootless;
 
 use std::fs;

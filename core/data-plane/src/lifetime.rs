@@ -3,6 +3,8 @@
 //! Rejected: `RestartKillSignal=`. An upgrade installs the unit before it restarts the earlier
 //! release, which that signal would kill.
 
+use alloc::vec::Vec;
+
 /// The system service that a process is in, from its `/proc/PID/cgroup`.
 pub fn unit_of(cgroups: &str) -> Option<&str> {
     let path_after = |marker| cgroups.lines().find_map(|line| Some(line.split_once(marker)?.1));
@@ -12,9 +14,13 @@ pub fn unit_of(cgroups: &str) -> Option<&str> {
     (unit.ends_with(".service") && !unit.starts_with("user@")).then_some(unit)
 }
 
-/// Whether the output of `systemctl list-jobs` has a restart of the unit.
+/// Whether the output of `systemctl list-jobs` has a restart of the unit, or a start. SIGTERM
+/// during a start is its timeout, which a new start follows; a stop would replace that job.
 pub fn is_restarting(jobs: &str, unit: &str) -> bool {
-    jobs.lines().any(|line| line.split_whitespace().skip(1).take(2).eq([unit, "restart"]))
+    jobs.lines().any(|line| {
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        matches!(columns[..], [_, name, "restart" | "start", ..] if name == unit)
+    })
 }
 
 /// Whether the output of `systemctl show --property ActiveState,SubState,Job` is of a unit that
@@ -50,6 +56,7 @@ mod tests {
 
         assert!(!is_restarting(jobs, "knarr.service"));
         assert!(is_restarting(jobs, "knarr-agent.service"));
+        assert!(is_restarting("73 knarr.service start running", "knarr.service"));
     }
 
     #[test]

@@ -22,7 +22,8 @@ DNS = ("10.43.0.10", 53)
 QUERY = struct.pack("!6H", 1, 256, 1, 0, 0, 0) + b"\3web\7default\3svc\7cluster\5local\0\0\1\0\1"
 # Requests may be slow on a busy machine.
 TIMEOUT = 30
-INTERVAL = 0.02
+# An emulated machine must have time left to restart.
+INTERVAL = 0.02 if GATEWAY == "127.0.0.1" else 1.0
 
 
 def get(connection: http.client.HTTPConnection) -> None:

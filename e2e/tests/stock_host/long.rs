@@ -2,6 +2,7 @@
 
 mod cgroup_driver;
 mod k3s;
+mod restarts;
 mod systemd_init;
 
 use std::fs;

@@ -106,6 +106,13 @@ pub(super) fn orphan_reason(owner: &Owner, earlier_calls: u64) -> Option<&'stati
 
 fn own_unit() -> Option<String> {
     std::env::var_os("INVOCATION_ID")?;
+
+    // A service such as cron passes its variables on. A child node counts as its parent.
+    let own = [std::process::id(), std::os::unix::process::parent_id()].map(|it| it.to_string());
+    if std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|main| !own.contains(&main)) {
+        return None;
+    }
+
     unit_of(&std::fs::read_to_string("/proc/self/cgroup").ok()?).map(str::to_owned)
 }
 

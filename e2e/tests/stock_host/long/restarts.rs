@@ -4,8 +4,8 @@ use std::process::Command;
 
 use knarr_e2e::{Outcome, alone_within, eventually};
 
-use super::{GUEST, Host, LIMIT, PATIENCE};
 use crate::data_plane::load::{GATEWAY_AND_DNS, Load, backend};
+use crate::stock_host::{GUEST, Host, LIMIT, PATIENCE};
 
 const CRASH: &str = "systemctl kill --kill-whom=main --signal=KILL knarr";
 const LISTENERS: &str = "ss --listening --tcp --udp --numeric --processes | grep knarr || true";
