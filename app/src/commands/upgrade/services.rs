@@ -168,13 +168,15 @@ impl Services {
     /// when its node has failed. `since` is a time at which the previous process had exited.
     async fn health(&self, name: &str, unit: &Unit, since: Option<Timestamp>) -> Result<(), Error> {
         unit.check_active()?;
-        self.check_data_plane(name, unit)?;
         if name != AGENT
             && let Some(status) = cluster::group(&self.place.data_dir).await?
         {
             group::check_member(&status)?;
         }
-        if name == SERVER { Ok(()) } else { cluster::check_node(&self.place.root_dir, since).await }
+        if name != SERVER {
+            cluster::check_node(&self.place.root_dir, since).await?;
+        }
+        self.check_data_plane(name, unit)
     }
 }
 
