@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use knarr_e2e::{Machine, Outcome, alone};
 
 /// The pages, each with a test of its own below.
-const PAGES: [&str; 47] = [
+const PAGES: [&str; 48] = [
     "../README",
     "README",
     "add-ons",
@@ -25,6 +25,7 @@ const PAGES: [&str; 47] = [
     "concepts",
     "conformance",
     "dashboard",
+    "data-plane",
     "devices",
     "differences",
     "dns",
