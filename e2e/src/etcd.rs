@@ -92,7 +92,9 @@ impl<'a> Etcd<'a> {
         let peer = |n: usize| format!("http://127.0.0.1:{}", 2380 + 10 * n);
         let peers = (0..self.members.len()).map(|n| format!("m{n}={}", peer(n)));
         let peers = peers.collect::<Vec<_>>().join(",");
-        let (url, peer, at) = (self.url(n), peer(n), self.machine.path("").display().to_string());
+        let url = self.url(n);
+        let peer = peer(n);
+        let at = self.machine.path("").display().to_string();
         let mut command = match self.whose {
             Members::Debian => Command::new("etcd"),
             Members::Knarr => self.machine.command("etcd"),

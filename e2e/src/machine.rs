@@ -159,7 +159,8 @@ impl Machine {
     /// # Panics
     /// That binary is missing.
     pub fn package(&self, ending: &str) -> PathBuf {
-        let (binary, dir) = (built("knarr-static"), built("package"));
+        let binary = built("knarr-static");
+        let dir = built("package");
         assert!(binary.exists(), "{}: run `scripts/build --debug` first", binary.display());
         let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts");
         let packaging = fs::read_dir(scripts.join("packaging")).unwrap();

@@ -41,7 +41,9 @@ impl Plugin {
     pub fn new(kind: &'static str, version: &'static str) -> Self {
         let mut args = std::env::args().skip(1);
         let mut next = || args.next().expect("NAME DIR REGISTRY");
-        let (name, dir, registry) = (next(), next().into(), next().into());
+        let name = next();
+        let dir = next().into();
+        let registry = next().into();
         Self { name, dir, registry, kind, version }
     }
 
@@ -77,7 +79,8 @@ impl Plugin {
             fs::create_dir_all(dir).unwrap();
         }
         let socket = self.registry.join(format!("{}-reg.sock", self.name));
-        let (serving, registering) = (listen(&self.endpoint()), listen(&socket));
+        let serving = listen(&self.endpoint());
+        let registering = listen(&socket);
         let register = Server::builder().add_service(RegistrationServer::new(self));
         let mut end = signal(SignalKind::terminate()).unwrap();
         tokio::select! {

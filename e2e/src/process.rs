@@ -74,7 +74,8 @@ impl Running {
         let outputs: [Box<dyn Read + Send>; 2] =
             [Box::new(child.stdout.take().unwrap()), Box::new(child.stderr.take().unwrap())];
         for output in outputs {
-            let (send, seen) = (send.clone(), seen.clone());
+            let send = send.clone();
+            let seen = seen.clone();
             std::thread::spawn(move || {
                 for line in BufReader::new(output).lines().map_while(Result::ok) {
                     *seen.lock().unwrap() += &format!("{line}\n");

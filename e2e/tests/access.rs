@@ -11,7 +11,8 @@ fn kubeconfig_of(machine: &Machine, token: &str) -> String {
     let of = |field: &str| {
         machine.kubectl(&format!("config view --raw -o jsonpath={{.clusters[0].cluster.{field}}}"))
     };
-    let (server, ca) = (of("server"), of("certificate-authority-data"));
+    let server = of("server");
+    let ca = of("certificate-authority-data");
     let text = format!(
         "apiVersion: v1
 kind: Config
@@ -125,7 +126,8 @@ fn replica_set_controller_is_forbidden_without_its_role_binding() {
 fn scheduler_is_forbidden_without_its_role_binding() {
     alone(|machine| {
         let never = "pods --field-selector=spec.nodeName!=";
-        let (binding, user) = ("system:kube-scheduler", "system:kube-scheduler");
+        let binding = "system:kube-scheduler";
+        let user = "system:kube-scheduler";
         without_binding(machine, binding, user, never, "condition=Available");
     });
 }

@@ -63,7 +63,8 @@ impl Neighbour {
 
     /// Starts BIRD there, and waits until it listens.
     fn bird(&self, machine: &Machine, config: &str) -> Running {
-        let (file, socket) = (machine.path("bird.conf"), machine.path("bird.ctl"));
+        let file = machine.path("bird.conf");
+        let socket = machine.path("bird.ctl");
         std::fs::write(&file, config).unwrap();
         let line = format!("bird -f -c {} -s {}", file.display(), socket.display());
         let bird = Running::start("bird", &mut self.command(&line));
@@ -206,7 +207,8 @@ fn under_load(client: &Neighbour, addresses: &[String], fail: impl FnOnce()) {
     std::thread::scope(|scope| {
         let running = Arc::new(());
         for (address, answered) in addresses.iter().zip(&answered) {
-            let (running, netns) = (Arc::downgrade(&running), netns.as_fd());
+            let running = Arc::downgrade(&running);
+            let netns = netns.as_fd();
             scope.spawn(move || {
                 move_into_link_name_space(netns, None).unwrap();
                 while running.strong_count() > 0 {
@@ -255,7 +257,8 @@ protocol bgp node {
 fn bgp_route_of_a_service_is_announced_and_withdrawn() {
     alone(|machine| {
         let router = Neighbour::plug("uplink", &["198.51.100.1/24"]);
-        let (_bird, socket) = (router.bird(machine, BIRD), machine.path("bird.ctl"));
+        let _bird = router.bird(machine, BIRD);
+        let socket = machine.path("bird.ctl");
         let _up = machine.up();
         machine.import("nginx");
         let peer = "---

@@ -67,7 +67,8 @@ fn client_certificate_signed_with_openssl_is_accepted() {
         Outcome::of(Command::new("sh").args(["-c", script]).current_dir(machine.path("")))
             .success();
         let path = |name: &str| machine.path(name).display().to_string();
-        let (certificate, key) = (path("alice.crt"), path("alice.key"));
+        let certificate = path("alice.crt");
+        let key = path("alice.key");
         machine.kubectl(&format!(
             "config set-credentials alice --client-certificate {certificate} --client-key {key}"
         ));

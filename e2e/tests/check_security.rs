@@ -125,8 +125,8 @@ fn hardened_example_protects_a_cluster_and_passes_the_checks_that_the_defaults_f
 
         // The report is of the process, unless it is asked for the next start.
         install_example(machine);
-        let (running, next) =
-            (Report::of(machine, "@data"), Report::of(machine, "@data -- server"));
+        let running = Report::of(machine, "@data");
+        let next = Report::of(machine, "@data -- server");
         running.assert(1, SERVER_FAILURES, "");
         next.assert(0, "", "");
         assert_eq!(

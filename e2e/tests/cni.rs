@@ -231,7 +231,9 @@ fn cni_failures_are_reported_and_no_config_uses_the_built_in_network() {
 fn interrupted_cni_add_is_deleted_and_retried_in_a_new_sandbox() {
     alone(|machine| {
         let path = |name: &str| machine.path(name).display().to_string();
-        let (begun, stuck, undone) = (path("begun"), path("stuck"), path("undone"));
+        let begun = path("begun");
+        let stuck = path("stuck");
+        let undone = path("undone");
         fs::write(&stuck, "").unwrap();
         let script = format!(
             "[ $CNI_COMMAND = DEL ] && echo $CNI_CONTAINERID >>{undone} && exit 0\n\
@@ -454,7 +456,8 @@ fn mesh_plugin_is_chained_to_the_built_in_network() {
         machine.apply(&busybox("one", "sleep 3600"));
         let events = machine.follow("events --for pod/one --watch");
         events.line("the plugin's error", |line| line.contains("the agent is not ready"));
-        let (addresses, pins) = (machine.path("root/var/lib/knarr/addresses"), "/run/netns");
+        let addresses = machine.path("root/var/lib/knarr/addresses");
+        let pins = "/run/netns";
         let is_free = || names(&addresses).is_empty() && names(pins.as_ref()).is_empty();
         eventually(PATIENCE, "failed attempts keep no address and no namespace", is_free);
         drop(events);

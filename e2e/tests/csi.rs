@@ -333,7 +333,8 @@ parameters: {{colour: red, {secret}-name: '${{pvc.name}}-key', {secret}-namespac
     let annotation = "annotations: {csi.knarr.io/local-controller: ''}";
     let driver =
         objects(true).replace("{name: test.csi}", &format!("{{name: test.csi, {annotation}}}"));
-    let (republish, capacity) = ("requiresRepublish: true", "storageCapacity: true");
+    let republish = "requiresRepublish: true";
+    let capacity = "storageCapacity: true";
     let driver = driver.split("---\n").next().unwrap().replace(republish, capacity);
     let claim = "apiVersion: v1
 kind: PersistentVolumeClaim
@@ -499,7 +500,8 @@ fn csi_driver_in_a_pod_mounts_volumes_for_other_pods() {
 /// directory. It uses the node's libraries.
 fn driver_pod(machine: &Machine) -> String {
     let program = machine.program("csi-driver");
-    let (kubelet, dir) = (machine.path("root/var/lib/kubelet"), machine.path("driver"));
+    let kubelet = machine.path("root/var/lib/kubelet");
+    let dir = machine.path("driver");
     let paths = [
         ("kubelet", kubelet.display().to_string(), "mountPropagation: Bidirectional"),
         ("dir", dir.display().to_string(), "readOnly: false"),

@@ -234,7 +234,8 @@ impl Operator {
     ) -> Result<Action, kube::runtime::finalizer::Error<kube::Error>> {
         let namespace = site.namespace().unwrap();
         let sites = Api::namespaced_with(self.client.clone(), &namespace, &self.kind);
-        let (own, notes) = (self.maps(&namespace), self.maps("kube-public"));
+        let own = self.maps(&namespace);
+        let notes = self.maps("kube-public");
         finalizer(&sites, "example.com/notes", site, |event| async move {
             match event {
                 Event::Apply(site) => {

@@ -50,7 +50,8 @@ fn assert_answers(machine: &Machine) {
     let has_address = |reply: &[u8]| reply.windows(4).any(|bytes| bytes == [10, 43, 0, 1]);
     for address in ADDRESSES {
         assert!(has_address(&receive(&send(address, API))), "{address} by UDP");
-        let (mut stream, query) = (TcpStream::connect((address, 53)).unwrap(), query(API));
+        let mut stream = TcpStream::connect((address, 53)).unwrap();
+        let query = query(API);
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         stream.write_all(&[&[0, query.len() as u8], &query[..]].concat()).unwrap();
         let mut length = [0; 2];
@@ -112,7 +113,8 @@ fn pods_and_the_forwarder_handle_the_systemd_resolved_stub() {
         let uplink_file = "/run/systemd/resolve/resolv.conf";
         fs::write(uplink_file, "nameserver 198.51.100.10\nsearch .\n").unwrap();
         let [stub, uplink] = ["127.0.0.53:53", "198.51.100.10:53"].map(UdpSocket::bind);
-        let (stub, uplink) = (stub.unwrap(), uplink.unwrap());
+        let stub = stub.unwrap();
+        let uplink = uplink.unwrap();
         let is_forwarded_to = |server: &UdpSocket| {
             send(ADDRESSES[0], "outside.example");
             receive(server).windows(7).any(|bytes| bytes.eq_ignore_ascii_case(b"outside"))

@@ -69,7 +69,8 @@ fn docs() -> PathBuf {
 /// A page's code blocks with this language tag.
 pub(crate) fn blocks(page: &str, mark: &str) -> Vec<String> {
     let text = fs::read_to_string(docs().join(format!("{page}.md"))).unwrap();
-    let (mut blocks, mut open) = (Vec::new(), None::<(bool, String)>);
+    let mut blocks = Vec::new();
+    let mut open = None::<(bool, String)>;
     for line in text.lines() {
         match (&mut open, line.strip_prefix("```")) {
             (None, Some(of)) => open = Some((of.trim() == mark, String::new())),

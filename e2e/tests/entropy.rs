@@ -7,7 +7,8 @@ use knarr_test_vm::Guest;
 #[test]
 fn start_makes_the_kernel_initialize_its_random_pool() {
     alone(|machine| {
-        let (mut guest, knarr) = (Guest::new(), machine.binary().display());
+        let mut guest = Guest::new();
+        let knarr = machine.binary().display();
         guest.program(machine.binary());
         let is_ready = "dmesg | grep -c 'crng init done'";
         let said = guest.run(&format!(

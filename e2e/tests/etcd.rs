@@ -233,7 +233,8 @@ fn etcd_restores_a_snapshot_saved_from_knarr_etcd() {
                 |at| answer(&format!("endpoint hashkv --rev={at}"))[0]["HashKV"]["hash"].clone();
             (21..=42).map(sum).collect()
         };
-        let (kvs, ours) = (answer("get '' --prefix")["kvs"].clone(), sums());
+        let kvs = answer("get '' --prefix")["kvs"].clone();
+        let ours = sums();
         let file = machine.path("saved").display().to_string();
         etcdctl(&format!("snapshot save {file}"));
         drop(knarr);

@@ -124,7 +124,8 @@ fn grpc_keepalive_stream_and_gateway_flags_take_effect() {
         let begun = Instant::now();
         let told = idle_client_frames();
         assert!(begun.elapsed() >= Duration::from_secs(2));
-        let (ping, limit) = (&[0, 0, 8, 6, 0][..], &[0, 3, 0, 0, 0, 7][..]);
+        let ping = &[0, 0, 8, 6, 0][..];
+        let limit = &[0, 3, 0, 0, 0, 7][..];
         for part in [ping, limit] {
             assert!(told.windows(part.len()).any(|said| said == part), "{part:?} in {told:?}");
         }
@@ -179,7 +180,8 @@ fn kubeadm_etcd_static_pod_command_runs_and_passes_probes() {
 #[test]
 fn env_vars_config_file_and_log_outputs_work_like_etcd() {
     alone(|machine| {
-        let (log, data) = (machine.path("log"), machine.path("named"));
+        let log = machine.path("log");
+        let data = machine.path("named");
         let mut command = machine.command("etcd");
         command.env("ETCD_NAME", "by-variable").env("ETCD_DATA_DIR", &data);
         command.env("ETCD_LOG_OUTPUTS", format!("stderr,{}", log.display()));
@@ -277,7 +279,8 @@ fn metric_names_types_and_labels_match_etcd() {
         drop(etcd);
         let _knarr = serve(machine, "@data --metrics extensive");
         let text = use_it();
-        let (theirs, ours) = (metrics(&their_text), metrics(&text));
+        let theirs = metrics(&their_text);
+        let ours = metrics(&text);
         for (name, metric) in &theirs {
             match said_to_be_missing(name) {
                 true => assert_eq!(ours.get(name), None, "{name} is there"),

@@ -364,7 +364,8 @@ fn make_mirror_works_to_and_from_etcd() {
     alone(|machine| {
         let _knarr = serve(machine, Which::Knarr, "ours", "");
         let mut other = Command::new("etcd");
-        let (client, peer) = ("http://127.0.0.1:3379", "http://127.0.0.1:3380");
+        let client = "http://127.0.0.1:3379";
+        let peer = "http://127.0.0.1:3380";
         other.arg("--data-dir").arg(machine.path("other"));
         other.args(["--listen-client-urls", client, "--advertise-client-urls", client]);
         other.args(["--listen-peer-urls", peer]);
@@ -402,7 +403,8 @@ fn client_certificates_authenticate_and_tls_files_are_reloaded() {
     alone(|machine| {
         let ca = |name: &str| machine.path(name).join("ca.crt").display().to_string();
         let (crt, key) = certificate(machine, "first", "server", Usage::Server);
-        let (used_crt, used_key) = (machine.path("tls.crt"), machine.path("tls.key"));
+        let used_crt = machine.path("tls.crt");
+        let used_key = machine.path("tls.key");
         let use_files = |crt: &str, key: &str| {
             fs::copy(crt, &used_crt).unwrap();
             fs::copy(key, &used_key).unwrap();
@@ -464,7 +466,9 @@ fn cluster_store_allows_reads_and_snapshots_but_no_registry_writes() {
         server.line("Ready", |line| line.starts_with("Ready"));
         let file = |name: &str| machine.path("data/pki/etcd").join(name).display().to_string();
         let ask = |line: &str| {
-            let (ca, crt, key) = (file("ca.crt"), file("client.crt"), file("client.key"));
+            let ca = file("ca.crt");
+            let crt = file("client.crt");
+            let key = file("client.key");
             let at = ["--endpoints", URL_TLS, "--cacert", &ca, "--cert", &crt, "--key", &key];
             etcdctl(&[&at[..], &words(line)].concat(), "")
         };
@@ -481,8 +485,10 @@ fn cluster_store_allows_reads_and_snapshots_but_no_registry_writes() {
         assert!(ask(&format!("snapshot status {saved}")).status.success());
         // Certificates of the cluster CA are not accepted here.
         let cluster = machine.path("data/pki");
-        let (crt, key) = (cluster.join("admin.crt"), cluster.join("admin.key"));
-        let (crt, key) = (crt.display().to_string(), key.display().to_string());
+        let crt = cluster.join("admin.crt");
+        let key = cluster.join("admin.key");
+        let crt = crt.display().to_string();
+        let key = key.display().to_string();
         let ca = file("ca.crt");
         let at = ["--endpoints", URL_TLS, "--cacert", &ca, "--cert", &crt, "--key", &key];
         assert!(!etcdctl(&[&at[..], &["get", "a"]].concat(), "").status.success());

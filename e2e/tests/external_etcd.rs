@@ -180,8 +180,8 @@ fn die_under_load(machine: &Machine, whose: Members) {
     let from = list["metadata"]["resourceVersion"].as_str().unwrap();
     assert!(!from.is_empty(), "{list}");
     let watch = format!("get --raw {path}?watch=true&resourceVersion={from}");
-    let (one, other) =
-        (|args: &str| machine.kubectl_command(args), |args: &str| at_other(machine, args));
+    let one = |args: &str| machine.kubectl_command(args);
+    let other = |args: &str| at_other(machine, args);
     let stop = AtomicBool::new(false);
     let (acknowledged, seen) = thread::scope(|scope| {
         let watchers = [one(&watch), other(&watch)]
@@ -310,7 +310,8 @@ fn api_server_uses_etcd_with_tls_and_a_prefix_restricted_user() {
 fn api_server_follows_an_etcd_restore_but_not_an_empty_etcd() {
     alone(|machine| {
         let mut etcd = Etcd::start(machine, 1, "http", "");
-        let (servers, dir) = (etcd.servers(), machine.path(""));
+        let servers = etcd.servers();
+        let dir = machine.path("");
         let etcdctl = |args: &str| Outcome::of(etcdctl(&servers, args).current_dir(&dir)).success();
         let server = serve(machine, &format!("@data @kubeconfig --etcd-servers {servers}"));
         machine.kubectl("create configmap kept");

@@ -138,7 +138,8 @@ fn ask_on(method: &str, body: &str, stop: &AtomicBool) -> Result<usize, String> 
         let length = body.len();
         let head = format!("{method} / HTTP/1.1\r\nhost: web.example\r\ncontent-length: {length}");
         (&stream).write_all(format!("{head}\r\n\r\n{body}").as_bytes()).map_err(told)?;
-        let (mut status, mut length) = (String::new(), 0);
+        let mut status = String::new();
+        let mut length = 0;
         reader.read_line(&mut status).map_err(told)?;
         loop {
             let mut line = String::new();

@@ -32,7 +32,8 @@ fn try_etcdctl(n: usize, args: &str) -> Outcome {
 
 /// Starts member `n`. `flags` begins with the value of `--initial-cluster`.
 fn member(machine: &Machine, n: usize, flags: &str) -> Running {
-    let (client, peer) = (2379 + 10 * n, 2380 + 10 * n);
+    let client = 2379 + 10 * n;
+    let peer = 2380 + 10 * n;
     machine.start(&format!(
         "etcd --name m{n} --data-dir @etcd-{n} --listen-client-urls http://127.0.0.1:{client} \
          --listen-peer-urls http://127.0.0.1:{peer} \
@@ -195,7 +196,8 @@ fn check_upgrade_refuses_a_member_whose_group_has_a_later_version() {
     alone(|machine| {
         let disk = Arc::new(RealDisk::open(machine.path("etcd-0/store")).unwrap());
         let store = Store::open(disk, Arc::new(SystemClock::default()), StoreConfig::default());
-        let (store, entries) = (store.unwrap(), vec![(VERSION, Some("99".into()))]);
+        let store = store.unwrap();
+        let entries = vec![(VERSION, Some("99".into()))];
         tokio::runtime::Runtime::new().unwrap().block_on(async {
             store.command(mvcc::Command::Settings(Change { expect: 0, entries })).await.unwrap();
             store.close().await;
@@ -360,7 +362,8 @@ fn high_latency_links_cause_no_election_or_slow_writes() {
             let told: Value = serde_json::from_str(&etcdctl(1, "endpoint status -w json")).unwrap();
             told[0]["Status"]["raftTerm"].as_u64().unwrap()
         };
-        let (began, calm) = (Instant::now(), term());
+        let began = Instant::now();
+        let calm = term();
         let calm_for = std::env::var("KNARR_CALM_SECONDS").map_or(4, |secs| secs.parse().unwrap());
         let mut fastest = f64::MAX;
         for n in 0.. {

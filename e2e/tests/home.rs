@@ -22,7 +22,8 @@ fn sh(script: &str) {
 /// Gives the test a private `/var/lib` and `/etc/passwd`.
 fn own_places(machine: &Machine) {
     let home = machine.path("ada");
-    let (var, passwd) = (machine.path("var-lib"), machine.path("passwd"));
+    let var = machine.path("var-lib");
+    let passwd = machine.path("passwd");
     fs::create_dir_all(&var).unwrap();
     fs::create_dir_all(&home).unwrap();
     chown(&home, Some(ADA), Some(ADA)).unwrap();
@@ -156,7 +157,8 @@ fn failed_or_slow_detached_start_reports_the_reason() {
 #[test]
 fn full_disk_error_names_the_path() {
     alone(|machine| {
-        let (data, large) = (machine.path("data"), machine.path("large"));
+        let data = machine.path("data");
+        let large = machine.path("large");
         fs::create_dir(&data).unwrap();
         sh(&format!("mount -t tmpfs -o size=64M data {}", data.display()));
         let fill = || sh(&format!("cat /dev/zero > {}/filler || true", data.display()));

@@ -19,7 +19,8 @@ fn code(args: &str) -> String {
 fn post(machine: &Machine, kind: &str, body: &[u8], more: &str) -> String {
     let file = machine.path("body");
     fs::write(&file, body).unwrap();
-    let (file, path) = (file.display(), "api/v1/namespaces/default/configmaps");
+    let file = file.display();
+    let path = "api/v1/namespaces/default/configmaps";
     code(&format!("-H content-type:{kind} {more} --data-binary @{file} {SERVER}/{path}"))
 }
 
@@ -43,7 +44,8 @@ fn bodies(machine: &Machine) {
     let maker = format!("-H @{}", maker.display());
     assert_eq!(post(machine, "application/yaml", bomb.as_bytes(), &maker), "400");
     // Beyond the flow-control window, so it is rejected before its end.
-    let (unread, options) = (vec![b' '; 2 << 20], "--oauth2-bearer x -w %{http_code},%{exitcode}");
+    let unread = vec![b' '; 2 << 20];
+    let options = "--oauth2-bearer x -w %{http_code},%{exitcode}";
     for _ in 0..10 {
         assert_eq!(post(machine, "application/json", &unread, options), "401,0");
     }
@@ -102,7 +104,8 @@ fn rapid_resets(machine: &Machine) {
     let mut client = Command::new("openssl");
     client.args(["s_client", "-quiet", "-alpn", "h2", "-connect", "127.0.0.1:6443"]);
     let answer = client.stdin(fs::File::open(file).unwrap()).output().unwrap().stdout;
-    let (goaway, why) = (&[7, 0, 0, 0, 0, 0], ENHANCE_YOUR_CALM.to_be_bytes());
+    let goaway = &[7, 0, 0, 0, 0, 0];
+    let why = ENHANCE_YOUR_CALM.to_be_bytes();
     let ended = |w: &[u8]| w.starts_with(goaway) && w.ends_with(&why);
     assert!(answer.windows(14).any(ended), "the connection goes on: {answer:?}");
 }

@@ -319,7 +319,8 @@ fn proxy(address: &str, host: &'static str) -> Receiver<String> {
 }
 
 fn pass_on(from: &TcpStream, to: &TcpStream) {
-    let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+    let mut from = from.try_clone().unwrap();
+    let mut to = to.try_clone().unwrap();
     thread::spawn(move || {
         io::copy(&mut from, &mut to).ok();
         to.shutdown(Shutdown::Write).ok();
@@ -499,15 +500,18 @@ fn image_archives_are_imported_at_startup_and_when_added() {
 /// is set.
 fn slow(address: &str, registry: &'static str) -> Arc<AtomicBool> {
     const BEGINNING: usize = 100_000;
-    let (listener, open) = (TcpListener::bind(address).unwrap(), Arc::<AtomicBool>::default());
+    let listener = TcpListener::bind(address).unwrap();
+    let open = Arc::<AtomicBool>::default();
     let is_open = open.clone();
     thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
             let mut server = TcpStream::connect(registry).unwrap();
             pass_on(&client, &server);
-            let (mut client, is_open) = (client, is_open.clone());
+            let mut client = client;
+            let is_open = is_open.clone();
             thread::spawn(move || {
-                let (mut buffer, mut sent) = ([0; 1000], 0);
+                let mut buffer = [0; 1000];
+                let mut sent = 0;
                 while let Ok(count @ 1..) = server.read(&mut buffer) {
                     while sent > BEGINNING && !is_open.load(Ordering::Relaxed) {
                         thread::sleep(Duration::from_millis(10));

@@ -21,8 +21,8 @@ fn values(machine: &Machine) -> BTreeMap<String, Vec<u8>> {
 
 /// The stored values of objects by key: protobuf for built-in kinds.
 pub(crate) fn encode(objects: &str) -> BTreeMap<String, Vec<u8>> {
-    let (objects, schema) =
-        (serde_saphyr::from_str::<BTreeMap<String, Value>>(objects), Schema::builtin());
+    let objects = serde_saphyr::from_str::<BTreeMap<String, Value>>(objects);
+    let schema = Schema::builtin();
     let encode = |(key, object): (String, Value)| {
         let json = object.to_string().into_bytes();
         let is_custom = key.contains("cattle.io");

@@ -43,9 +43,10 @@ fn annotations_and_network_policies_restrict_an_ingress() {
         let up = machine.start(&format!("{UP} --nodes 2"));
         up.line("Ready", |line| line.starts_with("Ready"));
         machine.import("nginx");
-        let (archive, second) =
-            (machine.archive("nginx"), machine.path("root/var/lib/knarr/nodes"));
-        let (archive, second) = (archive.display(), second.display());
+        let archive = machine.archive("nginx");
+        let second = machine.path("root/var/lib/knarr/nodes");
+        let archive = archive.display();
+        let second = second.display();
         machine.knarr(&format!("images import {archive} --root-dir {second}/node-1-2")).success();
         serve(machine, "one", "node-1");
         serve(machine, "two", "node-1-2");

@@ -135,7 +135,8 @@ fn lowercase_header_names(output: &str) -> String {
 /// output of a known difference must not fit.
 fn check(machine: &Machine, host: &str, command: &str) {
     let (script, expected) = command.split_once('\n').unwrap();
-    let (expected, began) = (expected.replace("$H", host), Instant::now());
+    let expected = expected.replace("$H", host);
+    let began = Instant::now();
     loop {
         let output = lowercase_header_names(&shell(machine, host, script));
         let fits = |line: &str| output.contains(&line[2..]) == line.starts_with('=');
@@ -150,7 +151,9 @@ fn check(machine: &Machine, host: &str, command: &str) {
 
 /// Creates the Ingresses of a table and runs its commands, those of known differences last.
 fn run_cases(machine: &Machine, cases: &str, class: Option<&str>) {
-    let (mut objects, mut commands, mut host) = (Vec::new(), Vec::new(), String::new());
+    let mut objects = Vec::new();
+    let mut commands = Vec::new();
+    let mut host = String::new();
     for (at, block) in cases.split("\n\n").enumerate().skip(1) {
         let name = format!("{}{at}", class.unwrap_or("h"));
         if !block.lines().any(|line| line == "@host") {
@@ -328,7 +331,8 @@ fn docs_count_the_passing_cases_of_the_migration_suite() {
             .flat_map(|it| it.split(' '))
             .collect()
     };
-    let (passing, failing) = (tests("? "), tests("~ "));
+    let passing = tests("? ");
+    let failing = tests("~ ");
     let count = passing.difference(&failing).count();
     let sentence = format!("passes {count} of the {} tests", count + failing.len() + 88);
     assert!(include_str!("../../docs/ingress-annotations.md").contains(&sentence), "{sentence}");

@@ -68,7 +68,8 @@ fn isolation_examples_separate_workloads_at_every_level() {
             |field: fn(&(&str, &str, &str, &str, &str)) -> String| -> BTreeMap<String, String> {
                 NODES.iter().map(|node| (node.0.to_owned(), field(node))).collect()
             };
-        let (zones, racks) = (of(|node| node.2.to_owned()), of(|node| node.3.to_owned()));
+        let zones = of(|node| node.2.to_owned());
+        let racks = of(|node| node.3.to_owned());
         for node in NODES {
             machine.wait(&format!("node/{}", node.0), "condition=Ready");
         }

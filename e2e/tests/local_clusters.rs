@@ -38,10 +38,8 @@ fn deploy(machine: &Machine, name: &str, ingress_flags: &str) {
 }
 
 fn await_page(address: &str, name: &str) {
-    let (script, page) = (
-        format!("curl -gfsS -m 5 --noproxy '*' 'http://{address}/'"),
-        format!("nginx on {name}\n"),
-    );
+    let script = format!("curl -gfsS -m 5 --noproxy '*' 'http://{address}/'");
+    let page = format!("nginx on {name}\n");
     eventually(PATIENCE, &format!("{address} reaches {name}"), || sh(&script).out == page);
 }
 

@@ -22,7 +22,8 @@ fn statuses(servers: &str) -> Vec<Value> {
 
 /// Starts an additional member on its own ports.
 fn another(machine: &Machine, n: u16, flags: &str) -> Running {
-    let (client, peer) = (2379 + 10 * n, 2380 + 10 * n);
+    let client = 2379 + 10 * n;
+    let peer = 2380 + 10 * n;
     machine.start(&format!(
         "etcd --name m{n} --data-dir @etcd-{n} --listen-client-urls http://127.0.0.1:{client} \
          --listen-peer-urls http://127.0.0.1:{peer} \
@@ -130,7 +131,8 @@ fn member_commands_match_etcd() {
         let play = |whose: Members| {
             let mut etcd = Etcd::start_of(whose, machine, 3, "http", "");
             let servers = etcd.servers();
-            let (mut id, mut told) = (String::new(), Vec::new());
+            let mut id = String::new();
+            let mut told = Vec::new();
             for line in ADMINISTERED.lines() {
                 if line == "start" {
                     etcd.join();
@@ -166,7 +168,8 @@ fn member_commands_match_etcd() {
             }
             told
         };
-        let (theirs, ours) = (play(Members::Debian), play(Members::Knarr));
+        let theirs = play(Members::Debian);
+        let ours = play(Members::Knarr);
         for (theirs, ours) in theirs.iter().zip(&ours) {
             eprintln!("{} {theirs:?}", if theirs == ours { "same" } else { "DIFFERS" });
             if theirs != ours {
@@ -223,7 +226,8 @@ fn three_control_planes_share_state_and_survive_failures() {
         fs::remove_dir_all(machine.path("s1")).unwrap();
         for n in [1, 2] {
             fs::create_dir(machine.path(&format!("s{n}"))).unwrap();
-            let (from, to) = (machine.path("s0/pki"), machine.path(&format!("s{n}/pki")));
+            let from = machine.path("s0/pki");
+            let to = machine.path(&format!("s{n}/pki"));
             Outcome::of(Command::new("cp").arg("-r").args([from, to])).success();
         }
         let mut planes =
@@ -244,7 +248,8 @@ fn three_control_planes_share_state_and_survive_failures() {
         // Each server is killed in turn, the leader included, and no request needs a retry.
         for (dies, plane) in planes.iter_mut().enumerate() {
             plane.take().unwrap().end(Signal::KILL);
-            let (one, other) = ((dies + 1) % 3, (dies + 2) % 3);
+            let one = (dies + 1) % 3;
+            let other = (dies + 2) % 3;
             at(one, &format!("create configmap without-{dies}"));
             at(other, &format!("get configmap without-{dies}"));
             // The node has found another server, too.

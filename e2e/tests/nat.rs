@@ -64,7 +64,8 @@ fn check_requests(machine: &Machine) {
 
     let forward = machine.follow("port-forward web 8080:80");
     forward.line("that it listens", |line| line.starts_with("Forwarding"));
-    let (mut stream, mut page) = (TcpStream::connect("127.0.0.1:8080").unwrap(), String::new());
+    let mut stream = TcpStream::connect("127.0.0.1:8080").unwrap();
+    let mut page = String::new();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
     stream.read_to_string(&mut page).unwrap();

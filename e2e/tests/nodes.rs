@@ -311,7 +311,8 @@ fn pods_on_different_subnets_connect_through_a_tunnel() {
         ["pod/one", "pod/two"].iter().for_each(|pod| machine.wait(pod, "condition=Ready"));
         let node =
             |name: &str| machine.value(&format!("node/{name}"), ".status.addresses[0].address");
-        let (first, second) = (node("node-1"), node(SECOND));
+        let first = node("node-1");
+        let second = node(SECOND);
         shell(machine, "two", "head -c 3000000 /dev/zero >/tmp/big; httpd -p 80 -h /tmp");
         until_traced(machine, &format!("directly via {second}"));
         part(machine, [&first, &second]);

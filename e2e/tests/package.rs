@@ -66,7 +66,8 @@ fn get_script_installs_only_verified_downloads_and_configures_the_service() {
 #[test]
 fn rpm_package_installs_upgrades_and_uninstalls() {
     alone(|machine| {
-        let (root, rpm) = (empty_root(machine), machine.package(".rpm"));
+        let root = empty_root(machine);
+        let rpm = machine.package(".rpm");
         run_script(&machine.path(""), "rpm.sh", &[root.as_path(), rpm.as_path()]);
     });
 }

@@ -129,7 +129,8 @@ fn check_bundle(machine: &Machine, bundle: &str) {
 #[test]
 fn pod_certificates_and_trust_bundles_are_projected_and_refreshed() {
     alone(|machine| {
-        let (up, ca) = (start(machine), authority());
+        let up = start(machine);
+        let ca = authority();
         publish(machine, &ca);
         create_pod(machine, "p", &KEY_TYPES);
         pending(machine, "p", KEY_TYPES.len()).into_iter().for_each(|it| issue(machine, &ca, it));
@@ -175,13 +176,15 @@ fn pod_certificates_and_trust_bundles_are_projected_and_refreshed() {
 #[test]
 fn pod_keeps_running_while_a_restarted_kubelet_awaits_the_signer() {
     alone(|machine| {
-        let (mut up, ca) = (start(machine), authority());
+        let mut up = start(machine);
+        let ca = authority();
         publish(machine, &ca);
         create_pod(machine, "p", &["ED25519"]);
         issue(machine, &ca, pending(machine, "p", 1).remove(0));
         machine.wait("pod/p", "condition=Ready");
         let container = || machine.value("pod/p", ".status.containerStatuses[0].containerID");
-        let (first, id) = (read(machine, "ED25519"), container());
+        let first = read(machine, "ED25519");
+        let id = container();
         up.end(Signal::TERM);
         let _up = start(machine);
         let request = pending(machine, "p", 1).remove(0);

@@ -20,7 +20,8 @@ fn script(text: &str) -> Value {
 }
 
 fn secret(word: &str) -> Value {
-    let (metadata, data) = (json!({"name": "s"}), json!({"WORD": word}));
+    let metadata = json!({"name": "s"});
+    let data = json!({"WORD": word});
     json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data})
 }
 
@@ -36,7 +37,8 @@ fn route(machine: &Machine, pod: &str) -> String {
 /// A Pod's facts, once they satisfy `wanted`.
 #[track_caller]
 fn facts_when(machine: &Machine, pod: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-    let (get, mut last) = (format!("get --raw {}", route(machine, pod)), String::new());
+    let get = format!("get --raw {}", route(machine, pod));
+    let mut last = String::new();
     eventually_some(PATIENCE, &format!("the facts of {pod} are complete"), || {
         let Outcome { out, err, .. } = machine.try_kubectl(&get);
         if out != last || !err.is_empty() {

@@ -338,7 +338,8 @@ fn oidc_and_webhooks_authenticate_and_authorize_requests() {
         let ann = token(machine, &claims("knarr", now + 600));
         let who = bearer(machine, &ann, "auth whoami").success();
         assert!(who.contains("https://127.0.0.1:8443#ann") && who.contains("staff"), "{who}");
-        let (late, elsewhere) = (claims("knarr", now - 600), claims("else", now + 600));
+        let late = claims("knarr", now - 600);
+        let elsewhere = claims("else", now + 600);
         for other in [token(machine, &late), token(machine, &elsewhere), format!("{ann}x")] {
             let refused = bearer(machine, &other, "get configmaps").failure();
             assert!(refused.contains("You must be logged in"), "{refused}");

@@ -11,7 +11,8 @@ use serde_json::Value;
 fn server(machine: &Machine, n: usize, flags: &str) -> Running {
     let token = fs::read_to_string(machine.path("s0/server-token")).ok().filter(|_| n > 0);
     let join = token.map(|token| format!("--join https://127.0.0.1:6443 --token {}", token.trim()));
-    let (join, socket) = (join.unwrap_or_default(), machine.path(&format!("etcd-{n}.sock")));
+    let join = join.unwrap_or_default();
+    let socket = machine.path(&format!("etcd-{n}.sock"));
     machine.start(&format!(
         "server --bind-address 127.0.0.{} --site s{n} --data-dir @s{n} --kubeconfig @k{n} \
          --etcd-listen-client-urls unix://{} {join} {flags}",

@@ -41,11 +41,14 @@ struct Load {
 impl Load {
     /// `rate` is requests per second over all clients.
     fn new(address: &str, path: &'static str, rate: usize) -> Self {
-        let (stop, asked) = (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
+        let stop = Arc::<AtomicBool>::default();
+        let asked = Arc::<AtomicUsize>::default();
         let lost = Arc::<Mutex<Vec<String>>>::default();
         let every = Duration::from_micros((1_000_000 * CLIENTS / rate) as u64);
         let client = |_| {
-            let (stop, asked, lost) = (stop.clone(), asked.clone(), lost.clone());
+            let stop = stop.clone();
+            let asked = asked.clone();
+            let lost = lost.clone();
             let address = address.to_owned();
             thread::spawn(move || {
                 let mut next = Instant::now();

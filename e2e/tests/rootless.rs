@@ -319,7 +319,8 @@ const BUILT_REPOSITORY: &str = r#"cd $2; mkdir -p repository/target/host/release
 fn quickstart_serves_its_page_without_root() {
     alone(|machine| {
         let user = User::new(machine, "", String::new());
-        let (source, top) = (concat!(env!("CARGO_MANIFEST_DIR"), "/.."), machine.path(""));
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+        let top = machine.path("");
         let built = machine.program("");
         sh(BUILT_REPOSITORY, &[source, &built.to_string_lossy(), &top.to_string_lossy()]);
         assert!(user.run("repository/scripts/quickstart").success().contains("nginx on web-"));

@@ -85,8 +85,8 @@ pub(crate) fn enable(machine: &Machine, units: &Path, name: &str, variables: &st
          KNARR_KUBECONFIG={at}admin.kubeconfig KNARR_BIND_ADDRESS=127.0.0.1 \
          KNARR_EVICTION_HARD=memory.available<100Mi {variables}\n"
     );
-    let (drop_ins, wants) =
-        (units.join(format!("{name}.service.d")), units.join("multi-user.target.wants"));
+    let drop_ins = units.join(format!("{name}.service.d"));
+    let wants = units.join("multi-user.target.wants");
     for folder in [&drop_ins, &wants] {
         fs::create_dir_all(folder).unwrap();
     }

@@ -32,8 +32,7 @@ impl<'a> Site<'a> {
     /// Builds a site; its member is started with these flags.
     fn build(machine: &'a Machine, n: u8, name: &'a str, flags: &str) -> Self {
         let place = Neighbour::build_away(name, n, if name == "far" { FAR } else { NEAR });
-        let (flags, known) = (flags.to_owned(), FIRST);
-        Self { machine, name, n, flags, known, place, member: None }
+        Self { machine, name, n, flags: flags.to_owned(), known: FIRST, place, member: None }
     }
 
     fn inside(&self, program: &str) -> Command {
@@ -43,10 +42,11 @@ impl<'a> Site<'a> {
     }
 
     fn start(&mut self) {
-        let (n, name) = (self.n, self.name);
+        let n = self.n;
+        let name = self.name;
         let scheme = if self.known.contains("https:") { "https" } else { "http" };
-        let (peer, client) =
-            (format!("{scheme}://10.9.0.{n}:2380"), format!("http://10.9.0.{n}:2379"));
+        let peer = format!("{scheme}://10.9.0.{n}:2380");
+        let client = format!("http://10.9.0.{n}:2379");
         let at = self.machine.path(name).display().to_string();
         let mut command = self.inside(self.machine.binary().to_str().unwrap());
         command.args(["-v", "1", "etcd", "--name", name, "--site", name, "--data-dir", &at]);
@@ -241,7 +241,8 @@ fn leader_steps_down_in_a_one_way_partition() {
         };
         for hook in ["input", "output"] {
             let leads = usize::from(leader(&all[0].sites()) == "south");
-            let (old, other) = (&all[leads], &all[1 - leads]);
+            let old = &all[leads];
+            let other = &all[1 - leads];
             let way = if hook == "input" { "iifname" } else { "oifname" };
             nft(
                 old,

@@ -65,7 +65,8 @@ impl<'a> Host<'a> {
         }
         let manifests =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/manifests/stock-host.yaml");
-        let (deb, ca) = (machine.package(".deb"), machine.path("ca.crt"));
+        let deb = machine.package(".deb");
+        let ca = machine.path("ca.crt");
         let files = [&[&*deb, &ca, &manifests, machine.kubectl_binary()], more].concat();
         let mut guest = Stock::boot(&machine.path("guest"), &files);
         guest.run("cat /mnt/in/ca.crt >>/etc/ssl/certs/ca-certificates.crt");

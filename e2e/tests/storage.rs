@@ -395,7 +395,8 @@ fn volume_on_another_disk_is_cloned_and_deleted() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
-        let (disk, default) = (machine.path("disk"), machine.path("root/var/lib/knarr/volumes"));
+        let disk = machine.path("disk");
+        let default = machine.path("root/var/lib/knarr/volumes");
         machine.apply(&format!(
             "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: disk}}, \
              provisioner: knarr.io/local-path, volumeBindingMode: WaitForFirstConsumer, \

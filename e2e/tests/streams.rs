@@ -180,7 +180,8 @@ fn exec_and_port_forward_work_over_spdy(machine: &Machine) {
         command.arg(script);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
-        let (mut to, input) = (child.stdin.take().unwrap(), input.to_vec());
+        let mut to = child.stdin.take().unwrap();
+        let input = input.to_vec();
         std::thread::spawn(move || to.write_all(&input));
         Outcome::from(child.wait_with_output().unwrap())
     };
@@ -288,7 +289,8 @@ fn concurrent_attaches_get_the_output_and_detach_independently(machine: &Machine
     let script = "i=0; while :; do i=$((i+1)); echo tick $i; sleep 0.1; done";
     machine.apply(&pod("ticks", script, ""));
     machine.wait("pod/ticks", "condition=Ready");
-    let (stays, mut goes) = (machine.follow("attach ticks"), machine.follow("attach ticks"));
+    let stays = machine.follow("attach ticks");
+    let mut goes = machine.follow("attach ticks");
     let tick = |line: &str| line.starts_with("tick ");
     // The clients attach at different ticks, and each gets all later ones.
     let first = |who: &Follow| {

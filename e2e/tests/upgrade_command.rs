@@ -113,9 +113,11 @@ fn service_is_upgraded_or_rolled_back_while_its_pod_keeps_running() {
         assert_has(&elsewhere, "pass its --data-dir");
 
         // The command is killed while the new version hangs in its start.
-        let (hang, hangs) = (machine.path("hang"), machine.path("hangs"));
+        let hang = machine.path("hang");
+        let hangs = machine.path("hangs");
         fs::write(&hang, "").unwrap();
-        let (from, to) = (hang.display(), hangs.display());
+        let from = hang.display();
+        let to = hangs.display();
         let fault = format!("[ $1 != up ] || ! mv {from} {to} || exec sleep 1000");
         run_script(machine, "release.sh", &["9.0.1", &fault]);
         let mut command = host.command("bin/knarr", "--to 9.0.1 @data @root");
@@ -157,7 +159,8 @@ fn go_back_with_the_backup(host: &Host<'_>, backup: &str) {
     host.systemd.ctl("stop knarr");
     assert_has(&host.previous("--rollback --no-restart").failure(), "would leave it so");
     run("bin/knarr", "down --stop-containers @data @root");
-    let (data, aside) = (host.machine.path("data"), host.machine.path("converted"));
+    let data = host.machine.path("data");
+    let aside = host.machine.path("converted");
     fs::rename(&data, &aside).unwrap();
     fs::create_dir(&data).unwrap();
     let backup = aside.join(Path::new(backup).strip_prefix(&data).unwrap());
@@ -185,7 +188,8 @@ fn group_member_and_agent_are_upgraded_only_with_quorum_and_a_ready_node() {
             server
         };
         let sites = || machine.knarr("sites @data").success();
-        let (_second, mut third) = (join(2), join(3));
+        let _second = join(2);
+        let mut third = join(3);
         eventually(PATIENCE, "three members vote", || sites().matches(" voter ").count() == 3);
 
         third.end(Signal::TERM);

@@ -193,8 +193,8 @@ fn projected_token_is_bound_to_its_audience_and_pod() {
             let answer: serde_json::Value = serde_json::from_str(&answer).unwrap();
             answer["status"]["user"]["username"].as_str().unwrap_or_default().to_owned()
         };
-        let (token, own) =
-            (inside(machine, &format!("cat {folder}/token")), inside(machine, "cat /own/token"));
+        let token = inside(machine, &format!("cat {folder}/token"));
+        let own = inside(machine, "cat /own/token");
         let account = "system:serviceaccount:default:default";
         assert_eq!(
             (review(&token, ""), review(&own, "\"vault\"")),

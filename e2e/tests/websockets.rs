@@ -159,7 +159,8 @@ fn exec_logs_and_port_forward_work_over_plain_websockets() {
 
         let listens = || machine.kubectl("exec box -- netstat -ltn").contains(":80 ");
         eventually(PATIENCE, "the Pod listens", listens);
-        let (path, protocol) = ("pods/box/portforward?ports=80", Some("v4.base64.channel.k8s.io"));
+        let path = "pods/box/portforward?ports=80";
+        let protocol = Some("v4.base64.channel.k8s.io");
         let mut socket = Socket::open(at, path, &offer(protocol)).upgraded(protocol);
         let encoded = |channel, data: &[u8]| format!("{channel}{}", BASE64_STANDARD.encode(data));
         socket.send(&encoded(0, b"echo"));

@@ -34,7 +34,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut types = Vec::new();
     read_tree(&dir, &mut types)?;
     if types.len() < MIN_TYPES {
-        let (found, dir) = (types.len(), dir.display());
+        let found = types.len();
+        let dir = dir.display();
         return Err(
             format!("only {found} described types in {dir}: has its layout changed?").into()
         );

@@ -79,7 +79,8 @@ async fn relay(stream: UnixStream) -> io::Result<()> {
     if stream.peer_cred()?.uid() != rustix::process::geteuid().as_raw() {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
-    let (mut client, mut line) = (BufReader::new(stream), String::new());
+    let mut client = BufReader::new(stream);
+    let mut line = String::new();
     (&mut client).take(MAX_REQUEST).read_line(&mut line).await?;
     let address = line.trim_end().parse::<SocketAddr>().ok();
     let address = address.filter(|address| address.ip().to_canonical().is_loopback());

@@ -276,7 +276,8 @@ fn change(
     fs::create_dir_all(file.parent().unwrap_or(Path::new("/"))).map_err(failed)?;
     let _lock = Lock::take(&file).map_err(|error| {
         let lock = Lock::path(&file);
-        let (file, lock) = (file.display(), lock.display());
+        let file = file.display();
+        let lock = lock.display();
         Fatal(format!(
             "kubeconfig {file} is locked by another program ({lock}: {error}); if none is \
              running, remove the lock file"

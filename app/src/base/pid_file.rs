@@ -94,7 +94,8 @@ pub(crate) fn lock(dir: &Path) -> Result<(), Fatal> {
 
 fn lock_and(dir: &Path, then: impl FnOnce(&File) -> io::Result<()>) -> Result<(), Fatal> {
     refuse_second(dir)?;
-    let (path, mut held) = (dir.join(NAME), locked_files());
+    let path = dir.join(NAME);
+    let mut held = locked_files();
     if is_among(&held, &path) {
         return Ok(());
     }
@@ -154,7 +155,8 @@ pub(crate) fn write_pid_of(dir: &Path, pid: u32) -> Result<(), Fatal> {
 
 /// The other knarr process that uses a directory, if it is visible in this PID namespace.
 pub(crate) fn running(dir: &Path) -> Option<Pid> {
-    let (path, held) = (dir.join(NAME), locked_files());
+    let path = dir.join(NAME);
+    let held = locked_files();
     if is_among(&held, &path) {
         return None;
     }

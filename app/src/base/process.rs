@@ -78,7 +78,8 @@ pub(crate) fn clean_up_on_signal(clean_up: impl FnOnce() + Send + 'static) -> st
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _context = runtime.enter();
     let kinds = [SignalKind::interrupt(), SignalKind::terminate()];
-    let (mut interrupt, mut terminate) = (signal(kinds[0])?, signal(kinds[1])?);
+    let mut interrupt = signal(kinds[0])?;
+    let mut terminate = signal(kinds[1])?;
     std::thread::spawn(move || {
         let kind = runtime.block_on(async {
             tokio::select! {

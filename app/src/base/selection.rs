@@ -62,7 +62,8 @@ impl Selection {
     fn qualify(&self, message: &str) -> String {
         let mut message = message.to_owned();
         for (command, takes_data_dir) in ADVISED {
-            let (plain, flags) = (format!("knarr {command}`"), self.flags(takes_data_dir));
+            let plain = format!("knarr {command}`");
+            let flags = self.flags(takes_data_dir);
             if self.rootless.is_some() {
                 message = message.replace(&format!("sudo {plain}"), &plain);
             }
@@ -108,7 +109,8 @@ mod tests {
     fn advised_commands_address_the_same_cluster() {
         let message = "see `knarr status`, `sudo knarr kubeconfig` or `knarr version`";
         assert_eq!(Selection::default().qualify(message), message);
-        let (name, rootless) = (Some("dev".to_owned()), Some("/d".into()));
+        let name = Some("dev".to_owned());
+        let rootless = Some("/d".into());
         let selection = Selection { name, rootless, ..Selection::default() };
         let expected =
             "see `knarr status --name dev`, `knarr kubeconfig --name dev` or `knarr version`";

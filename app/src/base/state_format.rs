@@ -45,7 +45,8 @@ pub(crate) fn check(dir: &Path) -> Result<(), Fatal> {
 
 /// Marks a directory as written by this release.
 pub(crate) fn write(dir: &Path) -> Result<(), Fatal> {
-    let (file, text) = (dir.join("format"), format!("{FORMAT} {VERSION}\n"));
+    let file = dir.join("format");
+    let text = format!("{FORMAT} {VERSION}\n");
     Ok(state_file::update_public(&file, text.as_bytes())?)
 }
 

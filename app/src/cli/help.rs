@@ -145,7 +145,8 @@ fn lay_out(root: Command) -> Command {
          {{after-help}}",
         heading("Options")
     );
-    let (short, long) = (groups(&root, EVERYDAY_GROUPS), groups(&root, GROUPS.len()));
+    let short = groups(&root, EVERYDAY_GROUPS);
+    let long = groups(&root, GROUPS.len());
     root.help_template(template)
         .before_help(short)
         .before_long_help(long)

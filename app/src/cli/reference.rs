@@ -126,7 +126,8 @@ fn reference() -> String {
 #[test]
 fn cli_reference_is_up_to_date() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference");
-    let (file, text) = (dir.join("cli.md"), reference());
+    let file = dir.join("cli.md");
+    let text = reference();
     if std::env::var("KNARR_BLESS").is_ok_and(|value| value == "1") {
         fs::create_dir_all(dir).unwrap();
         return fs::write(file, text).unwrap();

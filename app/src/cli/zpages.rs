@@ -73,7 +73,8 @@ mod tests {
         let flags = of("knarr up --admission-control-config-file /a --cluster-cidr 10.1.0.0/16")
             .unwrap()
             .flags;
-        let (server, proxy) = (&flags[&Component::API_SERVER], &flags[&Component::PROXY]);
+        let server = &flags[&Component::API_SERVER];
+        let proxy = &flags[&Component::PROXY];
         assert_eq!(
             (&*server["admission-control-config-file"], &*server["secure-port"]),
             ("/a", "6443")

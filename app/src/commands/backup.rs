@@ -200,7 +200,8 @@ fn write(
     out: &mut dyn Write,
 ) -> io::Result<Warnings> {
     let mut writer = Writer::new(out, now().as_second().unsigned_abs());
-    let (mut manifest, mut flaws) = (Manifest::default(), Warnings::default());
+    let mut manifest = Manifest::default();
+    let mut flaws = Warnings::default();
     if let Some(past) = past {
         add_control_plane(&mut writer, flags, past)?;
         manifest.revision = past.newest().0;

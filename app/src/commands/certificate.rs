@@ -79,7 +79,9 @@ pub(crate) fn check(flags: &CertificateCheckFlags) -> Result<(), Fatal> {
         )));
     }
     let now = knarr_clock::now().as_second();
-    let (mut rows, mut lines, mut problems) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let mut rows = Vec::new();
+    let mut lines = Vec::new();
+    let mut problems = BTreeMap::new();
     for file in files {
         let name = file.display().to_string();
         let bytes =
@@ -87,7 +89,9 @@ pub(crate) fn check(flags: &CertificateCheckFlags) -> Result<(), Fatal> {
         let validity = Validity::of(&String::from_utf8_lossy(&bytes));
         let (start, end) = validity.map_or((0, 0), |own| (own.not_before, own.not_after));
         let date = |second| Timestamp::from_second(second).unwrap_or_default().to_string();
-        let (days, from, to) = ((end - now).div_euclid(DAY), date(start), date(end));
+        let days = (end - now).div_euclid(DAY);
+        let from = date(start);
+        let to = date(end);
         let note = if start > now { format!("  (not valid before {from})") } else { String::new() };
         lines.push(format!("{to}  {days:>5} days  {name}{note}"));
         rows.push(json!({"file": name, "notBefore": from, "notAfter": to, "daysLeft": days}));

@@ -26,7 +26,8 @@ pub(crate) struct DashboardFlags {
 
 pub(crate) async fn run(flags: DashboardFlags, mut shutdown: ShutdownSignal) -> Result<(), Fatal> {
     let (cluster, namespace) = flags.cluster.connect()?;
-    let (port, server) = (flags.listen_port.unwrap_or(0), cluster.server().to_owned());
+    let port = flags.listen_port.unwrap_or(0);
+    let server = cluster.server().to_owned();
     let dashboard =
         Dashboard::bind(cluster, port, selection(&flags.cluster)).await.map_err(|error| {
             Fatal(format!(

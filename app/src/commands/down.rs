@@ -23,7 +23,8 @@ pub(crate) struct DownFlags {
 /// Stops knarr; with `--stop-containers` its containers too.
 pub(crate) async fn run(flags: DownFlags) -> Result<(), Fatal> {
     let stopped = stop(&flags.place)?;
-    let (machine, nodes) = (Machine::new(&flags.place.root_dir), nodes(&flags.place));
+    let machine = Machine::new(&flags.place.root_dir);
+    let nodes = nodes(&flags.place);
     if machine.exists() && (flags.stop_containers || !nodes.iter().any(|it| has_sandboxes(&it.1))) {
         machine.stop()?;
     }

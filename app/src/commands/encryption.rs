@@ -125,7 +125,8 @@ impl Keys {
         }
         // Proves that this is the servers' file.
         self.wait_for_servers(RELOAD_TIMEOUT, "rotate").await?;
-        let (now, secret) = (knarr_clock::now().as_second(), random_bytes()?);
+        let now = knarr_clock::now().as_second();
+        let secret = random_bytes()?;
         self.edit(|tree| rotation::add(tree, now, &secret))?;
         self.wait_for_servers(RELOAD_TIMEOUT, "rotate").await?;
         self.edit(rotation::promote)?;
@@ -211,7 +212,8 @@ impl Keys {
 
     /// Waits until each running server reports the file's hash. `command` resumes after a failure.
     async fn wait_for_servers(&self, timeout: Duration, command: &str) -> Result<(), Fatal> {
-        let (Cluster { client, config, .. }, deadline) = (&self.cluster, Instant::now() + timeout);
+        let Cluster { client, config, .. } = &self.cluster;
+        let deadline = Instant::now() + timeout;
         let hash = config_hash(&self.text);
         for server in discovery::servers(client, &config.server).await? {
             let client = Client::connect(&Kubeconfig { server: server.clone(), ..config.clone() })?;
@@ -233,12 +235,14 @@ impl Keys {
 
     async fn rewrite(&self, command: &str) -> Result<(), Fatal> {
         self.wait_for_servers(RELOAD_TIMEOUT, command).await?;
-        let (client, config) = (&self.cluster.client, Configuration::read(&self.tree));
+        let client = &self.cluster.client;
+        let config = Configuration::read(&self.tree);
         let config = config.map_err(Fatal)?;
         let groups = discovery::get(client, "/apis").await?;
         let versions = items(&groups, "/groups").flat_map(|group| items(group, "/versions"));
         let versions = ["v1"].into_iter().chain(versions.map(|it| text(it, "/groupVersion")));
-        let (services, mut done) = (discovery::get(client, API_SERVICES).await?, Vec::new());
+        let services = discovery::get(client, API_SERVICES).await?;
+        let mut done = Vec::new();
         // Any failure ends the command: `prune` would delete the key of a skipped object.
         for version in versions.filter(|version| !is_aggregated(&services, version)) {
             for resource in discovery::resources(client, version).await? {
@@ -269,7 +273,9 @@ fn is_aggregated(services: &Value, version: &str) -> bool {
 /// Rewrites a resource's objects unchanged. The API server re-encrypts those that are not under the
 /// current key.
 async fn rewrite(client: &Client, resource: &Served) -> Result<usize, Fatal> {
-    let (mut count, mut token, empty) = (0, String::new(), json!({}));
+    let mut count = 0;
+    let mut token = String::new();
+    let empty = json!({});
     loop {
         let target = format!("{}?limit=200&continue={}", resource.collection(), encoded(&token));
         let page = discovery::get(client, &target).await?;

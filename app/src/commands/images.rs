@@ -174,7 +174,8 @@ fn pull(stores: &Stores, flags: &PullFlags) -> Result<(), Fatal> {
     let pull_all = async {
         let mut image = Image::default();
         for node in stores.0.iter().rev() {
-            let (certs, registries) = (Some(paths.certs.clone()), flags.private_registry.clone());
+            let certs = Some(paths.certs.clone());
+            let registries = flags.private_registry.clone();
             let puller = Puller::open_with(node.store.clone(), certs, registries)?;
             image = puller.pull(&flags.image, &options).await?;
         }
@@ -199,7 +200,8 @@ fn pull(stores: &Stores, flags: &PullFlags) -> Result<(), Fatal> {
 
 /// The most specific of the node's own credentials for an image.
 fn node_credentials(paths: &NodePaths, image: &str) -> Option<AuthConfig> {
-    let (home, repository) = (credential_providers::home(), Reference::parse(image).ok()?.name());
+    let home = credential_providers::home();
+    let repository = Reference::parse(image).ok()?.name();
     knarr_kubelet::node_credentials(&paths.pods, Some(&home), &repository).into_iter().next()
 }
 
@@ -212,7 +214,8 @@ fn export(store: &Store, image: &str, file: &Path) -> Result<(), Fatal> {
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let part = dir.join(format!(".{}.{}", std::process::id(), "part"));
     let out = Bar::new("Writing", size).meter(File::create(&part).map_err(cannot)?);
-    let (mut out, packing) = (std::io::BufWriter::new(out), Bar::new("Packing", size));
+    let mut out = std::io::BufWriter::new(out);
+    let packing = Bar::new("Packing", size);
     let written = store.export_with_progress(image, &mut out, &|bytes| packing.add(bytes));
     let written = written.map_err(Fatal::from);
     let placed = written
@@ -228,7 +231,8 @@ fn export(store: &Store, image: &str, file: &Path) -> Result<(), Fatal> {
 fn prune(stores: &Stores) -> Result<(), Fatal> {
     let mut removed = BTreeMap::<String, u64>::new();
     for node in &stores.0 {
-        let (store, in_use) = (&node.store, node.in_use()?);
+        let store = &node.store;
+        let in_use = node.in_use()?;
         for image in store.list()? {
             let top = store.unpacked(&image.id)?.rootfs.lower.into_iter().next();
             if top.is_some_and(|top| knarr_images::is_in_use(&in_use, top.as_ref())) {
@@ -258,9 +262,11 @@ fn megabytes(bytes: u64) -> String {
 /// Lists the images. The keys of the JSON are those of `crictl images`.
 fn list(store: &Store, format: Format) -> Result<(), Fatal> {
     let row = |name: &str, id: &str, size: &str| format!("{name:<60} {id:<14.12} {size:>10}\n");
-    let (mut text, mut items) = (row("IMAGE", "ID", "SIZE"), Vec::new());
+    let mut text = row("IMAGE", "ID", "SIZE");
+    let mut items = Vec::new();
     for image in store.list()? {
-        let (id, size) = (image.id.trim_start_matches("sha256:"), megabytes(image.size));
+        let id = image.id.trim_start_matches("sha256:");
+        let size = megabytes(image.size);
         let unnamed = names(&image).next().is_none().then_some(UNNAMED);
         text.extend(names(&image).map(String::as_str).chain(unnamed).map(|it| row(it, id, &size)));
         items.push(json!({"id": image.id, "repoTags": image.repo_tags,

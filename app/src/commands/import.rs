@@ -134,8 +134,14 @@ pub(crate) fn run(flags: ImportFlags, mut root: Command) -> Result<(), Fatal> {
 
 /// Drops and edits objects.
 fn adapt(objects: &mut Objects, k3s: &K3s, flags: &K3sFlags) -> Report {
-    let (data_dir, ingress_classes) = (&k3s.data_dir.to_string_lossy(), &flags.ingress_classes);
-    objects::adapt(objects, &Options { data_dir: data_dir.trim_end_matches('/'), ingress_classes })
+    let data_dir = &k3s.data_dir.to_string_lossy();
+    objects::adapt(
+        objects,
+        &Options {
+            data_dir: data_dir.trim_end_matches('/'),
+            ingress_classes: &flags.ingress_classes,
+        },
+    )
 }
 
 /// Keeps the classes of the enabled add-ons from displacing the cluster's defaults.
@@ -144,7 +150,8 @@ fn keep_default_classes(
     settings: &Settings,
     ingress_classes: &[String],
 ) -> Result<(), Fatal> {
-    let (mut config, catalog) = (Config::new("", Vec::new()), Catalog::builtin());
+    let mut config = Config::new("", Vec::new());
+    let catalog = Catalog::builtin();
     config.disabled = settings::disabled(settings).collect();
     let mut classes = bootstrap::objects(&config);
     classes.retain(|it| it["kind"] == "StorageClass" || it["kind"] == "IngressClass");

@@ -84,7 +84,8 @@ async fn run_controllers(
         };
     }
     let build = || {
-        let (clients, fallback) = (clients.clone(), client.clone());
+        let clients = clients.clone();
+        let fallback = client.clone();
         ControllerManager {
             controllers: controllers.clone(),
             watcher: client.clone(),
@@ -106,7 +107,8 @@ async fn account_client(
 ) -> Result<Client, Fatal> {
     let account = user.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
     let Some((namespace, name)) = account else { return Ok(client.clone()) };
-    let (manager, kubeconfig) = (client.clone(), kubeconfig.clone());
+    let manager = client.clone();
+    let kubeconfig = kubeconfig.clone();
     let account = ObjectKey::new(namespace, name);
     let first = retry(Duration::MAX, || token(&manager, &kubeconfig, &account), |_| true);
     let (config, mut renew_at) = first.await?;

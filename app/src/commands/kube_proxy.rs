@@ -131,7 +131,8 @@ pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(
         node_port_addresses,
         local_node_cidrs: Vec::new(),
     };
-    let (healthz, metrics) = (&flags.healthz_bind_address, &flags.metrics_bind_address);
+    let healthz = &flags.healthz_bind_address;
+    let metrics = &flags.metrics_bind_address;
     let listeners = ProxyListeners {
         healthz: listen("--healthz-bind-address", healthz, (HEALTHZ, PROXY_HEALTH_PORT)).await?,
         metrics: listen("--metrics-bind-address", metrics, (METRICS, PROXY_METRICS_PORT)).await?,

@@ -23,14 +23,16 @@ pub(crate) struct ManifestsFlags {
 }
 
 pub(crate) async fn run(flags: ManifestsFlags) -> Result<(), Fatal> {
-    let (client, selector) = (flags.cluster.connect()?.client, encoded(LABEL));
+    let client = flags.cluster.connect()?.client;
+    let selector = encoded(LABEL);
     let maps = client.list(CONFIG_MAPS, NAMESPACE, &format!("labelSelector={selector}")).await?;
     let mut all: Vec<Status> = items(&maps, "/items").filter_map(Status::read).collect();
     all.sort_by(|a, b| a.file.cmp(&b.file));
     let width = all.iter().map(|status| status.file.len()).max().unwrap_or_default().max(4);
     let mut text = format!("{:width$}  STATE    OBJECTS  MESSAGE", "FILE");
     for Status { file, state, message, objects, .. } in &all {
-        let (state, count) = (format!("{state:?}"), objects.len());
+        let state = format!("{state:?}");
+        let count = objects.len();
         text += format!("\n{file:width$}  {state:7}  {count:<7}  {message}").trim_end();
     }
     flags.output.print(&json!({"manifests": all}), &text)?;

@@ -317,7 +317,8 @@ mod tests {
     #[test]
     fn log_directory_that_cannot_be_removed_is_emptied() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (root, disk) = (dir.path().join("root"), dir.path().join("disk"));
+        let root = dir.path().join("root");
+        let disk = dir.path().join("disk");
         let node = NodePaths::new(&root);
         fs::create_dir_all(disk.join("default_p_uid")).expect("a directory");
         fs::create_dir_all(root.join("var/log")).expect("a directory");
@@ -329,7 +330,8 @@ mod tests {
     #[test]
     fn volume_on_another_disk_is_listed_as_kept() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (data_dir, root_dir) = (dir.path().join("data"), dir.path().join("root"));
+        let data_dir = dir.path().join("data");
+        let root_dir = dir.path().join("root");
         let node = NodePaths::new(&root_dir);
         fs::create_dir_all(node.state.join("volumes/pvc-a")).expect("a directory");
         std::os::unix::fs::symlink("/disk/pvc-b", node.state.join("volumes/pvc-b"))
@@ -341,7 +343,8 @@ mod tests {
     #[test]
     fn bound_local_volume_is_unmounted_and_keeps_its_data() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (root, disk) = (dir.path().join("root"), dir.path().join("disk"));
+        let root = dir.path().join("root");
+        let disk = dir.path().join("disk");
         let node = NodePaths::new(&root);
         fs::create_dir_all(disk.join("data")).expect("a directory");
         for kubelet in [&node.pods, &NodePaths::new(&node.nodes.join("child")).pods] {

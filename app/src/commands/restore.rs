@@ -163,7 +163,8 @@ impl<'a> Backup<'a> {
     }
 
     fn restore_only_volumes(&self) -> Result<(), Fatal> {
-        let (flags, name) = (self.flags, self.file.display());
+        let flags = self.flags;
+        let name = self.file.display();
         if flags.volumes_only && self.content.manifest.volumes.is_empty() {
             return Err(Fatal(format!(
                 "{name} holds no volumes: only a backup with --volumes or --volumes-only has them"
@@ -193,7 +194,9 @@ impl<'a> Backup<'a> {
     fn volumes_effect(&self) -> String {
         let line = |volume: &Volume| {
             let to = volumes::destination(volume, &self.flags.root_dir);
-            let (is_moved, was, to) = (to != volume.path, volume.path.display(), to.display());
+            let is_moved = to != volume.path;
+            let was = volume.path.display();
+            let to = to.display();
             match self.missing.contains(volume) {
                 false => format!("\nLeaves the volume {to} as it is; move it away to restore it."),
                 true if is_moved => format!(
@@ -233,7 +236,8 @@ impl<'a> Backup<'a> {
     /// Creates a data directory. The revision is bumped, because clients may have seen revisions
     /// from after the backup.
     fn begin(&self, then: Selection) -> Result<(), Fatal> {
-        let (data, Selection { mut items, description }) = (&self.flags.data_dir, then);
+        let data = &self.flags.data_dir;
+        let Selection { mut items, description } = then;
         let existing = KEPT.iter().map(|kept| data.join(kept)).filter(|path| path.exists());
         let existing: Vec<_> = existing.collect();
         let is_repeat = recovery::interrupted(data)?.is_some_and(|command| command == COMMAND);
@@ -317,7 +321,8 @@ fn refuse_another(data: &Path, content: &Content) -> Result<(), Fatal> {
 /// Previews the rollback of the running control plane, asks for confirmation, and applies it.
 fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Selection) -> Result<(), Fatal> {
     let again = repeat_hint(flags.at.as_ref().map(|_| &then.items[..]));
-    let (data, state) = (&flags.data_dir, in_place::encode(then.items));
+    let data = &flags.data_dir;
+    let state = in_place::encode(then.items);
     let table = match request(data, &[PREVIEW, &state].concat())? {
         Effect { version: 0, .. } => {
             "The running server is an earlier release and cannot preview the changes.".to_owned()
@@ -326,7 +331,8 @@ fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Selection) ->
         preview => preview.table(),
     };
     let volumes = backup.map(Backup::volumes_effect).unwrap_or_default();
-    let (chosen, dir) = (then.description, data.display());
+    let chosen = then.description;
+    let dir = data.display();
     let effect = format!("{chosen}Rolls back the running cluster in {dir}.\n{table}{volumes}");
     if !flags.confirm.confirm(&effect, Unattended::Proceed)? {
         return Ok(());

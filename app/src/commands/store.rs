@@ -62,7 +62,8 @@ pub(crate) enum StoreCommand {
 pub(crate) fn run(flags: StoreFlags) -> Result<(), Fatal> {
     match flags.command {
         StoreCommand::Restore { snapshot, from, at, target, confirm } => {
-            let (data, is_snapshot) = (&target.data_dir, snapshot.is_some());
+            let data = &target.data_dir;
+            let is_snapshot = snapshot.is_some();
             let (items, chosen) = match snapshot {
                 Some(file) => {
                     let items = read(&read_file(&file)?, &target, &file.display())?;

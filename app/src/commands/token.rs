@@ -218,7 +218,8 @@ impl Cluster {
         for role in [Role::Node, Role::Server] {
             let file = self.file(role);
             if own_id(&file, role).is_ok_and(|own| own.is_some_and(|own| ids.contains(&own))) {
-                let (file, role) = (file.display(), role.name());
+                let file = file.display();
+                let role = role.name();
                 println!(
                     "{file} gets a new token at the next start, or with `knarr token rotate --role \
                      {role}`."

@@ -176,7 +176,8 @@ async fn upgrade(flags: &UpgradeFlags, installation: &Installation) -> Result<()
     if flags.to.as_ref().map_or(Ok(false), is_installed)? {
         return Ok(());
     }
-    let (source, trust) = (flags.source(installation)?, flags.trust(installation)?);
+    let source = flags.source(installation)?;
+    let trust = flags.trust(installation)?;
     let staging = installation.staging()?;
     let package = Package::fetch(&source, &trust, architecture(), &staging).await?;
     let to = &package.build.version;
@@ -229,7 +230,8 @@ impl Upgrade<'_> {
     async fn begin(self, from: Build, to: &Build, files: Vec<String>) -> Result<(), Fatal> {
         let Self { flags, installation, services, .. } = &self;
         services.check_ready().await?;
-        let (binary, (old, new)) = (installation.binary(), (&from.version, &to.version));
+        let binary = installation.binary();
+        let (old, new) = (&from.version, &to.version);
         let mut effect = vec![format!("This replaces knarr {old} with {new}:")];
         let backups = self.plan_backups(old, &mut effect);
         effect.push(format!("install {} and {} other files", binary.display(), files.len() - 1));
@@ -264,7 +266,8 @@ impl Upgrade<'_> {
     async fn resume(self, mut record: Record, package: &Package) -> Result<(), Fatal> {
         // The services need not be ready: the first attempt may have left them in any state.
         self.services.check_quorum().await?;
-        let (old, new) = (&record.from.version, &record.to);
+        let old = &record.from.version;
+        let new = &record.to;
         let mut effect = vec![format!("This repeats the interrupted upgrade from {old} to {new}:")];
         // The previous binary makes the backup for as long as it can use the state.
         let previous = self.installation.previous_binary();
@@ -300,7 +303,8 @@ impl Upgrade<'_> {
         if let Err(why) = services.restart().await {
             return Err(rollback::after_failure(installation, &services, record, why).await);
         }
-        let (old, new) = (record.from.version.clone(), record.to.clone());
+        let old = record.from.version.clone();
+        let new = record.to.clone();
         installation.write_record(&Record { is_pending: false, ..record })?;
         print_line(format_args!("Installed knarr {new}. {}", services.outcome()));
         print_line(format_args!("To go back to {old}: knarr upgrade --rollback"));

@@ -18,7 +18,8 @@ pub(crate) struct VersionFlags {
 
 /// Prints the versions. JSON and YAML use the field names of upstream's `/version`.
 pub(crate) fn run(flags: &VersionFlags) -> Result<(), Fatal> {
-    let (own, commit) = (env!("CARGO_PKG_VERSION"), COMMIT.unwrap_or("unknown"));
+    let own = env!("CARGO_PKG_VERSION");
+    let commit = COMMIT.unwrap_or("unknown");
     let platform = format!("{}/{}", std::env::consts::OS, architecture());
     let tree = json!({"gitVersion": VERSION, "gitCommit": commit, "platform": platform,
         "kubernetesVersion": KUBERNETES, "knarrVersion": own,

@@ -79,7 +79,8 @@ impl Allocator {
         create_data_dir(&self.dir)?;
         let lock = File::open(&self.cluster.home.base).or_else(|_| File::open(&self.dir))?;
         rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive)?;
-        let (mut all, mut added) = (read_allocations(&self.dir)?, Allocations::new());
+        let mut all = read_allocations(&self.dir)?;
+        let mut added = Allocations::new();
         let mut taken = self.taken_by_others();
         taken.extend(published.iter().map(u16::to_string));
         let routes = routes(&fs::read_to_string("/proc/net/route").unwrap_or_default());
@@ -188,8 +189,8 @@ mod tests {
         let base = tempfile::tempdir().unwrap();
         let home = Home { base: base.path().to_owned(), owner: Owner::User };
         let [one, two] = [None, Some("two")].map(|name| {
-            let (cluster, fixed) = (home.cluster(name), BTreeSet::new());
-            let allocator = Allocator { dir: cluster.dir(), cluster, fixed };
+            let cluster = home.cluster(name);
+            let allocator = Allocator { dir: cluster.dir(), cluster, fixed: BTreeSet::new() };
             let added = allocator.allocate(&[8080]).unwrap();
             assert!(allocator.allocate(&[]).unwrap().is_empty());
             assert_eq!(allocator.existing().unwrap(), added);

@@ -156,10 +156,12 @@ impl AuthFlags {
 
     /// Reads the files and builds the configuration. `issuers` are those of ServiceAccount tokens.
     pub(crate) fn read(&self, issuers: &[String]) -> Result<(Access, AuthenticationConfig), Fatal> {
-        let (own, mut hashes) = (&issuers[0], ConfigHashes::default());
+        let own = &issuers[0];
+        let mut hashes = ConfigHashes::default();
         let (parsed, algorithms) = match (&self.authentication_config, &self.oidc_issuer_url) {
             (Some(file), _) => {
-                let (flag, hash) = ("--authentication-config", &mut hashes.authentication);
+                let flag = "--authentication-config";
+                let hash = &mut hashes.authentication;
                 (
                     read(flag, file, hash, |tree| Configuration::read(tree, own))?,
                     ALGORITHMS.to_vec(),

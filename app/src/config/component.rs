@@ -68,7 +68,8 @@ impl HealthFlags {
             }
             (one, other) => one.as_ref().or(other.as_ref()),
         };
-        let (certificate, key) = (&self.tls_cert_file, &self.tls_private_key_file);
+        let certificate = &self.tls_cert_file;
+        let key = &self.tls_private_key_file;
         Ok(MetricsAccess {
             ca: read_ca("client-ca-file", self.client_ca_file.as_deref())?.unwrap_or(cluster_ca),
             serving: read_pair("tls-cert-file", certificate.as_deref(), key.as_deref())?,

@@ -150,8 +150,8 @@ impl ClusterFlags {
             ranges::check_disjoint(&self.service_cluster_ip_range, &pod_cidrs)?;
         }
         let (root_ca, signer) = if is_existing {
-            let (certificate, key) =
-                (&self.cluster_signing_cert_file, &self.cluster_signing_key_file);
+            let certificate = &self.cluster_signing_cert_file;
+            let key = &self.cluster_signing_key_file;
             let ca = read_pair("cluster-signing-cert-file", path(certificate), path(key))?;
             let signer = ca.as_ref().map(Signer::of_ca).transpose()?;
             (read_ca("root-ca-file", path(&self.root_ca_file))?, signer.map(Arc::new))

@@ -28,8 +28,8 @@ pub(crate) struct CredentialProviderFlags {
 impl CredentialProviderFlags {
     /// Reads the configuration, and checks that each plugin is executable.
     pub(crate) fn read(&self) -> Result<CredentialProviderConfig, Fatal> {
-        let (config, bin_dir) =
-            (&self.image_credential_provider_config, &self.image_credential_provider_bin_dir);
+        let config = &self.image_credential_provider_config;
+        let bin_dir = &self.image_credential_provider_bin_dir;
         let (Some(config), Some(bin_dir)) = (config, bin_dir) else {
             return Ok(CredentialProviderConfig { home: Some(home()), ..Default::default() });
         };

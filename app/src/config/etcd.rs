@@ -75,7 +75,9 @@ impl EtcdLimits {
 }
 
 fn jwt<'a>(words: impl Iterator<Item = &'a str>) -> Result<TokenKind, String> {
-    let (mut algorithm, mut public, mut private) = (None, None, None);
+    let mut algorithm = None;
+    let mut public = None;
+    let mut private = None;
     let mut ttl = Duration::from_mins(5);
     for word in words {
         let (name, value) = word.split_once('=').ok_or_else(|| format!("{word:?} has no value"))?;

@@ -134,7 +134,8 @@ impl<'a> Translator<'a> {
     }
 
     fn set(&mut self, name: &str, value: impl Into<Scalar>) {
-        let (flag, value) = (self.flag("up", name).expect("it is a flag of `up`"), value.into());
+        let flag = self.flag("up", name).expect("it is a flag of `up`");
+        let value = value.into();
         match check_value(flag, &value) {
             Ok(()) => self.done.flags.push((flag, value, self.origin.clone())),
             Err(why) => self.refuse(&format!("invalid setting for `{name}`: {why}")),
@@ -205,7 +206,8 @@ impl<'a> Translator<'a> {
         self.origin.clone_from(&setting.origin);
         let schedule = text("etcd-snapshot-schedule-cron");
         self.set("backup-schedule", schedule.unwrap_or(DEFAULT_SNAPSHOT_SCHEDULE.to_owned()));
-        let (mut dir, mut retention) = (text("etcd-snapshot-dir"), text("etcd-snapshot-retention"));
+        let mut dir = text("etcd-snapshot-dir");
+        let mut retention = text("etcd-snapshot-retention");
         if is_on("etcd-s3") {
             let Some(bucket) = text("etcd-s3-bucket") else {
                 return self.refuse("`etcd-s3` needs `etcd-s3-bucket`");

@@ -38,7 +38,8 @@ pub(crate) fn convert(root: &Node) -> (Flags, Vec<Error>) {
 
 /// `parent` is empty, or a path that ends in a dot.
 fn add(parent: &str, key: &Node, node: &Node, out: &mut (Flags, Vec<Error>)) {
-    let (name, at) = (key.text().unwrap_or_default(), key.position());
+    let name = key.text().unwrap_or_default();
+    let at = key.position();
     let siblings = || fields().filter_map(|(path, _)| path.strip_prefix(parent)?.split('.').next());
     if !siblings().any(|sibling| sibling == name) {
         return out.1.push(Error::unknown_key(at, name, siblings()));

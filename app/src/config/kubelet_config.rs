@@ -333,7 +333,8 @@ fn untyped(form: Form, values: &[String]) -> Option<Value> {
         Form::GracePeriods => {
             let period = |pair: &str| {
                 let (priority, seconds) = pair.split_once('=')?;
-                let (priority, seconds) = (priority.parse::<i64>(), seconds.parse::<i64>());
+                let priority = priority.parse::<i64>();
+                let seconds = seconds.parse::<i64>();
                 Some(json!({PRIORITY: priority.ok()?, GRACE_SECONDS: seconds.ok()?}))
             };
             first.split(',').filter_map(period).collect()

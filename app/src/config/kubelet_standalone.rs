@@ -105,7 +105,8 @@ impl KubeletFlags {
     pub(crate) fn settings(mut self) -> Result<StandaloneSettings, Fatal> {
         let root = std::path::absolute(std::mem::replace(&mut self.node.root_dir, "/".into()))?;
         let state = root.join("knarr");
-        let (image_archives, logs) = (state.join("image-archives"), self.pod_logs_dir);
+        let image_archives = state.join("image-archives");
+        let logs = self.pod_logs_dir;
         self.node.image_archives = Some(image_archives.clone());
         let paths = NodePaths { state, image_archives, pods: root, logs, ..self.node.paths() };
         let name = self.node.node_name.clone().unwrap_or_else(host_name).trim().to_lowercase();

@@ -98,7 +98,8 @@ impl NodeFlags {
         &self,
         providers: CredentialProviderConfig,
     ) -> Result<KubeletSettings, Fatal> {
-        let (paths, resources) = (self.paths(), &self.resources);
+        let paths = self.paths();
+        let resources = &self.resources;
         resources.warn_of_unused();
         if self.has_embedded_runtime() {
             self.check_registries()?;
@@ -153,8 +154,10 @@ fn images(
     providers: CredentialProviderConfig,
     archives: PathBuf,
 ) -> Result<ImageConfig, Fatal> {
-    let (high, low) = (flags.image_gc_high_threshold, flags.image_gc_low_threshold);
-    let (min_age, max_age) = (flags.minimum_image_ttl_seconds, flags.image_maximum_gc_age);
+    let high = flags.image_gc_high_threshold;
+    let low = flags.image_gc_low_threshold;
+    let min_age = flags.minimum_image_ttl_seconds;
+    let max_age = flags.image_maximum_gc_age;
     let gc = ImageGcPolicy::new(high, low, min_age).with_max_age(max_age).ok_or_else(|| {
         Fatal(format!(
             "--image-maximum-gc-age (imageMaximumGCAge) must be greater than the minimum age of \

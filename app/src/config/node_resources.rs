@@ -249,8 +249,8 @@ impl NodeResourceFlags {
         let has_cpus = self.cpu_manager_policy == CpuManagerPolicy::Static;
         let has_memory = self.memory_manager_policy == MemoryManagerPolicy::Static;
         let has_topology = self.topology_manager_policy != TopologyManagerPolicy::None;
-        let (of_cpus, of_topology) =
-            (&self.cpu_manager_policy_options, &self.topology_manager_policy_options);
+        let of_cpus = &self.cpu_manager_policy_options;
+        let of_topology = &self.topology_manager_policy_options;
         let flags = [
             ("--cpu-manager-policy-options", !has_cpus && !of_cpus.0.is_empty()),
             ("--reserved-memory", !has_memory && !self.reserved_memory.is_empty()),

@@ -163,7 +163,8 @@ impl ExistingPkiFlags {
         let pair = |flag, certificate: &Option<PathBuf>, key: &Option<PathBuf>| {
             read_pair(flag, certificate.as_deref(), key.as_deref())
         };
-        let (kubelet, proxy) = (&self.kubelet_client_certificate, &self.proxy_client_cert_file);
+        let kubelet = &self.kubelet_client_certificate;
+        let proxy = &self.proxy_client_cert_file;
         let front_proxies = &self.requestheader_client_ca_file;
         let names = self.requestheader_allowed_names.iter().filter(|name| !name.is_empty());
         Ok(Credentials {

@@ -18,7 +18,8 @@ impl ApiSetting {
     /// Parses `KEY[=BOOL]`.
     pub(crate) fn parse(entry: &str) -> Result<Self, String> {
         let (key, value) = entry.split_once('=').unwrap_or((entry, ""));
-        let (key, is_enabled) = (key.trim(), value.is_empty() || go_bool(value)?);
+        let key = key.trim();
+        let is_enabled = value.is_empty() || go_bool(value)?;
         match is_served(key)? {
             Some(true) if !is_enabled => {
                 Err(format!("knarr always serves {key}; remove the entry"))

@@ -161,8 +161,8 @@ impl Inspector {
         let pod_security = admission::pod_security_with(admission_file, &mut |file| {
             self.require_unchanged(Some(file)).and_then(|()| yaml_file(file))
         });
-        let (tokens, controllers) =
-            (pki.token_policy(), flags.controllers.config(flags.features()));
+        let tokens = pki.token_policy();
+        let controllers = flags.controllers.config(flags.features());
         Server {
             access: self.access(flags, &tokens.issuers),
             enabled_plugins: flags.enable_admission_plugins.clone(),
@@ -240,7 +240,8 @@ impl Inspector {
 
     /// The facts of a server's or a witness's datastore, and the files of its data directory.
     pub(crate) fn store(&mut self, flags: &ServerFlags) -> Result<Store, Fatal> {
-        let (backend, group) = (&flags.backend, &flags.backend.group);
+        let backend = &flags.backend;
+        let group = &flags.backend.group;
         for data in knarr_paths::servers(&flags.data_dir).iter().chain([&flags.data_dir]) {
             self.add_data_dir(data);
         }
@@ -402,7 +403,8 @@ mod tests {
 
     #[test]
     fn backups_are_keys_and_other_files_are_skipped() {
-        let (dir, mut inspector) = (tempfile::tempdir().unwrap(), inspector());
+        let dir = tempfile::tempdir().unwrap();
+        let mut inspector = inspector();
         for name in ["a.knarr", "notes"] {
             fs::write(dir.path().join(name), "").unwrap();
         }

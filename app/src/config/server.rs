@@ -166,7 +166,8 @@ pub(crate) struct ServerFlags {
 fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
     let (first, last) = text.split_once('-').ok_or("must be FIRST-LAST, such as 30000-32767")?;
     let port = |text: &str| text.parse().map_err(|_| format!("invalid port {text:?}"));
-    let (first, last): (u16, u16) = (port(first)?, port(last)?);
+    let first: u16 = port(first)?;
+    let last: u16 = port(last)?;
     match 0 < first && first <= last {
         true => Ok(first..=last),
         false => Err("the first port must be above 0 and not above the last".to_owned()),

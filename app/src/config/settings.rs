@@ -213,7 +213,8 @@ impl Completed {
 
     /// Adds the variables, and puts all settings before the user's own flags.
     fn insert(&mut self, line: &Line<'_>, implied: Vec<(Scalar, String)>) {
-        let (Line { command, own, .. }, added) = (line, &mut self.added);
+        let Line { command, own, .. } = line;
+        let added = &mut self.added;
         added.extend(line.env.clone());
         let joins = own.values.contains_key("join") || added.contains_key("join");
         if line.takes("join") && !joins {
@@ -297,7 +298,8 @@ fn add_derived(command: &Command, own: &GivenFlags, added: &mut Settings) {
 
 /// The innermost subcommand, and the index of its first argument; 0 without a subcommand.
 fn command<'a>(root: &'a Command, args: &[String]) -> (&'a Command, usize) {
-    let (mut command, mut at) = (root, 0);
+    let mut command = root;
+    let mut at = 0;
     for (index, arg) in args.iter().enumerate().skip(1) {
         if let Some(inner) = command.find_subcommand(arg) {
             (command, at) = (inner, index + 1);

@@ -105,7 +105,8 @@ pub(crate) fn run(flags: &UpFlags) -> Result<(), Fatal> {
             }
             Event::Degraded(why) => return Err(still_running(&why, &log)),
             Event::Ended => {
-                let (status, log) = (child.wait()?, log.display());
+                let status = child.wait()?;
+                let log = log.display();
                 return Err(Fatal(format!("knarr exited ({status}): see {log}")));
             }
             Event::TooLate => {

@@ -56,7 +56,8 @@ pub(crate) struct FirstNode<'a> {
 /// The first node's name.
 pub(crate) fn name(flags: &UpFlags) -> Result<String, Fatal> {
     let node = &flags.node;
-    let (name, former) = (node.node_name.as_deref(), node.former_node_name.as_deref());
+    let name = node.node_name.as_deref();
+    let former = node.former_node_name.as_deref();
     kubelet::node_name(name, former, &node.paths().state)
 }
 
@@ -161,8 +162,8 @@ impl FirstNode<'_> {
     /// Waits while the node's name belongs to another machine. A sole server reclaims its own Node,
     /// as after a restore.
     async fn wait_for_name(&self, identity: &Identity) -> Result<(), Fatal> {
-        let (admin, store) =
-            (bootstrap_client(self.plane.server.clone()), self.plane.server.store());
+        let admin = bootstrap_client(self.plane.server.clone());
+        let store = self.plane.server.store();
         let is_only = match store.group() {
             Some(group) => self.flags.servers > 1 || group.borrow().members.len() == 1,
             None => !store.is_shared(),

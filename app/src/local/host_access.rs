@@ -20,7 +20,8 @@ const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
 /// Starts the registry and the relay, which run until the result is dropped, and sets the default
 /// of `--host-address`. The first node's addresses must have been chosen.
 pub(crate) fn start(flags: &mut UpFlags) -> Result<JoinSet<()>, Fatal> {
-    let (node, mut tasks) = (&mut flags.node, JoinSet::new());
+    let node = &mut flags.node;
+    let mut tasks = JoinSet::new();
     // If there are none, the node reports the error.
     let addresses = kubelet::addresses(&node.node_ip, &flags.server.cluster_cidr, "").ok();
     if let Some((first, second)) = addresses.filter(|_| node.dns.host_address.is_empty()) {

@@ -45,7 +45,8 @@ pub(super) fn copy(from: &NodePaths, to: &NodePaths) {
 
 fn try_copy(from: &NodePaths, to: &NodePaths) -> Result<(), Fatal> {
     let open = |node: &NodePaths| Store::open(node.state.join("images"));
-    let (source, target) = (open(from)?, open(to)?);
+    let source = open(from)?;
+    let target = open(to)?;
     let imported = source.list()?.into_iter().filter(|it| marks(from).join(&it.id).exists());
     for name in imported.flat_map(|image| image.repo_tags) {
         if target.status(&name)?.is_some() {

@@ -55,7 +55,8 @@ pub(crate) struct ChildNode {
 impl NodeNetwork {
     /// Chooses the ranges (those of the last start, if there are some) and makes the bridge.
     pub(crate) async fn open(flags: &UpFlags) -> Result<Self, Fatal> {
-        let (resources, shared) = (&flags.node.resources, flags.nodes > 1);
+        let resources = &flags.node.resources;
+        let shared = flags.nodes > 1;
         if shared && resources.cpu_manager_policy == CpuManagerPolicy::Static {
             let why = "--cpu-manager-policy=static cannot be combined with --nodes: the nodes \
                        share the CPUs";
@@ -66,7 +67,8 @@ impl NodeNetwork {
                        share the memory";
             return Err(Fatal(why.to_owned()));
         }
-        let (mut this, network) = (Self::of(flags), Network::open()?);
+        let mut this = Self::of(flags);
+        let network = Network::open()?;
         this.ranges = choose(flags, &this.paths, &network, &this.bridge).await?;
         network.bridge(&this.bridge, &this.seats(1)).await?;
         Ok(this)
@@ -118,7 +120,8 @@ impl NodeNetwork {
         let own = NodePaths::new(&root);
         fs::create_dir_all(&own.state)?;
         pid_file::terminate_running(&own.state)?;
-        let (from, to) = (self.paths.clone(), own.clone());
+        let from = self.paths.clone();
+        let to = own.clone();
         tokio::task::spawn_blocking(move || imported_images::copy(&from, &to)).await?;
         let space = self.open_namespace(number, &root).await?;
         let addresses = self.addresses(number);
@@ -184,7 +187,8 @@ pub(crate) async fn start_children(
     plane: &ControlPlane,
     names: &mut Vec<String>,
 ) -> Result<Vec<ChildNode>, Fatal> {
-    let (admin, mut further) = (control_plane::bootstrap_client(plane.server.clone()), Vec::new());
+    let admin = control_plane::bootstrap_client(plane.server.clone());
+    let mut further = Vec::new();
     let child_config = ChildConfig { server: &plane.endpoint, flags };
     for warning in &flags.inherited.warnings {
         warn!("{warning}");
@@ -226,7 +230,8 @@ pub(crate) async fn supervise(
     mut shutdown: ShutdownSignal,
     mut stop_pods: ShutdownSignal,
 ) {
-    let (mut waits, mut stdins) = (tokio::task::JoinSet::new(), Vec::new());
+    let mut waits = tokio::task::JoinSet::new();
+    let mut stdins = Vec::new();
     for ChildNode { name, mut child } in nodes {
         stdins.push(child.stdin.take());
         let failed = failed.clone();
@@ -253,7 +258,8 @@ async fn choose(
     network: &Network,
     bridge: &str,
 ) -> Result<Vec<Cidr>, Fatal> {
-    let (last, seats) = (last_ranges(paths), last_address(flags));
+    let last = last_ranges(paths);
+    let seats = last_address(flags);
     let taken: Vec<Cidr> = (flags.server.cluster_cidr.iter())
         .chain(&flags.server.service_cluster_ip_range)
         .copied()
@@ -348,7 +354,8 @@ pub(crate) fn local_identity(
     state: PathBuf,
 ) -> Identity {
     let token = TokenSource { text: None, file: Some(knarr_paths::token(&flags.server.data_dir)) };
-    let (server, ca) = (plane.local_url.clone(), plane.authority().bundle());
+    let server = plane.local_url.clone();
+    let ca = plane.authority().bundle();
     let signer = Some(plane.authority().signer());
     Identity { name, state, server, ca, read_token: token_reader(token), signer }
 }

@@ -59,7 +59,8 @@ impl GatewayPorts {
 
 /// Records the ports for `knarr status`.
 pub(crate) fn record(flags: &UpFlags) -> Result<(), Fatal> {
-    let (dir, ports) = (&flags.server.data_dir, GatewayPorts::of(flags));
+    let dir = &flags.server.data_dir;
+    let ports = GatewayPorts::of(flags);
     if GatewayPorts::recorded(dir) != ports {
         knarr_pki::write_public(&dir.join(RECORD), &serde_json::to_vec(&ports)?)?;
     }

@@ -73,7 +73,8 @@ pub(crate) fn exec_up(flags: &UpFlags) -> Result<(), Fatal> {
 
 /// Refuses the flags that need the host's own network, or root.
 fn refuse_host_flags(flags: &UpFlags) -> Result<(), Fatal> {
-    let (server, node) = (&flags.server, &flags.node);
+    let server = &flags.server;
+    let node = &flags.node;
     let given = [
         ("--node-ip", !node.node_ip.is_empty()),
         ("--advertise-address", server.advertise_address.is_some()),

@@ -78,7 +78,8 @@ impl Servers {
         if flags.servers == 1 {
             return Ok(this);
         }
-        let (data, backend) = (&flags.server.data_dir, &mut flags.server.backend);
+        let data = &flags.server.data_dir;
+        let backend = &mut flags.server.backend;
         flags.server.virtual_ip = network.addresses(SERVER_OFFSET + 1).first().copied();
         backend.begin_group(&name(1));
         for number in 2..=flags.servers {
@@ -192,8 +193,10 @@ pub(crate) async fn run(
     number: u16,
     shutdown: ShutdownSignal,
 ) -> Result<(), Fatal> {
-    let (network, mut server) = (NodeNetwork::known(&flags)?, flags.server);
-    let (first, own) = (network.addresses(1)[0], network.addresses(SERVER_OFFSET + number)[0]);
+    let network = NodeNetwork::known(&flags)?;
+    let mut server = flags.server;
+    let first = network.addresses(1)[0];
+    let own = network.addresses(SERVER_OFFSET + number)[0];
     let first = SocketAddr::new(server.advertise_address.unwrap_or(first), server.secure_port);
     let token = fs::read_to_string(knarr_paths::server_token(&server.data_dir)).unwrap_or_default();
     server.backend.join_group(&name(number), format!("https://{first}"), token);
@@ -203,7 +206,8 @@ pub(crate) async fn run(
     server.virtual_ip = network.addresses(SERVER_OFFSET + 1).first().copied();
     server.kubeconfig = None;
     server.etcd.etcd_listen_client_urls.clear();
-    let (domain, registry_port) = (flags.node.dns.cluster_domain, flags.registry.port());
+    let domain = flags.node.dns.cluster_domain;
+    let registry_port = flags.registry.port();
     let local_nodes = LocalNodes { domain, registry_port, ..LocalNodes::default() };
     run_control_plane(&server, &local_nodes, shutdown).await
 }

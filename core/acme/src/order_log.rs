@@ -159,9 +159,14 @@ impl OrderLog {
 
     /// Adds an unfinished attempt, and returns it. Storing the log then takes the lock.
     pub fn begin(&mut self, wanted: &Certificate, directory: &str, now: Timestamp) -> Attempt {
-        let (namespace, hosts) = (wanted.secret.namespace.to_string(), wanted.hosts.clone());
-        let (time, directory) = (now.as_second(), directory.into());
-        let attempt = Attempt { time, directory, namespace, hosts, ..Attempt::default() };
+        let time = now.as_second();
+        let attempt = Attempt {
+            time,
+            directory: directory.into(),
+            namespace: wanted.secret.namespace.to_string(),
+            hosts: wanted.hosts.clone(),
+            ..Attempt::default()
+        };
         self.attempts.push(attempt.clone());
         attempt
     }
@@ -241,7 +246,8 @@ mod tests {
     ) -> Vec<i64> {
         let mut log = OrderLog::default();
         let is_ordered = |minute: &i64| {
-            let (wanted, now) = (wanted(*minute), at(*minute));
+            let wanted = wanted(*minute);
+            let now = at(*minute);
             let is_free = log.delay(&wanted, Need::Issuance, "ca", now).is_none();
             if is_free {
                 let mut attempt = log.begin(&wanted, "ca", now);
@@ -299,7 +305,8 @@ mod tests {
 
     #[test]
     fn unfinished_order_locks_all_others_for_five_minutes() {
-        let (mut log, other) = (OrderLog::default(), certificate("b", &[("b.example.com", Owned)]));
+        let mut log = OrderLog::default();
+        let other = certificate("b", &[("b.example.com", Owned)]);
         log.begin(&web(0), "ca", at(0));
         assert_eq!(
             [&web(0), &other].map(|it| log.delay(it, Need::Issuance, "ca", at(4))),

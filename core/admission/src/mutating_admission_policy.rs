@@ -181,7 +181,8 @@ impl Mutating {
         let policy = &invocation.policy;
         let configuring = |why: String| Failure::Policy(why, Reason::Forbidden);
         let uses = invocation.uses.as_ref().map_err(|why| configuring(why.clone()))?;
-        let (own, kind) = (attributes.kind, &uses.kind);
+        let own = attributes.kind;
+        let kind = &uses.kind;
         let trees = [object.clone(), attributes.old.cloned().unwrap_or_default()];
         let trees = in_version(exchange, attributes, (own, kind), trees).await;
         let mut trees = trees.map_err(|status| configuring(status.message))?;

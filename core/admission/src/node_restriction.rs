@@ -181,11 +181,13 @@ impl Check<'_> {
 
     /// A node requests certificates only for its own Pods, with their true identity.
     fn pod_certificate_request(&self) -> Verdict {
-        let (node, namespace) = (self.node, self.attributes.namespace);
+        let node = self.node;
+        let namespace = self.attributes.namespace;
         let operation = format!("{:?}", self.attributes.operation).to_uppercase();
         require!(operation == "CREATE", "unexpected operation {operation}");
         let field = |name: &str| self.object["spec"][name].as_str().unwrap_or_default();
-        let (named, account) = (field("nodeName"), field("serviceAccountName"));
+        let named = field("nodeName");
+        let account = field("serviceAccountName");
         require!(
             named == node,
             "PodCertificateRequest.Spec.NodeName={named:?}, which is not the requesting node \
@@ -250,7 +252,8 @@ impl Check<'_> {
     }
 
     fn new_pod(&self) -> Verdict {
-        let (node, pod) = (self.node, self.object);
+        let node = self.node;
+        let pod = self.object;
         require!(
             is_mirror(pod),
             "pod does not have {MIRROR:?} annotation, node {node:?} can only create mirror pods"
@@ -291,13 +294,15 @@ impl Check<'_> {
         );
         let missing = || Status::not_found(GroupResource { group: "", resource: "node" }, node);
         let object = find(self.ctx, "nodes", "", node).ok_or_else(missing)?;
-        let (given, found) = (text(owner, "/uid"), text(&object, "/metadata/uid"));
+        let given = text(owner, "/uid");
+        let found = text(&object, "/metadata/uid");
         require!(given == found, "node {node} UID mismatch: expected {given} got {found}");
         Ok(())
     }
 
     fn pod_status(&self) -> Verdict {
-        let (node, old) = (self.node, self.old());
+        let node = self.node;
+        let old = self.old();
         require!(
             text(old, "/spec/nodeName") == node,
             "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
@@ -337,7 +342,8 @@ impl Check<'_> {
             }
             claim
         };
-        let (old, new) = (rest(self.old()), rest(self.object));
+        let old = rest(self.old());
+        let new = rest(self.object);
         let node = self.node;
         let parts = ["metadata", "spec", "status"];
         let changed: Vec<&str> = parts.into_iter().filter(|part| old[part] != new[part]).collect();
@@ -351,7 +357,9 @@ impl Check<'_> {
     }
 
     fn node(&self) -> Verdict {
-        let (node, requested, old) = (self.node, self.attributes.name, self.old());
+        let node = self.node;
+        let requested = self.attributes.name;
+        let old = self.old();
         require!(requested == node, "node {node:?} is not allowed to modify node {requested:?}");
         if self.attributes.operation == Operation::Delete {
             return Ok(());

@@ -57,7 +57,8 @@ fn resolve(ctx: &Context, attributes: &Attributes<'_>, pod: &mut Value) -> Resul
     let none = || json!({"value": 0, "preemptionPolicy": "PreemptLowerPriority"});
     let class = class.unwrap_or_else(none);
     let spec = &pod["spec"];
-    let (given, computed) = (&spec["priority"], &class["value"]);
+    let given = &spec["priority"];
+    let computed = &class["value"];
     if !given.is_null() && given.as_i64() != computed.as_i64() {
         let why = format!(
             "the integer value of priority ({given}) must not be provided in pod spec; priority \
@@ -65,7 +66,8 @@ fn resolve(ctx: &Context, attributes: &Attributes<'_>, pod: &mut Value) -> Resul
         );
         return Err(attributes.forbidden(pod, &why));
     }
-    let (given, policy) = (text(spec, "/preemptionPolicy"), text(&class, "/preemptionPolicy"));
+    let given = text(spec, "/preemptionPolicy");
+    let policy = text(&class, "/preemptionPolicy");
     if spec["preemptionPolicy"].is_string() && !policy.is_empty() && given != policy {
         let why = format!(
             "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; \
@@ -98,7 +100,8 @@ pub(crate) fn validate(
     }
     let other = classes(ctx).and_then(|kind| default_class(ctx, kind));
     let Some(other) = other else { return Ok(()) };
-    let (name, own) = (text(&other, "/metadata/name"), text(class, "/metadata/name"));
+    let name = text(&other, "/metadata/name");
+    let own = text(class, "/metadata/name");
     if attributes.operation == Operation::Update && name == own {
         return Ok(());
     }

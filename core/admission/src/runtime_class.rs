@@ -41,7 +41,8 @@ pub(crate) fn admit(
     }
     let class = class(ctx, attributes, pod)?;
     if class["overhead"].is_object() {
-        let (defined, given) = (&class["overhead"]["podFixed"], &pod["spec"]["overhead"]);
+        let defined = &class["overhead"]["podFixed"];
+        let given = &pod["spec"]["overhead"];
         if !amounts(given).is_empty() && amounts(given) != amounts(defined) {
             return Err(attributes.forbidden(pod, DIFFERS));
         }
@@ -88,7 +89,8 @@ fn schedule(
     for (key, value) in scheduling["nodeSelector"].as_object().into_iter().flatten() {
         let own = &pod["spec"]["nodeSelector"][key];
         if !own.is_null() && own != value {
-            let (value, own) = (text(value, ""), text(own, ""));
+            let value = text(value, "");
+            let own = text(own, "");
             let why = format!(
                 "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {value}; \
                  pod.spec.nodeSelector[{key}] = {own}"

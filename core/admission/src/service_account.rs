@@ -82,7 +82,8 @@ pub(crate) async fn await_default(exchange: &Exchange, attributes: &Attributes<'
 }
 
 fn account(ctx: &Context, attributes: &Attributes<'_>, pod: &Value) -> Result<Value, Status> {
-    let (namespace, name) = (attributes.namespace, text(pod, "/spec/serviceAccountName"));
+    let namespace = attributes.namespace;
+    let name = text(pod, "/spec/serviceAccountName");
     find(ctx, "serviceaccounts", namespace, name).ok_or_else(|| {
         let why = format!(
             "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
@@ -129,7 +130,8 @@ fn mirror_fault(pod: &Value) -> Option<&'static str> {
 /// The first Secret that a Pod references but its ServiceAccount does not list.
 fn foreign_secret(pod: &Value, account: &Value, lists: &[&str]) -> Option<String> {
     let names = |list| items(account, list).map(|secret| text(secret, "/name")).collect::<Vec<_>>();
-    let (known, pulls) = (names("secrets"), names("imagePullSecrets"));
+    let known = names("secrets");
+    let pulls = names("imagePullSecrets");
     let whole = !lists.contains(&"ephemeralContainers");
     let volumes = items(&pod["spec"], "volumes")
         .filter(|_| whole)

@@ -45,7 +45,8 @@ impl<'a> Versions<'a> {
             return Ok(trees.clone());
         }
         let old = self.attributes.old.cloned().unwrap_or_default();
-        let (own, trees) = (self.attributes.kind, [self.object.clone(), old]);
+        let own = self.attributes.kind;
+        let trees = [self.object.clone(), old];
         let trees = in_version(self.exchange, self.attributes, (own, kind), trees).await?;
         let trees = Trees::new(trees);
         self.known.insert(version, trees.clone());
@@ -112,7 +113,8 @@ pub(crate) fn read(ctx: &Context, id: TypeId, patched: &Value) -> Result<Decoded
 /// Restores managed fields that a webhook made invalid, with a warning.
 pub(crate) fn restore_if_invalid(attributes: &Attributes<'_>, before: &Value, after: &mut Value) {
     const PATH: [&str; 2] = ["metadata", "managedFields"];
-    let (old, new) = (&before["metadata"]["managedFields"], &after["metadata"]["managedFields"]);
+    let old = &before["metadata"]["managedFields"];
+    let new = &after["metadata"]["managedFields"];
     if old == new {
         return;
     }

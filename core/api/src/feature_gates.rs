@@ -53,8 +53,10 @@ impl FeatureGate {
 
     fn parse(row: &'static str) -> Option<Self> {
         let mut words = row.split(' ');
-        let (name, stage) = (words.next()?, words.next()?);
-        let (default, state) = (words.next()?, words.nth(1)?);
+        let name = words.next()?;
+        let stage = words.next()?;
+        let default = words.next()?;
+        let state = words.nth(1)?;
         let is_always_on = matches!(state, "present" | "always");
         let state = match state {
             "switchable" => GateState::Switchable(Feature::of_gate(name)?),

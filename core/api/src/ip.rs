@@ -363,8 +363,8 @@ mod tests {
         ] {
             assert!(unusable(text).is_some_and(|why| why.starts_with(text)), "{text}");
         }
-        let (a, b): (Cidr, Cidr) =
-            ("10.0.0.0/8".parse().expect("a"), "10.9.0.0/16".parse().expect("b"));
+        let a: Cidr = "10.0.0.0/8".parse().expect("a");
+        let b: Cidr = "10.9.0.0/16".parse().expect("b");
         assert!(a.overlaps(&b) && b.overlaps(&a));
     }
 }

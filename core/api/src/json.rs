@@ -42,7 +42,8 @@ pub fn raw<'a>(json: &'a [u8], path: &[&str]) -> Option<&'a [u8]> {
 
 /// Like [`raw`] for several members of one object, which is scanned once.
 pub fn raw_members<'a, const N: usize>(json: &'a [u8], names: [&str; N]) -> [Option<&'a [u8]>; N] {
-    let (mut found, mut rest) = ([None; N], json.trim_ascii_start().strip_prefix(b"{"));
+    let mut found = [None; N];
+    let mut rest = json.trim_ascii_start().strip_prefix(b"{");
     while let Some((key, start)) = rest.and_then(split_key)
         && let Some((value, after)) = value_length(start).map(|length| start.split_at(length))
     {
@@ -56,7 +57,8 @@ pub fn raw_members<'a, const N: usize>(json: &'a [u8], names: [&str; N]) -> [Opt
 
 /// Whether a name occurs twice in an object of `json`, whose parsed form is `tree`.
 pub fn has_duplicate_names(json: &[u8], tree: &Value) -> bool {
-    let (mut at, mut colons) = (0, 0);
+    let mut at = 0;
+    let mut colons = 0;
     while let Some(byte) = json.get(at) {
         match byte {
             b'"' => at += string_length(&json[at + 1..]).unwrap_or(json.len()) + 1,
@@ -129,7 +131,8 @@ fn value_length(value: &[u8]) -> Option<usize> {
         let ends = |byte: &u8| matches!(byte, b',' | b'}' | b']') || byte.is_ascii_whitespace();
         return Some(value.iter().position(ends).unwrap_or(value.len()));
     }
-    let (mut at, mut depth) = (0, 0_usize);
+    let mut at = 0;
+    let mut depth = 0_usize;
     loop {
         match value.get(at)? {
             b'"' => at += string_length(&value[at + 1..])? + 1,

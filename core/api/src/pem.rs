@@ -24,7 +24,8 @@ pub struct Block<'a> {
 
 /// The well-formed blocks of a text, in one pass.
 pub fn blocks(text: &str) -> Vec<Block<'_>> {
-    let (mut blocks, mut open) = (Vec::new(), None);
+    let mut blocks = Vec::new();
+    let mut open = None;
     for line in text.lines().map(|line| line.trim_end_matches([' ', '\t'])) {
         if let Some(rest) = line.strip_prefix("-----BEGIN ") {
             open = rest.strip_suffix("-----").map(|label| (label, false, String::new()));

@@ -249,7 +249,8 @@ impl Quantity {
     }
 
     fn write_decimal(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (mut mantissa, mut exponent) = (self.mantissa, self.exponent);
+        let mut mantissa = self.mantissa;
+        let mut exponent = self.exponent;
         while mantissa % 10 == 0 {
             (mantissa, exponent) = (mantissa / 10, exponent.saturating_add(1));
         }
@@ -266,7 +267,8 @@ impl Quantity {
     }
 
     fn write_binary(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (mut value, mut times) = (self.scaled(0), 0);
+        let mut value = self.scaled(0);
+        let mut times = 0;
         while value % 1024 == 0 && times < BINARY.len() {
             (value, times) = (value / 1024, times + 1);
         }
@@ -309,7 +311,8 @@ fn scale_down(value: i128, places: u32) -> (i128, bool) {
     let Some(power) = 10_i128.checked_pow(places) else {
         return (value.signum(), value == 0);
     };
-    let (quotient, remainder) = (value / power, value % power);
+    let quotient = value / power;
+    let remainder = value % power;
     (quotient + remainder.signum(), remainder == 0)
 }
 

@@ -130,7 +130,8 @@ fn total(
     let containers = |name: &str| spec[name].as_array().into_iter().flatten();
     let mut total = ResourceList::new();
     containers("containers").for_each(|container| add(&mut total, &lasting(container)));
-    let (mut sidecars, mut peak) = (ResourceList::new(), ResourceList::new());
+    let mut sidecars = ResourceList::new();
+    let mut peak = ResourceList::new();
     for container in containers("initContainers") {
         let is_sidecar = container["restartPolicy"] == "Always";
         let own = if is_sidecar { lasting(container) } else { asked(container, requirement) };

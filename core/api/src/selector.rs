@@ -200,7 +200,8 @@ fn expression_of(expression: &Value) -> Option<Requirement> {
 /// Splits at commas that are not inside parentheses.
 fn split_requirements(text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
-    let (mut start, mut depth) = (0, 0_i32);
+    let mut start = 0;
+    let mut depth = 0_i32;
     for (at, c) in text.char_indices() {
         match c {
             '(' => depth += 1,

@@ -171,8 +171,15 @@ impl fmt::Display for Status {
 impl Status {
     /// A status without details.
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
-        let (code, message) = (reason.code(), message.into());
-        Self { reason, own_reason: None, code, message, details: None, continue_token: None }
+        let code = reason.code();
+        Self {
+            reason,
+            own_reason: None,
+            code,
+            message: message.into(),
+            details: None,
+            continue_token: None,
+        }
     }
 
     /// The resource has no object of that name.

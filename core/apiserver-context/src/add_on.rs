@@ -62,7 +62,8 @@ impl AddOn {
 
     /// Whether an object is this add-on's own, and not a replacement of the same name.
     pub fn owns(self, object: &Value) -> bool {
-        let (kind, metadata) = (&object["kind"], &object["metadata"]);
+        let kind = &object["kind"];
+        let metadata = &object["metadata"];
         match self {
             Self::Gateway => {
                 let field = if kind == "IngressClass" { "controller" } else { "loadBalancerClass" };

@@ -201,7 +201,8 @@ impl Views {
     pub fn aggregated(&self, path: &str) -> Option<&ApiService> {
         let path = path.strip_prefix("/openapi/v3").unwrap_or(path);
         let mut parts = path.strip_prefix("/apis/")?.split('/');
-        let (group, version) = (parts.next()?, parts.next()?);
+        let group = parts.next()?;
+        let version = parts.next()?;
         let service = self.api_services.get(group, version)?;
         service.service.as_ref()?;
         let mut ours = self.catalog.kinds();

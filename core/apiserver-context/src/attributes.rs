@@ -65,7 +65,7 @@ impl<'a> Attributes<'a> {
         features: Features,
     ) -> Self {
         let ObjectKey { namespace, name } = object;
-        let (resource, warnings) = (kind.group_resource(), Mutex::default());
+        let resource = kind.group_resource();
         Self {
             operation,
             kind,
@@ -78,7 +78,7 @@ impl<'a> Attributes<'a> {
             options,
             features,
             is_bootstrap: false,
-            warnings,
+            warnings: Mutex::default(),
         }
     }
 

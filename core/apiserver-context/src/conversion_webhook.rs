@@ -38,7 +38,8 @@ pub(crate) async fn convert(
     objects: Vec<Value>,
 ) -> Result<Vec<Value>, Status> {
     let Some(first) = objects.first() else { return Ok(objects) };
-    let (from, name) = (text(first, "/apiVersion"), text(first, "/kind"));
+    let from = text(first, "/apiVersion");
+    let name = text(first, "/kind");
     let subject = format!("conversion webhook for {from}, Kind={name}");
     let failed = |why: String| Status::new(Reason::Unknown, format!("{subject} {why}"));
     let ctx = exchange.context();
@@ -60,7 +61,8 @@ pub(crate) async fn convert(
     let answer = answer.and_then(|answer| converted(answer, &review));
     let converted = answer.map_err(|why| failed(format!("failed: {why}")))?;
     if converted.len() != objects.len() {
-        let (found, wanted) = (converted.len(), objects.len());
+        let found = converted.len();
+        let wanted = objects.len();
         return Err(failed(format!("returned {found} objects, expected {wanted}")));
     }
     let pairs = objects.iter().zip(converted).enumerate();
@@ -72,7 +74,8 @@ pub(crate) async fn convert(
 
 /// Extracts the converted objects from a ConversionReview response.
 fn converted(mut answer: Value, review: &Value) -> Result<Vec<Value>, String> {
-    let (api_version, kind) = (text(&answer, "/apiVersion"), text(&answer, "/kind"));
+    let api_version = text(&answer, "/apiVersion");
+    let kind = text(&answer, "/kind");
     // Upstream does not apply these checks to v1beta1 responses.
     let is_strict = review["apiVersion"] == "apiextensions.k8s.io/v1";
     if is_strict && (kind != "ConversionReview" || review["apiVersion"] != api_version) {
@@ -85,7 +88,8 @@ fn converted(mut answer: Value, review: &Value) -> Result<Vec<Value>, String> {
     if !response.is_object() {
         return Err("no response provided".to_owned());
     }
-    let (wanted, uid) = (text(review, "/request/uid"), text(response, "/uid"));
+    let wanted = text(review, "/request/uid");
+    let uid = text(response, "/uid");
     if is_strict && uid != wanted {
         return Err(format!("expected response.uid={wanted:?}, got {uid:?}"));
     }
@@ -120,7 +124,8 @@ fn check(
     same("kind", text(original, "/kind"), text(&converted, "/kind"))?;
     for (what, field) in [("name", "name"), ("namespace", "namespace"), ("UID", "uid")] {
         let pointer = format!("/metadata/{field}");
-        let (expected, received) = (text(original, &pointer), text(&converted, &pointer));
+        let expected = text(original, &pointer);
+        let received = text(&converted, &pointer);
         if expected != received {
             let why = format!("must have the same {what}: {expected} != {received}");
             return Err(if is_alone { format!("invalid object: {why}") } else { wrong(why) });

@@ -98,7 +98,8 @@ fn selectable(version: &Value) -> Vec<String> {
 
 fn definition_version(crd: &Value, version: &Value, since: u64) -> DefinitionVersion {
     let storage = versions(crd).find(|version| version["storage"] == true).unwrap_or(version);
-    let (group, storage) = (text(crd, "/spec/group"), text(storage, "/name"));
+    let group = text(crd, "/spec/group");
+    let storage = text(storage, "/name");
     let scale = &version["subresources"]["scale"];
     DefinitionVersion {
         storage_version: format!("{group}/{storage}"),
@@ -158,7 +159,8 @@ fn deprecation_warning(crd: &Value, version: &Value) -> String {
     if let Some(own) = version["deprecationWarning"].as_str() {
         return own.to_owned();
     }
-    let (group, kind) = (text(crd, "/spec/group"), text(crd, "/spec/names/kind"));
+    let group = text(crd, "/spec/group");
+    let kind = text(crd, "/spec/names/kind");
     let name = text(version, "/name");
     let better = versions(crd)
         .filter(|other| other["served"] == true && other["deprecated"] != true)

@@ -94,7 +94,8 @@ pub async fn served(
     kind: &Kind,
     mut found: Vec<KeyValue>,
 ) -> Result<Vec<KeyValue>, Status> {
-    let (mut places, mut others) = (Vec::new(), Vec::new());
+    let mut places = Vec::new();
+    let mut others = Vec::new();
     for (at, kv) in found.iter_mut().enumerate() {
         match find(ctx.schema(), kind, kv) {
             Found::Served(value) => kv.value = value,

@@ -22,7 +22,8 @@ const API: &str = "rbac.authorization.k8s.io";
 
 /// The RBAC objects of the tables. A role that is named again gets more rules.
 pub fn objects(features: Features) -> Vec<Value> {
-    let (mut objects, mut current) = (Vec::<Value>::new(), 0);
+    let mut objects = Vec::<Value>::new();
+    let mut current = 0;
     let gated = GATED_RBAC.iter().filter(|(gate, _)| features.has(*gate));
     let lines = RBAC.lines().chain(gated.flat_map(|(_, table)| table.lines()));
     for line in lines.filter(|line| !line.starts_with('#')) {

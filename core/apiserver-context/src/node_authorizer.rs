@@ -441,7 +441,8 @@ mod tests {
 
     #[test]
     fn resource_claim_named_only_in_pod_status_is_a_reference() {
-        let (mut view, key) = (Arc::new(Placement::default()), ObjectKey::new("default", "p"));
+        let mut view = Arc::new(Placement::default());
+        let key = ObjectKey::new("default", "p");
         let old = pod("n", "s", "Pending");
         let mut new: Value = json::parse(&old).unwrap();
         new["status"]["resourceClaimStatuses"] = json!([{"resourceClaimName": "c"}]);

@@ -83,7 +83,8 @@ impl Storage for Keyspace {
         upto: Revision,
     ) -> Result<Vec<Event>, Compacted> {
         // Even an unlimited budget returns a bounded batch, so loop until done.
-        let (mut events, mut cursor) = (Vec::new(), after);
+        let mut events = Vec::new();
+        let mut cursor = after;
         loop {
             let batch = self.events(range, cursor, upto, usize::MAX)?;
             events.extend(batch.events);

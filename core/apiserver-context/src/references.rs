@@ -71,8 +71,8 @@ pub fn projections(pod: &Value) -> impl Iterator<Item = &Value> {
 
 /// The names of the Secrets (`secret`) or ConfigMaps (`configMap`) in a container's environment.
 pub(crate) fn environment<'a>(container: &'a Value, what: &str) -> Vec<&'a str> {
-    let (whole, key) =
-        (alloc::format!("/{what}Ref/name"), alloc::format!("/valueFrom/{what}KeyRef/name"));
+    let whole = alloc::format!("/{what}Ref/name");
+    let key = alloc::format!("/valueFrom/{what}KeyRef/name");
     let from = items(container, "envFrom").map(|source| text(source, &whole));
     from.chain(items(container, "env").map(|variable| text(variable, &key))).collect()
 }

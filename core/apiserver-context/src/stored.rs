@@ -176,8 +176,8 @@ impl<'a> Read<'a> {
             Self { api_version: word("/apiVersion"), kind: word("/kind"), body: Body::Json(object) }
         } else {
             let envelope = Envelope::unwrap(value).map_err(|_| Unreadable::NoObject)?;
-            let (api_version, kind) = (envelope.api_version.to_owned(), envelope.kind.to_owned());
-            Self { api_version, kind, body: Body::Protobuf(envelope.raw) }
+            let api_version = envelope.api_version.to_owned();
+            Self { api_version, kind: envelope.kind.to_owned(), body: Body::Protobuf(envelope.raw) }
         };
         if read.kind.is_empty() || read.api_version.is_empty() {
             return Err(Unreadable::NoObject);

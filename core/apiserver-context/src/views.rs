@@ -305,7 +305,8 @@ impl Views {
             self.undeclared |= definitions.remove(&object.name).is_some();
             return;
         };
-        let (revision, old) = (change.revision, definitions.get(&object.name));
+        let revision = change.revision;
+        let old = definitions.get(&object.name);
         let versions = &object_tree["spec"]["versions"];
         let is_same = |old: &&Arc<Definition>| {
             tree(&old.stored).is_ok_and(|old| old["spec"]["versions"] == *versions)

@@ -40,8 +40,8 @@ pub fn select_job_pods(tree: &mut Value) {
     if tree["spec"]["manualSelector"] == true {
         return;
     }
-    let (uid, name) =
-        (text(tree, "/metadata/uid").to_owned(), text(tree, "/metadata/name").to_owned());
+    let uid = text(tree, "/metadata/uid").to_owned();
+    let name = text(tree, "/metadata/name").to_owned();
     let labels = JOB_UID.map(|key| (key, &uid)).into_iter().chain(JOB_NAME.map(|key| (key, &name)));
     for (key, value) in labels {
         let path = ["spec", "template", "metadata", "labels", key];

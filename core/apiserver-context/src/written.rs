@@ -74,8 +74,10 @@ mod tests {
 
     #[test]
     fn tree_is_returned_once_for_equal_bytes_unless_it_is_large() {
-        let (catalog, trees) = (Catalog::enabled(Features::default()), WrittenTrees::default());
-        let (pod, stored) = (catalog.kind("v1", "Pod").unwrap(), Bytes::from("{}"));
+        let catalog = Catalog::enabled(Features::default());
+        let trees = WrittenTrees::default();
+        let pod = catalog.kind("v1", "Pod").unwrap();
+        let stored = Bytes::from("{}");
         trees.put(pod, "key", &stored, json!({}));
         let found = [Bytes::from("{ }"), stored.clone(), stored.clone()];
         assert_eq!(found.map(|it| trees.take(pod, b"key", &it).is_some()), [false, true, false]);

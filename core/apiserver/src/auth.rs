@@ -181,8 +181,9 @@ mod tests {
     use knarr_schema_core::Schema;
 
     fn put(keyspace: &mut Keyspace, key: &str, object: &Value) {
-        let (key, value) = (key.as_bytes().to_vec().into(), object.to_string().into());
-        let success = Vec::from([Op::Put { key, value, lease: LeaseId(0) }]);
+        let key = key.as_bytes().to_vec().into();
+        let success =
+            Vec::from([Op::Put { key, value: object.to_string().into(), lease: LeaseId(0) }]);
         let index = keyspace.index() + 1;
         keyspace.apply(index, &Command::Txn(Txn { success, ..Txn::default() })).expect("applied");
     }
@@ -197,7 +198,8 @@ mod tests {
         views.advance(&snapshot);
         let config = Config::new("x", Vec::new());
         let now = "2026-01-01T00:00:00Z".parse().expect("a time");
-        let (views, config) = (Arc::new(views), Arc::new(config));
+        let views = Arc::new(views);
+        let config = Arc::new(config);
         check(&Context {
             snapshot,
             views,

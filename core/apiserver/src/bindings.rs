@@ -99,7 +99,8 @@ async fn review(
         _ => (attributes::Operation::Create, options(info, None)),
     };
     let place = (kind, info.subresource.as_str());
-    let (writer, features) = ((user, &options), exchange.context().config.features);
+    let writer = (user, &options);
+    let features = exchange.context().config.features;
     let mut attributes = Attributes::new(operation, place, &info.object, None, writer, features);
     admission::review(exchange, &mut attributes, &mut object).await?;
     Ok(object)
@@ -124,7 +125,8 @@ async fn body(
 
 /// Refuses a body in which a value does not have its field's type.
 fn check_types(ctx: &Context, object: &Value, body: &[u8]) -> Result<(), Status> {
-    let (api_version, kind) = (text(object, "/apiVersion"), text(object, "/kind"));
+    let api_version = text(object, "/apiVersion");
+    let kind = text(object, "/kind");
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     match ctx.schema().kind_type(group, version, kind).map(|id| ctx.schema().decode(id, body)) {
         Some(Err(why)) => Err(decode_errors::of_body(api_version, kind, body, &why)),

@@ -174,7 +174,8 @@ pub fn api_server_endpoints(config: &Config, servers: &BTreeSet<IpAddr>) -> Vec<
     if addresses.is_empty() {
         return Vec::new();
     }
-    let (family, port) = (family.word(), own.port());
+    let family = family.word();
+    let port = own.port();
     let subset: Vec<Value> = addresses.iter().map(|ip| json!({"ip": ip})).collect();
     let ready = |ip| json!({"addresses": [ip], "conditions": {"ready": true}});
     let ready: Vec<Value> = addresses.iter().map(ready).collect();

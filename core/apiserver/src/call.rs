@@ -28,7 +28,8 @@ const MAX_ROUNDS: usize = 32;
 /// Serves a request. The body is not read until the request is authorized.
 pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response {
     request.strip_time_prefix();
-    let (mut flow, mut labels) = (None, RequestLabels::default());
+    let mut flow = None;
+    let mut labels = RequestLabels::default();
     let mut is_unauthenticated = true;
     let answer = async {
         let (info, user) = authenticated(&exchange, &request).await?;

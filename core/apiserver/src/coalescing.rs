@@ -44,7 +44,8 @@ mod tests {
     fn coalesced(writes: &str) -> String {
         let mut live = BTreeMap::new();
         let event = |(letter, revision): (u8, u64)| {
-            let (key, revision) = (Bytes::from([letter | 0x20].to_vec()), Revision(revision));
+            let key = Bytes::from([letter | 0x20].to_vec());
+            let revision = Revision(revision);
             let old = live.remove(&key);
             let new = letter.is_ascii_lowercase().then(|| KeyValue {
                 key: key.clone(),

@@ -25,7 +25,8 @@ pub(crate) fn serve(
     info: &RequestInfo,
     kind: &Kind,
 ) -> Result<Response, Status> {
-    let (filter, name) = (Filter::parse(info, kind)?, &info.object.name);
+    let filter = Filter::parse(info, kind)?;
+    let name = &info.object.name;
     let wanted = COMPONENTS.into_iter().filter(|it| name.is_empty() || it.0 == name);
     let statuses = wanted.map(|(component, lease)| status(ctx, component, lease));
     let mut items: Vec<Value> = statuses.filter(|it| filter.selects(it)).collect();

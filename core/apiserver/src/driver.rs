@@ -77,7 +77,8 @@ impl<T> Call<T> {
 
     /// Runs until the next IO request or the end. `answer` is the result of the previous one.
     pub fn step(&mut self, ctx: Context, answer: Option<Answer>) -> Step<T> {
-        let (audit, verdicts) = (self.audit.clone(), self.verdicts.clone());
+        let audit = self.audit.clone();
+        let verdicts = self.verdicts.clone();
         if matches!(answer, None | Some(Answer::Committed(_))) {
             self.object_seed = ctx.seed;
         }

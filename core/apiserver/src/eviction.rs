@@ -63,7 +63,8 @@ fn is_ready(pod: &Value) -> bool {
 
 /// Whether an unhealthy Pod may be evicted regardless of `disruptionsAllowed`.
 fn lets_unhealthy_go(budget: &Value) -> bool {
-    let (healthy, desired) = (number(budget, "currentHealthy"), number(budget, "desiredHealthy"));
+    let healthy = number(budget, "currentHealthy");
+    let desired = number(budget, "desiredHealthy");
     budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow"
         || healthy >= desired && desired > 0
 }
@@ -85,7 +86,8 @@ fn allow(kind: &Kind, name: &str, budget: &Value) -> Result<(), Status> {
     let conditions = budget["status"]["conditions"].as_array().into_iter().flatten();
     let said: Vec<&Value> = conditions.filter(|one| one["type"] == "DisruptionAllowed").collect();
     let failed = said.iter().find(|one| one["reason"] == "SyncFailed");
-    let (healthy, desired) = (number(budget, "currentHealthy"), number(budget, "desiredHealthy"));
+    let healthy = number(budget, "currentHealthy");
+    let desired = number(budget, "desiredHealthy");
     let why = match failed {
         Some(failed) => format!(
             "The disruption budget {name} does not allow evicting pods currently because it failed \

@@ -288,7 +288,8 @@ mod tests {
                 read: Fields::for_selectors(["spec.field"].into_iter()),
                 ..Filter::default()
             };
-            let (all, scanner) = (objects.iter().map(String::as_bytes), filter.scanner());
+            let all = objects.iter().map(String::as_bytes);
+            let scanner = filter.scanner();
             let expected: Vec<bool> = all.clone().map(|it| filter.matches(it)).collect();
             assert!(expected.contains(&true) && expected.contains(&false), "{labels}{fields}");
             assert_eq!(Vec::from_iter(all.map(scanner)), expected, "{labels}{fields}");

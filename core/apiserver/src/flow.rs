@@ -80,7 +80,8 @@ fn list_seats(ctx: &Context, info: &RequestInfo) -> u32 {
     let is_named = !info.attributes(&User::default()).name.is_empty();
     let Some(kind) = info.kind.as_ref().filter(|_| !is_named) else { return 1 };
     let filter = Filter::parse(info, kind).unwrap_or_default();
-    let (snapshot, at) = (&ctx.snapshot, ctx.snapshot.revision());
+    let snapshot = &ctx.snapshot;
+    let at = ctx.snapshot.revision();
     let range = KeyRange::prefix(kind.namespace_prefix(&info.object.namespace).into_bytes());
     let size = snapshot.first(&range).map_or(1, |kv| kv.value.len().max(1));
     let limit = info.query.get("limit").parse().ok().filter(|limit| *limit > 0);

@@ -31,7 +31,8 @@ pub(crate) fn serve(ctx: &Context, info: &RequestInfo) -> Result<Response, Statu
     if is_hollow(ctx, text(&pod, "/spec/nodeName")) {
         return Err(unsupported("it is a hollow node"));
     }
-    let (ObjectKey { namespace, name }, uid) = (&info.object, text(&pod, "/metadata/uid"));
+    let ObjectKey { namespace, name } = &info.object;
+    let uid = text(&pod, "/metadata/uid");
     let target = format!("{KUBELET_PATH}{namespace}/{name}/{uid}");
     Ok(streams::proxied(ProxyTarget { host, target, transport, mode: ProxyMode::Stream }))
 }

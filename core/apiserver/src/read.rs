@@ -260,7 +260,8 @@ const TOO_OLD: &str = "The provided continue parameter is too old to display a c
 /// Validates the options of a list or watch.
 fn check_options(query: &Query, watch: bool) -> Result<(), Status> {
     const MATCH: &str = "resourceVersionMatch";
-    let (wanted, initial) = (query.get(MATCH), query.has("sendInitialEvents"));
+    let wanted = query.get(MATCH);
+    let initial = query.has("sendInitialEvents");
     let mut causes = Vec::new();
     let mut forbid = |holds: bool, why: &str| {
         if holds {
@@ -295,7 +296,8 @@ fn check_options(query: &Query, watch: bool) -> Result<(), Status> {
 }
 
 fn page(ctx: &Context, info: &RequestInfo, range: KeyRange) -> Result<Page, Status> {
-    let (limit, at) = (limit_of(&info.query)?, list_revision(ctx, info)?);
+    let limit = limit_of(&info.query)?;
+    let at = list_revision(ctx, info)?;
     let Some(token) = ContinueToken::of(&info.query)? else {
         return Ok(Page { at, range, limit, since: ctx.now.as_second(), count: None });
     };
@@ -313,7 +315,8 @@ fn limit_of(query: &Query) -> Result<usize, Status> {
 /// all must be counted.
 pub(crate) fn scan_bounds(info: &RequestInfo, kind: &Kind) -> Result<(KeyRange, usize), Status> {
     let filter = Filter::parse(info, kind)?;
-    let (limit, range) = (limit_of(&info.query)?, filter.range(kind, &info.object.namespace));
+    let limit = limit_of(&info.query)?;
+    let range = filter.range(kind, &info.object.namespace);
     let (range, count) = match ContinueToken::of(&info.query)? {
         Some(token) => (token.rest_of(range)?, token.remaining),
         None => (range, None),
@@ -399,7 +402,8 @@ pub(crate) async fn list(
     let filter = Filter::parse(info, kind)?;
     let page = page(ctx, info, filter.range(kind, &info.object.namespace))?;
     let limit = if page.limit == 0 { usize::MAX } else { page.limit };
-    let (mut objects, mut has_more) = (Vec::<KeyValue>::new(), false);
+    let mut objects = Vec::<KeyValue>::new();
+    let mut has_more = false;
     let indexed = filter.indexed_keys(&ctx.views, kind, &page.range, page.at);
     let matches = filter.scanner();
     let mut pieces = ctx.snapshot.pieces(&page.range, page.at).only(indexed);

@@ -88,7 +88,8 @@ fn objects(
         if !name.is_empty() && key.name != *name {
             continue;
         }
-        let (node, pod) = (metrics.nodes.get(&key.name), metrics.pods.get(&key));
+        let node = metrics.nodes.get(&key.name);
+        let pod = metrics.pods.get(&key);
         let mut object = match (&*info.resource, node, pod) {
             ("nodes", Some(usage), _) => json!({"kind": "NodeMetrics", "usage": shown(usage)}),
             ("pods", _, Some(containers)) => {

@@ -171,7 +171,8 @@ pub(crate) fn rules(ctx: &Context, mut review: Value, user: &User) -> Result<Res
     if namespace.is_empty() {
         return Err(Status::bad_request("no namespace on request"));
     }
-    let (mut rules, mut paths) = (Vec::new(), Vec::new());
+    let mut rules = Vec::new();
+    let mut paths = Vec::new();
     if user.in_group("system:masters") {
         rules.push(json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}));
         paths.push(json!({"verbs": ["*"], "nonResourceURLs": ["*"]}));

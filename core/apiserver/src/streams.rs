@@ -181,7 +181,8 @@ pub(crate) fn proxy(
     };
     let path = proxy_suffix(&request.path);
     let prefix = request.path.strip_suffix(path).unwrap_or_default().trim_end_matches('/').into();
-    let (target, mode) = (format!("/{path}{query}"), ProxyMode::Http { prefix });
+    let target = format!("/{path}{query}");
+    let mode = ProxyMode::Http { prefix };
     Ok(proxied(ProxyTarget { host, target, transport, mode }))
 }
 
@@ -297,7 +298,8 @@ fn kubelet_port(node: &Value) -> String {
 
 /// The requested container, or the only one.
 fn container_of(pod: &Value, info: &RequestInfo) -> Result<String, Status> {
-    let (name, wanted) = (&info.object.name, info.query.get("container"));
+    let name = &info.object.name;
+    let wanted = info.query.get("container");
     let names = |list: &str| -> Vec<&str> {
         let list = pod["spec"][list].as_array().into_iter().flatten();
         list.map(|container| text(container, "/name")).collect()

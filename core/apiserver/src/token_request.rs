@@ -66,7 +66,8 @@ fn wanted(
         }
     }
     let account = find(ctx, "serviceaccounts", namespace, name)?;
-    let (given, found) = (text(request, "/metadata/uid"), uid(&account));
+    let given = text(request, "/metadata/uid");
+    let found = uid(&account);
     if !given.is_empty() && given != found {
         let why = format!(
             "the UID in the token request ({given}) does not match the UID of the service account \
@@ -119,7 +120,8 @@ fn bind(ctx: &Context, bound: &Value, claims: &mut Claims) -> Result<(), Status>
         return Ok(());
     }
     let word = |field: &str| text(bound, &format!("/{field}"));
-    let (kind, name) = (word("kind"), word("name"));
+    let kind = word("kind");
+    let name = word("name");
     let namespace = claims.namespace.as_str();
     let object = match (word("apiVersion"), kind) {
         ("v1", "Pod") => {
@@ -156,7 +158,8 @@ fn bind(ctx: &Context, bound: &Value, claims: &mut Claims) -> Result<(), Status>
             return Err(Status::bad_request(format!("cannot bind token to object of type {kind}")));
         }
     };
-    let (given, found) = (word("uid"), uid(&object));
+    let given = word("uid");
+    let found = uid(&object);
     if !given.is_empty() && given != found {
         let why = format!(
             "the UID in the bound object reference ({given}) does not match the UID in record. The \

@@ -39,7 +39,8 @@ pub(crate) fn offer(ctx: &Context, request: &Request, user: &User) -> Result<Res
     }
     // A node takes 404 as final, but this server may only lag behind its registration.
     let unknown = |status: Status| Status::new(Reason::ServiceUnavailable, status.message);
-    let (node, (host, _)) = (node_server_name(name), server_of(ctx, name).map_err(unknown)?);
+    let node = node_server_name(name);
+    let (host, _) = server_of(ctx, name).map_err(unknown)?;
     let is_allowed = |address: &SocketAddr| proxyable(&address.ip().to_string()).is_ok();
     let offer = TunnelOffer { node, address: host.parse().ok().filter(is_allowed) };
     Ok(Response { body: Body::Tunnel(offer), ..Response::chunks(200, Vec::new()) })

@@ -332,7 +332,8 @@ impl Write {
             Operation::Apply(config, mode)
                 if live.is_none() && self.subresource == Subresource::Object =>
             {
-                let (config, mode) = (config.clone(), *mode);
+                let config = config.clone();
+                let mode = *mode;
                 let tree = self.applied(&exchange.context(), None, &config, mode)?;
                 self.create(exchange, tree, false).await
             }
@@ -348,12 +349,14 @@ impl Write {
     fn changed(&mut self, ctx: &Context, shown: &Value) -> Result<Value, Status> {
         match &self.operation {
             Operation::Patch(patch) => {
-                let (schema, id) = (ctx.schema(), self.type_id(ctx)?);
+                let schema = ctx.schema();
+                let id = self.type_id(ctx)?;
                 let sent = patch.apply(schema, id, &self.kind, &self.target.name, shown)?;
                 self.decode_tree(ctx, &sent)
             }
             Operation::Apply(config, mode) => {
-                let (config, mode) = (config.clone(), *mode);
+                let config = config.clone();
+                let mode = *mode;
                 self.applied(ctx, Some(shown), &config, mode)
             }
             Operation::Bind(binding) => bindings::bound(&self.kind, shown, binding, ctx),
@@ -474,7 +477,9 @@ impl Write {
             tree = self.new_object(&exchange.context(), sent.clone(), false)?;
         }
         let object = ObjectKey::new(&*self.target.namespace, name);
-        let (kind, user, options) = (self.kind.clone(), self.user.clone(), self.options.clone());
+        let kind = self.kind.clone();
+        let user = self.user.clone();
+        let options = self.options.clone();
         let mut attributes = Attributes::new(
             attributes::Operation::Create,
             (&kind, ""),
@@ -510,8 +515,8 @@ impl Write {
         let stored = self.encode(ctx, None, &mut tree)?;
         let key = self.kind.key(&ObjectKey::new(&*self.target.namespace, name));
         ctx.views.written.put(&self.kind, &key, &stored, tree);
-        let (shown, stored) = (stored.clone(), Some(stored));
-        Ok(Decided { shown, stored, code: 201, key, claims })
+        let shown = stored.clone();
+        Ok(Decided { shown, stored: Some(stored), code: 201, key, claims })
     }
 
     /// Checks the `create` permission for an update or apply that creates the object.
@@ -561,7 +566,9 @@ impl Write {
     async fn update(&mut self, exchange: &Exchange, live_kv: &KeyValue) -> Result<Decided, Status> {
         let live = self.defaulted(&exchange.context(), live_kv)?;
         let mut sent = self.sent(exchange, &live).await?;
-        let (kind, user, target) = (self.kind.clone(), self.user.clone(), self.target.clone());
+        let kind = self.kind.clone();
+        let user = self.user.clone();
+        let target = self.target.clone();
         let options = self.options.clone();
         let mut attributes = Attributes::new(
             attributes::Operation::Update,

@@ -61,7 +61,8 @@ fn node_proxy_rejects_local_addresses_or_verifies_the_kubelet() {
         let mut proxy = |node: &str| {
             cluster.send(&Sent::new(Method::Get, &format!("/api/v1/nodes/{node}/proxy/x")))
         };
-        let (other_port, kubelet) = (proxy("https:n:6443"), proxy("n"));
+        let other_port = proxy("https:n:6443");
+        let kubelet = proxy("n");
         assert!(other_port.contains("address not allowed"), "{address}: {other_port}");
         assert!(kubelet.contains(r#"transport: Node("n")"#), "{address}: {kubelet}");
     }
@@ -82,8 +83,8 @@ fn mountable_secrets_are_enforced_for_every_container_and_reference() {
     cluster.create(&pod);
     let references = |name: &str| {
         let key = json!({"secretKeyRef": {"name": name, "key": "k"}});
-        let (env, from) =
-            (json!({"name": "A", "valueFrom": key}), json!({"secretRef": {"name": name}}));
+        let env = json!({"name": "A", "valueFrom": key});
+        let from = json!({"secretRef": {"name": name}});
         [("env", env), ("envFrom", from)]
     };
     for list in ["initContainers", "containers", "ephemeralContainers"] {

@@ -10,11 +10,13 @@ const OBJECTS: usize = 60;
 
 /// Checks the index of `values[0]` while objects change between the values, and are deleted.
 fn check(resource: &str, field: &str, values: [&str; 3], paths: &[&str]) {
-    let (mut cluster, mut random) = (Cluster::new(), Random(1));
+    let mut cluster = Cluster::new();
+    let mut random = Random(1);
     let [wanted, second, third] = values;
     for step in 0..4 * OBJECTS {
         let at = if step < OBJECTS { step } else { random.index(OBJECTS) };
-        let (namespace, name) = (["x", "x-y"][at % 2], format!("o{at}"));
+        let namespace = ["x", "x-y"][at % 2];
+        let name = format!("o{at}");
         let value = random.pick(&[wanted, second, second, second, second, third]);
         let (kind, rest) = match resource {
             "pods" => ("Pod", format!(r#""spec":{{}},"status":{{"phase":"{value}"}}"#)),

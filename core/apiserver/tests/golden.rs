@@ -25,8 +25,8 @@ use knarr_test_runner::{golden, test_path};
 use crate::cluster::{Cluster, Sent};
 
 fn check(file: &str) {
-    let (path, play) =
-        (test_path!("golden").join(file), |script: &str| play(script, Cluster::new()));
+    let path = test_path!("golden").join(file);
+    let play = |script: &str| play(script, Cluster::new());
     match file.starts_with("upstream") {
         true => golden::check_recorded_script(&path, play),
         false => golden::check_script(&path, play),
@@ -449,7 +449,8 @@ fn custom_resource_behaves_like_a_built_in_kind() {
         let built_in =
             play(&script.replace("apiVersion: v1\nkind: ConfigMap", "kind: ConfigMap"), cluster());
         let declared = play(&declared.join("\n\n"), cluster());
-        let (built_in, declared) = (as_built_in(&built_in), as_built_in(&declared));
+        let built_in = as_built_in(&built_in);
+        let declared = as_built_in(&declared);
         for (built_in, declared) in built_in.lines().zip(declared.lines()) {
             assert_eq!(built_in, declared, "{file}");
         }

@@ -39,7 +39,8 @@ fn cluster(namespaces: usize) -> Cluster {
 }
 
 fn keys_read(cluster: &mut Cluster) -> Vec<(&'static str, usize)> {
-    let (node, none) = ("system:node:n0 system:nodes", Value::Null);
+    let node = "system:node:n0 system:nodes";
+    let none = Value::Null;
     let requests = [
         ("n0", Method::Post, "/api/v1/namespaces/n0/pods", pod("new", "n0")),
         ("n0", Method::Get, "/api/v1/namespaces/n0/pods/new", none.clone()),

@@ -79,7 +79,8 @@ fn continue_token_without_a_count_yields_remaining_item_count() {
 
 #[test]
 fn page_with_a_sparse_selector_reads_history_at_most_three_times() {
-    let (mut cluster, query) = (Cluster::new(), "limit=1&labelSelector=l%3D0");
+    let mut cluster = Cluster::new();
+    let query = "limit=1&labelSelector=l%3D0";
     (0..OBJECTS).for_each(|at| create(&mut cluster, &format!("c{at:03}"), usize::from(at > 1)));
     let first = cluster.get(&format!("{PATH}?{query}"));
     create(&mut cluster, "later", 1);

@@ -74,7 +74,8 @@ fn arbitrary_query_parameter_values_are_handled() {
     let mut cluster = Cluster::new();
     cluster.create(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"},
         "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.5"}]}}));
-    let (targets, document) = (targets(), core_document());
+    let targets = targets();
+    let document = core_document();
     check(&mut cluster, &targets[0], "");
     let mut names: BTreeSet<&str> = UNLISTED.split_whitespace().collect();
     collect_parameters(&document, &mut names);

@@ -42,7 +42,8 @@ fn write(cluster: &mut Cluster, method: Method, path: &str, body: &Value) {
 
 #[test]
 fn stateful_set_with_untyped_claim_templates_can_be_scaled() {
-    let (mut cluster, path) = (Cluster::new(), format!("{APPS}/statefulsets/w"));
+    let mut cluster = Cluster::new();
+    let path = format!("{APPS}/statefulsets/w");
     let mut set = workload("StatefulSet", &json!({}));
     set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec":
         {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}}]);
@@ -55,7 +56,8 @@ fn stateful_set_with_untyped_claim_templates_can_be_scaled() {
 
 #[test]
 fn defaulting_a_stored_object_does_not_increment_generation() {
-    let (mut cluster, path) = (Cluster::new(), format!("{APPS}/statefulsets/w"));
+    let mut cluster = Cluster::new();
+    let path = format!("{APPS}/statefulsets/w");
     cluster.create(&workload("StatefulSet", &json!({})));
     store_without(&mut cluster, &path, &["/spec/podManagementPolicy"]);
     write(&mut cluster, Method::Patch, &path, &json!({"metadata": {"labels": {"x": "y"}}}));
@@ -64,7 +66,8 @@ fn defaulting_a_stored_object_does_not_increment_generation() {
 
 #[test]
 fn stored_job_without_a_selector_gets_one() {
-    let (mut cluster, path) = (Cluster::new(), "/apis/batch/v1/namespaces/default/jobs/w");
+    let mut cluster = Cluster::new();
+    let path = "/apis/batch/v1/namespaces/default/jobs/w";
     let mut job = workload("Job", &json!({"restartPolicy": "Never"}));
     job["apiVersion"] = "batch/v1".into();
     job["spec"].as_object_mut().unwrap().remove("selector");
@@ -85,7 +88,8 @@ fn service_account_is_an_alias_in_both_directions() {
         json!({"serviceAccountName": "worker"}),
         json!({"serviceAccount": "other", "serviceAccountName": "worker"}),
     ] {
-        let (mut cluster, path) = (Cluster::new(), format!("{APPS}/deployments/w"));
+        let mut cluster = Cluster::new();
+        let path = format!("{APPS}/deployments/w");
         let deployment = workload("Deployment", &given);
         let object = |kind: &str, name: &str| {
             json!({"apiVersion": "v1", "kind": kind,
@@ -106,7 +110,8 @@ fn service_account_is_an_alias_in_both_directions() {
 
 #[test]
 fn only_the_finalize_subresource_changes_namespace_finalizers() {
-    let (mut cluster, path) = (Cluster::new(), "/api/v1/namespaces/shop");
+    let mut cluster = Cluster::new();
+    let path = "/api/v1/namespaces/shop";
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}});
     cluster.create(&namespace);
     write(&mut cluster, Method::Put, path, &namespace);
@@ -124,7 +129,8 @@ fn storage_events_are_complete_after_many_unrelated_writes() {
         cluster.put("/other", "x".into());
     }
     cluster.put("/wanted", "x".into());
-    let (keyspace, range) = (cluster.keyspace(), KeyRange::single("/wanted"));
+    let keyspace = cluster.keyspace();
+    let range = KeyRange::single("/wanted");
     let events = Storage::events(&*keyspace, &range, before, keyspace.revision()).unwrap();
     let revisions: Vec<Revision> = events.iter().map(|event: &Event| event.revision).collect();
     assert_eq!(revisions, [keyspace.revision()]);

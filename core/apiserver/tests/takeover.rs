@@ -59,7 +59,8 @@ fn stored() -> Vec<KeyValue> {
 
 #[test]
 fn protobuf_json_and_cbor_convert_to_the_same_stored_form() {
-    let (catalog, schema) = (Catalog::builtin(), Schema::builtin());
+    let catalog = Catalog::builtin();
+    let schema = Schema::builtin();
     let mut kinds = std::collections::BTreeSet::new();
     for kv in stored() {
         let key = std::str::from_utf8(&kv.key).unwrap();
@@ -68,7 +69,8 @@ fn protobuf_json_and_cbor_convert_to_the_same_stored_form() {
             continue;
         };
         let upstream = protobuf(&schema, &object);
-        let (json, cbor) = (object.to_string().into(), to_cbor(&object).into());
+        let json = object.to_string().into();
+        let cbor = to_cbor(&object).into();
         for value in [&upstream, &kv.value, &json, &cbor] {
             let made = canonical(&catalog, &schema, key, value).unwrap();
             assert_eq!(made.key, key);
@@ -81,7 +83,8 @@ fn protobuf_json_and_cbor_convert_to_the_same_stored_form() {
 
 #[test]
 fn older_stored_api_versions_are_converted_to_the_current_one() {
-    let (catalog, schema) = (Catalog::builtin(), Schema::builtin());
+    let catalog = Catalog::builtin();
+    let schema = Schema::builtin();
     let read = |object: Value| {
         let made = canonical(&catalog, &schema, "/registry/x/y", object.to_string().as_bytes());
         let made = made.unwrap();
@@ -108,7 +111,8 @@ fn older_stored_api_versions_are_converted_to_the_current_one() {
 
 #[test]
 fn unreadable_values_report_the_reason() {
-    let (catalog, schema) = (Catalog::builtin(), Schema::builtin());
+    let catalog = Catalog::builtin();
+    let schema = Schema::builtin();
     let read = |key: &str, value: &[u8]| canonical(&catalog, &schema, key, value).unwrap_err();
     let encrypted = read("/registry/secrets/a/b", b"k8s:enc:aescbc:v1:key1:\x01\x02");
     assert_eq!(encrypted, Unreadable::Encrypted("aescbc".to_owned()));

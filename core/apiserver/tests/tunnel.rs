@@ -6,7 +6,8 @@ use knarr_json_core::json;
 use crate::cluster::Cluster;
 
 fn certificate(node: &str) -> Credential {
-    let (name, groups) = (format!("system:node:{node}"), vec!["system:nodes".into()]);
+    let name = format!("system:node:{node}");
+    let groups = vec!["system:nodes".into()];
     Credential::Certificate { name, groups, uid: String::new(), public_key: String::new() }
 }
 

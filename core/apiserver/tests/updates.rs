@@ -108,7 +108,8 @@ fn stored_pod_keeps_disabled_fields_on_update() {
 /// Objects to which the server adds something, or from which it drops something.
 fn changed_by_the_server() -> Vec<(&'static str, Value)> {
     let container = json!({"name": "c", "image": "i", "lifecycle": {"stopSignal": "SIGHUP"}});
-    let (labels, pod) = (json!({"a": "b"}), json!({"containers": [container]}));
+    let labels = json!({"a": "b"});
+    let pod = json!({"containers": [container]});
     let claim = json!({"metadata": {"name": "d"},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
     let device = json!({"name": "d", "taints": [{"key": "k", "effect": "NoSchedule"}]});

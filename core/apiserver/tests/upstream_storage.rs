@@ -63,7 +63,8 @@ impl Fixture {
     /// Asserts that a get and a list return what upstream returned.
     #[track_caller]
     fn assert_served(&self, cluster: &mut Cluster, catalog: &Catalog) {
-        let (collection, name) = (self.collection(catalog), self.text("/metadata/name"));
+        let collection = self.collection(catalog);
+        let name = self.text("/metadata/name");
         let got = without_revision(cluster.get(&format!("{collection}/{name}")));
         assert_eq!(got.to_string(), self.served.to_string(), "{}", self.key);
         let list = cluster.get(&collection);
@@ -89,7 +90,8 @@ fn send(cluster: &mut Cluster, method: Method, path: &str, body: &Value) -> Stri
 
 /// Stores every fixture, converted if `is_converted` says so, and reads it back.
 fn assert_all_served(is_converted: fn(&Catalog, &[u8]) -> bool) {
-    let (catalog, schema) = (Catalog::storable(), Schema::builtin());
+    let catalog = Catalog::storable();
+    let schema = Schema::builtin();
     let mut cluster = Cluster::with_features(Features::ALL);
     for fixture in Fixture::all().iter().filter(|it| !it.is_unsupported()) {
         let mut value = fixture.stored.clone();
@@ -107,7 +109,8 @@ fn assert_all_served(is_converted: fn(&Catalog, &[u8]) -> bool) {
 
 #[test]
 fn fixtures_cover_every_stored_kind() {
-    let (catalog, fixtures) = (Catalog::storable(), Fixture::all());
+    let catalog = Catalog::storable();
+    let fixtures = Fixture::all();
     let missing = catalog.kinds().filter(|kind| {
         kind.serves("watch") && !fixtures.iter().any(|it| it.key.starts_with(&kind.prefix()))
     });
@@ -127,7 +130,8 @@ fn objects_in_a_shared_etcd_are_served_as_upstream_serves_them() {
 
 #[test]
 fn crds_that_release_0_2_imported_unconverted_are_repaired_on_read() {
-    let (mut cluster, catalog) = (Cluster::new(), Catalog::storable());
+    let mut cluster = Cluster::new();
+    let catalog = Catalog::storable();
     for crd in Fixture::crds() {
         let object = serde_json::from_slice(&crd.stored).unwrap();
         let imported = knarr_schema_core::encode(crd.text("/kind"), &crd.version, &object);
@@ -154,7 +158,8 @@ fn crds_that_release_0_2_imported_unconverted_are_repaired_on_read() {
 
 #[test]
 fn unknown_storage_versions_are_not_imported() {
-    let (catalog, schema) = (Catalog::storable(), Schema::builtin());
+    let catalog = Catalog::storable();
+    let schema = Schema::builtin();
     let is_refused = |key: &str, value: &[u8]| {
         needs_conversion(&catalog, value)
             && matches!(canonical(&catalog, &schema, key, value), Err(Unreadable::Kind(..)))
@@ -176,7 +181,8 @@ fn unknown_storage_versions_are_not_imported() {
 
 #[test]
 fn stored_object_in_an_unknown_version_is_neither_served_nor_overwritten() {
-    let (mut cluster, crd) = (Cluster::new(), Fixture::crds().next().unwrap());
+    let mut cluster = Cluster::new();
+    let crd = Fixture::crds().next().unwrap();
     let stored = String::from_utf8_lossy(&crd.stored).replacen("k8s.io/v1beta1", "k8s.io/v2", 1);
     cluster.put(&crd.key, stored.into());
     let path = format!("{CRDS}/{}", crd.text("/metadata/name"));

@@ -40,7 +40,8 @@ fn writes_of_a_new_pod_do_not_decode_it_again() {
 
 #[test]
 fn kept_tree_and_decoded_bytes_lead_to_the_same_object() {
-    let (mut keeping, mut decoding) = (pod_life::cluster(), pod_life::cluster());
+    let mut keeping = pod_life::cluster();
+    let mut decoding = pod_life::cluster();
     for (name, sent) in pod_life::writes(0) {
         Arc::make_mut(&mut decoding.views).written = Arc::default();
         let [kept, decoded] =

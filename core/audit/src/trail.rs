@@ -59,8 +59,13 @@ impl Trail {
         let request_received_timestamp = received;
         let event =
             Event { id, uri, source_ips, user_agent, request_received_timestamp, ..<_>::default() };
-        let (verdict, due) = (Verdict::default(), Vec::new());
-        let record = Record { policy, verdict, authenticated: false, event, due };
+        let record = Record {
+            policy,
+            verdict: Verdict::default(),
+            authenticated: false,
+            event,
+            due: Vec::new(),
+        };
         Self(Some(Arc::new(Mutex::new(record))))
     }
 

@@ -176,7 +176,8 @@ impl Authorizer {
             let why = "at least one authorization mode must be defined";
             return Err(format!("authorizers: Required value: {why}"));
         }
-        let (mut names, mut kinds) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut kinds = BTreeSet::new();
         let authorizers = authorizers.into_iter().enumerate().map(|(at, one)| {
             let again = one.kind != "Webhook" && !kinds.insert(one.kind.clone());
             if again || !names.insert(one.name.clone()) {
@@ -262,7 +263,8 @@ impl Webhook {
     /// If a match condition cannot be evaluated.
     pub fn is_asked(&self, spec: &Value) -> Result<bool, String> {
         let activation = BTreeMap::from([("request", knarr_cel_core::Value::from(spec))]);
-        let (mut left, mut failure) = (LIMIT, None);
+        let mut left = LIMIT;
+        let mut failure = None;
         for condition in &self.conditions {
             let evaluation = condition.evaluate(&activation, left);
             left = left.saturating_sub(evaluation.cost);

@@ -97,8 +97,13 @@ impl Builder {
     }
 
     fn any_call(&mut self, name: &str, member: bool, args: Vec<Expr>) -> Expr {
-        let (name, overloads) = (name.into(), Vec::new());
-        self.node(Node::Call(Box::new(Call { name, member, args, function: None, overloads })))
+        self.node(Node::Call(Box::new(Call {
+            name: name.into(),
+            member,
+            args,
+            function: None,
+            overloads: Vec::new(),
+        })))
     }
 
     pub(crate) fn list(&mut self, values: impl Into<Vec<Expr>>) -> Expr {

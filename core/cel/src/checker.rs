@@ -25,8 +25,14 @@ pub(crate) fn check(
     expr: &mut Expr,
 ) -> Result<Vec<Type>, Vec<Issue>> {
     let types = offsets.iter().map(|_| Type::Dyn).collect();
-    let (known, locals, issues) = (Substitution::default(), Vec::new(), Vec::new());
-    let mut checker = Checker { environment, offsets, known, locals, types, issues };
+    let mut checker = Checker {
+        environment,
+        offsets,
+        known: Substitution::default(),
+        locals: Vec::new(),
+        types,
+        issues: Vec::new(),
+    };
     checker.check(expr);
     let Checker { mut known, types, issues, .. } = checker;
     match issues.is_empty() {
@@ -270,7 +276,8 @@ impl Checker<'_> {
     }
 
     fn map(&mut self, entries: &mut [Entry]) -> Type {
-        let (mut keys, mut values) = (None, None);
+        let mut keys = None;
+        let mut values = None;
         for entry in entries {
             let key = self.check(&mut entry.key);
             keys = self.join(keys, key);
@@ -338,7 +345,8 @@ impl Checker<'_> {
         for (expr, wanted) in [(&mut loop_.condition, Type::Bool), (&mut loop_.step, accumulator)] {
             let found = self.check(expr);
             if !self.known.assign(&wanted, &found) {
-                let (wanted, found) = (self.known.resolve(&wanted), self.known.resolve(&found));
+                let wanted = self.known.resolve(&wanted);
+                let found = self.known.resolve(&found);
                 self.mismatch(expr.id, &wanted, &found);
             }
         }

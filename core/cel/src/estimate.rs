@@ -69,7 +69,8 @@ struct EntrySize {
 
 impl EntrySize {
     fn union(self, other: Self) -> Self {
-        let (key, value) = (self.key.union(other.key), self.value.union(other.value));
+        let key = self.key.union(other.key);
+        let value = self.value.union(other.value);
         Self { key, value, ..self }
     }
 }

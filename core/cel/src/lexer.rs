@@ -35,7 +35,8 @@ const WORDS: [&str; 4] = ["in", "true", "false", "null"];
 
 /// All tokens, ending with [`Kind::End`]. Invalid input is skipped and reported.
 pub(crate) fn tokens(source: &str) -> (Vec<Token<'_>>, Vec<Issue>) {
-    let (mut tokens, mut issues) = (Vec::new(), Vec::new());
+    let mut tokens = Vec::new();
+    let mut issues = Vec::new();
     let mut offset = 0;
     loop {
         offset += blank(&source[offset..]);
@@ -217,7 +218,8 @@ fn parts(literal: &str) -> Vec<Part> {
     let quoted = &literal[prefix..];
     let width = if quoted.len() >= 6 && quoted.starts_with(&quoted[..1].repeat(3)) { 3 } else { 1 };
     let content = quoted[width..quoted.len() - width].replace("\r\n", "\n").replace('\r', "\n");
-    let (mut parts, mut at) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut at = 0;
     while let Some(c) = content[at..].chars().next() {
         let length = match c {
             '\\' if !is_raw => escape(&content[at..]).unwrap_or(1),

@@ -56,7 +56,8 @@ fn is_cel(target: &Expr) -> bool {
 }
 
 fn bind(build: &mut Builder, mut args: Vec<Expr>) -> Expanded {
-    let (result, value) = (args.remove(2), args.remove(1));
+    let result = args.remove(2);
+    let value = args.remove(1);
     let Some(name) = args[0].as_ident().cloned() else {
         let message = "cel.bind() variable names must be simple identifiers";
         return Err(Issue::new(build.offset_of(&args[0]), message));
@@ -115,13 +116,13 @@ impl Variables {
         [condition, step, result]: [Expr; 3],
     ) -> Expr {
         let Self { first: iter_var, second: iter_var2 } = self;
-        let (accu_var, accu_init) = (ACCUMULATOR.into(), init);
+        let accu_var = ACCUMULATOR.into();
         build.comprehension(Comprehension {
             range,
             iter_var,
             iter_var2,
             accu_var,
-            accu_init,
+            accu_init: init,
             condition,
             step,
             result,
@@ -155,7 +156,8 @@ fn quantifier(build: &mut Builder, name: &str, range: Expr, mut args: Vec<Expr>)
             let more = build.call("_+_", [accumulator, one]);
             let same = build.ident(ACCUMULATOR);
             let step = build.call("_?_:_", [predicate, more, same]);
-            let (count, one) = (build.ident(ACCUMULATOR), build.literal(1_i64));
+            let count = build.ident(ACCUMULATOR);
+            let one = build.literal(1_i64);
             let result = build.call("_==_", [count, one]);
             (build.literal(0_i64), [build.literal(true), step, result])
         }
@@ -175,7 +177,8 @@ fn filtered(build: &mut Builder, filter: Option<Expr>, step: Expr) -> Expr {
 }
 
 fn appended(build: &mut Builder, value: Expr) -> Expr {
-    let (list, value) = (build.ident(ACCUMULATOR), build.list([value]));
+    let list = build.ident(ACCUMULATOR);
+    let value = build.list([value]);
     build.call("_+_", [list, value])
 }
 

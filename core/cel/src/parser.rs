@@ -201,7 +201,8 @@ impl<'a> Parser<'a> {
     /// Parses a chain of `&&` or of `||` into a balanced tree.
     fn logic(&mut self, first: Expr, operator: (&str, usize, &str)) -> Parsed {
         let (symbol, binding, function) = operator;
-        let (mut terms, mut offsets) = (Vec::from([Some(first)]), Vec::new());
+        let mut terms = Vec::from([Some(first)]);
+        let mut offsets = Vec::new();
         while let Some(offset) = self.eat(symbol) {
             offsets.push(offset);
             terms.push(Some(self.right_operand(binding)?));

@@ -122,7 +122,8 @@ fn expanded_size(tree: &Hir) -> u64 {
 /// # Errors
 /// A character class is not closed. Holds the pattern from its `[` on.
 fn translate(pattern: &str) -> Result<String, &str> {
-    let (mut out, mut rest) = (String::new(), pattern);
+    let mut out = String::new();
+    let mut rest = pattern;
     while let Some(c) = rest.chars().next() {
         if c == '[' {
             rest = class(&rest[1..], &mut out).ok_or(rest)?;

@@ -50,7 +50,8 @@ fn check_case(line: &str) -> Result<(), String> {
             other => Err(format!("{other:?}")),
         };
     }
-    let (found, wanted) = (found?, run(wanted)?);
+    let found = found?;
+    let wanted = run(wanted)?;
     let is_same = found == wanted && found.type_of().name() == wanted.type_of().name();
     if is_same { Ok(()) } else { Err(format!("{found}")) }
 }
@@ -75,7 +76,8 @@ fn cel_libraries_match_kubernetes() {
 fn cost_of(line: &str) -> Result<(), String> {
     let (source, rest) = line.rsplit_once(" => ").expect("a line has an arrow");
     let mut parts = rest.split(" | ");
-    let (wanted, variables) = (parts.next().unwrap_or_default(), parts.next());
+    let wanted = parts.next().unwrap_or_default();
+    let variables = parts.next();
     let (mut environment, activation) = authorizer();
     let object = [("single_int32".into(), Type::Int), ("single_int64".into(), Type::Int)];
     environment = environment.object("All", object);

@@ -80,7 +80,8 @@ fn time_zone(name: &str) -> Result<TimeZone, Error> {
             text.parse::<i32>()
                 .map_err(|_| Error::from(format!("strconv.Atoi: parsing {text:?}: invalid syntax")))
         };
-        let (hours, minutes) = (number(hours)?, number(minutes)?);
+        let hours = number(hours)?;
+        let minutes = number(minutes)?;
         let minutes = if name.starts_with('-') { -minutes } else { minutes };
         let seconds = hours.saturating_mul(3600).saturating_add(minutes.saturating_mul(60));
         let offset = Offset::from_seconds(seconds).map_err(|_| Error::from("invalid time zone"))?;

@@ -18,7 +18,8 @@ const MAX_LINES: usize = 100;
 
 /// The dotted keys of a patch, and their values. The error is a line number.
 fn parse(text: &str) -> Result<Vec<(Vec<String>, Value)>, usize> {
-    let (mut table, mut found) = (Vec::new(), Vec::new());
+    let mut table = Vec::new();
+    let mut found = Vec::new();
     let mut lines =
         (1_usize..).zip(text.lines().map(without_comment)).filter(|it| !it.1.is_empty());
     while let Some((number, line)) = lines.next() {
@@ -27,7 +28,8 @@ fn parse(text: &str) -> Result<Vec<(Vec<String>, Value)>, usize> {
             continue;
         }
         let (key, value) = line.split_once('=').ok_or(number)?;
-        let (mut value, mut more) = (String::from(value.trim()), lines.by_ref().take(MAX_LINES));
+        let mut value = String::from(value.trim());
+        let mut more = lines.by_ref().take(MAX_LINES);
         while value.starts_with('[') && !value.ends_with(']') {
             value += more.next().ok_or(number)?.1;
         }
@@ -40,7 +42,8 @@ fn parse(text: &str) -> Result<Vec<(Vec<String>, Value)>, usize> {
 
 /// The offsets of a character outside quotes.
 fn unquoted(text: &str, wanted: char) -> impl Iterator<Item = usize> {
-    let (mut quote, mut is_escaped) = (None, false);
+    let mut quote = None;
+    let mut is_escaped = false;
     text.char_indices().filter_map(move |(at, letter)| {
         match quote {
             _ if is_escaped => is_escaped = false,
@@ -93,7 +96,8 @@ impl Translation {
         mounts: &[Mount],
         registries: &mut Value,
     ) {
-        let (value, text) = (field.value.clone(), field.value.as_str().unwrap_or_default());
+        let value = field.value.clone();
+        let text = field.value.as_str().unwrap_or_default();
         match key {
             ["plugins", _, "registry", "mirrors", host, "endpoint"] => {
                 self.items(field).iter().for_each(|endpoint| self.warn_of_container(endpoint));

@@ -31,7 +31,8 @@ pub(crate) fn expand(
     text: &str,
     lookup: &dyn Fn(&str) -> Option<String>,
 ) -> Result<String, String> {
-    let (mut out, mut rest) = (String::new(), text);
+    let mut out = String::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
         let is_other = |letter: char| !letter.is_ascii_alphanumeric() && letter != '_';
         let braced = after.strip_prefix('{').and_then(|inner| inner.split_once('}'));
@@ -279,7 +280,8 @@ impl Translation {
     }
 
     fn k3d_options(&mut self, options: &Field<'_>) {
-        let (own, kubeconfig) = (options.get("k3d"), options.get("kubeconfig"));
+        let own = options.get("k3d");
+        let kubeconfig = options.get("kubeconfig");
         let known = "wait timeout disableLoadbalancer disableImageVolume disableRollback \
                      loadbalancer";
         self.only(&own, known);

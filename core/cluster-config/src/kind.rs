@@ -36,7 +36,8 @@ impl Translation {
         for (number, node) in (1..).zip(&nodes) {
             mounts.extend(self.kind_node(node, number, dir));
         }
-        let (count, numbers) = (nodes.len().max(1), nodes::all(nodes.len().max(1)));
+        let count = nodes.len().max(1);
+        let numbers = nodes::all(nodes.len().max(1));
         self.kubeadm_patches(root, Scope { numbers: &numbers, count, mounts: &mounts });
         for (number, node) in (1..).zip(&nodes) {
             self.kubeadm_patches(node, Scope { numbers: &[number], count, mounts: &mounts });
@@ -48,7 +49,8 @@ impl Translation {
 
     /// The nodes, with the control planes first.
     fn kind_nodes<'a>(&mut self, field: &Field<'a>) -> Vec<Field<'a>> {
-        let (mut nodes, mut workers) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut workers = Vec::new();
         for node in self.items(field) {
             match self.text(&node.get("role")).as_deref() {
                 None | Some("control-plane") => nodes.push(node),
@@ -99,7 +101,8 @@ impl Translation {
             self.unused(&field.get("propagation"), "set mountPropagation in the Pod");
         }
         let is_read_only = self.boolean(&field.get("readOnly")) == Some(true);
-        let (host, node) = (field.get("hostPath"), field.get("containerPath"));
+        let host = field.get("hostPath");
+        let node = field.get("containerPath");
         let (host, node) = self.required(&host).zip(self.required(&node))?;
         let mount = Mount { host: absolute(&host, dir), node, is_read_only };
         self.mount(field, &mount, &[number]);

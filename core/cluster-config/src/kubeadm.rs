@@ -169,7 +169,8 @@ impl Translation {
         // These lead from the component's container to the node, and `mounts` on to the host.
         let mut volumes = Vec::new();
         for volume in self.items(&field.get("extraVolumes")) {
-            let (host, node) = (volume.get("hostPath"), volume.get("mountPath"));
+            let host = volume.get("hostPath");
+            let node = volume.get("mountPath");
             let paths = self.required(&host).zip(self.required(&node));
             volumes.extend(paths.map(|(host, node)| Mount { host, node, is_read_only: false }));
         }

@@ -224,7 +224,8 @@ impl Call {
             Failure::new(Failure::DECODING, why)
         })?;
         let text = |key: &str| config.get(key).and_then(Value::as_str).unwrap_or_default();
-        let (network, version) = (text("name").to_owned(), text("cniVersion").to_owned());
+        let network = text("name").to_owned();
+        let version = text("cniVersion").to_owned();
         if network.is_empty() {
             return Err(Failure::new(Failure::CONFIG, "missing network name"));
         }
@@ -287,7 +288,9 @@ impl Call {
     /// # Errors
     /// If an argument is not a pair, or is unknown.
     pub fn arguments(&self, known: &[&str]) -> Result<BTreeMap<String, String>, Failure> {
-        let (mut found, mut unknown, mut ignore) = (BTreeMap::new(), Vec::new(), false);
+        let mut found = BTreeMap::new();
+        let mut unknown = Vec::new();
+        let mut ignore = false;
         for pair in self.args.split(';').filter(|_| !self.args.is_empty()) {
             let Some((key, value)) = pair.split_once('=').filter(|(_, v)| !v.contains('=')) else {
                 return Err(format!("ARGS: invalid pair {pair:?}").into());

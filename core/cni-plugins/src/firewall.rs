@@ -50,7 +50,8 @@ pub fn firewall(call: &Call, previous: &Success) -> Result<[Vec<Chain>; 2], Fail
         let all = previous.ips.iter().map(|ip| ip.address.address);
         all.filter(move |ip| Family::of(*ip) == family).map(IpNet::host)
     };
-    let (mut own, mut shared) = (Vec::new(), Vec::new());
+    let mut own = Vec::new();
+    let mut shared = Vec::new();
     for family in Family::ALL {
         let chain = |name: &str, place, rules: Vec<Rule>| Chain {
             family,

@@ -93,7 +93,8 @@ struct Config {
 impl RangeConfig {
     fn read(&self) -> Result<Range, String> {
         let subnet = self.subnet.ok_or("IP <nil> not v4 nor v6")?;
-        let (cidr, bits) = (subnet.network(), Family::of(subnet.address).bits());
+        let cidr = subnet.network();
+        let bits = Family::of(subnet.address).bits();
         if subnet.prefix > bits - 2 {
             return Err(format!("Network {subnet} too small to allocate from"));
         }

@@ -331,7 +331,8 @@ pub struct SourceRoutingConfig {
 /// Completes an IPAM result for a bridge with interfaces, gateways and default routes. Returns the
 /// addresses that the bridge needs.
 pub fn default_gateways(result: &mut Success, config: &BridgeConfig) -> Vec<IpNet> {
-    let (mut gateways, mut routed) = (Vec::new(), Vec::new());
+    let mut gateways = Vec::new();
+    let mut routed = Vec::new();
     for ip in &mut result.ips {
         ip.interface = Some(2);
         if !config.is_gateway {

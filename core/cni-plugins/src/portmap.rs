@@ -137,7 +137,8 @@ fn protocol(name: &str) -> Result<u8, Failure> {
 
 /// Parses `iptables` match arguments for addresses and links.
 fn conditions(arguments: &[String]) -> Result<Vec<Match>, Failure> {
-    let (mut found, mut words) = (Vec::new(), arguments.iter().map(|word| &**word));
+    let mut found = Vec::new();
+    let mut words = arguments.iter().map(|word| &**word);
     while let Some(word) = words.next() {
         let (sense, option) = match word {
             "!" => (Sense::IsNot, words.next().unwrap_or_default()),

@@ -100,8 +100,7 @@ pub struct Route {
 impl Route {
     /// A route with only a destination.
     pub fn to(dst: IpNet) -> Self {
-        let (gw, mtu, advmss) = (None, None, None);
-        Self { dst, gw, mtu, advmss, priority: None, table: None, scope: None }
+        Self { dst, gw: None, mtu: None, advmss: None, priority: None, table: None, scope: None }
     }
 }
 

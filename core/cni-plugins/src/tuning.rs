@@ -98,7 +98,8 @@ impl Tuning {
         let config: Config = call.decode()?;
         let argument = Wanted { mac: call.arguments(&["MAC"])?.remove("MAC"), ..Wanted::default() };
         let runtime = Wanted { mac: config.runtime_config.mac, ..Wanted::default() };
-        let (own, args) = (config.own, config.args.cni);
+        let own = config.own;
+        let args = config.args.cni;
         let mut wanted = own
             .wanted
             .plain()

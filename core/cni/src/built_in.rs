@@ -89,10 +89,12 @@ impl BuiltInLink<'_> {
     /// The `prevResult` of the first chained plugin. As with `ptp`, the host end comes first.
     pub fn result(&self, version: &str, wanted: &Wanted) -> Value {
         let mac = |mac: [u8; 6]| mac.map(|byte| format!("{byte:02x}")).join(":");
-        let (mut ips, mut routes) = (Vec::new(), Vec::new());
+        let mut ips = Vec::new();
+        let mut routes = Vec::new();
         for (address, gateway) in &self.addresses {
             let (prefix, all) = if address.is_ipv4() { (32, "0.0.0.0/0") } else { (128, "::/0") };
-            let (address, gateway) = (format!("{address}/{prefix}"), gateway.to_string());
+            let address = format!("{address}/{prefix}");
+            let gateway = gateway.to_string();
             ips.push(json!({"address": address, "gateway": gateway, "interface": 1}));
             routes.push(json!({"dst": all, "gw": gateway}));
         }

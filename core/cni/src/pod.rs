@@ -59,7 +59,8 @@ fn bandwidth(config: &PodSandboxConfig) -> Result<Option<Bandwidth>, Refused> {
         let key = format!("kubernetes.io/{direction}-bandwidth");
         config.annotations.get(&key).map(|text| bits(&key, text)).transpose()
     };
-    let (ingress, egress) = (rate("ingress")?, rate("egress")?);
+    let ingress = rate("ingress")?;
+    let egress = rate("egress")?;
     let burst = |rate: Option<u64>| rate.map_or(0, |_| BURST);
     Ok((ingress.is_some() || egress.is_some()).then(|| Bandwidth {
         ingress_rate: ingress.unwrap_or(0),

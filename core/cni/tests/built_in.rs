@@ -38,7 +38,8 @@ fn published_file_sorts_between_providers_and_container_engines() {
 
 #[test]
 fn appended_plugins_are_chained_and_other_edits_are_refused() {
-    let (own, istio) = (json!({"type": "knarr"}), json!({"type": "istio-cni"}));
+    let own = json!({"type": "knarr"});
+    let istio = json!({"type": "istio-cni"});
     let appended = chain(&json!([own, istio, {"type": "linkerd-cni"}]));
     assert_eq!(appended.unwrap(), ["istio-cni", "linkerd-cni"]);
     for plugins in [json!([istio, own]), json!([own, own])] {

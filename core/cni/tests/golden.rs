@@ -93,10 +93,16 @@ impl Fixture {
 }
 
 fn list(verb: &str, name: &str, config: &str) -> Result<List, Refused> {
-    let (name, config, namespace) = (name.to_owned(), config.to_owned(), "ns".to_owned());
+    let name = name.to_owned();
+    let config = config.to_owned();
     match verb {
         "decode" => List::decode(&name, config.as_bytes()),
-        _ => List::further(&NetworkAttachment { name, namespace, config, ..Default::default() }),
+        _ => List::further(&NetworkAttachment {
+            name,
+            namespace: "ns".to_owned(),
+            config,
+            ..Default::default()
+        }),
     }
 }
 

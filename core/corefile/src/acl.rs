@@ -32,7 +32,8 @@ impl Policy {
             "filter" => Some(Rcode::NoError),
             other => return Err(format!("{other:?} is not an action")),
         };
-        let (mut policy, mut section) = (Self { zones: zones.into(), code, ..Self::default() }, "");
+        let mut policy = Self { zones: zones.into(), code, ..Self::default() };
+        let mut section = "";
         for word in line.arguments() {
             match (section, word) {
                 (_, "type" | "net") => section = word,

@@ -39,7 +39,8 @@ impl Forward {
         let Some((zone, servers)) = arguments.split_first().filter(|it| !it.1.is_empty()) else {
             return Err("it needs a zone and a server".into());
         };
-        let (mut except, mut tls_name) = (Vec::new(), None);
+        let mut except = Vec::new();
+        let mut tls_name = None;
         for option in &directive.body {
             match (option.name(), &option.arguments()[..]) {
                 ("except", zones) => except = names::zones(zones, &[])?,

@@ -105,7 +105,8 @@ impl Custom {
     /// Parses the ConfigMap.
     pub fn new(config_map: &Value) -> Self {
         let data = &config_map["data"];
-        let (mut custom, mut reader) = (Self::default(), Reader::new(data));
+        let mut custom = Self::default();
+        let mut reader = Reader::new(data);
         for (key, text) in data.as_object().into_iter().flatten() {
             if !key.ends_with(".override") && !key.ends_with(".server") {
                 continue;

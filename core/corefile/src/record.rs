@@ -143,7 +143,8 @@ fn wire_name(name: &str) -> Vec<u8> {
 
 /// Splits a line at white space outside quotes, up to a `;`. Parentheses are words of their own.
 pub(crate) fn words(line: &str) -> Vec<&str> {
-    let (mut words, mut rest) = (Vec::new(), line.trim_start());
+    let mut words = Vec::new();
+    let mut rest = line.trim_start();
     while !rest.is_empty() && !rest.starts_with(';') {
         let is_end = |it: char| it.is_whitespace() || "();".contains(it);
         let (word, after) = match rest.strip_prefix('"') {

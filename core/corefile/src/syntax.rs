@@ -70,7 +70,9 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive>, String> {
 
 /// Each token with its line number. The last is a line end.
 fn tokens(text: &str) -> Vec<(usize, Token)> {
-    let (mut tokens, mut chars, mut line) = (Vec::new(), text.chars().peekable(), 1);
+    let mut tokens = Vec::new();
+    let mut chars = text.chars().peekable();
+    let mut line = 1;
     while let Some(first) = chars.next() {
         let token = match first {
             '\n' => Token::LineEnd,

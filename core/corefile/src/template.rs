@@ -42,7 +42,8 @@ impl Template {
         let ["IN" | "ANY", kind, own_zones @ ..] = &directive.arguments()[..] else {
             return Err("it needs the class IN or ANY, and a type".into());
         };
-        let (kind, zones) = (record::kind(kind)?, names::zones(own_zones, zones)?);
+        let kind = record::kind(kind)?;
+        let zones = names::zones(own_zones, zones)?;
         let (patterns, answers, fallthrough) = Default::default();
         let mut template =
             Self { kind, zones, patterns, answers, code: Rcode::NoError, fallthrough };

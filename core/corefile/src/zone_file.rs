@@ -19,7 +19,9 @@ pub(crate) struct ZoneFile {
 impl ZoneFile {
     pub(crate) fn parse(text: &str, zone: &str) -> Result<Self, String> {
         let mut file = Self { origin: zone.into(), ..Self::default() };
-        let (mut origin, mut owner, mut ttl) = (String::from(zone), zone.into(), DEFAULT_TTL);
+        let mut origin = String::from(zone);
+        let mut owner = zone.into();
+        let mut ttl = DEFAULT_TTL;
         for (has_owner, words) in entries(text) {
             let failed = |why| format!("`{}`: {why}", words.join(" "));
             match &words[..] {
@@ -65,7 +67,8 @@ fn ancestors(name: &str) -> impl Iterator<Item = &str> {
 
 /// The words of each entry, and whether the first is its owner. Parentheses join lines.
 fn entries(text: &str) -> Vec<(bool, Vec<&str>)> {
-    let (mut entries, mut is_open) = (Vec::<(bool, Vec<&str>)>::new(), false);
+    let mut entries = Vec::<(bool, Vec<&str>)>::new();
+    let mut is_open = false;
     for line in text.lines() {
         if !is_open {
             entries.push((!line.starts_with(char::is_whitespace), Vec::new()));

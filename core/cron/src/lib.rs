@@ -94,7 +94,9 @@ impl Field {
             None if step.is_some() => (self.value(range)?, self.high),
             None => (self.value(range)?, self.value(range)?),
         };
-        let (low, high, step) = (self.low, self.high, step.unwrap_or(1));
+        let low = self.low;
+        let high = self.high;
+        let step = step.unwrap_or(1);
         let why = match () {
             () if first < low => {
                 format!("beginning of range ({first}) below minimum ({low}): {text}")
@@ -158,7 +160,8 @@ impl Schedule {
         let text = known.map_or(text, |(_, meaning)| meaning);
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [minute, hour, day, month, weekday] = fields[..] else {
-            let (count, fields) = (fields.len(), fields.join(" "));
+            let count = fields.len();
+            let fields = fields.join(" ");
             return Err(format!("expected exactly 5 fields, found {count}: [{fields}]"));
         };
         let (month_days, any_day) = DAY.parse(day)?;

@@ -141,7 +141,8 @@ impl CsiDriver {
     /// # Errors
     /// If the mode is unsupported, with upstream's message.
     pub fn supports(&self, volume: &Volume) -> Result<(), String> {
-        let (mode, name) = (volume.mode.as_str(), &volume.driver);
+        let mode = volume.mode.as_str();
+        let name = &volume.driver;
         let Some(spec) = &self.spec else {
             return match volume.mode {
                 LifecycleMode::Persistent => Ok(()),
@@ -203,7 +204,8 @@ mod tests {
     #[test]
     fn driver_without_a_csi_driver_object_is_persistent_only() {
         let none = CsiDriver::default();
-        let (persistent, ephemeral) = (LifecycleMode::Persistent, LifecycleMode::Ephemeral);
+        let persistent = LifecycleMode::Persistent;
+        let ephemeral = LifecycleMode::Ephemeral;
         assert!(none.requires_attach());
         assert_eq!(none.supports(&volume(persistent, "", "")), Ok(()));
         let refused = "volume mode \"Ephemeral\" not supported by driver d (no CSIDriver object)";
@@ -242,8 +244,8 @@ mod tests {
             ("File", "", "ReadWriteMany", true),
             ("None", "ext4", "ReadWriteOnce", false),
         ] {
-            let (driver, mut volume) =
-                (driver(json!({"fsGroupPolicy": policy})), volume(mode, fs_type, access));
+            let driver = driver(json!({"fsGroupPolicy": policy}));
+            let mut volume = volume(mode, fs_type, access);
             assert_eq!(driver.changes_group(&volume), changed, "{policy} {fs_type} {access}");
             volume.read_only = true;
             assert!(!driver.changes_group(&volume), "nobody can change what is only read");

@@ -33,8 +33,8 @@ impl Modify<'_> {
     /// finished first.
     pub fn class(&self) -> Option<String> {
         let status = &self.claim["status"];
-        let (begun, wanted) =
-            (&status["modifyVolumeStatus"], text(&self.claim["spec"]["volumeAttributesClassName"]));
+        let begun = &status["modifyVolumeStatus"];
+        let wanted = text(&self.claim["spec"]["volumeAttributesClassName"]);
         let is_at_it = begun["status"] == "InProgress";
         if is_at_it && (wanted.is_empty() || !self.has_failed()) {
             return Some(text(&begun["targetVolumeAttributesClassName"]));

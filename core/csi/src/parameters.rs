@@ -150,7 +150,9 @@ fn expand(
     rule: fn(&str) -> Result<(), String>,
     what: &str,
 ) -> Result<String, String> {
-    let (mut resolved, mut rest, mut unknown) = (String::new(), template, BTreeSet::new());
+    let mut resolved = String::new();
+    let mut rest = template;
+    let mut unknown = BTreeSet::new();
     while let Some((before, after)) = rest.split_once("${") {
         resolved.push_str(before);
         let (word, after) = after.split_once('}').unwrap_or((after, ""));

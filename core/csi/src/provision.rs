@@ -104,7 +104,8 @@ impl<'a> Provision<'a> {
             let feature = "CrossNamespaceVolumeDataSource feature";
             return Err(format!("dataSourceRef namespace specified but the {feature} is disabled"));
         }
-        let (name, group) = (text(&source["name"]), text(&source["apiGroup"]));
+        let name = text(&source["name"]);
+        let group = text(&source["apiGroup"]);
         match source["kind"].as_str().unwrap_or_default() {
             "VolumeSnapshot" if group == "snapshot.storage.k8s.io" => {
                 self.capabilities.require("CREATE_DELETE_SNAPSHOT", "snapshot restore")?;
@@ -172,7 +173,8 @@ impl<'a> Provision<'a> {
     fn mutable(&self, name: &str, class: Option<Value>) -> Result<Value, String> {
         let missing = || format!("volumeattributesclasses.storage.k8s.io {name:?} not found");
         let class = class.ok_or_else(missing)?;
-        let (theirs, ours) = (text(&class["driverName"]), self.driver);
+        let theirs = text(&class["driverName"]);
+        let ours = self.driver;
         if theirs != ours {
             return Err(format!(
                 "VAC {name} referenced in PVC is for driver {theirs} which does not match driver \
@@ -198,7 +200,8 @@ impl<'a> Provision<'a> {
     /// # Errors
     /// The volume is too small, or lacks the requested content source.
     pub fn check(&self, request: &Value, made: &Value) -> Result<(), String> {
-        let (size, capacity) = (self.size(), capacity(made));
+        let size = self.size();
+        let capacity = capacity(made);
         if capacity != 0 && capacity < size {
             return Err(format!(
                 "created volume capacity {capacity} less than requested capacity {size}"
@@ -217,7 +220,8 @@ impl<'a> Provision<'a> {
     pub fn persistent_volume(&self, made: &Value) -> Result<Value, String> {
         // A driver may not know how large its volumes are.
         let capacity = if capacity(made) == 0 { self.size() } else { capacity(made) };
-        let (claim, class) = (self.claim, self.class);
+        let claim = self.claim;
+        let class = self.class;
         let affinity = node_affinity(&made["accessible_topology"]);
         Ok(json!({"apiVersion": "v1", "kind": "PersistentVolume",
         "metadata": {"name": self.name, "annotations": self.annotations()?,

@@ -47,7 +47,8 @@ pub fn publish_request(
     capabilities: &DriverCapabilities,
     secrets: &BTreeMap<String, String>,
 ) -> Result<Value, String> {
-    let (spec, csi) = (&volume["spec"], &volume["spec"]["csi"]);
+    let spec = &volume["spec"];
+    let csi = &volume["spec"]["csi"];
     let can = |name| capabilities.controller_can(name);
     let context = &csi["volumeAttributes"];
     Ok(json!({

@@ -139,8 +139,11 @@ mod tests {
         let volume = Volume { mode: LifecycleMode::Ephemeral, ..Volume::default() };
         let told = |spec| {
             let driver = knarr_json_core::from_value(json!({"spec": spec})).expect("a CSIDriver");
-            let (token, expiration_timestamp) = ("t".into(), "then".into());
-            let tokens = [("vault".into(), Token { token, expiration_timestamp })].into();
+            let tokens = [(
+                "vault".into(),
+                Token { token: "t".into(), expiration_timestamp: "then".into() },
+            )]
+            .into();
             let context = MountContext {
                 volume: &volume,
                 driver: &driver,

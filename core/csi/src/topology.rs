@@ -97,7 +97,8 @@ fn flatten(term: &Value) -> Vec<Segments> {
     for expression in term["matchLabelExpressions"].as_array().into_iter().flatten() {
         let values = expression["values"].as_array().into_iter().flatten();
         let with = |value: &Value| {
-            let (key, value) = (text(&expression["key"]), text(value));
+            let key = text(&expression["key"]);
+            let value = text(value);
             let mut all = places.clone();
             all.iter_mut().for_each(|place| drop(place.insert(key.clone(), value.clone())));
             all

@@ -198,7 +198,8 @@ impl VolumeRecord {
 
     /// The record for the staging directory.
     pub fn of_staging(volume: &Volume) -> Self {
-        let (driver_name, volume_handle) = (volume.driver.clone(), volume.handle.clone());
+        let driver_name = volume.driver.clone();
+        let volume_handle = volume.handle.clone();
         let device_name = volume.is_block.then(|| volume.spec_name.clone());
         Self { driver_name, volume_handle, device_name, ..Self::default() }
     }

@@ -60,7 +60,8 @@ fn group(group: &Group<'_>, at: &Location) -> Markup {
         true => (State::Warning, "suspicion"),
         false => (State::Bad, "cause"),
     };
-    let (first, others) = (&group.cases[0].sorted()[0].object, group.size() - 1);
+    let first = &group.cases[0].sorted()[0].object;
+    let others = group.size() - 1;
     let is_one_namespace = group.cases.iter().all(|it| it.namespace() == first.namespace);
     html! {
         li.cause {

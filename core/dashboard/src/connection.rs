@@ -8,7 +8,8 @@ use crate::problem::Problem;
 use crate::widgets::{State, diff, notice, reasons};
 
 pub(crate) fn path(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
-    let (from, to) = (at.get("from"), at.get("to"));
+    let from = at.get("from");
+    let to = at.get("to");
     let trace = trace(from, to, at.nearest_namespace(), cluster).map_err(|why| {
         match Problem::refused(&why) {
             Problem::Failed(why) => {

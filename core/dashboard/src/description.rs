@@ -26,7 +26,8 @@ const MAX_DEPTH: usize = 6;
 
 pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
     let Found { kind, tree, .. } = Found::or_unavailable(at, cluster)?;
-    let (object, now) = (masked(&kind.name, tree), cluster.now().to_zoned(TimeZone::UTC));
+    let object = masked(&kind.name, tree);
+    let now = cluster.now().to_zoned(TimeZone::UTC);
     let all = outline(&object, &answers(&object, cluster)?, &now)
         .map_err(|error| Problem::refused(&format!("{error}")))?;
     let lines = &all[..all.len().min(MAX_LINES)];

@@ -93,7 +93,8 @@ impl Kind {
 
     /// The API path of its objects in a namespace, or in all.
     pub(crate) fn collection(&self, namespace: &str) -> String {
-        let (root, plural) = (root(&self.api_version), encoded(&self.plural));
+        let root = root(&self.api_version);
+        let plural = encoded(&self.plural);
         match self.is_namespaced && !namespace.is_empty() {
             true => format!("{root}/namespaces/{}/{plural}", encoded(namespace)),
             false => format!("{root}/{plural}"),

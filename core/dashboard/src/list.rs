@@ -84,13 +84,15 @@ impl<'a> List<'a> {
     fn read(at: &'a Location, cluster: &'a Snapshot) -> Result<Self, Problem> {
         let View::List(resource) = &at.view else { return Err(Problem::NotRead) };
         let kind = Kind::of_resource(resource, cluster)?;
-        let (wanted, is_sorted) = (at.get("q").to_lowercase(), !at.get("sort").is_empty());
+        let wanted = at.get("q").to_lowercase();
+        let is_sorted = !at.get("sort").is_empty();
         let is_scan = is_sorted || !wanted.is_empty();
         let (pages, limit) = if is_scan { (SCAN_PAGES, SCAN_PAGE) } else { (1, PAGE) };
         let [labels, fields] = ["labels", "fields"].map(|name| encoded(at.get(name)));
         let path = kind.collection(at.namespace());
         let target = format!("{path}?limit={limit}&labelSelector={labels}&fieldSelector={fields}");
-        let (mut table, mut scanned) = (Table { next: at.get("page"), ..Table::default() }, 0);
+        let mut table = Table { next: at.get("page"), ..Table::default() };
+        let mut scanned = 0;
         for _ in 0..pages {
             let before = table.rows.len();
             table.read_page(&target, cluster)?;
@@ -139,7 +141,8 @@ impl<'a> List<'a> {
     }
 
     fn render(mut self) -> Markup {
-        let (at, (column, direction)) = (self.at, order(self.at));
+        let at = self.at;
+        let (column, direction) = order(self.at);
         let index = self.table.column(column);
         match column {
             "" => {}
@@ -157,7 +160,9 @@ impl<'a> List<'a> {
     }
 
     fn pager(&self, start: usize, end: usize) -> Markup {
-        let (at, count, next) = (self.at, self.table.rows.len(), self.table.next);
+        let at = self.at;
+        let count = self.table.rows.len();
+        let next = self.table.next;
         let is_part = [next, at.get("page")] != [""; 2];
         let is_wide = !at.get("wide").is_empty();
         html! {
@@ -220,7 +225,8 @@ impl<'a> List<'a> {
     }
 
     fn rows(&self, rows: &[Row<'_>]) -> Markup {
-        let (at, kind) = (self.at, &self.kind);
+        let at = self.at;
+        let kind = &self.kind;
         // The name of an Event says nothing, so its row is headed by its object.
         let object = self.table.column("Object").filter(|_| kind.name == "Event");
         let title = object.map_or("Name", |_| "Object");

@@ -108,7 +108,8 @@ impl<'a> Selection<'a> {
         } else {
             Container::has_started
         });
-        let (without_log, is_partial) = (selected - chosen.len(), list.is_some_and(is_partial));
+        let without_log = selected - chosen.len();
+        let is_partial = list.is_some_and(is_partial);
         Ok(Self { names, chosen, without_log, is_partial })
     }
 
@@ -176,7 +177,8 @@ pub(crate) fn streams(at: &Location, cluster: &Snapshot) -> Result<Vec<LogStream
     }
     let is_pod = at.object().is_some_and(|it| it.resource == "pods");
     let streams = selection.read().iter().map(|container| {
-        let (pod, name) = (text(container.pod, "/metadata/name"), container.name);
+        let pod = text(container.pod, "/metadata/name");
+        let name = container.name;
         let path = Resource::new("v1", "pods").path(at.nearest_namespace());
         let target = format!("{path}/{}/log?container={}&{query}", encoded(pod), encoded(name));
         let label = match (is_pod, selection.names.len()) {

@@ -144,7 +144,8 @@ pub(crate) fn details(at: &Location, cluster: &Snapshot) -> Result<Markup, Probl
     let labels = tree["metadata"]["labels"].as_object().into_iter().flatten();
     let labels = labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()));
     let labels: Vec<String> = labels.collect();
-    let (list, related) = (at.to(View::List(kind.resource())), related(at, &kind.resource(), tree));
+    let list = at.to(View::List(kind.resource()));
+    let related = related(at, &kind.resource(), tree);
     Ok(html! {
         dl {
             dt { "Kind" } dd { (kind.name) " " span.muted { (text(tree, "/apiVersion")) } }

@@ -103,7 +103,8 @@ pub(crate) fn problem(kind: &Kind, object: &Value, cluster: &Snapshot) -> Option
         return Some((State::Warning, format!("Suspicion: {}", finding.cause().code.title())));
     }
     let id = format!("{singular}/{}", text(object, "/metadata/name"));
-    let (ready, wanted) = (&object["status"]["readyReplicas"], &object["spec"]["replicas"]);
+    let ready = &object["status"]["readyReplicas"];
+    let wanted = &object["spec"]["replicas"];
     let is_serving =
         (kind.name == "Pod" && is_ready(object)) || (ready.is_u64() && ready == wanted);
     Some((

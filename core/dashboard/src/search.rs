@@ -48,7 +48,8 @@ struct Results<'a> {
 
 impl<'a> Results<'a> {
     fn add(&mut self, kind: &'a Kind, at: &Location, cluster: &'a Snapshot) -> Result<(), Problem> {
-        let (name, mut table) = (at.get("q"), Table::default());
+        let name = at.get("q");
+        let mut table = Table::default();
         let target = format!("{}?limit={MAX_ROWS}", kind.collection(at.namespace()));
         table.read_page(&target, cluster)?;
         if !core::mem::take(&mut table.next).is_empty() {
@@ -57,7 +58,8 @@ impl<'a> Results<'a> {
             let selector = encoded(&format!("metadata.name={}", FieldSelector::escape(name)));
             table.read_page(&format!("{target}&fieldSelector={selector}"), cluster)?;
         }
-        let (wanted, column) = (name.to_lowercase(), table.column("Status"));
+        let wanted = name.to_lowercase();
+        let column = table.column("Status");
         let rows = table.rows.iter().filter(|row| row.name.to_lowercase().contains(&wanted));
         self.hits.extend(rows.map(|row| Hit {
             kind,
@@ -95,7 +97,8 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
             html! { p { "Type a part of an object's name, or a kind such as cm or cronjob." } };
         return Ok(notice(State::Unknown, "Search all kinds", &body));
     }
-    let (mut kinds, mut unread) = (Vec::new(), Vec::new());
+    let mut kinds = Vec::new();
+    let mut unread = Vec::new();
     for (group, found) in groups(cluster)? {
         match found {
             Ok(found) => kinds.extend(found),

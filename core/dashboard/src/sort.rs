@@ -54,7 +54,8 @@ pub(crate) fn sort<T>(rows: &mut [T], cell: impl Fn(&T) -> &str, direction: Dire
     let parsers: [fn(&str) -> Option<f64>; 2] = [duration, quantity];
     let parse = parsers.into_iter().find(|parse| present.iter().all(|it| parse(it).is_some()));
     rows.sort_by(|a, b| {
-        let (a, b) = (cell(a), cell(b));
+        let a = cell(a);
+        let b = cell(b);
         let order = match parse {
             Some(parse) => parse(a).unwrap_or(0.0).total_cmp(&parse(b).unwrap_or(0.0)),
             None => natural(a, b),

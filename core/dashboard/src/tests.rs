@@ -102,7 +102,8 @@ impl Server {
 
     fn get(&self, target: &str) -> Option<Value> {
         let url = Projection::of(target).1;
-        let (path, at) = (url.split('?').next()?, location(url));
+        let path = url.split('?').next()?;
+        let at = location(url);
         let mut words = path.rsplit('/');
         let kind = |plural| KINDS.iter().find(|it| it[1] == plural).map(|it| it[2]);
         let last = words.next()?;
@@ -126,7 +127,8 @@ impl Server {
     fn ask<T>(&self, question: impl Fn(&Snapshot) -> T) -> T {
         let mut known = Snapshot::new(Timestamp::UNIX_EPOCH);
         loop {
-            let (result, missing) = (question(&known), known.take_missing());
+            let result = question(&known);
+            let missing = known.take_missing();
             if missing.is_empty() {
                 return result;
             }

@@ -43,7 +43,9 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
     let Found { kind, tree, .. } = Found::or_unavailable(at, cluster)?;
     let [services, ingresses, pods] =
         ["services", INGRESSES, "pods"].map(|resource| Kind::of_resource(resource, cluster));
-    let (services, ingresses, pods) = (services?, ingresses?, pods?);
+    let services = services?;
+    let ingresses = ingresses?;
+    let pods = pods?;
     let namespace = text(tree, "/metadata/namespace");
     let diagram = Diagram { at, cluster, current: tree, namespace, services, ingresses, pods };
     match &*kind.resource() {

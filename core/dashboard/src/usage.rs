@@ -87,8 +87,8 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
     let object = at.object().map(|_| Found::or_unavailable(at, cluster)).transpose()?;
     let (resource, object) =
         object.map_or((String::new(), &Value::Null), |it| (it.kind.resource(), it.tree));
-    let (pods, name) =
-        (POD_METRICS.path(at.nearest_namespace()), encoded(text(object, "/metadata/name")));
+    let pods = POD_METRICS.path(at.nearest_namespace());
+    let name = encoded(text(object, "/metadata/name"));
     let path = match (&*resource, pods::selector(&resource, object)) {
         ("nodes", _) => format!("{}/{name}", NODE_METRICS.path("")),
         ("pods", _) => format!("{pods}/{name}"),

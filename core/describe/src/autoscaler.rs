@@ -65,7 +65,8 @@ fn version_1(page: &mut Page<'_>, autoscaler: &Value) {
 }
 
 fn version_2(page: &mut Page<'_>, autoscaler: &Value) {
-    let (spec, status) = (&autoscaler["spec"], &autoscaler["status"]);
+    let spec = &autoscaler["spec"];
+    let status = &autoscaler["status"];
     page.header(autoscaler, &[NAME, NAMESPACE]);
     page.lines(autoscaler, &[CREATED, REFERENCE, "Metrics:\t( current / target )"]);
     for (at, metric) in elements(&spec["metrics"]).enumerate() {
@@ -93,13 +94,15 @@ fn metric_line(page: &Page<'_>, metric: &Value, status: &Value) -> String {
     let Some((_, field, title)) = SOURCES.into_iter().find(|source| source.0 == metric_type) else {
         return page.fill(metric, "<unknown metric type {type:quoted}>");
     };
-    let (target, current) = (&metric[field]["target"], &status[field]["current"]);
+    let target = &metric[field]["target"];
+    let current = &status[field]["current"];
     let is_average = match metric_type {
         "Pods" => true,
         "Object" => target["type"] == "AverageValue",
         _ => is_set(&target["averageValue"]),
     };
-    let (average, total) = ("{averageValue|<nil>}", "{value|<nil>}");
+    let average = "{averageValue|<nil>}";
+    let total = "{value|<nil>}";
     let (note, shown, goal) = match (metric_type, is_average) {
         ("External", true) => (" (target average value)", "{averageValue|<unknown>}", average),
         ("Object", true) => (" (target average value)", average, average),

@@ -138,7 +138,8 @@ fn pairs(content: &[u8]) -> Option<Vec<(&[u8], Element<'_>)>> {
 fn parse(der: &[u8]) -> Option<(Names, Names)> {
     // The request's first member has the version, the subject, the key and the attributes.
     let info = children(unwrap_first(der)?.first()?.1)?;
-    let (mut subject, mut alternatives) = (Names::new(), Names::new());
+    let mut subject = Names::new();
+    let mut alternatives = Names::new();
     for (_, set) in children(info.get(1)?.1)? {
         for (oid, value) in pairs(set)? {
             if let Some(&[number]) = oid.strip_prefix(ATTRIBUTE_TYPES.as_slice())

@@ -92,7 +92,8 @@ fn overview(page: &mut Page<'_>, container: &Value, status: &Value) {
     for (title, field) in PROBES {
         let probe = &container[field];
         if probe.is_object() {
-            let (action, timing) = (probe_action(page, probe), page.fill(probe, PROBE_TIMING));
+            let action = probe_action(page, probe);
+            let timing = page.fill(probe, PROBE_TIMING);
             page.line(format!("    {title}:\t{action} {timing}"));
         }
     }
@@ -175,7 +176,8 @@ fn environment(page: &mut Page<'_>, container: &Value, pod: Option<&Value>) {
             "" => String::new(),
             prefix => format!(" with prefix '{prefix}'"),
         };
-        let (name, optional) = (string(&reference["name"]), reference["optional"] == true);
+        let name = string(&reference["name"]);
+        let optional = reference["optional"] == true;
         page.mention(kind, name);
         page.line(format!("      {name}\t{kind}{prefix}\tOptional: {optional}"));
     }
@@ -241,7 +243,8 @@ fn resource_value(reference: &Value, container: &Value) -> Option<String> {
 }
 
 fn mounts(page: &mut Page<'_>, container: &Value) {
-    let (mounts, devices) = (&container["volumeMounts"], &container["volumeDevices"]);
+    let mounts = &container["volumeMounts"];
+    let devices = &container["volumeDevices"];
     let none = if is_set(mounts) { "" } else { "\t<none>" };
     page.line(format!("    Mounts:{none}"));
     for mount in sorted(mounts, |mount| string(&mount["mountPath"])) {

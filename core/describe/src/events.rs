@@ -29,7 +29,8 @@ pub(crate) enum Search {
 }
 
 pub(crate) fn write(page: &mut Page<'_>, object: &Value, search: Search) -> Outcome {
-    let (kind, uid) = (text(object, "/kind"), text(object, "/metadata/uid"));
+    let kind = text(object, "/kind");
+    let uid = text(object, "/metadata/uid");
     let lists = match search {
         Search::Never => return Ok(()),
         Search::Object => Vec::from([page.list_or_empty(request(object, kind, uid))]),
@@ -66,7 +67,8 @@ fn request(object: &Value, kind: &str, uid: &str) -> Request {
 }
 
 fn row(page: &mut Page<'_>, event: &Value) {
-    let (start, age) = (page.fill(event, "  {type}\t{reason}"), age(page, event));
+    let start = page.fill(event, "  {type}\t{reason}");
+    let age = age(page, event);
     let source = or(text(event, "/source/component"), text(event, "/reportingComponent"));
     let message = text(event, "/message").trim();
     match text(event, "/involvedObject/fieldPath") {

@@ -131,7 +131,8 @@ pub fn selector(selector: &Value) -> String {
         terms.push((key.as_str(), format!("{key}={}", string(value))));
     }
     for expression in elements(&selector["matchExpressions"]) {
-        let (key, mut values) = (string(&expression["key"]), strings(&expression["values"]));
+        let key = string(&expression["key"]);
+        let mut values = strings(&expression["values"]);
         values.sort_unstable();
         let term = match string(&expression["operator"]) {
             "Exists" => key.to_owned(),

@@ -49,7 +49,8 @@ fn label(name: &str) -> String {
     if name.contains(|c: char| !c.is_alphabetic() && c != '-') {
         return name.to_owned();
     }
-    let (mut words, mut labels) = (words(name).into_iter().peekable(), Vec::new());
+    let mut words = words(name).into_iter().peekable();
+    let mut labels = Vec::new();
     while let Some(mut word) = words.next() {
         // An acronym absorbs the next word: `CID` and `Rs` become `CIDRs`.
         if word.len() >= 2 && word.chars().all(|c| c == '-' || c.is_uppercase()) {

@@ -136,7 +136,8 @@ const DESCRIBERS: &[(&str, &str, Describer, Search)] = &[
 /// The object must have its `apiVersion` and `kind`, which the items of a list lack.
 pub fn requests(object: &Value, events: Events) -> Vec<Request> {
     // Run the describer without answers to collect its requests, so that the two cannot disagree.
-    let (answers, now) = (Answers::new(), Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC));
+    let answers = Answers::new();
+    let now = Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC);
     let mut page = Page::new(&answers, &now);
     _ = render(&mut page, object, events);
     page.into_requests()
@@ -169,7 +170,8 @@ pub fn outline(object: &Value, answers: &Answers, now: &Zoned) -> Result<Vec<Lin
 
 /// The section `Pod Template` as `kubectl rollout` prints it: with tabs, not aligned.
 pub fn pod_template(template: &Value) -> String {
-    let (answers, now) = (Answers::new(), Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC));
+    let answers = Answers::new();
+    let now = Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC);
     let mut page = Page::new(&answers, &now);
     pod::template(&mut page, template);
     page.unaligned()

@@ -32,7 +32,8 @@ fn endpoint_summary(slices: &Value, port_name: &str) -> String {
     if !is_set(slices) {
         return "<none>".to_owned();
     }
-    let (mut ready, mut has_more) = (Vec::new(), false);
+    let mut ready = Vec::new();
+    let mut has_more = false;
     for slice in elements(slices) {
         let named = items(slice, "/ports").filter(|port| string(&port["name"]) == port_name);
         let mut ports: Vec<Option<String>> = named.map(|port| Some(plain(&port["port"]))).collect();
@@ -161,7 +162,8 @@ pub(crate) fn endpoint_slice(page: &mut Page<'_>, slice: &Value) -> Outcome {
 }
 
 pub(crate) fn ingress(page: &mut Page<'_>, ingress: &Value) -> Outcome {
-    let (spec, metadata) = (&ingress["spec"], &ingress["metadata"]);
+    let spec = &ingress["spec"];
+    let metadata = &ingress["metadata"];
     page.lines(ingress, &[NAME]);
     page.labels("Labels", &metadata["labels"]);
     page.lines(ingress, &[NAMESPACE]);
@@ -178,8 +180,8 @@ pub(crate) fn ingress(page: &mut Page<'_>, ingress: &Value) -> Outcome {
         page.line("TLS:");
     }
     for tls in items(spec, "/tls") {
-        let (secret, sni) =
-            ("  {secretName@Secret} terminates {hosts:comma}", "  SNI routes {hosts:comma}");
+        let secret = "  {secretName@Secret} terminates {hosts:comma}";
+        let sni = "  SNI routes {hosts:comma}";
         page.lines(tls, &[if is_set(&tls["secretName"]) { secret } else { sni }]);
     }
     page.line("Rules:\n  Host\tPath\tBackends\n  ----\t----\t--------");
@@ -205,7 +207,8 @@ fn backend(page: &mut Page<'_>, namespace: &str, backend: &Value) -> String {
         let template = "APIGroup: {apiGroup|<none>}, Kind: {kind}, Name: {name@}";
         return if resource.is_null() { String::new() } else { page.fill(resource, template) };
     }
-    let (name, port) = (text(backend, "/service/name"), &backend["service"]["port"]);
+    let name = text(backend, "/service/name");
+    let port = &backend["service"]["port"];
     let (field, wanted) = match &port["number"] {
         Value::Null => ("name", &port["name"]),
         number => ("port", number),

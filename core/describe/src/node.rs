@@ -45,7 +45,8 @@ const SYSTEM_INFO: [&str; 10] = [
 ];
 
 pub(crate) fn node(page: &mut Page<'_>, node: &Value) -> Outcome {
-    let (spec, status) = (&node["spec"], &node["status"]);
+    let spec = &node["spec"];
+    let status = &node["status"];
     page.lines(node, &[NAME]);
     page.line(format!("Roles:\t{}", or(&roles(node), "<none>")));
     page.header(node, &[]);
@@ -122,7 +123,8 @@ fn resource_slices(page: &mut Page<'_>, node: &Value) {
     let slices = page.list_or_empty(all.with_fields(&[("spec.nodeName=", name(node))]));
     let mut pools: BTreeMap<String, Pool<'_>> = BTreeMap::new();
     for slice in elements(slices) {
-        let (driver, name) = (text(slice, "/spec/driver"), text(slice, "/spec/pool/name"));
+        let driver = text(slice, "/spec/driver");
+        let name = text(slice, "/spec/pool/name");
         let pool = pools.entry(format!("{driver}/{name}")).or_default();
         (pool.driver, pool.name) = (driver, name);
         pool.slices += 1;
@@ -205,7 +207,8 @@ fn totals(page: &mut Page<'_>, pods: &Value, allocatable: &ResourceList) {
         page.line(format!("  {resource}\t{}", shares(&used, allocatable, resource)));
     }
     for resource in extended {
-        let (request, limit) = (amount(&used[0], resource), amount(&used[1], resource));
+        let request = amount(&used[0], resource);
+        let limit = amount(&used[1], resource);
         page.line(format!("  {resource}\t{request}\t{limit}"));
     }
 }

@@ -169,7 +169,8 @@ impl<'a> Page<'a> {
 
     /// Replaces the placeholders of a template, which must not contain text from objects.
     pub(crate) fn fill(&self, root: &Value, template: &str) -> String {
-        let (mut out, mut rest) = (String::new(), template);
+        let mut out = String::new();
+        let mut rest = template;
         while let Some((before, placeholder, after)) = Placeholder::split(rest) {
             out += before;
             let value = placeholder.find(root);

@@ -19,7 +19,8 @@ const CONDITIONS: Table =
     Table { head: &["Conditions:", "  Type\tStatus"], row: "  {type} \t{status} " };
 
 pub(crate) fn pod(page: &mut Page<'_>, pod: &Value) -> Outcome {
-    let (spec, status) = (&pod["spec"], &pod["status"]);
+    let spec = &pod["spec"];
+    let status = &pod["status"];
     let node = if is_set(&spec["nodeName"]) {
         "Node:\t{spec.nodeName@Node}/{status.hostIP}"
     } else {
@@ -55,7 +56,8 @@ pub(crate) fn pod(page: &mut Page<'_>, pod: &Value) -> Outcome {
 }
 
 pub(crate) fn template(page: &mut Page<'_>, template: &Value) {
-    let (metadata, spec) = (&template["metadata"], &template["spec"]);
+    let metadata = &template["metadata"];
+    let spec = &template["spec"];
     page.line("Pod Template:");
     page.labels("  Labels", &metadata["labels"]);
     if is_set(&metadata["annotations"]) {
@@ -178,8 +180,9 @@ fn qos_class(pod: &Value) -> &str {
         });
         list
     };
-    let (mut requests, mut limits, mut is_limited) =
-        (ResourceList::new(), ResourceList::new(), true);
+    let mut requests = ResourceList::new();
+    let mut limits = ResourceList::new();
+    let mut is_limited = true;
     for holder in holders {
         let own_limits = counted(&holder["resources"]["limits"]);
         is_limited &= own_limits.len() == 2;

@@ -42,7 +42,8 @@ pub(crate) fn role(page: &mut Page<'_>, role: &Value) -> Outcome {
         format!("{verbs}]{group}]{resource}]{name}]{url}]")
     });
     for (target, verbs) in rows {
-        let (resource, Target { name, url, .. }) = (target.qualified_resource(), target);
+        let resource = target.qualified_resource();
+        let Target { name, url, .. } = target;
         page.line(format!("  {resource}\t[{url}]\t[{name}]\t[{verbs}]"));
     }
     Ok(())

@@ -97,7 +97,8 @@ fn detail(page: &mut Page<'_>, source: &Value, line: &str, scope: Scope) {
 
 /// Formats a Secret reference as Go prints the struct.
 fn secret_reference(reference: &Value, scope: Scope) -> String {
-    let (name, namespace) = (string(&reference["name"]), string(&reference["namespace"]));
+    let name = string(&reference["name"]);
+    let namespace = string(&reference["namespace"]);
     match scope {
         _ if reference.is_null() => "nil".to_owned(),
         Scope::Pod => format!("&LocalObjectReference{{Name:{name},}}"),

@@ -93,7 +93,8 @@ pub(crate) fn daemon_set(page: &mut Page<'_>, set: &Value) -> Outcome {
 }
 
 pub(crate) fn stateful_set(page: &mut Page<'_>, set: &Value) -> Outcome {
-    let (spec, pods) = (&set["spec"], pods_status(page, set, &selector(set))?);
+    let spec = &set["spec"];
+    let pods = pods_status(page, set, &selector(set))?;
     page.header(set, &[NAME, NAMESPACE, CREATED, SELECTOR]);
     page.lines(
         set,
@@ -226,7 +227,8 @@ pub(crate) fn job(page: &mut Page<'_>, job: &Value) -> Outcome {
 }
 
 pub(crate) fn cron_job(page: &mut Page<'_>, cron_job: &Value) -> Outcome {
-    let (spec, status) = (&cron_job["spec"], &cron_job["status"]);
+    let spec = &cron_job["spec"];
+    let status = &cron_job["status"];
     page.header(cron_job, &[NAME, NAMESPACE]);
     page.lines(
         spec,

@@ -28,7 +28,8 @@ pub fn cluster(name: &str) -> Value {
 
 /// The paths of the object's collection: in its namespace, and in all.
 fn collections(object: &Value) -> [String; 2] {
-    let (version, namespace) = (text(object, "/apiVersion"), text(object, "/metadata/namespace"));
+    let version = text(object, "/apiVersion");
+    let namespace = text(object, "/metadata/namespace");
     let root = if version.contains('/') { "apis" } else { "api" };
     let resource = text(object, "/kind").to_lowercase() + "s";
     [

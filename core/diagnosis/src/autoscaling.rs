@@ -88,7 +88,8 @@ fn target(autoscaler: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
             ["requests", "limits"].iter().all(|it| container["resources"][it][resource].is_null())
         });
         containers.map(move |container| {
-            let (container, id) = (text(container, "/name"), workload.id());
+            let container = text(container, "/name");
+            let id = workload.id();
             Finding::new(
                 Code::MissingResourceRequest,
                 format!("container {container} of {id} has no {resource} request"),
@@ -125,9 +126,10 @@ fn foreign_pod(workload: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
 fn loads(autoscaler: &Object<'_>) -> Vec<Finding> {
     let metrics = autoscaler.list("/spec/metrics").zip(autoscaler.list("/status/currentMetrics"));
     let loads = metrics.filter_map(|(wanted, metric)| {
-        let (name, current) =
-            (metric["resource"]["name"].as_str()?, &metric["resource"]["current"]);
-        let (used, target) = (text(current, "/averageValue"), &wanted["resource"]["target"]);
+        let name = metric["resource"]["name"].as_str()?;
+        let current = &metric["resource"]["current"];
+        let used = text(current, "/averageValue");
+        let target = &wanted["resource"]["target"];
         Some(Finding::detail(match target["averageUtilization"].as_u64() {
             Some(share) => format!(
                 "a Pod uses {used} of {name}, which is {} % of its request, not of its \

@@ -143,7 +143,8 @@ impl Change {
             "" => String::new(),
             _ => format!(" {word} {value}"),
         };
-        let (place, by) = (optional("in", &self.namespace), optional("by", &self.manager));
+        let place = optional("in", &self.namespace);
+        let by = optional("by", &self.manager);
         format!("{}{place} was {}{by}", self.object, self.verb)
     }
 }

@@ -34,12 +34,14 @@ fn between(
     cluster: &Snapshot,
 ) -> Result<Finding, Unknown> {
     let [from, to] = ends.map(|word| pod(word, namespace, cluster));
-    let (from, to) = (from?, to?);
+    let from = from?;
+    let to = to?;
     let [own, other] = [&from, &to].map(addresses);
     let no_address = || format!("pod/{} and pod/{} have no addresses yet", from.name(), to.name());
     let (own, other) = pair(&own, &other).ok_or_else(no_address)?;
     let connection = Connection { from: own, to: other, protocol: Protocol::Tcp, port };
-    let (mut causes, mut unread) = (Vec::new(), Vec::new());
+    let mut causes = Vec::new();
+    let mut unread = Vec::new();
     for (pod, direction) in [(&from, Direction::Egress), (&to, Direction::Ingress)] {
         let (access, finding) = judge(pod, direction, &connection, cluster)?;
         match access {

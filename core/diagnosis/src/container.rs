@@ -131,7 +131,9 @@ impl<'a> Container<'a> {
 
     /// Describes its last exit. Also returns the output of that instance.
     fn exit(&self, run: Run, cluster: &Snapshot) -> (Finding, String) {
-        let (title, restarts, state) = (self.title(), self.restarts(), self.last_exit());
+        let title = self.title();
+        let restarts = self.restarts();
+        let state = self.last_exit();
         let again = if restarts > 0 { format!(" (restarted {restarts} times)") } else { "".into() };
         if state["reason"] == "OOMKilled" {
             return (inspection::out_of_memory(self, &again, cluster), String::new());
@@ -191,7 +193,8 @@ impl<'a> Container<'a> {
     }
 
     fn logs_command(&self, run: Run) -> String {
-        let (pod, name) = (quoted(self.pod.name()), quoted(self.name()));
+        let pod = quoted(self.pod.name());
+        let name = quoted(self.name());
         let is_waiting = self.state("waiting").is_some() && self.restarts() > 0;
         let previous = if run == Run::Previous || is_waiting { " --previous" } else { "" };
         format!("kubectl logs {pod}{} -c {name}{previous}", self.pod.flag())
@@ -199,7 +202,8 @@ impl<'a> Container<'a> {
 
     /// Describes a running container that is not ready. Also returns its output.
     fn unready(&self, cluster: &Snapshot) -> (Finding, String) {
-        let (title, log) = (self.title(), logs::tail(self, Run::Current, cluster));
+        let title = self.title();
+        let log = logs::tail(self, Run::Current, cluster);
         let probe = if self.status["started"] == true { "readiness" } else { "startup" };
         if self.is_init && !self.always_restarts() {
             let finding =

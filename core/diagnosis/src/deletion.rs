@@ -54,7 +54,9 @@ fn held_by(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) -> Finding 
         Some(manager) => format!("finalizer {finalizer}, set by {manager}, which has to remove it"),
         None => format!("finalizer {finalizer}: its controller has to remove it"),
     };
-    let (kind, name, flag) = (quoted(object.kind), quoted(object.name()), object.flag());
+    let kind = quoted(object.kind);
+    let name = quoted(object.name());
+    let flag = object.flag();
     Finding::new(Code::FinalizerPending, whose)
         .remedy("check that the controller is running, and read its logs")
         .remedy(format!(
@@ -98,7 +100,8 @@ fn running(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let tree = cluster.object(NODES, &ObjectKey::new("", node)).filter(|_| !node.is_empty());
     let unheard = tree.and_then(|tree| Object::new("node", tree).condition_is("Ready", "Unknown"));
     if unheard.is_some() {
-        let (name, flag) = (pod.name(), pod.flag());
+        let name = pod.name();
+        let flag = pod.flag();
         let why =
             format!("node/{node} is unreachable, and only its kubelet can stop the containers");
         return Some(Finding::new(Code::NodeUnreachable, why).remedy(format!(

@@ -26,8 +26,8 @@ pub(crate) fn gateway(gateway: &Object<'_>, cluster: &Snapshot) -> Option<Findin
         let secrets = references.filter(|it| field_or(it, "/kind", "Secret") == "Secret");
         secrets.filter_map(move |reference| {
             let namespace = field_or(reference, "/namespace", gateway.namespace());
-            let (user, name) =
-                (format!("listener {}", text(listener, "/name")), text(reference, "/name"));
+            let user = format!("listener {}", text(listener, "/name"));
+            let name = text(reference, "/name");
             match cluster.find(SECRETS, namespace, name) {
                 Some(secret) => credentials::key_pair(&secret, &[], cluster),
                 None => dangling(&user, SECRETS, namespace, name, cluster).map(|missing| {
@@ -82,8 +82,8 @@ fn parents(route: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let parents = route.list("/spec/parentRefs");
     let gateways = parents.filter(|it| field_or(it, "/kind", "Gateway") == "Gateway");
     let causes = gateways.filter_map(|parent| {
-        let (namespace, name) =
-            (field_or(parent, "/namespace", route.namespace()), text(parent, "/name"));
+        let namespace = field_or(parent, "/namespace", route.namespace());
+        let name = text(parent, "/name");
         let Some(found) = cluster.find(GATEWAYS, namespace, name) else {
             return dangling("parentRefs", GATEWAYS, namespace, name, cluster);
         };

@@ -219,7 +219,8 @@ impl<'a> Request<'a> {
 
     /// The commands that grant exactly this request.
     fn grant(&self) -> String {
-        let (verb, what) = (self.verb, self.what());
+        let verb = self.verb;
+        let what = self.what();
         let name = format!("{verb}-{}", what.trim_start_matches('/').replace(['/', '.'], "-"));
         let target = if what.starts_with('/') { "non-resource-url" } else { "resource" };
         let (scope, flag) = match self.namespace {

@@ -135,7 +135,8 @@ fn registries(secret: &Object<'_>) -> Vec<String> {
 
 /// The reason that a registry refuses a Pod whose pull Secrets exist.
 fn denied(pod: &Object<'_>, image: &str, cluster: &Snapshot) -> Finding {
-    let (registry, namespace) = (registry(image), pod.namespace());
+    let registry = registry(image);
+    let namespace = pod.namespace();
     let fits = |secret: &Object<'_>| {
         let is_own = |host: &String| {
             host.strip_prefix('*').map_or(host == registry, |end| registry.ends_with(end))

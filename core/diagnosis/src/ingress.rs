@@ -206,7 +206,8 @@ fn secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let served: BTreeSet<&str> = ingress.list("/spec/rules").map(|it| text(it, "/host")).collect();
     let mut causes = Vec::new();
     for tls in ingress.list("/spec/tls") {
-        let (name, hosts) = (text(tls, "/secretName"), strings(tls, "/hosts").collect::<Vec<_>>());
+        let name = text(tls, "/secretName");
+        let hosts = strings(tls, "/hosts").collect::<Vec<_>>();
         causes.extend(match cluster.find(SECRETS, namespace, name) {
             Some(secret) => key_pair(&secret, &hosts, cluster),
             None => dangling("spec.tls", SECRETS, namespace, name, cluster).map(|missing| {
@@ -219,7 +220,8 @@ fn secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
             || served.contains("")
             || hosts.iter().any(is_used))
         {
-            let (hosts, served) = (some(hosts.iter()), some(served.iter()));
+            let hosts = some(hosts.iter());
+            let served = some(served.iter());
             let why = format!("spec.tls is for {hosts}, but the rules are for {served}");
             causes.push(
                 Finding::new(Code::TlsHostMismatch, why)

@@ -173,7 +173,8 @@ fn protocol(ingress: &Object<'_>, path: &Value, cluster: &Snapshot) -> Option<Fi
 }
 
 fn rewrite(ingress: &Object<'_>, path: &Value, _: &Snapshot) -> Option<Finding> {
-    let (target, written) = (annotation(ingress, "rewrite-target"), text(path, "/path"));
+    let target = annotation(ingress, "rewrite-target");
+    let written = text(path, "/path");
     (target.starts_with('/') && target != written && path["pathType"] != "Exact").then_some(())?;
     let used = target
         .split('$')

@@ -73,8 +73,8 @@ pub(crate) fn cron_job(cron: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     // A Job that is still running does not clear the failure of the previous one.
     let finished = jobs.iter().position(is_finished).map_or(jobs.len(), |at| at + 1);
     let last = jobs[..finished].iter().find_map(|job| job_problem(job, cluster));
-    let (suspected, last) =
-        (last.clone().filter(|it| it.is_suspicion), last.filter(|it| !it.is_suspicion));
+    let suspected = last.clone().filter(|it| it.is_suspicion);
+    let last = last.filter(|it| !it.is_suspicion);
     if let Some(last) = last {
         let finding = cron.finding(Code::JobFailed, "has not completed its last Job");
         return Some(finding.because([last]).because(blocking_job(cron, &jobs)));
@@ -105,8 +105,8 @@ fn blocking_job(cron: &Object<'_>, jobs: &[Object<'_>]) -> Option<Finding> {
 /// A schedule that never fires, or a run that is overdue.
 fn schedule(cron: &Object<'_>, jobs: &[Object<'_>], cluster: &Snapshot) -> Option<Finding> {
     let written = cron.text("/spec/schedule");
-    let (schedule, zone) =
-        (Schedule::parse(written).ok()?, time_zone(cron.text("/spec/timeZone"))?);
+    let schedule = Schedule::parse(written).ok()?;
+    let zone = time_zone(cron.text("/spec/timeZone"))?;
     if schedule.next_after(cluster.now, &zone).is_none() {
         let why = format!("its schedule {written:?} never occurs");
         return Some(

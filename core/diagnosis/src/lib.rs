@@ -246,7 +246,8 @@ pub(crate) fn explain(resource: &str, object: &Object<'_>, cluster: &Snapshot) -
         return Some(deletion::explain(object, cluster));
     }
     let Some((_, explain, _)) = row(resource) else {
-        let (unmet, warnings) = (conditions::unmet(object), events::warnings(object, cluster));
+        let unmet = conditions::unmet(object);
+        let warnings = events::warnings(object, cluster);
         let summary = if unmet.is_empty() { "has recent Warning Events" } else { "is not ready" };
         return object
             .finding(Code::NotReady, summary)

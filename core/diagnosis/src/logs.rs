@@ -151,7 +151,8 @@ pub(crate) fn termination_message(pod: &Object<'_>, message: &str, cluster: &Sna
 /// Each line of each value of a Pod's Secrets, now and when its containers started, longest first;
 /// and whether all could be read.
 fn secret_values(pod: &Object<'_>, cluster: &Snapshot) -> (Vec<String>, Result<(), Unknown>) {
-    let (mut versions, mut result) = (Vec::new(), Ok(()));
+    let mut versions = Vec::new();
+    let mut result = Ok(());
     let states = container::all(pod).flat_map(|it| {
         ["/state/running", "/state/terminated", "/lastState/terminated"]
             .map(|at| text(it.status, &format!("{at}/startedAt")))

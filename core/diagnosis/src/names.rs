@@ -166,7 +166,8 @@ fn wrong_suffix(
 fn no_record(reading: Reading<'_>, service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let finding =
         |why: String| Finding::new(Code::PodRecordMissing, why).about(service.reference());
-    let (id, is_headless) = (service.id(), service.text("/spec/clusterIP") == "None");
+    let id = service.id();
+    let is_headless = service.text("/spec/clusterIP") == "None";
     if let Some(cause) = traffic::external_name(service, cluster) {
         return Some(
             Finding::new(Code::NameNotResolved, "its Service is an alias").because([cause]),
@@ -199,7 +200,8 @@ fn no_record(reading: Reading<'_>, service: &Object<'_>, cluster: &Snapshot) -> 
         );
         return (!is_address).then(|| finding(why));
     };
-    let (pod, name) = (named.id(), service.name());
+    let pod = named.id();
+    let name = service.name();
     Some(match named.text("/spec/subdomain") {
         own if own != name || named.text("/spec/hostname").is_empty() => finding(format!(
             "{pod} needs a hostname and the subdomain {name:?} for that name, but its \

@@ -37,7 +37,8 @@ pub(crate) fn explain(namespace: &Object<'_>, cluster: &Snapshot) -> Option<Find
             _ => crate::explain(&resource.to_string(), &object, cluster),
         })
     });
-    let (mut causes, mut suspicions) = (Vec::new(), Vec::new());
+    let mut causes = Vec::new();
+    let mut suspicions = Vec::new();
     for finding in contents {
         if finding.is_suspicion {
             suspicions.push(finding);
@@ -110,7 +111,8 @@ pub(crate) fn low_default_limits(
         let limits = range.list("/spec/limits").filter(|limit| limit["type"] == "Container");
         for (resource, default) in limits.flat_map(|limit| pairs(&limit["default"])) {
             causes.extend(containers(spec).filter_map(|container| {
-                let (name, own) = (text(container, "/name"), &container["resources"]);
+                let name = text(container, "/name");
+                let own = &container["resources"];
                 let request = quantities::parse(&own["requests"][resource])?;
                 (own["limits"][resource].is_null() && request > default.parse().ok()?).then(|| {
                     let why = format!(

@@ -179,7 +179,8 @@ pub(crate) fn dropped(
     drop: &DroppedConnection,
     cluster: &Snapshot,
 ) -> Option<Finding> {
-    let (port, protocol) = (drop.port, Protocol::parse(&drop.protocol)?);
+    let port = drop.port;
+    let protocol = Protocol::parse(&drop.protocol)?;
     if drop.outbound && port == 53 && blocked_dns(pod, cluster).is_some() {
         return None;
     }

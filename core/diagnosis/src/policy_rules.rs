@@ -35,7 +35,8 @@ pub(crate) fn mismatches(
             && !labels::selected(policy.at("/spec/podSelector"), &[*own]).is_empty()
     });
     let policies: Vec<Object<'_>> = policies.collect();
-    let (port, protocol) = (connection.port, connection.protocol.name().to_uppercase());
+    let port = connection.port;
+    let protocol = connection.protocol.name().to_uppercase();
     let rules =
         policies.iter().flat_map(|policy| policy.list(list).map(move |rule| (policy, rule)));
     let opens_service_port = |rule: &Value| {
@@ -106,7 +107,8 @@ fn peer_mismatch(
         shown if shown.is_empty() => format!("all {what}"),
         shown => format!("{what} with {shown}"),
     };
-    let (pods, places) = (&peer["podSelector"], peer.get("namespaceSelector"));
+    let pods = &peer["podSelector"];
+    let places = peer.get("namespaceSelector");
     let place = places.map_or("its own namespace".into(), |it| described("namespaces", it));
     let summary = format!("{} in {place}", described("Pods", pods));
     let Some(other) = other else {

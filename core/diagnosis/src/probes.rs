@@ -155,7 +155,8 @@ impl Probe<'_> {
     }
 
     fn wrong_port(&self, cluster: &Snapshot) -> Option<Finding> {
-        let (port, field) = (ports::of_probe(self.spec)?, &self.field);
+        let port = ports::of_probe(self.spec)?;
+        let field = &self.field;
         let declared: Vec<&Value> = items(self.container.spec, "/ports").collect();
         let own = declared.iter().find(|own| ports::is(own, port));
         let wrong = |why: String| {
@@ -186,7 +187,8 @@ impl Probe<'_> {
 
     fn timeout(&self) -> Option<Finding> {
         logs::mentions(&self.result, &["timeout", "timed out", "deadline exceeded"]).then(|| {
-            let (field, seconds) = (&self.field, self.number("timeoutSeconds", 1));
+            let field = &self.field;
+            let seconds = self.number("timeoutSeconds", 1);
             let why =
                 format!("the check takes longer than {field}.timeoutSeconds, which is {seconds}");
             let remedy = format!("raise timeoutSeconds of {field}, or make the check faster");

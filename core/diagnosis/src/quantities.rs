@@ -47,7 +47,8 @@ pub(crate) fn of_sizes(field: &str, list: &Value) -> Vec<Finding> {
 
 fn unit_mistake(field: &str, resource: &str, amount: &str) -> Option<Finding> {
     let quantity: Quantity = amount.parse().ok().filter(|it: &Quantity| it.signum() > 0)?;
-    let (whole, milli) = (quantity.value(), quantity.milli_value());
+    let whole = quantity.value();
+    let milli = quantity.milli_value();
     let unit = if resource.ends_with("memory") { "Mi" } else { "Gi" };
     let is_size = resource.ends_with("memory") || resource.ends_with("storage");
     let (meaning, meant) = match amount.strip_suffix(['M', 'G']).or(amount.strip_suffix("Mi")) {

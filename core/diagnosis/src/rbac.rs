@@ -72,7 +72,8 @@ fn resource(role: &Object<'_>, rule: &Value, name: &str, catalog: &Catalog) -> O
     let is_built_in =
         |group: &&str| !group.contains('.') || catalog.kinds().any(|it| it.group == *group);
     let kind = target::built_in(catalog, name).filter(|_| groups.iter().all(is_built_in))?;
-    let (plural, group) = (&kind.plural, &kind.group);
+    let plural = &kind.plural;
+    let group = &kind.group;
     // Charts keep a rule for the group that a resource had in old versions.
     let has = |rule, list, word: &str| strings(rule, list).any(|it| it == word);
     if role.list("/rules").any(|it| has(it, "/apiGroups", group) && has(it, "/resources", name))
@@ -123,12 +124,14 @@ pub(crate) fn binding(binding: &Object<'_>, cluster: &Snapshot) -> Option<Findin
 
 /// The problems of the bindings that name a ServiceAccount, or a misspelling of it.
 pub(crate) fn bindings_of(account: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
-    let (name, namespace) = (account.name(), account.namespace());
+    let name = account.name();
+    let namespace = account.namespace();
     let local = cluster.objects(ROLE_BINDINGS, namespace);
     let all = local.chain(cluster.objects(CLUSTER_ROLE_BINDINGS, ""));
     let meant = all.filter(|binding| {
         binding.list("/subjects").filter(|it| it["kind"] == "ServiceAccount").any(|subject| {
-            let (own, place) = (text(subject, "/name"), field_or(subject, "/namespace", namespace));
+            let own = text(subject, "/name");
+            let place = field_or(subject, "/namespace", namespace);
             let is_local = place == namespace || binding.namespace() == namespace;
             is_local && (own == name || near_miss(own, [name]).is_some())
         })

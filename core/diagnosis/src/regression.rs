@@ -117,7 +117,8 @@ impl Edit {
 
     /// Adds it to a finding. `is_proven` says that the problem began with it.
     pub fn add_to(&self, finding: &mut Finding, target: &Target, is_proven: bool) {
-        let (change, at) = (self.change(), self.revision.title());
+        let change = self.change();
+        let at = self.revision.title();
         let start = match is_proven {
             true => "it had no known problem until",
             false => "the last change to these objects was",

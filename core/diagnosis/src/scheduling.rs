@@ -188,7 +188,8 @@ fn largest_request(
     let request =
         |container: &Value| quantities::parse(&container["resources"]["requests"][resource]);
     let largest = containers(pod.at("/spec")).max_by_key(|it| request(it))?;
-    let (name, amount) = (text(largest, "/name"), request(largest)?);
+    let name = text(largest, "/name");
+    let amount = request(largest)?;
     let size =
         nodes.iter().find(|it| it.name() == node)?.at("/status/allocatable")[resource].as_str()?;
     let is_limit =
@@ -224,7 +225,8 @@ fn host_port(pod: &Object<'_>, node: &str, cluster: &Snapshot) -> Option<Finding
     let others = cluster.objects(PODS, "").filter(|it| it.text("/spec/nodeName") == node);
     others.filter(pod::is_active).find_map(|other| {
         let port = of(&other).into_iter().find(|port| of(pod).contains(port))?;
-        let (id, namespace) = (other.id(), other.namespace());
+        let id = other.id();
+        let namespace = other.namespace();
         Some(Finding::detail(format!("hostPort {port} is in use by {id} in namespace {namespace}")))
     })
 }

@@ -94,7 +94,8 @@ impl Location {
 
 fn custom(word: &str, definition: &Value) -> Option<Location> {
     let spec = &definition["spec"];
-    let (group, plural) = (text(spec, "/group"), text(spec, "/names/plural"));
+    let group = text(spec, "/group");
+    let plural = text(spec, "/names/plural");
     let is_named = items(spec, "/versions").any(|version| {
         let names = [plural, text(spec, "/names/singular"), text(spec, "/names/kind")];
         let names = names.into_iter().chain(strings(spec, "/names/shortNames"));

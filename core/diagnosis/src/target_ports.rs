@@ -108,7 +108,8 @@ fn unrelated(sample: &[Object<'_>]) -> Option<Finding> {
     };
     let first = sample.first()?;
     let other = sample.iter().find(|pod| program(pod) != program(first))?;
-    let (first, other) = (first.id(), other.id());
+    let first = first.id();
+    let other = other.id();
     Some(
         too_broad(format!(
             "it spreads connections over {first} and {other}, which belong to different \
@@ -123,8 +124,8 @@ fn partly_declared(port: &Value, sample: &[Object<'_>]) -> Option<Finding> {
     let declares = |pod: &&Object<'_>| {
         ports::declared(pod.at("/spec")).any(|own| ports::is(own, ports::target(port)))
     };
-    let (with, without) =
-        (sample.iter().find(declares)?, sample.iter().find(|pod| !declares(pod))?);
+    let with = sample.iter().find(declares)?;
+    let without = sample.iter().find(|pod| !declares(pod))?;
     let why = format!(
         "its selector matches {}, which declares its port, but also {}, which does not",
         with.id(),
@@ -153,7 +154,8 @@ pub(crate) fn unmapped(service: &Object<'_>, pod: &Object<'_>) -> Option<Finding
 /// A process can listen on a port that its container does not declare. A port number is therefore
 /// judged only for Pods that declare or probe some port.
 pub(crate) fn undeclared(port: &Value, pods: &[Object<'_>]) -> Option<Finding> {
-    let (target, protocol) = (ports::target(port), ports::protocol(port));
+    let target = ports::target(port);
+    let protocol = ports::protocol(port);
     let lacks = |pod: &&Object<'_>| {
         let mut declared = ports::declared(pod.at("/spec")).peekable();
         let probed = if target.is_number() { ports::probed(pod) } else { Vec::new() };
@@ -183,7 +185,8 @@ pub(crate) fn undeclared(port: &Value, pods: &[Object<'_>]) -> Option<Finding> {
         );
     }
     if let Some(own) = declared.iter().find(|own| ports::is(own, target)) {
-        let (number, own) = (&port["port"], ports::protocol(own));
+        let number = &port["port"];
+        let own = ports::protocol(own);
         let why = format!("port {number} has protocol {protocol}, but its Pods declare {own}");
         return Some(
             Finding::new(Code::ProtocolMismatch, why).remedy(format!("set protocol: {own}")),

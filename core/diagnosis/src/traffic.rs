@@ -240,7 +240,8 @@ pub(crate) fn no_endpoints(service: &Object<'_>, cluster: &Snapshot) -> Option<F
 
 /// Why a Service's selector matches no Pod.
 fn no_pods(service: &Object<'_>, cluster: &Snapshot) -> Finding {
-    let (selector, namespace) = (service.at("/spec/selector"), service.namespace());
+    let selector = service.at("/spec/selector");
+    let namespace = service.namespace();
     let shown = labels::of_map(selector);
     let finding = Finding::new(
         Code::SelectorMatchesNothing,
@@ -300,7 +301,8 @@ fn without_selector(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     let unmatched =
         service.list("/spec/ports").filter(|port| !names.contains(&text(port, "/name")));
     let causes = unmatched.map(|port| {
-        let (number, name) = (&port["port"], text(port, "/name"));
+        let number = &port["port"];
+        let name = text(port, "/name");
         Finding::new(
             Code::PortNameMismatch,
             format!("port {number} is named {name:?}, but its EndpointSlices have {names:?}"),
@@ -356,7 +358,9 @@ pub(crate) fn backend(
         return delivery(&service, found.unwrap_or(&Value::Null), explained, cluster);
     }
     let all: Vec<&Value> = service.list("/spec/ports").collect();
-    let (shown, id, known) = (ports::shown(port), service.id(), ports::summary(&all));
+    let shown = ports::shown(port);
+    let id = service.id();
+    let known = ports::summary(&all);
     let why = format!("{user} refers to port {shown}, which {id} lacks: {known}");
     let finding = Finding::new(Code::ServicePortNotFound, why).about(service.reference());
     Some(finding.remedy(port_remedy(&all, port)))

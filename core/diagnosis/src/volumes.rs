@@ -83,7 +83,8 @@ fn expansion(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
 
 /// Why a pending claim is not bound; `None` if it only waits for a Pod to be scheduled.
 fn obstacle(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let (name, named) = (claim.text("/spec/storageClassName"), claim.text("/spec/volumeName"));
+    let name = claim.text("/spec/storageClassName");
+    let named = claim.text("/spec/volumeName");
     if !named.is_empty() {
         let Some(volume) = cluster.find(VOLUMES, "", named) else {
             let failure = || {
@@ -191,7 +192,9 @@ fn mismatch(claim: &Object<'_>, volume: &Object<'_>) -> Option<Finding> {
         !it.means(&knarr_api_core::ObjectKey::new(claim.namespace(), claim.name()), &wanted.uid)
     });
     if let Some(holder) = holder {
-        let (phase, namespace, name) = (&offered.phase, &holder.namespace, &holder.name);
+        let phase = &offered.phase;
+        let namespace = &holder.namespace;
+        let name = &holder.name;
         let why = format!("is {phase}, and its claimRef is {namespace}/{name}");
         return Some(match volume.text("/status/phase") {
             "Released" => volume.finding(Code::VolumeReleased, &why).remedy(release(volume)),
@@ -203,7 +206,8 @@ fn mismatch(claim: &Object<'_>, volume: &Object<'_>) -> Option<Finding> {
     };
     let terms = |object: &Object<'_>, size: &str| {
         let modes = some(strings(object.tree, "/spec/accessModes"));
-        let (size, class) = (object.text(size), object.text("/spec/storageClassName"));
+        let size = object.text(size);
+        let class = object.text("/spec/storageClassName");
         format!("{size}, accessModes {modes}, storageClassName {class:?}")
     };
     let details = [

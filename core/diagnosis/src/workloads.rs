@@ -26,7 +26,8 @@ const MAX_PODS: usize = 20;
 const HEALTHY_REPLICAS: usize = 3;
 
 pub(crate) fn deployment(deployment: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let (wanted, updated) = (replicas_of(deployment), deployment.count("/status/updatedReplicas"));
+    let wanted = replicas_of(deployment);
+    let updated = deployment.count("/status/updatedReplicas");
     if wanted == 0 {
         return Some(scaled_to_zero(deployment));
     }
@@ -113,7 +114,8 @@ pub(crate) fn stateful_set(set: &Object<'_>, cluster: &Snapshot) -> Option<Findi
     if wanted == 0 {
         return Some(scaled_to_zero(set));
     }
-    let (name, namespace) = (set.text("/spec/serviceName"), set.namespace());
+    let name = set.text("/spec/serviceName");
+    let namespace = set.namespace();
     let no_names = "its Pods get DNS names only from a headless Service (clusterIP: None)";
     let missing = dangling("serviceName", SERVICES, namespace, name, cluster);
     let service = cluster.find(SERVICES, namespace, name);

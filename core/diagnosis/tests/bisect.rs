@@ -6,7 +6,8 @@ const DENIED: Outcome = Outcome::Fails("ingress");
 
 /// The result, and the number of traces.
 fn search(newest: u64, floor: u64, at: impl Fn(u64) -> Outcome) -> ((u64, Option<Outcome>), u32) {
-    let (mut search, mut traces) = (Bisection::new(newest, at(newest), floor), 0);
+    let mut search = Bisection::new(newest, at(newest), floor);
+    let mut traces = 0;
     while let Some(revision) = search.next_revision() {
         assert!((floor..newest).contains(&revision));
         search.record(revision, at(revision));

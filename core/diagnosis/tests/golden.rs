@@ -258,7 +258,8 @@ fn plural(object: &Value) -> String {
 
 fn path(object: &Value) -> String {
     let text = |at: &str| text(object, at);
-    let (api_version, plural) = (text("/apiVersion"), plural(object));
+    let api_version = text("/apiVersion");
+    let plural = plural(object);
     let root = if api_version.contains('/') { "apis" } else { "api" };
     let name = knarr_api_core::encoded(text("/metadata/name"));
     match text("/metadata/namespace") {

@@ -94,7 +94,8 @@ impl Query {
     /// [`Malformed`] says whether and how to answer.
     pub fn parse(message: &[u8]) -> Result<Self, Malformed> {
         let header = |at| u16_at(message, at).filter(|_| message.len() >= HEADER);
-        let (id, flags) = (header(0).ok_or(Malformed::Silent)?, header(2).unwrap_or(0));
+        let id = header(0).ok_or(Malformed::Silent)?;
+        let flags = header(2).unwrap_or(0);
         if flags & FLAG_QR != 0 {
             return Err(Malformed::Silent);
         }
@@ -115,7 +116,8 @@ impl Query {
         let extra = header(10).unwrap_or(0) > 0;
         let size = edns_size(message, at + 4).filter(|_| extra);
         let limit = size.unwrap_or(PLAIN_UDP).clamp(PLAIN_UDP, MAX_UDP);
-        let (udp_limit, edns) = (usize::from(limit), size.is_some());
+        let udp_limit = usize::from(limit);
+        let edns = size.is_some();
         Ok(Self { id, name, kind, udp_limit, edns, flags, question })
     }
 

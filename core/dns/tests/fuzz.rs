@@ -47,7 +47,8 @@ fn check_query(zone: &Zone, known: &[Query], input: &[u8]) -> bool {
 }
 
 fn fuzz_queries(seeds: u64) {
-    let (zone, corpus) = (headless(3), queries().map(|query| query.bytes()));
+    let zone = headless(3);
+    let corpus = queries().map(|query| query.bytes());
     let known = corpus.each_ref().map(|message| Query::parse(message).unwrap());
     knarr_fuzz::run(seeds, &corpus, None, |input| check_query(&zone, &known, input));
 }
@@ -66,7 +67,8 @@ fn check_response(known: &[Query], input: &[u8]) -> bool {
 }
 
 fn fuzz_responses(seeds: u64) {
-    let (zone, known) = (headless(3), queries());
+    let zone = headless(3);
+    let known = queries();
     let replies = known.iter().map(|query| zone.reply(query, &zone.find(&query.name), 1232, 0));
     let mut corpus = Vec::from_iter(replies);
     corpus.push(zone.alias(&known[4], "a.example", &["fd00::1".parse().unwrap()], 1232));

@@ -50,7 +50,8 @@ fn share(wanted: Option<&Quantity>, capacity: &DeviceCapacity) -> Quantity {
 impl ValidRange {
     /// A value's remainder after the last step, and the step. A step of zero counts as one.
     fn beyond_step(&self, value: &Quantity) -> Option<(i64, i64)> {
-        let (min, step) = (self.min.as_ref().map_or(0, Quantity::value), self.step.as_ref()?);
+        let min = self.min.as_ref().map_or(0, Quantity::value);
+        let step = self.step.as_ref()?;
         let step = step.value().max(1);
         Some(((value.value() - min).rem_euclid(step), step))
     }

@@ -85,7 +85,8 @@ pub fn drivers_to_prepare(
     let word = |of: &Value, key: &str| -> String {
         of["metadata"][key].as_str().unwrap_or_default().to_owned()
     };
-    let (name, uid) = (word(claim, "name"), word(pod, "uid"));
+    let name = word(claim, "name");
+    let uid = word(pod, "uid");
     if is_generated {
         let mut owners = claim["metadata"]["ownerReferences"].as_array().into_iter().flatten();
         let controller = owners.find(|owner| owner["controller"] == true);

@@ -90,7 +90,8 @@ impl<'a> Pool<'a> {
         slices: &'a ResourceSlices,
         allocated: &AllocatedState,
     ) -> Option<Self> {
-        let (generation, wanted) = (near[0].generation, near[0].slice_count);
+        let generation = near[0].generation;
+        let wanted = near[0].slice_count;
         let mut all = near.clone();
         if near.len() as i64 != wanted {
             if slices.of_pool(id).any(|slice| slice.generation > generation) {
@@ -121,7 +122,8 @@ fn has_unique_names(slices: &[&ResourceSlice]) -> bool {
 /// The shared counters that remain after existing allocations. `None` if a set is duplicated, or a
 /// device consumes an unknown counter.
 fn counters<'a>(all: &[&'a ResourceSlice], allocated: &AllocatedState) -> Option<CounterSets<'a>> {
-    let (mut names, mut left) = (BTreeSet::<&Box<str>>::new(), CounterSets::new());
+    let mut names = BTreeSet::<&Box<str>>::new();
+    let mut left = CounterSets::new();
     for set in all.iter().flat_map(|slice| &slice.shared_counters) {
         if !names.insert(&set.name) {
             return None;

@@ -110,7 +110,8 @@ fn config(claim: &ClaimData<'_>, chosen: &[Chosen<'_>]) -> Vec<Value> {
 fn node_selector(chosen: &[Chosen<'_>], node: &Node<'_>) -> Option<Value> {
     let mut term = json!({});
     for chosen in chosen {
-        let (device, slice) = (chosen.candidate.device, chosen.candidate.slice);
+        let device = chosen.candidate.device;
+        let slice = chosen.candidate.slice;
         let nodes = match &slice.nodes {
             NodeSelection::PerDevice => &device.nodes,
             nodes => nodes,

@@ -105,8 +105,15 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         claims: &'s mut [ClaimData<'a>],
     ) -> Self {
         let chosen = claims.iter().map(|_| Vec::new()).collect();
-        let (taken, selectable) = (BTreeMap::new(), BTreeMap::new());
-        Self { allocator, node, pools, claims, chosen, taken, selectable }
+        Self {
+            allocator,
+            node,
+            pools,
+            claims,
+            chosen,
+            taken: BTreeMap::new(),
+            selectable: BTreeMap::new(),
+        }
     }
 
     /// The devices of each claim; `None` if there are not enough.
@@ -114,7 +121,8 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         mut self,
         steps: &mut Steps<'_>,
     ) -> Result<Option<Vec<Vec<Chosen<'a>>>>, AllocationError> {
-        let (mut choices, mut step) = (Vec::new(), Step::Forward(Position::default()));
+        let mut choices = Vec::new();
+        let mut step = Step::Forward(Position::default());
         loop {
             steps.spend(0)?;
             step = match step {
@@ -287,7 +295,8 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
     /// # Errors
     /// The request has `allocationMode: All`, and a constraint forbids this device.
     fn choose_device(&mut self, at: &Position, candidate: Candidate<'a>) -> Result<bool, String> {
-        let (device, request) = (candidate.device, self.request(at).request);
+        let device = candidate.device;
+        let request = self.request(at).request;
         let fields = &device.fields;
         let is_tainted = fields.taints.iter().any(|taint| {
             taint.forbids()
@@ -326,7 +335,8 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         if !is_shared {
             self.taken.entry(&device.id).or_default().insert(at.claim);
         }
-        let (request, alternative) = (at.request, at.alternative.unwrap_or_default());
+        let request = at.request;
+        let alternative = at.alternative.unwrap_or_default();
         let chosen = Chosen { candidate, request, alternative, consumed, takes_counters };
         self.chosen[at.claim].push(chosen);
         Ok(true)

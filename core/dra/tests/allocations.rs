@@ -31,7 +31,8 @@ fn allocated(case: &Value) -> AllocatedState {
 }
 
 fn answer(case: &Value) -> Value {
-    let (allocated, mut slices) = (allocated(case), ResourceSlices::default());
+    let allocated = allocated(case);
+    let mut slices = ResourceSlices::default();
     elements(&case["slices"])
         .for_each(|slice| slices.insert(knarr_json_core::from_value(slice.clone()).unwrap()));
     let classes = elements(&case["classes"]).map(|class| {
@@ -45,8 +46,11 @@ fn answer(case: &Value) -> Value {
     let node = &case["node"];
     let label = |key: &str| node["labels"][key].as_str();
     let node = Node { name: node["name"].as_str().unwrap(), label: &label };
-    let (slices, allocated, classes) = (&slices, &allocated, &classes);
-    let (allocator, mut steps) = (Allocator { slices, allocated, classes }, 10_000);
+    let slices = &slices;
+    let allocated = &allocated;
+    let classes = &classes;
+    let allocator = Allocator { slices, allocated, classes };
+    let mut steps = 10_000;
     let claims: Vec<&ResourceClaim> = claims.iter().collect();
     match allocator.allocate(&node, &claims, &mut steps, &mut || SHARE.into()) {
         Ok(results) => json!({"results": results}),

@@ -190,7 +190,8 @@ impl Versions {
         let mut base: Vec<Entry> = base.map(entry).collect();
         base.sort_by_key(|entry| entry.revision);
         self.0.splice(..0, base);
-        let (mut revision, mut place) = (Revision(0), 0);
+        let mut revision = Revision(0);
+        let mut place = 0;
         for entry in &mut self.0 {
             place = if entry.revision == revision { place + 1 } else { 0 };
             revision = entry.revision;

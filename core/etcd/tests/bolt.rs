@@ -167,7 +167,8 @@ fn with_leaf(mut bytes: Vec<u8>, elements: u16, room: usize) -> Vec<u8> {
     leaf[12..16].copy_from_slice(&more.to_le_bytes());
     // The keys ascend, and each value overlaps the rest of the page.
     for n in 0..usize::from(elements) {
-        let (entry, key) = (16 + 16 * n, data + 2 * n);
+        let entry = 16 + 16 * n;
+        let key = data + 2 * n;
         let words = [0, key - entry, 2, size - key - 2].map(|word| u32::try_from(word).unwrap());
         let words: Vec<u8> = words.into_iter().flat_map(u32::to_le_bytes).collect();
         leaf[entry..entry + 16].copy_from_slice(&words);

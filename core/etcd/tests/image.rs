@@ -157,7 +157,8 @@ fn buckets_that_share_a_page_are_rejected() {
     assert!(read(&file).is_ok());
     // A bucket's root follows its name; point both at the same page.
     let at = |name: &str| file.windows(name.len()).rposition(|w| w == name.as_bytes()).unwrap();
-    let (users, roles) = (at("authUsers") + 9, at("authRoles") + 9);
+    let users = at("authUsers") + 9;
+    let roles = at("authRoles") + 9;
     file.copy_within(users..users + 8, roles);
     assert_eq!(read(&file), Err(knarr_etcd_core::ReadError::Twice));
 }

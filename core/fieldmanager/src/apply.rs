@@ -96,7 +96,8 @@ impl FieldManager<'_> {
         let word = |key: &str| config[key].as_str().unwrap_or_default();
         if (word("apiVersion"), word("kind")) != (self.api_version, self.kind) {
             let slash = if word("apiVersion").contains('/') { "" } else { "/" };
-            let (version, kind) = (word("apiVersion"), word("kind"));
+            let version = word("apiVersion");
+            let kind = word("kind");
             return Err(Refusal::BadRequest(format!(
                 "invalid object type: {slash}{version}, Kind={kind}"
             )));
@@ -201,7 +202,8 @@ impl FieldManager<'_> {
             true => object.clone(),
             false => self.versions.convert(object, from, to),
         };
-        let (mut merged, pruned) = (convert(merged, version, at), convert(pruned, version, at));
+        let mut merged = convert(merged, version, at);
+        let pruned = convert(pruned, version, at);
         let mut gone = self.fields_at(at, &merged);
         set::subtract(&mut gone, &self.fields_at(at, &pruned));
         set::subtract(&mut gone, &self.named(at, owned));

@@ -181,7 +181,8 @@ pub(crate) fn name_members(ty: Option<Type<'_>>, node: &mut Node) {
 /// Collapses the ownership below each list or map that has since become atomic. `None` if there is
 /// none, so that the set stays shared.
 pub(crate) fn collapsed_atomic(ty: Type<'_>, node: &Node) -> Option<Node> {
-    let (form, mut out) = (ty.form(&Value::Null), None);
+    let form = ty.form(&Value::Null);
+    let mut out = None;
     for (element, below) in set::children(node).filter(|(_, below)| !below.is_empty()) {
         let inner = match (form, element.split_at_checked(2)) {
             (Form::Struct(def), Some(("f:", name))) => ty.declared(def, name),

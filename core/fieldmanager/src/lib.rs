@@ -231,7 +231,8 @@ impl FieldManager<'_> {
     fn compare(&self, version: &str, old: &Value, new: &Value) -> Comparison {
         let Some(id) = self.versions.kind_type(version) else { return Comparison::default() };
         let shape = Shape::Ref(id);
-        let (old, new) = (self.convert(old, version), self.convert(new, version));
+        let old = self.convert(old, version);
+        let new = self.convert(new, version);
         let mut out = compare(Type::new(self.schema, &shape), Some(&old), Some(&new));
         self.reset.filter(&mut out.changed);
         self.reset.filter(&mut out.removed);
@@ -290,7 +291,8 @@ pub fn validate(managed_fields: &Value) -> Result<(), String> {
 
 /// Restores the timestamps of `live` in `new`, if nothing else differs.
 pub fn restore_timestamps(live: &Value, new: &mut Value) {
-    let (old, managed) = (&live["metadata"]["managedFields"], &new["metadata"]["managedFields"]);
+    let old = &live["metadata"]["managedFields"];
+    let managed = &new["metadata"]["managedFields"];
     let (Value::Array(old), Value::Array(managed)) = (old, managed) else { return };
     let timeless = || old.iter().zip(managed).all(|(old, new)| same_but(&["time"], old, new));
     let same = old != managed

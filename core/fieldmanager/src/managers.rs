@@ -148,7 +148,8 @@ pub(crate) fn cap(entries: &mut Vec<Entry>, max: usize) {
         let order = one.applied.cmp(&other.applied).then_with(|| one.time.cmp(&other.time));
         order.then_with(|| by_name(one, other))
     });
-    let (mut left, mut kept) = (updates, Vec::<Entry>::with_capacity(entries.len()));
+    let mut left = updates;
+    let mut kept = Vec::<Entry>::with_capacity(entries.len());
     // The index of the merged entry for each version.
     let mut buckets: BTreeMap<String, usize> = BTreeMap::new();
     for entry in entries.drain(..) {

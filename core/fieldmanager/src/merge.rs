@@ -47,7 +47,8 @@ fn merge_entries(ty: Type<'_>, form: Form<'_>, old: &Map, new: &Map) -> Map {
 /// relative positions.
 fn merge_items(form: Form<'_>, old: &[Value], new: &[Value]) -> Vec<Value> {
     let Form::List(keys, inner) = form else { return new.to_vec() };
-    let (old, new) = (elements(keys, inner, old), elements(keys, inner, new));
+    let old = elements(keys, inner, old);
+    let new = elements(keys, inner, new);
     let mut live: BTreeMap<&str, &Value> = BTreeMap::new();
     for (element, item) in &old {
         // A duplicate item is replaced, not merged.
@@ -58,7 +59,8 @@ fn merge_items(form: Form<'_>, old: &[Value], new: &[Value]) -> Vec<Value> {
     let mut next_shared = shared.next();
     let mut merged: BTreeSet<&str> = BTreeSet::new();
     let mut out = Vec::with_capacity(old.len().max(new.len()));
-    let (mut left, mut right) = (old.iter().peekable(), new.iter().peekable());
+    let mut left = old.iter().peekable();
+    let mut right = new.iter().peekable();
     while left.peek().is_some() || right.peek().is_some() {
         if let (Some((element, _)), Some((wanted, _))) = (left.peek(), right.peek()) {
             let here = applied.contains(element.as_str());

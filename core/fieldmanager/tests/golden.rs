@@ -71,7 +71,9 @@ fn shown(object: &Object) -> String {
     for entry in object.managed_fields() {
         let word = |key: &str| entry[key].as_str().unwrap_or("-");
         let version = word("apiVersion").trim_start_matches("example.com/");
-        let (manager, operation, fields) = (word("manager"), word("operation"), &entry["fieldsV1"]);
+        let manager = word("manager");
+        let operation = word("operation");
+        let fields = &entry["fieldsV1"];
         lines.push(format!("{manager} {operation} {version} {}: {fields}", word("time")));
     }
     lines.join("\n")

@@ -38,7 +38,8 @@ fn content() -> impl Strategy<Value = Value> {
     let words = || btree_set(word(), 0..3);
     let map = || btree_map(word(), word(), 0..3);
     let items = btree_map(word(), option::of(words()), 0..3);
-    let (maps, lists) = ((option::of(map()), option::of(map())), (words(), vec(word(), 0..3)));
+    let maps = (option::of(map()), option::of(map()));
+    let lists = (words(), vec(word(), 0..3));
     (option::of(0..3), maps, option::of(items), option::of(lists)).prop_map(
         |(size, (labels, selector), items, lists)| {
             let mut out = json!({});

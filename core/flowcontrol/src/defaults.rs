@@ -16,7 +16,8 @@ pub fn defaults() -> impl Iterator<Item = Value> {
     TABLE.lines().filter(|line| !line.starts_with('#')).map(|line| {
         let mut words = line.splitn(3, ' ');
         let mut word = || words.next().unwrap_or_default();
-        let (kind, name) = (word(), word());
+        let kind = word();
+        let name = word();
         let spec: Value = serde_json::from_str(word()).expect("the table holds JSON");
         json!({"apiVersion": "flowcontrol.apiserver.k8s.io/v1", "kind": kind, "spec": spec,
             "metadata": {"name": name, "annotations": {AUTO_UPDATE: "true"}}})
@@ -33,7 +34,8 @@ pub(crate) fn mandatory(kind: &str, name: &str) -> Option<Value> {
 pub fn due(found: impl Fn(&str, &str) -> Option<Value>) -> Vec<Value> {
     let differs = |wanted: &Value| {
         let word = |pointer: &str| wanted.pointer(pointer).and_then(Value::as_str);
-        let (kind, name) = (word("/kind").unwrap_or_default(), word("/metadata/name"));
+        let kind = word("/kind").unwrap_or_default();
+        let name = word("/metadata/name");
         let name = name.unwrap_or_default();
         let Some(live) = found(kind, name) else { return true };
         let is_kept = live["metadata"]["annotations"][AUTO_UPDATE] == "true";

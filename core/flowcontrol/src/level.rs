@@ -116,8 +116,14 @@ impl Level {
         (flow, work): (&Flow, Work),
         (now, limit): (f64, u32),
     ) -> Result<bool, Refusal> {
-        let (schema, seats) = (flow.schema.clone(), work.seats());
-        let mut guest = Occupant { schema, work, queue: None, since: None, lingers: false };
+        let seats = work.seats();
+        let mut guest = Occupant {
+            schema: flow.schema.clone(),
+            work,
+            queue: None,
+            since: None,
+            lingers: false,
+        };
         match self.limited.as_ref().map(Limited::queuing) {
             None => guest.since = Some(now),
             Some(None) if self.has_room(seats, limit) => guest.since = Some(now),
@@ -188,7 +194,8 @@ impl Level {
         self.advance_time(now, limit);
         let guest = self.guests.get_mut(&ticket)?;
         let mut queue = guest.queue.map(|at| &mut self.queues[at]);
-        let (Work { initial, lingers, .. }, seats) = (guest.work, guest.work.seats());
+        let Work { initial, lingers, .. } = guest.work;
+        let seats = guest.work.seats();
         match guest.since {
             Some(since) => {
                 if !guest.lingers {

@@ -81,7 +81,8 @@ impl Seats {
     fn limit(&self, name: &str) -> u32 {
         let Some(level) = self.levels.get(name) else { return 1 };
         let percent = |of: u32, part: u32| (u64::from(of) * u64::from(part) / 100) as u32;
-        let (mut lent, mut borrowed) = (0, 0);
+        let mut lent = 0;
+        let mut borrowed = 0;
         for (_, other) in self.levels.iter().filter(|(other, _)| *other != name) {
             let lendable = percent(other.nominal, other.lendable_percent);
             lent += lendable.min(other.nominal.saturating_sub(other.taken));
@@ -98,7 +99,8 @@ impl Seats {
     /// Why it is not taken in.
     pub fn enqueue(&mut self, flow: &Flow, work: Work, now: f64) -> Result<Ticket, Refusal> {
         self.next += 1;
-        let (ticket, limit) = (self.next, self.limit(&flow.level));
+        let ticket = self.next;
+        let limit = self.limit(&flow.level);
         let level = self.levels.entry(flow.level.clone()).or_default();
         if level.enter(ticket, (flow, work), (now, limit))? {
             self.called.push(ticket);
@@ -192,8 +194,12 @@ mod tests {
     }
 
     fn flow(level: &str, who: &str) -> Flow {
-        let (schema, level) = ("s".to_owned(), level.to_owned());
-        Flow { schema, level, distinguisher: who.to_owned(), ..Flow::default() }
+        Flow {
+            schema: "s".to_owned(),
+            level: level.to_owned(),
+            distinguisher: who.to_owned(),
+            ..Flow::default()
+        }
     }
 
     #[test]
@@ -202,7 +208,9 @@ mod tests {
         let reject = limited(1, 0, Value::Null);
         let exempt = json!({"type": "Exempt", "exempt": {}});
         let mut seats = seats(2, &[("a", limited(1, 0, queuing)), ("b", reject), ("c", exempt)]);
-        let (a, b, c) = (flow("a", "x"), flow("b", "x"), flow("c", "x"));
+        let a = flow("a", "x");
+        let b = flow("b", "x");
+        let c = flow("c", "x");
         let first = seats.enqueue(&a, reads(1), 0.0).unwrap();
         assert_eq!(seats.dispatch(0.0), [first]);
         let second = seats.enqueue(&a, reads(1), 0.0).unwrap();
@@ -284,7 +292,8 @@ mod tests {
     fn flooding_flow_does_not_delay_other_flows() {
         let queuing = json!({"queues": 64, "handSize": 6, "queueLengthLimit": 50});
         let mut seats = seats(4, &[("a", limited(1, 0, queuing))]);
-        let (mut running, mut longest) = (Vec::<(f64, Ticket)>::new(), 0.0_f64);
+        let mut running = Vec::<(f64, Ticket)>::new();
+        let mut longest = 0.0_f64;
         let mut small = BTreeMap::<Ticket, f64>::new();
         for tick in 0..4000_u32 {
             let now = f64::from(tick) * 0.01;

@@ -60,7 +60,9 @@ impl Literal<'_> {
 
 /// The block with the field's literal values replaced; `None` if there is none, or it is malformed.
 pub(crate) fn replace(block: &[u8], field: Field) -> Option<Vec<u8>> {
-    let (mut rest, mut copied, mut output) = (block, 0, Vec::new());
+    let mut rest = block;
+    let mut copied = 0;
+    let mut output = Vec::new();
     while let Some(first) = rest.first() {
         let (prefix_bits, has_value) = match first {
             0x80.. => (7, false), // indexed field
@@ -143,7 +145,10 @@ fn write_length(length: usize, output: &mut Vec<u8>) {
 /// Decodes a Huffman-coded string; `None` if its padding is wrong or it has EOS.
 fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
     // `first` is the lowest code with as many bits as `code` has.
-    let (mut code, mut first, mut bits, mut shorter_codes) = (0_u32, 0_u32, 0, 0);
+    let mut code = 0_u32;
+    let mut first = 0_u32;
+    let mut bits = 0;
+    let mut shorter_codes = 0;
     let mut symbols = Vec::with_capacity(bytes.len() * 8 / 5);
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1)) {
         code = code << 1 | u32::from(bit);

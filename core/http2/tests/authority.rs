@@ -49,7 +49,8 @@ fn huffman(codes: &[(u32, u32)]) -> Vec<u8> {
 
 /// The rewritten bytes after the preface, when `frames` arrive in chunks of `size`.
 fn rewritten(frames: &[u8], size: usize) -> Vec<u8> {
-    let (mut rewriter, mut output) = (AuthorityRewriter::default(), Vec::new());
+    let mut rewriter = AuthorityRewriter::default();
+    let mut output = Vec::new();
     [PREFACE, frames].concat().chunks(size).for_each(|piece| rewriter.push(piece, &mut output));
     output.strip_prefix(PREFACE).unwrap().to_vec()
 }
@@ -81,7 +82,8 @@ fn malformed_or_oversized_frames_pass_through_unchanged() {
     for sent in blocks.map(headers).into_iter().chain([large, endless, interrupted, padded]) {
         assert!(rewritten(&sent, 7) == sent, "{:?}", &sent[..sent.len().min(30)]);
     }
-    let (http1, mut output) = (b"PUT / HTTP/1.1\r\n", Vec::new());
+    let http1 = b"PUT / HTTP/1.1\r\n";
+    let mut output = Vec::new();
     AuthorityRewriter::default().push(http1, &mut output);
     assert_eq!(output, http1);
 }

@@ -346,7 +346,8 @@ mod tests {
 
     #[test]
     fn current_prefix_wins_over_the_old_one() {
-        let (old, new) = (format!("{OLD_PREFIX}ssl-redirect"), format!("{NGINX}ssl-redirect"));
+        let old = format!("{OLD_PREFIX}ssl-redirect");
+        let new = format!("{NGINX}ssl-redirect");
         for both in [[(&*old, "true"), (&*new, "false")], [(&*new, "false"), (&*old, "true")]] {
             assert_eq!(Review::new(both).settings.ssl_redirect, Some(false));
         }

@@ -127,7 +127,8 @@ fn literals_equal_those_of_serde_json() {
             assert_eq!(json!($($json)*).to_string(), serde_json::json!($($json)*).to_string())
         };
     }
-    let (name, record) = (String::from("n"), Record { a: Some(1), b: vec!["x".into()] });
+    let name = String::from("n");
+    let record = Record { a: Some(1), b: vec!["x".into()] };
     both!({"z": null, "a": [1, -2, [], {}, [null], 0.5, 1 + 2,], "z": true, "e": {"f": {}},});
     both!({name.as_str(): name, (format!("{name}2")): record, &name[..0]: Some(&record.b)});
     both!([name.len(), None::<u8>, (1, "a"), f64::NAN, 'c', BTreeMap::from([(1, 2)])]);

@@ -49,7 +49,8 @@ impl<'v> Evaluator<'v> {
         if depth > MAX_DEPTH {
             return Err(Error::TooDeep);
         }
-        let (path, mut last_end) = (self.path, None);
+        let path = self.path;
+        let mut last_end = None;
         while let Some(action) = path.actions.get(at) {
             if depth > 0 && has_identifier(action, "end") {
                 return Ok(Some(at));

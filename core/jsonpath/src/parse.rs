@@ -60,7 +60,8 @@ pub(crate) fn template(text: &str, depth: usize) -> Result<Vec<Vec<Step>>, Error
     if depth > MAX_DEPTH {
         return Err(Error::TooDeep);
     }
-    let (mut actions, mut rest) = (Vec::new(), text);
+    let mut actions = Vec::new();
+    let mut rest = text;
     while !rest.is_empty() {
         if let Some(inside) = rest.strip_prefix('{') {
             let mut parser = Parser { rest: inside, depth, steps: Vec::new() };
@@ -256,7 +257,9 @@ impl<'t> Parser<'t> {
 
 /// The offset of a filter's closing parenthesis. Only the first quoted string may contain one.
 fn filter_length(text: &str) -> Option<usize> {
-    let (mut quote, mut is_closed, mut previous) = (None, false, '(');
+    let mut quote = None;
+    let mut is_closed = false;
+    let mut previous = '(';
     for (at, c) in text.char_indices() {
         match c {
             '\n' => return None,
@@ -301,7 +304,8 @@ fn slice(text: &str) -> Result<Slice, Error> {
 
 /// Resolves the escapes of a Go string literal. Bytes that are not UTF-8 become U+FFFD.
 fn unescape(text: &str, quote: char) -> Option<String> {
-    let (mut bytes, mut rest) = (Vec::new(), text);
+    let mut bytes = Vec::new();
+    let mut rest = text;
     while let Some((plain, escape)) = rest.split_once('\\') {
         bytes.extend_from_slice(plain.as_bytes());
         let letter = escape.chars().next()?;

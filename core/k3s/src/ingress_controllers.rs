@@ -49,7 +49,8 @@ pub(crate) fn translate(objects: &Objects, classes: &[String], report: &mut Repo
         of_nginx.report_services(report);
     }
     for controller in controllers(objects, "ingress-nginx") {
-        let (name, settings) = (describe(controller), nginx(objects, controller));
+        let name = describe(controller);
+        let settings = nginx(objects, controller);
         let flags: String = settings.iter().map(|(it, value)| format!(" --{it}={value}")).collect();
         let note = match !of_nginx.classes.is_empty() {
             true => {

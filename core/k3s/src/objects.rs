@@ -256,7 +256,8 @@ fn is_service_lb(object: &Value) -> bool {
 fn reason(key: &str, object: &Value, add_ons: AddOns) -> Reason {
     let kind = text(object, "/kind");
     let system = |plural: &str| key.strip_prefix(&format!("/registry/{plural}/kube-system/"));
-    let (secret, lease) = (system("secrets").unwrap_or(""), system("leases").unwrap_or(""));
+    let secret = system("secrets").unwrap_or("");
+    let lease = system("leases").unwrap_or("");
     let release = secret.strip_prefix("sh.helm.release.v1.").and_then(|it| it.rsplit_once(".v"));
     let is_traefik = release.is_some_and(|(name, _)| OWN_CHARTS.contains(&name))
         || is_own_chart(object)

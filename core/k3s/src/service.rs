@@ -114,7 +114,9 @@ fn lines(text: &str) -> Vec<String> {
 
 /// Splits a line at blanks outside quotes, and removes quotes and escapes.
 fn words(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     let mut characters = line.chars();
     while let Some(character) = characters.next() {
         match (character, quote) {

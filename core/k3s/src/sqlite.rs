@@ -118,7 +118,9 @@ impl<'a> Database<'a> {
         root: u32,
         mut each: impl FnMut(i64, &[Column<'_>]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (mut pending, mut visited, mut last) = (vec![root], BTreeSet::new(), None);
+        let mut pending = vec![root];
+        let mut visited = BTreeSet::new();
+        let mut last = None;
         while let Some(number) = pending.pop() {
             let page = self.visit(number, &mut visited)?;
             let header = if number == 1 { FILE_HEADER } else { 0 };
@@ -157,8 +159,10 @@ impl<'a> Database<'a> {
         room: &mut usize,
         visited: &mut BTreeSet<u32>,
     ) -> Result<(i64, Cow<'a, [u8]>), Error> {
-        let (size, id) = (length(&mut cell)?, varint(&mut cell)?.cast_signed());
-        let (most, least) = (self.usable - 35, (self.usable - 12) * 32 / 255 - 23);
+        let size = length(&mut cell)?;
+        let id = varint(&mut cell)?.cast_signed();
+        let most = self.usable - 35;
+        let least = (self.usable - 12) * 32 / 255 - 23;
         let mut take_local = |count| {
             *room = room.checked_sub(count).ok_or(Error("the cells of a page overlap"))?;
             take(&mut cell, count)
@@ -181,7 +185,8 @@ impl<'a> Database<'a> {
 /// The pages of the WAL's committed transactions. The log ends at the first frame that predates a
 /// checkpoint or has a wrong checksum.
 fn committed_pages(wal: &[u8], page_size: usize) -> Result<BTreeMap<u32, &[u8]>, Error> {
-    let (mut committed, mut open) = (BTreeMap::new(), Vec::new());
+    let mut committed = BTreeMap::new();
+    let mut open = Vec::new();
     let Some((header, frames)) = wal.split_at_checked(WAL_HEADER) else { return Ok(committed) };
     let magic = u32_at(header, 0)?;
     let word = if magic & 1 == 1 { u32::from_be_bytes } else { u32::from_le_bytes };
@@ -218,7 +223,8 @@ fn columns(record: &[u8]) -> Result<Vec<Column<'_>>, Error> {
     let mut rest = record;
     let header = length(&mut rest)?;
     let mut types = record.get(record.len() - rest.len()..header).ok_or(TRUNCATED)?;
-    let (mut values, mut columns) = (&record[header..], Vec::new());
+    let mut values = &record[header..];
+    let mut columns = Vec::new();
     while !types.is_empty() {
         columns.push(match length(&mut types)? {
             0 => Column::Null,

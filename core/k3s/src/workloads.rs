@@ -29,7 +29,8 @@ pub fn template_pod(workload: &Value) -> Option<Value> {
         ("apps/v1" | "batch/v1", _) | ("v1", "ReplicationController") => &workload["spec"],
         _ => return None,
     };
-    let (template, name) = (spec.get("template")?, text(workload, "/metadata/name"));
+    let template = spec.get("template")?;
+    let name = text(workload, "/metadata/name");
     let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": template["spec"], "metadata": {
         "generateName": format!("{name}-"), "namespace": workload["metadata"]["namespace"],
         "labels": template["metadata"]["labels"],
@@ -45,7 +46,8 @@ pub fn template_pod(workload: &Value) -> Option<Value> {
 
 /// Whether a Pod is bound to a Node, or its node selector and affinity allow that Node.
 pub fn may_run_on(pod: &Value, node: &Value) -> bool {
-    let (spec, name) = (&pod["spec"], text(node, "/metadata/name"));
+    let spec = &pod["spec"];
+    let name = text(node, "/metadata/name");
     let affinity =
         RequiredNodeAffinity::new(&spec["nodeSelector"], &spec["affinity"]["nodeAffinity"]);
     match text(spec, "/nodeName") {

@@ -66,7 +66,8 @@ fn kine_database_is_read_at_its_last_commit() {
 
 #[test]
 fn corrupt_kine_database_does_not_panic_or_hang() {
-    let (dir, mut errors) = (tempfile::tempdir().unwrap(), 0);
+    let dir = tempfile::tempdir().unwrap();
+    let mut errors = 0;
     seeds::for_each(2, |seed| {
         write(dir.path(), seed);
         // Closing the last connection moves the WAL into the file, where no checksum protects it.

@@ -123,7 +123,8 @@ job:
 pod: {kind: Pod, metadata: {ownerReferences: [{uid: job}]}}",
     );
     assert_lines(&adapt(&mut objects).unsupported, &["HelmChart old: it was being deleted"]);
-    let (chart, secrets) = ("/registry/helm.cattle.io/helmcharts/a/shop", "/registry/secrets/a/");
+    let chart = "/registry/helm.cattle.io/helmcharts/a/shop";
+    let secrets = "/registry/secrets/a/";
     let kept = [chart, &format!("{secrets}chart-values-own"), &format!("{secrets}sh.helm"), "crd"];
     assert_lines(objects.keys(), &kept);
     assert_eq!(objects[chart]["metadata"]["finalizers"], json!(["own"]));
@@ -245,10 +246,9 @@ controller:
         parse(&format!("{controller} {{data: {{use-forwarded-headers: 'true', {data}}}}}"))
     };
     let options = Options { ingress_classes: &["nginx".into()], ..Options::default() };
-    let (proxies, mut expected) = (
-        "proxy-real-ip-cidr: '10.0.0.0/8, 192.0.2.1'",
-        json!({"default-ssl-certificate": ["edge/wildcard"], "ingress-classes": ["nginx"]}),
-    );
+    let proxies = "proxy-real-ip-cidr: '10.0.0.0/8, 192.0.2.1'";
+    let mut expected =
+        json!({"default-ssl-certificate": ["edge/wildcard"], "ingress-classes": ["nginx"]});
     assert_eq!(json!(objects::adapt(&mut objects(""), &options).settings), expected);
     expected["trusted-proxies"] = json!(["10.0.0.0/8", "192.0.2.1/32"]);
     assert_eq!(json!(objects::adapt(&mut objects(proxies), &options).settings), expected);

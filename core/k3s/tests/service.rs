@@ -51,7 +51,8 @@ fn environment_file_is_read_back_and_no_text_panics() {
         let text: String = (0..12).map(|_| random.pick(&parts)).collect();
         Service::default().add_unit(&text);
         let value = text.replace('\n', "").trim().to_owned();
-        let (variables, mut service) = (BTreeMap::from([("A".into(), value)]), Service::default());
+        let variables = BTreeMap::from([("A".into(), value)]);
+        let mut service = Service::default();
         service.add_environment_file(&environment_file(&variables));
         assert_eq!(service.variables, variables, "seed {seed}");
     }

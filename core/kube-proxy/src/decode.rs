@@ -231,7 +231,8 @@ fn service_port(raw: RawPort) -> ServicePort {
         RawTargetPort::Name(name) => name,
     };
     let RawPort { name, port, node_port, app_protocol, .. } = raw;
-    let (protocol, app_protocol) = (protocol(&raw.protocol), app_protocol.unwrap_or_default());
+    let protocol = protocol(&raw.protocol);
+    let app_protocol = app_protocol.unwrap_or_default();
     ServicePort { name, protocol, port, node_port, app_protocol, target }
 }
 

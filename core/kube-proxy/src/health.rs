@@ -41,7 +41,8 @@ impl LocalEndpoints {
     /// Status and JSON of the answer, as upstream's.
     pub fn answer(&self, family: Family, proxy: ProxyHealth) -> (u16, String) {
         let Key { namespace, name } = &self.service;
-        let (count, healthy) = (self.count(family), proxy == ProxyHealth::Healthy);
+        let count = self.count(family);
+        let healthy = proxy == ProxyHealth::Healthy;
         let body = format!(
             "{{\"service\":{{\"namespace\":\"{namespace}\",\"name\":\"{name}\"}},\
              \"localEndpoints\":{count},\"serviceProxyHealthy\":{healthy}}}"

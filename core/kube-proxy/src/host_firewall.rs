@@ -106,7 +106,8 @@ impl FilterChain {
 /// Reads the output of `iptables -S CHAIN`: whether the policy is `DROP`, and the rules. The names
 /// of this instance's links begin with `links`.
 pub fn parse_iptables_chain(listing: &str, links: &str) -> (bool, Vec<FilterRule>) {
-    let (mut drops, mut rules) = (false, Vec::new());
+    let mut drops = false;
+    let mut rules = Vec::new();
     for line in listing.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {

@@ -127,7 +127,8 @@ impl HostPorts {
             let new = all.iter().filter(|(key, value)| other.get(key) != Some(value));
             new.map(|(key, value)| (*key, value.clone())).collect()
         };
-        let (remove, add) = (without(&before, &after), without(&after, &before));
+        let remove = without(&before, &after);
+        let add = without(&after, &before);
         Delta { remove, chains: Vec::new(), add }
     }
 

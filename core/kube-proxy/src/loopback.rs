@@ -272,7 +272,8 @@ mod tests {
             "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
         let mut services = Services::default();
         services.apply(Change::Put(gateway.to_string().into(), 1));
-        let (local, at) = ("127.0.0.1".parse().ok(), |text: &str| text.parse().unwrap());
+        let local = "127.0.0.1".parse().ok();
+        let at = |text: &str| text.parse().unwrap();
         let own = at("127.0.0.1:8080");
         assert_eq!(services.published(local), [(80, own), (8080, own)].into());
         assert_eq!(services.published(None)[&80], at("192.0.2.1:8080"));

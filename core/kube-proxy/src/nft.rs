@@ -445,7 +445,8 @@ impl Display for Chain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "chain {} {{", self.name)?;
         if let Some((purpose, hook, priority)) = self.base {
-            let (purpose, hook) = (purpose.name(), hook.row().1);
+            let purpose = purpose.name();
+            let hook = hook.row().1;
             writeln!(f, "  type {purpose} hook {hook} priority {priority}")?;
         }
         self.rules.iter().try_for_each(|rule| writeln!(f, "  {}", show_rule(rule)))?;

@@ -121,7 +121,8 @@ fn decode(bytes: &[u8]) -> Result<(String, Node), serde_json::Error> {
         metadata.annotations.unwrap_or_default();
     let key = key.and_then(|key| key.parse().ok());
     let parse = |list: String| list.split(',').filter_map(|ip| ip.parse().ok()).collect();
-    let (external, routers) = (parse(external), parse(routers));
+    let external = parse(external);
+    let routers = parse(routers);
     let kubelet_port = status.daemon_endpoints["kubeletEndpoint"]["Port"].as_u64();
     let kubelet_port = kubelet_port.and_then(|port| port.try_into().ok()).unwrap_or_default();
 

@@ -393,8 +393,13 @@ impl PortPlan<'_> {
 
     fn pick(&self, frontend: Frontend, policy: Policy) -> Pick {
         let backends = self.backends(policy);
-        let (family, affinity) = (self.family, self.service.affinity);
-        Pick { family, frontend, policy: Local::from(policy), count: count(backends), affinity }
+        Pick {
+            family: self.family,
+            frontend,
+            policy: Local::from(policy),
+            count: count(backends),
+            affinity: self.service.affinity,
+        }
     }
 
     fn backends(&self, policy: Policy) -> &[Backend] {
@@ -413,7 +418,8 @@ impl PortPlan<'_> {
     }
 
     fn internal(&self, cluster_ip: IpAddr, plan: &mut ServicePlan) {
-        let (policy, port) = (self.service.internal_policy, self.port.port);
+        let policy = self.service.internal_policy;
+        let port = self.port.port;
         let key = self.key(cluster_ip, port);
         if let Some(value) = self.no_endpoints_verdict(policy) {
             return plan.put(self.family, Role::NoEndpoints, key, value);

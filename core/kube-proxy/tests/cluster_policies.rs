@@ -188,7 +188,8 @@ impl Fixture {
             Some(pod) => *pod.addresses.first().unwrap(),
             None => word.parse().expect(word),
         };
-        let (from, to) = (at(words[0]), at(words[1]));
+        let from = at(words[0]);
+        let to = at(words[1]);
         let tried = words[2..].iter().map(|word| {
             let (protocol, port) = port(word);
             let connection = Connection { from, to, protocol, port };
@@ -225,7 +226,8 @@ fn show(delta: &Delta) -> String {
 }
 
 fn run(script: &str) -> String {
-    let (mut world, mut out) = (Fixture::default(), String::new());
+    let mut world = Fixture::default();
+    let mut out = String::new();
     for step in script.split("\n\n") {
         let lines: Vec<&str> = step.lines().filter(|line| !line.starts_with("=>")).collect();
         let is_question = |line: &&str| line.starts_with("try ") || *line == "table";

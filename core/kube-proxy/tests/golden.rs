@@ -40,8 +40,9 @@ impl Fixture {
 
     fn line(&mut self, line: &str) {
         let mut words = line.splitn(3, ' ');
-        let (verb, name, rest) =
-            (words.next().unwrap(), words.next().unwrap_or_default(), words.next());
+        let verb = words.next().unwrap();
+        let name = words.next().unwrap_or_default();
+        let rest = words.next();
         let rest = rest.unwrap_or_default();
         let (namespace, short) = name.split_once('/').unwrap_or(("a", name));
         let mut metadata = json!({"namespace": namespace, "name": short});

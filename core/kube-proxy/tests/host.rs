@@ -24,7 +24,8 @@ fn incremental_table_summary_equals_the_full_summary() {
             r#"[{{"hostPort":{port},"containerPort":80,"protocol":"tcp","hostIP":""}}]"#
         ))
     };
-    let (mut ports, mut changed) = (HostPorts::default(), TableSummary::default());
+    let mut ports = HostPorts::default();
+    let mut changed = TableSummary::default();
     changed.apply(&ports.everything("kn0"));
     let empty = changed.clone();
     changed.apply(&ports.add("a", &port(1), &[[10, 0, 0, 1].into()]));
@@ -72,9 +73,11 @@ fn accept_rules_are_inserted_just_before_the_default_verdict() {
         format!("{:?}", FilterChain::Forward.edits(&rules, drops, presence))
     };
     let add = |lines: &[&str]| edits(lines, Presence::Present);
-    let (drop, docker) = ("-P FORWARD DROP", "-A FORWARD -j DOCKER-USER");
+    let drop = "-P FORWARD DROP";
+    let docker = "-A FORWARD -j DOCKER-USER";
     let own = ["-A FORWARD -i kn0+ -j ACCEPT", "-A FORWARD -o kn0+ -j ACCEPT"];
-    let (other, reject) = ("-A FORWARD -i kn1+ -j ACCEPT", "-A FORWARD -j REJECT --reject-with x");
+    let other = "-A FORWARD -i kn1+ -j ACCEPT";
+    let reject = "-A FORWARD -j REJECT --reject-with x";
     assert_eq!(add(&["-P FORWARD ACCEPT", docker]), "[]");
     assert_eq!(add(&[drop, docker, other]), "[Insert(2, FromPods), Insert(2, ToPods)]");
     assert_eq!(add(&[drop, own[0], docker, own[1]]), "[]");

@@ -27,7 +27,8 @@ fn services(ports: usize, external_ips: usize, endpoints: usize) -> Services {
 
 #[test]
 fn oversized_service_keeps_only_its_cluster_ip_until_it_shrinks() {
-    let (key, mut rules) = (Key::new("a", "s"), Rules::default());
+    let key = Key::new("a", "s");
+    let mut rules = Rules::default();
     let mut elements = |services: &Services| {
         rules.plan(services, [&key]);
         rules.everything().add.len()

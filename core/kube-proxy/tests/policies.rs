@@ -190,7 +190,8 @@ fn connection_verdicts_follow_network_policy_semantics() {
         line(&mut policies, said);
     }
     policies.plan();
-    let (tcp, udp) = (Protocol::Tcp, Protocol::Udp);
+    let tcp = Protocol::Tcp;
+    let udp = Protocol::Udp;
     for (from, to, protocol, port, ingress, egress) in [
         ("10.42.1.7", "10.42.0.5", tcp, 8080, Access::Allowed, Access::NotIsolated),
         ("10.42.1.7", "10.42.0.5", tcp, 8081, Access::Denied, Access::NotIsolated),

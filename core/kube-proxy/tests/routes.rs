@@ -50,7 +50,8 @@ fn answer(table: &NodeTable, links: &[Cidr]) -> String {
     }
     for peer in plan.peers.iter().flatten() {
         let allowed: Vec<String> = peer.allowed.iter().map(ToString::to_string).collect();
-        let (key, allowed) = (char::from(peer.key.0[0]), allowed.join(" "));
+        let key = char::from(peer.key.0[0]);
+        let allowed = allowed.join(" ");
         let nat = if peer.is_across_nat { " across NAT" } else { "" };
         writeln!(text, "=> peer {key} at {}{nat} has {allowed}", peer.endpoint).unwrap();
     }
@@ -64,7 +65,8 @@ fn answer(table: &NodeTable, links: &[Cidr]) -> String {
 fn node_routes_match_the_golden_script() {
     let path = test_path!("routes.txt");
     let script = fs::read_to_string(&path).unwrap();
-    let (mut table, mut links) = (NodeTable::default(), Vec::new());
+    let mut table = NodeTable::default();
+    let mut links = Vec::new();
     let mut told = String::new();
     for step in script.split("\n\n") {
         let lines = step.lines().filter(|line| !line.starts_with("=> ") && !line.is_empty());

@@ -176,7 +176,8 @@ impl ClientConfig {
     }
 
     fn of_pod(host: &dyn Host, context: Context, overrides: &Overrides) -> Result<Self, Error> {
-        let (mut cluster, mut user) = (overrides.cluster.clone(), overrides.user.clone());
+        let mut cluster = overrides.cluster.clone();
+        let mut user = overrides.user.clone();
         cluster.server = service_url(host).unwrap_or_default();
         let ca = format!("{SERVICE_ACCOUNT}/ca.crt");
         let has_trust = cluster.insecure_skip_tls_verify

@@ -117,7 +117,8 @@ impl Plugin {
 
     /// The error for an exit code other than 0; `None` stands for a signal.
     pub fn failure(&self, code: Option<i32>) -> CredentialError {
-        let (command, code) = (&self.exec.command, code.unwrap_or(-1));
+        let command = &self.exec.command;
+        let code = code.unwrap_or(-1);
         CredentialError::Failed(format!("exec: executable {command} failed with exit code {code}"))
     }
 

@@ -61,9 +61,11 @@ fn decode(tree: &Value, unreadable: &mut Vec<Unreadable>) -> Result<Config, Stri
     }
     let mut kept = json!({"current-context": as_name(&tree["current-context"])});
     for section in SECTIONS {
-        let (mut names, mut entries) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut entries = Vec::new();
         for entry in tree[section].as_array().into_iter().flatten().filter(|it| it.is_object()) {
-            let (entry, name) = (with_string_names(entry.clone()), as_name(&entry["name"]));
+            let name = as_name(&entry["name"]);
+            let entry = with_string_names(entry.clone());
             if names.contains(&name) {
                 continue;
             }
@@ -127,7 +129,8 @@ fn prefer_data(field: &str, file: &mut String, data: &[u8]) -> Option<String> {
 }
 
 fn repair_cluster(cluster: &mut Cluster) -> Vec<String> {
-    let (file, data) = (&mut cluster.certificate_authority, &cluster.certificate_authority_data);
+    let file = &mut cluster.certificate_authority;
+    let data = &cluster.certificate_authority_data;
     let mut warnings = Vec::from_iter(prefer_data("certificate-authority", file, data));
     if (!file.is_empty() || !data.is_empty()) && cluster.insecure_skip_tls_verify {
         cluster.insecure_skip_tls_verify = false;

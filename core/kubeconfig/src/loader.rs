@@ -81,7 +81,8 @@ impl Sources {
     }
 
     fn merge(&self, host: &dyn Host, decode: Decode<'_>) -> Result<Config, Error> {
-        let (mut merged, mut errors) = (Config::default(), Vec::new());
+        let mut merged = Config::default();
+        let mut errors = Vec::new();
         for file in self.files() {
             match load_file(host, file, decode) {
                 Ok(config) => merged.add(config),

@@ -74,7 +74,8 @@ impl PluginPolicy {
 }
 
 fn check_entry((index, command): (usize, &String)) -> Result<(), String> {
-    let (cleaned, number) = (path::clean(command), index + 1);
+    let cleaned = path::clean(command);
+    let number = index + 1;
     if command.is_empty() {
         Err(format!("misconfigured credential plugin allowlist: empty allowlist entry #{number}"))
     } else if cleaned != *command {

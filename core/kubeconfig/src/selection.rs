@@ -45,7 +45,8 @@ impl Selection {
             true => Ok(()),
             false => Err(Error::Other(format!("{what} {flag:?} does not exist"))),
         };
-        let (context, names) = (&overrides.current_context, &overrides.context);
+        let context = &overrides.current_context;
+        let names = &overrides.context;
         required(&names.user, "auth info", config.users.contains_key(&names.user))?;
         required(context, "context", config.contexts.contains_key(context))?;
         required(&names.cluster, "cluster", config.clusters.contains_key(&names.cluster))?;

@@ -47,7 +47,8 @@ impl Check<'_> {
         if !file.is_empty()
             && let Err(error) = self.host.kind(file)
         {
-            let (name, why) = (self.name, error.reading(file));
+            let name = self.name;
+            let why = error.reading(file);
             self.problems.push(format!("unable to read {what} {file} for {name} due to {why}"));
         }
     }
@@ -58,7 +59,8 @@ impl Check<'_> {
             _ => "no server found for cluster \"{}\"",
         };
         self.refuse(cluster.server.is_empty(), no_server);
-        let (url, name) = (&cluster.proxy_url, self.name);
+        let url = &cluster.proxy_url;
+        let name = self.name;
         if let Some(scheme) = cluster.unsupported_proxy_scheme() {
             let url = url.rsplit_once('@').map_or(url.clone(), |(_, host)| format!("***@{host}"));
             self.problems.push(format!(

@@ -23,7 +23,8 @@ fn pod() -> MemoryHost {
 #[test]
 fn in_cluster_config_is_used_unless_a_server_is_given() {
     assert_eq!(in_cluster(&MemoryHost::default()), Err(Error::Empty));
-    let (host, empty) = (pod(), Config::default());
+    let host = pod();
+    let empty = Config::default();
     let mut flags = Overrides { default_server: "http://default".into(), ..Overrides::default() };
     flags.user.impersonate = "ada".into();
     let own = resolve(&host, &empty, &flags).unwrap();
@@ -119,7 +120,8 @@ fn written_files_merge_to_the_wanted_configuration() {
     let files = ["a", "b", "c"];
     let sources = Sources::List(files.map(String::from).to_vec());
     knarr_test_runner::seeds::for_each(200, |seed| {
-        let (mut random, mut host) = (Random(seed), MemoryHost::default());
+        let mut random = Random(seed);
+        let mut host = MemoryHost::default();
         for file in files.into_iter().filter(|_| random.below(3) > 0) {
             let users = json!({"users": [{"name": file, "user": {"token": "old"}}]});
             host.write(file, users.to_string());

@@ -72,7 +72,8 @@ pub fn is_overdue(flags: &Invocation<'_>, pod: &Value, now: Timestamp) -> bool {
 fn verdict(flags: &Invocation<'_>, pod: &Value, find: FindDaemonSet<'_>) -> Verdict {
     let owner = items(pod, "/metadata/ownerReferences").find(|it| it["controller"] == true);
     let daemon_set = owner.filter(|it| it["kind"] == "DaemonSet" && it["apiVersion"] == "apps/v1");
-    let (is_live, mut note) = (!is_finished(pod), None);
+    let is_live = !is_finished(pod);
+    let mut note = None;
     if let Some(owner) = daemon_set.filter(|_| is_live) {
         match find(text(pod, "/metadata/namespace"), text(owner, "/name")) {
             Err(error) if error.is_not_found() && flags.is_on("force") => note = Some(error.text()),

@@ -101,7 +101,8 @@ fn container_names(pod: &Value) -> Vec<String> {
 pub fn container<'a>(pod: &'a Value, wanted: &str, notes: &mut Vec<String>) -> Result<&'a Value> {
     let annotated = pod["metadata"]["annotations"][DEFAULT_CONTAINER].as_str();
     let wanted = if wanted.is_empty() { annotated.unwrap_or_default() } else { wanted };
-    let (own, all) = (name(pod), container_names(pod));
+    let own = name(pod);
+    let all = container_names(pod);
     if !wanted.is_empty() {
         return containers(pod).find(|it| it["name"] == wanted).ok_or_else(|| {
             format!("container {wanted} is not valid for pod {own} out of: {}", all.join(", "))

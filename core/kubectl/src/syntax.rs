@@ -22,7 +22,8 @@ pub(crate) struct Changes {
 impl Changes {
     /// Parses the changes. `what` names the entries in error messages.
     pub(crate) fn parse(args: &[String], what: &str) -> Result<Self> {
-        let (mut changes, mut invalid) = (Self::default(), Vec::new());
+        let mut changes = Self::default();
+        let mut invalid = Vec::new();
         for arg in args {
             match (arg.split_once('='), arg.strip_suffix('-')) {
                 (Some((key, value)), _) if !key.is_empty() => {
@@ -110,7 +111,8 @@ pub(crate) fn selector_object(spec: &str) -> Result<Value> {
     let is_equality = |key: &str| {
         spec.split(',').any(|part| part.split_once('=').is_some_and(|it| it.0.trim() == key))
     };
-    let (mut labels, mut expressions) = (Map::new(), Vec::new());
+    let mut labels = Map::new();
+    let mut expressions = Vec::new();
     for requirement in elements(&selector.requirements()) {
         let key = text(requirement, "/key");
         let mut values: Vec<&str> =

@@ -48,7 +48,8 @@ pub(crate) fn type_of(schema: &Schema, object: &Value) -> Option<TypeId> {
 
 /// The object as it comes out of upstream's Go structs, without unknown and empty fields.
 pub fn typed(schema: &Schema, object: &Value) -> Result<Value> {
-    let (version, kind) = (text(object, "/apiVersion"), text(object, "/kind"));
+    let version = text(object, "/apiVersion");
+    let kind = text(object, "/kind");
     let id = type_of(schema, object).ok_or_else(|| {
         format!(
             "no kind {kind:?} is registered for version {version:?} in scheme \

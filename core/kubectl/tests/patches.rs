@@ -46,7 +46,8 @@ fn two_way_patch_turns_the_old_object_into_the_new_one() {
     let id = schema.kind_type("", "v1", "Pod").unwrap();
     seeds::for_each(500, |seed| {
         let mut random = Random(seed);
-        let (mut old, new) = (pod(&mut random), pod(&mut random));
+        let mut old = pod(&mut random);
+        let new = pod(&mut random);
         let rules = MergeRules::builtin(&schema, &old).unwrap();
         assert_eq!(strategic_two_way(rules, &old, &old), Ok(json!({})));
         let patch = strategic_two_way(rules, &old, &new).unwrap();
@@ -63,7 +64,8 @@ fn three_way_patch_removes_only_previously_applied_fields() {
     let id = schema.kind_type("", "v1", "Pod").unwrap();
     seeds::for_each(500, |seed| {
         let mut random = Random(seed);
-        let (applied, wanted) = (pod(&mut random), pod(&mut random));
+        let applied = pod(&mut random);
+        let wanted = pod(&mut random);
         // Others have added to the applied object.
         let mut live = applied.clone();
         live["metadata"]["labels"]["other"] = "v".into();
@@ -96,7 +98,8 @@ fn only_a_field_changed_on_both_sides_conflicts() {
         let container = json!({"name": "a", "image": image, "workingDir": dir});
         json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [container]}})
     };
-    let (applied, wanted) = (pod("1", "/"), pod("2", "/"));
+    let applied = pod("1", "/");
+    let wanted = pod("2", "/");
     let rules = MergeRules::builtin(&schema, &applied).unwrap();
     let patch =
         |live: Value| strategic_three_way(rules, [&applied, &wanted, &live], Conflicts::Refuse);
@@ -122,7 +125,8 @@ fn merge_keys_come_from_openapi_if_strategic_patch_is_accepted() {
     });
     let version = "example.org/v1";
     let boat = |crew: Value| json!({"apiVersion": version, "kind": "Boat", "spec": {"crew": crew}});
-    let (old, new) = (boat(json!([{"id": 1}])), boat(json!([])));
+    let old = boat(json!([{"id": 1}]));
+    let new = boat(json!([]));
     assert!(MergeRules::from_openapi(&document, &old).is_none());
     document["paths"]["/boats/{name}"]["patch"]["requestBody"] =
         json!({"content": {"application/strategic-merge-patch+json": {}}});
@@ -141,7 +145,8 @@ fn apply_takes_linear_time_in_the_length_of_lists() {
         let spec = json!({"containers": [{"name": "a", "env": env}]});
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
     };
-    let (old, new) = (pod(0..COUNT, "value"), pod(COUNT / 2..COUNT * 3 / 2, "other"));
+    let old = pod(0..COUNT, "value");
+    let new = pod(COUNT / 2..COUNT * 3 / 2, "other");
     let schema = Schema::builtin();
     let rules = MergeRules::builtin(&schema, &old).unwrap();
     let patch = strategic_three_way(rules, [&old, &new, &old], Conflicts::Refuse).unwrap();

@@ -5,7 +5,8 @@ use knarr_kubectl_core::cli::{Action, Table, dispatch};
 use knarr_kubectl_core::proxy::{Route, Router};
 
 fn router(line: &str) -> Router {
-    let (host, args) = (MemoryHost::default(), Vec::from_iter(line.split(' ').map(String::from)));
+    let host = MemoryHost::default();
+    let args = Vec::from_iter(line.split(' ').map(String::from));
     let table = Table::new(&host);
     let Ok(Action::Run(flags)) = dispatch(&table, &host, &args, &mut Vec::new()) else {
         panic!("{line}")

@@ -69,8 +69,11 @@ fn machine() -> MemoryHost {
 }
 
 fn play(script: &str) -> String {
-    let (mut host, mut objects, mut mapper) = (machine(), Vec::new(), Mapper::default());
-    let (table, schema) = (Table::new(&host), Schema::builtin());
+    let mut host = machine();
+    let mut objects = Vec::new();
+    let mut mapper = Mapper::default();
+    let table = Table::new(&host);
+    let schema = Schema::builtin();
     let lists: Vec<Value> = serde_json::from_str(include_str!("discovery.json")).unwrap();
     lists.iter().for_each(|list| mapper.add_list(list));
     let mut played = String::new();
@@ -107,7 +110,8 @@ fn play(script: &str) -> String {
 
 /// Splits at spaces outside single quotes. `""` is the empty argument.
 fn split(line: &str) -> Vec<String> {
-    let (mut words, mut is_quoted) = (vec![String::new()], false);
+    let mut words = vec![String::new()];
+    let mut is_quoted = false;
     for c in line.chars() {
         match c {
             '\'' => is_quoted = !is_quoted,
@@ -149,7 +153,8 @@ struct Run<'a> {
 
 impl Fixture<'_> {
     fn run(self, table: &Table, line: &str) -> Output {
-        let (mut args, mut output) = (split(line), Output::default());
+        let mut args = split(line);
+        let mut output = Output::default();
         if args[0] == "run" {
             args.insert(1, "--dry-run=client".into());
         }
@@ -203,7 +208,8 @@ impl<'a> Run<'a> {
     }
 
     fn read(&self, no_name: NoName, output: &mut Output) -> Result<()> {
-        let (mapper, manifests) = (self.world.mapper, self.manifests()?);
+        let mapper = self.world.mapper;
+        let manifests = self.manifests()?;
         let query = Query::new(self.flags, &self.flags.args, &self.namespace.name, no_name);
         let paths: Result<Vec<String>> = match query.targets(mapper, &mut output.err)? {
             Targets::Files => manifests
@@ -242,7 +248,8 @@ impl<'a> Run<'a> {
     }
 
     fn generate(&self, output: &mut Output) -> Result<()> {
-        let (flags, Fixture { host, schema, mapper, .. }) = (self.flags, self.world);
+        let flags = self.flags;
+        let Fixture { host, schema, mapper, .. } = self.world;
         let generator = Generator { flags, host, schema, namespace: &self.namespace, seed: 0 };
         let object = match flags.command.name() {
             "expose" => generator.expose(self.named(&flags.args)?.1)?,
@@ -260,8 +267,14 @@ impl<'a> Run<'a> {
     }
 
     fn edit(&self, output: &mut Output) -> Result<()> {
-        let (namespace, now) = (self.namespace.name.as_str(), Default::default());
-        let mut edit = Edit::parse(self.flags, Circumstances { namespace, now, stdin: "" })?;
+        let mut edit = Edit::parse(
+            self.flags,
+            Circumstances {
+                namespace: self.namespace.name.as_str(),
+                now: Default::default(),
+                stdin: "",
+            },
+        )?;
         if self.flags.has("from") {
             edit.add_env_from(self.source()?, &mut output.err)?;
         }
@@ -315,7 +328,8 @@ impl<'a> Run<'a> {
     }
 
     fn config(&self, output: &mut Output) -> Result<()> {
-        let (flags, host) = (self.flags, self.world.host);
+        let flags = self.flags;
+        let host = self.world.host;
         if flags.command.name() == "view" {
             output.out.push(config::view(flags, host)?.to_string());
             return Ok(());

@@ -123,7 +123,8 @@ impl Node {
         let shortage = self.manager.synchronize(&self.observed, self.now);
         let held = self.manager.conditions(self.now);
         for condition in node_conditions(&held).iter().filter(|condition| condition.holds) {
-            let (name, reason) = (condition.name, condition.reason);
+            let name = condition.name;
+            let reason = condition.reason;
             writeln!(out, "{name} {reason}: {}", condition.message).unwrap();
         }
         for class in ["BestEffort", "Burstable", "Critical"] {
@@ -149,7 +150,8 @@ impl Node {
             return "evicts nobody\n".to_owned();
         };
         let name = victim.candidate.pod.metadata.name.clone().unwrap();
-        let (message, grace) = (victim.eviction.message.trim(), victim.eviction.grace_seconds);
+        let message = victim.eviction.message.trim();
+        let grace = victim.eviction.grace_seconds;
         let mut out = format!("evicts {name} within {grace}s: {message}\n");
         for (key, value) in victim.annotations.iter().filter(|(_, value)| !value.is_empty()) {
             writeln!(out, "  {key}={value}").unwrap();

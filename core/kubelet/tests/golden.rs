@@ -79,8 +79,15 @@ impl Fixture {
             Allowlist::default().reject(&knarr_json_core::from_value(pod.clone()).unwrap());
         let node_addresses = vec!["192.0.2.1".to_owned()];
         let observed = Observed { node_addresses, rejection, ..Observed::default() };
-        let (memory, last, told) = (Memory::default(), Decision::default(), Vec::new());
-        Fixture { pod, now: 0, observed, memory, heard: Vec::new(), last, told }
+        Fixture {
+            pod,
+            now: 0,
+            observed,
+            memory: Memory::default(),
+            heard: Vec::new(),
+            last: Decision::default(),
+            told: Vec::new(),
+        }
     }
 
     fn container(&mut self, id: &str) -> &mut ContainerStatus {
@@ -103,7 +110,9 @@ impl Fixture {
             ["do", "first"] => self.execute(self.last.actions[0].clone()),
             ["image" | "pulled" | "unpulled" | "spec", ..] => self.change_image(&words),
             ["failure", name, reason, times, ..] => {
-                let (reason, message, at) = (failure_reason(reason), rest(4), time(self.now));
+                let reason = failure_reason(reason);
+                let message = rest(4);
+                let at = time(self.now);
                 let failure = Failure { reason, message, at, times: times.parse().unwrap() };
                 // A bar stands for a space in a name.
                 let name = name.trim_matches('"').replace('|', " ");
@@ -136,7 +145,8 @@ impl Fixture {
             ["said", id, ..] => self.container(id).message = rest(2),
             ["preempted"] => self.observed.preempted = true,
             ["evicted", cause, grace, ..] => {
-                let (cause, grace_seconds) = (self::cause(cause), grace.parse().unwrap());
+                let cause = self::cause(cause);
+                let grace_seconds = grace.parse().unwrap();
                 let message = rest(3);
                 self.observed.eviction = Some(Eviction { message, grace_seconds, cause });
             }
@@ -199,7 +209,8 @@ impl Fixture {
             }
             ["pending"] => self.observed.pending_resize = None,
             ["pending", ..] => {
-                let (message, since) = (words[1..].join(" "), time(self.now));
+                let message = words[1..].join(" ");
+                let since = time(self.now);
                 let wanted = Allocation::of(&pod());
                 let reason = match message.contains("infeasible") {
                     true => PendingReason::Infeasible,
@@ -258,7 +269,8 @@ impl Fixture {
                 (pull.outcome, pull.failures) = (PullOutcome::Done, 0);
             }
             ["unpulled", image, ..] => {
-                let (at, error) = (time(self.now), rest(2));
+                let at = time(self.now);
+                let error = rest(2);
                 let pull = self.observed.pulls.get_mut(image).unwrap();
                 (pull.outcome, pull.error) = (PullOutcome::Failed(at), error);
                 pull.failures += 1;
@@ -458,7 +470,8 @@ fn state(state: &Value) -> String {
             format!("ended {} {}", inner["exitCode"], text("reason"))
         }
         _ => {
-            let (from, to) = (since(&inner["startedAt"]), since(&inner["finishedAt"]));
+            let from = since(&inner["startedAt"]);
+            let to = since(&inner["finishedAt"]);
             let ended = format!("ended {} {} {from}s-{to}s", inner["exitCode"], text("reason"));
             format!("{ended} {}", text("message")).trim().to_owned()
         }

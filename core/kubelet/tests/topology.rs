@@ -80,7 +80,8 @@ impl Machine {
         if let Err(refused) = topology.admit(pod, &mut [devices, cpus, memory]) {
             return format!("{}: {}", refused.reason, refused.message);
         }
-        let (uid, mut told) = (pod.metadata.uid.as_deref().unwrap(), String::new());
+        let uid = pod.metadata.uid.as_deref().unwrap();
+        let mut told = String::new();
         for container in &pod.spec.as_ref().unwrap().containers {
             let own = cpus.of_container(uid, &container.name).map(cpu_list).unwrap_or_default();
             let nodes = memory.numa_nodes(uid, &container.name);

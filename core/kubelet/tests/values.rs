@@ -413,7 +413,8 @@ fn cpu_shares_quota_and_oom_score_are_clamped() {
 
 #[test]
 fn container_without_limits_inherits_pod_level_limits() {
-    let (cpu, memory) = ("500m", "256Mi");
+    let cpu = "500m";
+    let memory = "256Mi";
     let limited = json!({"cpu": "200m", "memory": "64Mi"});
     let containers = json!([{"name": "a"}, {"name": "b", "resources": {"limits": limited,
         "requests": limited}}]);
@@ -481,7 +482,8 @@ fn unknown_volume_or_escaping_sub_path_is_rejected() {
 
 /// A container's only mount, or the error.
 fn mounted(volume: Value, mount: Value) -> Result<cri::Mount, String> {
-    let (mut volume, mut mount) = (volume, mount);
+    let mut volume = volume;
+    let mut mount = mount;
     (volume["name"], mount["name"], mount["mountPath"]) = (json!("v"), json!("v"), json!("/data"));
     let spec = json!({"containers": [{"name": "c", "volumeMounts": [mount]}], "volumes": [volume]});
     let pod = pod(spec, "BestEffort");
@@ -731,14 +733,12 @@ fn probes_and_hooks_resolve_named_ports_and_defaults() {
     let none = json!([{"name": "accept", "value": ""}, {"name": "User-Agent", "value": "u"}]);
     let own = json!({"port": 1, "host": "h", "scheme": "HTTPS", "path": "/p", "httpHeaders": none});
     let scheme = Scheme::Https;
-    let (host, path) = ("h".to_owned(), "/p".to_owned());
     let headers = vec![header("User-Agent", "u"), header("Connection", "close")];
-    let wanted = HttpGet { scheme, host, port: 1, path, headers };
+    let wanted = HttpGet { scheme, host: "h".to_owned(), port: 1, path: "/p".to_owned(), headers };
     assert_eq!(probe(json!({"httpGet": own})), Ok((Check::Http(wanted), 1)));
     let tcp = Check::Tcp { host: "10.0.0.1".to_owned(), port: 9 };
     assert_eq!(probe(json!({"tcpSocket": {"port": 9}})), Ok((tcp, 1)));
-    let (host, service) = ("10.0.0.1".to_owned(), "s".to_owned());
-    let grpc = Check::Grpc { host, port: 9, service };
+    let grpc = Check::Grpc { host: "10.0.0.1".to_owned(), port: 9, service: "s".to_owned() };
     assert_eq!(probe(json!({"grpc": {"port": 9, "service": "s"}})), Ok((grpc, 1)));
     let missing = probe(json!({"tcpSocket": {"port": "none"}})).unwrap_err();
     assert_eq!(missing.message, "couldn't find port: \"none\"");

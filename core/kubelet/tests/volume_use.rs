@@ -46,7 +46,8 @@ fn unused_volumes_are_not_set_up_even_for_a_file_key_ref() {
     let pod = pod(json!({"volumes": [{"name": "env", "emptyDir": {}}, {"name": "s", "secret": {}},
             {"name": "d", "csi": {"driver": "d"}}],
         "containers": [{"name": "c", "env": [{"name": "K", "valueFrom": {"fileKeyRef": key}}]}]}));
-    let (sources, downward) = (Sources::default(), DownwardContext::default());
+    let sources = Sources::default();
+    let downward = DownwardContext::default();
     assert_eq!(contents(&pod, &sources, &downward), Ok(Vec::new()));
     assert!(csi_volumes(&pod, &sources).is_empty());
     let error = environment(&pod, &containers(&pod).next().unwrap(), &sources, &downward)
@@ -62,8 +63,13 @@ fn present_image_volume_gets_a_pulled_event_about_the_pod() {
         "containers": list}));
     let container = containers(&pod).next().unwrap();
     let events = |pulled: &str| {
-        let (name, outcome) = ("v".into(), PullOutcome::Done);
-        let pull = Pull { name, attempt: 0, outcome, failures: 0, error: String::new() };
+        let pull = Pull {
+            name: "v".into(),
+            attempt: 0,
+            outcome: PullOutcome::Done,
+            failures: 0,
+            error: String::new(),
+        };
         already_present(&pod, &container, 0, &[(pulled.into(), pull)].into())
     };
     assert_eq!(events("app"), [present("data")]);

@@ -185,7 +185,8 @@ impl Target {
         };
         let loader = self.loader.enter(cx, path).map_err(|error| quoted("loader.New", error))?;
         let result = self.load_child(cx, loader, path).and_then(|component| {
-            let (root, kind) = (&component.loader.root, &component.fields.kind);
+            let root = &component.loader.root;
+            let kind = &component.fields.kind;
             if !component.fields.is_component() {
                 fail!("expected kind 'Component' for path '{root}' but got '{kind}'");
             }

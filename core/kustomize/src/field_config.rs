@@ -123,7 +123,8 @@ impl TransformerConfig {
         for (is_indented, words) in table_rows(include_str!("../data/field_specs.txt")) {
             if is_indented {
                 let Gvk { group, version, kind } = parse_gvk(words[0]);
-                let (path, create) = (words[1].into(), words.len() > 2);
+                let path = words[1].into();
+                let create = words.len() > 2;
                 config.push(section, FieldSpec { group, version, kind, path, create });
                 continue;
             }

@@ -60,7 +60,8 @@ impl FieldSpec {
     ) -> Result<()> {
         let steps = split(&self.path, '/')?;
         walk(&mut resource.node, &steps, leaf.filter(|_| self.create), visit).map_err(|error| {
-            let (path, id) = (&self.path, resource.unscoped_id());
+            let path = &self.path;
+            let id = resource.unscoped_id();
             error.prefixed(format!("considering field '{path}' of object {id}"))
         })
     }

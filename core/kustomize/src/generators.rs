@@ -70,7 +70,8 @@ records! {
 /// `namespace` is the default of its charts.
 pub(crate) fn from_fields(fields: &Kustomization, namespace: &str) -> Vec<(&'static str, Value)> {
     let with_options = |args: &GeneratorArgs| {
-        let (mut args, global) = (args.clone(), fields.generator_options.clone());
+        let mut args = args.clone();
+        let global = fields.generator_options.clone();
         let own = args.options;
         args.options = GeneratorOptions {
             labels: global.labels.into_iter().chain(own.labels).collect(),
@@ -110,7 +111,8 @@ fn generate(cx: &Context, loader: &Loader, kind: &str, args: &GeneratorArgs) -> 
         }
     }
     let mut resource = new_object(kind, name, namespace);
-    let (mut data, mut binary_data) = (StringMap::new(), StringMap::new());
+    let mut data = StringMap::new();
+    let mut binary_data = StringMap::new();
     for (key, value) in pairs {
         match core::str::from_utf8(&value) {
             _ if kind == "Secret" => data.insert(key, base64(&value)),

@@ -70,14 +70,16 @@ impl Gvk {
         let in_first = first.iter().rposition(|kind| kind.as_ref() == self.kind);
         let in_last = last.iter().rposition(|kind| kind.as_ref() == self.kind);
         let rank = in_last.map(|at| first.len() + 1 + at).or(in_first).unwrap_or(first.len());
-        let (group, version) = (or(&self.group, "~G"), or(&self.version, "~V"));
+        let group = or(&self.group, "~G");
+        let version = or(&self.version, "~V");
         (rank, format!("{group}_{version}_{}", or(&self.kind, "~K")))
     }
 }
 
 impl fmt::Display for Gvk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, version) = (or(&self.kind, "[noKind]"), or(&self.version, "[noVer]"));
+        let kind = or(&self.kind, "[noKind]");
+        let version = or(&self.version, "[noVer]");
         write!(f, "{kind}.{version}.{}", or(&self.group, "[noGrp]"))
     }
 }

@@ -72,7 +72,8 @@ impl Loader {
             }
         };
         if !is_within(&root, &checkout) {
-            let (path, checkout) = (go::quote(&path), go::quote(&checkout));
+            let path = go::quote(&path);
+            let checkout = go::quote(&checkout);
             fail!("{path} refers to directory outside of repo {checkout}");
         }
         let mut loader = self.with_root(root);

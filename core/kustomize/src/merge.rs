@@ -145,7 +145,8 @@ impl Walk<'_> {
             [take(target), take(patch_items), Vec::new()].map(|it| KeyedList::new(keys[0], it));
         for values in &identities {
             let identity = Vec::from_iter(keys.iter().copied().zip(values.iter().cloned()));
-            let (at, in_patch) = (target.position(&identity), patch.position(&identity));
+            let at = target.position(&identity);
+            let in_patch = patch.position(&identity);
             let outcome =
                 target.edit(at, |item| patch.edit(in_patch, |patch| walk.node(item, patch)));
             let item = match outcome? {

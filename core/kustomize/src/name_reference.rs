@@ -22,7 +22,8 @@ pub(crate) fn update_references(
     let resources = resources.all_mut();
     let objects = resources.iter().enumerate();
     let objects = Vec::from_iter(objects.map(|(at, resource)| Object::new(openapi, at, resource)));
-    let (mut by_old_name, mut by_original_namespace) = (Index::default(), Index::default());
+    let mut by_old_name = Index::default();
+    let mut by_original_namespace = Index::default();
     for object in &objects {
         object.previous.iter().for_each(|id| by_old_name.insert(&id.name, object));
         by_original_namespace.insert(object.original().effective_namespace(), object);
@@ -154,7 +155,8 @@ impl<'a> Referrer<'a> {
                     _ => self.set(node, &kinds),
                 });
                 result.map_err(|error| {
-                    let (path, id) = (&spec.path, &object.id);
+                    let path = &spec.path;
+                    let id = &object.id;
                     error.prefixed(format!("updating name reference in '{path}' field of '{id}'"))
                 })?;
             }

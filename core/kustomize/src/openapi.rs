@@ -181,7 +181,8 @@ impl Document {
 }
 
 fn kind_key(gvk: &Value) -> Option<String> {
-    let (version, kind) = (gvk["version"].as_str()?, gvk["kind"].as_str()?);
+    let version = gvk["version"].as_str()?;
+    let kind = gvk["kind"].as_str()?;
     Some(match gvk["group"].as_str() {
         None | Some("") => format!("{version}:{kind}"),
         Some(group) => format!("{group}/{version}:{kind}"),

@@ -41,8 +41,11 @@ impl Origin {
 
     /// The origin of a plugin that a field of the kustomization configures.
     pub fn of_built_in(&self, file_name: &str, kind: &str) -> Origin {
-        let (api_version, kind) = ("builtin".into(), kind.into());
-        self.join(file_name).of(PluginId { api_version, kind, ..PluginId::default() })
+        self.join(file_name).of(PluginId {
+            api_version: "builtin".into(),
+            kind: kind.into(),
+            ..PluginId::default()
+        })
     }
 
     /// The origin of a plugin that an object configures, if the object has one.

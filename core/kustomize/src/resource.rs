@@ -107,8 +107,10 @@ impl Resource {
             kind if self.name().is_empty() && !kind.ends_with("List") => "metadata.name",
             _ => return Ok(()),
         };
-        let (api_version, kind) = (self.api_version(), self.kind());
-        let (name, namespace) = (self.name(), self.namespace());
+        let api_version = self.api_version();
+        let kind = self.kind();
+        let name = self.name();
+        let namespace = self.namespace();
         let [labels, annotations] = [self.labels(), self.annotations()]
             .map(|map| go::list(map.iter().map(|(key, value)| format!("{key}:{value}"))));
         let has_none = [api_version, kind, name, namespace].concat().is_empty();

@@ -102,7 +102,9 @@ impl Vars {
         if self.0.is_empty() {
             return Ok(());
         }
-        let (all, mut sources, mut values) = (all.all_mut(), BTreeMap::new(), BTreeMap::new());
+        let all = all.all_mut();
+        let mut sources = BTreeMap::new();
+        let mut values = BTreeMap::new();
         for (at, resource) in all.iter().enumerate().rev() {
             sources.extend(resource.var_names.iter().map(|name| (name.clone(), at)));
         }
@@ -190,7 +192,8 @@ impl Expander<'_> {
         if !scalar.is_string() {
             return Ok(());
         }
-        let (mut out, mut tag) = (String::new(), Tag::Str);
+        let mut out = String::new();
+        let mut tag = Tag::Str;
         let mut rest = scalar.text.as_str();
         while let Some((before, after)) = rest.split_once('$') {
             out += before;

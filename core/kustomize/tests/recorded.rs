@@ -23,7 +23,8 @@ fn sections<'a>(text: &'a str, markers: &[&str]) -> Vec<(&'a str, String)> {
 /// Runs a case, and returns the recorded and the actual result.
 fn play(case: &str) -> (String, String) {
     let mut host = Memory::default();
-    let (mut expected, mut target) = (String::new(), "");
+    let mut expected = String::new();
+    let mut target = "";
     for (heading, text) in sections(case, &["--- file ", "--- run ", "--- std"]) {
         match Vec::from_iter(heading.split(' ')).as_slice() {
             ["file", path] => host.add(path, text.as_bytes()),
@@ -48,7 +49,8 @@ fn play(case: &str) -> (String, String) {
 
 #[test]
 fn builds_match_upstream() {
-    let (mut count, mut differences) = (0, String::new());
+    let mut count = 0;
+    let mut differences = String::new();
     for entry in fs::read_dir(test_path!("cases")).unwrap() {
         let text = fs::read_to_string(entry.unwrap().path()).unwrap();
         for (title, case) in sections(&text, &["=== "]) {

@@ -54,7 +54,8 @@ impl Duties {
             let known = |names: &[String]| -> Vec<Peer> {
                 names.iter().filter_map(|name| cluster.peer(name)).collect()
             };
-            let (before, after) = (&candidates[..place], &candidates[place + 1..]);
+            let before = &candidates[..place];
+            let after = &candidates[place + 1..];
             if !before.iter().any(answers) {
                 duties.addresses.insert(address);
             }

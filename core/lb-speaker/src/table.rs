@@ -41,7 +41,8 @@ impl<T: DeserializeOwned + PartialEq> Table<T> {
                 false
             }
             Change::Put(bytes, _) => {
-                let (name, new): (String, T) = (name(bytes)?, serde_json::from_slice(bytes)?);
+                let name: String = name(bytes)?;
+                let new: T = serde_json::from_slice(bytes)?;
                 self.stale.remove(&name);
                 let differs = self.rows.get(&name) != Some(&new);
                 self.rows.insert(name, new);

@@ -71,7 +71,8 @@ fn address_is_announced_three_times_and_again_after_a_conflict() {
     let times = [0, 0, 1, 2, 3].map(|at| told(&mut layer2, second * at));
     assert_eq!(times, [1, 0, 1, 1, 0]);
     assert_eq!(layer2.deadline(), None);
-    let (address, mac) = ("192.0.2.10".parse().unwrap(), [2, 0, 0, 0, 0, 7]);
+    let address = "192.0.2.10".parse().unwrap();
+    let mac = [2, 0, 0, 0, 0, 7];
     let claims = Layer2::announcements(address, mac);
     let told: Vec<_> = claims.iter().map(|claim| layer2.handle(claim, OWN)).collect();
     assert_eq!(told, [Some(Reaction::Claimed { address, mac }), None], "people are told once");

@@ -20,7 +20,8 @@ fn encode_message(kind: &[u8], body: &[u8]) -> Vec<u8> {
 }
 
 fn check(fresh: &Session, input: &[u8]) -> bool {
-    let (mut whole, mut pieces) = (fresh.clone(), fresh.clone());
+    let mut whole = fresh.clone();
+    let mut pieces = fresh.clone();
     let result = with_memory_limit(8192 + input.len(), || whole.receive(input, Time::ZERO));
     assert_eq!(input.chunks(7).try_for_each(|piece| pieces.receive(piece, Time::ZERO)), result);
     assert_eq!(whole.deadline(), pieces.deadline());

@@ -58,7 +58,8 @@ impl Fixture {
 
     fn line(&mut self, line: &str) {
         let mut words = line.splitn(3, ' ');
-        let (verb, name) = (words.next().unwrap(), words.next().unwrap_or_default());
+        let verb = words.next().unwrap();
+        let name = words.next().unwrap_or_default();
         let rest = words.next().unwrap_or_default();
         let yaml = |text: &str| -> Value { serde_saphyr::from_str(text).unwrap() };
         match verb {

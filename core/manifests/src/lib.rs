@@ -265,8 +265,8 @@ mod tests {
     #[test]
     fn server_with_an_older_file_does_not_prune_objects_of_another() {
         let (file, message) = Default::default();
-        let (server, state) = ("a".into(), State::Applied);
-        let mut status = Status { file, server, state, message, objects: vec![] };
+        let mut status =
+            Status { file, server: "a".into(), state: State::Applied, message, objects: vec![] };
         status.record(&object("v1", "Secret", "new"));
         status.server = "b".into();
         status.record(&object("v1", "Secret", "old"));

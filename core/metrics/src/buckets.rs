@@ -38,7 +38,8 @@ pub(crate) const POD_SCHEDULING: &[f64] = &exponential::<20>(0.01, 2.);
 pub(crate) const RUNTIME: &[f64] = &exponential::<14>(0.005, 2.5);
 
 const fn exponential<const N: usize>(first: f64, factor: f64) -> [f64; N] {
-    let (mut bounds, mut at) = ([first; N], 1);
+    let mut bounds = [first; N];
+    let mut at = 1;
     while at < N {
         bounds[at] = bounds[at - 1] * factor;
         at += 1;

@@ -134,7 +134,8 @@ impl Process {
     fn statusz(&self, of: Component, now: Timestamp) -> (String, Value) {
         let started = self.started.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
         let up = now.duration_since(self.started).as_secs().max(0);
-        let (binary, emulated) = (&kubernetes_version!()[1..], kubernetes_version!(short));
+        let binary = &kubernetes_version!()[1..];
+        let emulated = kubernetes_version!(short);
         let flagz = self.enabled().filter(|path| *path == "/flagz");
         let mut paths: Vec<&str> = of.paths.split(' ').chain(flagz).collect();
         paths.sort_unstable();

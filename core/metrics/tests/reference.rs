@@ -48,7 +48,8 @@ fn sources() -> Vec<(PathBuf, String)> {
 
 #[test]
 fn metrics_reference_is_up_to_date() {
-    let (file, text) = (root().join("docs/reference/metrics.md"), reference());
+    let file = root().join("docs/reference/metrics.md");
+    let text = reference();
     if std::env::var("KNARR_BLESS").is_ok_and(|value| value == "1") {
         return fs::write(file, text).unwrap();
     }

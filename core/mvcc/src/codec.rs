@@ -173,7 +173,8 @@ impl Item {
                 put_numbers(out, &[mark.revision.0, mark.wall_ms]);
             }
             Self::Past(event) => {
-                let (new, old) = (event.new.as_ref().map(Parts::of), event.old.as_ref());
+                let new = event.new.as_ref().map(Parts::of);
+                let old = event.old.as_ref();
                 put_past(out, event.revision, &event.key, new, old.map(Parts::of));
             }
             Self::Omitted(Omitted { prefix, first, last }) => {
@@ -540,7 +541,8 @@ impl<'a> Reader<'a> {
 
     /// Decodes a key-value directly into its final allocation.
     fn version(&mut self) -> Result<Version, CodecError> {
-        let (key, value) = (self.slice()?, self.slice()?);
+        let key = self.slice()?;
+        let value = self.slice()?;
         let numbers = [self.number()?, self.number()?, self.number()?, self.number()?];
         Ok(Version::from_parts(&Parts(key, value, numbers)))
     }

@@ -178,9 +178,18 @@ impl Keyspace {
 
 impl Default for History {
     fn default() -> Self {
-        let (changes, first, floor) = (VecDeque::new(), 1, Revision(0));
-        let (hold, readers) = (Revision(u64::MAX), Vec::new());
-        Self { changes, first, floor, hold, readers, bytes: 0, cached: 0, cached_bytes: 0 }
+        let floor = Revision(0);
+        let hold = Revision(u64::MAX);
+        Self {
+            changes: VecDeque::new(),
+            first: 1,
+            floor,
+            hold,
+            readers: Vec::new(),
+            bytes: 0,
+            cached: 0,
+            cached_bytes: 0,
+        }
     }
 }
 

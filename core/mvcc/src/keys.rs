@@ -206,7 +206,8 @@ fn kept(at: usize) -> usize {
 /// After a removal, drops an empty block or merges two small ones. Returns whether a block was
 /// removed.
 fn merge_blocks<T: Ordered>(blocks: &mut Vec<Block<T>>, at: usize) -> bool {
-    let (len, next) = (blocks[at].items.len(), at + 1);
+    let len = blocks[at].items.len();
+    let next = at + 1;
     if len == 0 {
         blocks.remove(at);
         return true;
@@ -252,7 +253,8 @@ impl<T: Ordered> Block<T> {
         // A linear count instead of a binary search, so that no load depends on the previous one.
         let count =
             |of: Ordering| self.next.iter().filter(|next| (**next).cmp(&wanted) == of).count();
-        let (from, same) = (count(Ordering::Less), count(Ordering::Equal));
+        let from = count(Ordering::Less);
+        let same = count(Ordering::Equal);
         let found = self.items[from..from + same].binary_search_by(|other| other.bytes().cmp(key));
         found.map(|at| from + at).map_err(|at| from + at)
     }

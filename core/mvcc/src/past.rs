@@ -64,7 +64,8 @@ fn overlay(
     after: impl IntoIterator<Item = KeyValue>,
     before: impl IntoIterator<Item = (Bytes, Option<KeyValue>)>,
 ) -> Vec<KeyValue> {
-    let (mut state, mut before) = (Vec::new(), before.into_iter().peekable());
+    let mut state = Vec::new();
+    let mut before = before.into_iter().peekable();
     for kv in after {
         let mut is_changed = false;
         while let Some((key, old)) = before.next_if(|(key, _)| *key <= kv.key) {

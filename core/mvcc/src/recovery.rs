@@ -39,7 +39,8 @@ mod tests {
 
     #[test]
     fn later_recovery_of_any_backup_passes_all_earlier_revisions() {
-        let (mut backups, mut newest) = (alloc::vec![Revision(5), Revision(3 * BUMP)], 3 * BUMP);
+        let mut backups = alloc::vec![Revision(5), Revision(3 * BUMP)];
+        let mut newest = 3 * BUMP;
         for (second, backup) in (0..).zip([0, 0, 2, 2, 1, 4, 0]) {
             let start = backups[backup].after_recovery(NOW + second * 1000);
             assert!(start.0 > newest, "recovery {second}");

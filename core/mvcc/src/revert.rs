@@ -39,7 +39,8 @@ impl Keyspace {
     /// The transactions that revert this state to `then`. Each is at most `bytes` when encoded,
     /// unless a single value is larger. Keys whose lease has since expired are not restored.
     pub fn revert(&self, then: &Self, meaning: &impl RevertPolicy, bytes: usize) -> Revert {
-        let (all, mut revert) = (KeyRange::prefix(""), Revert::default());
+        let all = KeyRange::prefix("");
+        let mut revert = Revert::default();
         let mut puts = Vec::new();
         for version in then.live(&all).filter(|version| !meaning.stays(version.key())) {
             let lives = version.lease() == LeaseId(0) || self.lease(version.lease()).is_some();
@@ -82,7 +83,8 @@ impl Revert {
     }
 
     fn delete(&mut self, gone: impl Iterator<Item = KeyValue>, bytes: usize) {
-        let (mut deletions, mut weight) = (Vec::new(), 0);
+        let mut deletions = Vec::new();
+        let mut weight = 0;
         for kv in gone {
             let more = ROOM + kv.key.len();
             if weight > 0 && weight + more > bytes {
@@ -96,7 +98,9 @@ impl Revert {
     }
 
     fn put(&mut self, puts: Vec<Put>, bytes: usize) {
-        let (mut deletions, mut writes, mut weight) = (Vec::new(), Vec::new(), 0);
+        let mut deletions = Vec::new();
+        let mut writes = Vec::new();
+        let mut weight = 0;
         for Put { kv, replaces, .. } in puts {
             let more = ROOM + kv.key.len() + kv.value.len();
             if weight > 0 && weight + more > bytes {
@@ -200,7 +204,8 @@ mod tests {
 
     #[test]
     fn revert_transactions_stay_within_the_size_limit() {
-        let (mut full, limit) = (Keyspace::new(), 1000);
+        let mut full = Keyspace::new();
+        let limit = 1000;
         for number in 0..500 {
             let op =
                 Op::Put { key: format!("{number}").into(), value: "".into(), lease: LeaseId(0) };

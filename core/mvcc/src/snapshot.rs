@@ -144,8 +144,12 @@ impl Keyspace {
     }
 
     pub(crate) fn meta(&self) -> Meta {
-        let (index, revision) = (self.index, self.revision);
-        Meta { index, revision, compacted: self.compacted, floor: self.floor() }
+        Meta {
+            index: self.index,
+            revision: self.revision,
+            compacted: self.compacted,
+            floor: self.floor(),
+        }
     }
 
     fn walk(&self, floor: Revision) -> Walk {

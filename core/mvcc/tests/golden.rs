@@ -50,8 +50,11 @@ impl Script {
                 self.apply(Command::Compact { revision })
             }
             "grant" => {
-                let (id, ttl, now) = (number(line, 1), number(line, 2), number(line, 3));
-                let (id, ttl_secs) = (LeaseId(id as i64), ttl as i64);
+                let id = number(line, 1);
+                let ttl = number(line, 2);
+                let now = number(line, 3);
+                let id = LeaseId(id as i64);
+                let ttl_secs = ttl as i64;
                 self.apply(Command::LeaseGrant { id, ttl_secs, now })
             }
             "revoke" => self.apply(Command::LeaseRevoke { id: LeaseId(number(line, 1) as i64) }),
@@ -73,7 +76,8 @@ impl Script {
             }
             "forget" => {
                 let more = self.keyspace.forget(number(line, 1) as usize, number(line, 2) as usize);
-                let (floor, held) = (self.keyspace.floor().0, self.keyspace.held_keys());
+                let floor = self.keyspace.floor().0;
+                let held = self.keyspace.held_keys();
                 format!(
                     "floor {floor}, {held} keys held{}\n",
                     if more { ", more to go" } else { "" }
@@ -163,7 +167,8 @@ impl Script {
 
     /// `tick NOW [REVISION [fails]]`
     fn tick(&mut self, line: &str) -> String {
-        let (now, revision) = (number(line, 1), Revision(number(line, 2)));
+        let now = number(line, 1);
+        let revision = Revision(number(line, 2));
         let wanted = self.compactor.tick(now, revision);
         if let Some(at) = wanted.filter(|_| !line.ends_with("fails")) {
             self.compactor.done(now, at);

@@ -14,8 +14,10 @@ del *";
 
 #[test]
 fn mirror_ignores_replayed_events() {
-    let (mut original, mut mirror) = (Keyspace::new(), Keyspace::new());
-    let (all, start) = (KeyRange::prefix(Bytes::new()), Revision(1));
+    let mut original = Keyspace::new();
+    let mut mirror = Keyspace::new();
+    let all = KeyRange::prefix(Bytes::new());
+    let start = Revision(1);
     for (index, line) in (1..).zip(ALL.lines()) {
         let txn = script::txn(&mut script::words(line));
         original.apply(index, &Command::Txn(txn)).unwrap();

@@ -183,7 +183,8 @@ impl From<Object> for ClusterNetworkPolicy {
             };
             raw.into_iter().enumerate().filter_map(read).collect()
         };
-        let (ingress, egress) = (rules("ingress", spec.ingress), rules("egress", spec.egress));
+        let ingress = rules("ingress", spec.ingress);
+        let egress = rules("egress", spec.egress);
         Self { tier: spec.tier, priority: spec.priority, subject, ingress, egress, not_kept }
     }
 }

@@ -49,7 +49,8 @@ impl FromStr for AddressRange {
             return Ok(Self { first: cidr.network(), last: cidr.last() });
         };
         let read = |text: &str| ip::parse(text.trim()).map_err(|why| wrong(&why));
-        let (first, last) = (read(first)?, read(last)?);
+        let first = read(first)?;
+        let last = read(last)?;
         if first.is_ipv4() != last.is_ipv4() {
             return Err(wrong("mixes IPv4 and IPv6 addresses"));
         }

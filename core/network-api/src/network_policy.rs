@@ -134,7 +134,8 @@ impl From<Object> for NetworkPolicy {
         let rules = |rules: Option<Vec<RawRule>>| {
             rules.unwrap_or_default().into_iter().map(Rule::from).collect::<Vec<_>>()
         };
-        let (is_ingress, is_egress) = (has("Ingress"), has("Egress"));
+        let is_ingress = has("Ingress");
+        let is_egress = has("Egress");
         Self {
             pods: LabelSelector::from_object(&spec.pod_selector),
             ingress: is_ingress.then(|| rules(spec.ingress)),
@@ -179,7 +180,8 @@ impl Peer {
                 None => Self::Block(nobody(), [nobody()].into()),
             };
         }
-        let (namespaces, pods) = (&peer["namespaceSelector"], &peer["podSelector"]);
+        let namespaces = &peer["namespaceSelector"];
+        let pods = &peer["podSelector"];
         let everything = json!({});
         let pods = if pods.is_null() { &everything } else { pods };
         let id = id(&json!([namespaces, pods]));

@@ -108,7 +108,8 @@ struct MountEdit {
 /// # Errors
 /// If a device is unknown or needs an unsupported feature.
 pub fn edits(devices: &[String], folders: &[Vec<Spec>]) -> Result<ContainerEdits, String> {
-    let (mut all, mut seen) = (ContainerEdits::default(), Vec::<*const Spec>::new());
+    let mut all = ContainerEdits::default();
+    let mut seen = Vec::<*const Spec>::new();
     for name in devices {
         let unknown = || format!("unresolvable CDI devices {name}{}", crate::nvidia::remedy(name));
         let (spec, device) = find(name, folders)?.ok_or_else(unknown)?;
@@ -211,7 +212,8 @@ fn mount(edit: &MountEdit) -> Result<MountSpec, String> {
     if !matches!(&*edit.kind, "" | "bind") {
         return Err(format!("mounts of type {:?} are not supported", edit.kind));
     }
-    let (mut flags, mut propagation) = (Vec::new(), MountPropagation::Private);
+    let mut flags = Vec::new();
+    let mut propagation = MountPropagation::Private;
     for option in &edit.options {
         match &**option {
             "ro" => flags.push(MountFlag::ReadOnly),
@@ -223,8 +225,12 @@ fn mount(edit: &MountEdit) -> Result<MountSpec, String> {
             other => return Err(format!("mount option {other:?} is not supported")),
         }
     }
-    let (source, target) = (edit.host_path.clone(), edit.container_path.clone());
-    let (sub_path, recursive_read_only) = (String::new(), false);
-    let kind = MountKind::Bind { source, sub_path, propagation, recursive_read_only };
+    let target = edit.container_path.clone();
+    let kind = MountKind::Bind {
+        source: edit.host_path.clone(),
+        sub_path: String::new(),
+        propagation,
+        recursive_read_only: false,
+    };
     Ok(MountSpec { target, kind, flags })
 }

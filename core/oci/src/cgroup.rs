@@ -115,7 +115,8 @@ pub fn v1_devices(rules: &[DeviceRule]) -> Vec<Setting> {
                 DeviceKind::Char => 'c',
                 DeviceKind::Block => 'b',
             };
-            let (major, minor) = (number(rule.major), number(rule.minor));
+            let major = number(rule.major);
+            let minor = number(rule.minor);
             setting("devices", file, format!("{kind} {major}:{minor} {}", rule.access))
         })
         .collect()

@@ -129,7 +129,9 @@ fn stall(text: Option<&String>) -> Stall {
 /// Reads a v2 cgroup. `read` returns the content of one of its files, if it exists.
 #[must_use]
 pub fn v2(read: impl Fn(&str) -> Option<String>) -> CgroupStats {
-    let (cpu, memory, events) = (read("cpu.stat"), read("memory.stat"), read("memory.events"));
+    let cpu = read("cpu.stat");
+    let memory = read("memory.stat");
+    let events = read("memory.events");
     let cpu = |word: &str| 1000 * number(cpu.as_ref(), word);
     let memory = |word: &str| number(memory.as_ref(), word);
     let usage = whole(read("memory.current").as_ref()).unwrap_or(0);
@@ -183,8 +185,10 @@ fn io_v2(line: &str) -> Io {
 pub fn v1(read: impl Fn(&str, &str) -> Option<String>) -> CgroupStats {
     const NO_LIMIT: u64 = 1 << 62;
     let memory = |file: &str| whole(read("memory", file).as_ref());
-    let (stat, cpu) = (read("memory", "memory.stat"), read("cpu", "cpu.stat"));
-    let (stat, cpu) = (|word| number(stat.as_ref(), word), |word| number(cpu.as_ref(), word));
+    let stat = read("memory", "memory.stat");
+    let cpu = read("cpu", "cpu.stat");
+    let stat = |word| number(stat.as_ref(), word);
+    let cpu = |word| number(cpu.as_ref(), word);
     let usage = memory("memory.usage_in_bytes").unwrap_or(0);
     let time = |file: &str| whole(read("cpuacct", file).as_ref()).unwrap_or(0);
     CgroupStats {

@@ -160,8 +160,10 @@ pub fn matches(key: &str, image: &str) -> bool {
         let (host, port) = host.rsplit_once(':').unwrap_or((host, ""));
         (host.to_string(), port.to_string(), path.to_string())
     };
-    let ((glob, glob_port, prefix), (host, port, path)) = (split(key), split(image));
-    let (globs, labels) = (glob.split('.'), host.split('.'));
+    let (glob, glob_port, prefix) = split(key);
+    let (host, port, path) = split(image);
+    let globs = glob.split('.');
+    let labels = host.split('.');
     glob_port == port
         && path.starts_with(&prefix)
         && globs.clone().count() == labels.clone().count()

@@ -181,7 +181,8 @@ fn time_offsets(
         Some(text) => text.parse().map(Some).map_err(|_| GenerateError::TimeOffset(name)),
     };
     let [monotonic, boottime] = TIME_OFFSETS.map(offset);
-    let (monotonic, boottime): (Option<i64>, Option<i64>) = (monotonic?, boottime?);
+    let monotonic: Option<i64> = monotonic?;
+    let boottime: Option<i64> = boottime?;
     let offsets = TimeOffsets {
         monotonic: monotonic.unwrap_or_default(),
         boottime: boottime.unwrap_or_default(),

@@ -276,7 +276,8 @@ impl Platform {
     /// above the baseline (`amd64/v3`) need instructions that the CPU may lack, and never match.
     fn rank(&self, other: &Platform) -> Option<usize> {
         const ARM: [(&str, &str); 4] = [("arm", "8"), ("arm", "7"), ("arm", "6"), ("arm", "5")];
-        let (own, theirs) = (self.normalized(), other.normalized());
+        let own = self.normalized();
+        let theirs = other.normalized();
         let older: &[(&str, &str)] = match (&*own.0, &*own.1) {
             ("amd64", _) => &[("386", "")],
             ("arm64", _) => &ARM,
@@ -341,8 +342,11 @@ impl ImageConfig {
     /// # Errors
     /// It names others.
     pub fn check_platform(&self, platform: &Platform) -> Result<(), ImageError> {
-        let (architecture, os) = (self.architecture.clone(), self.os.clone());
-        let found = Platform { architecture, os, ..Platform::default() };
+        let found = Platform {
+            architecture: self.architecture.clone(),
+            os: self.os.clone(),
+            ..Platform::default()
+        };
         if self.is_for_os(platform)
             && (self.architecture.is_empty() || platform.rank(&found).is_some())
         {

@@ -10,7 +10,8 @@ use crate::spec::{ContainerSpec, MountFlag, MountKind, MountSpec, SandboxSpec};
 /// The `info` of a container; `pid` is 0 unless it runs.
 #[must_use]
 pub fn container(spec: &ContainerSpec, sandbox_id: &str, pid: i32) -> Value {
-    let (process, limits) = (&spec.process, &spec.resources);
+    let process = &spec.process;
+    let limits = &spec.resources;
     json!({
         "sandboxID": sandbox_id,
         "pid": pid,

@@ -54,7 +54,8 @@ impl Rule {
             return Some(Self { hosts: Hosts::All, port: None });
         }
         if let Some((address, prefix)) = entry.split_once('/') {
-            let (address, prefix) = (address.parse().ok()?, prefix.parse().ok()?);
+            let address = address.parse().ok()?;
+            let prefix = prefix.parse().ok()?;
             let hosts = Hosts::Network(address, prefix);
             return (prefix <= bits(address).1).then_some(Self { hosts, port: None });
         }
@@ -78,7 +79,8 @@ impl Rule {
         match (&self.hosts, host.parse::<IpAddr>()) {
             (Hosts::All, _) => true,
             (Hosts::Network(network, prefix), Ok(address)) => {
-                let ((network, width), (address, own_width)) = (bits(*network), bits(address));
+                let (network, width) = bits(*network);
+                let (address, own_width) = bits(address);
                 let differing = (network ^ address).checked_shr(width - prefix).unwrap_or(0);
                 width == own_width && differing == 0
             }

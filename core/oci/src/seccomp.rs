@@ -297,7 +297,8 @@ fn search(ranges: &[(u32, Verdict<'_>)], default: u32) -> Vec<Instruction> {
         return leaf(verdict, default);
     }
     let (low, high) = ranges.split_at(ranges.len() / 2);
-    let (below, above) = (search(low, default), search(high, default));
+    let below = search(low, default);
+    let above = search(high, default);
     let mut code = match u8::try_from(below.len()) {
         Ok(skip) => alloc::vec![jump(JGE, high[0].0, skip, 0)],
         Err(_) => alloc::vec![jump(JGE, high[0].0, 0, 1), op(JUMP, length(&below))],
@@ -330,7 +331,8 @@ fn leaf(verdict: &Verdict<'_>, default: u32) -> Vec<Instruction> {
 /// Code that falls through when the condition holds and jumps to `FAIL` when not.
 fn check(condition: &Condition) -> Vec<Instruction> {
     let low = OFFSET_ARGS + 8 * condition.index.min(5);
-    let (load_low, load_high) = (op(LOAD, low), op(LOAD, low + 4));
+    let load_low = op(LOAD, low);
+    let load_high = op(LOAD, low + 4);
     let halves = |value: u64| ((value >> 32) as u32, value as u32);
     let (high, lower) = halves(condition.value);
     // Ordered comparisons: decided by the high half unless it is equal.

@@ -31,7 +31,8 @@ struct Account<'a> {
 fn accounts(passwd: &str) -> impl Iterator<Item = Account<'_>> {
     passwd.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split(':').collect();
-        let (uid, gid) = (fields.get(2)?.parse().ok()?, fields.get(3)?.parse().ok()?);
+        let uid = fields.get(2)?.parse().ok()?;
+        let gid = fields.get(3)?.parse().ok()?;
         Some(Account { name: fields[0], uid, gid, home: fields.get(5).copied().unwrap_or("") })
     })
 }

@@ -87,7 +87,8 @@ fn unsupported_or_unresolvable_cdi_devices_are_rejected() {
         refused(json!({"mounts": [{"hostPath": "/a", "containerPath": "/b", "type": "nfs"}]}))
             .contains("not supported")
     );
-    let (plain, other) = (file(json!({})), "vendor.com/gpu=three");
+    let plain = file(json!({}));
+    let other = "vendor.com/gpu=three";
     assert_eq!(
         with(&[other], &[std::slice::from_ref(&plain)]).unwrap_err(),
         format!("unresolvable CDI devices {other}")

@@ -12,7 +12,8 @@ use proptest::prelude::*;
 fn run(program: &[Instruction], nr: u32, arch: u32, args: [u64; 6]) -> u32 {
     let mut words = vec![nr, arch, 0, 0];
     words.extend(args.iter().flat_map(|arg| [*arg as u32, (*arg >> 32) as u32]));
-    let (mut at, mut a) = (0, 0u32);
+    let mut at = 0;
+    let mut a = 0u32;
     loop {
         let Instruction { code, jt, jf, k } = program[at];
         at += 1;
@@ -48,7 +49,8 @@ fn default_for(extra: &[&str]) -> Vec<Instruction> {
 
 #[test]
 fn default_seccomp_profile_allows_and_denies_expected_syscalls() {
-    let (plain, admin) = (default_for(&[]), default_for(&["SYS_ADMIN"]));
+    let plain = default_for(&[]);
+    let admin = default_for(&["SYS_ADMIN"]);
     let none = [0; 6];
     for (nr, expected, why) in [
         (0, ALLOW, "read"),
@@ -123,7 +125,8 @@ fn rule() -> impl Strategy<Value = Rule> {
 }
 
 fn holds(condition: &Condition, args: [u64; 6]) -> bool {
-    let (arg, value) = (args[condition.index as usize], condition.value);
+    let arg = args[condition.index as usize];
+    let value = condition.value;
     match condition.op {
         Operator::NotEqual => arg != value,
         Operator::Less => arg < value,

@@ -228,8 +228,8 @@ fn invalid_container_configs_are_rejected() {
         change(|c| c.stop_signal = "SIGNONE".into()),
         change(|c| c.mounts = vec![Mount { container_path: "a".into(), ..Default::default() }]),
         change(|c| {
-            let (container_path, image) = ("/a".into(), Some("gone".into()));
-            c.mounts = vec![Mount { container_path, image, ..Default::default() }];
+            let image = Some("gone".into());
+            c.mounts = vec![Mount { container_path: "/a".into(), image, ..Default::default() }];
         }),
         security(|s| s.run_as_user = Some(-1)),
         security(|s| s.seccomp = SecurityProfile::Localhost("/profile".into())),
@@ -375,7 +375,8 @@ fn unknown_capabilities_are_reported_and_change_no_set() {
         ("ALL CHOWN", "ALL", 1, ""),
         ("CHOWN KILL", "ALL KILL", 1, ""),
     ] {
-        let (add_capabilities, drop_capabilities) = (names(add), names(drop));
+        let add_capabilities = names(add);
+        let drop_capabilities = names(drop);
         let asked = Capability { add_capabilities, drop_capabilities, ..Default::default() };
         assert_eq!(capability::unknown(&asked).cloned().collect::<Vec<_>>(), names(unknown));
         let spec = spec_with(|config| config.linux.security_context.capabilities = asked).unwrap();
@@ -385,7 +386,8 @@ fn unknown_capabilities_are_reported_and_change_no_set() {
 
 #[test]
 fn carriage_return_before_a_newline_is_not_logged() {
-    let (mut stream, mut out) = (LogStream::new("stdout"), Vec::new());
+    let mut stream = LogStream::new("stdout");
+    let mut out = Vec::new();
     for bytes in ["a\r\nb\r", "\n\r\nc\rd\r\r\ne\r"] {
         stream.feed(bytes.as_bytes(), "T", &mut out);
     }

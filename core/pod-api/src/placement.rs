@@ -25,7 +25,8 @@ impl NodeSelectorTerm {
             let list = term[field].as_array().cloned().unwrap_or_default();
             LabelSelector::from_object(&json!({"matchExpressions": list}))
         };
-        let (labels, fields) = (part("matchExpressions")?, part("matchFields")?);
+        let labels = part("matchExpressions")?;
+        let fields = part("matchFields")?;
         let names = names(&term["matchFields"]);
         (!labels.is_empty() || !fields.is_empty()).then_some(Self { labels, fields, names })
     }

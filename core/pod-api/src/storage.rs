@@ -47,7 +47,8 @@ pub fn ephemeral_claim(pod: &str, volume: &str) -> String {
 /// The name of the claim behind a Pod's `persistentVolumeClaim` or `ephemeral` volume.
 pub fn volume_claim(pod: &Value, volume: &Value) -> Option<String> {
     if volume["ephemeral"].is_object() {
-        let (pod, volume) = (&pod["metadata"]["name"], &volume["name"]);
+        let pod = &pod["metadata"]["name"];
+        let volume = &volume["name"];
         return Some(ephemeral_claim(pod.as_str()?, volume.as_str()?));
     }
     let name = volume["persistentVolumeClaim"]["claimName"].as_str();
@@ -198,7 +199,8 @@ impl PersistentVolumeClaim {
     }
 
     fn objections(&self, volume: &PersistentVolume) -> impl Iterator<Item = &'static str> {
-        let (wanted, given) = (&self.terms, &volume.terms);
+        let wanted = &self.terms;
+        let given = &volume.terms;
         let has_mode = |mode| given.access_modes.contains(mode);
         let all = [
             (given.size < wanted.size, "requested PV is too small"),

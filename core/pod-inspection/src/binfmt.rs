@@ -19,7 +19,8 @@ impl Handler {
         if !text.starts_with("enabled\n") || !field("flags: ")?.contains('F') {
             return None;
         }
-        let (magic, mask) = (bytes(field("magic ")?)?, bytes(field("mask ").unwrap_or_default())?);
+        let magic = bytes(field("magic ")?)?;
+        let mask = bytes(field("mask ").unwrap_or_default())?;
         Some(Self { offset: field("offset ")?.parse().ok()?, magic, mask })
     }
 

@@ -160,7 +160,8 @@ fn arguments(words: &[String]) -> Paths {
 
 /// The paths in a simple command.
 fn command(words: &[String]) -> Paths {
-    let (mut paths, mut usage) = (Paths::new(), Usage::Command);
+    let mut paths = Paths::new();
+    let mut usage = Usage::Command;
     for word in words {
         if let Some((_, value)) = word.split_once('=') {
             paths.extend(is_path(value).then(|| (value.to_owned(), Usage::Data)));

@@ -94,7 +94,8 @@ impl Elf<'_> {
     }
 
     fn number(&self, at: u64, length: u64) -> Option<u64> {
-        let (bytes, append) = (self.bytes(at, length)?.iter(), |n, b: &u8| n << 8 | u64::from(*b));
+        let bytes = self.bytes(at, length)?.iter();
+        let append = |n, b: &u8| n << 8 | u64::from(*b);
         Some(if *self.0.get(5)? == 2 { bytes.fold(0, append) } else { bytes.rev().fold(0, append) })
     }
 
@@ -108,11 +109,12 @@ impl Elf<'_> {
     fn loader(&self) -> Option<String> {
         let word = if *self.0.get(4)? == 2 { 8 } else { 4 };
         let table = self.number(24 + word, word)?;
-        let (size, count) = (self.number(30 + 3 * word, 2)?, self.number(32 + 3 * word, 2)?);
+        let size = self.number(30 + 3 * word, 2)?;
+        let count = self.number(32 + 3 * word, 2)?;
         let mut headers = (0..count).map_while(|index| table.checked_add(index * size));
         let header = headers.find(|at| self.number(*at, 4) == Some(PT_INTERP))?;
-        let (at, length) =
-            (self.number(header + word, word)?, self.number(header + 4 * word, word)?);
+        let at = self.number(header + word, word)?;
+        let length = self.number(header + 4 * word, word)?;
         Some(core::str::from_utf8(self.bytes(at, length)?).ok()?.trim_end_matches('\0').to_owned())
     }
 }

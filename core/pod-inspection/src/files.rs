@@ -79,7 +79,9 @@ impl Examiner<'_> {
         if name.contains('/') {
             return Ok(Some(self.absolute(name)));
         }
-        let (mut existing, mut hidden, mut absent) = (None, None, Ok(None));
+        let mut existing = None;
+        let mut hidden = None;
+        let mut absent = Ok(None);
         for dir in self.search_path.ok_or(Unknown)?.split(':').take(MAX_SEARCH) {
             let path = self.absolute(&format!("{}/{name}", if dir.is_empty() { "." } else { dir }));
             match self.root.resolve(&path) {
@@ -153,8 +155,10 @@ impl Examiner<'_> {
             Format::Binary { platform, .. }
                 if !executable::runs_on(platform, self.architecture) =>
             {
-                let (file, node) = (platform.to_owned(), self.architecture.to_owned());
-                Some(ExecError::Architecture { file, node })
+                Some(ExecError::Architecture {
+                    file: platform.to_owned(),
+                    node: self.architecture.to_owned(),
+                })
             }
             Format::Binary { loader, .. } => self.interpreter_error(&loader?, MAX_INTERPRETERS),
             Format::Script { interpreter, behind_env } => {

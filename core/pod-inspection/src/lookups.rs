@@ -72,7 +72,8 @@ impl Lookups {
         if self.names.is_empty() {
             return;
         }
-        let (name, search) = (self.name_of(query), &self.search);
+        let name = self.name_of(query);
+        let search = &self.search;
         self.names.retain(|other, lookup| {
             let entry = other.strip_prefix(name).filter(|_| lookup.is_absolute);
             !entry.is_some_and(|entry| search.iter().any(|it| it == entry))

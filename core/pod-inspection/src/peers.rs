@@ -19,7 +19,8 @@ impl Owners {
     /// Adds the addresses of a Pod, an EndpointSlice or a Service, seen from `namespace`.
     pub fn add(&mut self, namespace: &str, object: &Value) {
         let is_own = object["metadata"]["namespace"] == namespace;
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let balancers = items(&status["loadBalancer"]["ingress"]).map(|it| &it["ip"]);
         // A tenant can claim any address this way, so a claim only hides it from others.
         let claimed = items(&spec["externalIPs"]).chain(balancers).filter(|_| !is_own);

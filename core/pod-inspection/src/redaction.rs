@@ -29,7 +29,8 @@ pub struct Redactor(BTreeSet<String>);
 impl Redactor {
     /// A redactor for these values; `None` if there are too many to search for.
     pub fn new(values: impl IntoIterator<Item = String>) -> Option<Self> {
-        let (mut all, mut bytes) = (BTreeSet::new(), 0);
+        let mut all = BTreeSet::new();
+        let mut bytes = 0;
         for value in values {
             let value = value.trim().to_ascii_lowercase();
             bytes += value.len();
@@ -57,7 +58,8 @@ impl Redactor {
         if text.len() > 2 * MAX_PATH {
             return REDACTED.to_owned();
         }
-        let (lower, mut is_secret) = (text.to_ascii_lowercase(), vec![false; text.len()]);
+        let lower = text.to_ascii_lowercase();
+        let mut is_secret = vec![false; text.len()];
         self.0.iter().for_each(|value| mark(&lower, value, &mut is_secret));
         let mut clean = String::new();
         for (at, character) in text.char_indices() {
@@ -118,7 +120,8 @@ fn mark(text: &str, value: &str, is_secret: &mut [bool]) {
     if is_part_of(text, value) {
         return is_secret.fill(true);
     }
-    let (text, value) = (text.as_bytes(), value.as_bytes());
+    let text = text.as_bytes();
+    let value = value.as_bytes();
     for start in 0..text.len() {
         let length = value.len().min(text.len() - start);
         let is_cut_at_delimiter = || {

@@ -47,7 +47,8 @@ pub fn listener(protocol: Protocol, line: &str) -> Option<(u64, Listener)> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
     let [_, local, remote, state, _, _, _, _, _, inode, ..] = fields[..] else { return None };
     let (name, _, listening) = protocol.row();
-    let ((address, port), (_, remote_port)) = (endpoint(local)?, endpoint(remote)?);
+    let (address, port) = endpoint(local)?;
+    let (_, remote_port) = endpoint(remote)?;
     if u8::from_str_radix(state, 16) != Ok(listening) || remote_port != 0 || port == 0 {
         return None;
     }
@@ -73,7 +74,8 @@ fn endpoint(text: &str) -> Option<(IpAddr, u16)> {
 
 /// The netlink request for a protocol's IPv6 listeners.
 pub fn diag_request(protocol: Protocol) -> Vec<u8> {
-    let ((_, number, state), length) = (protocol.row(), NETLINK_HEADER + REQUEST);
+    let (_, number, state) = protocol.row();
+    let length = NETLINK_HEADER + REQUEST;
     let mut request = Vec::from((length as u32).to_ne_bytes());
     request.extend([SOCK_DIAG_BY_FAMILY, DUMP, 0, 0, 0, 0].into_iter().flat_map(u16::to_ne_bytes));
     request.extend([AF_INET6, number, 0, 0].into_iter().chain((1_u32 << state).to_ne_bytes()));

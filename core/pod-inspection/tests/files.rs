@@ -49,8 +49,11 @@ impl Files {
             architecture: "amd64",
             handlers,
         };
-        let (source, usage) = (PathSource::Program, Usage::Program);
-        examiner.examine(&Candidate { path: path.into(), source, usage })
+        examiner.examine(&Candidate {
+            path: path.into(),
+            source: PathSource::Program,
+            usage: Usage::Program,
+        })
     }
 }
 
@@ -158,7 +161,8 @@ fn emulated_architecture_is_not_an_error() {
 
 #[test]
 fn paths_beyond_path_max_are_not_walked() {
-    let (files, long) = (Files::new(&[]), "/a".repeat(2048));
+    let files = Files::new(&[]);
+    let long = "/a".repeat(2048);
     assert_eq!(files.examine(&long), Err(Unknown));
     let root = Root::new(&files, &[&long.repeat(256)]);
     assert!(root.resolve("/b").unwrap().entry.is_none());

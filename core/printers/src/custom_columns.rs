@@ -42,7 +42,8 @@ impl CustomColumns {
         let headers = lines.next().ok_or_else(|| missing("header"))?;
         let paths = lines.next().ok_or_else(|| missing("spec"))?;
         if headers.len() != paths.len() {
-            let (headers, paths) = (headers.len(), paths.len());
+            let headers = headers.len();
+            let paths = paths.len();
             return Err(Error::Usage(format!(
                 "number of headers ({headers}) and field specifications ({paths}) don't match"
             )));

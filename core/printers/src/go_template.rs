@@ -94,7 +94,8 @@ impl GoTemplate {
         let result = self.template.execute_fmt(&mut output, &data(object));
         write_bytes(out, &output.text);
         let Err(error) = result else { return Ok(()) };
-        let (source, cause) = (&self.source, cause(&error));
+        let source = &self.source;
+        let cause = cause(&error);
         let details = format!(
             "Error executing template: {cause}. Printing more information for debugging the \
              template:\n\ttemplate was:\n\t\t{source}\n\traw data was:\n\t\t{}\n\

@@ -93,10 +93,12 @@ impl Encoding {
 
     /// Encodes a watch event. JSON takes one line, and only YAML sorts `type` after `object`.
     fn event(self, event: &Value) -> String {
-        let (event_type, object) = (&event["type"], &event["object"]);
+        let event_type = &event["type"];
+        let object = &event["object"];
         match self {
             Self::Json => {
-                let (event_type, object) = (go_format::json(event_type), go_format::json(object));
+                let event_type = go_format::json(event_type);
+                let object = go_format::json(object);
                 format!("{{\"type\":{event_type},\"object\":{object}}}\n")
             }
             Self::Yaml => yaml::to_string(event),

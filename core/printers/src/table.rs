@@ -118,7 +118,8 @@ impl TablePrinter {
 
     fn row(&mut self, mut row: Vec<String>, object: &Value, event_type: Option<&str>) {
         if !self.options.no_headers && !core::mem::replace(&mut self.has_headers, true) {
-            let (event, headers) = (event_type.map(|_| "EVENT".to_owned()), self.headers());
+            let event = event_type.map(|_| "EVENT".to_owned());
+            let headers = self.headers();
             self.write_line(event, "NAMESPACE".to_owned(), headers);
         }
         let options = &self.options;

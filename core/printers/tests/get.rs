@@ -70,7 +70,8 @@ impl Call<'_> {
         out: &mut Vec<u8>,
     ) -> Result<(), Error> {
         let now: Timestamp = "2026-12-26T00:00:00Z".parse().unwrap();
-        let (mut printer, mut table) = (TablePrinter::new(options), self.response.clone());
+        let mut printer = TablePrinter::new(options);
+        let mut table = self.response.clone();
         if let Some(sort_by) = sort_by {
             sort_by.sort_table(&mut table)?;
         }

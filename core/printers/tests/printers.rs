@@ -96,7 +96,8 @@ fn go_template_nesting_is_limited() {
 #[test]
 fn list_items_are_printed_before_the_list_ends() {
     for format in ["json", "yaml", "kyaml", "name"] {
-        let (mut printer, mut out) = (output(format).for_command("", &read).unwrap(), Vec::new());
+        let mut printer = output(format).for_command("", &read).unwrap();
+        let mut out = Vec::new();
         printer.print_item(object(), &mut out).unwrap();
         assert!(String::from_utf8(out).unwrap().contains("web"), "{format}");
     }

@@ -34,8 +34,16 @@ impl Ballot {
         election_timeout: Millis,
     ) -> Self {
         let heard_of = (term, u64::MAX);
-        let (leader, heard_from) = (None, None);
-        Self { id, term, vote, leader, heard_at: now, heard_from, heard_of, election_timeout }
+        Self {
+            id,
+            term,
+            vote,
+            leader: None,
+            heard_at: now,
+            heard_from: None,
+            heard_of,
+            election_timeout,
+        }
     }
 
     /// Enters a later term.

@@ -41,7 +41,8 @@ impl Raft {
     /// responsive for an election timeout. `before` is the previous leader and its last contact,
     /// from which its timeout runs.
     pub(crate) fn sync_progress(&mut self, before: (Option<MemberId>, Millis)) {
-        let (now, last) = (self.now, self.log.last().index);
+        let now = self.now;
+        let last = self.log.last().index;
         let membership = self.log.membership().1;
         self.lead.progress.retain(|id, _| membership.role(*id).is_some());
         for id in membership.ids() {
@@ -75,7 +76,8 @@ impl Raft {
     /// Sends AppendEntries up to the member's in-flight limit; with `even_none`, even if empty.
     /// Sends a snapshot (InstallSnapshot) instead if the entries it needs have been compacted.
     pub(crate) fn send_entries(&mut self, to: MemberId, mut even_none: bool) {
-        let (window, last) = (self.config.window(), self.log.last().index);
+        let window = self.config.window();
+        let last = self.log.last().index;
         while to != self.config.id
             && let Some(progress) = self.lead.progress.get_mut(&to)
             && !progress.is_paused(window)
@@ -127,14 +129,19 @@ impl Raft {
 
     /// Asks the shell to send a member the next snapshot chunk, if one is due.
     fn send_piece(&mut self, to: MemberId) {
-        let (now, timeout) = (self.now, self.config.election_timeout);
+        let now = self.now;
+        let timeout = self.config.election_timeout;
         if let Some(progress) = self.lead.progress.get_mut(&to)
             && let ProgressState::Snapshot { snapshot, offset, sent_at } = &mut progress.state
             && sent_at.is_none_or(|at| at + timeout <= now)
         {
             *sent_at = Some(now);
-            let (snapshot, offset) = (snapshot.clone(), *offset);
-            let piece = SnapshotPiece { snapshot, offset, data: Bytes::new(), is_last: false };
+            let piece = SnapshotPiece {
+                snapshot: snapshot.clone(),
+                offset: *offset,
+                data: Bytes::new(),
+                is_last: false,
+            };
             self.send(self.message(to, Body::Snapshot(piece)));
         }
     }
@@ -149,7 +156,8 @@ impl Raft {
 
     /// Runs the leader's periodic work, once per heartbeat interval.
     pub(crate) fn tick(&mut self) {
-        let (now, last) = (self.now, self.log.last().index);
+        let now = self.now;
+        let last = self.log.last().index;
         if let Some(own) = self.lead.progress.get_mut(&self.config.id) {
             own.heard_at = now;
             own.observe(last, now);
@@ -188,7 +196,9 @@ impl Raft {
 
     /// Handles a follower's message as the leader.
     pub(crate) fn lead(&mut self, message: Message) {
-        let (from, now, last) = (message.from, self.now, self.log.last().index);
+        let from = message.from;
+        let now = self.now;
+        let last = self.log.last().index;
         let Some(progress) = self.lead.progress.get_mut(&from) else { return };
         // A member that cannot hear the leader may still send ReadIndex, so that proves no contact.
         if !matches!(message.body, Body::ReadIndex { .. }) {

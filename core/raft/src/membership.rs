@@ -150,7 +150,8 @@ impl Membership {
         let mut halves = [Members::new(), Members::new()];
         for members in &mut halves {
             for _ in 0..next()? {
-                let (id, facts) = (next()?, next()?);
+                let id = next()?;
+                let facts = next()?;
                 let role = match facts & 0xff {
                     0 => Role::Voter,
                     1 => Role::Witness,
@@ -162,7 +163,8 @@ impl Membership {
         }
         let mut epochs = Vec::new();
         for _ in 0..next()? {
-            let (term, committed) = (Term(next()?), next()?);
+            let term = Term(next()?);
+            let committed = next()?;
             let last = Position { term: Term(next()?), index: next()? };
             epochs.push(EpochStart { term, committed, last });
         }

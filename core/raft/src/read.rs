@@ -50,7 +50,8 @@ impl Raft {
     }
 
     pub(crate) fn finish_reads(&mut self) {
-        let (me, has_lease) = (self.config.id, self.has_lease());
+        let me = self.config.id;
+        let has_lease = self.has_lease();
         let is_answered = |read: &Read| {
             let Some((round, _)) = read.round else { return false };
             let progress = &self.lead.progress;
@@ -79,7 +80,8 @@ impl Raft {
     /// and heartbeats from before an abandoned transfer do not count.
     fn has_lease(&self) -> bool {
         let Some(lease) = self.config.lease() else { return false };
-        let (me, transfers) = (self.config.id, self.lead.transfers);
+        let me = self.config.id;
+        let transfers = self.lead.transfers;
         let is_bound = |id| {
             self.lead.progress.get(&id).is_some_and(|peer| {
                 peer.beat.transfers == transfers

@@ -125,7 +125,8 @@ impl Raft {
     }
 
     fn hard_state(&self) -> HardState {
-        let (term, vote) = (self.ballot.term, self.ballot.vote);
+        let term = self.ballot.term;
+        let vote = self.ballot.vote;
         // A power cut may persist the hard state without the entries written with it. The commit
         // index would then cover the old entries that they were to replace.
         let commit = self.commit.min(self.log.durable);

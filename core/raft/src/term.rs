@@ -45,7 +45,8 @@ impl fmt::Display for Term {
         match self.epoch() {
             0 => write!(f, "{}", self.0),
             epoch => {
-                let (generation, member) = (epoch >> PROMOTED_BITS, epoch % (1 << PROMOTED_BITS));
+                let generation = epoch >> PROMOTED_BITS;
+                let member = epoch % (1 << PROMOTED_BITS);
                 write!(f, "{generation}@{member}:{}", self.0 as u32)
             }
         }

@@ -15,7 +15,8 @@ const READ_ONLY_GROUPS: [&str; 3] =
 
 /// The `group/version` of an APIService whose objects another server stores.
 pub fn aggregated_version(api_service: &Value) -> Option<String> {
-    let (group, version) = (text(api_service, "/spec/group"), text(api_service, "/spec/version"));
+    let group = text(api_service, "/spec/group");
+    let version = text(api_service, "/spec/version");
     let is_remote = api_service["spec"]["service"].is_object();
     (is_remote && !READ_ONLY_GROUPS.contains(&group)).then(|| format!("{group}/{version}"))
 }
@@ -24,7 +25,8 @@ pub fn aggregated_version(api_service: &Value) -> Option<String> {
 pub fn resources_with<'a>(list: &'a Value, verbs: &'a [&str]) -> impl Iterator<Item = &'a Value> {
     items(list, "/resources").filter(|resource| {
         let is_name = |c: char| c.is_ascii_alphanumeric() || c == '-';
-        let (name, has) = (text(resource, "/name"), |verb| has_verb(resource, verb));
+        let name = text(resource, "/name");
+        let has = |verb| has_verb(resource, verb);
         !name.is_empty() && name.chars().all(is_name) && verbs.iter().copied().all(has)
     })
 }

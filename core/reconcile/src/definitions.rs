@@ -58,7 +58,8 @@ impl Definitions {
         let mut served = versions.iter().filter(|version| version["served"] == true);
         let version = served.clone().find(|version| version["storage"] == true);
         let version = version.or_else(|| served.next()).filter(|_| established)?;
-        let (group, version) = (spec["group"].as_str()?, version["name"].as_str()?);
+        let group = spec["group"].as_str()?;
+        let version = version["name"].as_str()?;
         let api_version = self.name(alloc::format!("{group}/{version}"));
         let plural = self.name(spec["names"]["plural"].as_str()?.to_owned());
         Some(KindRow {

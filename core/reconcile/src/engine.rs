@@ -258,7 +258,8 @@ impl Engine {
     /// first. A resource is watched at one version.
     pub fn discover(&mut self, apis: &[(String, Value)]) {
         let old = core::mem::take(&mut self.definitions.aggregated);
-        let (kinds, definitions) = (&mut self.config.kinds, &mut self.definitions);
+        let kinds = &mut self.config.kinds;
+        let definitions = &mut self.definitions;
         kinds.retain(|kind| !old.iter().any(|old| old.resource == kind.resource));
         let name = |kind: &KindRow| (kind.resource.group(), kind.resource.plural);
         for (version, list) in apis {
@@ -305,7 +306,8 @@ impl Engine {
     }
 
     fn poll_controller(&mut self, at: usize, now: Timestamp, seed: u64) -> Option<WorkItem> {
-        let (controller, queue) = (&self.controllers[at], &mut self.queues[at]);
+        let controller = &self.controllers[at];
+        let queue = &mut self.queues[at];
         let since = *self.since.get_or_insert(now);
         while let Some(key) = queue.pop() {
             let state = queue.state(&key);
@@ -442,7 +444,8 @@ fn panicked(controller: &str, view: &InformerCache, key: &Key) -> Plan {
     let tree = row.tree();
     let word = |name: &str| tree[name].as_str().unwrap_or_default();
     let text = alloc::format!("{controller} failed on this object and will try again later");
-    let (version, kind) = (word("apiVersion"), word("kind"));
+    let version = word("apiVersion");
+    let kind = word("kind");
     let event = Event::about(row, version, kind, EventKind::Warning, "InternalError", text);
     Plan::none().with_event(event)
 }

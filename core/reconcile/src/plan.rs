@@ -112,7 +112,8 @@ impl Ask {
                 get(resource.object_path(object, subresource))
             }
             Self::Watched { resource, object } => {
-                let (path, name) = (resource.path(&object.namespace), encoded(&object.name));
+                let path = resource.path(&object.namespace);
+                let name = encoded(&object.name);
                 get(alloc::format!("{path}?fieldSelector=metadata.name%3D{name}"))
             }
             Self::Any { resource, namespace } => {
@@ -283,8 +284,8 @@ impl Write {
     pub fn patch_exact(resource: Resource, row: &CachedObject, mut body: Value) -> Self {
         body["metadata"]["uid"] = (*row.meta.uid).into();
         body["metadata"]["resourceVersion"] = alloc::format!("{}", row.revision).into();
-        let (object, form) = ((*row.key).clone(), PatchType::Merge);
-        Self::Patch { resource, object, subresource: "", form, body }
+        let object = (*row.key).clone();
+        Self::Patch { resource, object, subresource: "", form: PatchType::Merge, body }
     }
 
     /// A strategic merge patch of the cached object, regardless of its current version.
@@ -295,8 +296,8 @@ impl Write {
         mut body: Value,
     ) -> Self {
         body["metadata"]["uid"] = (*row.meta.uid).into();
-        let (object, form) = ((*row.key).clone(), PatchType::Strategic);
-        Self::Patch { resource, object, subresource, form, body }
+        let object = (*row.key).clone();
+        Self::Patch { resource, object, subresource, form: PatchType::Strategic, body }
     }
 
     /// The resource that it writes.

@@ -135,7 +135,8 @@ impl Table {
     fn reindex(&mut self, old: Option<&CachedObject>, new: Option<&CachedObject>) {
         for (index, found) in &mut self.indexes {
             let values = |row: Option<&CachedObject>| row.map(index.values).unwrap_or_default();
-            let (before, after) = (values(old), values(new));
+            let before = values(old);
+            let after = values(new);
             for value in before.iter().filter(|value| !after.contains(value)) {
                 let Some(keys) = found.get_mut(value) else { continue };
                 keys.remove(&*old.expect("it had values").key);

@@ -20,8 +20,12 @@ impl Source {
     fn tell(&mut self, pod: &str, message: &str) -> Option<Recording> {
         self.now += SignedDuration::from_millis(1);
         let regarding = json!({"kind": "Pod", "namespace": "a", "name": pod, "uid": pod});
-        let (kind, reason) = (EventKind::Warning, "Failed".into());
-        let event = Event { kind, reason, message: message.into(), regarding };
+        let event = Event {
+            kind: EventKind::Warning,
+            reason: "Failed".into(),
+            message: message.into(),
+            regarding,
+        };
         let source = EventSource { component: "kubelet", host: "n1".into() };
         self.correlator.correlate(&source, &event, self.now)
     }
@@ -77,8 +81,12 @@ fn progress_is_one_event_and_leaves_the_burst_to_others() {
     let kubelet = EventSource { component: "kubelet", host: "n1".into() };
     for count in 1..=30 {
         let regarding = json!({"kind": "Pod", "namespace": "a", "name": "p", "uid": "p"});
-        let (kind, reason) = (EventKind::Warning, "PullProgress".into());
-        let event = Event { kind, reason, message: format!("{count} bytes"), regarding };
+        let event = Event {
+            kind: EventKind::Warning,
+            reason: "PullProgress".into(),
+            message: format!("{count} bytes"),
+            regarding,
+        };
         let written = source.correlator.correlate_progress(&kubelet, &event, source.now).event;
         assert_eq!(
             (&written["count"], &written["message"]),

@@ -156,7 +156,8 @@ fn every_subscriber_converges_to_the_server() {
     seeds::for_each(20, |seed| {
         let mut generator = knarr_random_core::Random(seed);
         let mut random = |end| generator.below(end);
-        let (mut cache, mut server) = (SharedCache::default(), State::new());
+        let mut cache = SharedCache::default();
+        let mut server = State::new();
         let mut consumers: Vec<Consumer> = Vec::new();
         list_all(&mut cache, &server, &mut random);
         for revision in 1..4000 {
@@ -175,9 +176,11 @@ fn every_subscriber_converges_to_the_server() {
                 (_, None) => {}
             }
             if random(300) == 0 {
-                let (is_odd_only, slowness) = (random(2) == 0, [1, 2, 50][random(3) as usize]);
+                let is_odd_only = random(2) == 0;
+                let slowness = [1, 2, 50][random(3) as usize];
                 let subset = if is_odd_only { Subset::Labelled("odd") } else { Subset::All };
-                let (id, state) = (cache.subscribe(subset), State::new());
+                let id = cache.subscribe(subset);
+                let state = State::new();
                 consumers.push(Consumer { id, is_odd_only, slowness, state, listing: None });
             }
             for consumer in consumers.iter_mut().filter(|it| random(it.slowness) == 0) {

@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn pod_is_recognized_in_any_hierarchy_and_with_either_cgroup_driver() {
-        let (service, job) = ("0::/system.slice/knarr.service", "0::/kubepods/pod1/abc");
+        let service = "0::/system.slice/knarr.service";
+        let job = "0::/kubepods/pod1/abc";
         for (cgroups, own, expected) in [
             ("0::/knarr-abcd/kubepods/besteffort/pod2/def", service, true),
             ("4:memory:/knarr-abcd/kubepods/pod2/def\n0::/", "4:memory:/\n0::/", true),

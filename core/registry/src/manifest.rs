@@ -113,7 +113,8 @@ pub fn deleted_with(
     for part in manifests.values().flat_map(|manifest| &manifest.parts) {
         *counts.entry(part.content.clone()).or_default() += 1;
     }
-    let (mut all, mut pending) = (Vec::new(), Vec::from([Content::Manifest(deleted.clone())]));
+    let mut all = Vec::new();
+    let mut pending = Vec::from([Content::Manifest(deleted.clone())]);
     while let Some(content) = pending.pop() {
         if let Content::Manifest(digest) = &content {
             if digest != deleted && tagged.contains(digest) {
@@ -186,7 +187,8 @@ mod tests {
             [('a', index, INDEX), ('b', image('1', '3'), IMAGE), ('c', image('2', '3'), IMAGE)];
         let all = all.map(|(name, document, kind)| (digest(name), parse(&document, kind).unwrap()));
         let deleted = deleted_with(&digest('a'), all.into(), &['a', 'c'].map(digest).into());
-        let (manifest, blob) = (|it| Content::Manifest(digest(it)), Content::Blob(digest('1')));
+        let manifest = |it| Content::Manifest(digest(it));
+        let blob = Content::Blob(digest('1'));
         assert_eq!(deleted, [manifest('a'), manifest('b'), blob]);
     }
 }

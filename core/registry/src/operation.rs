@@ -73,7 +73,8 @@ impl Operation {
     /// Parses a request line. `query` is still percent-encoded.
     pub fn parse(method: &str, path: &str, query: &str) -> Result<Self, Error> {
         let method = if method == "HEAD" { "GET" } else { method };
-        let (path, query) = (percent::decode(path), Query(query));
+        let path = percent::decode(path);
+        let query = Query(query);
         let parts: Vec<&str> = path.split('/').collect();
         let (name, action) = match &parts[..] {
             ["", "v2"] | ["", "v2", ""] if method == "GET" => return Ok(Self::Ping),
@@ -240,7 +241,8 @@ mod tests {
     #[test]
     fn accepted_names_are_single_path_components() {
         let pieces = ["a", "b/", "0", ".", "..", "/", "%2F", "%2e", "%00", "+", ":", "@", "_", "é"];
-        let (mut random, mut accepted) = (Random(1), 0);
+        let mut random = Random(1);
+        let mut accepted = 0;
         for _ in 0..20_000 {
             let mut word =
                 || -> String { (0..=random.below(4)).map(|_| random.pick(&pieces)).collect() };

@@ -10,8 +10,10 @@ const MAX_RANGES: usize = 32;
 /// The map in which `own` is root, and the subordinate IDs of the user `name` or `uid` in `file`
 /// follow from 1. It has the format of `/proc/PID/uid_map`.
 pub fn map(own: u32, file: &str, (name, uid): (&str, u32)) -> String {
-    let (uid, mut taken) = (uid.to_string(), Vec::from([(own, own)]));
-    let (mut text, mut next) = (format!("0 {own} 1\n"), 1);
+    let uid = uid.to_string();
+    let mut taken = Vec::from([(own, own)]);
+    let mut text = format!("0 {own} 1\n");
+    let mut next = 1;
     for (first, last) in file.lines().filter_map(|line| range(line, [name, &uid])) {
         // The kernel refuses overlaps, as of one range that is listed by name and by number.
         if taken.len() <= MAX_RANGES && taken.iter().all(|it| last < it.0 || it.1 < first) {
@@ -28,7 +30,8 @@ fn range(line: &str, owners: [&str; 2]) -> Option<(u32, u32)> {
     let mut fields = line.trim().split(':');
     fields.next().filter(|owner| !owner.is_empty() && owners.contains(owner))?;
     let mut number = || fields.next()?.parse::<u32>().ok();
-    let (first, count) = (number()?, number().filter(|count| *count > 0)?);
+    let first = number()?;
+    let count = number().filter(|count| *count > 0)?;
     Some((first, first.checked_add(count)? - 1))
 }
 

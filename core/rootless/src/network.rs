@@ -33,7 +33,8 @@ pub trait Host {
 
 /// The addresses to try, in order, for traffic to `wanted`. Empty if it is refused.
 pub fn destinations(wanted: SocketAddrV4, host: &impl Host) -> Vec<SocketAddr> {
-    let (ip, port) = (*wanted.ip(), wanted.port());
+    let ip = *wanted.ip();
+    let port = wanted.port();
     let addresses: Vec<IpAddr> = match NAME_SERVERS.iter().position(|server| *server == ip) {
         Some(at) if port == DNS_PORT => {
             name_servers(&host.resolv_conf()).into_iter().cycle().nth(at).into_iter().collect()

@@ -36,7 +36,8 @@ impl Syn {
             let ip = Ipv4Addr::new(header[ip], header[ip + 1], header[ip + 2], header[ip + 3]);
             SocketAddrV4::new(ip, u16::from_be_bytes([tcp[port], tcp[port + 1]]))
         });
-        let (mut packet, field) = (packet.to_vec(), start + CHECKSUM..start + CHECKSUM + 2);
+        let mut packet = packet.to_vec();
+        let field = start + CHECKSUM..start + CHECKSUM + 2;
         packet[field.clone()].fill(0);
         let checksum = checksum(&header[12..], &packet[start..]);
         packet[field].copy_from_slice(&checksum.to_be_bytes());
@@ -90,7 +91,8 @@ mod tests {
     #[test]
     fn parsing_a_damaged_packet_is_idempotent() {
         for seed in 0..5000 {
-            let (mut random, mut packet) = (Random(seed), CAPTURED);
+            let mut random = Random(seed);
+            let mut packet = CAPTURED;
             for _ in 0..3 {
                 packet[random.index(CAPTURED.len())] = random.draw() as u8;
             }

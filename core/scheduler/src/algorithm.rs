@@ -35,7 +35,8 @@ const MAX_SIGNATURES: usize = 16;
 const SCORES: usize = count_scores();
 
 const fn count_scores() -> usize {
-    let (mut at, mut count) = (0, 0);
+    let mut at = 0;
+    let mut count = 0;
     while at < PLUGINS.len() {
         count += PLUGINS[at].score.is_some() as usize;
         at += 1;
@@ -391,7 +392,8 @@ impl<'a> Search<'a> {
     }
 
     fn feasible(&mut self, at: NodeIndex) -> bool {
-        let (cache, feasible) = (self.state.cache, self.shared.feasible(self.state, at));
+        let cache = self.state.cache;
+        let feasible = self.shared.feasible(self.state, at);
         let verdict = match cache.nominator.on_node(at).next() {
             Some(_) => DryRun::new(self.state, at).filter(),
             None if !feasible || !self.has_cluster_filters => return feasible,

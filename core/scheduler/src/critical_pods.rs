@@ -92,7 +92,8 @@ pub(crate) fn pods_to_preempt<'a>(
         return Err(format!("no set of running pods found to reclaim resources: [{list}]"));
     }
     let of = |class| pods.iter().copied().filter(|pod| pod.class == class).collect::<Vec<_>>();
-    let (best_effort, burstable) = (of(QosClass::BestEffort), of(QosClass::Burstable));
+    let best_effort = of(QosClass::BestEffort);
+    let burstable = of(QosClass::Burstable);
     let lower = [best_effort.clone(), burstable.clone()].concat();
     let guaranteed = choose(of(QosClass::Guaranteed), without(&wanted, &lower));
     let others = [best_effort.clone(), guaranteed.clone()].concat();

@@ -25,9 +25,13 @@ pub(crate) struct FitError {
 impl FitError {
     pub(crate) fn no_nodes() -> Self {
         // Any event may help.
-        let (plugins, nomination) = (PluginSet::ALL, Nomination::None);
         let message = NO_NODES_AVAILABLE.into();
-        Self { message, plugins, nomination, deallocation: Vec::new() }
+        Self {
+            message,
+            plugins: PluginSet::ALL,
+            nomination: Nomination::None,
+            deallocation: Vec::new(),
+        }
     }
 
     /// Builds the error from the summary of node rejections and the PostFilter result.

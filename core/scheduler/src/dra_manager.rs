@@ -248,7 +248,6 @@ impl DraManager {
     }
 
     pub(crate) fn allocator(&self) -> Allocator<'_> {
-        let (slices, allocated, classes) = (&self.slices, &self.allocated, &self.classes);
-        Allocator { slices, allocated, classes }
+        Allocator { slices: &self.slices, allocated: &self.allocated, classes: &self.classes }
     }
 }

@@ -279,9 +279,15 @@ impl ExtenderResponses {
                 continue;
             }
             let Some(answer) = self.answers.get(&(extender, topic)) else {
-                let (pod, uid) = (state.key.clone(), self.uid.clone());
-                let (verb, is_terse) = (verb.to_string(), own.node_cache_capable);
-                let call = ExtenderCall { extender, verb, pod, uid, topic, subject, is_terse };
+                let call = ExtenderCall {
+                    extender,
+                    verb: verb.to_string(),
+                    pod: state.key.clone(),
+                    uid: self.uid.clone(),
+                    topic,
+                    subject,
+                    is_terse: own.node_cache_capable,
+                };
                 *self.interruption.borrow_mut() = Some(Interruption::Question(Box::new(call)));
                 return;
             };

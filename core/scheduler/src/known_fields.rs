@@ -46,7 +46,8 @@ pub(crate) fn check(tree: &Value) -> Result<(), String> {
             let Some((_, known)) = ARGS.iter().find(|row| config["name"] == row.0) else {
                 continue;
             };
-            let (args, at) = (&config["args"], format!("{at}pluginConfig[{index}].args."));
+            let args = &config["args"];
+            let at = format!("{at}pluginConfig[{index}].args.");
             check(args, &at, &format!("apiVersion kind {known}"));
             check(&args["scoringStrategy"], &format!("{at}scoringStrategy."), SCORING_STRATEGY);
         }

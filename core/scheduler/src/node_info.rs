@@ -173,10 +173,15 @@ pub(crate) struct NodeInfo {
 
 impl NodeInfo {
     pub(crate) fn new(node: Node) -> Self {
-        let (requested, non_zero_requested) = (Resources::default(), Resources::default());
         let node = Arc::new(node);
-        let (used_ports, claims) = (Vec::new(), Vec::new());
-        Self { node, requested, non_zero_requested, pods: 0, used_ports, claims }
+        Self {
+            node,
+            requested: Resources::default(),
+            non_zero_requested: Resources::default(),
+            pods: 0,
+            used_ports: Vec::new(),
+            claims: Vec::new(),
+        }
     }
 
     pub(crate) fn allocatable(&self, id: ResourceId) -> i64 {

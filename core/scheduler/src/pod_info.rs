@@ -390,7 +390,8 @@ impl PodSpec {
     fn total_of_containers(&self, of: impl Fn(&Container) -> Amounts) -> Amounts {
         let mut sum = Amounts::new();
         self.containers.iter().for_each(|container| add(&mut sum, &of(container)));
-        let (mut sidecars, mut peak) = (Amounts::new(), Amounts::new());
+        let mut sidecars = Amounts::new();
+        let mut peak = Amounts::new();
         for container in &self.init_containers {
             let mut now = sidecars.clone();
             add(&mut now, &of(container));
@@ -426,7 +427,8 @@ impl PodSpec {
                 number => number,
             };
             let or = |word: &str, other: &str| if word.is_empty() { other } else { word }.into();
-            let (ip, protocol) = (or(&port.host_ip, "0.0.0.0"), or(&port.protocol, "TCP"));
+            let ip = or(&port.host_ip, "0.0.0.0");
+            let protocol = or(&port.protocol, "TCP");
             (number > 0).then_some(HostPort { ip, protocol, port: number })
         });
         taken.collect()
@@ -564,9 +566,13 @@ pub(crate) struct PodCondition {
 
 impl PodCondition {
     pub(crate) fn waiting(reason: &str, message: &str, since: String) -> Self {
-        let (kind, status) = ("PodScheduled".into(), "False".into());
-        let (reason, message) = (reason.into(), message.into());
-        Self { kind, status, reason, message, last_transition_time: Some(since) }
+        Self {
+            kind: "PodScheduled".into(),
+            status: "False".into(),
+            reason: reason.into(),
+            message: message.into(),
+            last_transition_time: Some(since),
+        }
     }
 }
 

@@ -152,7 +152,8 @@ impl SchedulingQueue {
         let Pod { key, uid, revision, generation, condition, nominated_node, info, .. } = pod;
         let priority = info.meta.priority;
         let Some(mut queued) = self.take(&key) else {
-            let (key, order) = (Arc::new(key), self.order(priority));
+            let key = Arc::new(key);
+            let order = self.order(priority);
             return self.insert(QueuedPodInfo {
                 key,
                 uid,

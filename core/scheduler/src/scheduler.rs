@@ -184,7 +184,8 @@ impl Scheduler {
     /// A scheduler for a configuration's profiles. The seed breaks ties between nodes.
     pub fn new(configuration: Configuration, seed: u64) -> Self {
         let Configuration { profiles, extenders, backoff } = configuration;
-        let (mut cache, mut queue) = (Cache::default(), SchedulingQueue::default());
+        let mut cache = Cache::default();
+        let mut queue = SchedulingQueue::default();
         (cache.extenders, queue.backoffs) = (extenders, backoff);
         if !profiles.is_empty() {
             cache.profiles = Profiles::new(profiles, &mut cache.resources);
@@ -322,7 +323,9 @@ impl Scheduler {
     fn put_unscheduled(&mut self, pod: Pod) {
         // The Pod has changed or was relisted, so drop its interrupted attempt.
         self.interrupted.take_if(|attempt| *attempt.pod.key == pod.key);
-        let (key, info, node) = (pod.key.clone(), pod.info.clone(), pod.nominated_node.clone());
+        let key = pod.key.clone();
+        let info = pod.info.clone();
+        let node = pod.nominated_node.clone();
         let old = self.queue.get(&key).map_or("", |old| &old.nominated_node);
         // The watch may lag behind a nomination, so its value counts only when it changes.
         let changed = old != node;
@@ -420,7 +423,8 @@ impl Scheduler {
     /// is assumed, and the same binding is sent again: the API server lets only one succeed.
     pub fn handle_read(&mut self, pod: &PodRef, answer: Option<(&[u8], u64)>, now: Timestamp) {
         let Some(mut binding) = self.take_binding(pod) else { return };
-        let (names, profiles) = (&mut self.cache.resources, &self.cache.profiles);
+        let names = &mut self.cache.resources;
+        let profiles = &self.cache.profiles;
         let mut read = |(bytes, at)| Pod::read(bytes, at, profiles, &mut self.infos, names);
         let found = answer.and_then(&mut read).filter(|found| found.uid == pod.uid);
         match (found.map(|found| found.state), binding.refusal.take()) {
@@ -697,7 +701,8 @@ impl Scheduler {
     }
 
     fn bind_directly(&mut self, binding: BindingCycle) {
-        let (key, uid) = (&binding.pod.key, &binding.pod.uid);
+        let key = &binding.pod.key;
+        let uid = &binding.pod.uid;
         let body = json!({"apiVersion": "v1", "kind": "Binding",
             "metadata": {"name": key.name, "namespace": key.namespace, "uid": uid},
             "target": {"apiVersion": "v1", "kind": "Node", "name": binding.node}});

@@ -96,7 +96,8 @@ impl Script {
             }
             Action::Extend(call) => self.extend(&call),
             Action::Record(event) => {
-                let (kind, reason) = (event.kind, event.reason);
+                let kind = event.kind;
+                let reason = event.reason;
                 writeln!(log, "event {}: {kind:?} {reason}: {}", event.pod.key, event.message)
                     .unwrap();
             }
@@ -111,7 +112,8 @@ impl Script {
                 Kind::Pod => "status",
                 _ => "volume",
             };
-            let (key, body) = (&request.key, &request.body);
+            let key = &request.key;
+            let body = &request.body;
             let verb = match request.verb {
                 Verb::Patch => "",
                 Verb::Create => "create ",
@@ -197,8 +199,8 @@ impl Script {
         for (key, pod) in self.cluster.all(Kind::Pod) {
             writeln!(self.log, "{key} {}", pod["spec"]["nodeName"]).unwrap();
         }
-        let (pending, attempts) =
-            (self.cluster.scheduler.pending(), self.cluster.scheduler.attempts());
+        let pending = self.cluster.scheduler.pending();
+        let attempts = self.cluster.scheduler.attempts();
         writeln!(self.log, "{pending:?}\n{attempts:?}").unwrap();
     }
 }

@@ -109,7 +109,8 @@ fn half(value: f32) -> Option<u16> {
         -14..=15 => ((((exponent + 15) as u32) << 10) | (fraction >> 13), fraction & 0x1fff),
         // Subnormal numbers have no implicit leading one.
         -24..=-15 => {
-            let (all, shift) = (fraction | 0x80_0000, (-exponent - 1) as u32);
+            let all = fraction | 0x80_0000;
+            let shift = (-exponent - 1) as u32;
             (all >> shift, all & ((1 << shift) - 1))
         }
         _ => return None,
@@ -194,7 +195,8 @@ impl<'a> Reader<'a> {
 
     fn head(&mut self) -> Result<Head, String> {
         let first = self.take(1)?[0];
-        let (major, info) = (first >> 5, first & 31);
+        let major = first >> 5;
+        let info = first & 31;
         let argument = match info {
             0..24 => Some(u64::from(info)),
             24..=27 => {
@@ -325,7 +327,8 @@ fn simple(info: u8, argument: u64) -> Result<Value, &'static str> {
 }
 
 fn from_half(bits: u16) -> f64 {
-    let (exponent, fraction) = ((bits >> 10) & 31, f64::from(bits & 0x3ff));
+    let exponent = (bits >> 10) & 31;
+    let fraction = f64::from(bits & 0x3ff);
     let power = |exponent: u16| f64::from_bits((u64::from(exponent) + 1023 - 25) << 52);
     let value = match exponent {
         0 => fraction * power(1),

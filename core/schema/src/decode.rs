@@ -211,7 +211,8 @@ impl<'s> Cx<'s> {
         if self.owner.is_empty() {
             return format!("json: cannot unmarshal {value} into Go value of type {go_type}");
         }
-        let (owner, path) = (self.owner, self.fields.join("."));
+        let owner = self.owner;
+        let path = self.fields.join(".");
         format!(
             "json: cannot unmarshal {value} into Go struct field {owner}.{path} of type {go_type}"
         )
@@ -239,7 +240,8 @@ impl<'s> Cx<'s> {
 
     /// Runs `f` one step deeper in the strict path.
     fn step<T>(&mut self, key: Step<'_>, f: impl FnOnce(&mut Self) -> T) -> T {
-        let (length, parent) = (self.strict_path.len(), self.source);
+        let length = self.strict_path.len();
+        let parent = self.source;
         self.source = parent.and_then(|parent| match key {
             Step::Key(key) => parent.get(key),
             Step::Index(index) => parent.get(index),
@@ -512,7 +514,8 @@ fn object<'de, A: MapAccess<'de>>(
         }
         seen.push(&field.name);
         cx.fields.push(&field.name);
-        let (shape, go) = (&field.shape, field.go());
+        let shape = &field.shape;
+        let go = field.go();
         let value = cx.step(Step::Key(&key), |cx| map.next_value_seed(Seed { cx, shape, go }))?;
         cx.fields.pop();
         let is_given = !value.is_null() || field.presence == Presence::Given;

@@ -161,7 +161,8 @@ const UNITS: [(&[&str], &str, i64); 8] = [
 /// Parses a Go duration, or a Scala one such as `22 seconds`, to nanoseconds.
 pub(crate) fn duration(text: &str) -> Option<i64> {
     parse_nanos(text).or_else(|| {
-        let (mut total, mut rest) = (None, text);
+        let mut total = None;
+        let mut rest = text;
         while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {
             let digits = &rest[start..];
             let end = digits.find(|c: char| !c.is_ascii_digit()).unwrap_or(digits.len());

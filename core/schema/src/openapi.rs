@@ -103,8 +103,8 @@ impl Schema {
     }
 
     fn components(&self, group: &str, version: &str, kinds: &[ApiKind], form: Form) -> Map {
-        let (done, out) = (BTreeSet::new(), Map::new());
-        let mut components = Components { schema: self, form, done, out };
+        let mut components =
+            Components { schema: self, form, done: BTreeSet::new(), out: Map::new() };
         kinds.iter().for_each(|kind| components.add_kind(group, version, kind));
         for name in ["DeleteOptions", "Status"] {
             components.add(self.type_id(&format!("{META}.{name}")));

@@ -19,7 +19,8 @@ pub(crate) fn arrange(
 ) -> Result<Vec<Value>, PatchError> {
     let patch_order = Positions::new(patch_order, merge_key);
     let server_order = Positions::new(server_order, merge_key);
-    let (mut patched, mut others) = (vec![], vec![]);
+    let mut patched = vec![];
+    let mut others = vec![];
     for item in merged {
         match patch_order.of(&item)? {
             Some(at) => patched.push((at, item)),

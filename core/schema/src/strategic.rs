@@ -166,7 +166,8 @@ impl<'s> Merger<'s> {
         for element in new {
             match positions.of(element)? {
                 Some(at) => {
-                    let (before, patch) = (object(old[at].take())?, object(element.clone())?);
+                    let before = object(old[at].take())?;
+                    let patch = object(element.clone())?;
                     old[at] = Value::Object(self.merge_map(before, patch, meta.shape)?);
                 }
                 None => {
@@ -298,7 +299,8 @@ fn object_directive(directive: &Value, mut patch: Object) -> Result<Object, Patc
 }
 
 fn unknown_directive(directive: &Value, patch: Object) -> PatchError {
-    let (directive, patch) = (go_fmt(directive), go_fmt(&Value::Object(patch)));
+    let directive = go_fmt(directive);
+    let patch = go_fmt(&Value::Object(patch));
     PatchError::Internal(format!("unknown patch type: {directive} in map: {patch}"))
 }
 
@@ -309,7 +311,8 @@ fn list_directives(
     new: Vec<Value>,
     merge_key: &str,
 ) -> Result<(Vec<Value>, Vec<Value>), PatchError> {
-    let (mut plain, mut deleted) = (vec![], BTreeSet::new());
+    let mut plain = vec![];
+    let mut deleted = BTreeSet::new();
     let mut replace = false;
     for element in new {
         let Some(directive) = element.get(DIRECTIVE).cloned() else {
@@ -387,7 +390,8 @@ fn check_order(new: &[Value], wanted: &[Value], merge_key: &str) -> Result<(), P
     if left.peek().is_none() {
         return Ok(());
     }
-    let (new, wanted) = (go_fmt(&Value::from(new)), go_fmt(&Value::from(wanted)));
+    let new = go_fmt(&Value::from(new));
+    let wanted = go_fmt(&Value::from(wanted));
     Err(PatchError::Internal(format!(
         "The order in patch list:\n{new}\n doesn't match {SET_ORDER} list:\n{wanted}\n"
     )))

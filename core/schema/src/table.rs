@@ -349,7 +349,8 @@ fn parse(text: &'static str) -> Schema {
         let (group, version) = def.gvk.clone()?;
         Some(((group, version, def.short_name().to_string().into()), TypeId::builtin(id)))
     });
-    let (kinds, table) = (kinds.collect(), Table { types, rules: Rules::default() });
+    let kinds = kinds.collect();
+    let table = Table { types, rules: Rules::default() };
     let builtin = Arc::new(Builtin { table, by_name, kinds });
     Schema { builtin, custom: BTreeMap::new(), custom_by_name: BTreeMap::new() }
 }
@@ -388,7 +389,10 @@ fn parse_type(rest: &'static str, package: &str) -> TypeDef {
 fn parse_field(line: &'static str, package: &str, names: &BTreeMap<String, TypeId>) -> Field {
     let mut words = line.split(' ');
     let mut word = || words.next().expect("a field line has four words");
-    let (name, proto, shape, presence) = (word(), word(), word(), word());
+    let name = word();
+    let proto = word();
+    let shape = word();
+    let presence = word();
     let presence = match presence {
         "!" => Presence::Always,
         "?" => Presence::OmitEmpty,

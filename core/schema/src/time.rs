@@ -46,7 +46,9 @@ fn format_time(seconds: i64, micros: u32, precision: Precision) -> Option<String
     if (year, month, day, clock, micros) == (1, 1, 1, 0, 0) {
         return None;
     }
-    let (h, m, s) = (clock / 3600, clock / 60 % 60, clock % 60);
+    let h = clock / 3600;
+    let m = clock / 60 % 60;
+    let s = clock % 60;
     let head = format!("{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}");
     Some(match precision {
         Precision::Seconds => head + "Z",

@@ -77,7 +77,9 @@ struct Place<'a> {
 impl Validator {
     pub(crate) fn new(schema: &Value) -> Self {
         let text = schema.to_string().into();
-        let (schema, patterns, rules) = (Once::new(), Once::new(), Once::new());
+        let schema = Once::new();
+        let patterns = Once::new();
+        let rules = Once::new();
         Self { text, schema, patterns, rules }
     }
 
@@ -248,7 +250,8 @@ impl Validator {
             }
         }
         let all = results("allOf");
-        let (count, valid) = (all.len(), all.iter().filter(|outcome| outcome.is_valid()).count());
+        let count = all.len();
+        let valid = all.iter().filter(|outcome| outcome.is_valid()).count();
         all.into_iter().for_each(|outcome| out.merge(outcome));
         if valid < count {
             let none = if valid == 0 { ". None validated" } else { "" };
@@ -264,7 +267,8 @@ impl Validator {
         let length = text.chars().count();
         let bound =
             |name: &str| schema[name].as_u64().and_then(|bound| usize::try_from(bound).ok());
-        let (most, least) = (bound("maxLength"), bound("minLength"));
+        let most = bound("maxLength");
+        let least = bound("minLength");
         let pattern = schema["pattern"].as_str().filter(|pattern| !pattern.is_empty());
         let invalid =
             |why: String| Cause::invalid(path, &text.into(), &format!("{path} in body {why}"));
@@ -303,7 +307,8 @@ impl Validator {
             let old = same.and_then(|at| place.old?.get(*at));
             out.merge(self.validate_value(&schema["items"], Place { value, old, path: &path }));
         }
-        let (path, length) = (place.path, items.len());
+        let path = place.path;
+        let length = items.len();
         let bound =
             |name: &str| schema[name].as_u64().and_then(|bound| usize::try_from(bound).ok());
         if let Some(least) = bound("minItems").filter(|least| length < *least) {
@@ -318,7 +323,8 @@ impl Validator {
 
     fn validate_properties(&self, schema: &Value, place: Place<'_>, out: &mut Outcome) {
         let entries = place.value.as_object().into_iter().flatten();
-        let (path, count) = (place.path, entries.clone().count());
+        let path = place.path;
+        let count = entries.clone().count();
         let bound =
             |name: &str| schema[name].as_u64().and_then(|bound| usize::try_from(bound).ok());
         if let Some(least) = bound("minProperties").filter(|least| count < *least) {

@@ -81,7 +81,8 @@ proptest! {
 fn crd_cannot_override_a_built_in_type() {
     let pod = SCHEMA.kind_type("", "v1", "Pod");
     let meta = "meta.apis.pkg.apimachinery.k8s.io";
-    let (one, two) = (json!({}), json!({"type": "object"}));
+    let one = json!({});
+    let two = json!({"type": "object"});
     let schema = SCHEMA.clone().with_custom("", "v1", "Pod", &one);
     let schema = schema.with_custom(meta, "v1", "ObjectMeta", &two);
     assert_eq!(schema.kind_type("", "v1", "Pod"), pod);

@@ -52,7 +52,8 @@ fn take_field(bytes: &mut &[u8]) -> Option<Element> {
         return Some((bytes.split_off(..4)?.into(), Vec::new()));
     }
     let mut rest = *bytes;
-    let (tag, number) = (take_varint(&mut rest)?, take_varint(&mut rest)?);
+    let tag = take_varint(&mut rest)?;
+    let number = take_varint(&mut rest)?;
     let content = match tag[0] & 7 {
         0 => number,
         LENGTH_DELIMITED => {

@@ -44,7 +44,8 @@ pub(crate) const CHECKS: &[Check] = &[
         remedy: "Set `service-account-extend-token-expiration: false`. Clients must then reload \
                  their token file.",
         test: Test::Server(|server| {
-            let (met, unmet) = ("Their lifetime is not extended.", "They stay valid for a year.");
+            let met = "Their lifetime is not extended.";
+            let unmet = "They stay valid for a year.";
             Ok(Fail.unless(!server.extends_token_expiration, met, unmet))
         }),
     },
@@ -150,6 +151,7 @@ fn plugins(server: &Server, names: &[&str], if_off: Status) -> Readable<Outcome>
     for name in names {
         off.extend((!server.has_plugin(name)?).then_some(*name));
     }
-    let (met, unmet) = (names.join(", "), off.join(", "));
+    let met = names.join(", ");
+    let unmet = off.join(", ");
     Ok(if_off.unless(off.is_empty(), &format!("Enabled: {met}."), &format!("Disabled: {unmet}.")))
 }

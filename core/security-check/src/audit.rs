@@ -68,7 +68,8 @@ fn log(server: &Server) -> Readable<Outcome> {
     if policy.as_ref()?.is_none() {
         return Ok(Fail.because("There is no audit policy."));
     }
-    let (met, unmet) = ("A policy and a destination are set.", "The events have no destination.");
+    let met = "A policy and a destination are set.";
+    let unmet = "The events have no destination.";
     Ok(Fail.unless(rotation.is_some() || *is_forwarded, met, unmet))
 }
 
@@ -119,20 +120,21 @@ fn policy(server: &Server) -> Readable<Outcome> {
 fn logged(policy: &Arc<Policy>, user: &User, (verb, group, resource): (&str, &str, &str)) -> Level {
     let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
     let namespace = if resource == "tokenreviews" { "" } else { "default" };
-    let (path, version, name, now) = (None, "v1", "sample", Default::default());
+    let now = Default::default();
     let (id, uri, user_agent, source_ips) = Default::default();
     let origin = Origin { id, uri, user_agent, source_ips, received: now };
-    let (trail, mut level) = (Trail::new(policy.clone(), origin), Level::Metadata);
+    let trail = Trail::new(policy.clone(), origin);
+    let mut level = Level::Metadata;
     trail.identify(&RequestAttributes {
         user,
         verb,
-        path,
+        path: None,
         group,
-        version,
+        version: "v1",
         resource,
         subresource,
         namespace,
-        name,
+        name: "sample",
     });
     trail.note(Level::Request, |_| level = Level::Request);
     trail.completed(now);

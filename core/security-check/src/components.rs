@@ -46,7 +46,8 @@ pub(crate) const CHECKS: &[Check] = &[
         title: "The number of terminated Pods is limited",
         remedy: "Set `terminated-pod-gc-threshold` to a positive number.",
         test: Test::Server(|server| {
-            let (met, unmet) = ("A threshold is set.", "All of them are kept.");
+            let met = "A threshold is set.";
+            let unmet = "All of them are kept.";
             Ok(Fail.unless(server.collects_terminated_pods, met, unmet))
         }),
     },
@@ -63,7 +64,8 @@ pub(crate) const CHECKS: &[Check] = &[
         title: "Containers have a seccomp profile by default",
         remedy: "Set `seccomp-default: true`.",
         test: Test::Node(|node| {
-            let (met, unmet) = ("The default is RuntimeDefault.", "The default is Unconfined.");
+            let met = "The default is RuntimeDefault.";
+            let unmet = "The default is Unconfined.";
             Fail.unless(node.has_seccomp_default, met, unmet)
         }),
     },

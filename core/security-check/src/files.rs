@@ -107,8 +107,8 @@ pub(crate) const CHECKS: &[Check] = &[
         title: "The command line, which all users can read, has no secret",
         remedy: "Use --token-file, or move the setting to a private configuration file.",
         test: Test::Process(|facts| {
-            let (met, unmet) =
-                ("No flag has a token or password.", "A flag has a token or password.");
+            let met = "No flag has a token or password.";
+            let unmet = "A flag has a token or password.";
             Fail.unless(!facts.has_secret_argument, met, unmet)
         }),
     },
@@ -119,7 +119,9 @@ pub(crate) fn evaluate(kind: Kind, files: &[File]) -> Outcome {
         Kind::Certificate | Kind::Configuration | Kind::Cni => (0o022, "write access"),
         _ => (0o077, "access"),
     };
-    let (mut count, mut open, mut unread) = (0, Vec::new(), Vec::new());
+    let mut count = 0;
+    let mut open = Vec::new();
+    let mut unread = Vec::new();
     for File { path, user, metadata, .. } in files.iter().filter(|file| file.kind == kind) {
         match metadata {
             Ok((mode, owner)) if mode & forbidden != 0 || ![0, *user].contains(owner) => {

@@ -99,7 +99,9 @@ enum Test {
 
 /// All checks, in the order of the report.
 pub fn checks() -> impl Iterator<Item = &'static Check> {
-    let (files, api, audit) = (files::CHECKS, api_server::CHECKS, audit::CHECKS);
+    let files = files::CHECKS;
+    let api = api_server::CHECKS;
+    let audit = audit::CHECKS;
     [files, api, audit, components::CHECKS, rbac::CHECKS, workloads::CHECKS].into_iter().flatten()
 }
 

@@ -160,7 +160,9 @@ fn allows(rule: &Rule, verbs: &str, group: &str, resources: &str) -> bool {
     let mut pairs =
         verbs.split(' ').flat_map(|verb| resources.split(' ').map(move |it| (verb, it)));
     pairs.any(|(verb, resource)| {
-        let (verbs, groups, resources) = (one(verb), one(group), one(resource));
+        let verbs = one(verb);
+        let groups = one(group);
+        let resources = one(resource);
         let names = rule.names.iter().take(1).cloned().collect();
         rule.covers(&Rule { verbs, groups, resources, names, paths: Vec::new() })
     })

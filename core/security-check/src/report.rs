@@ -77,7 +77,8 @@ impl Report {
 
 impl Row {
     fn json(&self) -> Value {
-        let (Check { id, title, remedy, .. }, outcome) = (self.check, &self.outcome);
+        let Check { id, title, remedy, .. } = self.check;
+        let outcome = &self.outcome;
         let controls: Value = self.check.controls.split_whitespace().collect();
         json!({"id": id, "controls": controls, "title": title, "status": outcome.status.name(),
             "reason": outcome.reason, "items": outcome.items, "remedy": remedy,
@@ -85,8 +86,8 @@ impl Row {
     }
 
     fn text(&self) -> String {
-        let (Check { id, title, remedy, .. }, Outcome { status, reason, items }) =
-            (self.check, &self.outcome);
+        let Check { id, title, remedy, .. } = self.check;
+        let Outcome { status, reason, items } = &self.outcome;
         let mut lines = Vec::from([reason.clone()]);
         lines.extend(items.iter().take(MAX_ITEMS).map(|item| format!("  {item}")));
         if items.len() > MAX_ITEMS {

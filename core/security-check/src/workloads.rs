@@ -50,10 +50,8 @@ pub(crate) const CHECKS: &[Check] = &[
         remedy: "Remove network-policy from `disable`, and keep its controllers in `controllers`, \
                  unless a CNI provider enforces them.",
         test: Test::Server(|server| {
-            let (met, unmet) = (
-                "The add-on and its controllers are enabled.",
-                "The add-on or a controller is disabled.",
-            );
+            let met = "The add-on and its controllers are enabled.";
+            let unmet = "The add-on or a controller is disabled.";
             Ok(Manual.unless(server.enforces_network_policies, met, unmet))
         }),
     },
@@ -66,7 +64,8 @@ pub(crate) const CHECKS: &[Check] = &[
             let namespaces = |plural| -> Readable<BTreeSet<&str>> {
                 Ok(cluster.objects(plural)?.iter().map(namespace).collect())
             };
-            let (used, covered) = (namespaces("pods")?, namespaces("networkpolicies")?);
+            let used = namespaces("pods")?;
+            let covered = namespaces("networkpolicies")?;
             let open = used.difference(&covered).map(|name| (*name).into()).collect();
             Ok(review(open, "These namespaces have none:", "No such namespace lacks one."))
         }),
@@ -150,9 +149,11 @@ fn pod_security(cluster: &Cluster, server: &Server, level: Level) -> Readable<Ou
         return Ok(Fail.because(PLUGIN_OFF));
     }
     let config = server.pod_security.as_ref()?;
-    let (mut by_default, mut by_choice) = (Vec::new(), Vec::new());
+    let mut by_default = Vec::new();
+    let mut by_choice = Vec::new();
     for object in cluster.objects("namespaces")?.iter().filter(|it| name(it) != SYSTEM) {
-        let (name, labels) = (name(object), &object["metadata"]["labels"]);
+        let name = name(object);
+        let labels = &object["metadata"]["labels"];
         let enforced = Policy::of(labels, config.defaults).0.enforce;
         let is_labeled = enforced != config.defaults.enforce
             || labels.get("pod-security.kubernetes.io/enforce").is_some();

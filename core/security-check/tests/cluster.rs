@@ -120,13 +120,15 @@ fn default_service_accounts_have_no_role_and_no_token() {
 
 #[test]
 fn permanent_tokens_are_listed_and_their_values_dropped() {
-    let (bootstrap, permanent) = ("bootstrap.kubernetes.io/token", "permanent-tokens=manual");
+    let bootstrap = "bootstrap.kubernetes.io/token";
+    let permanent = "permanent-tokens=manual";
     for (kind, data, expected) in [
         (bootstrap, json!({"token-secret": "hunter2"}), permanent),
         (bootstrap, json!({"expiration": "MjAzMA=="}), ""),
         ("kubernetes.io/service-account-token", json!({"token": "hunter2"}), permanent),
     ] {
-        let (secret, mut facts) = (json!({"type": kind, "data": data}), hardened());
+        let secret = json!({"type": kind, "data": data});
+        let mut facts = hardened();
         add(&mut facts, "secrets", secret.clone());
         assert!(!objects(&mut facts, "secrets")[0].to_string().contains("hunter2"));
         changes(|it| add(it, "secrets", secret), expected);
@@ -143,10 +145,8 @@ fn weak_pod_security_default_fails_and_a_label_or_exemption_needs_a_review() {
     with(json!({"enforce": "restricted", "enforce-version": "v1.7"}), json!({}), open);
     let weak = with(json!({"enforce": "baseline"}), json!({}), "pod-security-restricted=fail");
     assert_eq!(weak, ["default: baseline:latest"]);
-    let (strict, both) = (
-        json!({"enforce": "restricted"}),
-        "pod-security-baseline=manual pod-security-restricted=manual",
-    );
+    let strict = json!({"enforce": "restricted"});
+    let both = "pod-security-baseline=manual pod-security-restricted=manual";
     with(strict.clone(), json!({"namespaces": ["kube-system"]}), "");
     with(strict.clone(), json!({"namespaces": ["default"]}), both);
     with(strict, json!({"usernames": ["ann"]}), "pod-security-default=manual");

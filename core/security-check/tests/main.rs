@@ -59,7 +59,8 @@ fn hardened_server() -> Server {
 }
 
 fn embedded(client_url: &str, peer_url: &str, allows_registry_writes: bool) -> Option<Store> {
-    let (client_urls, peer_urls) = (vec![client_url.into()], vec![peer_url.into()]);
+    let client_urls = vec![client_url.into()];
+    let peer_urls = vec![peer_url.into()];
     Some(Store::Embedded { client_urls, allows_registry_writes, peer_urls })
 }
 
@@ -106,7 +107,8 @@ fn server(facts: &mut Facts) -> &mut Server {
 fn changes(change: impl FnOnce(&mut Facts), expected: &str) -> Vec<String> {
     let mut after = hardened();
     change(&mut after);
-    let (mut changed, mut all_items) = (Vec::new(), Vec::new());
+    let mut changed = Vec::new();
+    let mut all_items = Vec::new();
     for (check, before) in checks().zip(&*HARDENED) {
         let Outcome { status, items, .. } = check.evaluate(&after);
         if status != *before {

@@ -92,7 +92,8 @@ fn subject(who: &Part<'_>, namespaced: bool, out: &mut Vec<Cause>) {
 
 pub(crate) fn priority_class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
-    let (value, policy) = (root.get("value"), root.get("preemptionPolicy"));
+    let value = root.get("value");
+    let policy = root.get("preemptionPolicy");
     if let Some(live) = live {
         if value.int() != live["value"].as_i64() {
             value.forbidden("may not be changed in an update.", out);

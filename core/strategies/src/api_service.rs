@@ -26,9 +26,10 @@ pub(crate) fn prepare(tree: &mut Value, now: Timestamp) {
 pub(crate) fn validate(tree: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let spec = root.get("spec");
-    let (group, version) = (spec.get("group"), spec.get("version"));
-    let (name, wanted) =
-        (root.get("metadata").get("name"), format!("{}.{}", version.text(), group.text()));
+    let group = spec.get("group");
+    let version = spec.get("version");
+    let name = root.get("metadata").get("name");
+    let wanted = format!("{}.{}", version.text(), group.text());
     if name.text() != wanted {
         name.invalid(&format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"), out);
     }
@@ -44,9 +45,11 @@ pub(crate) fn validate(tree: &Value, out: &mut Vec<Cause>) {
             priority.invalid_as(&priority.int().unwrap_or(0).into(), &why, out);
         }
     }
-    let (service, bundle) = (spec.get("service"), spec.get("caBundle"));
+    let service = spec.get("service");
+    let bundle = spec.get("caBundle");
     let insecure = spec.get("insecureSkipTLSVerify");
-    let (is_insecure, has_bundle) = (*insecure.value == true, !bundle.is_empty());
+    let is_insecure = *insecure.value == true;
+    let has_bundle = !bundle.is_empty();
     if !service.is_set() {
         if has_bundle {
             let bytes = STANDARD.decode(bundle.text()).map_or(0, |pem| pem.len());

@@ -22,8 +22,10 @@ const MAX_WINDOW: i64 = 3600;
 const MAX_PERIOD: i64 = 1800;
 
 pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
-    let (spec, live) = (Part::root(tree).get("spec"), attributes.old);
-    let (least, most) = (spec.get("minReplicas"), spec.get("maxReplicas"));
+    let spec = Part::root(tree).get("spec");
+    let live = attributes.old;
+    let least = spec.get("minReplicas");
+    let most = spec.get("maxReplicas");
     let had_zero = live.is_some_and(|live| live["spec"]["minReplicas"] == 0);
     let low = i64::from(!had_zero && !attributes.features.has(Feature::HpaScaleToZero));
     if least.int().is_some_and(|least| least < low) {
@@ -205,7 +207,8 @@ fn rules(part: &Part<'_>, out: &mut Vec<Cause>) {
         policies.required("must specify at least one Policy", out);
     }
     for policy in policies.items() {
-        let (kind, period) = (policy.get("type"), policy.get("periodSeconds"));
+        let kind = policy.get("type");
+        let period = policy.get("periodSeconds");
         if !["Percent", "Pods"].contains(&kind.text()) {
             kind.not_supported(&["Percent", "Pods"], out);
         }

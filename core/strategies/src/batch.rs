@@ -58,7 +58,8 @@ pub(crate) fn job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     };
     generated_selector(&root, live.is_none_or(had), out);
     selecting_spec(&spec, out);
-    let (name, completions) = (root.get("metadata").get("name"), spec.get("completions").int());
+    let name = root.get("metadata").get("name");
+    let completions = spec.get("completions").int();
     let last =
         completions.filter(|count| *count > 0 && spec.get("completionMode").text() == "Indexed");
     if let Some(count) = last {
@@ -77,13 +78,15 @@ pub(crate) fn job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
 
 /// Checks that the generated selector and labels are unchanged.
 fn generated_selector(root: &Part<'_>, prefixed: bool, out: &mut Vec<Cause>) {
-    let (spec, metadata) = (root.get("spec"), root.get("metadata"));
+    let spec = root.get("spec");
+    let metadata = root.get("metadata");
     let selector = spec.get("selector");
     if spec.get("manualSelector").value == true || !selector.is_set() {
         return;
     }
     let labels = spec.get("template").get("metadata").get("labels");
-    let (uid, name) = (metadata.get("uid").value, metadata.get("name").value);
+    let uid = metadata.get("uid").value;
+    let name = metadata.get("name").value;
     let mut expected = Map::new();
     let keys = [(JOB_UID[1], uid), (JOB_NAME[1], name), (JOB_UID[0], uid), (JOB_NAME[0], name)];
     for (key, value) in keys.into_iter().take(if prefixed { 4 } else { 2 }) {
@@ -130,7 +133,8 @@ fn is_at_rest(job: &Value) -> bool {
 /// has no Pods.
 fn updated(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
     let live = &job["spec"];
-    let (completions, parallelism) = (spec.get("completions"), spec.get("parallelism"));
+    let completions = spec.get("completions");
+    let parallelism = spec.get("parallelism");
     if spec.get("completionMode").text() != "Indexed" {
         completions.immutable(&live["completions"], out);
     } else if completions.value != &live["completions"] && completions.value != parallelism.value {
@@ -150,7 +154,8 @@ fn template_updated(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
     if !is_at_rest(job) {
         return template.immutable(&job["spec"]["template"], out);
     }
-    let (new, mut old) = (template.get("spec"), job["spec"]["template"]["spec"].clone());
+    let new = template.get("spec");
+    let mut old = job["spec"]["template"]["spec"].clone();
     for path in [
         &["nodeSelector"][..],
         &["tolerations"],
@@ -190,7 +195,8 @@ fn job_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     ] {
         spec.get(field).nonnegative(out);
     }
-    let (per_index, most) = (spec.get("backoffLimitPerIndex"), spec.get("maxFailedIndexes"));
+    let per_index = spec.get("backoffLimitPerIndex");
+    let most = spec.get("maxFailedIndexes");
     if most.is_set() && !per_index.is_set() {
         per_index.required("when maxFailedIndexes is specified", out);
     }
@@ -300,7 +306,8 @@ fn max_items(list: &Part<'_>, most: usize, out: &mut Vec<Cause>) {
 }
 
 fn success_rule(rule: &Part<'_>, completions: i64, out: &mut Vec<Cause>) {
-    let (count, indexes) = (rule.get("succeededCount"), rule.get("succeededIndexes"));
+    let count = rule.get("succeededCount");
+    let indexes = rule.get("succeededIndexes");
     if !count.is_set() && !indexes.is_set() {
         let why = "at least one of succeededCount or succeededIndexes must be specified";
         rule.required(why, out);
@@ -327,7 +334,8 @@ fn success_rule(rule: &Part<'_>, completions: i64, out: &mut Vec<Cause>) {
 
 /// Validates a list of indexes such as `1,3-5`, and counts them.
 pub(crate) fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
-    let (mut last, mut total) = (None, 0);
+    let mut last = None;
+    let mut total = 0;
     for interval in text.split(',').filter(|_| !text.is_empty()) {
         let (from, to) = index_interval(interval, completions)?;
         if let Some(last) = last.filter(|last| *last >= from) {
@@ -381,7 +389,8 @@ fn failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
             word if actions.contains(&word) => {}
             _ => action.not_supported(&actions, out),
         }
-        let (codes, conditions) = (rule.get("onExitCodes"), rule.get("onPodConditions"));
+        let codes = rule.get("onExitCodes");
+        let conditions = rule.get("onPodConditions");
         if codes.is_set() {
             exit_codes(&codes, &names, out);
         }
@@ -416,8 +425,9 @@ fn valid_value(part: &Part<'_>, allowed: &[&str], out: &mut Vec<Cause>) {
 }
 
 fn exit_codes(codes: &Part<'_>, containers: &[&str], out: &mut Vec<Cause>) {
-    let (operator, name, values) =
-        (codes.get("operator"), codes.get("containerName"), codes.get("values"));
+    let operator = codes.get("operator");
+    let name = codes.get("containerName");
+    let values = codes.get("values");
     valid_value(&operator, &["In", "NotIn"], out);
     if name.is_set() && !containers.contains(&name.text()) {
         let why = "must be one of the container or initContainer names in the pod template";

@@ -160,7 +160,8 @@ fn answer(subresource: &str, status: &Part<'_>, old: &Value, out: &mut Vec<Cause
         }
     }
     for kind in ["Approved", "Denied", "Failed"] {
-        let (was, is) = (of(old, kind), of(status.value, kind));
+        let was = of(old, kind);
+        let is = of(status.value, kind);
         let approves = subresource == "approval" || kind == "Failed";
         let what = match is.len().cmp(&was.len()) {
             core::cmp::Ordering::Less => "remove",

@@ -42,7 +42,8 @@ pub(crate) fn node(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
 }
 
 fn identity_stays(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
-    let (provider, external) = (spec.get("providerID"), spec.get("externalID"));
+    let provider = spec.get("providerID");
+    let external = spec.get("externalID");
     if !live["providerID"].is_null() && *provider.value != live["providerID"] {
         let why = "node updates may not change providerID except from \"\" to valid";
         provider.forbidden(why, out);

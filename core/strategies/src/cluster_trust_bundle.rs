@@ -15,8 +15,10 @@ use crate::part::Part;
 const MAX_BYTES: usize = 1 << 20;
 
 pub(crate) fn validate(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
-    let (metadata, spec) = (Part::root(tree).get("metadata"), Part::root(tree).get("spec"));
-    let (signer, bundle) = (spec.get("signerName"), spec.get("trustBundle"));
+    let metadata = Part::root(tree).get("metadata");
+    let spec = Part::root(tree).get("spec");
+    let signer = spec.get("signerName");
+    let bundle = spec.get("trustBundle");
     for (field, suffix) in [(metadata.get("generateName"), "a"), (metadata.get("name"), "")] {
         let suffix = if field.text().ends_with('-') { suffix } else { "" };
         if !field.is_empty()

@@ -15,7 +15,8 @@ const IMMUTABLE: &str = "field is immutable when `immutable` is set";
 pub(crate) fn config_map(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     frozen(&root, live, &["data", "binaryData"], out);
-    let (data, binary) = (root.get("data"), root.get("binaryData"));
+    let data = root.get("data");
+    let binary = root.get("binaryData");
     let mut size = 0;
     for (key, value) in data.entries() {
         check_key(&value, key, out);

@@ -60,7 +60,8 @@ pub(crate) fn lifecycle_and_probes(part: &Part<'_>, out: &mut Vec<Cause>) {
 
 /// Validates a container's restart policy, and the rules that require one.
 pub(crate) fn restarts(part: &Part<'_>, out: &mut Vec<Cause>) {
-    let (policy, rules) = (part.get("restartPolicy"), part.get("restartPolicyRules"));
+    let policy = part.get("restartPolicy");
+    let rules = part.get("restartPolicyRules");
     let count = rules.items().count();
     if policy.is_set() {
         policy.one_of(&["Always", "Never", "OnFailure"], out);
@@ -162,7 +163,8 @@ pub(crate) fn host_ports<'v>(containers: impl Iterator<Item = Part<'v>>, out: &m
     let mut taken = BTreeSet::new();
     for port in containers.flat_map(|c| c.get("ports").items().collect::<Vec<_>>()) {
         let number = port.get("hostPort").int().unwrap_or_default();
-        let (protocol, ip) = (port.get("protocol").text(), port.get("hostIP").text());
+        let protocol = port.get("protocol").text();
+        let ip = port.get("hostIP").text();
         let key = format!("{protocol}/{ip}/{number}");
         if number != 0 && !taken.insert(key.clone()) {
             port.get("hostPort").duplicate(&key.into(), out);
@@ -327,10 +329,12 @@ fn texts<'v>(list: &Part<'v>, fields: [&str; 2]) -> [BTreeSet<&'v str>; 2] {
 }
 
 fn devices(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
-    let (mut names, mut paths) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut paths = BTreeSet::new();
     let [mount_names, mount_paths] = texts(&container.get("volumeMounts"), ["name", "mountPath"]);
     for device in container.get("volumeDevices").items() {
-        let (name, path) = (device.get("name"), device.get("devicePath"));
+        let name = device.get("name");
+        let path = device.get("devicePath");
         name.must_be(out);
         if names.contains(name.text()) {
             name.invalid("must be unique", out);
@@ -413,7 +417,8 @@ type NameRule = fn(&Part<'_>, &str, &mut Vec<Cause>);
 
 /// Validates requests and limits.
 pub(crate) fn requirements(part: &Part<'_>, resource_name: NameRule, out: &mut Vec<Cause>) {
-    let (limits, requests) = (part.get("limits"), part.get("requests"));
+    let limits = part.get("limits");
+    let requests = part.get("requests");
     let read = |part: &Part<'_>| part.text().parse::<Quantity>().unwrap_or_default();
     for (name, amount) in limits.entries() {
         resource_name(&amount, name, out);

@@ -52,7 +52,8 @@ fn is_unused(ctx: &Context, live: &Value) -> bool {
     let mut owners = items(&live["metadata"], "managedFields")
         .filter(|entry| entry["fieldsV1"]["f:spec"].get("f:versions").is_some())
         .peekable();
-    let (group, plural) = (text(live, "/spec/group"), text(live, "/spec/names/plural"));
+    let group = text(live, "/spec/group");
+    let plural = text(live, "/spec/names/plural");
     let objects = KeyRange::prefix(format!("/registry/{group}/{plural}/").into_bytes());
     owners.peek().is_some()
         && owners.all(|entry| entry["manager"] == "kube-apiserver")

@@ -33,7 +33,8 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
             replicas(tree, &scale.spec_replicas, out);
         }
         replicas(tree, &scale.status_replicas, out);
-        let (at, selector) = (&scale.label_selector, value_at(tree, &scale.label_selector));
+        let at = &scale.label_selector;
+        let selector = value_at(tree, &scale.label_selector);
         if let Some(selector) = selector.filter(|value| !at.is_empty() && !value.is_string()) {
             let why = format!(
                 "{} accessor error: {} is of the type {}, expected string",

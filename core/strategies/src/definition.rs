@@ -34,8 +34,10 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
 
 fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
-    let (name, spec) = (root.get("metadata").get("name"), root.get("spec"));
-    let (group, plural) = (spec.get("group"), spec.get("names").get("plural"));
+    let name = root.get("metadata").get("name");
+    let spec = root.get("spec");
+    let group = spec.get("group");
+    let plural = spec.get("names").get("plural");
     if name.text() != format!("{}.{}", plural.text(), group.text()) {
         name.invalid("must be spec.names.plural+\".\"+spec.group", out);
     }
@@ -198,7 +200,8 @@ fn is_path(path: &Part<'_>, out: &mut Vec<Cause>) -> bool {
 
 fn check_column(column: &Part<'_>, out: &mut Vec<Cause>) {
     column.get("name").must_be(out);
-    let (ty, format) = (column.get("type"), column.get("format"));
+    let ty = column.get("type");
+    let format = column.get("format");
     let one_of = |allowed: &[&str]| format!("must be one of {}", allowed.join(","));
     if ty.is_empty() {
         ty.required(&one_of(&COLUMN_TYPES), out);

@@ -167,7 +167,8 @@ fn devices(devices: &Part<'_>, out: &mut Vec<Cause>) {
 
 fn request(request: &Part<'_>, out: &mut Vec<Cause>) {
     request.get("name").follows(names::dns1123_label, out);
-    let (exactly, alternatives) = (request.get("exactly"), request.get("firstAvailable"));
+    let exactly = request.get("exactly");
+    let alternatives = request.get("firstAvailable");
     let why = "exactly one of `exactly` or `firstAvailable` is required";
     match (exactly.is_set(), !alternatives.is_empty()) {
         (false, false) => request.required(why, out),
@@ -186,7 +187,8 @@ fn request(request: &Part<'_>, out: &mut Vec<Cause>) {
 fn exact_request(request: &Part<'_>, out: &mut Vec<Cause>) {
     request.get("deviceClassName").must_follow(names::dns1123_subdomain, out);
     selectors(&request.get("selectors"), out);
-    let (mode, count) = (request.get("allocationMode"), request.get("count"));
+    let mode = request.get("allocationMode");
+    let count = request.get("count");
     let number = count.int().unwrap_or_default();
     match mode.text() {
         "All" if number != 0 => {

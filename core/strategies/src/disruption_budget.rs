@@ -12,7 +12,8 @@ use crate::part::Part;
 pub(crate) fn validate(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     let amounts = ["minAvailable", "maxUnavailable"].map(|name| spec.get(name));
-    let (selector, policy) = (spec.get("selector"), spec.get("unhealthyPodEvictionPolicy"));
+    let selector = spec.get("selector");
+    let policy = spec.get("unhealthyPodEvictionPolicy");
     if amounts.iter().all(Part::is_set) {
         let [least, most] = amounts.each_ref().map(|amount| amount.value);
         let shown = format!(

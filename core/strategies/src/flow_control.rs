@@ -53,7 +53,8 @@ fn with_subjects(rule: &Part<'_>, out: &mut Vec<Cause>) {
         subjects.required("subjects must contain at least one value", out);
     }
     subjects.items().for_each(|one| subject(&one, out));
-    let (resources, others) = (rule.get("resourceRules"), rule.get("nonResourceRules"));
+    let resources = rule.get("resourceRules");
+    let others = rule.get("nonResourceRules");
     if resources.is_empty() && others.is_empty() {
         let why = "at least one of resourceRules and nonResourceRules has to be non-empty";
         rule.required(why, out);
@@ -206,7 +207,8 @@ fn percent(part: &Part<'_>, out: &mut Vec<Cause>) {
 fn limits(limited: &Part<'_>, out: &mut Vec<Cause>) {
     shares(limited, out);
     let response = limited.get("limitResponse");
-    let (kind, queuing) = (response.get("type"), response.get("queuing"));
+    let kind = response.get("type");
+    let queuing = response.get("queuing");
     match (kind.text(), queuing.is_set()) {
         ("Reject", true) => {
             queuing.forbidden("must be nil if limited.limitResponse.type is not Limited", out);

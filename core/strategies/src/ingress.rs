@@ -22,7 +22,8 @@ an alphanumeric character (e.g. '*.example.com', regex used for validation is \
 pub(crate) fn ingress(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let spec = root.get("spec");
-    let (default, rules) = (spec.get("defaultBackend"), spec.get("rules"));
+    let default = spec.get("defaultBackend");
+    let rules = spec.get("rules");
     if !default.is_set() && rules.is_empty() {
         let why = "either `defaultBackend` or `rules` must be specified";
         spec.invalid_as(rules.value, why, out);
@@ -65,7 +66,8 @@ fn host(name: &str) -> names::Verdict {
 }
 
 fn path(part: &Part<'_>, out: &mut Vec<Cause>) {
-    let (kind, path) = (part.get("pathType"), part.get("path"));
+    let kind = part.get("pathType");
+    let path = part.get("path");
     let text = path.text();
     let shown = &Value::from(text);
     let is_compared = ["Exact", "Prefix"].contains(&kind.text());
@@ -88,7 +90,8 @@ fn path(part: &Part<'_>, out: &mut Vec<Cause>) {
 
 fn backend(backend: &Part<'_>, out: &mut Vec<Cause>) {
     let nothing = &Value::from("");
-    let (service, resource) = (backend.get("service"), backend.get("resource"));
+    let service = backend.get("service");
+    let resource = backend.get("resource");
     match (service.is_set(), resource.is_set()) {
         (true, true) => {
             backend.invalid_as(nothing, "cannot set both resource and service backends", out);
@@ -99,8 +102,8 @@ fn backend(backend: &Part<'_>, out: &mut Vec<Cause>) {
         (false, true) => reference(&resource, out),
         (true, false) => {
             service.get("name").must_follow(names::dns1123_label, out);
-            let (name, number) =
-                (service.get("port").get("name"), service.get("port").get("number"));
+            let name = service.get("port").get("name");
+            let number = service.get("port").get("number");
             match (name.is_empty(), number.int().unwrap_or_default()) {
                 (true, 0) => backend.required("port name or number is required", out),
                 (true, _) => number.within(1, 65_535, out),
@@ -137,7 +140,8 @@ pub(crate) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         return;
     }
     reference(&parameters, out);
-    let (scope, namespace) = (parameters.get("scope"), parameters.get("namespace"));
+    let scope = parameters.get("scope");
+    let namespace = parameters.get("namespace");
     match (scope.text(), namespace.is_set()) {
         ("Namespace", false) => {
             namespace.required("`parameters.scope` is set to 'Namespace'", out);

@@ -221,8 +221,8 @@ impl Update<'_> {
     /// Validates that terminal conditions stay and counters do not decrease.
     fn transitions(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let conditions = status.get("conditions");
-        let (was, is) =
-            (|kind: &str| is_true(self.old, kind), |kind: &str| is_true(self.new, kind));
+        let was = |kind: &str| is_true(self.old, kind);
+        let is = |kind: &str| is_true(self.new, kind);
         for kind in ["Failed", "Complete", "FailureTarget"] {
             if was(kind) && !is(kind) {
                 let why = format!("cannot disable the terminal {kind}=True condition");
@@ -267,8 +267,10 @@ fn overlap(done: &str, failed: &str, completions: i64) -> Option<i64> {
     let intervals = |text: &str| -> Vec<(i64, i64)> {
         text.split(',').filter_map(|one| index_interval(one, completions).ok()).collect()
     };
-    let (done, failed) = (intervals(done), intervals(failed));
-    let (mut done, mut failed) = (done.iter().peekable(), failed.iter().peekable());
+    let done = intervals(done);
+    let failed = intervals(failed);
+    let mut done = done.iter().peekable();
+    let mut failed = failed.iter().peekable();
     while let (Some(a), Some(b)) = (done.peek(), failed.peek()) {
         if a.0 <= b.1 && b.0 <= a.1 {
             return Some(a.0.max(b.0));

@@ -94,7 +94,8 @@ fn desired(tree: &Value) -> Vec<(&Str, &Value)> {
 
 /// Checks that the body's name and namespace match the URL.
 pub fn check_target(kind: &Kind, tree: &mut Value, target: &ObjectKey) -> Result<(), Status> {
-    let (namespace, name) = (text(tree, "/metadata/namespace"), text(tree, "/metadata/name"));
+    let namespace = text(tree, "/metadata/namespace");
+    let name = text(tree, "/metadata/name");
     if kind.namespaced() && !namespace.is_empty() && namespace != target.namespace {
         return Err(Status::bad_request(OTHER_NAMESPACE));
     }
@@ -121,7 +122,8 @@ pub fn check_expectations(kind: &Kind, sent: &Value, live: &Value) -> Result<(),
              again",
         ));
     }
-    let (wanted, uid) = (text(sent, "/metadata/uid"), text(live, "/metadata/uid"));
+    let wanted = text(sent, "/metadata/uid");
+    let uid = text(live, "/metadata/uid");
     if !wanted.is_empty() && wanted != uid {
         return Err(conflict(&format!(
             "Precondition failed: UID in precondition: {wanted}, UID in object meta: {uid}"
@@ -133,7 +135,8 @@ pub fn check_expectations(kind: &Kind, sent: &Value, live: &Value) -> Result<(),
 /// Validates the metadata of a new object.
 pub(crate) fn validate(kind: &Kind, tree: &Value) -> Vec<Cause> {
     let mut causes = Vec::new();
-    let (name, prefix) = (text(tree, "/metadata/name"), text(tree, "/metadata/generateName"));
+    let name = text(tree, "/metadata/name");
+    let prefix = text(tree, "/metadata/generateName");
     // A trailing dash is valid, since a suffix follows.
     let begun = prefix.strip_suffix('-').map_or(prefix.to_owned(), |head| format!("{head}a"));
     if !prefix.is_empty()
@@ -183,7 +186,8 @@ fn validate_finalizers(kind: &Kind, list: &Value, causes: &mut Vec<Cause>) {
 /// Removes owner references that repeat an earlier one exactly; returns upstream's warning if so.
 pub fn deduplicate_owners(tree: &mut Value) -> Option<String> {
     let owners = tree.get_mut("metadata")?.get_mut("ownerReferences")?.as_array_mut();
-    let (mut seen, mut repeated) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut repeated = Vec::new();
     owners.filter(|owners| owners.len() > 1)?.retain(|owner| {
         let is_new = seen.insert(owner.to_string());
         repeated.extend((!is_new).then(|| text(owner, "/uid").to_owned()));

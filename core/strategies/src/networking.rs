@@ -41,7 +41,8 @@ pub(crate) fn endpoint_address(address: &Part<'_>, out: &mut Vec<Cause>) {
 
 pub(crate) fn endpoints(tree: &Value, out: &mut Vec<Cause>) {
     for subset in Part::root(tree).get("subsets").items() {
-        let (ready, not_ready) = (subset.get("addresses"), subset.get("notReadyAddresses"));
+        let ready = subset.get("addresses");
+        let not_ready = subset.get("notReadyAddresses");
         if ready.is_empty() && not_ready.is_empty() {
             subset.required("must specify `addresses` or `notReadyAddresses`", out);
         }
@@ -166,7 +167,9 @@ pub(crate) fn network_policy(tree: &Value, out: &mut Vec<Cause>) {
 }
 
 fn policy_port(port: &Part<'_>, out: &mut Vec<Cause>) {
-    let (protocol, number, end) = (port.get("protocol"), port.get("port"), port.get("endPort"));
+    let protocol = port.get("protocol");
+    let number = port.get("port");
+    let end = port.get("endPort");
     if protocol.is_set() && !PROTOCOLS.contains(&protocol.text()) {
         protocol.not_supported(&["TCP", "UDP", "SCTP"], out);
     }

@@ -92,7 +92,8 @@ fn root(schema: &Part<'_>, out: &mut Vec<Cause>) {
 
 fn visit(schema: &Part<'_>, is_root: bool, context: &Position, out: &mut Vec<Cause>) {
     keywords(schema, context, out);
-    let (additional, properties) = (schema.get("additionalProperties"), schema.get("properties"));
+    let additional = schema.get("additionalProperties");
+    let properties = schema.get("properties");
     if additional.is_set() && additional.value != true && !properties.is_empty() {
         let why = "additionalProperties and properties are mutual exclusive";
         additional.forbidden(why, out);
@@ -130,7 +131,8 @@ fn visit(schema: &Part<'_>, is_root: bool, context: &Position, out: &mut Vec<Cau
 
 /// Validates each keyword on its own.
 fn keywords(schema: &Part<'_>, context: &Position, out: &mut Vec<Cause>) {
-    let (ty, default) = (schema.get("type"), schema.get("default"));
+    let ty = schema.get("type");
+    let default = schema.get("default");
     if !ty.is_empty() && !TYPES.contains(&ty.text()) {
         ty.not_supported(&TYPES, out);
     }
@@ -173,7 +175,8 @@ fn kinds_of_collections(schema: &Part<'_>, out: &mut Vec<Cause>) {
         ("x-kubernetes-map-type", "object", &["atomic", "granular"][..]),
         ("x-kubernetes-list-type", "array", &["atomic", "set", "map"]),
     ] {
-        let (kind, ty) = (schema.get(name), schema.get("type"));
+        let kind = schema.get(name);
+        let ty = schema.get("type");
         if kind.is_set() && ty.text() != wanted {
             let why = format!("must be {wanted} if {name} is specified");
             match ty.text() {
@@ -185,7 +188,8 @@ fn kinds_of_collections(schema: &Part<'_>, out: &mut Vec<Cause>) {
             kind.not_supported(allowed, out);
         }
     }
-    let (kind, keys) = (schema.get("x-kubernetes-list-type"), "x-kubernetes-list-map-keys");
+    let kind = schema.get("x-kubernetes-list-type");
+    let keys = "x-kubernetes-list-map-keys";
     if !schema.get(keys).is_empty() && kind.text() != "map" {
         let why = format!("must be map if {keys} is non-empty");
         match kind.is_set() {

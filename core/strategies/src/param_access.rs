@@ -29,7 +29,8 @@ pub(crate) fn policy(
     if authz::decide(ctx, attributes.user, &wanted).is_ok() {
         return Ok(());
     }
-    let (user, kind) = (go_user(attributes.user), text(param_kind, "/kind"));
+    let user = go_user(attributes.user);
+    let kind = text(param_kind, "/kind");
     let why = format!(
         "user {user} must have \"get\" permission on all objects of the referenced paramKind \
          (kind={kind}, apiVersion={})",
@@ -66,7 +67,8 @@ pub(crate) fn binding(
     let unknown = match (&policy, found) {
         (None, _) => format!("unable to get policy {name}"),
         (Some(_), None) if param_kind.is_object() => {
-            let (version, kind) = (text(param_kind, "/apiVersion"), text(param_kind, "/kind"));
+            let version = text(param_kind, "/apiVersion");
+            let kind = text(param_kind, "/kind");
             format!("unable to resolve paramKind &ParamKind{{APIVersion:{version},Kind:{kind},}}")
         }
         _ => {

@@ -109,7 +109,8 @@ pub(crate) fn inline_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
     spec.get("accessModes").must_be(out);
     access_modes(&spec.get("accessModes"), out);
-    let (policy, mode) = (spec.get("persistentVolumeReclaimPolicy"), spec.get("volumeMode"));
+    let policy = spec.get("persistentVolumeReclaimPolicy");
+    let mode = spec.get("volumeMode");
     if !policy.is_empty() && policy.text() != "Retain" {
         policy.forbidden(&format!("may only be Retain {CONTEXT}"), out);
     }
@@ -223,8 +224,8 @@ pub(crate) fn claim_status(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
         }
     };
     amounts(&status.get("capacity"), out);
-    let (states, allocated) =
-        (status.get("allocatedResourceStatuses"), status.get("allocatedResources"));
+    let states = status.get("allocatedResourceStatuses");
+    let allocated = status.get("allocatedResources");
     for (name, state) in states.entries() {
         storage_resource(&states, name, out);
         if !RESIZE_STATES.contains(&state.text()) {
@@ -262,9 +263,11 @@ pub(crate) fn claim_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
 
 /// Validates `dataSource` and `dataSourceRef`.
 fn data_sources(spec: &Part<'_>, out: &mut Vec<Cause>) {
-    let (source, reference) = (spec.get("dataSource"), spec.get("dataSourceRef"));
+    let source = spec.get("dataSource");
+    let reference = spec.get("dataSourceRef");
     for part in [&source, &reference].into_iter().filter(|part| part.is_set()) {
-        let (kind, group) = (part.get("kind"), part.get("apiGroup"));
+        let kind = part.get("kind");
+        let group = part.get("apiGroup");
         part.get("name").must_be(out);
         kind.must_be(out);
         if group.is_empty() && kind.text() != CLAIM {
@@ -302,7 +305,8 @@ pub(crate) fn prepare_claim(tree: &mut Value, live: Option<&Value>) {
         let named = (text(source, "/apiGroup"), text(source, "/kind"));
         [("", CLAIM), ("snapshot.storage.k8s.io", "VolumeSnapshot")].contains(&named)
     };
-    let (source, reference) = (spec.get("dataSource").cloned(), spec.get("dataSourceRef").cloned());
+    let source = spec.get("dataSource").cloned();
+    let reference = spec.get("dataSourceRef").cloned();
     match (source, reference) {
         (Some(source), None) if had_source || is_known(&source) => {
             spec.insert("dataSourceRef".to_owned(), source);

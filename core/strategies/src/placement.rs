@@ -159,9 +159,11 @@ pub(crate) fn claims(spec: &Part<'_>, out: &mut Vec<Cause>) {
 /// Validates a container's claim references: a whole claim or single requests of it, without
 /// duplicates.
 fn claim_requests(list: &Part<'_>, out: &mut Vec<Cause>) {
-    let (mut seen, mut claims) = (BTreeSet::new(), BTreeSet::new());
+    let mut seen = BTreeSet::new();
+    let mut claims = BTreeSet::new();
     for claim in list.items() {
-        let (name, request) = (claim.get("name").text(), claim.get("request").text());
+        let name = claim.get("name").text();
+        let request = claim.get("request").text();
         claim.get("request").if_set_follows(names::dns1123_label, out);
         let is_used = !claims.insert(name);
         if seen.contains(&(name, "")) || is_used && request.is_empty() {

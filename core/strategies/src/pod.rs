@@ -163,7 +163,8 @@ fn is_refused_resize(attributes: &Attributes<'_>, live: &Value) -> bool {
 
 /// The mirror annotation is immutable.
 fn mirror(annotations: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
-    let (new, old) = (annotations.key(MIRROR), &live["metadata"]["annotations"][MIRROR]);
+    let new = annotations.key(MIRROR);
+    let old = &live["metadata"]["annotations"][MIRROR];
     match old {
         old if new.value == old => {}
         Value::Null => new.forbidden("may not add mirror pod annotation", out),

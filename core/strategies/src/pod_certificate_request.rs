@@ -85,7 +85,8 @@ fn identity(spec: &Part<'_>, out: &mut Vec<Cause>) {
         }
         uid.at_most(MAX_UID, out);
     }
-    let (seconds, max) = (spec.get("maxExpirationSeconds"), max_seconds(signer.text()));
+    let seconds = spec.get("maxExpirationSeconds");
+    let max = max_seconds(signer.text());
     if !(MIN_SECONDS..=max).contains(&seconds.int().unwrap_or_default()) {
         seconds.invalid(&format!("must be in the range [{MIN_SECONDS}, {max}]"), out);
     }
@@ -124,8 +125,10 @@ fn stub_request(field: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>)
 
 /// Validates the deprecated proof of possession: a public key, and its signature of the Pod's UID.
 fn signed_uid(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
-    let (field, proof) = (spec.get("pkixPublicKey"), spec.get("proofOfPossession"));
-    let (der, signature) = (bytes(&field), &bytes(&proof));
+    let field = spec.get("pkixPublicKey");
+    let proof = spec.get("proofOfPossession");
+    let der = bytes(&field);
+    let signature = &bytes(&proof);
     let Some(key) = PublicKey::from_der(&der) else {
         return field.invalid("must be a valid PKIX-serialized public key", out);
     };

@@ -36,7 +36,8 @@ pub(crate) fn validate(
     (tree, live): (&Value, &Value),
     out: &mut Vec<Cause>,
 ) {
-    let (spec, status) = (Part::root(live).get("spec"), Part::root(tree).get("status"));
+    let spec = Part::root(live).get("spec");
+    let status = Part::root(tree).get("status");
     let old = Part::root(live).get("status");
     if *status.value == *old.value || status.is_empty() && old.is_empty() {
         return;
@@ -45,9 +46,11 @@ pub(crate) fn validate(
     if out.is_empty() {
         transition(&spec, &status, &old, ctx.now, out);
     }
-    let (signer, user) = (spec.get("signerName"), attributes.user);
+    let signer = spec.get("signerName");
+    let user = attributes.user;
     if out.is_empty() && !may_use_signer(ctx, user, "sign", signer.text()) {
-        let (user, name) = (&user.name, signer.text());
+        let user = &user.name;
+        let name = signer.text();
         let why = format!("User {user:?} is not permitted to \"sign\" for signer {name:?}");
         signer.forbidden(&why, out);
     }
@@ -57,7 +60,8 @@ fn conditions(list: &Part<'_>, out: &mut Vec<Cause>) {
     let mut has_outcome = false;
     for (at, condition) in list.items().enumerate() {
         let condition = condition.shown_at(format!("{}.[{at}]", list.path()));
-        let (kind, status) = (condition.get("type"), condition.get("status"));
+        let kind = condition.get("type");
+        let status = condition.get("status");
         if !OUTCOMES.contains(&kind.text()) {
             kind.not_supported(&OUTCOMES, out);
             continue;
@@ -117,7 +121,8 @@ fn issued(spec: &Part<'_>, status: &Part<'_>, now: Timestamp, out: &mut Vec<Caus
         return refuse("leaf certificate does not parse as valid X.509", out);
     };
     alternative_names(&leaf, &chain, out);
-    let (stub, key) = (bytes(&spec.get("stubPKCS10Request")), bytes(&spec.get("pkixPublicKey")));
+    let stub = bytes(&spec.get("stubPKCS10Request"));
+    let key = bytes(&spec.get("pkixPublicKey"));
     let requested = Signed::of_request(&stub).map(|request| request.key);
     if requested.or_else(|| PublicKey::from_der(&key)) != Some(leaf.key) {
         return refuse("leaf certificate was not issued to the requested public key", out);
@@ -178,7 +183,8 @@ fn validity(
     }
     let second = |field: &Part<'_>| field.text().parse().map_or(0, Timestamp::as_second);
     let [start, end, refresh_at] = fields.each_ref().map(second);
-    let (chain, max) = (status.get("certificateChain"), spec.get("maxExpirationSeconds").value);
+    let chain = status.get("certificateChain");
+    let max = spec.get("maxExpirationSeconds").value;
     let lifetime = |rule: &str, out: &mut Vec<Cause>| {
         let nanos = (end - start).saturating_mul(1_000_000_000);
         chain.invalid_as(&nanos.into(), &format!("leaf certificate lifetime must be {rule}"), out);

@@ -66,7 +66,8 @@ fn node_resizes(live: &Value) -> bool {
 
 /// Validates a resize of Pod-level resources.
 fn of_pod(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
-    let (new, old) = (spec.get("resources"), &live["resources"]);
+    let new = spec.get("resources");
+    let old = &live["resources"];
     if old.is_object() && !new.is_set() {
         return new.forbidden("pod-level resources cannot be removed", out);
     }
@@ -83,7 +84,8 @@ fn of_pod(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
 fn same_containers(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) -> bool {
     let before = out.len();
     for name in LISTS {
-        let (list, old) = (spec.get(name), live[name].as_array().map_or(&[][..], Vec::as_slice));
+        let list = spec.get(name);
+        let old = live[name].as_array().map_or(&[][..], Vec::as_slice);
         if list.items().count() != old.len() {
             let why = alloc::format!("{name} may not be added or removed on resize");
             list.forbidden(&why, out);

@@ -86,7 +86,8 @@ fn words_of(spec: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 fn containers(spec: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
-    let (mut taken, users) = (BTreeSet::new(), Users::of(spec));
+    let mut taken = BTreeSet::new();
+    let users = Users::of(spec);
     let list = spec.get("containers");
     list.must_be(out);
     for part in list.items() {
@@ -218,7 +219,8 @@ fn node_term(term: &Part<'_>, out: &mut Vec<Cause>) {
         rule.get("key").follows(names::qualified_name, out);
     }
     for rule in term.get("matchFields").items() {
-        let (key, values) = (rule.get("key"), rule.get("values"));
+        let key = rule.get("key");
+        let values = rule.get("values");
         match rule.get("operator").text() {
             "In" | "NotIn" if values.items().count() != 1 => {
                 let why = "must be only one value when `operator` is 'In' or 'NotIn' for node \

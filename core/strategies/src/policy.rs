@@ -61,7 +61,8 @@ pub(crate) fn validating(tree: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let spec = root.get("spec");
     let environment = definition(&spec, |_, _| {}, out);
-    let (validations, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
+    let validations = spec.get("validations");
+    let annotations = spec.get("auditAnnotations");
     if validations.is_empty() && annotations.is_empty() {
         validations.required(NOTHING, out);
         annotations.required(NOTHING, out);
@@ -100,7 +101,8 @@ fn mutation(mutation: &Part<'_>, environment: &Environment, out: &mut Vec<Cause>
         "ApplyConfiguration" => ("applyConfiguration", "jsonPatch"),
         _ => return,
     };
-    let (patch, stray) = (mutation.get(own), mutation.get(other));
+    let patch = mutation.get(own);
+    let stray = mutation.get(other);
     let text = patch.get("expression");
     if !patch.is_set() {
         patch.required(&format!("must be specified when patchType is {}", tag.text()), out);
@@ -223,7 +225,8 @@ fn audit_annotations(
     }
     let mut keys = BTreeSet::new();
     for annotation in annotations.items() {
-        let (key, value) = (annotation.get("key"), annotation.get("valueExpression"));
+        let key = annotation.get("key");
+        let value = annotation.get("valueExpression");
         let name = format!("{policy}/{}", key.text());
         if policy.is_empty() {
             key.invalid("requires metadata.name be non-empty", out);
@@ -284,7 +287,8 @@ pub(crate) fn validating_binding(tree: &Value, out: &mut Vec<Cause>) {
 }
 
 fn check_param_ref(params: &Part<'_>, out: &mut Vec<Cause>) {
-    let (name, selector) = (params.get("name"), params.get("selector"));
+    let name = params.get("name");
+    let selector = params.get("selector");
     name.if_set_follows(names::path_segment, out);
     selector.label_selector(out);
     match (name.is_empty(), selector.is_set()) {

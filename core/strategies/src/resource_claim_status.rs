@@ -214,7 +214,8 @@ fn is_on_node(attributes: &Attributes<'_>, tree: &Value) -> bool {
 pub(crate) fn validate(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let status = root.get("status");
-    let (allocation, reserved) = (status.get("allocation"), status.get("reservedFor"));
+    let allocation = status.get("allocation");
+    let reserved = status.get("reservedFor");
     let uid = |part: &Part<'_>| part.get("uid").text().into();
     set(&reserved, MAX_RESERVED_FOR, uid, out, &mut |consumer, out| {
         for field in ["resource", "name", "uid"] {
@@ -384,7 +385,8 @@ fn canonical(text: &str) -> Option<String> {
         true => address.parse::<IpAddr>().ok()?,
         false => address.split('.').map(plain).collect::<Vec<_>>().join(".").parse().ok()?,
     };
-    let (prefix, max) = (prefix.parse::<u8>().ok()?, if address.is_ipv4() { 32 } else { 128 });
+    let prefix = prefix.parse::<u8>().ok()?;
+    let max = if address.is_ipv4() { 32 } else { 128 };
     let address = address.to_canonical();
     let shift = if address.is_ipv4() && max == 128 { 96 } else { 0 };
     (prefix <= max).then(|| format!("{address}/{}", prefix.saturating_sub(shift)))

@@ -34,7 +34,8 @@ const CLAIMS: GroupResource<'_> = GroupResource { group: "", resource: "persiste
 
 pub(crate) fn quota(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
-    let (spec, status) = (root.get("spec"), root.get("status"));
+    let spec = root.get("spec");
+    let status = root.get("status");
     for list in [spec.get("hard"), status.get("hard"), status.get("used")] {
         for (name, amount) in list.entries() {
             limit(name, &amount, out);

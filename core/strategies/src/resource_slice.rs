@@ -35,7 +35,8 @@ pub(crate) fn slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let pool = spec.get("pool");
     driver_name(&spec.get("driver"), out);
     pool_name(&pool.get("name"), out);
-    let (count, generation) = (pool.get("resourceSliceCount"), pool.get("generation"));
+    let count = pool.get("resourceSliceCount");
+    let generation = pool.get("generation");
     let number = count.int().unwrap_or_default();
     if number <= 0 {
         count.invalid_as(&number.into(), "must be greater than zero", out);
@@ -49,7 +50,8 @@ pub(crate) fn slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         spec.get("nodeName").immutable(&live["nodeName"], out);
     }
     slice_nodes(&spec, out);
-    let (counters, devices) = (spec.get("sharedCounters"), spec.get("devices"));
+    let counters = spec.get("sharedCounters");
+    let devices = spec.get("devices");
     if counters.is_set() && devices.is_set() {
         let why = "only one of `sharedCounters` or `devices` is allowed";
         spec.invalid_as(&"".into(), why, out);
@@ -156,7 +158,8 @@ pub(crate) fn node_selector(selector: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 fn node_labels(requirement: &Part<'_>, out: &mut Vec<Cause>) {
-    let (operator, values) = (requirement.get("operator"), requirement.get("values"));
+    let operator = requirement.get("operator");
+    let values = requirement.get("values");
     match operator.text() {
         "In" | "NotIn" if values.is_empty() => {
             values.required("must be specified when `operator` is 'In' or 'NotIn'", out);
@@ -177,7 +180,8 @@ fn node_labels(requirement: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 fn node_field(requirement: &Part<'_>, out: &mut Vec<Cause>) {
-    let (operator, values) = (requirement.get("operator"), requirement.get("values"));
+    let operator = requirement.get("operator");
+    let values = requirement.get("values");
     match operator.text() {
         "In" | "NotIn" if values.items().count() != 1 => values.required(
             "must be only one value when `operator` is 'In' or 'NotIn' for node field selector",
@@ -196,7 +200,8 @@ fn node_field(requirement: &Part<'_>, out: &mut Vec<Cause>) {
 
 fn device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
     device.get("name").follows(names::dns1123_label, out);
-    let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
+    let attributes = device.get("attributes");
+    let capacity = device.get("capacity");
     let values = attributes.entries().count();
     let count = values + capacity.entries().count();
     for (count, max, what) in [
@@ -293,7 +298,8 @@ fn request_policy(capacity: &Part<'_>, policy: &Part<'_>, out: &mut Vec<Cause>) 
     let [default, values, range] =
         ["default", "validValues", "validRange"].map(|field| policy.get(field));
     let capacity = quantity(capacity.value).unwrap_or_default();
-    let (has_values, has_range) = (!values.is_empty(), range.is_set());
+    let has_values = !values.is_empty();
+    let has_range = range.is_set();
     match quantity(default.value) {
         _ if has_values && has_range => policy.forbidden(
             "exactly one policy can be specified, cannot specify \"validValues\" and \
@@ -375,7 +381,8 @@ pub(crate) fn binding_conditions(device: &Part<'_>, out: &mut Vec<Cause>) {
             }
         }
     }
-    let (one, other) = ("bindingConditions", "bindingFailureConditions");
+    let one = "bindingConditions";
+    let other = "bindingFailureConditions";
     for (part, beside, field, with) in
         [(&wanted, &failures, one, other), (&failures, &wanted, other, one)]
     {

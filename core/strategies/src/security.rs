@@ -152,7 +152,8 @@ fn seccomp(part: &Part<'_>, out: &mut Causes) {
     if !part.is_set() {
         return;
     }
-    let (kind, path) = (part.get("type"), part.get("localhostProfile"));
+    let kind = part.get("type");
+    let path = part.get("localhostProfile");
     match kind.text() {
         "" => kind.required("type is required when seccompProfile is set", out),
         _ => kind.if_given_one_of(&["Localhost", "RuntimeDefault", "Unconfined"], out),
@@ -175,7 +176,8 @@ fn app_armor(part: &Part<'_>, out: &mut Causes) {
     if !part.is_set() {
         return;
     }
-    let (kind, profile) = (part.get("type"), part.get("localhostProfile"));
+    let kind = part.get("type");
+    let profile = part.get("localhostProfile");
     match kind.text() {
         "Localhost" => {
             let trimmed = profile.text().trim();

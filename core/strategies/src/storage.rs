@@ -79,7 +79,8 @@ fn topology(term: &Part<'_>, out: &mut Vec<Cause>) {
     }
     let mut keys = BTreeSet::new();
     for expression in expressions.items() {
-        let (key, values) = (expression.get("key"), expression.get("values"));
+        let key = expression.get("key");
+        let values = expression.get("values");
         values.must_be(out);
         let mut seen = BTreeSet::new();
         for value in values.items().filter(|value| !seen.insert(value.text())) {
@@ -115,7 +116,8 @@ pub(crate) fn driver(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
     let mut audiences = BTreeSet::new();
     for request in spec.get("tokenRequests").items() {
-        let (audience, seconds) = (request.get("audience"), request.get("expirationSeconds"));
+        let audience = request.get("audience");
+        let seconds = request.get("expirationSeconds");
         if !audiences.insert(audience.text()) {
             audience.duplicate(&audience.text().into(), out);
             continue;
@@ -130,7 +132,8 @@ pub(crate) fn driver(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
             _ => {}
         }
     }
-    let (modes, known) = (spec.get("volumeLifecycleModes"), ["Persistent", "Ephemeral"]);
+    let modes = spec.get("volumeLifecycleModes");
+    let known = ["Persistent", "Ephemeral"];
     for mode in modes.items().filter(|mode| !known.contains(&mode.text())) {
         mode.shown_at(modes.path()).not_supported(&known, out);
     }
@@ -202,7 +205,8 @@ pub(crate) fn attachment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
     let spec = Part::root(tree).get("spec");
     driver_name(&spec.get("attacher"), out);
     let source = spec.get("source");
-    let (inline, volume) = (source.get("inlineVolumeSpec"), source.get("persistentVolumeName"));
+    let inline = source.get("inlineVolumeSpec");
+    let volume = source.get("persistentVolumeName");
     let why = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     match (inline.is_set(), volume.is_set()) {
         (false, false) => source.required(why, out),

@@ -54,7 +54,8 @@ pub(crate) fn validate(schema: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 fn invariants(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
-    let (items, additional) = (schema.get("items"), schema.get("additionalProperties"));
+    let items = schema.get("items");
+    let additional = schema.get("additionalProperties");
     if items.is_set() {
         invariants(&items, Level::Item, out);
     } else if schema.get("type").text() == "array" {

@@ -126,7 +126,8 @@ fn downward(item: &Part<'_>, source: &Part<'_>, out: &mut Vec<Cause>) {
     let path = item.get("path");
     path.must_be(out);
     local_name(&path, out);
-    let (field, resource) = (item.get("fieldRef"), item.get("resourceFieldRef"));
+    let field = item.get("fieldRef");
+    let resource = item.get("resourceFieldRef");
     match (field.is_set(), resource.is_set()) {
         (true, both) => {
             container::field_ref(&field, &FIELDS, out);
@@ -147,7 +148,8 @@ fn downward(item: &Part<'_>, source: &Part<'_>, out: &mut Vec<Cause>) {
 
 /// Validates a `resourceFieldRef` and its divisor.
 pub(crate) fn resource_ref(part: &Part<'_>, out: &mut Vec<Cause>) {
-    let (name, divisor) = (part.get("resource"), part.get("divisor"));
+    let name = part.get("resource");
+    let divisor = part.get("divisor");
     let is_huge = |name: &str| HUGE.iter().any(|prefix| name.starts_with(prefix));
     if name.must_be(out) && !is_huge(name.text()) && !RESOURCES.contains(&name.text()) {
         name.not_supported(&RESOURCES, out);

@@ -110,7 +110,8 @@ fn secret(reference: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
 
 fn azure_disk(source: &Part<'_>, out: &mut Vec<Cause>) {
     source.get("cachingMode").if_given_one_of(&["None", "ReadOnly", "ReadWrite"], out);
-    let (kind, uri) = (source.get("kind"), source.get("diskURI"));
+    let kind = source.get("kind");
+    let uri = source.get("diskURI");
     kind.if_given_one_of(&["Dedicated", "Managed", "Shared"], out);
     let (prefix, form) = match kind.text() {
         "Managed" => (
@@ -267,7 +268,8 @@ fn is_iqn(text: &str) -> bool {
 
 fn quobyte(source: &Part<'_>, out: &mut Vec<Cause>) {
     const PAIRS: &str = "must be a host:port pair or multiple pairs separated by commas";
-    let (registry, tenant) = (source.get("registry"), source.get("tenant"));
+    let registry = source.get("registry");
+    let tenant = source.get("tenant");
     let is_pair = |pair: &&str| {
         let host = pair.rsplit_once(':').map(|(host, _)| host);
         host.is_some_and(|host| !host.contains(':') || host.starts_with('[') && host.ends_with(']'))

@@ -259,7 +259,8 @@ fn fractions(resources: &Part<'_>, out: &mut Vec<String>) {
             let quantity = amount.text().parse::<Quantity>();
             if quantity.is_ok_and(|quantity| quantity.milli_value() % 1000 != 0) {
                 let why = "is invalid, must be an integer";
-                let (path, text) = (amount.path(), amount.text());
+                let path = amount.path();
+                let text = amount.text();
                 out.push(format!("{path}: fractional byte value {text:?} {why}"));
             }
         }
@@ -271,7 +272,8 @@ fn hidden_variables(variables: &Part<'_>, out: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for variable in variables.items() {
         let name = variable.get("name").text();
-        let (value, before) = (variable.get("value").text(), format!("$({name})"));
+        let value = variable.get("value").text();
+        let before = format!("$({name})");
         let adds =
             value != before && value.contains(&before) && !variable.get("valueFrom").is_set();
         if !seen.insert(name) && !adds {
@@ -311,7 +313,8 @@ fn ports(containers: &[Part<'_>], out: &mut Vec<String>) {
     }
     let mut named: BTreeMap<&str, String> = BTreeMap::new();
     for port in all.iter().filter(|port| !port.get("name").is_empty()) {
-        let (name, path) = (port.get("name").text(), port.path());
+        let name = port.get("name").text();
+        let path = port.path();
         match named.get(name) {
             Some(first) => out.push(format!(
                 "{path}: duplicate port name {name:?} with {first}, services and probes that \
@@ -331,7 +334,8 @@ fn overlapping_paths(volumes: &Part<'_>, out: &mut Vec<String>) {
         let of = |source: &Part<'_>, key: &str, kind: &str| {
             format!("{kind} {:?}", source.get(key).text())
         };
-        let (map, secret) = (volume.get("configMap"), volume.get("secret"));
+        let map = volume.get("configMap");
+        let secret = volume.get("secret");
         for (source, kind) in [
             (&map, of(&map, "name", "ConfigMap")),
             (&secret, of(&secret, "secretName", "Secret")),
@@ -341,7 +345,8 @@ fn overlapping_paths(volumes: &Part<'_>, out: &mut Vec<String>) {
         }
         let mut all = Vec::new();
         for source in volume.get("projected").get("sources").items() {
-            let (map, secret) = (source.get("configMap"), source.get("secret"));
+            let map = source.get("configMap");
+            let secret = source.get("secret");
             all.extend(paths(&map, &of(&map, "name", "ConfigMap")));
             all.extend(paths(&secret, &of(&secret, "name", "Secret")));
             all.extend(paths(&source.get("downwardAPI"), "DownwardAPI"));
@@ -354,7 +359,8 @@ fn overlapping_paths(volumes: &Part<'_>, out: &mut Vec<String>) {
 }
 
 fn certificate_paths(source: &Part<'_>) -> [VolumePath; 4] {
-    let (bundle, certificate) = (source.get("clusterTrustBundle"), source.get("podCertificate"));
+    let bundle = source.get("clusterTrustBundle");
+    let certificate = source.get("podCertificate");
     let name = bundle.get(if bundle.get("name").is_set() { "name" } else { "signerName" }).text();
     [
         (bundle.get("path"), &*format!("ClusterTrustBundle {name:?}")),

@@ -71,7 +71,8 @@ pub(crate) fn match_conditions(
     }
     let mut names = BTreeSet::new();
     for condition in conditions.items() {
-        let (expression, name) = (condition.get("expression"), condition.get("name"));
+        let expression = condition.get("expression");
+        let name = condition.get("name");
         let text = expression.text().trim();
         if text.is_empty() {
             expression.required("", out);
@@ -129,7 +130,8 @@ pub(crate) fn rule(rule: &Part<'_>, out: &mut Vec<Cause>) {
 /// Validates `RESOURCE[/SUBRESOURCE]` entries, where either part may be `*`. Overlaps are refused.
 fn resources(list: &Part<'_>, out: &mut Vec<Cause>) {
     list.must_be(out);
-    let (mut all_subresources, mut all_resources) = (BTreeSet::new(), BTreeSet::new());
+    let mut all_subresources = BTreeSet::new();
+    let mut all_resources = BTreeSet::new();
     let mut is_named = false;
     for entry in list.items() {
         let text = entry.text();
@@ -166,7 +168,8 @@ fn resources(list: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 pub(crate) fn client_config(config: &Part<'_>, out: &mut Vec<Cause>) {
-    let (url, service) = (config.get("url"), config.get("service"));
+    let url = config.get("url");
+    let service = config.get("service");
     match (url.is_set(), service.is_set()) {
         (true, false) => check_url(&url, out),
         (false, true) => check_service(&service, out),

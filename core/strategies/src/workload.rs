@@ -51,8 +51,10 @@ fn selector_stays(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
 
 /// Validates a workload's selector and Pod template. `maker` is the workload's kind.
 fn selector_and_template(spec: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
-    let (selector, template) = (spec.get("selector"), spec.get("template"));
-    let (is_daemon, before) = (maker == "DaemonSet", out.len());
+    let selector = spec.get("selector");
+    let template = spec.get("template");
+    let is_daemon = maker == "DaemonSet";
+    let before = out.len();
     selector.label_selector(out);
     let is_sound = out.len() == before;
     let is_empty =
@@ -98,7 +100,8 @@ fn long_running_pod(pod: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
 
 pub(crate) fn replication_controller(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
-    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    let selector = spec.get("selector");
+    let template = spec.get("template");
     spec.get("minReadySeconds").nonnegative(out);
     selector.must_be(out);
     spec.get("replicas").nonnegative(out);
@@ -164,7 +167,8 @@ fn go_strategy(strategy: &Part<'_>) -> String {
 }
 
 fn rolling_update(rolling: &Part<'_>, out: &mut Vec<Cause>) {
-    let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+    let unavailable = rolling.get("maxUnavailable");
+    let surge = rolling.get("maxSurge");
     count_or_percent(&unavailable, out);
     count_or_percent(&surge, out);
     if amount(&unavailable) == 0 && amount(&surge) == 0 {
@@ -211,7 +215,8 @@ pub(crate) fn daemon_set(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
 
 /// Exactly one of `maxUnavailable` and `maxSurge` must be non-zero.
 fn surge_or_unavailable(rolling: &Part<'_>, out: &mut Vec<Cause>) {
-    let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+    let unavailable = rolling.get("maxUnavailable");
+    let surge = rolling.get("maxSurge");
     for part in [&unavailable, &surge] {
         count_or_percent(part, out);
         if percent(part.text()).is_some_and(|share| share > 100) {
@@ -226,7 +231,8 @@ fn surge_or_unavailable(rolling: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 pub(crate) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
-    let (spec, live) = (Part::root(tree).get("spec"), attributes.old);
+    let spec = Part::root(tree).get("spec");
+    let live = attributes.old;
     if spec.get("revisionHistoryLimit").int().is_some_and(|limit| limit < 0) {
         let why = "spec.revisionHistoryLimit: a negative value retains all historical revisions; a \
                    value >= 0 is recommended";

@@ -314,7 +314,8 @@ fn pod(pod: &Value, now: Timestamp) -> PodCells {
 
 /// Tallies of all init containers and of the sidecars, and the status of the first unfinished one.
 fn init_containers(pod: &Value) -> (Tally, Tally, Option<String>) {
-    let (mut all, mut sidecars) = (Tally::default(), Tally::default());
+    let mut all = Tally::default();
+    let mut sidecars = Tally::default();
     let count = items(pod, "/spec/initContainers").count();
     for (at, status) in items(pod, "/status/initContainerStatuses").enumerate() {
         let sidecar = restartable(pod, text(status, "/name")).is_some();
@@ -344,7 +345,8 @@ fn init_containers(pod: &Value) -> (Tally, Tally, Option<String>) {
 }
 
 fn app_containers(pod: &Value, tally: &mut Tally, status: &mut String) {
-    let (mut running, mut error) = (false, String::new());
+    let mut running = false;
+    let mut error = String::new();
     for container in items(pod, "/status/containerStatuses").rev() {
         tally.add(container);
         let state = &container["state"];
@@ -411,7 +413,8 @@ fn hpa_targets(object: &Value) -> String {
         field.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
         let current = items(object, "/status/currentMetrics").nth(at);
         let current = current.map_or(&Value::Null, |status| &status[&field]["current"]);
-        let (source, target) = (&spec[&field], &spec[&field]["target"]);
+        let source = &spec[&field];
+        let target = &spec[&field]["target"];
         let is_resource = source.get("metric").is_none();
         let (of, end) = match target.get("averageValue") {
             Some(_) if field == "pods" || is_resource => ("averageValue", ""),
@@ -425,7 +428,8 @@ fn hpa_targets(object: &Value) -> String {
             percent => format!("{percent}%"),
         };
         let name = if is_resource { format!("{}: ", text(source, "/name")) } else { String::new() };
-        let (current, wanted) = (cell(&current[of], "<unknown>"), cell(&target[of], "<auto>"));
+        let current = cell(&current[of], "<unknown>");
+        let wanted = cell(&target[of], "<auto>");
         shown.push(format!("{name}{current}/{wanted}{end}"));
     }
     match shown.len() {

@@ -230,8 +230,10 @@ pub(crate) fn since(at: &str, now: Timestamp) -> String {
 
 /// A duration in seconds, as kubectl words it.
 pub(crate) fn human(seconds: i64) -> String {
-    let (minutes, hours) = (seconds / 60, seconds / 3600);
-    let (days, years) = (hours / 24, hours / 24 / 365);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = hours / 24;
+    let years = hours / 24 / 365;
     let two = |a: i64, unit: &str, b: i64, small: &str| match b {
         0 => format!("{a}{unit}"),
         b => format!("{a}{unit}{b}{small}"),

@@ -156,7 +156,8 @@ mod tests {
 
     #[test]
     fn digest_is_found_only_by_the_exact_name() {
-        let (a, b) = ("a".repeat(64), "b".repeat(64));
+        let a = "a".repeat(64);
+        let b = "b".repeat(64);
         let list = format!("{a}  k.tar.gz.old\n{b}  k.tar.gz\nabc  short\n");
         assert_eq!(listed_digest(&list, "k.tar.gz"), Ok(b));
         for name in ["k.tar", "tar.gz", "short", ""] {

@@ -101,7 +101,8 @@ impl Request {
     /// Reads the requested extensions. A second extension list is rejected, because other parsers
     /// read only the first.
     fn read_attributes(&mut self, attributes: &[u8]) -> Option<()> {
-        let (mut attributes, mut seen) = (Der(attributes), BTreeSet::new());
+        let mut attributes = Der(attributes);
+        let mut seen = BTreeSet::new();
         while !attributes.0.is_empty() {
             let mut attribute = Der(attributes.take(SEQUENCE)?);
             let oid = attribute.take(OID)?;

@@ -145,11 +145,18 @@ impl<'a> Certificate<'a> {
         fields.optional(VERSION);
         [INTEGER, SEQUENCE, SEQUENCE].into_iter().try_for_each(|tag| fields.take(tag).map(drop))?;
         let mut validity = Der(fields.take(SEQUENCE)?);
-        let (not_before, not_after) = (time(validity.next()?)?, time(validity.next()?)?);
+        let not_before = time(validity.next()?)?;
+        let not_after = time(validity.next()?)?;
         fields.take(SEQUENCE)?;
         let key = PublicKey::from_der(fields.element(SEQUENCE)?)?;
-        let (dns_names, emails) = (Vec::new(), Vec::new());
-        let mut certificate = Self { key, not_before, not_after, is_ca: false, dns_names, emails };
+        let mut certificate = Self {
+            key,
+            not_before,
+            not_after,
+            is_ca: false,
+            dns_names: Vec::new(),
+            emails: Vec::new(),
+        };
         // Skip the unique identifiers of issuer and subject.
         fields.optional(ISSUER_UNIQUE_ID);
         fields.optional(SUBJECT_UNIQUE_ID);
@@ -160,7 +167,8 @@ impl<'a> Certificate<'a> {
     }
 
     fn read_extensions(&mut self, extensions: &'a [u8]) -> Option<()> {
-        let (mut extensions, mut seen) = (Der(extensions), alloc::collections::BTreeSet::new());
+        let mut extensions = Der(extensions);
+        let mut seen = alloc::collections::BTreeSet::new();
         while !extensions.0.is_empty() {
             let mut extension = Der(extensions.take(SEQUENCE)?);
             let oid = extension.take(OID).filter(|oid| seen.insert(*oid))?;

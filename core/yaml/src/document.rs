@@ -50,7 +50,8 @@ impl Document {
     /// As [`Self::first`], if there is a second one, and if no-break spaces indent a key.
     pub fn single(bytes: &[u8]) -> Result<Self, Error> {
         read(bytes, |text| {
-            let (mut events, mut found) = (events(text), None);
+            let mut events = events(text);
+            let mut found = None;
             while let Some(document) = next_document(&mut events)? {
                 check_indentation(&document.root)?;
                 let at = document.root.at;

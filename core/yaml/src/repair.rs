@@ -96,7 +96,9 @@ fn indent_flow_with_spaces(text: &str, offset: usize) -> Option<String> {
 
 /// The bytes of the outermost flow collections, up to the first error.
 fn flow_collections(text: &str) -> Option<Vec<Range<usize>>> {
-    let (mut ranges, mut start, mut depth) = (Vec::new(), 0, 0_usize);
+    let mut ranges = Vec::new();
+    let mut start = 0;
+    let mut depth = 0_usize;
     let up_to = |start: usize, end: &Marker| Some(start..end.byte_offset()?.max(start));
     for event in parser(text) {
         match event {

@@ -126,7 +126,8 @@ impl Node for Driver {
     ) -> Answer<NodePublishVolumeResponse> {
         let request = request.into_inner();
         self.0.called("NodePublishVolume", &request.volume_id).await?;
-        let (staging, target) = (&*request.staging_target_path, &*request.target_path);
+        let staging = &*request.staging_target_path;
+        let target = &*request.target_path;
         let is_new = !is_mounted(target);
         if request.volume_capability.is_some_and(|asked| asked.block.is_some()) {
             let device = self.0.dir.join("volumes").join(&request.volume_id).join("device");

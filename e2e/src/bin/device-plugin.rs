@@ -65,7 +65,8 @@ impl DevicePlugin for Plugin {
         Pin<Box<dyn Stream<Item = Result<ListAndWatchResponse, Status>> + Send>>;
 
     async fn list_and_watch(&self, _: Request<Empty>) -> Answer<Self::ListAndWatchStream> {
-        let (plugin, mut told) = (self.clone(), None);
+        let plugin = self.clone();
+        let mut told = None;
         let looks = IntervalStream::new(tokio::time::interval(LOOK));
         let news = looks.filter_map(move |_| {
             let devices = plugin.devices();

@@ -124,7 +124,8 @@ impl DraResourceHealth for Driver {
         &self,
         _: Request<NodeWatchResourcesRequest>,
     ) -> Result<Response<Self::NodeWatchResourcesStream>, Status> {
-        let (file, mut told) = (self.0.dir.join("broken"), None);
+        let file = self.0.dir.join("broken");
+        let mut told = None;
         let looks = IntervalStream::new(tokio::time::interval(Duration::from_millis(20)));
         let news = looks.filter_map(move |_| {
             let broken = fs::read_to_string(&file).unwrap_or_default();

@@ -27,7 +27,8 @@ impl<'m> Attacker<'m> {
             let path = format!("jsonpath={{.clusters[0].cluster.{field}}}");
             machine.kubectl(&format!("config view --raw -o {path}"))
         };
-        let (server, ca) = (of("server"), of("certificate-authority-data"));
+        let server = of("server");
+        let ca = of("certificate-authority-data");
         let config = serde_json::json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "it",
             "clusters": [{"name": "it",

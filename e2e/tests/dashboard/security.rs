@@ -170,7 +170,8 @@ fn unauthenticated_and_cross_origin_requests_are_rejected() {
         let bearer = |token: &str| format!("Authorization: Bearer {token}");
         let status = |path, arguments: &[&str]| curl(&dashboard, path, arguments)[9..12].to_owned();
         let secret = bearer(dashboard.link.split_once("secret=").unwrap().1);
-        let (table, log) = ("/data/objects/namespaces?part=table", "/log/objects/pods/a/b");
+        let table = "/data/objects/namespaces?part=table";
+        let log = "/log/objects/pods/a/b";
         for path in [table, log, "/data/"] {
             assert_eq!(status(path, &[]), "401");
             assert_eq!(status(path, &["-H", &secret]), "401");

@@ -143,7 +143,8 @@ fn csi_and_block_volumes_match_upstream_on_the_same_machine() {
         drop((driver, cluster));
         fs::remove_file(machine.kubeconfig()).unwrap();
 
-        let (_up, root) = (machine.up(), machine.path("root"));
+        let _up = machine.up();
+        let root = machine.path("root");
         machine.import("busybox");
         let _driver = csi_driver(machine, &root, &device);
         play(machine, "node.py", "replay", cases, &[&root, &records]);

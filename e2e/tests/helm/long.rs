@@ -115,8 +115,8 @@ fn existing_release_keeps_its_objects_and_version(machine: &Machine) {
 /// As after a crash during `helm install`.
 fn pending_release_is_repaired_in_place(machine: &Machine) {
     helm(machine, "install stuck repo/greeter-1.0.0.tgz");
-    let (secret, uid) =
-        ("secret/sh.helm.release.v1.stuck.v1", machine.value("cm/stuck", ".metadata.uid"));
+    let secret = "secret/sh.helm.release.v1.stuck.v1";
+    let uid = machine.value("cm/stuck", ".metadata.uid");
     let edit = "echo $0 | base64 -d | base64 -d | gunzip | sed s/deployed/pending-install/ | gzip \
                 | base64 -w0 | base64 -w0";
     let mut shell = Command::new("sh");

@@ -220,7 +220,8 @@ fn pod_cannot_spoof_its_source_address_without_rp_filter() {
                  s.bind(('{from}', 0)); s.sendto(b'x', ('198.51.100.10', 9000))\""
             )
         };
-        let (other, own) = (send("10.42.0.200"), send(&pod.ip));
+        let other = send("10.42.0.200");
+        let own = send(&pod.ip);
         pod.run(&format!("ip address add 10.42.0.200/32 dev lo; {other}; {own}")).success();
         assert_eq!(listener.recv_from(&mut [0; 9]).unwrap().1.ip().to_string(), pod.ip);
     });
@@ -232,7 +233,8 @@ fn links_and_their_routes_neighbours_addresses_and_sysctls_are_restored() {
         let mut up = start(machine, "", None);
         let [a, b] = ["a", "b"].map(|name| Pod::start(machine, name));
         a.until_connected(&b);
-        let (link, ip) = (a.link(), &a.ip);
+        let link = a.link();
+        let ip = &a.ip;
         let dns = sh(&format!("ip -o address show to {DNS}"));
         let dns = dns.split(' ').nth(1).unwrap();
         sh(&format!("ip route add 192.0.2.7 dev {}", b.link()));

@@ -19,7 +19,8 @@ fn unpacked(name: &str) -> String {
 
 /// A shell script in which `$X` is the unpacked folder, with its libraries and Python modules.
 fn script(name: &str, script: &str) -> Command {
-    let (dir, mut command) = (unpacked(name), Command::new("unshare"));
+    let dir = unpacked(name);
+    let mut command = Command::new("unshare");
     let libraries = format!("{dir}/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
     command.env("LD_LIBRARY_PATH", format!("{libraries}:{libraries}/systemd"));
     command.env("PYTHONPATH", format!("{dir}/usr/lib/python3/dist-packages"));
@@ -89,7 +90,8 @@ pub struct Bus {
 impl Bus {
     pub fn start(machine: &Machine) -> Self {
         sh("mount -t tmpfs run /run");
-        let (address, config) = ("unix:path=/run/bus".to_owned(), machine.path("bus.conf"));
+        let address = "unix:path=/run/bus".to_owned();
+        let config = machine.path("bus.conf");
         let allow = ["user", "own", "send_destination", "receive_sender"];
         let allow = allow.map(|what| format!("<allow {what}=\"*\"/>")).concat();
         let policy = format!("<policy context=\"default\">{allow}</policy>");

@@ -116,7 +116,8 @@ fn defaults_and_other_sources_of_k3s_settings_carry_over() {
             let config = "--k3s-config @host/etc/rancher/k3s/config.yaml";
             machine.knarr(&format!("import k3s {config} @data @root {flags}"))
         };
-        let (unit, data_dir) = ("host/etc/systemd/system/k3s.service", machine.path("k3s"));
+        let unit = "host/etc/systemd/system/k3s.service";
+        let data_dir = machine.path("k3s");
         let command = format!("ExecStart=/k3s server \\\n'--data-dir={}'", data_dir.display());
         write(machine, unit, &format!("{command} --datastore-endpoint mysql://a"));
         assert!(import("--dry-run").failure().contains("external datastore"));

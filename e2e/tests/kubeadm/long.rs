@@ -23,7 +23,8 @@ fn replace_and_restore(machine: &Machine, component: &'static str) {
         cluster.run(elected, Upstream);
     }
     let web = Workload::create(machine, "web");
-    let (containers, client) = (web.containers(), web.poll());
+    let containers = web.containers();
+    let client = web.poll();
     let mut previous = Workload::create(machine, "before");
     for (implementation, name) in [(Knarr, "replaced"), (Upstream, "restored")] {
         let inherited = previous.containers();

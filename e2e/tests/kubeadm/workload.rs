@@ -37,7 +37,8 @@ impl<'a> Workload<'a> {
 
     /// Deletes the objects, and waits until the Pods and their directories are gone.
     pub(super) fn delete(self) {
-        let (machine, name) = (self.machine, &self.name);
+        let machine = self.machine;
+        let name = &self.name;
         let uids = self.of_pods(".metadata.uid");
         machine.kubectl(&format!("delete deployment/{name} service/{name}"));
         eventually(PATIENCE, "the Pods are gone", || self.of_pods(".metadata.uid").is_empty());
@@ -62,7 +63,8 @@ impl<'a> Workload<'a> {
 
     /// Checks logs and exec, that the init container ran once, and that volumes are still updated.
     pub(super) fn check_pod(&self, value: &str) {
-        let (machine, name) = (self.machine, &self.name);
+        let machine = self.machine;
+        let name = &self.name;
         assert_eq!(machine.kubectl(&format!("logs deployment/{name} -c shell")), "started\n");
         let cat = |files| machine.kubectl(&format!("exec deploy/{name} -c shell -- cat {files}"));
         assert_eq!(cat("/disk/file /memory/file"), "disk\nmemory\n");
@@ -79,7 +81,8 @@ impl<'a> Workload<'a> {
 
     /// Makes a container exit, and checks its replacement's volumes and resolver.
     pub(super) fn check_restart(&self) {
-        let (machine, pod) = (self.machine, &self.of_pods(".metadata.name")[0]);
+        let machine = self.machine;
+        let pod = &self.of_pods(".metadata.name")[0];
         let exec =
             |command: &str| machine.try_kubectl(&format!("exec {pod} -c shell -- {command}"));
         let resolver = || {
@@ -99,7 +102,9 @@ impl<'a> Workload<'a> {
     }
 
     pub(super) fn poll(&self) -> Client {
-        let (service, began, (stop, stopped)) = (self.service, Instant::now(), channel());
+        let service = self.service;
+        let began = Instant::now();
+        let (stop, stopped) = channel();
         let thread = std::thread::spawn(move || {
             let mut results = Vec::new();
             while stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {

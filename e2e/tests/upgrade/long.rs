@@ -58,7 +58,8 @@ fn list_flags(binary: &Path, path: &str, out: &mut String) {
 }
 
 fn write_fixtures(machine: &Machine, release: &str) {
-    let (dir, mut flags) = (fixtures(release), String::new());
+    let dir = fixtures(release);
+    let mut flags = String::new();
     fs::create_dir_all(&dir).unwrap();
     list_flags(of(release, machine, "").get_program().as_ref(), "knarr", &mut flags);
     assert!(flags.contains("\nknarr up:"), "the commands were not found: {flags}");

@@ -21,7 +21,8 @@ pub(crate) async fn load_or_create(issuer: &Issuer, https: &Https) -> Result<Acc
     let name = format!("acme-account-{:016x}", fnv64a(directory.as_bytes()));
     let key = ObjectKey::new(ORDER_LOG.0, name);
     let mut secret = issuer.objects.get(SECRETS, &key).await?;
-    let (exists, contact) = (!secret.is_null(), format!("mailto:{email}"));
+    let exists = !secret.is_null();
+    let contact = format!("mailto:{email}");
     let builder = Account::builder_with_http(Box::new(https.clone()));
     let account = if exists {
         let stored = STANDARD.decode(text(&secret, "/data/account.json")).unwrap_or_default();

@@ -27,7 +27,8 @@ impl Issuer {
         let result = timeout(ORDER_TIMEOUT, self.issue(wanted, &mut attempt)).await;
         let result = result.unwrap_or_else(|_| Err("it did not finish within 3 minutes".into()));
         attempt.error = result.err().map(|error| with_causes(&*error));
-        let (secret, hosts) = (&wanted.secret, &wanted.hosts);
+        let secret = &wanted.secret;
+        let hosts = &wanted.hosts;
         match &attempt.error {
             None => info!(%secret, ?hosts, "stored a certificate from the ACME CA"),
             Some(error) => warn!(%secret, ?hosts, error, "failed to order a certificate"),

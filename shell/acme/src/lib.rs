@@ -96,7 +96,9 @@ impl Issuer {
     ) -> Result<Duration, BoxError> {
         let log = self.objects.read_log().await?;
         self.needs.retain(|_, (_, need, read)| read.elapsed() < pause_after(*need));
-        let (mut states, mut due, mut pause) = (Vec::new(), Vec::new(), WHILE_READY);
+        let mut states = Vec::new();
+        let mut due = Vec::new();
+        let mut pause = WHILE_READY;
         for wanted in all {
             let need = self.need(wanted).await?;
             let (state, delay) = self.state(wanted, need, &log);

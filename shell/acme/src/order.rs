@@ -43,7 +43,8 @@ async fn validation_error(
     mut order: Order,
     failed: &mut BTreeSet<String>,
 ) -> Result<Option<String>, BoxError> {
-    let (mut authorizations, mut first) = (order.authorizations(), None);
+    let mut authorizations = order.authorizations();
+    let mut first = None;
     while let Some(authorization) = authorizations.next().await.transpose()? {
         let Some(problem) = authorization.challenges.iter().find_map(|it| it.error.as_ref()) else {
             continue;

@@ -154,8 +154,8 @@ impl Drop for Open {
 impl Outlet {
     fn new(plugin: &'static str, write: fn(&Event) -> String) -> (Self, UnboundedReceiver<Item>) {
         let (queue, events) = mpsc::unbounded_channel();
-        let (room, end) = (Arc::new(Semaphore::new(ROOM)), Arc::default());
-        (Self { plugin, write, room, queue, end }, events)
+        let room = Arc::new(Semaphore::new(ROOM));
+        (Self { plugin, write, room, queue, end: Arc::default() }, events)
     }
 
     /// Queues an event; false if the queue is full.

@@ -125,8 +125,13 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         fs::write(dir.path().join("audit-notes.log"), "").expect("written");
         let path = dir.path().join("audit.log");
-        let (max_size, max_age, max_backups) = (10, Duration::ZERO, 2);
-        let log = AuditLog { path, format: Format::Json, max_size, max_age, max_backups };
+        let log = AuditLog {
+            path,
+            format: Format::Json,
+            max_size: 10,
+            max_age: Duration::ZERO,
+            max_backups: 2,
+        };
         let mut file = AuditFile::open(log).expect("open");
         for line in ["1111\n", "2222\n", "3333\n", "44444444444\n", "5\n", "6\n"] {
             file.write(line).expect("written");

@@ -233,8 +233,14 @@ impl Signer {
         algorithms: Vec<Algorithm>,
         keys: Arc<Vec<Jwk>>,
     ) -> Arc<Self> {
-        let (client, keys, asked) = (Webhooks::default(), ArcSwap::new(keys), Mutex::default());
-        Arc::new(Self { issuer, algorithms, client, keys, asked })
+        let keys = ArcSwap::new(keys);
+        Arc::new(Self {
+            issuer,
+            algorithms,
+            client: Webhooks::default(),
+            keys,
+            asked: Mutex::default(),
+        })
     }
 
     /// Whether another issuer has the same key source.

@@ -32,7 +32,8 @@ impl Server {
         });
         // Create namespaces and ServiceCIDRs before their contents. The rest is written
         // in parallel, to share fsyncs.
-        let (mut refusals, count) = (Vec::new(), grounds.len());
+        let mut refusals = Vec::new();
+        let count = grounds.len();
         let mut made = self.ensure_all(grounds, FirstRequest::Get, &mut refusals).await;
         let is_new = made + refusals.len() == count;
         let first = if is_new { FirstRequest::Create } else { FirstRequest::Get };

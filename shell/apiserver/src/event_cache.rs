@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn oldest_revisions_are_evicted() {
-        let (cache, object) = (Recent::default(), Bytes::from(vec![0; BUDGET / 3]));
+        let cache = Recent::default();
+        let object = Bytes::from(vec![0; BUDGET / 3]);
         for revision in 1..=3 {
             cache.get(Revision(revision), (), &object, || "first");
         }

@@ -45,7 +45,8 @@ pub(crate) struct Seat {
 impl Drop for Seat {
     fn drop(&mut self) {
         let Some(lingers) = self.control.leave(self.ticket) else { return };
-        let (control, ticket) = (self.control.clone(), self.ticket);
+        let control = self.control.clone();
+        let ticket = self.ticket;
         // Without a runtime the server is shutting down.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
@@ -105,8 +106,13 @@ impl FlowControl {
     }
 
     fn with_patience(total: u32, patience: Duration) -> Arc<Self> {
-        let (seats, waiting, watches) = (Seats::new(total), HashMap::new(), HashMap::new());
-        let state = Mutex::new(State { seats, classes: None, waiting, watches });
+        let seats = Seats::new(total);
+        let state = Mutex::new(State {
+            seats,
+            classes: None,
+            waiting: HashMap::new(),
+            watches: HashMap::new(),
+        });
         Arc::new(Self {
             state,
             patience,
@@ -255,8 +261,8 @@ mod tests {
             "nominalConcurrencyShares": 1, "limitResponse": {"type": "Queue",
             "queuing": {"queues": 1, "handSize": 1, "queueLengthLimit": 9}}}}});
         classes.put_level("a", Some(&spec));
-        let (classes, flow) =
-            (Arc::new(classes), Flow { level: "a".to_owned(), ..Flow::default() });
+        let classes = Arc::new(classes);
+        let flow = Flow { level: "a".to_owned(), ..Flow::default() };
         let one = Cost::Seats(1);
         let first = control.seat(&classes, &flow, &one).await.expect("there is a seat");
         assert_eq!(control.seat(&classes, &flow, &one).await.err(), Some(Refusal::TimeOut));
@@ -275,7 +281,8 @@ mod tests {
     #[tokio::test]
     async fn write_holds_its_seats_for_watch_fan_out() {
         let control = FlowControl::new(9);
-        let (classes, flow) = (Arc::new(Classes::default()), Flow::default());
+        let classes = Arc::new(Classes::default());
+        let flow = Flow::default();
         let watches: Vec<_> = (0..20)
             .map(|at| control.count_watch(format!("/pods/{}", ["", "a/"][at % 2])))
             .collect();

@@ -182,7 +182,8 @@ async fn handle(
         let left = expires - now().as_second();
         observe(apiserver::apiserver_client_certificate_expiration_seconds, &[], left as f64);
     }
-    let (method, is_http2) = (request.method().clone(), request.version() == http::Version::HTTP_2);
+    let method = request.method().clone();
+    let is_http2 = request.version() == http::Version::HTTP_2;
     let path = request.uri().path().to_owned();
     let (request, body, arrived) = receive(&server, &peer, request);
     let mut encoding = Encoding::Json;
@@ -251,7 +252,8 @@ fn receive(
     let (mut parts, body) = request.into_parts();
     // Before the headers are copied for a backend.
     let token = websocket_token::take(&mut parts.headers);
-    let (method, headers) = (parts.method.clone(), parts.headers.clone());
+    let method = parts.method.clone();
+    let headers = parts.headers.clone();
     let path = parts.uri.path();
     let is_streamed =
         path == frames::PATH || knarr_apiserver_core::is_proxied(&server.views(), path);

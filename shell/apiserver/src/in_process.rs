@@ -50,8 +50,10 @@ impl Component {
 #[async_trait]
 impl InProcess for Component {
     async fn send(&self, raw: RawRequest<'_>) -> Result<(u16, Bytes), ClientError> {
-        let (method, target) = (raw.method, raw.target);
-        let (content_type, body) = (raw.content_type, raw.body.clone());
+        let method = raw.method;
+        let target = raw.target;
+        let content_type = raw.content_type;
+        let body = raw.body.clone();
         let response = self.server.call(self.request(raw)).await;
         match &response.body {
             Body::Proxy(backend) => {

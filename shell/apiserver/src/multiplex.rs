@@ -51,13 +51,16 @@ pub(crate) fn serve(
     mut drain: watch::Receiver<bool>,
 ) -> OutBody {
     let (out, messages) = mpsc::channel(MAX_MESSAGES);
-    let (open, mut is_cut_off) = (Open(server.clone(), audit), server.is_cut_off.subscribe());
-    let (server, watches, permit) = (server.clone(), HashMap::new(), head.stream_permit());
+    let open = Open(server.clone(), audit);
+    let mut is_cut_off = server.is_cut_off.subscribe();
+    let server = server.clone();
+    let permit = head.stream_permit();
     let body = match permit {
         Some(_) => body.ok_or_else(|| "the path must not have a prefix".to_owned()),
         None => Err(format!("the connection has {MAX_STREAMS} streams already")),
     };
-    let stream = Stream { server, head, watches, out: out.clone(), began: Instant::now() };
+    let stream =
+        Stream { server, head, watches: HashMap::new(), out: out.clone(), began: Instant::now() };
     tokio::spawn(async move {
         let _open = open;
         tokio::select! {
@@ -181,7 +184,9 @@ impl Stream {
     /// Admits watches as one batch, answers them in one message, and starts those that are granted.
     async fn open(&mut self, frames: Vec<Frame>) -> Result<(), String> {
         self.watches.retain(|_, watch| !watch.task.is_closed());
-        let (mut batch, mut statuses, mut tasks) = (Batch::default(), Vec::new(), Vec::new());
+        let mut batch = Batch::default();
+        let mut statuses = Vec::new();
+        let mut tasks = Vec::new();
         for Frame { id, payload, .. } in frames {
             if id == 0 || self.watches.contains_key(&id) {
                 return Err(format!("the watch ID {id} is not available"));
@@ -223,15 +228,18 @@ impl Stream {
     }
 
     fn register(&mut self, id: u64, watcher: Watcher, permit: OwnedSemaphorePermit) -> Task {
-        let (credit, (task, handle)) = (Arc::new(Semaphore::new(0)), oneshot::channel());
+        let credit = Arc::new(Semaphore::new(0));
+        let (task, handle) = oneshot::channel();
         self.watches.insert(id, Handle { credit: credit.clone(), task });
-        let (out, schema) = (self.out.clone(), self.server.views().schema.clone());
+        let out = self.out.clone();
+        let schema = self.server.views().schema.clone();
         Task { handle, watch: Watch { id, watcher, schema, credit, out, _permit: permit } }
     }
 }
 
 fn write_status(id: u64, response: &Response, out: &mut Vec<u8>) {
-    let (code, body) = (response.code.to_string(), response.bytes().unwrap_or_default());
+    let code = response.code.to_string();
+    let body = response.bytes().unwrap_or_default();
     Kind::Status.write(id, &[code.as_bytes(), &body].concat(), out);
 }
 

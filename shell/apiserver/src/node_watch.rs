@@ -77,8 +77,9 @@ impl Dispatchers {
         let state =
             Arc::new(Mutex::new(State { position, indexed_after: position, ..State::default() }));
         let task = tokio::spawn(dispatch(server.clone(), watch, Ending(state.clone())));
-        let (task, backfilling) = (task.abort_handle(), tokio::sync::Mutex::default());
-        let dispatcher = Arc::new(Dispatcher { state, task, range, backfilling });
+        let task = task.abort_handle();
+        let dispatcher =
+            Arc::new(Dispatcher { state, task, range, backfilling: tokio::sync::Mutex::default() });
         all.insert(prefix, Arc::downgrade(&dispatcher));
         dispatcher
     }
@@ -119,7 +120,8 @@ async fn backfill(
 ) -> Result<(), WatchError> {
     let _turn = dispatcher.backfilling.lock().await;
     let end = lock(&dispatcher.state).indexed_after;
-    let (mut cursor, mut found) = (after, Vec::new());
+    let mut cursor = after;
+    let mut found = Vec::new();
     while cursor < end {
         let mut batch = server.store().events(&dispatcher.range, cursor, end).await?;
         server.decrypt(&mut batch.events);
@@ -232,13 +234,15 @@ impl NodeWatch {
     /// Starts a watch. `None` if it does not select a node, or starts at a future or compacted
     /// revision, which the store must handle.
     pub(crate) fn start(server: &Arc<Server>, spec: &WatchSpec, after: Revision) -> Option<Self> {
-        let (node, store) = (spec.node()?.to_owned(), server.store());
+        let node = spec.node()?.to_owned();
+        let store = server.store();
         if after > store.durable() || after.next() < store.read(|keyspace, _| keyspace.compacted())
         {
             return None;
         }
         let dispatcher = server.dispatchers.get(server, spec.kind().prefix());
-        let (notify, range) = (Arc::<Notify>::default(), spec.range.clone());
+        let notify = Arc::<Notify>::default();
+        let range = spec.range.clone();
         let mut state = lock(&dispatcher.state);
         let queue =
             Queue { events: Vec::new(), bytes: 0, has_overflowed: false, notify: notify.clone() };

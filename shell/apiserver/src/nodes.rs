@@ -178,7 +178,8 @@ async fn pass(
     target: &ProxyTarget,
     mut arrived: Arrived,
 ) -> Result<Answer, Failure> {
-    let (upgrade, trail) = (arrived.upgrade.take(), arrived.audit.clone());
+    let upgrade = arrived.upgrade.take();
+    let trail = arrived.audit.clone();
     let links = links(target, &arrived.headers);
     let request = request(target, arrived, upgrade.is_some())?;
     let response = send(server, target, request).await?;
@@ -394,7 +395,8 @@ fn switch(
             Ok(both) => both,
             Err(error) => return debug!(%error, "failed to upgrade a connection"),
         };
-        let (mut client, mut behind) = (TokioIo::new(client), TokioIo::new(behind));
+        let mut client = TokioIo::new(client);
+        let mut behind = TokioIo::new(behind);
         // Either side may disconnect at any time; the other then sees EOF.
         let moved =
             tokio::io::copy_bidirectional_with_sizes(&mut client, &mut behind, BUFFER, BUFFER);
@@ -452,11 +454,21 @@ mod tests {
         let headers =
             sent.map(|name| (HeaderName::from_static(name), HeaderValue::from_static("root")));
         let headers = HeaderMap::from_iter(headers);
-        let (method, audit) = (Method::GET, Trail::default());
-        let arrived = Arrived { method, headers, body: None, upgrade: None, audit };
+        let arrived = Arrived {
+            method: Method::GET,
+            headers,
+            body: None,
+            upgrade: None,
+            audit: Trail::default(),
+        };
         let mode = ProxyMode::Delegate(vec![("x-remote-user".into(), "jane".into())]);
-        let (host, path) = ("10.1.0.5:443".to_owned(), "/apis/example.com/v1".to_owned());
-        let target = ProxyTarget { host, target: path, transport: Transport::Http, mode };
+        let path = "/apis/example.com/v1".to_owned();
+        let target = ProxyTarget {
+            host: "10.1.0.5:443".to_owned(),
+            target: path,
+            transport: Transport::Http,
+            mode,
+        };
         let request = request(&target, arrived, false).expect("a request");
         let headers = request.headers().iter();
         let mut headers: Vec<(&str, &[u8])> =

@@ -40,8 +40,8 @@ impl Documents {
         // The Weak keeps the allocation, so another catalog cannot reuse its address.
         let elsewhere = views.aggregated_openapi();
         if made.catalog.as_ptr() != Arc::as_ptr(&views.catalog) || made.elsewhere != elsewhere {
-            let (catalog, packed) = (Arc::downgrade(&views.catalog), VecDeque::new());
-            *made = Made { catalog, elsewhere, packed };
+            let catalog = Arc::downgrade(&views.catalog);
+            *made = Made { catalog, elsewhere, packed: VecDeque::new() };
         }
         let asked = match made.packed.iter().position(|(of, _)| of == path) {
             Some(at) => made.packed.remove(at).expect("at is its position"),

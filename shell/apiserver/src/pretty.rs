@@ -22,7 +22,9 @@ pub(crate) fn indent(response: &mut Response) {
 
 /// As Go's `json.Indent` with two spaces.
 fn indented(json: impl Iterator<Item = u8>) -> Vec<u8> {
-    let (mut json, mut out, mut depth) = (json.peekable(), Vec::new(), 0_usize);
+    let mut json = json.peekable();
+    let mut out = Vec::new();
+    let mut depth = 0_usize;
     let break_line = |out: &mut Vec<u8>, depth: usize| {
         out.push(b'\n');
         out.resize(out.len() + 2 * depth, b' ');

@@ -218,7 +218,8 @@ async fn dispatch(
 async fn backfill(server: &Server, range: &KeyRange, log: &watch::Sender<Log>, wanted: Revision) {
     let end = log.borrow().start;
     let start = wanted.max(Revision(end.0.saturating_sub(BACKFILL_STEP)));
-    let (mut cursor, mut events) = (start, Vec::new());
+    let mut cursor = start;
+    let mut events = Vec::new();
     while cursor < end && size(&events) <= MAX_BYTES {
         let Ok(batch) = server.store().events(range, cursor, end).await else { break };
         events.extend(server.event_cache.projections.project_events(server, batch.events));
@@ -253,7 +254,8 @@ impl ProjectedWatch {
             return None;
         }
         let dispatcher = server.event_cache.projections.dispatcher(server, spec.kind().prefix());
-        let (log, range) = (dispatcher.log.clone(), spec.range.clone());
+        let log = dispatcher.log.clone();
+        let range = spec.range.clone();
         let skips_superseded = !spec.has_selectors();
         Some(Self { dispatcher, log, range, skips_superseded, cursor: after, backlog: None })
     }
@@ -286,7 +288,8 @@ impl ProjectedWatch {
         let wanted = log.after(self.cursor)?.filter(|event| {
             self.range.contains(&event.key) && !(self.skips_superseded && log.is_superseded(event))
         });
-        let (mut events, mut end) = (Vec::<Event>::new(), log.position);
+        let mut events = Vec::<Event>::new();
+        let mut end = log.position;
         for event in wanted {
             // A revision is never split.
             if events.len() >= PAGE && events.last().is_some_and(|it| it.revision < event.revision)

@@ -70,7 +70,8 @@ impl Links {
 
     /// Rewrites the links of an HTML page.
     pub(crate) fn page(&self, page: &[u8]) -> Vec<u8> {
-        let (mut out, mut done) = (Vec::with_capacity(page.len() + page.len() / 8), 0);
+        let mut out = Vec::with_capacity(page.len() + page.len() / 8);
+        let mut done = 0;
         let mut emitter = DefaultEmitter::<usize>::new_with_span();
         emitter.naively_switch_states(true);
         let tokens = Tokenizer::new_with_emitter(page, emitter);
@@ -121,8 +122,11 @@ mod tests {
     const PREFIX: &str = "/api/v1/namespaces/x/pods/p/proxy";
 
     fn links() -> Links {
-        let (server, asked) = ("10.1.0.5:80".into(), "localhost:8001".into());
-        Links { prefix: PREFIX.into(), server, asked }
+        Links {
+            prefix: PREFIX.into(),
+            server: "10.1.0.5:80".into(),
+            asked: "localhost:8001".into(),
+        }
     }
 
     /// The cases of upstream's `transport_test.go`.

@@ -83,7 +83,8 @@ impl Meter {
 }
 
 async fn read(server: &Arc<Server>, nodes: &[(String, ProxyTarget)]) -> Reading {
-    let (at, time) = (Instant::now(), now());
+    let at = Instant::now();
+    let time = now();
     let pages = nodes.iter().map(async |(node, target)| {
         match timeout(PATIENCE, nodes::ask(server, target, <_>::default())).await {
             Ok(Ok((200, page))) => {

@@ -128,11 +128,13 @@ mod tests {
         let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
             "metadata": {"name": "kube-controller-manager", "namespace": "kube-system"}});
         assert_eq!(server.create(&lease).await.code, 201);
-        let (mut requests, done) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
+        let mut requests = JoinSet::new();
+        let done = Arc::new(AtomicUsize::new(0));
         let mut get = |path: String| {
             let user = User::new("system:kube-controller-manager", &["system:authenticated"]);
             let request = Request::new(Method::Get, path, Credential::Component(user));
-            let (server, done) = (server.clone(), done.clone());
+            let server = server.clone();
+            let done = done.clone();
             requests.spawn(async move {
                 let is_lease = request.path.contains("leases");
                 assert_eq!(server.call(request).await.code, 200);
@@ -175,7 +177,8 @@ mod tests {
     #[tokio::test]
     async fn burst_of_500_lease_renewals_is_admitted_in_ten_passes() {
         let flow = Flow { is_node_heartbeat: true, ..Flow::default() };
-        let (level, mut renewals) = (RunQueues::new().for_request(&flow), Vec::new());
+        let level = RunQueues::new().for_request(&flow);
+        let mut renewals = Vec::new();
         renewals.resize_with(500, || Box::pin(level.requests(true).enter()));
         // A slot takes two polls: one to be granted, and one after the yield.
         for _ in 0..2 * 10 {

@@ -335,7 +335,8 @@ impl Server {
     /// The path of an object's collection.
     pub(crate) fn collection_path(&self, object: &knarr_json_core::Value) -> String {
         let word = |pointer: &str| object.pointer(pointer).and_then(|v| v.as_str()).unwrap_or("");
-        let (api_version, namespace) = (word("/apiVersion"), word("/metadata/namespace"));
+        let api_version = word("/apiVersion");
+        let namespace = word("/metadata/namespace");
         let views = self.views();
         let kind = views.catalog.kind(api_version, word("/kind"));
         let plural = kind.map_or("", |kind| kind.plural.as_str());
@@ -390,7 +391,8 @@ impl Server {
         body: impl Future<Output = Result<Content, Status>>,
         batch: &mut Batch,
     ) -> Response {
-        let (trail, mut timer) = (request.audit.clone(), RequestTimer::start());
+        let trail = request.audit.clone();
+        let mut timer = RequestTimer::start();
         let answer = guarded(self.dispatch(request, body, &mut timer, batch)).await;
         trail.responded(answer.as_ref().map_or(500, |response| response.code));
         match &answer {
@@ -470,7 +472,8 @@ impl Server {
         stored: Vec<KeyValue>,
     ) -> Result<Vec<KeyValue>, Status> {
         let no_body = async { Err(Status::internal("the request has no body")) };
-        let (timer, batch) = (&mut RequestTimer::start(), &mut Batch::default());
+        let timer = &mut RequestTimer::start();
+        let batch = &mut Batch::default();
         let answer = self.pump(Call::served(kind, stored), no_body, false, timer, batch).await;
         answer.unwrap_or_else(|error| Err(Status::internal(error)))
     }
@@ -484,7 +487,9 @@ impl Server {
         timer: &mut RequestTimer,
         batch: &mut Batch,
     ) -> Result<T, StoreError> {
-        let (mut body, mut answer, mut turn) = (Some(body), None, None);
+        let mut body = Some(body);
+        let mut answer = None;
+        let mut turn = None;
         loop {
             let queue = batch.level.as_ref().map(|level| level.requests(is_remote));
             let step = call.step(self.context(), answer);

@@ -45,7 +45,8 @@ impl Storage for Keys {
 
     fn count(&self, range: &KeyRange, at: Revision, limit: usize) -> Result<usize, ReadError> {
         let limit = if limit == 0 { usize::MAX } else { limit };
-        let (mut rest, mut count) = (range.clone(), 0);
+        let mut rest = range.clone();
+        let mut count = 0;
         loop {
             let step = COUNT_STEP.min(limit - count);
             let (more, next) =

@@ -159,7 +159,8 @@ impl PublicKey {
                     _ => return None,
                 };
                 let (x, y) = coordinates.split_at(coordinates.len() / 2);
-                let (x, y) = (BASE64.encode(x), BASE64.encode(y));
+                let x = BASE64.encode(x);
+                let y = BASE64.encode(y);
                 (algorithm, json!({"kty": "EC", "crv": curve, "x": x, "y": y}))
             }
             _ => return None,

@@ -192,12 +192,11 @@ mod tests {
     }
 
     fn claims() -> Claims {
-        let (namespace, name, uid, id) = ("ns".into(), "sa".into(), "u".into(), "1".into());
         Claims {
-            namespace,
-            name,
-            uid,
-            id,
+            namespace: "ns".into(),
+            name: "sa".into(),
+            uid: "u".into(),
+            id: "1".into(),
             pod: Some(("p".into(), "v".into())),
             ..Claims::default()
         }
@@ -205,7 +204,8 @@ mod tests {
 
     #[test]
     fn token_needs_a_valid_key_issuer_audience_and_lifetime() {
-        let (keys, claims) = (keys(), claims());
+        let keys = keys();
+        let claims = claims();
         let own = tokens(&["https://a"], &keys);
         let [a, b] = ["https://a", "https://b"].map(|name| vec![name.to_owned()]);
         let token = own.sign(&claims, &[], 600);
@@ -233,7 +233,8 @@ mod tests {
 
     #[test]
     fn former_issuers_and_keys_still_verify() {
-        let (old, mut new) = (keys(), keys());
+        let old = keys();
+        let mut new = keys();
         let token = tokens(&["https://a"], &old).sign(&claims(), &[], 600);
         new.trust_keys(old);
         let own = tokens(&["https://b", "https://a"], &new);

@@ -55,7 +55,8 @@ pub(crate) async fn answer(
     arrived: Arrived,
 ) -> http::Response<OutBody> {
     let header = |name| arrived.headers.get(name).and_then(|value| value.to_str().ok());
-    let (protocol, host) = (header(UPGRADE), header(HOST).unwrap_or_default().to_owned());
+    let protocol = header(UPGRADE);
+    let host = header(HOST).unwrap_or_default().to_owned();
     let Some(upgrade) = arrived.upgrade.filter(|_| protocol == Some(PROTOCOL)) else {
         return failed(&Status::bad_request(format!("an upgrade to {PROTOCOL} is required")));
     };
@@ -68,7 +69,8 @@ pub(crate) async fn answer(
         *response.status_mut() = StatusCode::NO_CONTENT;
         return response;
     }
-    let (tunnels, node) = (server.tunnels.clone(), offer.node.clone());
+    let tunnels = server.tunnels.clone();
+    let node = offer.node.clone();
     tokio::spawn(async move {
         if let Ok(upgraded) = upgrade.await {
             tunnels.open.serve(&node, host, knarr_tunnel::stream(upgraded)).await;

@@ -69,7 +69,8 @@ impl WatchStream {
                     _ => continue,
                 },
             };
-            let (mut out, format) = (Vec::new(), (self.encoding, &*self.schema));
+            let mut out = Vec::new();
+            let format = (self.encoding, &*self.schema);
             match next {
                 Ok(next) => unyielded += self.watcher.encode(&next, format, &mut out),
                 Err(end) => break end,

@@ -110,11 +110,22 @@ impl Watcher {
     pub(crate) fn new(server: Arc<Server>, spec: WatchSpec) -> Self {
         let timeout = spec.timeout.map_or(DEFAULT_TIMEOUT, Duration::from_secs);
         let now = Instant::now();
-        let (queue, events, watch) = (VecDeque::new(), Vec::new(), None);
-        let (end, bookmark) = (now + timeout, now + BOOKMARK_EVERY);
+        let end = now + timeout;
+        let bookmark = now + BOOKMARK_EVERY;
         let _open = Open(server.clone(), spec.audit.clone());
         let _counted = spec.place().map(|place| server.flow_control.count_watch(place));
-        Self { spec, server, watch, events, queue, end, bookmark, level: None, _open, _counted }
+        Self {
+            spec,
+            server,
+            watch: None,
+            events: Vec::new(),
+            queue: VecDeque::new(),
+            end,
+            bookmark,
+            level: None,
+            _open,
+            _counted,
+        }
     }
 
     /// Assigns the watch to the run queues of its priority level.
@@ -206,7 +217,8 @@ impl Watcher {
                 revision
             }
         };
-        let (server, spec) = (&self.server, &self.spec);
+        let server = &self.server;
+        let spec = &self.spec;
         let shared = (NodeWatch::start(server, spec, after).map(Source::Node))
             .or_else(|| ProjectedWatch::start(server, spec, after).map(Source::Projected));
         let own = || Source::Store(server.store().watch(spec.range.clone(), after));
@@ -221,7 +233,8 @@ impl Watcher {
             return Ok(stored);
         }
         // In its own task, so that the watch stream stays `Sync`.
-        let (server, of) = (self.server.clone(), kind.clone());
+        let server = self.server.clone();
+        let of = kind.clone();
         let served = tokio::spawn(async move { server.served(of, stored).await }).await;
         served.unwrap_or_else(|error| Err(Status::internal(error))).map_err(|why| {
             warn!(
@@ -241,7 +254,8 @@ impl Watcher {
         let objects = self.spec.extract_objects(&mut self.events);
         let objects = self.served(objects).await?;
         self.spec.restore_objects(&mut self.events, objects);
-        let (spec, cache) = (&self.spec, &self.server.event_cache);
+        let spec = &self.spec;
+        let cache = &self.server.event_cache;
         let seen = std::mem::take(&mut self.events).into_iter().filter_map(|event| {
             spec.see(&event, |stored| cache.selectable(spec, event.revision, stored))
         });
@@ -414,7 +428,8 @@ mod tests {
             let patch = json!({"data": {"key": digit.repeat(300_000)}});
             assert_eq!(server.send(Method::Patch, format!("{MAPS}/a"), &patch).await.code, 200);
         }
-        let (newest, all) = (server.store().durable(), [&[Added][..], &[Modified; 5]].concat());
+        let newest = server.store().durable();
+        let all = [&[Added][..], &[Modified; 5]].concat();
         for (options, expected) in [
             ("", &all[..]),
             ("knarr.io/allow-coalescing=true&labelSelector=!x", &all),
@@ -424,7 +439,8 @@ mod tests {
             let query = format!("watch=true&resourceVersion={after}&{options}");
             let request = Request { query, ..Request::new(Method::Get, MAPS, admin) };
             let Body::Watch(spec) = server.call(request).await.body else { panic!("refused") };
-            let (mut watcher, mut events) = (server.watch(spec), Vec::new());
+            let mut watcher = server.watch(spec);
+            let mut events = Vec::new();
             while let Ok(Next::Seen(seen)) = watcher.next().await {
                 events.push(seen.event);
                 if seen.revision == newest {

@@ -44,7 +44,8 @@ impl Webhooks {
     }
 
     async fn post(&self, request: WebhookRequest) -> Result<WebhookResponse, String> {
-        let (timeout, address) = (request.timeout, request.address.clone());
+        let timeout = request.timeout;
+        let address = request.address.clone();
         match tokio::time::timeout(timeout, self.exchange(request)).await {
             Ok(answer) => answer.map_err(|error| reason(&*error, &address)),
             Err(_) => Err("context deadline exceeded".to_owned()),

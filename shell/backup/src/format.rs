@@ -112,7 +112,8 @@ impl<'a> Writer<'a> {
 
     /// Adds a file of the control plane.
     pub fn add(&mut self, name: &str, size: u64, from: impl Read) -> io::Result<()> {
-        let (mut header, mut sum) = (Header::new_gnu(), Sha256::new());
+        let mut header = Header::new_gnu();
+        let mut sum = Sha256::new();
         header.set_size(size);
         header.set_mode(0o600);
         header.set_mtime(self.at);
@@ -198,7 +199,9 @@ pub(crate) fn visit(
 
 /// Reads and verifies a backup.
 pub fn read(file: impl Read) -> io::Result<Content> {
-    let (mut entries, mut volumes_sum, mut foreign) = (BTreeMap::new(), None, None);
+    let mut entries = BTreeMap::new();
+    let mut volumes_sum = None;
+    let mut foreign = None;
     let sum = visit(file, |entry| {
         let path = entry.path()?.into_owned();
         if !is_allowed_path(&path) {
@@ -266,7 +269,8 @@ mod tests {
 
     /// A backup with these entries and this manifest.
     fn by_hand(entries: &[(&str, &str)], manifest: &Value) -> Vec<u8> {
-        let (mut file, manifest) = (Vec::new(), manifest.to_string());
+        let mut file = Vec::new();
+        let manifest = manifest.to_string();
         let mut writer = Writer::new(&mut file, 0);
         for (name, text) in entries.iter().chain(&[(MANIFEST, &*manifest)]) {
             writer.add(name, text.len() as u64, text.as_bytes()).unwrap();

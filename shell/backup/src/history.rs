@@ -63,7 +63,8 @@ pub fn select(past: &Past, at: &str) -> Result<Selection, Error> {
         let why = format!("--at {at} is before the first start{start}: nothing existed then");
         return Err(Error::History(why));
     }
-    let (items, time) = (past.items(revision)?, past.time_of(revision)?);
+    let items = past.items(revision)?;
+    let time = past.time_of(revision)?;
     let written =
         time.map_or(String::new(), |ms| format!(", written at {}", format_time(Some(ms))));
     let mut description = format!("--at {at} selects revision {}{written}.\n", revision.0);
@@ -149,7 +150,8 @@ pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Resu
     let is_exact = !at.is_empty() && ranges.iter().any(is_of_leases);
     let has_leases = ranges.iter().any(|range| range.overlaps_prefix(LEASES.as_bytes()));
     let mut expired = if has_leases { ExpiredRenewals::Refuse } else { ExpiredRenewals::Skip };
-    let (mut cursor, mut matched) = (from, vec![false; ranges.len()]);
+    let mut cursor = from;
+    let mut matched = vec![false; ranges.len()];
     while cursor < to {
         let batch = match past.events_with(&all, cursor, to, BATCH, expired) {
             Err(error @ PastError::RenewalsExpired { .. }) if !is_exact => {
@@ -238,7 +240,8 @@ pub fn show(
     let past = past(data)?;
     let at = at.map_or(Ok(past.newest()), |at| resolve(&past, at))?;
     let ranges = ranges(keys);
-    let (found, mut matched) = (state(&past, &ranges, at)?, vec![false; ranges.len()]);
+    let found = state(&past, &ranges, at)?;
+    let mut matched = vec![false; ranges.len()];
     for kv in found.values().filter(|kv| kv.mod_revision <= at) {
         mark_matches(&mut matched, &ranges, &kv.key);
         let text = match (object(kv), form) {
@@ -273,7 +276,8 @@ pub fn diff(
     let past = past(data)?;
     let (from, to) = resolve_range(&past, at)?;
     let ranges = ranges(keys);
-    let (mut before, after) = (state(&past, &ranges, from)?, state(&past, &ranges, to)?);
+    let mut before = state(&past, &ranges, from)?;
+    let after = state(&past, &ranges, to)?;
     let mut matched = vec![false; ranges.len()];
     for (key, new) in &after {
         match before.remove(key) {
@@ -336,7 +340,8 @@ mod tests {
 
     #[test]
     fn restore_to_a_time_without_writes_is_flagged() {
-        let (floor, revision) = (Revision(1), Revision(3));
+        let floor = Revision(1);
+        let revision = Revision(3);
         let meta = Item::Meta(Meta { index: 1, revision, compacted: floor, floor });
         let mark = |revision, wall_ms| Item::Mark(Mark { revision: Revision(revision), wall_ms });
         let past = Past::restored([meta, mark(1, 0), mark(2, 86_400_000)], []).unwrap();

@@ -128,7 +128,8 @@ async fn revert(
     effect: &mut Effect,
 ) -> Result<(), Error> {
     let encryption = target.map(RestoreTarget::encryption).transpose()?.flatten();
-    let (is_preview, keys) = (request.starts_with(PREVIEW), encryption.clone());
+    let is_preview = request.starts_with(PREVIEW);
+    let keys = encryption.clone();
     let read = move || {
         let state = request.strip_prefix(PREVIEW).unwrap_or(&request);
         decrypted_state(read_etcd_snapshot(state, HashCheck::Required)?, keys.as_deref())
@@ -196,7 +197,9 @@ impl Rollback<'_> {
     /// Compares decrypted values. Returns the present revision, and unencrypted transactions.
     async fn plan(&self) -> Result<(Revision, Vec<Txn>, Effect), StoreError> {
         self.store.fresh().await?;
-        let (items, then, keys) = (self.store.items(), self.then.clone(), self.encryption.clone());
+        let items = self.store.items();
+        let then = self.then.clone();
+        let keys = self.encryption.clone();
         let bytes = MAX_TXN_BYTES.min(self.store.command_bytes());
         let compare = move || {
             let now =

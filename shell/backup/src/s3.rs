@@ -134,7 +134,8 @@ impl Object {
     /// Lists the keys that begin with this one (ListObjectsV2), and returns what follows it.
     pub fn suffixes(mut self) -> io::Result<Vec<String>> {
         self.path = if self.bucket_path.is_empty() { "/".into() } else { self.bucket_path.clone() };
-        let (mut suffixes, mut token) = (Vec::new(), None::<String>);
+        let mut suffixes = Vec::new();
+        let mut token = None::<String>;
         loop {
             let mut query = vec![("list-type", "2"), ("max-keys", "200"), ("prefix", &*self.key)];
             query.extend(token.as_deref().map(|token| ("continuation-token", token)));

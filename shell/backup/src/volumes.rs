@@ -103,7 +103,8 @@ fn below(dir: &Path, path: &Path) -> PathBuf {
 impl Saver<'_, '_> {
     fn add(&mut self, path: &Path) -> io::Result<()> {
         let Some(handle) = self.open(path)? else { return Ok(()) };
-        let (found, mut header) = (handle.metadata()?, Header::new_gnu());
+        let found = handle.metadata()?;
+        let mut header = Header::new_gnu();
         header.set_mode(found.mode() & 0o7777);
         header.set_uid(found.uid().into());
         header.set_gid(found.gid().into());
@@ -202,7 +203,8 @@ pub fn restore(
     });
     let moved = unpacked.and_then(|()| {
         volumes.iter().try_for_each(|volume| {
-            let (dir, to) = (&staging[OsStr::new(&volume.name)], destination(volume, root));
+            let dir = &staging[OsStr::new(&volume.name)];
+            let to = destination(volume, root);
             move_durably(dir, &dir.join(VOLUMES).join(&volume.name), &to).map_err(|it| at(&to, &it))
         })
     });
@@ -244,8 +246,9 @@ mod tests {
     use crate::format::Manifest;
 
     fn backup(root: &Path) -> (Vec<u8>, Warnings) {
-        let (mut file, mut flaws, mut manifest) =
-            (Vec::new(), Warnings::default(), Manifest::default());
+        let mut file = Vec::new();
+        let mut flaws = Warnings::default();
+        let mut manifest = Manifest::default();
         let mut writer = Writer::new(&mut file, 0);
         manifest.volumes = find(root).unwrap();
         manifest.volumes.iter().for_each(|it| save(&mut writer, it, &mut flaws).unwrap());
@@ -257,7 +260,9 @@ mod tests {
     fn restore_keeps_files_links_and_modes_without_following_links() {
         let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let inside = "var/lib/knarr/nodes/n-2/var/lib/knarr/volumes/pvc-a";
-        let (from, to, long) = (old.path().join(inside), new.path().join(inside), "d".repeat(200));
+        let from = old.path().join(inside);
+        let to = new.path().join(inside);
+        let long = "d".repeat(200);
         fs::create_dir_all(from.join(&long)).unwrap();
         fs::write(from.join(&long).join("data"), "rows").unwrap();
         fs::hard_link(from.join(&long).join("data"), from.join("again")).unwrap();
@@ -297,7 +302,8 @@ mod tests {
         let content = format::read(&file[..]).unwrap();
         assert_eq!(content.manifest.volumes.len(), 1);
         fs::remove_dir_all(&linked).unwrap();
-        let (missing, mut sink) = (&find(root.path()).unwrap()[0], Vec::new());
+        let missing = &find(root.path()).unwrap()[0];
+        let mut sink = Vec::new();
         let saved = save(&mut Writer::new(&mut sink, 0), missing, &mut Warnings::default());
         assert!(saved.unwrap_err().to_string().contains("mount its disk"));
         restore(&file[..], &content, &content.manifest.volumes, root.path()).unwrap();

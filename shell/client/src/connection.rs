@@ -112,8 +112,9 @@ impl Connection {
         options: &TransportOptions,
         timeouts: &'static Timeouts,
     ) -> Result<Self, PkiError> {
-        let (connect_timeout, alpn) = (Some(timeouts.connect), &["h2", "http/1.1"]);
-        let options = Options { connect_timeout, alpn, ..http_options(options)? };
+        let alpn = &["h2", "http/1.1"];
+        let options =
+            Options { connect_timeout: Some(timeouts.connect), alpn, ..http_options(options)? };
         let connector = Connector::new(tls.clone().into(), options);
         Ok(Self { connector, timeouts, current: Mutex::new(None) })
     }

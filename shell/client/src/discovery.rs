@@ -31,7 +31,8 @@ impl Served {
 
     /// The path of an object. A cluster-scoped resource ignores the namespace.
     pub fn object(&self, namespace: &str, name: &str) -> String {
-        let (Self { base, plural, .. }, name) = (self, encoded(name));
+        let Self { base, plural, .. } = self;
+        let name = encoded(name);
         match self.is_namespaced {
             true => format!("{base}/namespaces/{}/{plural}/{name}", encoded(namespace)),
             false => format!("{base}/{plural}/{name}"),

@@ -155,7 +155,8 @@ mod tests {
 
     /// Decodes a body that arrives in chunks of random sizes.
     fn decode(body: &[u8], random: &mut Random) -> Result<Vec<Frame>, String> {
-        let (mut decoder, mut frames) = (Decoder::new(MAX_PAYLOAD), Vec::new());
+        let mut decoder = Decoder::new(MAX_PAYLOAD);
+        let mut frames = Vec::new();
         let mut rest = Bytes::copy_from_slice(body);
         while !rest.is_empty() {
             let mut chunk = rest.split_to(random.index(150).min(rest.len()));
@@ -175,7 +176,8 @@ mod tests {
     #[test]
     fn decoding_does_not_depend_on_chunk_boundaries() {
         for seed in 0..500 {
-            let (random, mut body) = (&mut Random(seed), Vec::new());
+            let random = &mut Random(seed);
+            let mut body = Vec::new();
             let frames: Vec<Frame> = (0..5).map(|_| random_frame(random)).collect();
             frames.iter().for_each(|it| it.kind.write(it.id, &it.payload, &mut body));
             assert_eq!(decode(&body, random), Ok(frames), "seed {seed}");

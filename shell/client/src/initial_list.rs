@@ -53,7 +53,8 @@ impl Client {
         namespace: &str,
         query: &str,
     ) -> Result<(VecDeque<StreamItem>, u64), ClientError> {
-        let (mut items, mut token) = (VecDeque::new(), String::new());
+        let mut items = VecDeque::new();
+        let mut token = String::new();
         loop {
             let query = format!("{query}&limit={PAGE_SIZE}&continue={}", encoded(&token));
             let mut page = self.list(resource, namespace, &query).await?;

@@ -346,8 +346,14 @@ impl Client {
     ) -> BoxFuture<'_, WatchStream> {
         let target = format!("{}?watch=true&{query}", resource.path(namespace));
         Box::pin(async move {
-            let (method, target, body) = (Method::Get, &*target, Bytes::new());
-            let request = RawRequest { method, target, content_type: JSON, agent: "", body };
+            let target = &*target;
+            let request = RawRequest {
+                method: Method::Get,
+                target,
+                content_type: JSON,
+                agent: "",
+                body: Bytes::new(),
+            };
             match &self.transport {
                 Transport::InProcess(server) => {
                     server.watch(request).await.map(WatchStream::in_process)

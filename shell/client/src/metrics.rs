@@ -9,7 +9,8 @@ use crate::remote::http_method;
 
 /// Records a request. `url` is empty within a process, and `code` is `None` without a response.
 pub(crate) fn record(url: &str, method: Method, code: Option<u16>, began: Instant) {
-    let (host, method) = (url.split('/').nth(2).unwrap_or_default(), http_method(method));
+    let host = url.split('/').nth(2).unwrap_or_default();
+    let method = http_method(method);
     let status = code.and_then(|code| http::StatusCode::from_u16(code).ok());
     let code = status.as_ref().map_or("<error>", http::StatusCode::as_str);
     count(component::rest_client_requests_total, &[host, method.as_str(), code]);

@@ -86,7 +86,8 @@ impl Multiplexer {
         let stream = (target.len() <= MAX_TARGET).then(|| self.stream(remote));
         let Some((commands, state)) = stream.flatten() else { return Ok(None) };
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let ((reply, outcome), (send, data)) = (oneshot::channel(), mpsc::unbounded_channel());
+        let (reply, outcome) = oneshot::channel();
+        let (send, data) = mpsc::unbounded_channel();
         let entry = Entry { pending: Some((target.to_owned(), reply)), data: send };
         commands.send(Command::Watch(id, entry)).ok();
         let subscription = Subscription { id, commands, data, consumed: 0 };
@@ -105,7 +106,8 @@ impl Multiplexer {
         &self,
         remote: &Arc<Remote>,
     ) -> Option<(mpsc::UnboundedSender<Command>, Arc<Mutex<State>>)> {
-        let (server, mut current) = (remote.servers.current().url, lock(&self.current));
+        let server = remote.servers.current().url;
+        let mut current = lock(&self.current);
         if let Some(Stream { commands, state }) = &*current {
             let is_usable = match &*lock(state) {
                 State::Connecting(_) => true,

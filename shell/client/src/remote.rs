@@ -109,7 +109,8 @@ impl Remote {
     ) -> Result<(http::Response<Incoming>, Current), ClientError> {
         let mut attempts = 1;
         loop {
-            let (server, began) = (self.servers.current(), std::time::Instant::now());
+            let server = self.servers.current();
+            let began = std::time::Instant::now();
             let answer = self.send_to(&server, method, target, headers, body.clone()).await;
             let code = answer.as_ref().ok().map(|answer| answer.status().as_u16());
             crate::metrics::record(&server.url, method, code, began);

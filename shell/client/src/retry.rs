@@ -29,7 +29,8 @@ pub async fn retry<T, E: Display, F: Future<Output = Result<T, E>>>(
     request: impl Fn() -> F,
     is_transient: impl Fn(&E) -> bool,
 ) -> Result<T, E> {
-    let (start, mut backoff) = (Instant::now(), Backoff::new(FIRST_DELAY, MAX_DELAY));
+    let start = Instant::now();
+    let mut backoff = Backoff::new(FIRST_DELAY, MAX_DELAY);
     loop {
         match request().await {
             Err(error) if is_transient(&error) && start.elapsed() < timeout => {
@@ -51,7 +52,8 @@ mod tests {
     async fn retries_back_off_and_end_at_a_refusal_or_the_timeout() {
         let refused = |reason| ClientError::Refused(Status::new(reason, ""));
         for (timeout, expected) in [(60, Reason::Forbidden), (0, Reason::ServiceUnavailable)] {
-            let (start, asked) = (Instant::now(), &std::cell::Cell::new(0));
+            let start = Instant::now();
+            let asked = &std::cell::Cell::new(0);
             let request = || async move {
                 Err::<(), _>(match asked.replace(asked.get() + 1) {
                     0 => refused(Reason::ServiceUnavailable),

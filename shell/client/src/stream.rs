@@ -311,7 +311,8 @@ mod tests {
 
     #[test]
     fn lines_may_span_and_share_frames() {
-        let (mut lines, mut found) = (Lines::default(), Vec::new());
+        let mut lines = Lines::default();
+        let mut found = Vec::new();
         for frame in ["a", "b\nc\nd", "", "\n"] {
             lines.frame = frame.into();
             found.extend(std::iter::from_fn(|| lines.next_line()));

@@ -77,7 +77,8 @@ mod tests {
 
     /// Whether two attempts that start together overlap.
     async fn attempts_overlap(pacer: &WatchPacer) -> bool {
-        let (running, overlap) = (Cell::new(false), Cell::new(false));
+        let running = Cell::new(false);
+        let overlap = Cell::new(false);
         let attempt = || {
             pacer.open(Box::pin(async {
                 overlap.set(running.replace(true));

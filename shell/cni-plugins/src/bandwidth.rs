@@ -115,7 +115,8 @@ fn outer(host: &mut Netns, call: &Call, result: &Success) -> Result<Link, Failur
 }
 
 fn add(call: &Call) -> Result<Success, Failure> {
-    let (limits, mut result) = (Limits::read(call)?, call.chained()?);
+    let limits = Limits::read(call)?;
+    let mut result = call.chained()?;
     if limits == Limits::default() {
         return Ok(result);
     }
@@ -148,7 +149,8 @@ fn del(call: &Call) -> Result<(), Failure> {
 }
 
 fn check(call: &Call) -> Result<(), Failure> {
-    let (limits, result) = (Limits::read(call)?, call.chained()?);
+    let limits = Limits::read(call)?;
+    let result = call.chained()?;
     let mut host = Netns::host()?;
     if let Some(limit) = &limits.ingress {
         let outer = outer(&mut host, call, &result)?;
@@ -162,7 +164,8 @@ fn check(call: &Call) -> Result<(), Failure> {
 }
 
 fn check_limit(host: &mut Netns, dev: &Link, limit: &Limit) -> Result<(), Failure> {
-    let (wanted, mut found) = (bucket(limit), false);
+    let wanted = bucket(limit);
+    let mut found = false;
     let each = |bytes: &[u8]| {
         let Some((header, rest)) = bytes.split_first_chunk::<20>() else { return };
         if header[4..8] != dev.index.to_ne_bytes() {

@@ -43,7 +43,8 @@ fn add(call: &Call) -> Result<Success, Failure> {
     if ipam.is_some() && config.disable_container_interface {
         return Err("cannot use IPAM when DisableContainerInterface flag is set".into());
     }
-    let (mut host, mut space) = (Netns::host()?, Netns::open(&call.netns)?);
+    let mut host = Netns::host()?;
+    let mut space = Netns::open(&call.netns)?;
     let bridge = ensure_bridge(&mut host, &config)?;
     let ends = (&mut host, &mut space);
     let (outer, inner) = make_veth(&call.interface, ends, config.link.mtu, &config.mac)?;
@@ -67,7 +68,8 @@ fn add(call: &Call) -> Result<Success, Failure> {
         wait_for_port(&mut host, &outer.name)?;
     }
     // The bridge's MAC may have changed with its first port.
-    let (bridge, outer) = (host.link(&config.bridge)?, host.link(&outer.name)?);
+    let bridge = host.link(&config.bridge)?;
+    let outer = host.link(&outer.name)?;
     result.interfaces = vec![
         result_interface(&bridge, ""),
         result_interface(&outer, ""),
@@ -128,7 +130,8 @@ fn ensure_vlan_link(
 
 /// Creates the bridge if necessary.
 fn ensure_bridge(host: &mut Netns, config: &BridgeConfig) -> Result<Link, Failure> {
-    let (name, mtu) = (&*config.bridge, config.link.mtu);
+    let name = &*config.bridge;
+    let mtu = config.link.mtu;
     let mac = crate::container::new_mac()?;
     let own = |out: &mut Messages| {
         out.put(link::MAC, &mac);
@@ -226,7 +229,8 @@ fn wait_for_port(host: &mut Netns, name: &str) -> Result<(), Failure> {
 
 fn check(call: &Call) -> Result<(), Failure> {
     container::check(call, "veth")?;
-    let (config, result) = (BridgeConfig::read(call)?, call.chained()?);
+    let config = BridgeConfig::read(call)?;
+    let result = call.chained()?;
     let mut host = Netns::host()?;
     let bridge = host.link(&config.bridge)?;
     if bridge.kind != "bridge" {

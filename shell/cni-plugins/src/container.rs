@@ -85,7 +85,8 @@ pub(crate) fn random_name() -> Result<String, Failure> {
 
 /// A link as an interface of a CNI result.
 pub(crate) fn result_interface(link: &Link, sandbox: &str) -> Interface {
-    let (name, mac) = (link.name.clone(), link.mac_text());
+    let name = link.name.clone();
+    let mac = link.mac_text();
     Interface { name, mac, sandbox: sandbox.into(), ..Interface::default() }
 }
 
@@ -200,7 +201,8 @@ pub(crate) fn check(call: &Call, kind: &str) -> Result<(), Failure> {
     let result = call.chained()?;
     let mut space = Netns::open(&call.netns)?;
     let told = result.interface(&call.interface, &call.netns).ok_or_else(|| {
-        let (name, netns) = (&call.interface, &call.netns);
+        let name = &call.interface;
+        let netns = &call.netns;
         format!("Sandbox in prevResult doesn't match configured netns: {name} in {netns}")
     })?;
     let dev = space.link(&told.name)?;
@@ -208,7 +210,8 @@ pub(crate) fn check(call: &Call, kind: &str) -> Result<(), Failure> {
         return Err(format!("Container interface {} not of type {kind}", dev.name).into());
     }
     if !told.mac.is_empty() && told.mac != dev.mac_text() {
-        let (name, mac) = (&dev.name, &told.mac);
+        let name = &dev.name;
+        let mac = &told.mac;
         let why =
             format!("Interface {name} Mac {mac} doesn't match container Mac: {}", dev.mac_text());
         return Err(why.into());
@@ -216,7 +219,8 @@ pub(crate) fn check(call: &Call, kind: &str) -> Result<(), Failure> {
     let addresses = space.addresses(&dev)?;
     for ip in &result.ips {
         if addresses.iter().all(|address| address.net != ip.address) {
-            let (ip, name) = (ip.address, &dev.name);
+            let ip = ip.address;
+            let name = &dev.name;
             return Err(format!("Failed to match addr {ip} on interface {name}").into());
         }
     }

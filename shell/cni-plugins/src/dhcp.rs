@@ -139,7 +139,8 @@ pub fn serve(path: &Path) -> io::Result<()> {
     let keeper = Arc::new(LeaseDaemon { dir, leases: Mutex::default() });
     keeper.resume()?;
     for stream in listener.incoming() {
-        let (stream, keeper) = (stream?, keeper.clone());
+        let stream = stream?;
+        let keeper = keeper.clone();
         std::thread::spawn(move || {
             if let Err(error) = keeper.answer(&stream) {
                 warn!(%error, "failed to answer a plugin request");
@@ -232,14 +233,16 @@ impl LeaseDaemon {
     /// Records a lease and starts renewing it.
     fn track_lease(self: &Arc<Self>, record: Record) {
         let (stop, stopped) = channel();
-        let (keeper, id) = (self.clone(), client_id(&record.call));
+        let keeper = self.clone();
+        let id = client_id(&record.call);
         self.write(&record);
         self.leases().insert(id.clone(), Held { record, _stop: stop });
         std::thread::spawn(move || keeper.maintain_lease(&id, &stopped));
     }
 
     fn write(&self, record: &Record) {
-        let (path, text) = (self.file(&record.call), serde_json::to_vec(record));
+        let path = self.file(&record.call);
+        let text = serde_json::to_vec(record);
         let next = path.with_extension("next");
         let write = || fs::write(&next, text?).and_then(|()| fs::rename(&next, &path));
         if let Err(error) = write() {
@@ -286,7 +289,8 @@ impl LeaseDaemon {
             space.change(&dev, (0, link::UP), |_| {})
         };
         if down().is_ok() {
-            let (container, interface) = (&call.container, &call.interface);
+            let container = &call.container;
+            let interface = &call.interface;
             warn!(container, interface, "DHCP lease expired; the interface is down");
         }
     }

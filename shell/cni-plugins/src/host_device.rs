@@ -73,8 +73,11 @@ fn add(call: &Call) -> Result<Success, Failure> {
     let mut space = Netns::open(&call.netns)?;
     let without_link = is_without_link(&config);
     let interface = if without_link {
-        let (name, sandbox) = (call.interface.clone(), call.netns.clone());
-        Interface { name, sandbox, ..Interface::default() }
+        Interface {
+            name: call.interface.clone(),
+            sandbox: call.netns.clone(),
+            ..Interface::default()
+        }
     } else {
         let mut host = Netns::host()?;
         let dev = find(&mut host, &config).map_err(during("failed to find host device"))?;

@@ -213,7 +213,8 @@ fn check(call: &Call) -> Result<(), Failure> {
 }
 
 fn gc(call: &Call) -> Result<(), Failure> {
-    let (store, valid) = (store(call)?, call.valid()?);
+    let store = store(call)?;
+    let valid = call.valid()?;
     let is_valid = |text: &String| {
         valid.iter().any(|valid| owner(&valid.container, &valid.interface).contains(text))
     };

@@ -175,7 +175,8 @@ impl Iptables {
                     there.any(|known| covers(&known.expressions, &wanted))
                 };
                 if let Some(rule) = chain.rules.iter().find(|rule| !have(rule)) {
-                    let (program, name) = (chain.program(), &chain.name);
+                    let program = chain.program();
+                    let name = &chain.name;
                     return Err(format!("{program}: {name} lacks the rule {rule:?}").into());
                 }
             }
@@ -253,7 +254,8 @@ impl Iptables {
     }
 
     fn generation(&mut self) -> Result<Vec<u8>, NetfilterError> {
-        let (mut ask, mut found) = (Messages::default(), Vec::new());
+        let mut ask = Messages::default();
+        let mut found = Vec::new();
         ask.begin(SUBSYSTEM << 8 | GET_GENERATION, F_ACK, 0, 0);
         ask.end();
         self.socket.exchange(&ask, |bytes| {
@@ -264,7 +266,8 @@ impl Iptables {
     }
 
     fn rules(&mut self, family: Family, table: Table) -> Result<Vec<KernelRule>, NetfilterError> {
-        let (mut ask, mut found) = (Messages::default(), Vec::new());
+        let mut ask = Messages::default();
+        let mut found = Vec::new();
         ask.begin(SUBSYSTEM << 8 | GET_RULE, F_DUMP, number(family), 0);
         ask.text(NFTA_RULE_TABLE, base(table).0);
         ask.end();

@@ -26,9 +26,14 @@ fn add(call: &Call) -> Result<Success, Failure> {
         return Ok(previous);
     }
     let mut result = Success::default();
-    let (name, mac) = (NAME.into(), "00:00:00:00:00:00".into());
+    let name = NAME.into();
     let sandbox = call.netns.clone();
-    result.interfaces.push(Interface { name, mac, sandbox, ..Interface::default() });
+    result.interfaces.push(Interface {
+        name,
+        mac: "00:00:00:00:00:00".into(),
+        sandbox,
+        ..Interface::default()
+    });
     let addresses = space.addresses(&dev)?;
     for v4 in [true, false] {
         let mut own = addresses.iter().map(|address| address.net);

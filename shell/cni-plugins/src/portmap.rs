@@ -54,7 +54,8 @@ fn check(call: &Call) -> Result<(), Failure> {
 }
 
 fn gc(call: &Call) -> Result<(), Failure> {
-    let (valid, mut rules) = (call.valid()?, Iptables::open()?);
+    let valid = call.valid()?;
+    let mut rules = Iptables::open()?;
     let known = rules.commented(&format!("dnat name: {:?} id: \"", call.network), "\"")?;
     let gone = known.iter().filter(|id| valid.iter().all(|valid| valid.container != **id));
     let chains: Vec<_> = gone.flat_map(|id| port_map_chains(&call.network, id)).collect();

@@ -32,7 +32,8 @@ fn add(call: &Call) -> Result<Success, Failure> {
 }
 
 fn connect(call: &Call, config: &PtpConfig, mut result: Success) -> Result<Success, Failure> {
-    let (mut host, mut space) = (Netns::host()?, Netns::open(&call.netns)?);
+    let mut host = Netns::host()?;
+    let mut space = Netns::open(&call.netns)?;
     forward(&host, &result)?;
     let (outer, inner) = make_veth(&call.interface, (&mut host, &mut space), config.link.mtu, "")?;
     result.interfaces = vec![result_interface(&outer, ""), result_interface(&inner, &call.netns)];

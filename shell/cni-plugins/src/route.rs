@@ -160,7 +160,8 @@ impl Netns {
         if let Some(Address { net, .. }) =
             v6.clone().find(|address| address.flags & ifa::DAD_FAILED != 0)
         {
-            let (name, address) = (&of.name, net.address);
+            let name = &of.name;
+            let address = net.address;
             return Err(format!("link {name} has address {address} in DADFAILED state").into());
         }
         Ok(v6.any(|address| address.flags & ifa::TENTATIVE != 0))
@@ -252,8 +253,9 @@ impl Netns {
         let found = self.netlink.routes(of, |route| route.kind == UNICAST);
         let known = |it: rtnetlink::Route| {
             let to = Route::to(IpNet { address: it.destination, prefix: it.prefix });
-            let (table, scope) = (Some(it.table), Some(it.scope));
-            let route = Route { gw: it.gateway, priority: it.priority, table, scope, ..to };
+            let table = Some(it.table);
+            let route =
+                Route { gw: it.gateway, priority: it.priority, table, scope: Some(it.scope), ..to };
             KernelRoute {
                 route,
                 dev: it.link.unwrap_or(0),

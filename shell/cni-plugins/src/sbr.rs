@@ -38,13 +38,15 @@ fn add(call: &Call) -> Result<Success, Failure> {
         of.is_none_or(|link| link.name == call.interface)
     };
     let own: Vec<&Ip> = result.ips.iter().filter(is_own).collect();
-    let (_lock, mut space) = (lock(call)?, Netns::open(&call.netns)?);
+    let _lock = lock(call)?;
+    let mut space = Netns::open(&call.netns)?;
     if let Some(table) = config.table {
         own.iter().try_for_each(|ip| space.add_rule(ip.address.address, table))?;
         return Ok(result);
     }
     let dev = space.link(&call.interface)?;
-    let (mut taken, mut routes) = (Vec::new(), Vec::new());
+    let mut taken = Vec::new();
+    let mut routes = Vec::new();
     for family in Family::ALL {
         taken.extend(space.rules(family)?.into_iter().map(|(_, table)| table));
         let known = space.routes(family)?;

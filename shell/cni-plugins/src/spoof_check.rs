@@ -86,7 +86,8 @@ const DROP: i32 = 0;
 
 /// Drops frames from a port whose source is not the container's MAC.
 pub(crate) fn set_up(call: &Call, port: &str, mac: &str) -> Result<(), Failure> {
-    let (names, mac) = (Names::of(call), read_mac(mac)?);
+    let names = Names::of(call);
+    let mac = read_mac(mac)?;
     let mut batch = Batch::new();
     batch.put(NEW_TABLE, F_CREATE, |_| {});
     batch.put(NEW_CHAIN, F_CREATE, |out| {
@@ -121,7 +122,8 @@ pub(crate) fn set_up(call: &Call, port: &str, mac: &str) -> Result<(), Failure> 
 /// Removes a container's rules. Missing ones are ignored.
 pub(crate) fn remove(call: &Call) -> Result<(), Failure> {
     let names = Names::of(call);
-    let (mut batch, mut is_there) = (Batch::new(), false);
+    let mut batch = Batch::new();
+    let mut is_there = false;
     for (chain, handle) in rules(&names).map_err(during("list the spoof-check's rules"))? {
         is_there |= chain == names.chain;
         if chain == ENTRY {
@@ -143,7 +145,8 @@ pub(crate) fn remove(call: &Call) -> Result<(), Failure> {
 
 /// The chains and handles of a container's rules.
 fn rules(names: &Names) -> Result<Vec<(String, Vec<u8>)>, NetfilterError> {
-    let (mut ask, mut found) = (Messages::default(), Vec::new());
+    let mut ask = Messages::default();
+    let mut found = Vec::new();
     ask.begin(SUBSYSTEM << 8 | GET_RULE, F_DUMP, BRIDGE, 0);
     ask.text(1, TABLE);
     ask.end();

@@ -30,7 +30,8 @@ fn backup(call: &Call, tuning: &Tuning) -> PathBuf {
 }
 
 fn add(call: &Call) -> Result<Success, Failure> {
-    let (tuning, mut result) = (Tuning::read(call)?, call.chained()?);
+    let tuning = Tuning::read(call)?;
+    let mut result = call.chained()?;
     match fs::read_to_string(ALLOWED) {
         Ok(list) => {
             for key in tuning.sysctl.keys() {
@@ -80,7 +81,8 @@ fn current_settings(dev: &Link, wanted: &Wanted) -> Wanted {
 
 fn change(space: &mut Netns, dev: &Link, wanted: &Wanted) -> Result<(), Failure> {
     let mac = wanted.mac.as_deref().map(read_mac).transpose()?;
-    let (mut on, mut off) = (0, 0);
+    let mut on = 0;
+    let mut off = 0;
     for (flag, wanted) in [(link::PROMISC, wanted.promisc), (link::ALLMULTI, wanted.allmulti)] {
         match wanted {
             Some(true) => on |= flag,
@@ -128,7 +130,8 @@ fn check(call: &Call) -> Result<(), Failure> {
     match now == (Wanted { mac, ..tuning.wanted.clone() }) {
         true => Ok(()),
         false => {
-            let (name, wanted) = (&dev.name, &tuning.wanted);
+            let name = &dev.name;
+            let wanted = &tuning.wanted;
             Err(format!("Error: Tuning configured {name} as {wanted:?}, it is {now:?}").into())
         }
     }

@@ -65,7 +65,8 @@ fn ensure(space: &mut Netns, config: &VrfConfig) -> Result<Link, Failure> {
 }
 
 fn add(call: &Call) -> Result<Success, Failure> {
-    let (config, previous) = (read(call)?, call.chained()?);
+    let config = read(call)?;
+    let previous = call.chained()?;
     let mut space = Netns::open(&call.netns)?;
     let vrf = ensure(&mut space, &config)?;
     let dev = space.link(&call.interface)?;
@@ -111,13 +112,16 @@ fn del(call: &Call) -> Result<(), Failure> {
 }
 
 fn check(call: &Call) -> Result<(), Failure> {
-    let (config, mut space) = (read(call)?, Netns::open(&call.netns)?);
+    let config = read(call)?;
+    let mut space = Netns::open(&call.netns)?;
     call.chained()?;
-    let (vrf, dev) = (find(&mut space, &config.name)?, space.link(&call.interface)?);
+    let vrf = find(&mut space, &config.name)?;
+    let dev = space.link(&call.interface)?;
     match vrf.is_some_and(|vrf| vrf.index == dev.master) {
         true => Ok(()),
         false => {
-            let (name, vrf) = (&dev.name, &config.name);
+            let name = &dev.name;
+            let vrf = &config.name;
             Err(format!("failed to find {name} associated to vrf {vrf}").into())
         }
     }

@@ -40,7 +40,8 @@ impl Drop for Host {
 fn on_host<R: Send>(job: impl FnOnce(&Host) -> R + Send) -> R {
     let dir = tempfile::tempdir().unwrap();
     let space = |name: &str| Namespace::open_or_make(&dir.path().join(name)).unwrap();
-    let (own, container) = (space("own"), space("netns"));
+    let own = space("own");
+    let container = space("netns");
     let host = Host { dir, own, container };
     let own = File::open(host.own.path()).unwrap();
     let done = knarr_net::inside(&own, || {
@@ -86,7 +87,8 @@ impl Host {
             ("CNI_IFNAME", "eth0".into()),
             ("CNI_PATH", REFERENCE.into()),
         ]);
-        let (kind, stdin) = (config["type"].as_str().unwrap(), config.to_string());
+        let kind = config["type"].as_str().unwrap();
+        let stdin = config.to_string();
         match whose {
             Ours => {
                 let variable = |name: &str| variables.get(name).cloned().unwrap_or_default();
@@ -154,7 +156,8 @@ impl Host {
         all += &(said("iptables-save", "") + &said("ip6tables-save", ""));
         all += &(said("nft", "list ruleset bridge") + &said("bridge", "vlan show"));
         for entry in fs::read_dir(self.path("addresses/test")).into_iter().flatten().flatten() {
-            let (name, text) = (entry.file_name(), fs::read_to_string(entry.path()).unwrap());
+            let name = entry.file_name();
+            let text = fs::read_to_string(entry.path()).unwrap();
             all += &format!("{name:?} {text:?}\n");
         }
         plain(&all)

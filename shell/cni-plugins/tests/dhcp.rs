@@ -51,7 +51,8 @@ fn ip(args: &str) {
 fn on_host<R: Send>(job: impl FnOnce(&mut Host) -> R + Send) -> R {
     let dir = tempfile::tempdir().unwrap();
     let space = |name: &str| Namespace::open_or_make(&dir.path().join(name)).unwrap();
-    let (own, container) = (space("own"), space("netns"));
+    let own = space("own");
+    let container = space("netns");
     let inside = File::open(own.path()).unwrap();
     let done = knarr_net::inside(&inside, || {
         ip("link set lo up");

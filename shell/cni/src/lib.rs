@@ -180,7 +180,8 @@ impl Cni {
     /// As [`Self::network`]; the first plugin that failed, after all were called.
     pub async fn collect_garbage(&mut self) -> Result<(), CniError> {
         let Some(list) = self.configured()? else { return Ok(()) };
-        let (calls, mut outcome) = (list.gc_calls(self.records().all()), Ok(()));
+        let calls = list.gc_calls(self.records().all());
+        let mut outcome = Ok(());
         for (plugin, input) in calls {
             outcome = outcome.and(self.call_network(plugin, Verb::Gc, &input).await);
         }
@@ -194,7 +195,8 @@ impl Cni {
         input: &Value,
     ) -> Result<(), CniError> {
         let failed = |why| CniError::Plugin(plugin.description(), verb, why);
-        let (dirs, input): (Vec<_>, _) = (self.bin_dirs().collect(), input.to_string());
+        let dirs: Vec<_> = self.bin_dirs().collect();
+        let input = input.to_string();
         let program = find(&plugin.kind, &dirs).map_err(failed)?;
         let program = (&*program, &*plugin.kind);
         let environment = verb.environment(&self.search_path(&dirs));

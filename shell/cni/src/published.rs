@@ -92,7 +92,8 @@ impl Published<'_> {
     /// Creates the file if it is missing or empty, from the disabled one if there is one.
     pub(crate) fn enable(&self) -> Result<(), CniError> {
         self.record()?;
-        let (file, disabled) = (self.file(), self.disabled());
+        let file = self.file();
+        let disabled = self.disabled();
         if content(&file)?.is_some_and(|content| !is_blank(&content)) {
             return Ok(());
         }
@@ -105,7 +106,8 @@ impl Published<'_> {
 
     /// Hides the file from runtimes and meshes, and keeps its chained plugins.
     pub(crate) fn disable(&self) -> Result<(), CniError> {
-        let (file, disabled) = (self.file(), self.disabled());
+        let file = self.file();
+        let disabled = self.disabled();
         if is_ours(&file)? {
             self.record()?;
             fs::rename(&file, &disabled).map_err(at(&file))?;

@@ -52,7 +52,9 @@ impl Selection {
 /// The first provider's network of a directory, whatever the built-in network's file is called.
 /// Without one, the plugins that are chained to the built-in network, if that is enabled.
 pub(crate) fn select(config: &Config) -> Result<(Option<List>, Selection), CniError> {
-    let (dir, mut selection, mut built_in) = (&config.conf_dir, Selection::default(), None);
+    let dir = &config.conf_dir;
+    let mut selection = Selection::default();
+    let mut built_in = None;
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((None, selection)),
         entries => entries.map_err(|error| CniError::Config(dir.to_owned(), error.into()))?,

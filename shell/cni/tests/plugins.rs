@@ -45,7 +45,8 @@ impl Place {
 
     /// Installs a plugin that logs its call and then runs `script`.
     fn plugin(&self, name: &str, script: &str) {
-        let (dir, path) = (self.path().display(), self.path().join("bin").join(name));
+        let dir = self.path().display();
+        let path = self.path().join("bin").join(name);
         let text = format!(
             "#!/bin/sh\nenv | grep -v -e ^_= -e ^PWD= -e ^SHLVL= -e ^OLDPWD= | sort >{dir}/env\n\
              input=$(cat)\necho \"$CNI_COMMAND {name} $input\" >>{dir}/log\n{script}\n"
@@ -199,11 +200,16 @@ fn failing_deletions_per_network_are_bounded() {
     let netns = place.path().join("netns");
     fs::write(&netns, "").unwrap();
     let begin = |at: usize, kind: &str| {
-        let (name, namespace, interface) = ("back".into(), "ns".into(), "net1".into());
         let config = format!(r#"{{"cniVersion": "1.0.0", "type": "bridge", "ipam": {{{kind}}}}}"#);
-        let network =
-            NetworkAttachment { name, namespace, interface, config, ..Default::default() };
-        let (sandbox, netns) = (format!("box{at}"), netns.display().to_string());
+        let network = NetworkAttachment {
+            name: "back".into(),
+            namespace: "ns".into(),
+            interface: "net1".into(),
+            config,
+            ..Default::default()
+        };
+        let sandbox = format!("box{at}");
+        let netns = netns.display().to_string();
         let wanted = Wanted { sandbox, netns, ..wanted() }.further(&network);
         let begun = cni.begin(List::further(&network).unwrap(), wanted);
         begun.map(drop).map_err(|error| error.to_string())

@@ -102,7 +102,8 @@ impl PlanExecutor {
     async fn write(&self, key: &ObjectKey, write: &Write) -> Result<Value, ClientError> {
         let answer = self.client.request(&write.request()).await;
         if let Err(error) = &answer {
-            let (controller, resource) = (self.controller, write.resource());
+            let controller = self.controller;
+            let resource = write.resource();
             match judge(write, error) {
                 Verdict::Done | Verdict::Late => {
                     debug!(

@@ -79,7 +79,8 @@ const GUARD: Guard =
 pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
     let mut engine = Engine::new(ring.controllers, ring.config).with_guard(GUARD).with_resync();
     let (send, mut items) = mpsc::channel::<(Resource, Change)>(MAX_ITEMS);
-    let (mut apis, mut discovery) = (watch::channel(Vec::new()).1, JoinSet::new());
+    let mut apis = watch::channel(Vec::new()).1;
+    let mut discovery = JoinSet::new();
     if engine.watches_every_kind() {
         apis = discovery::start(&ring.watcher, &mut discovery).await;
         engine.discover(&apis.borrow());
@@ -186,9 +187,11 @@ impl Reflectors {
         let wanted = engine.resources();
         self.all.retain(|resource, _| wanted.contains(resource));
         for resource in wanted {
-            let (client, send) = (self.client.clone(), self.send.clone());
+            let client = self.client.clone();
+            let send = self.send.clone();
             self.all.entry(resource).or_insert_with(|| {
-                let (restart, mut task) = (Arc::<Restart>::default(), JoinSet::new());
+                let restart = Arc::<Restart>::default();
+                let mut task = JoinSet::new();
                 task.spawn(reflect(client, Scope::all(resource), restart.clone(), send));
                 (restart, task)
             });

@@ -38,7 +38,8 @@ impl Gauges {
 
     /// The `/metrics` page of the component that competes for this Lease.
     pub fn page(&self, lease: &str) -> String {
-        let (figures, mut page) = (self.get(), Page::default());
+        let figures = self.get();
+        let mut page = Page::default();
         page.sample(leader::leader_election_master_status, &[lease], u8::from(figures.is_some()));
         let recorded = match figures {
             Some(Figures::Controllers(queues)) => {
@@ -142,7 +143,8 @@ mod tests {
     #[test]
     fn queue_duration_is_measured_from_add_to_processing() {
         let stats = |added, taken| QueueStats { controller: "b", depth: 0, added, taken };
-        let (mut timer, now) = (QueueTimer::default(), Instant::now());
+        let mut timer = QueueTimer::default();
+        let now = Instant::now();
         timer.update(&stats(2, 0), now.checked_sub(Duration::from_secs(11)).expect("uptime"));
         timer.update(&stats(4, 3), now);
         let page = knarr_metrics::recorded(controllers::ALL);

@@ -63,14 +63,21 @@ pub async fn run_scheduler(
         let (send, items) = mpsc::channel(MAX_ITEMS);
         let mut helpers = JoinSet::new();
         for kind in Kind::ALL {
-            let (client, send, scope) = (client.clone(), send.clone(), Scope::all(kind.resource()));
+            let client = client.clone();
+            let send = send.clone();
+            let scope = Scope::all(kind.resource());
             helpers.spawn(reflect(client, scope, Arc::<Restart>::default(), send));
         }
         let recorder = recorder.clone();
-        let (client, extenders) = (client.clone(), extenders.clone());
-        let pump = Pump { client, recorder, extenders, requests: JoinSet::new() };
+        let pump = Pump {
+            client: client.clone(),
+            recorder,
+            extenders: extenders.clone(),
+            requests: JoinSet::new(),
+        };
         let scheduler = Scheduler::new(configuration.clone(), seed());
-        let (figures, stop) = (gauges.clone(), drain.clone());
+        let figures = gauges.clone();
+        let stop = drain.clone();
         // Dropping `helpers` closes `items`, which ends the thread even if this future is dropped.
         let thread = move || Handle::current().block_on(pump.run(scheduler, items, &figures, stop));
         let ended = tokio::task::spawn_blocking(thread).await;
@@ -192,7 +199,8 @@ async fn bind(client: Client, pod: PodRef, binding: Value) -> Answer {
 async fn pre_bind(client: Client, pod: PodRef, requests: Vec<PreBindRequest>) -> Answer {
     for (at, request) in requests.iter().enumerate() {
         let PreBindRequest { verb, kind, key, subresource, body } = request;
-        let (resource, form) = (kind.resource(), PatchType::Strategic);
+        let resource = kind.resource();
+        let form = PatchType::Strategic;
         let answer = match verb {
             Verb::Create => client.create(resource, &key.namespace, body).await,
             Verb::Delete => client.delete(resource, key, body).await,

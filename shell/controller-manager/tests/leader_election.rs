@@ -46,7 +46,8 @@ impl Candidate {
     }
 
     fn with_lease(client: Client, lease: Lease) -> Self {
-        let ((flag, is_leading), mut task) = (watch::channel(false), JoinSet::new());
+        let (flag, is_leading) = watch::channel(false);
+        let mut task = JoinSet::new();
         task.spawn(async move {
             let (_running, drain) = watch::channel(false);
             let work = |_| async {
@@ -66,7 +67,8 @@ impl Candidate {
 
 #[tokio::test]
 async fn lone_server_keeps_its_lease_without_writes_and_notices_a_takeover() {
-    let (client, key) = (cluster().await, lease("", Peers::None).key);
+    let client = cluster().await;
+    let key = lease("", Peers::None).key;
     let mut lone = Candidate::start(&client, "knarr_1", Peers::None);
     lone.until(true).await;
     let before = client.get(LEASES, &key).await.unwrap();

@@ -16,8 +16,12 @@ async fn pending_events_are_flushed_and_counted_on_shutdown() {
     for message in ["one", "two", "one", "one"] {
         let regarding =
             json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "namespace": "default"});
-        let (kind, reason) = (EventKind::Normal, "Told".into());
-        let event = Event { kind, reason, message: message.into(), regarding };
+        let event = Event {
+            kind: EventKind::Normal,
+            reason: "Told".into(),
+            message: message.into(),
+            regarding,
+        };
         recorder.record(&client, EventSource::default(), event);
     }
     drop(recorder);

@@ -108,7 +108,8 @@ async fn pods_are_scheduled_and_a_restarted_scheduler_counts_them() {
 async fn extend(listener: TcpListener) {
     loop {
         let (mut connection, _) = listener.accept().await.unwrap();
-        let (mut request, mut part) = (Vec::new(), [0; 4096]);
+        let mut request = Vec::new();
+        let mut part = [0; 4096];
         let body: Value = loop {
             let length = connection.read(&mut part).await.unwrap();
             request.extend_from_slice(&part[..length]);

@@ -136,7 +136,8 @@ impl RemoteRuntime {
     /// It does not respond, or uses the systemd cgroup driver and systemd does not respond.
     pub async fn connect(config: RemoteConfig) -> Result<Self, CriError> {
         let images = config.image_endpoint.as_ref().unwrap_or(&config.runtime_endpoint);
-        let (runtime, images) = (connect(&config.runtime_endpoint)?, connect(images)?);
+        let runtime = connect(&config.runtime_endpoint)?;
+        let images = connect(images)?;
         let runtime = RuntimeServiceClient::new(runtime).max_decoding_message_size(MAX_MESSAGE);
         let images = ImageServiceClient::new(images).max_decoding_message_size(MAX_MESSAGE);
         let RemoteConfig { mut cgroups, cgroup_root, pods_dir, assumes_systemd, .. } = config;
@@ -269,8 +270,10 @@ impl RuntimeService for RemoteRuntime {
             own.seccomp = Some(wire::SecurityProfile::default());
         }
         users.iter().for_each(|own| users::map_sandbox(own.range, &mut config));
-        let (config, runtime_handler) = (Some(config), runtime_handler.to_owned());
-        let asked = wire::RunPodSandboxRequest { config, runtime_handler };
+        let asked = wire::RunPodSandboxRequest {
+            config: Some(config),
+            runtime_handler: runtime_handler.to_owned(),
+        };
         let made = call!(self.runtime, run_pod_sandbox, asked, WITHIN * 2);
         let id = match made {
             Ok(made) => made.pod_sandbox_id,
@@ -324,7 +327,8 @@ impl RuntimeService for RemoteRuntime {
         config: &ContainerConfig,
         sandbox_config: &PodSandboxConfig,
     ) -> Result<String, CriError> {
-        let (mut own, sandbox) = (config.clone(), sandbox_config.clone());
+        let mut own = config.clone();
+        let sandbox = sandbox_config.clone();
         let prepared = self.on_host(move |host| {
             host.prepare_container(&mut own, &sandbox)?;
             Ok::<_, std::io::Error>(own)
@@ -379,7 +383,8 @@ impl RuntimeService for RemoteRuntime {
         id: &str,
         resources: &LinuxContainerResources,
     ) -> Result<(), CriError> {
-        let (group, limits) = (self.cgroup_parent(id).await?, resources.clone());
+        let group = self.cgroup_parent(id).await?;
+        let limits = resources.clone();
         let set = self.on_host(move |host| host.update_limits(&group, &limits)).await;
         set.map_err(unknown)?;
         self.host.limits().insert(id.to_owned(), resources.clone());
@@ -391,8 +396,8 @@ impl RuntimeService for RemoteRuntime {
         id: &str,
         linux: &LinuxContainerResources,
     ) -> Result<(), CriError> {
-        let (container_id, linux) = (id.to_owned(), linux.clone().encode());
-        let asked = wire::UpdateContainerResourcesRequest { container_id, linux };
+        let linux = linux.clone().encode();
+        let asked = wire::UpdateContainerResourcesRequest { container_id: id.to_owned(), linux };
         call!(self.runtime, update_container_resources, asked).map(drop)
     }
 
@@ -434,8 +439,11 @@ impl RuntimeService for RemoteRuntime {
     ) -> Result<ExecSyncResponse, CriError> {
         // A zero timeout means no limit.
         let within = if timeout.is_zero() { FOREVER } else { WITHIN.saturating_add(timeout) };
-        let (container_id, cmd) = (id.to_owned(), cmd.to_vec());
-        let asked = wire::ExecSyncRequest { container_id, cmd, timeout: seconds(timeout) };
+        let asked = wire::ExecSyncRequest {
+            container_id: id.to_owned(),
+            cmd: cmd.to_vec(),
+            timeout: seconds(timeout),
+        };
         call!(self.runtime, exec_sync, asked, within).map(Field::decode)
     }
 
@@ -471,7 +479,8 @@ impl ImageService for RemoteRuntime {
         image: &ImageSpec,
         auth: Option<&AuthConfig>,
     ) -> Result<String, CriError> {
-        let (image, auth) = (image.clone().encode(), auth.map(credentials));
+        let image = image.clone().encode();
+        let auth = auth.map(credentials);
         let asked = wire::PullImageRequest { image, auth, sandbox_config: None };
         // No timeout: the runtime gives up on a stalled pull.
         let pulled = self.images.clone().pull_image(asked).await;

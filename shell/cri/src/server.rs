@@ -241,7 +241,8 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
     ) -> Answer<wire::RunPodSandboxResponse> {
         let asked = request.into_inner();
         check_sandbox(&asked)?;
-        let (config, handler) = (Field::decode(asked.config), &asked.runtime_handler);
+        let config = Field::decode(asked.config);
+        let handler = &asked.runtime_handler;
         let made = self.own()?.run_pod_sandbox(&config, handler).await;
         answer(made, |pod_sandbox_id| wire::RunPodSandboxResponse { pod_sandbox_id })
     }
@@ -302,7 +303,8 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         let config = config.unwrap_or_default();
         check_container(&config)?;
         let id = self.sandbox(&pod_sandbox_id).await?;
-        let (config, sandbox) = (Field::decode(config), Field::decode(sandbox_config));
+        let config = Field::decode(config);
+        let sandbox = Field::decode(sandbox_config);
         let made = self.own()?.create_container(&id, &config, &sandbox).await;
         answer(made, |container_id| wire::CreateContainerResponse { container_id })
     }

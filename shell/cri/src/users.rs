@@ -106,7 +106,8 @@ mod tests {
         // The first range's sandbox now exists, with its annotation.
         let mut sandbox = PodSandbox::default();
         annotate_range(first.range, &mut sandbox.annotations);
-        let (one, two) = (first.range, second.range);
+        let one = first.range;
+        let two = second.range;
         drop(first);
         let third = all.reserve(all.reserved(), &[sandbox]).expect("there is room");
         assert!(third.range != one && third.range != two);

@@ -117,7 +117,8 @@ impl Claims {
 
     /// Whether there is a record of the same claim for another Pod.
     async fn is_used_elsewhere(&self, file: &Path) -> Result<bool, PluginError> {
-        let (pods, name) = (self.dir.join("pods"), file.file_name().unwrap_or_default());
+        let pods = self.dir.join("pods");
+        let name = file.file_name().unwrap_or_default();
         for pod in entries(&pods).await.map_err(io_failed(&pods))? {
             let other = pod.join(CLAIMS_DIR).join(name);
             if other != file && fs::try_exists(&other).await.map_err(io_failed(&other))? {

@@ -87,7 +87,8 @@ impl Call<'_> {
     {
         // serde's message would include the wrong value, which may be a secret.
         let message: Q = serde_json::from_slice(self.message).map_err(|error| {
-            let (line, column) = (error.line(), error.column());
+            let line = error.line();
+            let column = error.column();
             NotCalled::BadMessage(format!("no message of {} at {line}:{column}", self.method))
         })?;
         let path = PathAndQuery::try_from(format!("/{}", self.method));

@@ -108,7 +108,8 @@ impl Registration for Registry {
         let options = client.get_device_plugin_options(with_timeout(Empty {})).await?.into_inner();
         let number = self.plugins.insert(&resource, client.clone(), options);
         info!(resource, "registered a device plugin");
-        let (plugins, updates) = (self.plugins.clone(), self.updates.clone());
+        let plugins = self.plugins.clone();
+        let updates = self.updates.clone();
         tokio::spawn(async move {
             if let Err(error) = forward_updates(client, &resource, &updates).await {
                 let why = PluginError::from(error).message;

@@ -213,8 +213,9 @@ impl Driver {
         handle: &str,
         staging: &Path,
     ) -> Result<(), PluginError> {
-        let (volume_id, staging_target_path) = (handle.to_owned(), path_text(staging));
-        let message = NodeUnstageVolumeRequest { volume_id, staging_target_path };
+        let staging_target_path = path_text(staging);
+        let message =
+            NodeUnstageVolumeRequest { volume_id: handle.to_owned(), staging_target_path };
         let answer = self.node.node_unstage_volume(with_timeout(message)).await;
         answer.map(drop).map_err(PluginError::from)
     }

@@ -91,9 +91,13 @@ impl v1beta1::DraPlugin for Fake {
 #[tonic::async_trait]
 impl Registration for Fake {
     async fn get_info(&self, _: Request<InfoRequest>) -> Answer<PluginInfo> {
-        let (r#type, name) = ("DRAPlugin".to_owned(), "gpu.test".to_owned());
         let supported_versions = vec![self.version.to_owned()];
-        Ok(Response::new(PluginInfo { r#type, name, supported_versions, ..Default::default() }))
+        Ok(Response::new(PluginInfo {
+            r#type: "DRAPlugin".to_owned(),
+            name: "gpu.test".to_owned(),
+            supported_versions,
+            ..Default::default()
+        }))
     }
 
     async fn notify_registration_status(

@@ -130,9 +130,13 @@ impl Node for Fake {
 #[tonic::async_trait]
 impl Registration for Fake {
     async fn get_info(&self, _: Request<InfoRequest>) -> Answer<PluginInfo> {
-        let (r#type, name) = ("CSIPlugin".to_owned(), "d".to_owned());
         let supported_versions = vec!["1.0.0".to_owned()];
-        Ok(Response::new(PluginInfo { r#type, name, supported_versions, ..Default::default() }))
+        Ok(Response::new(PluginInfo {
+            r#type: "CSIPlugin".to_owned(),
+            name: "d".to_owned(),
+            supported_versions,
+            ..Default::default()
+        }))
     }
 
     async fn notify_registration_status(
@@ -156,11 +160,11 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (fake, drivers) = (Fake::default(), Drivers::default());
+        let drivers = Drivers::default();
         let (send, cluster) = mpsc::channel(1);
         let plugins = Plugins { csi: drivers.clone(), ..Plugins::default() };
         tokio::spawn(plugins::run(dir.path().join("registry"), plugins, send));
-        Self { dir, fake, drivers, cluster }
+        Self { dir, fake: Fake::default(), drivers, cluster }
     }
 
     fn socket(&self) -> PathBuf {
@@ -205,7 +209,8 @@ impl Fixture {
 
     /// The paths that the driver was given, relative to the kubelet's directory.
     fn paths(&self) -> Vec<String> {
-        let (paths, dir) = (self.fake.paths.lock().unwrap(), self.dir.path().display());
+        let paths = self.fake.paths.lock().unwrap();
+        let dir = self.dir.path().display();
         paths.iter().map(|path| path.replace(&format!("{dir}/"), "")).collect()
     }
 
@@ -422,7 +427,8 @@ async fn block_volume_of_state_format_3_keeps_its_paths() {
     fixture.mount_block(&volumes, "b").await;
     volumes.unmount(&fixture.pod("a")).await.unwrap();
     volumes.unmount(&fixture.pod("b")).await.unwrap();
-    let (staging, old) = (format!("{staged}/globalmount"), format!("{published}/mount"));
+    let staging = format!("{staged}/globalmount");
+    let old = format!("{published}/mount");
     let new = format!("{DEVICES}/publish/pv/b");
     assert_eq!(fixture.paths(), [&*staging, &old, &new, &old, &new, &staging]);
 }

@@ -117,7 +117,8 @@ impl Dashboard {
     }
 
     async fn route(&self, request: http::request::Parts) -> Response {
-        let (path, query) = (request.uri.path(), request.uri.query().unwrap_or_default());
+        let path = request.uri.path();
+        let query = request.uri.query().unwrap_or_default();
         if !self.access.is_same_origin(&request.headers) {
             return refusal(StatusCode::FORBIDDEN, "The Host or Origin is not the dashboard's.");
         }

@@ -61,7 +61,9 @@ async fn part(cluster: &Cluster, name: &str, at: &Location) -> Result<String, Er
             Err(instead) => instead,
         },
         BREAKAGE => {
-            let (from, to, namespace) = (at.get("from"), at.get("to"), at.nearest_namespace());
+            let from = at.get("from");
+            let to = at.get("to");
+            let namespace = at.nearest_namespace();
             let since = Some(at.get("since")).filter(|since| !since.is_empty());
             let breakage = cluster.bisect(Connection { from, to, namespace }, since).await?;
             knarr_dashboard_core::breakage(at, breakage.as_ref())

@@ -31,7 +31,8 @@ impl Descriptions {
         let mut types = BTreeMap::new();
         let mut end = 0;
         for record in text.split(TYPE) {
-            let (start, name) = (end, record.split(TEXT).next().unwrap_or_default());
+            let start = end;
+            let name = record.split(TEXT).next().unwrap_or_default();
             end += record.len();
             types.insert(name.to_owned(), start + name.len()..end);
             end += TYPE.len_utf8();

@@ -127,7 +127,8 @@ impl Cluster {
         self.check_history().await?;
         let prefix = self.moment.as_ref().map(|it| format!("/at/{}", encoded(&it.at)));
         let start = self.get(&(prefix.unwrap_or_default() + path)).await?;
-        let (mut object, mut history) = (start.map_err(refused)?.0, History::default());
+        let mut object = start.map_err(refused)?.0;
+        let mut history = History::default();
         while let Some(number) = version(&object) {
             if history.revisions.len() == count {
                 history.older = Some(number);

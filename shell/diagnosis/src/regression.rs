@@ -101,7 +101,9 @@ impl Cluster {
     pub(crate) async fn last_edit(&self, path: &str, revision: u64) -> Result<Option<Edit>, Error> {
         const SAME: Outcome = Outcome::Fails("same");
         let Some(current) = self.version_at(path, revision).await? else { return Ok(None) };
-        let (wanted, mut old, mut new) = (configuration(&current), None, current);
+        let wanted = configuration(&current);
+        let mut old = None;
+        let mut new = current;
         let mut search = Bisection::new(version(&new).unwrap_or(revision), SAME, 1);
         while let Some(next) = search.next_revision() {
             match self.version_at(path, next).await? {

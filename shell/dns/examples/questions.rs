@@ -132,9 +132,11 @@ fn round(server: SocketAddr) -> Vec<Duration> {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     socket.set_read_timeout(Some(Duration::from_secs(1))).expect("a socket");
     socket.connect(server).expect("a socket");
-    let (mut sent, mut latencies) = (Vec::new(), Vec::new());
+    let mut sent = Vec::new();
+    let mut latencies = Vec::new();
     (0..WINDOW / BATCH).for_each(|_| send(&socket, &queries, &mut sent, BATCH));
-    let (began, mut buffers) = (Instant::now(), [[0; 512]; BATCH]);
+    let began = Instant::now();
+    let mut buffers = [[0; 512]; BATCH];
     let mut headers = MultiHeaders::<()>::preallocate(BATCH, None);
     while latencies.len() < sent.len() {
         let mut slices = buffers.each_mut().map(|buffer| [IoSliceMut::new(buffer)]);

@@ -282,7 +282,8 @@ impl Answerer {
             Some(HostName::Own) => None,
             Some(HostName::Alias) => {
                 // In a task, so that a late answer still reaches the cache.
-                let (forwarder, query) = (self.forwarder.clone(), query.clone());
+                let forwarder = self.forwarder.clone();
+                let query = query.clone();
                 let asked =
                     tokio::spawn(async move { forwarder.ask_servers(&query, servers).await });
                 timeout(HOST_ALIAS_TIMEOUT, asked).await.ok().and_then(Result::ok).flatten()

@@ -36,7 +36,8 @@ impl Batch {
         let room = self.room.chunks_exact_mut(LONGEST);
         let mut room: Vec<_> = room.map(|room| [IoSliceMut::new(room)]).collect();
         let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(SIZE, None);
-        let (fd, flags) = (socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
+        let fd = socket.as_raw_fd();
+        let flags = MsgFlags::MSG_DONTWAIT;
         let all = recvmmsg(fd, &mut headers, room.iter_mut(), flags, None)?;
         self.received.extend(all.map(|one| (one.bytes, sender(one.address))));
         Ok(())

@@ -250,7 +250,8 @@ impl Forwarder {
             }
             let life = least_ttl(&message).unwrap_or(0).min(MAX_LIFE);
             if life > 0 {
-                let (message, now) = (message.clone(), Instant::now());
+                let message = message.clone();
+                let now = Instant::now();
                 let asked = Frequency { times: 1, last: now };
                 let answer = Cached { message, said: now, at: now, life, asked, is_renewed: false };
                 lock(&self.cache).put(key.clone(), answer);

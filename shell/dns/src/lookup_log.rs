@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn reused_address_inherits_no_failures() {
-        let (log, address) = (LookupLog::default(), IpAddr::from([10, 42, 0, 2]));
+        let log = LookupLog::default();
+        let address = IpAddr::from([10, 42, 0, 2]);
         let assign = |uid, addresses| log.assign(uid, addresses, || Lookups::new(&[], "local"));
         let fail = |name| log.update(address, |it| it.failed(name, now() - 10, |_| false));
         let names = |uid| Vec::from_iter(log.unresolved(uid).into_iter().map(|(name, _)| name));

@@ -181,7 +181,8 @@ fn wait(
     rest: First,
 ) {
     let Some(slot) = answerer.waiting.acquire(client.ip(), MAX_WAITING_PER_CLIENT) else { return };
-    let (answerer, socket) = (answerer.clone(), socket.clone());
+    let answerer = answerer.clone();
+    let socket = socket.clone();
     drop(tokio::spawn(async move {
         let limit = query.udp_limit;
         let reply = answerer.finish(&query, rest, Origin::new(client.ip()), limit).await;

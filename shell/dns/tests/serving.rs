@@ -312,7 +312,8 @@ async fn malformed_datagrams_do_not_stop_the_server() {
 async fn servfail_falls_through_to_the_next_upstream_server() {
     let failing =
         Upstream::answering(|query, limit| Reply::new(query, Code::ServFail, limit).finish());
-    let (failing, world) = (failing.await, Upstream::new().await);
+    let failing = failing.await;
+    let world = Upstream::new().await;
     let dns = Served::new(vec![failing.address, world.address]).await;
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.0"]);
 }
@@ -354,8 +355,8 @@ fn says_anew(query: &Query, limit: usize) -> Vec<u8> {
 
 #[tokio::test]
 async fn silent_upstream_server_does_not_cause_stale_answers() {
-    let (silent, world) =
-        (UdpSocket::bind("127.0.0.1:0").await.unwrap(), Upstream::answering(says_anew));
+    let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let world = Upstream::answering(says_anew);
     let world = world.await;
     let dns = Served::new(vec![silent.local_addr().unwrap(), world.address]).await;
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.1"]);
@@ -371,7 +372,8 @@ async fn by_tls(authority: &Authority) -> (SocketAddr, Arc<AtomicUsize>, JoinSet
     let acceptor = TlsAcceptor::from(server_config(&signed, TlsClients::Anyone).unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (connections, mut tasks) = (Arc::new(AtomicUsize::new(0)), JoinSet::new());
+    let connections = Arc::new(AtomicUsize::new(0));
+    let mut tasks = JoinSet::new();
     let count = connections.clone();
     tasks.spawn(async move {
         loop {

@@ -100,9 +100,11 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthStatusRequest>,
     ) -> Result<Response<pb::AuthStatusResponse>, Status> {
-        let (caller, auth) = (self.caller(&request)?, self.auth());
+        let caller = self.caller(&request)?;
+        let auth = self.auth();
         self.administrates(&auth, &caller)?;
-        let (enabled, auth_revision) = (auth.enabled(), auth.revision());
+        let enabled = auth.enabled();
+        let auth_revision = auth.revision();
         let header = self.header_now();
         Ok(Response::new(pb::AuthStatusResponse { header, enabled, auth_revision }))
     }
@@ -138,7 +140,8 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthUserGetRequest>,
     ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
-        let (caller, name) = (self.caller(&request)?, &request.get_ref().name);
+        let caller = self.caller(&request)?;
+        let name = &request.get_ref().name;
         self.may_see(&caller, caller.is(name))?;
         let roles = self.auth().user(name).map_err(denied)?.roles.clone();
         Ok(Response::new(pb::AuthUserGetResponse { header: self.header_now(), roles }))
@@ -148,7 +151,8 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthUserListRequest>,
     ) -> Result<Response<pb::AuthUserListResponse>, Status> {
-        let (caller, auth) = (self.caller(&request)?, self.auth());
+        let caller = self.caller(&request)?;
+        let auth = self.auth();
         self.administrates(&auth, &caller)?;
         let users = auth.users().map(|user| user.name.clone()).collect();
         Ok(Response::new(pb::AuthUserListResponse { header: self.header_now(), users }))
@@ -208,7 +212,9 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthRoleGetRequest>,
     ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
-        let (caller, auth, name) = (self.caller(&request)?, self.auth(), &request.get_ref().role);
+        let caller = self.caller(&request)?;
+        let auth = self.auth();
+        let name = &request.get_ref().role;
         self.may_see(&caller, caller.has_role(&auth, name))?;
         let role = auth.role(name).map_err(denied)?;
         let everything = (name == ROOT).then(|| authpb::Permission {
@@ -224,7 +230,8 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthRoleListRequest>,
     ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
-        let (caller, auth) = (self.caller(&request)?, self.auth());
+        let caller = self.caller(&request)?;
+        let auth = self.auth();
         self.administrates(&auth, &caller)?;
         let roles = auth.roles().map(|role| role.name.clone()).collect();
         Ok(Response::new(pb::AuthRoleListResponse { header: self.header_now(), roles }))

@@ -172,7 +172,8 @@ impl EtcdServer {
     /// [`StoreError`].
     pub async fn publish(&self) -> Result<(), StoreError> {
         self.store.fresh().await?;
-        let (own, epoch) = (self.own(), self.promoted_after());
+        let own = self.own();
+        let epoch = self.promoted_after();
         let mut left = self.store.read(|keyspace, _| recorded_ids(keyspace, LEAVING));
         left.retain(|id| *id != own.id && !self.is_member(*id));
         for id in left {
@@ -311,7 +312,8 @@ impl EtcdServer {
             let site = self.store.read(|keyspace, _| {
                 keyspace.settings().get(&setting_key(SITES, id)).cloned().unwrap_or_default()
             });
-            let (name, site) = (names.remove(&id), String::from_utf8_lossy(&site).into_owned());
+            let name = names.remove(&id);
+            let site = String::from_utf8_lossy(&site).into_owned();
             Placed { id, name: name.unwrap_or_default(), site, member }
         };
         members.into_iter().map(placed).collect()
@@ -485,7 +487,8 @@ impl Cluster for EtcdServer {
         // only weaken the quorum until then.
         let learner = Member { role: Role::Learner, priority: u8::from(!is_learner) };
         self.store.change_member(id, Some(learner)).await.map_err(failed)?;
-        let (header, members) = (self.header_now(), self.members());
+        let header = self.header_now();
+        let members = self.members();
         Ok(Response::new(pb::MemberAddResponse { header, member: Some(member), members }))
     }
 
@@ -502,7 +505,8 @@ impl Cluster for EtcdServer {
             ));
         }
         self.remove(id).await.map_err(failed)?;
-        let (header, members) = (self.header_now(), self.members());
+        let header = self.header_now();
+        let members = self.members();
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }
 
@@ -525,7 +529,8 @@ impl Cluster for EtcdServer {
             let updated = self.update_member(id, vec![fact]).await;
             updated.map_err(|error| self.known(id).err().unwrap_or_else(|| failed(error)))?;
         }
-        let (header, members) = (self.header_now(), self.members());
+        let header = self.header_now();
+        let members = self.members();
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
     }
 
@@ -537,7 +542,8 @@ impl Cluster for EtcdServer {
             self.fresh().await?;
         }
         // As in etcd, the header of a member list has revision 0.
-        let (header, members) = (Some(self.header(Revision(0))), self.members());
+        let header = Some(self.header(Revision(0)));
+        let members = self.members();
         Ok(Response::new(pb::MemberListResponse { header, members }))
     }
 
@@ -553,7 +559,8 @@ impl Cluster for EtcdServer {
         }
         let voter = Member { role: Role::Voter, priority: 0 };
         self.store.change_member(id, Some(voter)).await.map_err(failed)?;
-        let (header, members) = (self.header_now(), self.members());
+        let header = self.header_now();
+        let members = self.members();
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }

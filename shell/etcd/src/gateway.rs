@@ -322,7 +322,8 @@ fn messages(response: Response<Body>) -> impl Stream<Item = Result<Bytes, Status
 }
 
 fn problem(status: &Status) -> knarr_json_core::Value {
-    let (code, message) = (status.code() as i32, status.message());
+    let code = status.code() as i32;
+    let message = status.message();
     knarr_json_core::json!({ "error": message, "code": code, "message": message })
 }
 

@@ -48,7 +48,8 @@ pub(crate) async fn serve(
     peer: Option<PeerName>,
     drained: impl Future<Output = ()>,
 ) -> Result<(), Broken> {
-    let (outbox, pulse) = (Outbox::default(), Arc::<Pulse>::default());
+    let outbox = Outbox::default();
+    let pulse = Arc::<Pulse>::default();
     let mut connection = Builder::new()
         .initial_window_size(WINDOWS.0)
         .initial_connection_window_size(WINDOWS.1)
@@ -58,7 +59,8 @@ pub(crate) async fn serve(
         .await?;
     let pings = connection.ping_pong().expect("nobody else takes it");
     let mut calls = FuturesUnordered::new();
-    let (mut drained, mut draining) = (pin!(drained), false);
+    let mut drained = pin!(drained);
+    let mut draining = false;
     let ear = Arc::<TaskWaker>::default();
     let served = unconstrained(poll_fn(|cx| {
         ear.task.register(cx.waker());
@@ -130,7 +132,8 @@ impl TaskWaker {
 
     /// Marks the task as idle. Returns false if it was woken meanwhile.
     fn mark_idle(&self) -> bool {
-        let (order, otherwise) = (Ordering::SeqCst, Ordering::SeqCst);
+        let order = Ordering::SeqCst;
+        let otherwise = Ordering::SeqCst;
         self.state.compare_exchange(AT_WORK, RESTING, order, otherwise).is_ok()
     }
 }
@@ -349,7 +352,8 @@ mod tests {
                 self.0.fetch_add(1, Ordering::SeqCst);
             }
         }
-        let (ear, woken) = (Arc::<TaskWaker>::default(), Arc::<Woken>::default());
+        let ear = Arc::<TaskWaker>::default();
+        let woken = Arc::<Woken>::default();
         let times = || woken.0.load(Ordering::SeqCst);
         ear.task.register(&woken.clone().into());
         ear.attend();
@@ -365,7 +369,8 @@ mod tests {
 
     #[test]
     fn full_outbox_blocks_writes_until_it_is_flushed() {
-        let (mut outbox, cx) = (Outbox::default(), &mut Context::from_waker(Waker::noop()));
+        let mut outbox = Outbox::default();
+        let cx = &mut Context::from_waker(Waker::noop());
         let piece = [7; OUTBOX / 2];
         for held_up in [false, false, true] {
             assert_eq!(Pin::new(&mut outbox).poll_write(cx, &piece).is_pending(), held_up);

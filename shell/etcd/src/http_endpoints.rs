@@ -107,7 +107,8 @@ impl EtcdServer {
             Some(why) => (false, format!("[-]{name} failed: {why}\n")),
         });
         let (well, lines): (Vec<bool>, Vec<String>) = said.unzip();
-        let (well, mut text) = (well.into_iter().all(|well| well), lines.concat());
+        let well = well.into_iter().all(|well| well);
+        let mut text = lines.concat();
         if well {
             let verbose = values(query, "verbose").next().is_some();
             text = if verbose { text + "ok\n" } else { "ok\n".to_owned() };

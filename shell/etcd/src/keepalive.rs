@@ -141,7 +141,9 @@ mod tests {
             (50, Some(110), 130, Due::End),
             (111, Some(110), 171, Due::Ask), // whatever comes is an answer
         ] {
-            let (last, asked, at) = (second(last), asked.map(second), second(at));
+            let last = second(last);
+            let asked = asked.map(second);
+            let at = second(at);
             assert_eq!(keepalive.due(last, asked), (at, due), "{last:?} {asked:?}");
         }
     }

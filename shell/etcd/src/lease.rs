@@ -35,7 +35,8 @@ impl Lease for Leases {
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         let caller = self.0.caller(&request)?;
         let pb::LeaseGrantRequest { id, ttl } = *request.get_ref();
-        let (id, ttl_secs) = (LeaseId(id), ttl.max(MIN_TTL));
+        let id = LeaseId(id);
+        let ttl_secs = ttl.max(MIN_TTL);
         let command = Command::LeaseGrant { id, ttl_secs, now: self.0.store.now() };
         let judge = |auth: &_| self.0.authorize(auth, &caller, &[]);
         match self.0.commit(&caller, command, judge).await? {

@@ -198,7 +198,8 @@ impl Waiting {
 impl Drop for Waiting {
     fn drop(&mut self) {
         let Some(place) = self.place.take() else { return };
-        let (server, caller) = (self.server.clone(), self.caller.clone());
+        let server = self.server.clone();
+        let caller = self.caller.clone();
         tokio::spawn(async move {
             if let Err(status) = server.delete(&caller, place.key).await {
                 tracing::debug!(

@@ -113,7 +113,8 @@ impl Maintenance for Keeper {
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
         self.administrator(&request)?;
-        let (target, store) = (request.get_ref().target_id, &self.0.store);
+        let target = request.get_ref().target_id;
+        let store = &self.0.store;
         match store.group() {
             Some(_) => store.move_leader(target).await.map_err(failed)?,
             None if target == store.identity().member => {}
@@ -137,7 +138,8 @@ impl Maintenance for Keeper {
 impl EtcdServer {
     /// The active alarms of all members. They clear by themselves.
     pub(crate) fn alarms(&self) -> Vec<pb::AlarmMember> {
-        let (weights, own) = (self.store.weights(), self.store.identity().member);
+        let weights = self.store.weights();
+        let own = self.store.identity().member;
         let is_full = weights.is_full() || weights.disk_full;
         let others = self.full_members().into_iter().filter(|id| *id != own);
         let full = is_full.then_some(own).into_iter().chain(others);
@@ -232,7 +234,8 @@ impl EtcdServer {
             let mut remaining_bytes = snapshot.size();
             for blob in snapshot {
                 remaining_bytes -= blob.len() as u64;
-                let (header, version) = (self.header_now(), ETCD_VERSION.to_owned());
+                let header = self.header_now();
+                let version = ETCD_VERSION.to_owned();
                 let piece = pb::SnapshotResponse { header, remaining_bytes, blob, version };
                 if send.blocking_send(Ok(piece)).is_err() {
                     return; // nobody reads on

@@ -127,7 +127,8 @@ impl Metrics {
         for (path, calls) in &self.calls {
             let [service, method, kind] = labels(path);
             for (code, count) in (0..CODES).zip(&calls.handled) {
-                let (code, count) = (Code::from_i32(code), read(count));
+                let code = Code::from_i32(code);
+                let count = read(count);
                 if code == Code::Ok || count > 0 {
                     let code = match code {
                         Code::Ok => "OK".to_owned(),
@@ -255,10 +256,13 @@ impl EtcdServer {
                     count(keyspace.leases().count()),
                 )
             });
-        let (did, held) = (self.store.measures(), live + history);
+        let did = self.store.measures();
+        let held = live + history;
         let quota = count(self.store.weights().budget);
         let watchers = count(self.store.watchers());
-        let (ranges, puts, deletes) = (did.ranges.get(), did.puts.get(), did.deletes.get());
+        let ranges = did.ranges.get();
+        let puts = did.puts.get();
+        let deletes = did.deletes.get();
         let [healthy, ill] = [0, 1].map(|at| read(&self.metrics.healthy[at]));
         let group = self.group_now();
         let leads = group.leader == Some(self.store.identity().member);
@@ -309,7 +313,8 @@ mod tests {
             |length: u8| [&[0, 0, 0, 0, length][..], &vec![7; usize::from(length)]].concat();
         let stream = [message(3), message(0), message(200)].concat();
         for size in [1, 4, 6, 1000] {
-            let (mut meter, mut told) = (Meter::default(), Vec::new());
+            let mut meter = Meter::default();
+            let mut told = Vec::new();
             stream.chunks(size).for_each(|chunk| meter.take(chunk, |length| told.push(length)));
             assert_eq!(told, [3, 0, 200], "in pieces of {size}");
         }

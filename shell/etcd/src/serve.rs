@@ -262,7 +262,8 @@ impl Services {
         if is_call && !self.pages_only {
             return self.call(request).await;
         }
-        let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+        let path = request.uri().path();
+        let query = request.uri().query().unwrap_or_default();
         match self.server.page(path, query) {
             Some(page) if gzip::is_wanted_for_metrics(&request) => {
                 gzip::compress_page(gateway::page(page), Body::new).await

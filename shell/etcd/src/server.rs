@@ -200,7 +200,8 @@ impl EtcdServer {
             if !auth.enabled() {
                 return self.store.command(command).await.map_err(failed);
             }
-            let (settings, command) = (auth.settings(), Box::new(command.clone()));
+            let settings = auth.settings();
+            let command = Box::new(command.clone());
             match self.store.command(Command::Under { settings, command }).await {
                 // Users or roles changed concurrently, so the call is authorized again.
                 Err(StoreError::Refused(Refusal::SettingsChanged(_))) => {

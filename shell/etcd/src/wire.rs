@@ -69,7 +69,8 @@ impl Asked {
             }
             Request::RequestPut(request) => self.put(request),
             Request::RequestDeleteRange(request) => {
-                let (key, end) = (&request.key, &request.range_end);
+                let key = &request.key;
+                let end = &request.range_end;
                 if key.is_empty() {
                     return Err(Malformed::EmptyKey);
                 }
@@ -99,7 +100,8 @@ impl Asked {
         if request.prev_kv {
             self.need(Right::Read, &key, &Bytes::new());
         }
-        let (value, lease) = (request.value.clone(), LeaseId(request.lease));
+        let value = request.value.clone();
+        let lease = LeaseId(request.lease);
         if lease != LeaseId(0) {
             self.leases.push(lease);
         }

@@ -161,7 +161,8 @@ fn from(start_revision: i64) -> pb::WatchCreateRequest {
 
 fn describe(event: &mvccpb::Event) -> String {
     let kv = event.kv.as_ref().unwrap();
-    let (key, value) = (String::from_utf8_lossy(&kv.key), String::from_utf8_lossy(&kv.value));
+    let key = String::from_utf8_lossy(&kv.key);
+    let value = String::from_utf8_lossy(&kv.value);
     match event.r#type() {
         EventType::Put => format!("@{} {key}={value}", kv.mod_revision),
         EventType::Delete => format!("@{} {key} gone", kv.mod_revision),
@@ -171,9 +172,8 @@ fn describe(event: &mvccpb::Event) -> String {
 /// Small files, so that segments roll over and checkpoints are written. No archive, so that trimmed
 /// history is gone.
 fn config() -> StoreConfig {
-    let (segment_bytes, checkpoint_bytes) = (4096, 2000);
     let archive = ArchiveConfig::OFF;
-    StoreConfig { segment_bytes, checkpoint_bytes, archive, ..StoreConfig::default() }
+    StoreConfig { segment_bytes: 4096, checkpoint_bytes: 2000, archive, ..StoreConfig::default() }
 }
 
 fn open(disk: &SimDisk, history_bytes: usize) -> Store {
@@ -241,7 +241,8 @@ impl Machine {
 
 #[tokio::test]
 async fn crash_under_load_keeps_writes_and_revisions_13766() {
-    let (mut lost, mut kept) = (0, 0);
+    let mut lost = 0;
+    let mut kept = 0;
     for seed in 0..60 {
         let mut machine = Machine::new();
         let mut answered = BTreeMap::new();
@@ -322,8 +323,11 @@ async fn auth_survives_a_restart_and_applies_in_log_order_14571() {
 async fn make_users(served: &Served) {
     let mut auth = AuthClient::new(served.channel.clone());
     for name in ["root", "ann"] {
-        let (name, password) = (name.to_owned(), "secret".to_owned());
-        let user = pb::AuthUserAddRequest { name, password, ..Default::default() };
+        let user = pb::AuthUserAddRequest {
+            name: name.to_owned(),
+            password: "secret".to_owned(),
+            ..Default::default()
+        };
         auth.user_add(user).await.unwrap();
     }
     auth.role_add(pb::AuthRoleAddRequest { name: "a".into() }).await.unwrap();
@@ -381,7 +385,9 @@ async fn progress_notification_follows_its_events_15220() {
     let mut watching = served.stream().await;
     watching.create(pb::WatchCreateRequest { progress_notify: true, ..from(2) }).await;
     let writer = tokio::spawn(load(served));
-    let (mut told, mut notified, mut answered) = (1, 0, 0);
+    let mut told = 1;
+    let mut notified = 0;
+    let mut answered = 0;
     while told < 401 || notified == 0 || answered == 0 {
         watching.request_progress().await;
         let response = watching.next().await;
@@ -548,7 +554,8 @@ async fn corrupt_file_is_rejected_at_startup_20271() {
     for number in 0..30 {
         machine.put(&format!("k{number}"), &".".repeat(200)).await.unwrap();
     }
-    let (disk, mut refused) = (machine.disk.clone(), 0);
+    let disk = machine.disk.clone();
+    let mut refused = 0;
     // Temporary files are removed at the next start.
     let named = disk.files().into_iter().filter(|(name, _)| !name.starts_with("tmp-"));
     for (name, len) in named {
@@ -600,7 +607,8 @@ async fn fragmented_revision_is_delivered_completely_and_in_order() {
     let value = ".".repeat(40_000);
     let ops = (0..45).map(|key| write(&format!("k{key:02}"), &value)).collect();
     store.txn(txn(ops)).await.unwrap();
-    let (mut told, mut pieces) = (Vec::new(), 0);
+    let mut told = Vec::new();
+    let mut pieces = 0;
     while told.len() < 45 {
         let response = watching.next().await;
         if response.events.is_empty() {

@@ -139,7 +139,8 @@ async fn large_responses_reach_slow_readers_intact() {
     let send = served.connect(2_000).await;
     let mut calls = JoinSet::new();
     for number in 0..100 {
-        let (send, key) = (send.clone(), format!("k{}", number % 20));
+        let send = send.clone();
+        let key = format!("k{}", number % 20);
         calls.spawn(async move {
             let (message, _) = call(send, "KV/Range", vec![framed(&range(&key))]).await;
             (number % 20, pb::RangeResponse::decode(message).unwrap())
@@ -331,7 +332,8 @@ async fn next_ping(stream: &mut TcpStream) -> Option<Vec<u8>> {
 async fn calls_beyond_max_concurrent_streams_are_refused() {
     let served = Served::told(EtcdConfig { max_streams: 2, ..EtcdConfig::default() }).await;
     let mut stream = TcpStream::connect(served.address).await.unwrap();
-    let (path, content) = (b"\x04\x19/etcdserverpb.Watch/Watch", b"\x0f\x10\x10application/grpc");
+    let path = b"\x04\x19/etcdserverpb.Watch/Watch";
+    let content = b"\x0f\x10\x10application/grpc";
     let fields = [&b"\x83\x86"[..], path, content].concat();
     let call = |id: u8| [&[0, 0, fields.len() as u8, 1, 4, 0, 0, 0, id], &fields[..]].concat();
     let calls = [1, 3, 5].map(call).concat();
@@ -339,7 +341,8 @@ async fn calls_beyond_max_concurrent_streams_are_refused() {
     let (kind, _, settings) = frame(&mut stream).await.unwrap();
     assert_eq!(kind, SETTINGS[3]);
     assert!(settings.chunks(6).any(|row| row == [0, 3, 0, 0, 0, 2]), "{settings:?}");
-    let (reset, refused) = (3, [0, 0, 0, 7]);
+    let reset = 3;
+    let refused = [0, 0, 0, 7];
     loop {
         if let (kind, _, why) = frame(&mut stream).await.unwrap()
             && kind == reset

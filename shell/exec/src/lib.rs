@@ -53,7 +53,9 @@ pub async fn run(mut command: Command, input: &[u8], patience: Duration) -> Resu
 }
 
 async fn talk(child: &mut Child, input: &[u8]) -> Result<Ended, String> {
-    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let stdin = child.stdin.take();
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     let tell = async {
         // A program may answer without reading its input.
         if let Some(mut stdin) = stdin {

@@ -37,7 +37,8 @@ pub fn run(
     for input in corpus {
         assert!(check_input(input, &check), "the corpus has the invalid {}", literal(input));
     }
-    let (mut accepted, mut total) = (0, 0);
+    let mut accepted = 0;
+    let mut total = 0;
     seeds::for_each(seed_count, |seed| {
         let mut mutator = Mutator::new(seed, corpus, framing);
         let inputs = (0..INPUTS_PER_SEED).map(|_| mutator.next_input());

@@ -69,7 +69,8 @@ impl<'a> Mutator<'a> {
     }
 
     fn range(&mut self, length: usize) -> Range<usize> {
-        let (start, longest) = (self.random.index(length + 1), *self.pick(&[1, 2, 4, 16, 64]));
+        let start = self.random.index(length + 1);
+        let longest = *self.pick(&[1, 2, 4, 16, 64]);
         start..length.min(start + 1 + self.random.index(longest))
     }
 
@@ -97,7 +98,8 @@ impl<'a> Mutator<'a> {
 
     fn mutate_bytes(&mut self, bytes: &mut Vec<u8>) {
         let range = self.range(bytes.len());
-        let (at, length) = (range.start, bytes.len());
+        let at = range.start;
+        let length = bytes.len();
         let overwritten = |new: &[u8]| (at..length.min(at + new.len()), new.to_vec());
         let donor = self.pick(self.corpus);
         let donated = &donor[self.range(donor.len())];

@@ -86,7 +86,8 @@ async fn wait_for_certificate(
     name: &ObjectKey,
     mut csr: Value,
 ) -> Result<String, StartError> {
-    let (started, mut backoff) = (Instant::now(), BACKOFF);
+    let started = Instant::now();
+    let mut backoff = BACKOFF;
     while started.elapsed() < SIGNING_TIMEOUT {
         let encoded = csr["status"]["certificate"].as_str();
         if let Some(pem) = encoded.and_then(|encoded| STANDARD.decode(encoded).ok()) {

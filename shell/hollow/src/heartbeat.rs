@@ -25,7 +25,8 @@ const LATE: Duration = Duration::from_secs(15);
 
 /// Renews the Lease and keeps the Node's status current, forever.
 pub(crate) async fn run(node: Arc<Node>) {
-    let (mut ticks, mut renewed) = (ticks(&node), Instant::now());
+    let mut ticks = ticks(&node);
+    let mut renewed = Instant::now();
     // The offset spreads the nodes' status updates over the period.
     let mut beat = node.index;
     loop {
@@ -60,7 +61,8 @@ enum StatusSync {
 
 /// Renews the Lease and records the result. Returns whether it succeeded.
 async fn renew_and_record(node: &Node) -> bool {
-    let (started, stats) = (Instant::now(), &node.api.stats);
+    let started = Instant::now();
+    let stats = &node.api.stats;
     let renewed = renew(node).await;
     match &renewed {
         Ok(()) => stats.lease.record(started.elapsed()),

@@ -185,9 +185,16 @@ pub async fn run(
     let admin = Client::connect(&config.kubeconfig).map_err(HollowError::Pki)?;
     let admin = Api { client: admin, stats: stats.clone() };
     let signer = Signer::new(config.ca.as_ref(), admin.clone()).map_err(HollowError::Pki)?;
-    let (started, endpoints) = (Instant::now(), watch::Sender::default());
+    let started = Instant::now();
     let correlator = Default::default();
-    let fleet = Arc::new(Fleet { config, signer, stats, started, endpoints, correlator });
+    let fleet = Arc::new(Fleet {
+        config,
+        signer,
+        stats,
+        started,
+        endpoints: watch::Sender::default(),
+        correlator,
+    });
     let nodes = async {
         admin.ping().await.map_err(|error| HollowError::Connect(error.into()))?;
         run_nodes(&fleet).await
@@ -211,7 +218,8 @@ pub async fn run(
 /// Starts the nodes, a bounded number at a time, and runs them until it is dropped.
 async fn run_nodes(fleet: &Arc<Fleet>) -> Result<Infallible, HollowError> {
     let mut indexes = 0..fleet.config.nodes;
-    let (mut starting, mut running) = (JoinSet::new(), JoinSet::new());
+    let mut starting = JoinSet::new();
+    let mut running = JoinSet::new();
     loop {
         let room = fleet.config.startup_concurrency - starting.len();
         for index in indexes.by_ref().take(room) {

@@ -58,8 +58,15 @@ impl Node {
             }
             None => wait_for_pod_cidr(&api, name, &object).await?,
         };
-        let (name, kubelet) = (name.to_owned(), Kubelet::default());
-        let node = Self { fleet: fleet.clone(), index, name, ip, pod_cidr, api, kubelet };
+        let node = Self {
+            fleet: fleet.clone(),
+            index,
+            name: name.to_owned(),
+            ip,
+            pod_cidr,
+            api,
+            kubelet: Kubelet::default(),
+        };
         let updated = node.update_status(&object).await;
         updated.map_err(|error| StartError::Api("update its status", error.into()))?;
         let created = heartbeat::create_lease(&node).await;
@@ -176,7 +183,8 @@ async fn register(api: &Api, name: &str, object: &Value) -> Result<Value, StartE
 
 async fn wait_for_pod_cidr(api: &Api, name: &str, object: &Value) -> Result<Cidr, StartError> {
     let pod_cidr = |node: &Value| node["spec"]["podCIDR"].as_str()?.parse().ok();
-    let (started, mut backoff) = (Instant::now(), BACKOFF);
+    let started = Instant::now();
+    let mut backoff = BACKOFF;
     let mut found = pod_cidr(object);
     while found.is_none() && started.elapsed() < POD_CIDR_TIMEOUT {
         backoff.sleep().await;

@@ -199,7 +199,8 @@ pub(crate) struct Stats {
 
 impl Stats {
     pub(crate) fn new(nodes: u32) -> Self {
-        let (services, endpoint_slices) = (ObjectCounts::new(nodes), ObjectCounts::new(nodes));
+        let services = ObjectCounts::new(nodes);
+        let endpoint_slices = ObjectCounts::new(nodes);
         Self { services, endpoint_slices, ..Self::default() }
     }
 

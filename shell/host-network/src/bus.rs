@@ -50,7 +50,8 @@ pub(crate) async fn follow(config: &HostNetworkConfig) -> Infallible {
 }
 
 async fn follow_until_closed(config: &HostNetworkConfig) -> zbus::Result<()> {
-    let (bus, host) = (connect().await?, HostNetwork::current());
+    let bus = connect().await?;
+    let host = HostNetwork::current();
     // Signals use their own connection: unread ones would block the replies to calls.
     let listener = connect().await?;
     let signal = || MatchRule::builder().msg_type(Type::Signal);
@@ -65,7 +66,8 @@ async fn follow_until_closed(config: &HostNetworkConfig) -> zbus::Result<()> {
     for rule in rules {
         streams.push(MessageStream::for_match_rule(rule, &listener, None).await?);
     }
-    let (mut signals, mut reported) = (select_all(streams), Vec::new());
+    let mut signals = select_all(streams);
+    let mut reported = Vec::new();
     loop {
         let failures = configure(&bus, config).await;
         for failure in failures.iter().filter(|failure| !reported.contains(*failure)) {

@@ -57,14 +57,16 @@ impl Manager {
         owner: &str,
         instance: &str,
     ) -> Result<(), String> {
-        let (name, path) = (self.name, self.path(instance));
+        let name = self.name;
+        let path = self.path(instance);
         let text = format!("# Written by knarr.\n{}", self.text.replace("INSTANCE", instance));
         if fs::read_to_string(&path).is_ok_and(|found| found == text) {
             return Ok(());
         }
         write_readable(&path, &text)
             .map_err(|error| format!("failed to write {}: {error}", path.display()))?;
-        let (object, interface) = (self.reload.0, Some(self.reload.1));
+        let object = self.reload.0;
+        let interface = Some(self.reload.1);
         let reloaded = match self.reload_flags {
             Some(flags) => bus.call_method(Some(owner), object, interface, "Reload", &flags).await,
             None => bus.call_method(Some(owner), object, interface, "Reload", &()).await,

@@ -189,7 +189,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("https://{}/", listener.local_addr().unwrap());
         std::thread::spawn(move || {
-            let (tls, socket) = (rustls::ServerConnection::new(server), listener.accept());
+            let tls = rustls::ServerConnection::new(server);
+            let socket = listener.accept();
             let mut stream = rustls::StreamOwned::new(tls.unwrap(), socket.unwrap().0);
             if BufReader::new(&mut stream).lines().map_while(Result::ok).any(|it| it.is_empty()) {
                 stream.write_all(response.as_bytes()).and_then(|()| stream.flush()).unwrap();

@@ -39,7 +39,8 @@ impl HostLoopback {
     }
 
     async fn connect(&self, to: &Uri) -> Option<Box<dyn Io>> {
-        let (dial, host) = (self.0.as_ref()?, to.host().filter(|host| is_loopback(host))?);
+        let dial = self.0.as_ref()?;
+        let host = to.host().filter(|host| is_loopback(host))?;
         let addresses = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
             Ok(address) => vec![address],
             Err(_) => vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],

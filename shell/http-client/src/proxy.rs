@@ -75,7 +75,8 @@ impl Proxy {
             let mut values = [name, &name.to_lowercase()].map(&environment).into_iter().flatten();
             values.find(|value| !value.is_empty()).unwrap_or_default()
         };
-        let (http, https) = (variable("HTTP_PROXY"), variable("HTTPS_PROXY"));
+        let http = variable("HTTP_PROXY");
+        let https = variable("HTTPS_PROXY");
         if https.is_empty() && !variable("ALL_PROXY").is_empty() {
             static WARNED: Once = Once::new();
             WARNED.call_once(|| warn!("ALL_PROXY is ignored; set HTTPS_PROXY to use a proxy"));
@@ -139,7 +140,8 @@ async fn tunnel(
     to: &Uri,
     connect_timeout: Option<Duration>,
 ) -> Result<Box<dyn Io>, BoxError> {
-    let (url, to) = (with_port(proxy.uri())?, with_port(to)?);
+    let url = with_port(proxy.uri())?;
+    let to = with_port(to)?;
     if matches!(url.scheme_str(), Some("http" | "https")) {
         let direct = Connector::new(tls.clone(), Options { connect_timeout, ..Options::default() });
         return Ok(with_auth(Tunnel::new(url, direct), proxy).call(to).await?.into_inner().0);
@@ -184,7 +186,8 @@ pub(crate) fn port(uri: &Uri) -> u16 {
 
 /// Adds the scheme's default port, which hyper-util's proxies do not know.
 fn with_port(uri: &Uri) -> Result<Uri, BoxError> {
-    let (scheme, host) = (uri.scheme_str().unwrap_or_default(), uri.host().unwrap_or_default());
+    let scheme = uri.scheme_str().unwrap_or_default();
+    let host = uri.host().unwrap_or_default();
     Ok(format!("{scheme}://{host}:{}", port(uri)).parse::<Uri>()?)
 }
 

@@ -110,7 +110,8 @@ impl Authorizer {
         }
         let made = client.create(review, "", &json!({"spec": spec})).await;
         let answer = made.map_err(|error: ClientError| Refusal::Unknown(error.to_string()))?;
-        let (answer, now) = (answer["status"].clone(), Instant::now());
+        let answer = answer["status"].clone();
+        let now = Instant::now();
         let mut cache = self.cache();
         if cache.len() >= MAX_ANSWERS {
             cache.retain(|_, (_, until)| *until > now);

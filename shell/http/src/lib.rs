@@ -56,7 +56,8 @@ where
         let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let (request, unread) = LingeringBody::wrap(request);
         // Boxed, so that a watch's task does not keep the handler's memory until it ends.
-        let (open, response) = (requests.open(), Box::pin(handle(request)));
+        let open = requests.open();
+        let response = Box::pin(handle(request));
         let close = close.clone();
         async move {
             let response = response.await;
@@ -214,7 +215,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_new_request_ends_a_closing_connection() {
-        let (soon, requests) = (Duration::from_millis(5), Requests::default());
+        let soon = Duration::from_millis(5);
+        let requests = Requests::default();
         let open = requests.open();
         let mut opened = std::pin::pin!(requests.opened_after(Duration::ZERO));
         assert!(tokio::time::timeout(soon, opened.as_mut()).await.is_err());
@@ -226,7 +228,8 @@ mod tests {
 
     #[tokio::test]
     async fn connection_is_idle_only_without_open_requests() {
-        let (soon, never) = (Duration::from_millis(5), Duration::from_secs(3600));
+        let soon = Duration::from_millis(5);
+        let never = Duration::from_secs(3600);
         let requests = Requests::default();
         requests.until_idle(soon, never).await;
         let open = requests.open();
@@ -238,7 +241,8 @@ mod tests {
 
     #[tokio::test]
     async fn request_that_ends_within_one_poll_counts_as_activity() {
-        let (soon, never) = (Duration::from_millis(5), Duration::from_secs(3600));
+        let soon = Duration::from_millis(5);
+        let never = Duration::from_secs(3600);
         let requests = Requests::default();
         let rest = tokio::time::timeout(soon * 10, requests.until_idle(soon, never));
         let (rest, ()) = tokio::join!(biased; rest, async { drop(requests.open()) });

@@ -42,7 +42,8 @@ fn broken(error: impl std::fmt::Display) -> Error {
 /// Stores the files of an archive, plain or compressed.
 pub(crate) fn read_files(stream: impl Read, dir: &Path, limits: Limits) -> Result<Blobs, Error> {
     let mut blobs = Blobs::new(dir);
-    let (mut left, mut names) = (limits.bytes, limits.names);
+    let mut left = limits.bytes;
+    let mut names = limits.names;
     let stream = decompressed(stream).map_err(broken)?;
     let mut is_rootfs = false;
     let read = tarball::read_entries(stream, limits.entries, |entry, data| {

@@ -31,13 +31,15 @@ impl Store {
         let failed = || io_error("read the knarr executable");
         let program = Program::running().map_err(failed())?;
         let diff_ids = [program.diff_id().map_err(failed())?];
-        let (dir, layers) = (self.pull_dir()?, chains(&diff_ids));
+        let dir = self.pull_dir()?;
+        let layers = chains(&diff_ids);
         let layer = program.layer().map_err(failed())?;
         self.unpack_layer(layer, &diff_ids[0], &dir.path.join(&layers[0]))?;
         let config = json!({"architecture": self.platform().architecture, "os": "linux",
             "config": program.config(), "rootfs": {"type": "layers", "diff_ids": diff_ids}});
         let config_bytes = &config.to_string().into_bytes();
-        let (id, names) = (&digest_of(config_bytes), &[name]);
+        let id = &digest_of(config_bytes);
+        let names = &[name];
         let arrival = StagedImage { id, names, manifest_digest: None, config_bytes, layers };
         self.adopt(&arrival, &dir.path)?
             .ok_or_else(|| Error::Archive("the image's layer is missing".into()))
@@ -58,7 +60,8 @@ impl<'a> Mapping<'a> {
         let number = |word: &str| u64::from_str_radix(word, 16).ok();
         let mut words = line.split(' ');
         let (from, to) = words.next()?.split_once('-')?;
-        let (address, is_code) = (number(from)?, words.next()?.contains('x'));
+        let address = number(from)?;
+        let is_code = words.next()?.contains('x');
         let end = number(words.next()?)? + number(to)? - address;
         Some(Self { address, end, is_code, path: &line[line.find('/')?..] })
     }

@@ -180,7 +180,8 @@ pub(crate) async fn download(
         urls.map(|url| Repository::foreign(url, &loopback)).collect::<Result<Vec<_>, _>>()?;
     let mut failed = Failures::default();
     for repository in repositories.iter().chain(&foreign) {
-        let (mut failures, mut last) = (0, RegistryError::NotFound(blob.digest.clone()));
+        let mut failures = 0;
+        let mut last = RegistryError::NotFound(blob.digest.clone());
         while partial.length < blob.size && failures < ATTEMPTS {
             let before = partial.length;
             let (next, outcome) = download_range(repository, blob, partial, progress).await?;
@@ -212,7 +213,8 @@ fn finished(partial: Partial, blob: &Descriptor, path: PathBuf) -> Result<PathBu
     }
     // No part of the file can be trusted.
     std::fs::remove_file(&path).map_err(|error| disk(&error))?;
-    let (wanted, size) = (&blob.digest, blob.size);
+    let wanted = &blob.digest;
+    let size = blob.size;
     let text = format!(
         "digest mismatch: expected blob {wanted} ({size} bytes), got {digest} ({length} bytes)"
     );
@@ -244,7 +246,9 @@ async fn append_body(
     patience: &TransferLimits,
     progress: &(dyn Fn(u64) + Send + Sync),
 ) -> Result<(Partial, Result<(), RegistryError>), RegistryError> {
-    let (began, before, mut length) = (Instant::now(), partial.length, partial.length);
+    let began = Instant::now();
+    let before = partial.length;
+    let mut length = partial.length;
     let mut writer = Writer::start(partial);
     let broken = |why: String| RegistryError::Unreachable(format!("blob {}: {why}", blob.digest));
     let outcome = loop {

@@ -51,7 +51,8 @@ pub(crate) fn inherit(layer: &Path, below: &[PathBuf]) -> io::Result<()> {
             continue;
         }
         let folder = open_in(&own, path, OFlags::RDONLY | OFlags::DIRECTORY)?;
-        let (uid, gid) = (Uid::from_raw(found.st_uid), Gid::from_raw(found.st_gid));
+        let uid = Uid::from_raw(found.st_uid);
+        let gid = Gid::from_raw(found.st_gid);
         rustix::fs::fchown(&folder, Some(uid), Some(gid))?;
         rustix::fs::fchmod(&folder, Mode::from_raw_mode(found.st_mode))?;
         set_times(&folder, OsStr::new("."), rustix::fs::AtFlags::empty(), found.st_mtime)?;

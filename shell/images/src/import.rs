@@ -68,7 +68,8 @@ impl Store {
     /// # Errors
     /// As [`Store::import`]; the file cannot be read.
     pub async fn import_file(self: &Arc<Self>, path: PathBuf) -> Result<Vec<Image>, Error> {
-        let (this, stop) = (self.clone(), Stop::default());
+        let this = self.clone();
+        let stop = Stop::default();
         let stopped = stop.clone();
         let _stop = stop.when_dropped();
         blocking(move || {

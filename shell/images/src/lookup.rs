@@ -74,7 +74,8 @@ mod tests {
     fn upper_layers_hide_lower_ones() {
         assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let dir = tempfile::tempdir().expect("a folder");
-        let (upper, lower) = (dir.path().join("upper"), dir.path().join("lower"));
+        let upper = dir.path().join("upper");
+        let lower = dir.path().join("lower");
         for folder in ["upper/both", "upper/opaque", "lower/both", "lower/opaque", "lower/gone"] {
             fs::create_dir_all(dir.path().join(folder)).expect("a folder");
         }

@@ -219,7 +219,8 @@ impl Puller {
     pub async fn pull(&self, name: &str, options: &PullOptions) -> Result<Image, Error> {
         let reference = parse(name)?;
         if reference.to_string() == crate::OWN_IMAGE {
-            let (store, _alone) = (self.0.store.clone(), self.0.locks.lock(crate::OWN_IMAGE).await);
+            let store = self.0.store.clone();
+            let _alone = self.0.locks.lock(crate::OWN_IMAGE).await;
             return blocking(move || store.build_own_image(reference.to_string())).await;
         }
         let inner = self.0.clone();
@@ -304,7 +305,8 @@ impl Puller {
 
     /// The stored image for a digest, if any, after tagging it with all `names`.
     async fn tag_if_stored(&self, names: &[String]) -> Result<Option<Image>, Error> {
-        let (inner, names) = (self.0.clone(), names.to_vec());
+        let inner = self.0.clone();
+        let names = names.to_vec();
         blocking(move || inner.store.tag(&names)).await
     }
 
@@ -314,7 +316,9 @@ impl Puller {
         digest: &str,
         plan: Plan,
     ) -> Result<Option<Image>, Error> {
-        let (inner, names, digest) = (self.0.clone(), names.to_vec(), digest.to_owned());
+        let inner = self.0.clone();
+        let names = names.to_vec();
+        let digest = digest.to_owned();
         blocking(move || {
             let arrival = StagedImage {
                 id: &plan.id,
@@ -418,8 +422,12 @@ impl Pull {
             warn!(image = self.image, %error, "pulling an image for another architecture");
         }
         config.check_layers(manifest.layers.len()).map_err(broken)?;
-        let (id, layers) = (manifest.config.digest, manifest.layers);
-        Ok(Plan { config_bytes, id, layers, diff_ids: config.rootfs.diff_ids })
+        Ok(Plan {
+            config_bytes,
+            id: manifest.config.digest,
+            layers: manifest.layers,
+            diff_ids: config.rootfs.diff_ids,
+        })
     }
 
     async fn image_manifest(
@@ -427,7 +435,8 @@ impl Pull {
         digest: &str,
         platform: &Platform,
     ) -> Result<(Manifest, Selection), RegistryError> {
-        let (mut digest, mut selection) = (digest.to_owned(), Selection::Explicit);
+        let mut digest = digest.to_owned();
+        let mut selection = Selection::Explicit;
         for _ in 0..MAX_NESTING {
             let document = manifest(&self.repositories, &digest).await?;
             match document_kind(&document.bytes, &document.media_type) {

@@ -368,7 +368,8 @@ impl Repository {
         mut answer: Answer,
         headers: &HeaderMap,
     ) -> Result<Answer, Failure> {
-        let (url, target) = (answer.url.clone(), origin(&answer.url));
+        let url = answer.url.clone();
+        let target = origin(&answer.url);
         let known = lock(&self.redirect_token).clone().filter(|(of, _)| *of == target);
         if let Some((_, token)) = known {
             let headers = with_authorization(headers, Some(token));
@@ -422,7 +423,8 @@ impl Repository {
         let usual = format!("repository:{}:pull", self.name);
         let scope = if scope.is_empty() { &usual } else { scope };
         let sign = if realm.contains('?') { '&' } else { '?' };
-        let (service, scope) = (percent::encode(service, "/:"), percent::encode(scope, "/:"));
+        let service = percent::encode(service, "/:");
+        let scope = percent::encode(scope, "/:");
         format!("{realm}{sign}service={service}&scope={scope}")
     }
 
@@ -433,7 +435,8 @@ impl Repository {
         basic: Option<HeaderValue>,
         challenger: Challenger,
     ) -> Result<HeaderValue, Failure> {
-        let (method, headers) = (&Method::GET, &with_authorization(&HeaderMap::new(), basic));
+        let method = &Method::GET;
+        let headers = &with_authorization(&HeaderMap::new(), basic);
         let answer = match challenger {
             Challenger::Host => self.transport.send(method, url, headers).await?,
             Challenger::RedirectTarget => {

@@ -124,7 +124,8 @@ impl Store {
 
     /// Refuses layers whose opaque directories this process's overlays would not recognize.
     fn check_attributes(&self) -> Result<(), Error> {
-        let (marker, wanted) = (self.root.join(USERXATTR), UserNamespace::current().is_some());
+        let marker = self.root.join(USERXATTR);
+        let wanted = UserNamespace::current().is_some();
         let layers = folder_names(&self.root.join("layers"))?;
         let is_marked = marker.try_exists().map_err(io_error("open the image store"))?;
         let changed = match (is_marked, layers.first()) {
@@ -204,8 +205,8 @@ impl Store {
         let Some(sizes) = sizes() else { return Ok(None) };
         let work = self.work()?;
         let manifest_digest = arrival.manifest_digest.map(str::to_owned);
-        let (layers, size) = (arrival.layers.clone(), sizes.iter().sum());
-        let record = Record { manifest_digest, layers, size };
+        let size = sizes.iter().sum();
+        let record = Record { manifest_digest, layers: arrival.layers.clone(), size };
         let made = self.write_image(&work.0.join("record"), &record, arrival.config_bytes)?;
         for chain in &arrival.layers {
             rename_unless_exists(&from.join(chain), &self.layer(chain))?;
@@ -336,7 +337,8 @@ impl Store {
     pub fn unpacked(&self, reference: &str) -> Result<Unpacked, Error> {
         let id = self.find(reference, &self.names()?)?;
         let id = id.ok_or_else(|| Error::NotFound(reference.into()))?;
-        let (record, config) = (self.record(&id)?, self.config(&id)?);
+        let record = self.record(&id)?;
+        let config = self.config(&id)?;
         let folder = |chain: &String| self.layer(chain).join("fs").to_string_lossy().into_owned();
         let lower = record.layers.iter().rev().map(folder).collect();
         Ok(Unpacked { rootfs: Rootfs { lower }, config })
@@ -510,7 +512,8 @@ impl Store {
 
     fn write_names(&self, work: &WorkDir, names: &Names) -> Result<(), Error> {
         for name in NAME_FILES {
-            let (next, path) = (work.0.join(name), self.root.join(name));
+            let next = work.0.join(name);
+            let path = self.root.join(name);
             let write = || -> io::Result<()> {
                 let mut file = File::create(&next)?;
                 file.write_all(&serde_json::to_vec(names)?)?;
@@ -562,7 +565,8 @@ impl Store {
     }
 
     fn image(&self, id: &str, names: &Names) -> Result<Image, Error> {
-        let (record, config) = (self.record(id)?, self.config(id)?);
+        let record = self.record(id)?;
+        let config = self.config(id)?;
         let owned = names.iter().filter(|(_, owner)| *owner == id);
         let repo_tags: Vec<String> = owned.map(|(name, _)| name.clone()).collect();
         let with_digest = |name: &String| {

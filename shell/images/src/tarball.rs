@@ -76,7 +76,8 @@ pub(crate) fn read_entries(
     limit: u64,
     mut each: impl FnMut(Entry, &mut dyn Read) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (mut extensions, mut count) = (Extensions::default(), 0);
+    let mut extensions = Extensions::default();
+    let mut count = 0;
     while let Some(header) = read_header(&mut stream)? {
         count += 1;
         if count > limit {
@@ -137,7 +138,8 @@ fn is_extension(kind: EntryType) -> bool {
 impl Extensions {
     /// Reads the contents of an extension header.
     fn read(&mut self, header: &Header, stream: &mut impl Read) -> io::Result<()> {
-        let (kind, size) = (header.entry_type(), header.entry_size()?);
+        let kind = header.entry_type();
+        let size = header.entry_size()?;
         if size > MAX_EXTENSION {
             return Err(bad("an extension header is too long"));
         }

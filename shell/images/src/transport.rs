@@ -119,7 +119,8 @@ impl Transport {
         url: &str,
         headers: &HeaderMap,
     ) -> Result<Answer, RegistryError> {
-        let (mut url, mut headers) = (url.to_owned(), headers.clone());
+        let mut url = url.to_owned();
+        let mut headers = headers.clone();
         for _ in 0..MAX_REDIRECTS {
             let response = self.send_once(method, &url, &headers).await?;
             let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
@@ -132,7 +133,8 @@ impl Transport {
                 self.headers.keys().for_each(|name| drop(headers.remove(name)));
             }
             if url.starts_with("https:") && !next.starts_with("https:") {
-                let (from, to) = (without_query(&url), without_query(&next));
+                let from = without_query(&url);
+                let to = without_query(&next);
                 return Err(RegistryError::Broken(format!("{from} redirects to plain HTTP: {to}")));
             }
             url = next;
@@ -201,7 +203,8 @@ pub(crate) fn origin(url: &str) -> Option<(String, String)> {
 /// Resolves a redirect's location against a URL.
 fn join(url: &str, location: &str) -> Result<String, RegistryError> {
     let bad = || {
-        let (from, to) = (without_query(url), without_query(location));
+        let from = without_query(url);
+        let to = without_query(location);
         RegistryError::Broken(format!("{from} leads nowhere: {to:?}"))
     };
     let next = knarr_gostd_core::url::resolve(url, location);

@@ -109,7 +109,8 @@ impl Layer {
 
     /// Opens a directory, creating it, its parents and symlink targets as needed.
     fn make_dir(&mut self, path: &Path) -> io::Result<OwnedFd> {
-        let (mut there, mut missing) = (path, Vec::new());
+        let mut there = path;
+        let mut missing = Vec::new();
         let mut dir = loop {
             match (self.open(there, OFlags::PATH | OFlags::DIRECTORY), there.file_name()) {
                 (Err(Errno::NOENT), Some(_)) => missing.push(there),
@@ -473,10 +474,8 @@ mod tests {
     #[test]
     fn missing_symlink_target_directories_are_created_in_the_layer() {
         require_root();
-        let row = |kind, name: &str, target: &str| {
-            let (name, target) = (name.into(), target.into());
-            Row { kind, name, target }
-        };
+        let row =
+            |kind, name: &str, target: &str| Row { kind, name: name.into(), target: target.into() };
         let dir = tempfile::tempdir().expect("a folder");
         let rows = [
             row(tar::EntryType::Symlink, "var/run", "/run"),
@@ -526,8 +525,8 @@ mod tests {
         });
         let rows: Vec<Row> = links.chain([folder("l0/x")]).collect();
         let bytes = tar_of(&rows, dir.path());
-        let (layer, small) =
-            (dir.path().to_owned(), std::thread::Builder::new().stack_size(1 << 20));
+        let layer = dir.path().to_owned();
+        let small = std::thread::Builder::new().stack_size(1 << 20);
         let unpacked = small.spawn(move || unpack(bytes.as_slice(), &layer, LIMITS).is_ok());
         assert!(!unpacked.expect("a thread").join().expect("it ended well"));
     }

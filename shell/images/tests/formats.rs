@@ -82,7 +82,8 @@ async fn extended_attributes_may_hold_line_feeds() {
     let top =
         fixture.top_layer(Image::of(&[entry("a", &attributes, 1, b"1")], |_| (), |_| ())).await;
     for (key, wanted) in attributes {
-        let (name, mut value) = (key.trim_start_matches("SCHILY.xattr."), [0; 64]);
+        let name = key.trim_start_matches("SCHILY.xattr.");
+        let mut value = [0; 64];
         let length = rustix::fs::getxattr(top.join("a"), name, &mut value).unwrap();
         assert_eq!(&value[..length], wanted);
     }
@@ -90,7 +91,8 @@ async fn extended_attributes_may_hold_line_feeds() {
 
 #[tokio::test]
 async fn baseline_variant_is_chosen_regardless_of_index_order() {
-    let (newer, baseline) = (plain("newer", |_| ()), plain("baseline", |_| ()));
+    let newer = plain("newer", |_| ());
+    let baseline = plain("baseline", |_| ());
     let platform =
         |variant| json!({"os": "linux", "architecture": architecture(), "variant": variant});
     let fixture = fixture();

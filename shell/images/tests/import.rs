@@ -162,7 +162,8 @@ fn docker_and_oci_archives_of_an_image_have_the_same_id() {
     assert_eq!((second[0].username.as_str(), second[0].size), ("web", 7));
     let lower = fixture.store.unpacked("docker.io/library/nginx").unwrap().rootfs.lower;
     assert_eq!(lower.len(), 2);
-    let (top, bottom) = (Path::new(&lower[0]), Path::new(&lower[1]));
+    let top = Path::new(&lower[0]);
+    let bottom = Path::new(&lower[1]);
     assert_eq!(fs::read_to_string(bottom.join("etc/a")).unwrap(), "one");
     let meta = fs::metadata(top.join("etc/b")).unwrap();
     assert_eq!((meta.uid(), meta.gid(), meta.mtime(), meta.nlink()), (7, 8, 1_000_000, 2));
@@ -357,7 +358,8 @@ fn symlinks_in_a_layer_cannot_redirect_writes_outside_it() {
 fn wrong_digests_sizes_and_platforms_are_refused() {
     let fixture = fixture();
     let before = fixture.contents();
-    let (layer, other) = (tar_of(&[(FILE, "a", "one")]), tar_of(&[(FILE, "a", "two")]));
+    let layer = tar_of(&[(FILE, "a", "one")]);
+    let other = tar_of(&[(FILE, "a", "two")]);
     let honest = docker("a", std::slice::from_ref(&layer));
     let tampered = {
         let config = config_of(std::slice::from_ref(&layer));
@@ -418,7 +420,8 @@ fn leftovers_of_an_interrupted_import_are_removed_by_the_next_change() {
 /// CVE-2023-25153: containerd read the JSON documents of an archive without a limit.
 #[test]
 fn oversized_documents_in_an_archive_are_refused() {
-    let (fixture, layer) = (fixture(), tar_of(&[(FILE, "a", "one")]));
+    let fixture = fixture();
+    let layer = tar_of(&[(FILE, "a", "one")]);
     let config = config_of(std::slice::from_ref(&layer));
     let manifest = br#"[{"Config":"c","RepoTags":["a"],"Layers":["l"]}]"#;
     let is_imported = |[of_config, of_manifest]: [usize; 2]| {
@@ -439,7 +442,8 @@ fn load(store: &Store, archive: &[u8], names: &[&str]) -> Vec<String> {
 
 #[test]
 fn given_name_is_added_to_a_tag_and_replaces_a_bare_name() {
-    let (fixture, layers) = (fixture(), [tar_of(&[(FILE, "a", "1")])]);
+    let fixture = fixture();
+    let layers = [tar_of(&[(FILE, "a", "1")])];
     assert_eq!(load(&fixture.store, &oci("dev", &layers, &layers), &["app"]), ["app:latest"]);
     let tags = load(&fixture.store, &docker("web:1", &layers), &["web:2"]);
     assert_eq!(tags, ["app:latest", "web:1", "web:2"]);

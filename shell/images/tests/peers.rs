@@ -60,7 +60,8 @@ impl Body for Silence {
 async fn peer_layer_is_verified_and_the_registry_is_the_fallback() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let image = Image::new(&[("big", &[7; 100_000])]);
-    let (layer, manifest) = (image.layers[0].clone(), digest(&image.manifest));
+    let layer = image.layers[0].clone();
+    let manifest = digest(&image.manifest);
     let bytes = image.parts[&layer].clone();
     let size = bytes.len();
     let cases: [(&str, Answer, usize, bool); 6] = [

@@ -124,7 +124,8 @@ async fn partial_download_is_resumed_after_a_restart() {
     let fixture = fixture();
     let image = big();
     let layer = image.layers[0].clone();
-    let (part, count) = (layer.clone(), AtomicUsize::new(0));
+    let part = layer.clone();
+    let count = AtomicUsize::new(0);
     let fake = Fake::serve(move |request| {
         let reply = image.reply(request);
         match request.path.contains(&part).then(|| count.fetch_add(1, Ordering::SeqCst)) {
@@ -148,7 +149,8 @@ async fn download_restarts_if_the_registry_ignores_ranges() {
     let fixture = fixture();
     let image = big();
     let layer = image.layers[0].clone();
-    let (part, count) = (layer.clone(), AtomicUsize::new(0));
+    let part = layer.clone();
+    let count = AtomicUsize::new(0);
     let fake = Fake::serve(move |request| {
         let mut whole = request.clone();
         whole.headers.remove("range");
@@ -309,7 +311,8 @@ async fn auth_challenge_from_a_redirect_target_gets_no_credentials() {
 #[tokio::test]
 async fn index_resolves_to_the_image_for_the_host_platform() {
     let fixture = fixture();
-    let (own, other) = (Image::new(&[("own", b"1")]), Image::new(&[("other", b"2")]));
+    let own = Image::new(&[("own", b"1")]);
+    let other = Image::new(&[("other", b"2")]);
     let row = |image: &Image, architecture: &str| {
         knarr_json_core::json!({"mediaType": "application/vnd.oci.image.manifest.v1+json",
             "digest": digest(&image.manifest), "size": image.manifest.len(),
@@ -358,7 +361,8 @@ async fn layer_shared_by_concurrent_pulls_is_fetched_once() {
         true => one.reply(request),
         false => two.reply(request),
     });
-    let (first, second) = (fake.name("one"), fake.name("two"));
+    let first = fake.name("one");
+    let second = fake.name("two");
     let options = PullOptions::default();
     let (one, two) =
         tokio::join!(fixture.puller.pull(&first, &options), fixture.puller.pull(&second, &options));
@@ -400,7 +404,8 @@ async fn cancelled_pull_does_not_block_the_next_pull() {
 async fn leftovers_of_failed_pulls_are_removed_after_a_day() {
     let fixture = fixture();
     let image = Image::new(&[("good", b"1"), ("bad", b"2")]);
-    let (good, bad) = (image.layers[0].clone(), image.layers[1].clone());
+    let good = image.layers[0].clone();
+    let bad = image.layers[1].clone();
     let (done, unpacked) = std::sync::mpsc::channel();
     let gate = std::sync::Mutex::new(unpacked);
     let part = bad.clone();
@@ -434,7 +439,8 @@ async fn leftovers_of_failed_pulls_are_removed_after_a_day() {
 async fn mirror_is_tried_first_and_never_gets_registry_credentials() {
     let fixture = fixture();
     let image = Image::new(&[("one", b"1")]);
-    let (own, tag) = (image.clone(), digest(&image.manifest));
+    let own = image.clone();
+    let tag = digest(&image.manifest);
     let mirror = Fake::serve(move |request| match request.path.contains("/blobs/") {
         true => Reply::of(404),
         false if request.path.contains("/private/") => {
@@ -471,7 +477,8 @@ async fn registries_yaml_mirror_gets_its_credentials_and_rewritten_name() {
         "Basic b3duOnBhc3M=" if request.path.starts_with("/v2/cache/a/") => image.reply(request),
         _ => Reply::of(401).with("WWW-Authenticate", "Basic"),
     });
-    let (file, address) = (fixture.dir.path().join("registries.yaml"), &mirror.address);
+    let file = fixture.dir.path().join("registries.yaml");
+    let address = &mirror.address;
     let text = format!(
         "mirrors:\n  '*':\n    endpoint: ['http://{address}']\n    rewrite: {{'^(.*)': cache/$1}}\n\
          configs:\n  '{address}':\n    auth: {{username: own, password: pass}}"

@@ -66,7 +66,8 @@ const IMAGE: &str = "registry.example/a:1";
 
 #[tokio::test]
 async fn self_signed_certificate_is_trusted_when_configured_as_ca() {
-    let (fixture, fake) = (fixture(), tls_registry(SELF_SIGNED, Clients::Anyone));
+    let fixture = fixture();
+    let fake = tls_registry(SELF_SIGNED, Clients::Anyone);
     fixture.hosts_toml(&format!("server = 'https://{}'\nca = 'ca.pem'", fake.address));
     fixture.configure("registry.example", &[("ca.pem", CA)]);
     assert!(fixture.pull_as_user(IMAGE).await.unwrap_err().contains("UnknownIssuer"));
@@ -76,7 +77,8 @@ async fn self_signed_certificate_is_trusted_when_configured_as_ca() {
 
 #[tokio::test]
 async fn v1_certificates_work_as_client_and_with_skip_verify() {
-    let (fixture, fake) = (fixture(), tls_registry(V1, Clients::MustShow(CA)));
+    let fixture = fixture();
+    let fake = tls_registry(V1, Clients::MustShow(CA));
     let settings = "skip_verify = true\nclient = [['v1.pem', 'key.pem']]";
     fixture.hosts_toml(&format!("server = 'https://{}'\n{settings}", fake.address));
     fixture.configure("registry.example", &[("v1.pem", V1), ("key.pem", KEY)]);
@@ -85,14 +87,16 @@ async fn v1_certificates_work_as_client_and_with_skip_verify() {
 
 #[tokio::test]
 async fn loopback_registry_is_tried_with_tls_first() {
-    let (fixture, fake) = (fixture(), tls_registry(SELF_SIGNED, Clients::Anyone));
+    let fixture = fixture();
+    let fake = tls_registry(SELF_SIGNED, Clients::Anyone);
     fixture.pull_as_user(&fake.name("a:1")).await.unwrap();
     fixture.pull_as_user(&format!("localhost:{}/a:1", fake.address.port())).await.unwrap();
 }
 
 #[tokio::test]
 async fn certs_directory_without_hosts_toml_is_read_like_docker() {
-    let (fixture, fake) = (fixture(), tls_registry(SELF_SIGNED, Clients::MustShow(CA)));
+    let fixture = fixture();
+    let fake = tls_registry(SELF_SIGNED, Clients::MustShow(CA));
     let registry = fake.address.to_string();
     fixture.configure(&registry, &[("ca.crt", CA), ("client.cert", V1), ("client.key", KEY)]);
     // Neither certificate verification nor TLS may be skipped as a fallback.
@@ -104,14 +108,16 @@ async fn certs_directory_without_hosts_toml_is_read_like_docker() {
 
 #[tokio::test]
 async fn unreadable_hosts_toml_is_an_error() {
-    let (fixture, fake) = (fixture(), Fake::serve(open_registry()));
+    let fixture = fixture();
+    let fake = Fake::serve(open_registry());
     fs::create_dir(fixture.configure(&fake.address.to_string(), &[]).join("hosts.toml")).unwrap();
     assert!(fixture.pull_as_user(&fake.name("a:1")).await.unwrap_err().contains("hosts.toml"));
 }
 
 #[tokio::test]
 async fn mirror_gets_pod_credentials_only_with_forward_credentials() {
-    let (fixture, mirror) = (fixture(), Fake::serve(token_registry(BASIC)));
+    let fixture = fixture();
+    let mirror = Fake::serve(token_registry(BASIC));
     let origin = Fake::serve(|_| Reply::of(404));
     let text =
         format!("server = 'http://{}'\n[host.'http://{}']\n", origin.address, mirror.address);
@@ -126,7 +132,8 @@ async fn mirror_gets_pod_credentials_only_with_forward_credentials() {
 
 #[tokio::test]
 async fn mirror_credentials_are_exchanged_for_a_token() {
-    let (fixture, mirror) = (fixture(), Fake::serve(token_registry("Basic bWlycm9y")));
+    let fixture = fixture();
+    let mirror = Fake::serve(token_registry("Basic bWlycm9y"));
     let origin = Fake::serve(|_| Reply::of(404));
     fixture.hosts_toml(&format!(
         "server = 'http://{}'\n[host.'http://{}'.header]\nauthorization = 'Basic bWlycm9y'",
@@ -137,7 +144,8 @@ async fn mirror_credentials_are_exchanged_for_a_token() {
 
 #[tokio::test]
 async fn host_entry_for_the_registry_itself_is_not_a_mirror() {
-    let (fixture, registry) = (fixture(), open_registry());
+    let fixture = fixture();
+    let registry = open_registry();
     let own = Signed { certificate: SELF_SIGNED.into(), key: KEY.into() };
     let tls = server_config(&own, Clients::Anyone).unwrap();
     let fake = Fake::serve_with(Some(tls), move |request| match request.header("authorization") {
@@ -152,7 +160,8 @@ async fn host_entry_for_the_registry_itself_is_not_a_mirror() {
 
 #[tokio::test]
 async fn redirect_to_another_registry_uses_an_anonymous_token() {
-    let (fixture, target) = (fixture(), Fake::serve(token_registry("")));
+    let fixture = fixture();
+    let target = Fake::serve(token_registry(""));
     let address = target.address;
     let alias = Fake::serve(move |request| {
         Reply::of(307).with("Location", format!("http://{address}{}", request.path))
@@ -169,7 +178,8 @@ async fn redirect_to_another_registry_uses_an_anonymous_token() {
 #[tokio::test]
 async fn status_429_from_the_token_service_is_retried_and_reported() {
     let limited = |times: usize| {
-        let (registry, count) = (token_registry(""), AtomicUsize::new(0));
+        let registry = token_registry("");
+        let count = AtomicUsize::new(0);
         Fake::serve(move |request| {
             match request.path.starts_with("/token") && count.fetch_add(1, Ordering::SeqCst) < times
             {
@@ -178,7 +188,8 @@ async fn status_429_from_the_token_service_is_retried_and_reported() {
             }
         })
     };
-    let (fixture, always) = (fixture(), limited(usize::MAX));
+    let fixture = fixture();
+    let always = limited(usize::MAX);
     let why = fixture.refused(&always.name("a:1")).await;
     assert!(matches!(why, RegistryError::Status(429, _)), "{why:?}");
     assert_eq!(always.asked("/token").len(), 5);
@@ -187,7 +198,8 @@ async fn status_429_from_the_token_service_is_retried_and_reported() {
 
 #[tokio::test]
 async fn empty_credentials_are_not_sent() {
-    let (fixture, fake) = (fixture(), Fake::serve(token_registry("")));
+    let fixture = fixture();
+    let fake = Fake::serve(token_registry(""));
     let options = PullOptions { credentials: AuthConfig::parse(":"), ..PullOptions::default() };
     fixture.puller.pull(&fake.name("a:1"), &options).await.unwrap();
 }

@@ -36,7 +36,8 @@ async fn corrupt_name_index_is_restored_from_its_backup() {
 
 #[tokio::test]
 async fn images_survive_a_lost_name_index_and_a_pull_retags_them() {
-    let (fixture, image) = (fixture(), Image::new(&[("one", b"1")]));
+    let fixture = fixture();
+    let image = Image::new(&[("one", b"1")]);
     let id = fixture.pull(image.clone()).await.unwrap().id;
     // Earlier releases kept no copy.
     let _ = fs::remove_file(root(&fixture).join("names.backup.json"));
@@ -51,7 +52,8 @@ async fn images_survive_a_lost_name_index_and_a_pull_retags_them() {
 #[tokio::test]
 async fn corrupt_image_or_layer_is_quarantined_and_can_be_pulled_again() {
     for file in ["record.json", "config.json", "size"] {
-        let (fixture, image) = (fixture(), Image::new(&[("one", b"1")]));
+        let fixture = fixture();
+        let image = Image::new(&[("one", b"1")]);
         let other = fixture.pull(Image::new(&[("two", b"2")])).await.unwrap();
         let id = fixture.pull(image.clone()).await.unwrap().id;
         let dir = match file {

@@ -38,8 +38,13 @@ impl KnownServers {
     /// `configured` is a comma-separated list of URLs.
     pub fn new(configured: &str, file: Option<PathBuf>) -> Self {
         let learned = file.as_ref().and_then(|file| fs::read_to_string(file).ok());
-        let (configured, learned) = (configured.to_owned(), learned.unwrap_or_default());
-        Self { configured, learned, file, published: watch::Sender::default() }
+        let learned = learned.unwrap_or_default();
+        Self {
+            configured: configured.to_owned(),
+            learned,
+            file,
+            published: watch::Sender::default(),
+        }
     }
 
     /// All URLs, comma-separated.

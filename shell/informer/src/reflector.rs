@@ -105,7 +105,8 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
     let mut cursor = Cursor::default();
     let first = Backoff::new(FIRST_RETRY, LAST_RETRY);
     // Separate back-offs for watches that are refused and for those that fail once open.
-    let (mut backoff, mut reopening) = (first.clone(), first.clone());
+    let mut backoff = first.clone();
+    let mut reopening = first.clone();
     let mut warned_at = None::<Instant>;
     while !send.is_closed() {
         let (query, begins) = cursor.begin(restart.asked());

@@ -127,7 +127,8 @@ impl Informer {
         let (send, mut items) = mpsc::channel(MAX_ITEMS);
         let (notify, changed) = watch::channel(());
         let cache = Arc::<Mutex<SharedCache>>::default();
-        let (filled, mut tasks) = (cache.clone(), JoinSet::new());
+        let filled = cache.clone();
+        let mut tasks = JoinSet::new();
         tasks.spawn(source(scope, send));
         tasks.spawn(async move {
             while let Some((resource, change)) = items.recv().await {

@@ -22,7 +22,8 @@ fn put(text: String) -> Change {
 }
 
 fn service(at: usize) -> Change {
-    let (high, low) = (at / 250, at % 250 + 1);
+    let high = at / 250;
+    let low = at % 250 + 1;
     put(format!(
         r#"{{"kind":"Service","apiVersion":"v1","metadata":{{"namespace":"a","name":"s{at}"}},
         "spec":{{"type":"ClusterIP","clusterIP":"10.96.{high}.{low}","selector":{{"app":"s{at}"}},
@@ -33,7 +34,8 @@ fn service(at: usize) -> Change {
 
 /// An EndpointSlice with two endpoints; `third` is the last digit of the second one's address.
 fn slice(at: usize, third: usize) -> Change {
-    let (high, low) = (at / 250, at % 250 + 1);
+    let high = at / 250;
+    let low = at % 250 + 1;
     put(format!(
         r#"{{"kind":"EndpointSlice","apiVersion":"discovery.k8s.io/v1",
         "metadata":{{"namespace":"a","name":"s{at}-x",
@@ -123,7 +125,9 @@ async fn main() {
             .collect();
         let file = std::env::temp_dir().join(format!("knarr-load-{}", std::process::id()));
         std::fs::write(&file, script(&all)).expect("room for the script");
-        let (mut loads, mut changes, mut others) = (Vec::new(), Vec::new(), Vec::new());
+        let mut loads = Vec::new();
+        let mut changes = Vec::new();
+        let mut others = Vec::new();
         for _ in 0..runs {
             let (mut proxy, took) = loaded(&all).await;
             loads.push(took);

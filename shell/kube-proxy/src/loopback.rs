@@ -359,7 +359,8 @@ impl Forwarder {
     async fn connect(&self, from: &TcpStream) -> io::Result<TcpStream> {
         let target = self.targets.borrow().as_ref().and_then(|all| all.get(&self.port).copied());
         // Without a Pod for the host port, a connection to the node may arrive here again.
-        let (peer, local) = (from.peer_addr()?.ip(), from.local_addr()?.ip());
+        let peer = from.peer_addr()?.ip();
+        let local = from.local_addr()?.ip();
         let is_loop = peer == local && self.nodes.contains(&local.to_canonical());
         let host_port = self.node.filter(|_| !is_loop).map(|ip| SocketAddr::new(ip, self.port));
         let target = target.or(host_port).ok_or_else(|| io::Error::other(NO_TARGET))?;
@@ -376,7 +377,8 @@ impl Forwarder {
     }
 
     async fn report(&self, error: &io::Error) {
-        let (port, mut last) = (self.port, self.last_warning.lock().await);
+        let port = self.port;
+        let mut last = self.last_warning.lock().await;
         if last.is_some_and(|last| last.elapsed() < WARNING_INTERVAL) {
             return debug!(port, %error, "failed to forward a connection");
         }
@@ -397,8 +399,11 @@ mod tests {
 
     #[tokio::test]
     async fn connection_waits_for_the_list_of_services_and_closes_without_a_target() {
-        let (proxy, backend, mut tasks) = (bind(), bind(), JoinSet::new());
-        let (address, (publish, targets)) = (proxy.local_addr().unwrap(), watch::channel(None));
+        let proxy = bind();
+        let backend = bind();
+        let mut tasks = JoinSet::new();
+        let address = proxy.local_addr().unwrap();
+        let (publish, targets) = watch::channel(None);
         Forwarder::new(80, targets).spawn(vec![proxy], &mut tasks);
         let mut client = TcpStream::connect(address).await.unwrap();
         tokio::task::yield_now().await;
@@ -411,7 +416,8 @@ mod tests {
 
     #[tokio::test]
     async fn host_port_that_is_the_listener_itself_is_not_dialled() {
-        let (proxy, (_publish, targets)) = (bind(), watch::channel(Some(Targets::new())));
+        let proxy = bind();
+        let (_publish, targets) = watch::channel(Some(Targets::new()));
         let at = proxy.local_addr().unwrap();
         let forwarder = Forwarder::new(at.port(), targets);
         let forwarder = Forwarder { node: Some(at.ip()), nodes: vec![at.ip()], ..forwarder };
@@ -422,7 +428,8 @@ mod tests {
 
     #[tokio::test]
     async fn taken_port_is_reported_once() {
-        let (holder, mut automatic) = (bind(), AutomaticPorts::default());
+        let holder = bind();
+        let mut automatic = AutomaticPorts::default();
         let at = holder.local_addr().unwrap();
         let mut failures = || automatic.follow([(at.port(), at)].into(), Network::Host).len();
         assert_eq!([failures(), failures()], [1, 0]);

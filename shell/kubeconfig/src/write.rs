@@ -165,7 +165,8 @@ pub fn modify<T>(
     let mut config = sources.load_for_editing(&System)?;
     let outcome = edit(&mut config)?;
     for (file, config) in plan_writes(&System, sources, &config, paths)? {
-        let (file, text) = (Path::new(&file), render(&config.to_tree()));
+        let file = Path::new(&file);
+        let text = render(&config.to_tree());
         update(file, text.as_bytes()).map_err(|error| failed(file, error))?;
     }
     drop(locks);

@@ -44,7 +44,8 @@ fn rendered_kubeconfig_round_trips() {
 #[test]
 fn rendered_key_is_in_sec1_as_openssl_writes_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, key_file) = (dir.path().join("config"), dir.path().join("key"));
+    let file = dir.path().join("config");
+    let key_file = dir.path().join("key");
     let client = Signed { certificate: "certificate".into(), key: knarr_pki::new_key().unwrap() };
     fs::write(&key_file, &client.key).unwrap();
     let sec1 = Command::new("openssl").args(["ec", "-in"]).arg(key_file).output().unwrap().stdout;
@@ -64,7 +65,8 @@ fn use_context(sources: &Sources, name: &str) -> Result<(), Error> {
 #[test]
 fn write_keeps_the_symlink_and_mode_and_respects_the_lock() {
     let dir = tempfile::tempdir().unwrap();
-    let (target, link) = (dir.path().join("target"), dir.path().join("link"));
+    let target = dir.path().join("target");
+    let link = dir.path().join("link");
     fs::write(&target, "current-context: a\n").unwrap();
     fs::set_permissions(&target, fs::Permissions::from_mode(0o640)).unwrap();
     symlink(&target, &link).unwrap();
@@ -106,7 +108,8 @@ fn parent_directory_paths_are_resolved_through_symlinks() {
 #[test]
 fn write_keeps_hard_links() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, link) = (dir.path().join("file"), dir.path().join("link"));
+    let file = dir.path().join("file");
+    let link = dir.path().join("link");
     fs::write(&file, format!("current-context: a\n#{}", "x".repeat(1000))).unwrap();
     fs::hard_link(&file, &link).unwrap();
     use_context(&Sources::Explicit(file.to_str().unwrap().to_owned()), "b").unwrap();

@@ -68,10 +68,10 @@ pub(crate) struct Request {
 
 impl Request {
     pub(crate) fn new(method: Method, target: impl Into<String>) -> Self {
-        let (target, headers) = (target.into(), vec![(header::ACCEPT, format!("{JSON}, */*"))]);
+        let headers = vec![(header::ACCEPT, format!("{JSON}, */*"))];
         Self {
             method,
-            target,
+            target: target.into(),
             headers,
             body: Bytes::new(),
             deadline: None,
@@ -214,7 +214,8 @@ impl Api {
     pub(crate) fn send(&self, request: &mut Request) -> Result<Response> {
         loop {
             let response = self.attempt(request)?;
-            let (status, headers) = (response.status(), response.headers());
+            let status = response.status();
+            let headers = response.headers();
             headers.get_all(header::WARNING).iter().for_each(|it| self.warn(it.as_bytes()));
             let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
             let is_busy = status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error();
@@ -234,7 +235,8 @@ impl Api {
     }
 
     fn attempt(&self, request: &Request) -> Result<Response> {
-        let (method, url) = (&request.method, format!("{}{}", self.server, request.target));
+        let method = &request.method;
+        let url = format!("{}{}", self.server, request.target);
         let mut builder = http::Request::builder().method(method).uri(&url);
         for (name, value) in &request.headers {
             builder = builder.header(name, value);
@@ -298,7 +300,8 @@ impl Api {
         let header = String::from_utf8_lossy(header);
         let quoted = header.strip_prefix("299 ").and_then(|rest| rest.split_once(" \""));
         let Some((_, quoted)) = quoted else { return };
-        let (mut text, mut rest) = (String::new(), quoted.chars());
+        let mut text = String::new();
+        let mut rest = quoted.chars();
         while let Some(c) = rest.next().filter(|c| *c != '"') {
             text.extend(if c == '\\' { rest.next() } else { Some(c) });
         }
@@ -443,7 +446,8 @@ impl Body {
         if !self.is_gzip {
             return Ok(bytes);
         }
-        let (mut plain, decoder) = (Vec::new(), flate2::read::GzDecoder::new(&bytes[..]));
+        let mut plain = Vec::new();
+        let decoder = flate2::read::GzDecoder::new(&bytes[..]);
         let read = decoder.take((limit as u64).saturating_add(1)).read_to_end(&mut plain);
         read.map_err(|why| format!("failed to decompress the response: {why}"))?;
         check(&plain)?;

@@ -153,7 +153,8 @@ mod tests {
     #[test]
     fn nothing_is_written_outside_the_destination() {
         let dir = tempfile::tempdir().unwrap();
-        let (local, outside) = (dir.path().join("local"), dir.path().join("outside"));
+        let local = dir.path().join("local");
+        let outside = dir.path().join("outside");
         [&local, &outside].iter().for_each(|dir| fs::create_dir(dir).unwrap());
         std::os::unix::fs::symlink(&outside, local.join("old")).unwrap();
         let entries = archive(&[
@@ -190,9 +191,11 @@ mod tests {
 
     #[test]
     fn tar_header_size_is_limited_but_file_size_is_not() {
-        let (dir, large) = (tempfile::tempdir().unwrap(), vec![b'a'; 2 << 20]);
+        let dir = tempfile::tempdir().unwrap();
+        let large = vec![b'a'; 2 << 20];
         let outcomes = [EntryType::Regular, EntryType::GNULongName].map(|kind| {
-            let (mut archive, mut header) = (Builder::new(Vec::new()), Header::new_gnu());
+            let mut archive = Builder::new(Vec::new());
+            let mut header = Header::new_gnu();
             header.set_entry_type(kind);
             header.set_size(large.len() as u64);
             archive.append_data(&mut header, "data/a", &large[..]).unwrap();

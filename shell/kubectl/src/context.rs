@@ -100,7 +100,8 @@ impl<'a> Context<'a> {
         }
         if self.flags.is_on("match-server-version") {
             let answer = api.get("/version")?;
-            let (server, client) = (text(&answer, "/gitVersion"), self.version);
+            let server = text(&answer, "/gitVersion");
+            let client = self.version;
             let problem =
                 format!("server version ({server}) differs from client version ({client})");
             Error::when(server != client, &problem)?;

@@ -56,7 +56,8 @@ fn get(url: &str) -> Result<Response<Incoming>> {
     let uri: Uri = url.parse().map_err(|why| invalid(&why))?;
     let authority = uri.authority().ok_or("the URL has no host")?.as_str();
     let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
-    let (scheme, path) = (uri.scheme_str().unwrap_or_default(), uri.path_and_query());
+    let scheme = uri.scheme_str().unwrap_or_default();
+    let path = uri.path_and_query();
     let mut request =
         Request::get(format!("{scheme}://{host}{}", path.map_or("/", |it| it.as_str())))
             .header(header::ACCEPT, "*/*")

@@ -183,7 +183,8 @@ fn git(dir: &Path, args: &[&str], timeout: Duration) -> Outcome<()> {
     let mut command = Command::new("git");
     command.args(args).current_dir(dir).stdin(Stdio::null()).stdout(Stdio::null());
     command.stderr(log.reopen().map_err(|why| failed(&why))?);
-    let (mut child, start) = (command.spawn().map_err(|why| failed(&why))?, Instant::now());
+    let mut child = command.spawn().map_err(|why| failed(&why))?;
+    let start = Instant::now();
     while start.elapsed() < timeout {
         match child.try_wait().map_err(|why| failed(&why))? {
             Some(status) if status.success() => return Ok(()),

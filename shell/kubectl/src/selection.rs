@@ -164,7 +164,8 @@ impl<'a> Context<'a> {
     ) -> Result<String> {
         let size = Some(self.flags.integer("chunk-size"))
             .filter(|size| *size > 0 && !self.flags.has("sort-by"));
-        let (limit, mut token) = (size.map(|it| it.to_string()).unwrap_or_default(), String::new());
+        let limit = size.map(|it| it.to_string()).unwrap_or_default();
+        let mut token = String::new();
         loop {
             let chunk = self
                 .api()?
@@ -247,7 +248,9 @@ impl<'a> Selection<'a> {
         let Error::Server(mut refusal) = error else { return error };
         let subject =
             format!("{}/{}, Resource={}", resource.group, resource.version, resource.plural);
-        let (labels, fields, why) = (&self.label_selector, &self.field_selector, &refusal.message);
+        let labels = &self.label_selector;
+        let fields = &self.field_selector;
+        let why = &refusal.message;
         if matches!(refusal.code, 400 | 404) {
             refusal.message = match labels.is_empty() && fields.is_empty() {
                 true => format!("Unable to list {subject:?}: {why}"),
@@ -262,7 +265,8 @@ impl<'a> Selection<'a> {
 
     /// Passes each object to `visitor` as soon as it is read.
     pub(crate) fn visit(&self, fetch: Fetch, visitor: Visitor<'_, 'a>) -> Result<()> {
-        let (cx, mut errors) = (self.cx, Vec::new());
+        let cx = self.cx;
+        let mut errors = Vec::new();
         let mut failures = Vec::new();
         let mut offer = |info: Result<Info<'a>>| errors.extend(info.and_then(&mut *visitor).err());
         match &self.targets {

@@ -58,7 +58,8 @@ pub(crate) fn until<T>(
     timeout_message: &str,
     check: Check<'_, T>,
 ) -> Result<T> {
-    let (list, mut outage) = (list.until(deadline), Outage::default());
+    let list = list.until(deadline);
+    let mut outage = Outage::default();
     loop {
         let outcome = match api.json(list.clone()) {
             Ok(listed) => {
@@ -197,9 +198,10 @@ mod tests {
 
     #[test]
     fn server_errors_are_final_after_a_minute_without_a_break() {
-        let (mut outage, start) = (Outage::default(), Instant::now());
-        let (failed, refused) =
-            (Error::from(ServerError::from_response(500, b"")), connection("connection refused"));
+        let mut outage = Outage::default();
+        let start = Instant::now();
+        let failed = Error::from(ServerError::from_response(500, b""));
+        let refused = connection("connection refused");
         assert!(!failed.is_network_failure());
         let attempts =
             [(0, &failed), (70, &refused), (80, &failed), (139, &failed), (140, &failed)];

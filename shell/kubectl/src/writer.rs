@@ -127,7 +127,8 @@ impl<'a> Writer<'a> {
 
 /// Sends the one file of `-f`, if there is one, to the path of `--raw`, and prints the response.
 pub(crate) fn raw(cx: &Context<'_>, method: Method) -> Result<()> {
-    let (flags, path) = (cx.flags, cx.flags.text("raw"));
+    let flags = cx.flags;
+    let path = cx.flags.text("raw");
     let files = flags.list("filename");
     let needs_file = method == Method::POST || method == Method::PUT;
     let is_url = |file: &String| file.starts_with("http://") || file.starts_with("https://");

@@ -385,7 +385,8 @@ impl Node {
     pub(crate) fn paths(&self, pod: &Pod) -> Paths {
         let word = |text: &Option<String>| text.clone().unwrap_or_default();
         let metadata = &pod.metadata;
-        let (namespace, name) = (word(&metadata.namespace), word(&metadata.name));
+        let namespace = word(&metadata.namespace);
+        let name = word(&metadata.name);
         let uid = word(&metadata.uid);
         Paths {
             pod: self.config.pods_dir.join("pods").join(&uid).display().to_string(),
@@ -416,7 +417,8 @@ pub async fn run(
     informers: Informers,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), AgentError> {
-    let (mut tasks, health) = (JoinSet::new(), Health::default());
+    let mut tasks = JoinSet::new();
+    let health = Health::default();
     let listeners = listen(&config, &health, &mut tasks).await?;
     let stop_pods = config.stop_pods.take();
     let (events, _recorder) = knarr_informer::Recorder::start();
@@ -428,7 +430,8 @@ pub async fn run(
     }
 
     let resyncs = serve_containers(&mut tasks, &node);
-    let (items, (send, requests)) = (watch_pods(&mut tasks, &node), mpsc::channel(1));
+    let items = watch_pods(&mut tasks, &node);
+    let (send, requests) = mpsc::channel(1);
     Server::new(node.clone(), send.clone()).spawn(&mut tasks, listeners, &drain);
     serve_pods(&mut tasks, &node, &send, stop_pods);
     tokio::select! {

@@ -64,7 +64,8 @@ async fn update(
         if applied.get(&group) == Some(&limits) || foreign == Some(&group) {
             continue;
         }
-        let (cgroups, own) = (node.cgroups.clone(), (group.clone(), limits.clone()));
+        let cgroups = node.cgroups.clone();
+        let own = (group.clone(), limits.clone());
         let began = std::time::Instant::now();
         let result = blocking(move || cgroups.apply(&own.0, &own.1)).await;
         let seconds = began.elapsed().as_secs_f64();

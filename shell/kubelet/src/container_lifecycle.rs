@@ -119,8 +119,14 @@ impl ContainerLifecycle {
         self.event(name, PodEvent::normal("Killing", "FailedPostStartHook"));
         let grace = Duration::from_secs(knarr_kubelet_core::grace(&self.pod));
         let hook = Some(Hook::PreStop);
-        let (id, name, after) = (id.to_owned(), name.to_owned(), Vec::new());
-        self.stop(Stop { id, name, grace, after, hook }).await?;
+        self.stop(Stop {
+            id: id.to_owned(),
+            name: name.to_owned(),
+            grace,
+            after: Vec::new(),
+            hook,
+        })
+        .await?;
         Err(PostStartHookError.because(why))
     }
 

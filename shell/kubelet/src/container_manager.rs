@@ -54,7 +54,8 @@ impl<M> Checkpointed<M> {
         C: Serialize + Send + 'static,
     {
         let file = self.file.lock().await;
-        let (path, checkpoint) = (file.clone(), checkpoint(&self.manager()));
+        let path = file.clone();
+        let checkpoint = checkpoint(&self.manager());
         blocking(move || write(&path, &checkpoint)).await
     }
 }
@@ -170,7 +171,8 @@ impl Node {
     pub(crate) async fn allocate(&self, pod: &Pod, admission: Admission) -> Result<(), Rejection> {
         let own = &self.containers;
         {
-            let (mut devices, mut cpus) = (self.devices.manager(), own.cpus.manager());
+            let mut devices = self.devices.manager();
+            let mut cpus = own.cpus.manager();
             let mut memory = own.memory.manager();
             let providers: &mut [&mut dyn HintProvider] =
                 &mut [&mut *devices, &mut *cpus, &mut *memory];

@@ -92,7 +92,8 @@ impl CredentialProviders {
             match plugin.credentials(node, pod, image).await {
                 Ok(found) => found.into_iter().for_each(|(at, own)| keyring.insert(&at, own)),
                 Err(error) => {
-                    let (pod, provider) = (crate::key(pod), &plugin.provider.name);
+                    let pod = crate::key(pod);
+                    let provider = &plugin.provider.name;
                     warn!(%pod, image, provider, error, "credential provider failed");
                 }
             }
@@ -199,7 +200,8 @@ impl Plugin {
             return known;
         }
         running.retain(|_, other| other.upgrade().is_some());
-        let (this, input) = (self.clone(), request.clone());
+        let this = self.clone();
+        let input = request.clone();
         let run = async move { this.execute(&input, token).await }.boxed().shared();
         running.extend(run.downgrade().map(|run| (request, run)));
         run

@@ -79,8 +79,14 @@ impl Devices {
         let here = files::pod_uids(config)?;
         manager.retain(|uid| here.iter().any(|own| own == uid));
         let counts = watch::Sender::new(manager.counts(now()));
-        let (manager, plugins) = (Mutex::new(manager), DevicePlugins::default());
-        Ok(Self { manager, writing: AsyncMutex::default(), plugins, file, counts })
+        let manager = Mutex::new(manager);
+        Ok(Self {
+            manager,
+            writing: AsyncMutex::default(),
+            plugins: DevicePlugins::default(),
+            file,
+            counts,
+        })
     }
 
     pub(crate) fn manager(&self) -> MutexGuard<'_, DeviceManager> {

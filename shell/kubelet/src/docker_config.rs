@@ -64,7 +64,8 @@ mod tests {
     #[test]
     fn first_parsable_docker_config_is_used() {
         let dir = tempfile::tempdir().unwrap();
-        let (kubelet, home) = (dir.path().join("kubelet"), dir.path().join("home"));
+        let kubelet = dir.path().join("kubelet");
+        let home = dir.path().join("home");
         fs::create_dir(&kubelet).unwrap();
         fs::create_dir_all(home.join(".docker")).unwrap();
         let users = |image: &str| {

@@ -107,7 +107,8 @@ impl Dra {
         if own.devices.is_empty() {
             return BTreeMap::new();
         }
-        let (health, now) = (self.health(), self.now());
+        let health = self.health();
+        let now = self.now();
         let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
         let of = |container: &Container| {
             (container.name.clone(), health.of_container(&own.devices, uses(container), now))
@@ -248,7 +249,8 @@ async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, PluginError> {
         };
         records.push((entry.to_owned(), record));
     }
-    let (pod_dir, mut prepared) = (node.paths(pod).pod, PodDevices::default());
+    let pod_dir = node.paths(pod).pod;
+    let mut prepared = PodDevices::default();
     for (entry, record) in records {
         let devices = node.dra.claims.prepare(Path::new(&pod_dir), &record).await?;
         prepared.claims.insert(entry.clone(), record.name);

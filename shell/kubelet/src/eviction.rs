@@ -184,7 +184,8 @@ async fn evict(
         return Ok(None);
     };
 
-    let (pod, message) = (victim.candidate.pod, &victim.eviction.message);
+    let pod = victim.candidate.pod;
+    let message = &victim.eviction.message;
     warn!(pod = %key(&pod), resource, message, "evicting a Pod");
     count(kubelet::kubelet_evictions, &[shortage.signal.name()]);
     node_status::annotated_event(node, &pod, "Evicted", message, victim.annotations);
@@ -226,7 +227,8 @@ async fn measure(node: &Node, pod: &Pod, stats: &mut PodStats) -> Result<(), Err
         };
         let number = |value: Option<u64>| i64::try_from(value.unwrap_or(0)).unwrap_or(i64::MAX);
         let layer = found.writable_layer;
-        let (bytes, inodes) = (number(layer.used_bytes), number(layer.inodes_used));
+        let bytes = number(layer.used_bytes);
+        let inodes = number(layer.inodes_used);
         own.writable_layer = own.writable_layer.plus(DiskUse { bytes, inodes });
     }
     Ok(())

@@ -80,7 +80,8 @@ pub(crate) struct Collector {
 
 impl Default for Collector {
     fn default() -> Self {
-        let (active, pending) = (Arc::new(Semaphore::new(MAX_ACTIVE)), Semaphore::new(MAX_PENDING));
+        let active = Arc::new(Semaphore::new(MAX_ACTIVE));
+        let pending = Semaphore::new(MAX_PENDING);
         Self { active, pending, readers: Mutex::default(), preserved: Mutex::default() }
     }
 }
@@ -94,8 +95,8 @@ impl Collector {
     ) -> Result<T, Refusal> {
         let busy = |_| (429, "the node has too many requests for facts; try again later".into());
         let late = |_| (504, "the node timed out collecting the Pod's facts".to_owned());
-        let (_pending, deadline) =
-            (self.pending.try_acquire().map_err(busy)?, Instant::now() + TIMEOUT);
+        let _pending = self.pending.try_acquire().map_err(busy)?;
+        let deadline = Instant::now() + TIMEOUT;
         let slot = timeout_at(deadline, self.active.clone().acquire_owned()).await.map_err(late)?;
         let task = tokio::spawn(async move {
             let _slot = slot;
@@ -168,7 +169,9 @@ fn uid(pod: &Pod) -> &str {
 
 /// Serves a Pod's facts. An unknown Pod gets 410, because 404 means that there is no such endpoint.
 pub(crate) async fn serve(node: &Arc<Node>, key: ObjectKey, api_uid: &str) -> Answer {
-    let (collector, node, api_uid) = (&node.facts, node.clone(), api_uid.to_owned());
+    let collector = &node.facts;
+    let node = node.clone();
+    let api_uid = api_uid.to_owned();
     let request = async move {
         let pod = find_pod(&node, &key, &api_uid).await?;
         let subject = Subject::new(&node, &pod).await.map_err(|why| (500, why))?;

@@ -56,7 +56,8 @@ pub(crate) fn prepare_pod(
         dir(Path::new(&paths.pod), 0o750).and_then(|()| dir(Path::new(&paths.logs), 0o755));
     folders.map_err(|error| vec![error.to_string()])?;
     let dirs = volume_dirs::resolve(paths, directories).map_err(|why| vec![why.to_string()])?;
-    let (mut made, mut errors) = (BTreeMap::new(), Vec::new());
+    let mut made = BTreeMap::new();
+    let mut errors = Vec::new();
     for (name, content) in contents {
         match volume(dirs.get(name).map(PathBuf::as_path), content, group) {
             Ok(path) => drop(made.insert(name.clone(), path.display().to_string())),
@@ -76,8 +77,8 @@ pub(crate) fn rewrite(
     contents: &[(String, Content)],
     group: Option<u32>,
 ) -> Result<Vec<String>, StepError> {
-    let (dirs, mut changed) =
-        (volume_dirs::resolve(paths, directories).or_fail(FailedMount)?, Vec::new());
+    let dirs = volume_dirs::resolve(paths, directories).or_fail(FailedMount)?;
+    let mut changed = Vec::new();
     for (name, content) in contents {
         let Content::Files(_, files, _) = content else { continue };
         let own = dirs
@@ -96,7 +97,8 @@ pub(crate) fn rewrite(
 fn volume(own: Option<&Path>, content: &Content, group: Option<u32>) -> Result<PathBuf, String> {
     let plugin = own.and_then(Path::parent);
     plugin.map_or(Ok(()), |plugin| dir(plugin, 0o750)).map_err(|error| error.to_string())?;
-    let (target, own) = (own, own.ok_or(NO_PLUGIN));
+    let target = own;
+    let own = own.ok_or(NO_PLUGIN);
     let made = match content {
         Content::Host(path, kind) => {
             host_path(Path::new(path), kind)?;
@@ -293,7 +295,8 @@ fn host_path(path: &Path, kind: &str) -> Result<(), String> {
 pub(crate) fn prepare_sub_paths(container: &Container, mounts: &[Mount]) -> Result<(), StepError> {
     let of_volumes = mounts.iter().filter(|mount| mount.image.is_none());
     for mount in of_volumes.filter(|mount| !mount.sub_path.is_empty()) {
-        let (volume, sub_path) = (Path::new(&mount.host_path), &mount.sub_path);
+        let volume = Path::new(&mount.host_path);
+        let sub_path = &mount.sub_path;
         let missing = matches!(beneath::check(volume, sub_path),
             Err(error) if error.kind() == io::ErrorKind::NotFound);
         let (step, result) = match missing {
@@ -410,7 +413,8 @@ pub(crate) fn pod_uids(config: &NodeConfig) -> io::Result<Vec<String>> {
 
 /// The paths of a Pod of which only the UID is known.
 pub(crate) fn orphan_paths(config: &NodeConfig, uid: &str) -> Paths {
-    let (ending, nowhere) = (format!("_{uid}"), config.logs_dir.join(uid));
+    let ending = format!("_{uid}");
+    let nowhere = config.logs_dir.join(uid);
     let mut logs = fs::read_dir(&config.logs_dir).into_iter().flatten().flatten();
     let logs = logs.find(|entry| entry.file_name().to_string_lossy().ends_with(&ending));
     Paths {
@@ -446,7 +450,8 @@ mod tests {
         let place = |name: &str| dir.path().join(name);
         fs::write(place("file"), "").expect("written");
         let _socket = std::os::unix::net::UnixListener::bind(place("socket")).expect("bound");
-        let (file, socket) = (place("file"), place("socket"));
+        let file = place("file");
+        let socket = place("socket");
         let null = PathBuf::from("/dev/null");
         for (path, kind, wrong) in [
             (dir.path(), "Directory", None),
@@ -591,7 +596,8 @@ mod tests {
     #[test]
     fn memory_volume_is_not_swapped_where_the_kernel_supports_it() {
         let dir = tempfile::tempdir().unwrap();
-        let (probe, volume) = (dir.path().join("probe"), dir.path().join("volume"));
+        let probe = dir.path().join("probe");
+        let volume = dir.path().join("volume");
         fs::create_dir(&probe).unwrap();
         let supported =
             rustix::mount::mount("tmpfs", &probe, "tmpfs", MountFlags::empty(), c"noswap");

@@ -83,7 +83,8 @@ async fn disk(node: &Node) -> Result<Disk, String> {
     let images = info.first().ok_or("the runtime reports no image filesystem")?;
     let disk = rustix::fs::statvfs(images.fs_id.mountpoint.as_str());
     let disk = disk.map_err(|error| error.to_string())?;
-    let (capacity, available) = (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize);
+    let capacity = disk.f_blocks * disk.f_frsize;
+    let available = disk.f_bavail * disk.f_frsize;
     Ok(Disk { capacity, available })
 }
 

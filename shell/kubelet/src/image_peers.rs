@@ -71,8 +71,8 @@ impl ImagePeers {
         certificates: watch::Receiver<Certificates>,
         client: Client,
     ) -> Self {
-        let (name, ca, (lookups, blamed)) = (name.to_owned(), ca.to_owned(), Default::default());
-        Self { name, ca, certificates, client, lookups, blamed }
+        let (lookups, blamed) = Default::default();
+        Self { name: name.to_owned(), ca: ca.to_owned(), certificates, client, lookups, blamed }
     }
 
     /// The nodes to ask for an image's layers; none if the lookup fails.
@@ -102,7 +102,8 @@ impl ImagePeers {
     }
 
     async fn look_up(&self, image: &str) -> Result<Vec<ImagePeer>, ClientError> {
-        let (mut nodes, mut query) = (Nodes::default(), format!("limit={PAGE_SIZE}"));
+        let mut nodes = Nodes::default();
+        let mut query = format!("limit={PAGE_SIZE}");
         for _ in 0..MAX_PAGES {
             let page = self.client.list(NODES, "", &query).await?;
             let usable =

@@ -30,7 +30,8 @@ pub(crate) fn instrumented(Cri { runtime, images }: Cri) -> Cri {
 }
 
 fn record(operation: &str, began: Instant, is_ok: bool) {
-    let (labels, seconds) = ([operation], began.elapsed().as_secs_f64());
+    let labels = [operation];
+    let seconds = began.elapsed().as_secs_f64();
     count(kubelet::kubelet_runtime_operations_total, &labels);
     observe(kubelet::kubelet_runtime_operations_duration_seconds, &labels, seconds);
     if !is_ok {

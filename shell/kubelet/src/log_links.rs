@@ -113,7 +113,8 @@ mod tests {
     #[test]
     fn only_links_into_the_own_pod_logs_are_removed() {
         let logs = tempfile::tempdir().unwrap();
-        let (links, pods) = (logs.path().join(DIR), logs.path().join("pods"));
+        let links = logs.path().join(DIR);
+        let pods = logs.path().join("pods");
         fs::create_dir(&links).unwrap();
         std::os::unix::fs::symlink(pods.join("a/0.log"), links.join("own.log")).unwrap();
         let other = links.join("other.log");

@@ -85,8 +85,15 @@ impl Log {
         }
         let left = options.limit.unwrap_or(usize::MAX);
         let records_left = options.tail.filter(|_| !options.follow).unwrap_or(usize::MAX);
-        let (path, rest) = (path.to_owned(), Vec::new());
-        Ok(Self { path, file, options, rest, open: false, left, records_left })
+        Ok(Self {
+            path: path.to_owned(),
+            file,
+            options,
+            rest: Vec::new(),
+            open: false,
+            left,
+            records_left,
+        })
     }
 
     /// The next chunk of output; `None` if there is no more for now.
@@ -171,7 +178,8 @@ impl Log {
 fn tail(file: &mut File, lines: usize) -> io::Result<u64> {
     let mut end = file.metadata()?.len();
     let mut block = vec![0; BLOCK];
-    let (mut left, mut at_end) = (lines, true);
+    let mut left = lines;
+    let mut at_end = true;
     while end > 0 {
         let begin = end.saturating_sub(BLOCK as u64);
         let block = &mut block[..usize::try_from(end - begin).unwrap_or(BLOCK)];

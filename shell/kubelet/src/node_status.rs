@@ -99,7 +99,8 @@ fn not_ready_reason(node: &Node, runtime: &Result<StatusResponse, CriError>) -> 
         [(RUNTIME_READY, "container runtime"), (NETWORK_READY, "container runtime network")];
     let unmet = unmet.iter().filter_map(|(kind, what)| {
         let condition = conditions.iter().find(|condition| condition.r#type == *kind)?;
-        let (reason, message) = (&condition.reason, &condition.message);
+        let reason = &condition.reason;
+        let message = &condition.message;
         let text = format!("{what} not ready: {kind}=false reason:{reason} message:{message}");
         (!condition.status).then_some(text)
     });
@@ -134,7 +135,8 @@ const DECLARED_FEATURES: [&str; 3] = [
 ];
 
 fn status(node: &Node, trouble: Option<&str>) -> Value {
-    let (config, runtime) = (&node.config, &node.runtime_version);
+    let config = &node.config;
+    let runtime = &node.runtime_version;
     let runtime = format!("{}://{}", runtime.runtime_name, runtime.runtime_version);
     let devices = node.devices.counts.borrow();
     let swap = Some(crate::swap_capacity()).filter(|bytes| *bytes > 0);
@@ -364,11 +366,13 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
     if let Err(error) = &images {
         warn!(%error, "failed to watch images; reporting them periodically");
     }
-    let (mut told, mut pressure) = (None, node.pressure.subscribe());
+    let mut told = None;
+    let mut pressure = node.pressure.subscribe();
     let mut shuts_down = node.shuts_down.subscribe();
     let mut disk_failure = node.disk_failure.subscribe();
     let mut devices = node.devices.counts.subscribe();
-    let (mut renewed, interval) = (Instant::now(), node.config.lease_interval);
+    let mut renewed = Instant::now();
+    let interval = node.config.lease_interval;
     for beat in 0_u32.. {
         let previous = renewed;
         if beat == 0 || renewed.elapsed() >= interval {

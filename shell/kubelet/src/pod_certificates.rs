@@ -56,7 +56,8 @@ impl Issuer {
     async fn run(&self) -> Infallible {
         let mut credential = self.obtain().await;
         loop {
-            let (pod, signer) = (crate::key(&self.pod), &self.source.signer_name);
+            let pod = crate::key(&self.pod);
+            let signer = &self.source.signer_name;
             info!(%pod, signer, "a Pod certificate was issued");
             publish(&self.send, CachedObject::Certificate(credential.clone()));
             sleep_until(credential.refresh_at(seed(&self.pod))).await;
@@ -89,7 +90,8 @@ impl Issuer {
 
     /// Gets a new key and certificate. Never returns once the signer has refused.
     async fn obtain(&self) -> Credential {
-        let (mut backoff, mut key) = (Backoff::new(FIRST_RETRY, LAST_RETRY), None);
+        let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
+        let mut key = None;
         loop {
             match self.attempt(&mut key).await {
                 Ok(Outcome::Issued(credential)) => return credential,
@@ -127,7 +129,8 @@ impl Issuer {
     }
 
     async fn create(&self, stub: &[u8]) -> Result<Value, ClientError> {
-        let (client, namespace) = (&self.node.client, crate::key(&self.pod).namespace);
+        let client = &self.node.client;
+        let namespace = crate::key(&self.pod).namespace;
         let account = self.pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
         let account = ObjectKey::new(&*namespace, account.unwrap_or("default"));
         let account = client.get(ACCOUNTS, &account).await?;

@@ -127,10 +127,12 @@ fn ended() -> Status {
 
 impl Lister {
     fn pod(node: &Node, pod: &Pod) -> PodResources {
-        let (manager, cpus) = (node.devices.manager(), node.containers.cpus.manager());
+        let manager = node.devices.manager();
+        let cpus = node.containers.cpus.manager();
         let memory_manager = node.containers.memory.manager();
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let (claimed, ObjectKey { namespace, name }) = (node.dra.of_pod(uid), key(pod));
+        let claimed = node.dra.of_pod(uid);
+        let ObjectKey { namespace, name } = key(pod);
         let status =
             pod.status.as_ref().and_then(|own| own.extended_resource_claim_status.as_ref());
         let extended = status.map_or(&[][..], |own| own.request_mappings.as_slice());

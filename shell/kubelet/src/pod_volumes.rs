@@ -241,8 +241,10 @@ impl PodVolumes {
                 self.read_only.push(name.clone());
             }
         }
-        let (paths, group) = (node.paths(pod), fs_group(pod));
-        let (own, mut single) = (node.clone(), single_pod_volumes(pod, &self.sources));
+        let paths = node.paths(pod);
+        let group = fs_group(pod);
+        let own = node.clone();
+        let mut single = single_pod_volumes(pod, &self.sources);
         let mut devices = local_devices(pod, &self.sources);
         if !errors.is_empty() {
             // A Pod that cannot start must not acquire volumes or change their ownership at each
@@ -251,7 +253,8 @@ impl PodVolumes {
             single.clear();
             devices.clear();
         }
-        let (dirs, began) = (directories(pod, &self.sources), std::time::Instant::now());
+        let dirs = directories(pod, &self.sources);
+        let began = std::time::Instant::now();
         let made = blocking(move || {
             own.single_pod_volumes
                 .acquire(Path::new(&paths.pod), &single)
@@ -302,7 +305,8 @@ impl PodVolumes {
             each.filter_map(|it| it.map_err(|why| errors.push(why.message)).ok()).collect();
         // A volume that is not set up yet has no tmpfs to write to.
         contents.retain(|(name, _)| self.paths.contains_key(name));
-        let (paths, group) = (node.paths(pod), fs_group(pod));
+        let paths = node.paths(pod);
+        let group = fs_group(pod);
         let dirs = directories(pod, &self.sources);
         let written = blocking(move || files::rewrite(&paths, dirs, &contents, group)).await;
         match written {

@@ -644,8 +644,9 @@ impl PodWorkers {
         });
         let mut updates = admitted.subscribe();
         let worker = Worker::new(self.node.clone(), admitted.subscribe(), news.clone());
-        let (latest, allocation, is_resized) = (Arc::default(), self.allocation(&pod), false);
-        let mut running = Running { latest, allocation, is_resized, admitted, news };
+        let allocation = self.allocation(&pod);
+        let mut running =
+            Running { latest: Arc::default(), allocation, is_resized: false, admitted, news };
         running.update(pod);
         self.running.insert(uid.clone(), running);
 

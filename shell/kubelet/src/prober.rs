@@ -420,8 +420,13 @@ mod tests {
     fn get(port: u16) -> HttpGet {
         let header = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let headers = vec![header("Host", "me.example"), header("X-A", "1"), header("x-a", "2")];
-        let (host, path) = ("127.0.0.1".to_owned(), "/a?b".to_owned());
-        HttpGet { scheme: Scheme::Http, host, port, path, headers }
+        HttpGet {
+            scheme: Scheme::Http,
+            host: "127.0.0.1".to_owned(),
+            port,
+            path: "/a?b".to_owned(),
+            headers,
+        }
     }
 
     #[tokio::test]

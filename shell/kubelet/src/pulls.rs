@@ -59,8 +59,11 @@ impl Pulls {
         let pull =
             Pull { name: name.clone(), attempt, outcome: PullOutcome::Running, failures, error };
         lock(&self.known).insert(image.to_owned(), pull);
-        let (node, pod, wakeup) = (node.clone(), pod.clone(), wakeup.clone());
-        let (known, image) = (self.known.clone(), image.to_owned());
+        let node = node.clone();
+        let pod = pod.clone();
+        let wakeup = wakeup.clone();
+        let known = self.known.clone();
+        let image = image.to_owned();
         self.tasks.spawn(async move {
             let result = pull_with_events(&node, &pod, &name, &image).await;
             if let Some(pull) = lock(&known).get_mut(&image) {
@@ -90,7 +93,8 @@ async fn pull_with_events(
     match pull(node, pod, image).await {
         Ok((pulled, took)) => {
             let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-            let (took, waited) = (millis(took), millis(asked.elapsed()));
+            let took = millis(took);
+            let waited = millis(asked.elapsed());
             info!(pod = %crate::key(pod), image, took, "image pulled");
             let found = node.images.image_status(&ImageSpec::from(pulled.as_str())).await;
             let size = found.ok().flatten().map_or(0, |image| image.size);
@@ -177,7 +181,8 @@ async fn credentials(node: &Arc<Node>, pod: &Pod, repository: &str) -> Vec<PullC
     }
     let own = keyring.lookup(repository).into_iter();
     let own = own.map(|auth| PullCredentials { holder: Some(Holder::of(&auth)), auth });
-    let (config, home) = (&node.config, node.config.images.credential_providers.home.as_deref());
+    let config = &node.config;
+    let home = node.config.images.credential_providers.home.as_deref();
     let of_node = node_credentials(&config.pods_dir, home, repository).into_iter();
     // Every Pod of the node could have pulled with these.
     let of_node = of_node.map(|auth| PullCredentials { auth, holder: None });

@@ -119,7 +119,8 @@ pub(crate) async fn watch_selected(
          &fieldSelector={fields}"
     );
     let first = Backoff::new(FIRST_RETRY, LAST_RETRY);
-    let (mut backoff, mut known) = (first.clone(), KnownVersion::default());
+    let mut backoff = first.clone();
+    let mut known = KnownVersion::default();
     loop {
         match client.watch(resource, namespace, &format!("{query}{}", known.begin())).await {
             Ok(stream) => {

@@ -187,7 +187,8 @@ impl Server {
 
     fn tunnel_end(self) -> knarr_tunnel::Kubelet {
         let config = &self.node.config;
-        let (certificates, ca) = (config.certificates.clone(), config.ca.clone());
+        let certificates = config.certificates.clone();
+        let ca = config.ca.clone();
         let client_tls = Box::new(move || {
             let own = &certificates.borrow().client;
             Ok(knarr_pki::client_config(Trust::Authority(&ca.borrow()), Some(own))?)
@@ -215,7 +216,8 @@ impl Server {
             return Ok(());
         }
         let wanted = NodeAttributes::of(request.method(), request.uri().path());
-        let (client, name) = (&self.node.client, &self.node.config.name);
+        let client = &self.node.client;
+        let name = &self.node.config.name;
         let user = self.authorizer.authenticate(client, peer, request.headers()).await?;
         wanted.check((&self.authorizer, client), &user, name).await
     }

@@ -29,7 +29,8 @@ const PATIENCE: Duration = Duration::from_secs(2);
 pub(crate) async fn follow(node: Arc<Node>) {
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
     let watch = |resource| node.informers.subscribe(Scope::all(resource), send.clone());
-    let (services, slices) = (watch(SERVICES), watch(SLICES));
+    let services = watch(SERVICES);
+    let slices = watch(SLICES);
     let taking = async {
         while let Some((resource, change)) = items.recv().await {
             match resource {

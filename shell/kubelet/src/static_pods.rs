@@ -119,7 +119,8 @@ pub(crate) async fn read_files(node: &Arc<Node>, folder: &Path) -> Result<Static
 
 /// Reads the manifests for the Node with this `uid`, which only mirror Pods need.
 pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods {
-    let (folder, name) = (folder.to_owned(), node.config.name.clone());
+    let folder = folder.to_owned();
+    let name = node.config.name.clone();
     let cache = node.manifests.clone();
     let adopted = node.adopted_uids.get().cloned().unwrap_or_default();
     let found = blocking(move || {
@@ -147,7 +148,8 @@ pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods 
 pub(crate) async fn adopt(node: &Node, folder: &Path) -> Result<(), AgentError> {
     let sandboxes = node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await;
     let sandboxes = sandboxes.map_err(AgentError::Runtime)?;
-    let (folder, name) = (folder.to_owned(), node.config.name.clone());
+    let folder = folder.to_owned();
+    let name = node.config.name.clone();
     let file = node.config.state_dir.join("node/adopted-static-pods.json");
     let mut adopted: BTreeMap<String, String> =
         read_rebuildable(&file).map_err(AgentError::State)?.unwrap_or_default();

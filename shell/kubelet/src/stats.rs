@@ -138,9 +138,11 @@ pub(crate) async fn sample(
     let mut written = BTreeMap::new();
     if detail == Detail::Disks {
         for stats in node.runtime.list_container_stats(&ContainerFilter::default()).await? {
-            let (layer, id) = (stats.writable_layer, stats.attributes.id);
+            let layer = stats.writable_layer;
+            let id = stats.attributes.id;
             let used = |own: Option<u64>| own.unwrap_or(0);
-            let (bytes, inodes) = (used(layer.used_bytes), used(layer.inodes_used));
+            let bytes = used(layer.used_bytes);
+            let inodes = used(layer.inodes_used);
             written.insert(id, FsUsage { bytes, inodes });
         }
     }
@@ -368,7 +370,8 @@ async fn volume_stats(
     volume: &Volume,
     detail: Detail,
 ) -> Option<VolumeStats> {
-    let (measure, claim) = (measure(&target.pod, volume)?, claim_name(&target.pod, volume));
+    let measure = measure(&target.pod, volume)?;
+    let claim = claim_name(&target.pod, volume);
     if claim.is_none() && detail != Detail::Disks {
         return None;
     }

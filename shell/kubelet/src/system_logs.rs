@@ -27,7 +27,8 @@ enum Found {
 
 /// A file's content, or a directory listing.
 pub(crate) async fn read(folder: &Path, path: &str) -> Answer {
-    let (folder, path) = (folder.to_owned(), path.trim_matches('/').to_owned());
+    let folder = folder.to_owned();
+    let path = path.trim_matches('/').to_owned();
     match blocking(move || open(&folder, &path)).await {
         Ok(Found::Folder(names)) => {
             let line = |name: &String| format!("<a href=\"{0}\">{0}</a>\n", escaped(name));

@@ -12,7 +12,8 @@ pub(crate) const BUNDLES: Resource = Resource::new(Feature::API_VERSION, "cluste
 
 /// Publishes the bundles until the watch ends, but never only a part of them.
 pub(crate) async fn follow(mut stream: WatchStream, send: &watch::Sender<CachedObject>) {
-    let (mut bundles, mut is_synced) = (TrustBundles::default(), false);
+    let mut bundles = TrustBundles::default();
+    let mut is_synced = false;
     while let Ok(item) = stream.next().await {
         match item {
             StreamItem::Event { event, object, .. } => {

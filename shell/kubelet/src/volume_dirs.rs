@@ -71,7 +71,8 @@ pub(crate) fn link_local_devices(
 ) -> io::Result<()> {
     let dir = pod_dir.join(LOCAL_DEVICES);
     for (name, device) in devices {
-        let (link, device) = (dir.join(name), fs::canonicalize(device)?);
+        let link = dir.join(name);
+        let device = fs::canonicalize(device)?;
         // A device may have another name after a reboot.
         if !fs::read_link(&link).is_ok_and(|target| target == device) {
             files::dir(&dir, 0o750)?;
@@ -194,7 +195,8 @@ mod tests {
         let root = dir.path().canonicalize().unwrap();
         let [pod, logs] = ["pod", "logs"].map(|name| root.join(name).display().to_string());
         let paths = Paths { pod, logs, ..Paths::default() };
-        let (pod, link) = (Path::new(&paths.pod), root.join("pod").join(LOCAL_DEVICES).join("pv"));
+        let pod = Path::new(&paths.pod);
+        let link = root.join("pod").join(LOCAL_DEVICES).join("pv");
         // Directories stand in for devices: a removal that followed the link would empty them.
         let link_to = |name: &str| {
             fs::create_dir_all(root.join(name).join("data")).unwrap();

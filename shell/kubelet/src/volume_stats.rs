@@ -64,7 +64,8 @@ impl MountedVolume {
         &self,
         measure: impl Future<Output = Option<Measurement>> + Send + 'static,
     ) -> Option<Measurement> {
-        let (mut started, mut is_idle) = (Instant::now(), false);
+        let mut started = Instant::now();
+        let mut is_idle = false;
         self.cache.send_modify(|cached| {
             is_idle = cached.started.is_none();
             started = *cached.started.get_or_insert(started);

@@ -92,9 +92,11 @@ impl Worker {
     pub(crate) async fn run(mut self) {
         // Wait for the first admitted version.
         self.admitted.changed().await.ok();
-        let (mut last_error, mut timer) = (None, PodTimer::default());
+        let mut last_error = None;
+        let mut timer = PodTimer::default();
         loop {
-            let (admitted, began) = (self.latest_admitted(), Instant::now());
+            let admitted = self.latest_admitted();
+            let began = Instant::now();
             let pod = admitted.pod.clone();
             self.devices.allocate(&self.node, &admitted).await;
             while let Some(result) = self.tasks.try_next() {
@@ -193,7 +195,8 @@ impl Worker {
     }
 
     async fn observe(&mut self, admitted: AdmittedPod) -> Result<Observed, CriError> {
-        let (node, pod) = (&self.node, &*admitted.pod);
+        let node = &self.node;
+        let pod = &*admitted.pod;
         let observed = self.observer.observe(node, pod).await?;
         facts::track_addresses(node, pod, &observed.sandboxes);
         Ok(Observed {
@@ -238,7 +241,8 @@ impl Worker {
 
     /// Executes a decision until a Pod-level step fails. Returns whether the Pod is finished.
     async fn act(&mut self, pod: &Arc<Pod>, observed: &Observed, decision: &Decision) -> bool {
-        let (mut starts, mut outcome) = (Vec::new(), None);
+        let mut starts = Vec::new();
+        let mut outcome = None;
         for action in &decision.actions {
             let Some(result) = self.execute(pod, observed, action, &mut starts).await else {
                 continue;
@@ -272,7 +276,8 @@ impl Worker {
         action: &Action,
         starts: &mut Vec<Start>,
     ) -> Option<Result<(), StepError>> {
-        let (node, uid) = (&self.node, pod.metadata.uid.as_deref().unwrap_or_default());
+        let node = &self.node;
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         if matches!(action, Action::Unmount | Action::RemoveVolumes) {
             facts::preserve_files(node, pod, &observed.containers).await;
         }
@@ -311,8 +316,13 @@ impl Worker {
                 None
             }
             Action::Kill { id, name, grace, after } => {
-                let (id, name, after) = (id.clone(), name.clone(), after.clone());
-                let stop = Stop { id, name, grace: Duration::from_secs(*grace), after, hook: None };
+                let stop = Stop {
+                    id: id.clone(),
+                    name: name.clone(),
+                    grace: Duration::from_secs(*grace),
+                    after: after.clone(),
+                    hook: None,
+                };
                 self.tasks.stop(self.lifecycle(pod, observed), stop);
                 None
             }
@@ -353,7 +363,11 @@ impl Worker {
     }
 
     fn lifecycle(&self, pod: &Arc<Pod>, observed: &Observed) -> ContainerLifecycle {
-        let (node, wakeup) = (self.node.clone(), self.wakeup.clone());
-        ContainerLifecycle { node, pod: pod.clone(), addresses: observed.addresses.clone(), wakeup }
+        ContainerLifecycle {
+            node: self.node.clone(),
+            pod: pod.clone(),
+            addresses: observed.addresses.clone(),
+            wakeup: self.wakeup.clone(),
+        }
     }
 }

@@ -229,7 +229,8 @@ impl Fixture {
 }
 
 async fn api_server(authority: &Authority) -> (Client, Store) {
-    let (disk, clock) = (Arc::new(SimDisk::default()), Arc::new(SimClock::default()));
+    let disk = Arc::new(SimDisk::default());
+    let clock = Arc::new(SimClock::default());
     let store = Store::open(disk, clock, StoreConfig::default()).unwrap();
     let pipeline = Config::new("127.0.0.1:6443", vec!["10.43.0.0/16".parse().unwrap()]);
     let credentials = Credentials::issue(authority).unwrap();
@@ -245,7 +246,8 @@ async fn api_server(authority: &Authority) -> (Client, Store) {
 #[tokio::test]
 async fn oom_group_and_no_swap_are_set_where_the_kernel_supports_them() {
     let fixture = Fixture::new().await;
-    let (oom, swap) = (("memory.oom.group", "1"), ("memory.swap.max", "0"));
+    let oom = ("memory.oom.group", "1");
+    let swap = ("memory.swap.max", "0");
     for (name, expected) in [("v1", &[][..]), ("no-swap", &[oom]), ("v2", &[oom, swap])] {
         fixture.runtime.state().v2_files = expected.iter().map(|(file, _)| *file).collect();
         fixture.create_with(name, "Never", json!({"name": name})).await;
@@ -502,10 +504,11 @@ impl Fixture {
         let uid = &claim["metadata"]["uid"];
         let bound = json!({"spec": {"claimRef": {"namespace": "default", "name": "data",
             "uid": uid}}});
-        let (key, form) = (ObjectKey::new("", "pv"), PatchType::Merge);
+        let key = ObjectKey::new("", "pv");
+        let form = PatchType::Merge;
         self.client.patch(VOLUMES, &key, "", form, &bound).await.unwrap();
-        let (key, bound) =
-            (ObjectKey::new("default", "data"), json!({"status": {"phase": "Bound"}}));
+        let key = ObjectKey::new("default", "data");
+        let bound = json!({"status": {"phase": "Bound"}});
         self.client.patch(CLAIMS, &key, "status", form, &bound).await.unwrap();
     }
 
@@ -558,8 +561,8 @@ async fn volumes_in_use_is_corrected_after_a_stale_status_write() {
     };
     in_use(&["kubernetes.io/csi/d^h"]).await;
     for wrong in [json!([]), json!(["kubernetes.io/csi/d^h", "kubernetes.io/csi/d^old"])] {
-        let (key, status) =
-            (ObjectKey::new("", "node"), json!({"status": {"volumesInUse": wrong}}));
+        let key = ObjectKey::new("", "node");
+        let status = json!({"status": {"volumesInUse": wrong}});
         fixture.client.patch(NODES, &key, "status", PatchType::Merge, &status).await.unwrap();
         in_use(&["kubernetes.io/csi/d^h"]).await;
     }
@@ -668,8 +671,8 @@ async fn qos_cgroup_shares_follow_allocatable_and_pod_requests() {
         "the QoS cgroups have their shares",
         (shares("/burstable"), shares("/besteffort")) == (Some(102), Some(2))
     );
-    let (cpus, memory) =
-        (fixture.cpus().await, |status: &Value| status["capacity"]["memory"].clone());
+    let cpus = fixture.cpus().await;
+    let memory = |status: &Value| status["capacity"]["memory"].clone();
     assert_eq!(shares(""), Some(cpus * 1024));
     let (all, rest) = fixture
         .node_says(|status| Some((memory(status), status["allocatable"]["memory"].clone())))
@@ -714,7 +717,8 @@ fn certificates(
     authority: &Authority,
 ) -> tokio::sync::watch::Receiver<knarr_kubelet::Certificates> {
     let issue = |usage| authority.issue(&Default::default(), usage).unwrap();
-    let (client, serving) = (issue(Usage::Client), issue(Usage::Server));
+    let client = issue(Usage::Client);
+    let serving = issue(Usage::Server);
     tokio::sync::watch::channel(knarr_kubelet::Certificates { client, serving }).1
 }
 
@@ -781,7 +785,8 @@ async fn pod_that_is_deleted_before_its_first_container_fails() {
     fixture.create_of(&["example.com/held"], "Never", json!([container])).await;
     fixture.wait_for_container("/state/waiting/reason", "CreateContainerConfigError").await;
     // The kubelet that first sees the deletion has reported nothing yet.
-    let (config, runtime) = (fixture.config.clone(), fixture.runtime.clone());
+    let config = fixture.config.clone();
+    let runtime = fixture.runtime.clone();
     fixture.agent = Agent(None);
     fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
     fixture.agent = Agent::start(config, runtime, fixture.client.clone());

@@ -120,8 +120,13 @@ impl Speakers {
         let routes = cluster.routes();
         for (name, peer) in wanted {
             let speaking = self.speakers.entry(name.to_owned()).or_insert_with(|| {
-                let (own, pod_routers) = (cluster.addresses().to_vec(), self.pod_routers.clone());
-                let router = Router { name: name.to_owned(), peer: peer.clone(), own, pod_routers };
+                let own = cluster.addresses().to_vec();
+                let router = Router {
+                    name: name.to_owned(),
+                    peer: peer.clone(),
+                    own,
+                    pod_routers: self.pod_routers.clone(),
+                };
                 router.start(self.leaving.remove(name), self.passwords.clone())
             });
             let routes = Directive::Routes(
@@ -241,7 +246,8 @@ impl Router {
     }
 
     fn established(&self) {
-        let (name, address) = (self.name.clone(), self.peer.address);
+        let name = self.name.clone();
+        let address = self.peer.address;
         info!(router = name, %address, "BGP session established");
         if self.peer.advertise_pod_cidrs {
             self.pod_routers.send_modify(|all| all.extend([(name, address)]));

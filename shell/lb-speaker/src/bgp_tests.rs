@@ -57,7 +57,8 @@ impl Bird {
     fn new(conf: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let space = |name: &str| Namespace::open_or_make(&dir.path().join(name)).unwrap();
-        let (own, node) = (space("router"), space("node"));
+        let own = space("router");
+        let node = space("node");
         std::fs::write(dir.path().join("conf"), conf).unwrap();
         let path = own.path().display().to_string();
         let inside = |space: &Namespace, lines: &[&str]| {
@@ -135,7 +136,8 @@ fn has_session(socket: &Path) -> bool {
 #[test]
 fn password_protected_peer_keeps_routes_during_graceful_restart() {
     let bird = Bird::new(BIRD);
-    let (socket, runtime) = (bird.socket(), tokio::runtime::Runtime::new().unwrap());
+    let socket = bird.socket();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let meets = || async {
         eventually!("a session with a route", has_session(&socket) && has_route(&socket));
     };
@@ -177,9 +179,11 @@ fn client(dir: &Path) -> Client {
 #[test]
 fn deleted_bgp_peer_gets_an_administrative_shutdown() {
     let bird = Bird::new(&BIRD.replace("password \"knock\";", ""));
-    let (socket, client) = (bird.socket(), client(bird.dir.path()));
+    let socket = bird.socket();
+    let client = client(bird.dir.path());
     let speaks = async {
-        let (mut cluster, runtime) = (cluster(), Handle::current());
+        let mut cluster = cluster();
+        let runtime = Handle::current();
         let mut speakers = Speakers::new(Passwords { client, runtime }, PodRouters::default());
         eventually!("a router that listens", socket.exists());
         speakers.follow(&cluster);

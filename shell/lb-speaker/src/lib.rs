@@ -81,7 +81,8 @@ impl Watches {
     fn new(node: &str, informers: Informers) -> Self {
         let (send, items) = mpsc::channel(MAX_ITEMS);
         let (watched, subscriptions) = Default::default();
-        let (cluster, runtime) = (Cluster::new(node), Handle::current());
+        let cluster = Cluster::new(node);
+        let runtime = Handle::current();
         Self { cluster, informers, runtime, send, items, watched, subscriptions }
     }
 
@@ -148,8 +149,9 @@ async fn announce(
     phase: watch::Receiver<Phase>,
 ) -> Result<(), AnnounceError> {
     let mut announcer = Announcer::new().map_err(AnnounceError::Network)?;
-    let (client, runtime) = (watches.informers.client().clone(), watches.runtime.clone());
-    let mut speakers = Speakers::new(Passwords { client, runtime }, pod_routers);
+    let client = watches.informers.client().clone();
+    let mut speakers =
+        Speakers::new(Passwords { client, runtime: watches.runtime.clone() }, pod_routers);
     announcer.schedule_reconcile();
     speakers.follow(&watches.cluster);
 

@@ -99,7 +99,8 @@ impl VirtualIp {
     }
 
     async fn try_to_hold(&mut self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let (had, now) = (self.port.take(), self.began.elapsed());
+        let had = self.port.take();
+        let now = self.began.elapsed();
         let is_new = had.is_none();
         let mut port = match had {
             Some(port) => port,

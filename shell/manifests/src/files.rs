@@ -43,7 +43,8 @@ fn add_dir(dir: &Path, prefix: &str, listing: &mut Listing) {
         Err(error) => return drop(listing.insert(format!("./{prefix}"), Err(error.to_string()))),
     };
     for name in &names {
-        let (path, name) = (dir.join(name), name.to_string_lossy());
+        let path = dir.join(name);
+        let name = name.to_string_lossy();
         let is_skipped = names.contains(OsStr::new(&format!("{name}.skip")));
         if name.starts_with('.') || is_skipped {
             continue;
@@ -66,7 +67,8 @@ fn stamp(file: &Path) -> io::Result<Stamp> {
 
 /// The metadata of a path that only root and the server's user can change or replace.
 fn trusted(path: &Path) -> io::Result<Metadata> {
-    let (real, named) = (fs::canonicalize(path)?, std::path::absolute(path)?);
+    let real = fs::canonicalize(path)?;
+    let named = std::path::absolute(path)?;
     let user = rustix::process::geteuid().as_raw();
     for place in real.ancestors().chain(named.ancestors().skip(1)) {
         let found = fs::metadata(place)?;

@@ -44,9 +44,12 @@ pub async fn run(
     host_name: fn() -> String,
     mut restored: watch::Receiver<()>,
 ) {
-    let (mut previous, mut handled) = (files::list(&dir), None);
+    let mut previous = files::list(&dir);
+    let mut handled = None;
     let mut applier = Applier::new(dir, client, host_name);
-    let (mut retry, mut pause, mut changed) = (None::<Instant>, POLL, Instant::now());
+    let mut retry = None::<Instant>;
+    let mut pause = POLL;
+    let mut changed = Instant::now();
     loop {
         if restored.has_changed().unwrap_or(false) {
             restored.mark_unchanged();
@@ -83,7 +86,8 @@ pub async fn apply_once(
     client: Client,
     dry_run: &'static [&str],
 ) -> Result<Vec<Status>, ClientError> {
-    let (listing, mut applier) = (files::list(&dir), Applier::new(dir, client, String::new));
+    let listing = files::list(&dir);
+    let mut applier = Applier::new(dir, client, String::new);
     applier.dry_run = dry_run;
     if !applier.reconcile(&listing, true).await? {
         applier.reconcile(&listing, true).await?;
@@ -316,7 +320,8 @@ impl Applier {
     }
 
     async fn store(&self, status: &Status) -> Result<(), ClientError> {
-        let (file, key) = (&status.file, ObjectKey::new(NAMESPACE, Status::name(&status.file)));
+        let file = &status.file;
+        let key = ObjectKey::new(NAMESPACE, Status::name(&status.file));
         match status.state {
             State::Missing if status.objects.is_empty() => {
                 return self.client.delete(CONFIG_MAPS, &key, &json!({})).await.map(drop);
@@ -381,8 +386,10 @@ mod tests {
 
     #[tokio::test]
     async fn removed_object_is_pruned_once_the_directory_is_settled_and_readable() {
-        let (dir, server) = (tempfile::tempdir().unwrap(), Arc::new(Server::default()));
-        let (dir, client) = (dir.path(), Client::in_process(server.clone()));
+        let dir = tempfile::tempdir().unwrap();
+        let server = Arc::new(Server::default());
+        let dir = dir.path();
+        let client = Client::in_process(server.clone());
         let mut applier = Applier::new(dir.to_owned(), client, || "server".to_owned());
         let mut secrets_after = async |file: &str, text: &str, is_settled| {
             fs::write(dir.join(file), text).unwrap();

@@ -30,7 +30,8 @@ pub fn issue<'a>(
     }
     let server = Identity { name: "etcd".to_owned(), dns, addresses, ..Identity::default() };
     let client = Identity { name: "root".to_owned(), ..Identity::default() };
-    let (folder, stem) = (dir.to_owned(), name.to_owned());
+    let folder = dir.to_owned();
+    let stem = name.to_owned();
     let issue = move || {
         authority.issue_to(&folder, &stem, &server, Usage::Server)?;
         authority.issue_to(&folder, "client", &client, Usage::Client)

@@ -103,7 +103,8 @@ impl OpenStore {
         target: RestoreTarget,
     ) -> Result<Self, Error> {
         let is_unnamed = self.site.is_empty() && name == DEFAULT_NAME;
-        let (members, site) = (self.others.clone(), self.site.clone());
+        let members = self.others.clone();
+        let site = self.site.clone();
         let peer_urls = self.urls.clone();
         let config = EtcdConfig { name, site, peer_urls, members, ..EtcdConfig::default() };
         let server = EtcdServer::new(self.store.clone(), config)?;
@@ -145,20 +146,25 @@ impl OpenStore {
             self.served.spawn(priority::warn_if_voter(self.store.clone()));
         }
         self.served.spawn(quota_alarm::run(server.clone()));
-        let (store, known) = (self.store.clone(), self.versions);
+        let store = self.store.clone();
+        let known = self.versions;
         self.served.spawn(version::run(server.clone(), store, peers.clone(), known));
         let watched =
             superseded::watch(server.clone(), self.store.clone(), peers.clone(), data.to_owned());
         self.served.spawn(watched);
-        let (server, store) = (server.clone(), self.store.clone());
-        self.answer(LocalStore { server, store, versions, peers: Some(peers), target }, data);
+        let store = self.store.clone();
+        self.answer(
+            LocalStore { server: server.clone(), store, versions, peers: Some(peers), target },
+            data,
+        );
     }
 
     fn warn_if_moved(&self) {
         let own = self.store.identity().member;
         let recorded = self.store.read(|state, _| Named::recorded(state, own));
         if let Some(Named { peer_urls, .. }) = recorded.filter(|it| it.peer_urls != self.urls) {
-            let (old, new) = (peer_urls.join(","), self.urls.join(","));
+            let old = peer_urls.join(",");
+            let new = self.urls.join(",");
             warn!(
                 "the peer address of this member has changed from {old} to {new}. The other \
                  members are updated when it connects to them; if they run an older knarr, use \
@@ -182,9 +188,14 @@ impl OpenStore {
     /// Wraps a control plane's standalone store, and serves its admin socket.
     pub fn alone_on(store: Store, data: &Path, target: RestoreTarget) -> Result<Self, Error> {
         let server = EtcdServer::new(store.clone(), EtcdConfig::default())?;
-        let (versions, target) = (watch::channel(BTreeMap::new()).1, Some(target));
-        let local_store =
-            LocalStore { server, store: store.clone(), versions, peers: None, target };
+        let versions = watch::channel(BTreeMap::new()).1;
+        let local_store = LocalStore {
+            server,
+            store: store.clone(),
+            versions,
+            peers: None,
+            target: Some(target),
+        };
         let mut joined = Self::alone(store);
         joined.answer(local_store, data);
         Ok(joined)
@@ -192,14 +203,13 @@ impl OpenStore {
 
     /// Wraps a store without starting any task, such as one in an external etcd.
     pub fn alone(store: Store) -> Self {
-        let (others, served) = (BTreeMap::new(), JoinSet::new());
-        let (urls, site) = (Vec::new(), String::new());
+        let served = JoinSet::new();
         Self {
             store,
-            others,
+            others: BTreeMap::new(),
             configured: BTreeMap::new(),
-            urls,
-            site,
+            urls: Vec::new(),
+            site: String::new(),
             priority: 0,
             is_follower: false,
             versions: Versions::OWN,
@@ -234,7 +244,8 @@ impl MemberConfig {
         if members.len() < 2 {
             return Ok(());
         }
-        let (own, advertised) = (&members[name], &self.initial_advertise_peer_urls);
+        let own = &members[name];
+        let advertised = &self.initial_advertise_peer_urls;
         if own.iter().any(|url| !advertised.contains(url)) || own.len() != advertised.len() {
             return Err(Error::Config(format!(
                 "--initial-cluster has {name}={}, but --initial-advertise-peer-urls is {}",
@@ -308,7 +319,8 @@ impl MemberConfig {
         superseded: Option<Superseded>,
     ) -> Result<Opened, Error> {
         let disk = Arc::new(disk);
-        let (dir, options) = (disk.clone() as _, self.start_options(superseded.as_ref()));
+        let dir = disk.clone() as _;
+        let options = self.start_options(superseded.as_ref());
         refuse_witness(&disk)?;
         let start = match plan_start(&*disk, options).map_err(unusable)? {
             Start::Standalone => return self.alone(disk, config),
@@ -343,21 +355,24 @@ impl MemberConfig {
         peers.set(known.collect::<Result<_, Error>>()?, []);
         let mut served = JoinSet::new();
         for (listener, is_secure) in listeners {
-            let (peers, store) = (peers.clone(), store.clone());
+            let peers = peers.clone();
+            let store = store.clone();
             served.spawn(knarr_peers::serve(peers, store, listener, is_secure));
         }
-        let (urls, site) = (self.initial_advertise_peer_urls.clone(), self.site.clone());
-        let (priority, versions, peers) = (self.leader_priority, self.versions(), Some(peers));
-        let (configured, alone) = (self.initial_cluster.clone(), OpenStore::alone(store));
+        let urls = self.initial_advertise_peer_urls.clone();
+        let site = self.site.clone();
+        let priority = self.leader_priority;
+        let versions = self.versions();
+        let alone = OpenStore::alone(store);
         let joined = OpenStore {
             others,
-            configured,
+            configured: self.initial_cluster.clone(),
             urls,
             site,
             priority,
             is_follower: self.follower,
             versions,
-            peers,
+            peers: Some(peers),
             served,
             ..alone
         };
@@ -461,8 +476,8 @@ impl MemberConfig {
     /// Joins the epoch that has superseded this member, under a new id.
     async fn rejoined(&self, name: &str, old: &Superseded, tls: &PeerTls) -> Result<Known, Error> {
         let members = old.members.iter().cloned().chain(self.initial_cluster.values().cloned());
-        let (members, newcomer): (Vec<_>, _) =
-            (members.collect(), self.newcomer(name, self.member()));
+        let members: Vec<_> = members.collect();
+        let newcomer = self.newcomer(name, self.member());
         let joined = self.joined(newcomer, &members, tls).await;
         joined.map_err(|why| Error::Join(format!("{why}. {}", old.recovery_hint())))
     }

@@ -82,7 +82,8 @@ mod tests {
 
     #[test]
     fn keys_are_missing_only_if_no_secret_is_readable() {
-        let (a, b) = ("k8s:enc:secretbox:v1:a:x", "k8s:enc:aesgcm:v1:b:x");
+        let a = "k8s:enc:secretbox:v1:a:x";
+        let b = "k8s:enc:aesgcm:v1:b:x";
         assert_eq!(missing(&[a, b, a]), ["a", "b"]);
         assert!(missing(&[]).is_empty());
         for readable in ["k8s:enc:secretbox:v1:own:x", "k8s:enc:kms:v2:vault:x", "{}"] {

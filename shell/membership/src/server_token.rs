@@ -217,7 +217,8 @@ pub async fn join(
     let missing = "--join needs a server token: copy DATA_DIR/server-token of a server in the \
                    group to a file and pass --token-file";
     let token = token.read()?.ok_or_else(|| Error::Token(missing.to_owned()))?;
-    let (token, mut errors) = (ServerToken::parse(&token)?, Vec::new());
+    let token = ServerToken::parse(&token)?;
+    let mut errors = Vec::new();
     for server in servers {
         match fetch(server, &token).await {
             Ok((files, members)) => {

@@ -117,7 +117,8 @@ pub async fn serve(local_store: LocalStore, data: PathBuf) {
 }
 
 async fn answer(local_store: &LocalStore, stream: UnixStream) -> io::Result<()> {
-    let (mut stream, mut word) = (BufReader::new(stream), String::new());
+    let mut stream = BufReader::new(stream);
+    let mut word = String::new();
     (&mut stream).take(LONGEST).read_line(&mut word).await?;
     let known = Request::ALL.iter().find(|(known, _)| *known == word.trim_end());
     let tree = match known {

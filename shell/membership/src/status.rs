@@ -28,7 +28,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) async fn collect(
     LocalStore { server, store, versions, peers, .. }: &LocalStore,
 ) -> Report {
-    let (mut placed, own) = (server.placed(), store.identity().member);
+    let mut placed = server.placed();
+    let own = store.identity().member;
     placed.sort_by_key(|member| (site(member), member.name.clone()));
     let sites = members_by_site(&placed);
     let status = store.group().map(|group| group.borrow().clone()).unwrap_or_default();
@@ -40,7 +41,8 @@ pub(crate) async fn collect(
         None => None,
     };
     let behind = status.behind_since(store.now());
-    let (entries_behind, version) = (status.entries_behind(), server.agreed());
+    let entries_behind = status.entries_behind();
+    let version = server.agreed();
     let versions = versions.borrow().iter().map(|(id, known)| (*id, known.newest)).collect();
     let unreachable = unreachable(server, own, standing.as_ref()).await;
     let outsiders = peers.iter().flat_map(|peers| peers.outsiders()).collect();

@@ -16,7 +16,8 @@ pub fn open_files() -> [Option<f64>; 2] {
 /// The metrics that could be read, in the text format.
 #[must_use]
 pub fn process_page() -> String {
-    let ([open, most], space) = (open_files(), limit("Max address space"));
+    let [open, most] = open_files();
+    let space = limit("Max address space");
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The command name, in parentheses, may contain spaces.
     let fields: Vec<&str> =

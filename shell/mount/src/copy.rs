@@ -124,9 +124,11 @@ impl Copier<'_> {
     }
 
     fn copy(&mut self, handle: &OwnedFd, path: &Path) -> io::Result<()> {
-        let (stat, target) = (fs::fstat(handle)?, self.target.join(path));
+        let stat = fs::fstat(handle)?;
+        let target = self.target.join(path);
         let inode = (stat.st_dev, stat.st_ino, stat.st_ctime, stat.st_ctime_nsec as i64);
-        let (kind, before) = (FileType::from_raw_mode(stat.st_mode), self.budget.left);
+        let kind = FileType::from_raw_mode(stat.st_mode);
+        let before = self.budget.left;
         match (kind, self.links.get(&inode)) {
             (FileType::Directory, _) => return self.enter(handle, path, stat),
             (_, Some(first)) => {
@@ -159,7 +161,8 @@ impl Copier<'_> {
 
     fn copy_file(&mut self, handle: &OwnedFd, target: &Path, stat: &Stat) -> io::Result<()> {
         // Opened for reading only after the type check, as a container may have put a device there.
-        let (from, mut to) = (File::open(by_descriptor(handle))?, File::create_new(target)?);
+        let from = File::open(by_descriptor(handle))?;
+        let mut to = File::create_new(target)?;
         let size = stat.st_size.unsigned_abs();
         if fs::ioctl_ficlone(&to, &from).is_ok() {
             return self.budget.spend(size.min(stat.st_blocks.unsigned_abs() * 512));
@@ -178,7 +181,8 @@ impl Copier<'_> {
 
     /// Owner first: a change of owner clears set-user-ID and file capabilities.
     fn set_metadata(&mut self, to: &Path, stat: &Stat, from: Option<&OwnedFd>) -> io::Result<()> {
-        let (owner, group) = (Uid::from_raw(stat.st_uid), Gid::from_raw(stat.st_gid));
+        let owner = Uid::from_raw(stat.st_uid);
+        let group = Gid::from_raw(stat.st_gid);
         fs::chownat(CWD, to, Some(owner), Some(group), AtFlags::SYMLINK_NOFOLLOW)?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::Symlink {
             from.map_or(Ok(()), |from| copy_xattrs(from, to, &mut self.buffer))?;
@@ -209,7 +213,8 @@ fn next_data(file: &File, at: u64) -> Result<Option<(u64, u64)>, Errno> {
 /// Copies extended attributes, which hold ACLs and file capabilities. The SELinux label is left
 /// out: the clone's Pod sets its own.
 fn copy_xattrs(from: &OwnedFd, to: &Path, buffer: &mut [u8]) -> Result<(), Errno> {
-    let (from, (names, value)) = (by_descriptor(from), buffer.split_at_mut(MAX_XATTR));
+    let from = by_descriptor(from);
+    let (names, value) = buffer.split_at_mut(MAX_XATTR);
     let length = match fs::listxattr(&from, &mut *names) {
         Err(Errno::OPNOTSUPP) => 0,
         listed => listed?,

@@ -98,7 +98,8 @@ mod tests {
     #[test]
     fn disk_usage_skips_symlink_targets_and_counts_hard_links_once() {
         let dir = in_memory();
-        let (inside, outside) = (dir.path().join("in"), dir.path().join("out"));
+        let inside = dir.path().join("in");
+        let outside = dir.path().join("out");
         fs::create_dir_all(inside.join("deep")).expect("made");
         fs::create_dir(&outside).expect("made");
         fs::write(outside.join("large"), vec![1; 1 << 20]).expect("written");
@@ -109,7 +110,8 @@ mod tests {
         assert!((1 << 16..1 << 17).contains(&taken), "{taken}");
         assert_eq!(inodes, 3, "a folder, a file with two names, and a link");
         // Deeper than the path length limit, as a container can make it.
-        let (deep, flags) = (make_deep(&inside, 5_000), OFlags::CREATE | OFlags::WRONLY);
+        let deep = make_deep(&inside, 5_000);
+        let flags = OFlags::CREATE | OFlags::WRONLY;
         let file = rustix::fs::openat(deep, "file", flags, Mode::RWXU).expect("a file");
         fs::File::from(file).write_all(&[1; 1 << 20]).expect("written");
         assert!(disk_usage(&inside).expect("measured").bytes - taken >= 1 << 20);

@@ -152,7 +152,8 @@ mod tests {
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let (folder, link) = (volume.join("folder"), volume.join("link"));
+                let folder = volume.join("folder");
+                let link = volume.join("link");
                 while !done.load(Ordering::Relaxed) {
                     renameat_with(CWD, &folder, CWD, &link, RenameFlags::EXCHANGE)
                         .expect("swapped");

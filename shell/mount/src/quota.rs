@@ -151,7 +151,8 @@ fn quotactl(
     project: u32,
     mut quota: Quota,
 ) -> io::Result<Quota> {
-    let (file, data) = (file.as_fd().as_raw_fd(), &raw mut quota);
+    let file = file.as_fd().as_raw_fd();
+    let data = &raw mut quota;
     // SAFETY: `quota` is a `struct if_dqblk` that lives until the call returns.
     let result = unsafe { libc::syscall(libc::SYS_quotactl_fd, file, command, project, data) };
     if result == 0 { Ok(quota) } else { Err(io::Error::last_os_error()) }

@@ -93,7 +93,8 @@ mod tests {
     #[test]
     fn tree_of_any_depth_is_removed_without_following_symlinks() {
         let dir = in_memory();
-        let (tree, outside) = (dir.path().join("tree"), dir.path().join("outside"));
+        let tree = dir.path().join("tree");
+        let outside = dir.path().join("outside");
         fs::create_dir_all(tree.join("wide")).expect("made");
         fs::create_dir(&outside).expect("made");
         fs::write(outside.join("file"), "").expect("written");
@@ -117,7 +118,8 @@ mod tests {
     fn nothing_below_a_mount_is_removed() {
         assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let dir = tempfile::tempdir().expect("a folder");
-        let (tree, other) = (dir.path().join("tree"), dir.path().join("other"));
+        let tree = dir.path().join("tree");
+        let other = dir.path().join("other");
         fs::create_dir_all(tree.join("a/mounted")).expect("made");
         fs::create_dir(&other).expect("made");
         fs::write(other.join("file"), "").expect("written");

@@ -26,7 +26,8 @@ impl UserNamespace {
     fn parse(uid_map: &str, gid_map: &str) -> Option<Self> {
         let range = |line: &str| {
             let mut numbers = line.split_whitespace().map(|word| word.parse::<u32>().ok());
-            let (first, length) = (numbers.next()??, numbers.nth(1)??);
+            let first = numbers.next()??;
+            let length = numbers.nth(1)??;
             Some(first..=first.checked_add(length.checked_sub(1)?)?)
         };
         let [users, groups] =

@@ -61,8 +61,16 @@ pub(crate) fn open(parent: impl AsFd, path: &Path) -> Result<OwnedFd, Errno> {
 
 impl Walk {
     pub(crate) fn new(top: OwnedFd, passes: Passes) -> Result<Walk, Errno> {
-        let (open, closed, here) = (Vec::new(), Vec::new(), Dir::new(top)?);
-        Ok(Walk { open, closed, here, next: 0, entered: false, pass: Pass::First, passes })
+        let here = Dir::new(top)?;
+        Ok(Walk {
+            open: Vec::new(),
+            closed: Vec::new(),
+            here,
+            next: 0,
+            entered: false,
+            pass: Pass::First,
+            passes,
+        })
     }
 
     /// The current directory.
@@ -120,8 +128,12 @@ impl Walk {
         }
         let found = self.here.stat()?;
         let above = std::mem::replace(&mut self.here, Dir::new(subfolder)?);
-        let (device, inode) = (found.st_dev, found.st_ino);
-        self.closed.push(Closed { device, inode, next: self.next, pass: self.pass });
+        self.closed.push(Closed {
+            device: found.st_dev,
+            inode: found.st_ino,
+            next: self.next,
+            pass: self.pass,
+        });
         if self.open.len() < MAX_OPEN {
             self.open.push(above);
         }
@@ -185,7 +197,8 @@ pub(crate) mod tests {
             std::fs::create_dir(&at).expect("made");
         }
         let top = open(CWD, dir.path()).expect("opened");
-        let (mut walk, mut count) = (Walk::new(top, Passes::One).expect("begun"), 0);
+        let mut walk = Walk::new(top, Passes::One).expect("begun");
+        let mut count = 0;
         while let Some(entry) = walk.next().expect("read") {
             count += 1;
             if entry.file_name() == c"folder" {

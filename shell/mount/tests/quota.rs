@@ -17,10 +17,12 @@ fn run(program: &str, args: &[&str]) {
 
 /// Creates a file system, which stays mounted until the VM shuts down.
 fn mounted(dir: &Path, fs_type: &str, make: &[&str]) -> PathBuf {
-    let (image, to) = (dir.join("image"), dir.join("mounted"));
+    let image = dir.join("image");
+    let to = dir.join("mounted");
     fs::create_dir(&to).unwrap();
     fs::File::create(&image).unwrap().set_len(320 << 20).unwrap();
-    let (image, target) = (image.to_str().unwrap(), to.to_str().unwrap());
+    let image = image.to_str().unwrap();
+    let target = to.to_str().unwrap();
     run(make[0], &[&make[1..], &[image]].concat());
     run("mount", &["-t", fs_type, "-o", "loop,prjquota", image, target]);
     to
@@ -55,7 +57,8 @@ fn check_clone(root: &Path, source: &Path, fs_type: &str) {
         rustix::fs::syncfs(fs::File::open(root).unwrap()).unwrap();
         rustix::fs::statvfs(root).map(|found| found.f_bfree * found.f_frsize).unwrap()
     };
-    let (clone, before) = (volume(root, "clone"), free());
+    let clone = volume(root, "clone");
+    let before = free();
     quota::limit(&clone, 3 << 20).unwrap();
     knarr_mount::copy_tree(source, &clone, 3 << 20, &false.into()).unwrap();
     assert!(fs::read(clone.join("a")).unwrap() == fs::read(source.join("a")).unwrap());

@@ -41,7 +41,8 @@ pub(crate) type Tuple = [(IpAddr, u16); 2];
 
 /// Parses a conntrack tuple, if it has the wanted protocol.
 fn tuple(bytes: &[u8], wanted: u8) -> Option<Tuple> {
-    let (ip, protocol) = (find(bytes, 1)?, find(bytes, 2)?);
+    let ip = find(bytes, 1)?;
+    let protocol = find(bytes, 2)?;
     if find(protocol, 1)?.first() != Some(&wanted) {
         return None;
     }
@@ -103,7 +104,8 @@ impl Conntrack {
 
     /// The tuple before address translation of the connection whose replies have this tuple.
     pub(crate) fn original(&mut self, protocol: u8, reply: Tuple) -> Option<Tuple> {
-        let (mut ask, mut found) = (Messages::default(), None);
+        let mut ask = Messages::default();
+        let mut found = None;
         ask.begin(GET, F_ACK, family_number(Family::of(reply[0].0)), 0);
         put_tuple(&mut ask, TUPLE_REPLY, protocol, reply);
         ask.end();

@@ -44,7 +44,8 @@ fn get(socket: &Socket, family: Family, option: libc::c_int, buffer: &mut [u8]) 
     let level = if family == Family::V4 { libc::IPPROTO_IP } else { libc::IPPROTO_IPV6 };
     buffer[..6].copy_from_slice(b"filter");
     let mut length = libc::socklen_t::try_from(buffer.len()).map_err(io::Error::other)?;
-    let (fd, data) = (socket.as_raw_fd(), buffer.as_mut_ptr().cast());
+    let fd = socket.as_raw_fd();
+    let data = buffer.as_mut_ptr().cast();
     // SAFETY: the kernel writes at most `length` bytes, which is the buffer's size.
     let result = unsafe { libc::getsockopt(fd, level, option, data, &raw mut length) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
@@ -77,7 +78,8 @@ fn run(family: Family, args: &[&str]) -> io::Result<String> {
     let output = |name: &str, args: &[&str]| {
         Command::new(name).env("PATH", &search).args(args).stdin(Stdio::null()).output()
     };
-    let (plain, args) = (program(family), [&["-w", "5"], args].concat());
+    let plain = program(family);
+    let args = [&["-w", "5"], args].concat();
     let is_legacy = || {
         let version = output(plain, &["-V"]);
         version.is_ok_and(|found| !String::from_utf8_lossy(&found.stdout).contains("nf_tables"))
@@ -103,7 +105,8 @@ pub(crate) fn edit(
     if !exists(family) {
         return Ok(false);
     }
-    let (name, pattern) = (chain.name(), format!("{links}+"));
+    let name = chain.name();
+    let pattern = format!("{links}+");
     let (drops, rules) = parse_iptables_chain(&run(family, &["-S", name])?, links);
     let edits = chain.edits(&rules, drops, presence);
     let change = |command: &[&str], accept| {

@@ -38,7 +38,8 @@ pub(crate) fn edit(
         let generation = ruleset::generation(socket)?;
         let chains = ruleset::chains(socket, family)?;
         let drops = chains.iter().any(|c| c.table == TABLE && c.name == chain.name() && c.drops);
-        let (mut handles, mut rules) = (Vec::new(), Vec::new());
+        let mut handles = Vec::new();
+        let mut rules = Vec::new();
         ruleset::rules(socket, family, &[TABLE, chain.name()], |rule| {
             handles.push(attribute(rule, 3).unwrap_or_default().to_vec());
             rules.push(classify(attribute(rule, 4).unwrap_or_default(), links));

@@ -72,7 +72,8 @@ impl HostFirewall {
             });
             let legacy = filter_legacy::edit(place, &self.links, presence);
             for (variant, edited) in [("nft", nft), ("legacy", legacy.map_err(|e| e.to_string()))] {
-                let (program, chain) = (filter_legacy::program(place.0), place.1.name());
+                let program = filter_legacy::program(place.0);
+                let chain = place.1.name();
                 let chain = format!("chain {chain} of {program}-{variant}");
                 match edited {
                     Ok(edited) => pass.edited.extend(edited.then_some(chain)),
@@ -105,7 +106,8 @@ impl HostFirewall {
 
     /// Adds the missing rules. Returns whether it added any, and warnings for the Node.
     fn admit(&self) -> (bool, BTreeSet<String>) {
-        let (pass, links) = (self.edit(Presence::Present), &self.links);
+        let pass = self.edit(Presence::Present);
+        let links = &self.links;
         for chain in &pass.edited {
             info!("added accept rules for Pod interfaces ({links}+) to {chain}");
         }
@@ -134,7 +136,8 @@ impl HostFirewall {
     pub async fn reconcile(self) -> Result<Infallible, NetError> {
         let subscription = Subscription::nftables().map_err(during("watch the host firewall"))?;
         let mut monitor = Monitor::new(subscription, firewall_change);
-        let (host, mut reported) = (HostNetwork::current(), BTreeSet::new());
+        let host = HostNetwork::current();
+        let mut reported = BTreeSet::new();
         loop {
             let legacy = legacy_fingerprints();
             let this = self.clone();

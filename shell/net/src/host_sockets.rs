@@ -63,7 +63,8 @@ pub fn serve_host_sockets(listener: &UnixListener, sock_diag: BorrowedFd<'_>) {
             _ => return Err(io::ErrorKind::Unsupported.into()),
         };
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let (sockets, mut control) = ([socket.as_fd()], SendAncillaryBuffer::new(&mut space));
+        let sockets = [socket.as_fd()];
+        let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&sockets));
         sendmsg(&client, &[IoSlice::new(&request)], &mut control, SendFlags::NOSIGNAL)?;
         Ok(())
@@ -82,7 +83,8 @@ fn ask_supervisor(request: u8) -> Option<io::Result<OwnedFd>> {
         supervisor.set_read_timeout(Some(TIMEOUT))?;
         supervisor.write_all(&[request])?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let (mut byte, mut control) = ([0], RecvAncillaryBuffer::new(&mut space));
+        let mut byte = [0];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
         rustix::io::retry_on_intr(|| {
             let data = &mut [IoSliceMut::new(&mut byte)];
             recvmsg(&supervisor, data, &mut control, RecvFlags::CMSG_CLOEXEC)
@@ -142,7 +144,8 @@ pub fn host_socket_owner(client: SocketAddr, server: SocketAddr) -> io::Result<S
     let mut request = Messages::default();
     request.begin_with(SOCK_DIAG_BY_FAMILY, F_ACK, &diag_request(client, server));
     request.end();
-    let (_turn, mut owner) = (lock(&IN_USE), None);
+    let _turn = lock(&IN_USE);
+    let mut owner = None;
     socket.exchange(&request, |reply| owner = parse_owner(reply)).map_err(io::Error::other)?;
     owner.ok_or_else(|| io::Error::other("the client has closed its socket"))
 }
@@ -180,7 +183,8 @@ mod tests {
     #[tokio::test]
     async fn socket_that_is_bound_to_an_interface_has_no_owner() {
         let listener = listen_on_host((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        let (server, socket) = (listener.local_addr().unwrap(), TcpSocket::new_v4().unwrap());
+        let server = listener.local_addr().unwrap();
+        let socket = TcpSocket::new_v4().unwrap();
         socket.bind_device(Some(b"lo")).unwrap();
         let stream = socket.connect(server).await.unwrap();
         assert!(host_socket_owner(stream.local_addr().unwrap(), server).is_err());

@@ -66,7 +66,8 @@ fn sysctl_path(link: &str, sysctl: Sysctl) -> String {
 
 /// Writes a sysctl. An IPv6 sysctl may be missing, on an older kernel or with IPv6 disabled.
 pub(crate) fn write_sysctl(link: &str, sysctl: Sysctl) -> Result<(), NetError> {
-    let (path, (protocol, _, value)) = (sysctl_path(link, sysctl), sysctl.row());
+    let path = sysctl_path(link, sysctl);
+    let (protocol, _, value) = sysctl.row();
     match std::fs::write(&path, value) {
         Err(error) if error.kind() == ErrorKind::NotFound && protocol == "ipv6" => Ok(()),
         written => written.map_err(during(format!("write {path}"))),
@@ -91,7 +92,8 @@ pub(crate) fn host_prefix(address: IpAddr) -> u8 {
 
 /// The part of a link's state that is in its link message, without its bridge.
 pub(crate) fn link_state(link: &Link) -> LinkState {
-    let (up, mac) = (link.flags & link::UP != 0, link.mac[..].try_into().ok());
+    let up = link.flags & link::UP != 0;
+    let mac = link.mac[..].try_into().ok();
     LinkState { index: link.index, up, mac, mtu: link.mtu, ..LinkState::default() }
 }
 

@@ -52,7 +52,8 @@ impl Subscription {
 
     /// Reads all queued notifications. `each` also gets whether any were lost so far.
     pub(crate) fn drain(&self, mut each: impl FnMut(&Message<'_>, Delivery)) -> Delivery {
-        let (mut buffer, mut delivery) = ([0; 16 << 10], Delivery::Complete);
+        let mut buffer = [0; 16 << 10];
+        let mut delivery = Delivery::Complete;
         loop {
             match recv(&self.0, &mut buffer[..], RecvFlags::TRUNC) {
                 Ok((read, whole)) if read == whole => {

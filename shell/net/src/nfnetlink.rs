@@ -338,7 +338,8 @@ impl Socket {
         }
         send(&self.fd, &messages.bytes, SendFlags::empty()).map_err(NetfilterError::Socket)?;
         let mut buffer = vec![0; ANSWER];
-        let (mut refused, mut done) = (None, false);
+        let mut refused = None;
+        let mut done = false;
         while self.receive(&mut buffer, &mut refused, &mut each)? {
             done = true;
         }

@@ -60,7 +60,8 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub async fn ethernet_links(&self) -> Result<Vec<EthernetLink>, NetError> {
-        let (links, addresses) = (self.all_links().await?, self.all_addresses().await?);
+        let links = self.all_links().await?;
+        let addresses = self.all_addresses().await?;
         let ethernet = |link: Link| {
             let assigned = addresses.iter().filter(|it| it.link == link.index);
             let addresses = assigned.map(|it| (it.address, it.prefix)).collect();

@@ -96,7 +96,8 @@ impl Network {
         instance: &str,
         plan: &RoutePlan,
     ) -> Result<RoutesChanged, NetError> {
-        let (metric, wanted) = (metric(instance), &plan.routes);
+        let metric = metric(instance);
+        let wanted = &plan.routes;
         let links = Links {
             tunnel: self.set_tunnel(instance, plan).await?,
             wireguard: self.set_wireguard(instance, plan).await?,
@@ -125,7 +126,8 @@ impl Network {
         instance: &str,
         plan: &RoutePlan,
     ) -> Result<Vec<PodRoute>, NetError> {
-        let (tunnel, wireguard) = (tunnel::link_name(instance), wireguard::link_name(instance));
+        let tunnel = tunnel::link_name(instance);
+        let wireguard = wireguard::link_name(instance);
         let links = Links {
             tunnel: self.find(&tunnel).await?.map(|link| link.index),
             wireguard: self.find(&wireguard).await?.map(|link| link.index),
@@ -230,7 +232,8 @@ impl Network {
     /// # Errors
     /// [`NetError`]; some may have been changed.
     pub async fn close_pod_routes(&self, instance: &str, cluster: &[Cidr]) -> Result<(), NetError> {
-        let (metric, links) = (metric(instance), Links { tunnel: None, wireguard: None });
+        let metric = metric(instance);
+        let links = Links { tunnel: None, wireguard: None };
         for pods in cluster {
             let route = PodRoute { pods: *pods, way: Way::Unreachable };
             self.put_route(&route, metric, links).await?;
@@ -315,7 +318,8 @@ struct Links {
 }
 
 fn kernel_route(route: &PodRoute, metric: u32, links: Links) -> Route {
-    let (network, prefix) = (route.pods.network(), route.pods.prefix());
+    let network = route.pods.network();
+    let prefix = route.pods.prefix();
     let base = Route { protocol: PROTOCOL, priority: Some(metric), ..Route::to(network, prefix) };
     let scope = if network.is_ipv4() { SCOPE_LINK } else { 0 };
     match route.way {

@@ -196,7 +196,8 @@ impl Address {
         let (header, rest) = bytes.split_first_chunk::<8>()?;
         let get = |kind| attribute(rest, kind).and_then(read_ip);
         let local = get(ifa::LOCAL).or_else(|| get(ifa::ADDRESS))?;
-        let (link, address) = (read_u32(&header[4..]), get(ifa::ADDRESS).unwrap_or(local));
+        let link = read_u32(&header[4..]);
+        let address = get(ifa::ADDRESS).unwrap_or(local);
         Some(Self {
             link,
             local,
@@ -433,7 +434,8 @@ impl Rtnetlink {
         index: u32,
         fill: impl FnOnce(&mut Messages),
     ) -> Result<Option<Link>, Errno> {
-        let (mut found, header) = (None, link_header(0, index, 0, 0));
+        let mut found = None;
+        let header = link_header(0, index, 0, 0);
         match self.exchange((rtm::GET_LINK, 0), &header, fill, |it| found = Link::parse(it)) {
             Err(Errno::NODEV) => Ok(None),
             result => result.map(|()| found),
@@ -569,7 +571,8 @@ impl Rtnetlink {
 
     /// The route that the kernel chooses for an address, if it is reachable.
     pub fn route_to(&mut self, address: IpAddr) -> Option<Route> {
-        let (mut found, mut header) = (None, [0; 12]);
+        let mut found = None;
+        let mut header = [0; 12];
         header[0] = family_number(Family::of(address));
         header[1] = crate::links::host_prefix(address);
         let fill = |out: &mut Messages| out.put(rta::DESTINATION, &octets(address));

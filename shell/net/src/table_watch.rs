@@ -74,8 +74,15 @@ impl TableWatch {
             resync_at: Instant::now() + host.resync_period(),
             backoff: Backoff::new(),
         });
-        let (name, subscription) = (name.to_owned(), Subscription::nftables()?);
-        Ok(Self(Arc::new(Watch { name, kind, own_port, subscription, host, state })))
+        let subscription = Subscription::nftables()?;
+        Ok(Self(Arc::new(Watch {
+            name: name.to_owned(),
+            kind,
+            own_port,
+            subscription,
+            host,
+            state,
+        })))
     }
 
     /// Waits until the table is no longer as its owner wrote it. The owner then has to replace or

@@ -42,7 +42,8 @@ pub fn sign_segments(socket: impl AsFd, peer: SocketAddr, password: &[u8]) -> io
     }
     option.length = password.len() as u16;
     option.password[..password.len()].copy_from_slice(password);
-    let (fd, length) = (socket.as_fd().as_raw_fd(), size_of::<Md5Signature>());
+    let fd = socket.as_fd().as_raw_fd();
+    let length = size_of::<Md5Signature>();
     // SAFETY: the option is a whole tcp_md5sig, and the length passed is its size.
     let set = unsafe {
         let option = (&raw const option).cast();

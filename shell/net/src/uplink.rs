@@ -64,7 +64,8 @@ impl Uplink {
         (address, prefix): (Ipv4Addr, u8),
         gateway: Ipv4Addr,
     ) -> Result<Self, NetError> {
-        let (node, runtime) = (open_namespace(node.path())?, tokio::runtime::Handle::current());
+        let node = open_namespace(node.path())?;
+        let runtime = tokio::runtime::Handle::current();
         let seat = Seat { address: address.into(), prefix, gateway: gateway.into() };
         let create = || {
             let _entered = runtime.enter();
@@ -87,7 +88,8 @@ impl Uplink {
             socket.set_nonblocking(true)?;
             Ok(socket)
         };
-        let (listener, datagrams) = (bound(Type::STREAM)?, bound(Type::DGRAM)?);
+        let listener = bound(Type::STREAM)?;
+        let datagrams = bound(Type::DGRAM)?;
         listener.listen(BACKLOG)?;
         let syns = packet_socket(link, &syn_filter())?;
         [&syns, &datagrams].into_iter().try_for_each(|it| it.set_recv_buffer_size(BUFFER))?;

@@ -101,7 +101,8 @@ impl Device {
         request.begin_with(self.family, F_ACK | F_DUMP, &[GET_DEVICE, 1, 0, 0]);
         request.text(device::NAME, &self.link);
         request.end();
-        let (mut own, mut peers) = (None, Handshakes::new());
+        let mut own = None;
+        let mut peers = Handshakes::new();
         let key = |value: &[u8]| value.try_into().ok().map(PublicKey);
         self.socket.exchange(&request, |answer| {
             for (kind, value) in attributes(answer) {

@@ -15,7 +15,8 @@ async fn packets_with_a_ttl_below_255_are_dropped() {
     for ip in ["127.0.0.1", "::1"] {
         let address = free(ip);
         let socket = NearSocket::bind(address, "lo").unwrap();
-        let (near, far) = (NearSocket::bind(free(ip), "lo").unwrap(), UdpSocket::bind((ip, 0)));
+        let near = NearSocket::bind(free(ip), "lo").unwrap();
+        let far = UdpSocket::bind((ip, 0));
         // Sent first, with the default TTL.
         far.unwrap().send_to(b"far", address).unwrap();
         near.send(b"near", address).unwrap();

@@ -125,7 +125,8 @@ fn tunnel_carries_large_ipv4_and_ipv6_packets_over_a_small_mtu() {
         let [a, b] = [(); 2].map(|()| namespaces::Namespace::new());
         let pair = format!("link add eth0 type veth peer name eth0 netns {}", b.path.display());
         a.run(move || ip(&pair));
-        let (one, two) = (tunnel_end(&a, 1, wire), tunnel_end(&b, 2, wire));
+        let one = tunnel_end(&a, 1, wire);
+        let two = tunnel_end(&b, 2, wire);
         for (from, to) in [("10.42.1.2", "10.42.2.2:80"), ("fd42:1::2", "[fd42:2::2]:80")] {
             let to: SocketAddr = to.parse().unwrap();
             let listener = two.run(move || TcpListener::bind(to)).unwrap();

@@ -55,7 +55,9 @@ fn on_runtime<F: Future<Output = ()>>(job: impl FnOnce() -> F) {
 
 #[test]
 fn node_and_pods_reach_each_other_without_nat() {
-    let (node, one, two) = (Namespace::new(), Namespace::new(), Namespace::new());
+    let node = Namespace::new();
+    let one = Namespace::new();
+    let two = Namespace::new();
     let paths = [one.path.clone(), two.path.clone()];
     node.run(move || {
         ip("link set lo up");

@@ -99,7 +99,8 @@ fn say(what: &str, address: &str) -> String {
 
 /// The frames captured since the last call.
 fn overheard(mut wire: &Socket) -> Vec<Vec<u8>> {
-    let (mut frames, mut frame) = (Vec::new(), [0; 4096]);
+    let mut frames = Vec::new();
+    let mut frame = [0; 4096];
     loop {
         match wire.read(&mut frame) {
             Ok(length) => frames.push(frame[..length].to_vec()),

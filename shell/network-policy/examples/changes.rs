@@ -52,7 +52,8 @@ fn filled(share: usize) -> Policies {
         policies.set_pod(&format!("pod-{pod}"), Some(local));
     }
     for n in 0..POLICIES {
-        let (namespace, n) = (n % NAMESPACES, n / NAMESPACES);
+        let namespace = n % NAMESPACES;
+        let n = n / NAMESPACES;
         let object = policy(namespace, n, 8000 + n);
         let known: NetworkPolicy = knarr_json_core::from_value(object.clone()).expect("a policy");
         let peer = known.pod_peers().next().expect("it has one").id.clone();

@@ -56,8 +56,8 @@ impl DropLog {
     /// # Errors
     /// The sets cannot be read.
     pub fn read(&self) -> Result<Option<Vec<Dropped>>, NetfilterError> {
-        let (mut table, now) =
-            (Table::open(&self.instance, TableKind::Policies)?, SystemTime::now());
+        let mut table = Table::open(&self.instance, TableKind::Policies)?;
+        let now = SystemTime::now();
         let mut all = Vec::new();
         for direction in [Direction::Egress, Direction::Ingress] {
             for family in Family::ALL {

@@ -188,8 +188,12 @@ impl Complaints {
             };
             let regarding = json!({"apiVersion": resource.api_version, "kind": kind,
                 "namespace": policy.namespace, "name": policy.name});
-            let (kind, reason) = (EventKind::Warning, "NetworkPolicyTooLarge".into());
-            let event = Event { kind, reason, message: why.to_string(), regarding };
+            let event = Event {
+                kind: EventKind::Warning,
+                reason: "NetworkPolicyTooLarge".into(),
+                message: why.to_string(),
+                regarding,
+            };
             self.recorder.record(&self.client, self.source.clone(), event);
         }
         self.told = now;
@@ -319,7 +323,8 @@ mod tests {
     fn start(enforcer: &mut Enforcer, address: &str) -> oneshot::Receiver<()> {
         let pod = json!({"metadata": {"namespace": "a", "name": "p", "uid": address}});
         let pod = Arc::new(Pod::decode(pod.to_string().as_bytes()).unwrap());
-        let ((ready, is_ready), addresses) = (oneshot::channel(), vec![address.parse().unwrap()]);
+        let (ready, is_ready) = oneshot::channel();
+        let addresses = vec![address.parse().unwrap()];
         enforcer.handle(SandboxEvent::Started(NewPod { pod, addresses, ready }));
         is_ready
     }

@@ -259,7 +259,8 @@ impl Identity {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => error.to_string(),
         };
-        let (path, name) = (path.display(), &self.name);
+        let path = path.display();
+        let name = &self.name;
         Err(Error::File(format!(
             "failed to read {path}: {cause}; restore it, or delete it and the Node {name}"
         )))
@@ -357,7 +358,8 @@ mod tests {
     fn node_key_is_replaced_if_blank_but_not_if_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let node = identity("a", dir.path(), &Authority::load_or_create(dir.path()).unwrap());
-        let (first, path) = (node.node_key().unwrap(), file(dir.path(), "name.key"));
+        let first = node.node_key().unwrap();
+        let path = file(dir.path(), "name.key");
         assert_eq!(node.node_key().unwrap(), first);
         fs::write(&path, "damaged").unwrap();
         assert!(matches!(node.node_key(), Err(Error::File(_))));

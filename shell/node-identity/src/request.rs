@@ -51,8 +51,8 @@ pub(crate) async fn serving_certificate(
     name: &str,
     addresses: &[IpAddr],
 ) -> Result<Signed, RequestError> {
-    let (dns, addresses) = (vec![name.to_owned()], addresses.to_vec());
-    let identity = Identity { dns, addresses, ..node_identity(name) };
+    let dns = vec![name.to_owned()];
+    let identity = Identity { dns, addresses: addresses.to_vec(), ..node_identity(name) };
     let key = knarr_pki::new_key().map_err(RequestError::Pki)?;
     request(client, &identity, key, SERVING, MANUAL_APPROVAL).await
 }

@@ -96,8 +96,8 @@ impl Credentials {
                 warn!(%error, "failed to {operation}; the previous one stays in use; will retry");
             }
         };
-        let (renew_client, renew_serving) =
-            (|| self.renew_client(), || self.renew_serving(&addresses));
+        let renew_client = || self.renew_client();
+        let renew_serving = || self.renew_serving(&addresses);
         let reload_serving = || ready(self.reload_serving());
         tokio::join!(
             repeat(CHECK_INTERVAL, renew_client, report("renew the client certificate")),
@@ -321,12 +321,14 @@ mod tests {
     #[tokio::test]
     async fn tls_files_are_reloaded_if_they_are_valid_and_their_gates_are_enabled() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, both) = (dir.path(), |it: &Signed| [0, 1].map(|_| it.certificate.clone()));
+        let dir = dir.path();
+        let both = |it: &Signed| [0, 1].map(|_| it.certificate.clone());
         let first = write_files(dir);
         let disabled = Features::default()
             .with(Feature::ReloadKubeletServerCertificateFile, false)
             .with(Feature::ReloadKubeletClientCaFile, false);
-        let (enabled, disabled) = (load(dir, Features::default()).await, load(dir, disabled).await);
+        let enabled = load(dir, Features::default()).await;
+        let disabled = load(dir, disabled).await;
         let second = write_files(dir);
         assert_eq!(reload(&enabled), (both(&second), [true; 2]));
         assert_eq!(reload(&disabled), (both(&first), [true; 2]));

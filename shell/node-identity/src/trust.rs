@@ -41,7 +41,8 @@ pub fn is_own_cluster(hash: &str, bundle: &str, state: &Path) -> bool {
 /// The certificates of a published bundle, if each is trusted already or part of a rotation. A
 /// node's CAs also authenticate the clients of its kubelet, so the ConfigMap alone is no proof.
 fn verified(bundle: &str, trusted: &str, former: &str) -> Result<String, Error> {
-    let (known, mut accepted) = (hashes(trusted), String::new());
+    let known = hashes(trusted);
+    let mut accepted = String::new();
     for block in pem::blocks(bundle).iter().filter(|block| block.label == pem::CERTIFICATE) {
         let ca = pem::encode(block.label, &block.der);
         let hash = knarr_pki::ca_hash(&ca)?;
@@ -135,7 +136,8 @@ mod tests {
     fn node_trusts_only_cas_from_a_verified_rotation() {
         let [dir, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
         let ca = |dir: &Path| Authority::load_or_create(dir).expect("a CA").bundle();
-        let (old, foreign) = (ca(dir.path()), ca(other.path()));
+        let old = ca(dir.path());
+        let foreign = ca(other.path());
         rotation::prepare(&[dir.path()]).expect("prepared");
         let new = rotation::next(dir.path()).expect("a new CA").certificate;
         let both = format!("{old}{new}");

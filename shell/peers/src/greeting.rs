@@ -111,14 +111,17 @@ impl Greeting {
         let mut protocol = [0; 8];
         stream.read_exact(&mut protocol).await?;
         if protocol != *PROTOCOL {
-            let (theirs, ours) = (protocol.escape_ascii(), PROTOCOL.escape_ascii());
+            let theirs = protocol.escape_ascii();
+            let ours = PROTOCOL.escape_ascii();
             return Err(io::Error::other(format!(
                 "peer protocol mismatch: got {theirs}, expected {ours}"
             )));
         }
-        let (cluster, member) = (stream.read_u64_le().await?, stream.read_u64_le().await?);
+        let cluster = stream.read_u64_le().await?;
+        let member = stream.read_u64_le().await?;
         let to = stream.read_u64_le().await?;
-        let (oldest, newest) = (stream.read_u32_le().await?, stream.read_u32_le().await?);
+        let oldest = stream.read_u32_le().await?;
+        let newest = stream.read_u32_le().await?;
         let urls = read_text(stream).await?.lines().map(str::to_owned).collect();
         let caller = Caller { versions: Versions { oldest, newest }, urls };
         Ok(Self { from: LocalMember { cluster, member }, to, caller })
@@ -128,9 +131,11 @@ impl Greeting {
 impl Introduced {
     async fn read_from(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<Self> {
         read_reply(stream).await?;
-        let (cluster, member) = (stream.read_u64_le().await?, stream.read_u64_le().await?);
+        let cluster = stream.read_u64_le().await?;
+        let member = stream.read_u64_le().await?;
         let has_begun = stream.read_u8().await? != 0;
-        let (answers, mut others) = (stream.read_u64_le().await?, Vec::new());
+        let answers = stream.read_u64_le().await?;
+        let mut others = Vec::new();
         for _ in 0..stream.read_u32_le().await? {
             others.push((stream.read_u64_le().await?, read_text(stream).await?));
         }
@@ -184,7 +189,8 @@ impl Newcomer {
             _ => return Err(io::Error::other("invalid role for a joining member")),
         };
         let member = Member { role, priority: stream.read_u8().await? };
-        let (name, site) = (read_text(stream).await?, read_text(stream).await?);
+        let name = read_text(stream).await?;
+        let site = read_text(stream).await?;
         Ok(Self { own, caller, member, name, site })
     }
 }

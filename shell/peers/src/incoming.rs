@@ -54,7 +54,8 @@ pub async fn serve(peers: Arc<Peers>, inbox: impl Inbox, listener: TcpListener, 
     loop {
         match listener.accept().await {
             Ok((stream, address)) => {
-                let (peers, inbox) = (peers.clone(), inbox.clone());
+                let peers = peers.clone();
+                let inbox = inbox.clone();
                 connections.spawn(async move {
                     if let Err(error) = connection(&peers, &inbox, stream, is_secure).await {
                         tracing::info!(%address, %error, "peer connection closed");
@@ -190,7 +191,8 @@ async fn introduce(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<()> {
     let urls: Option<Vec<Address>> = caller.urls.iter().map(|url| url.parse().ok()).collect();
-    let (urls, all) = (urls.map(|urls| lines(&urls)), peers.all());
+    let urls = urls.map(|urls| lines(&urls));
+    let all = peers.all();
     let Some((member, _)) = all.iter().find(|(_, known)| Some(known) == urls.as_ref()) else {
         return Reply::Stranger.write_to(stream).await;
     };

@@ -209,9 +209,17 @@ struct AcceptedCaller {
 impl Peers {
     /// A transport without peers.
     pub fn new(own: LocalMember, caller: Caller, tls: Arc<dyn Tls>) -> Arc<Self> {
-        let (known, joining, met) = (Mutex::default(), Mutex::default(), Notify::new());
         let versions = watch::Sender::new(BTreeMap::from([(own.member, caller.versions)]));
-        Arc::new(Self { own, caller, tls, known, hints: Hints::default(), versions, joining, met })
+        Arc::new(Self {
+            own,
+            caller,
+            tls,
+            known: Mutex::default(),
+            hints: Hints::default(),
+            versions,
+            joining: Mutex::default(),
+            met: Notify::new(),
+        })
     }
 
     /// The supported versions of all connected members, including this one.
@@ -289,7 +297,8 @@ impl Peers {
     /// Asks `other`, which may belong to a newer epoch, whether the cluster has continued without
     /// this member. `name` and `site` describe this member.
     pub async fn is_superseded_by(&self, other: &Address, name: String, site: String) -> bool {
-        let (own, caller) = (self.own, self.caller.clone());
+        let own = self.own;
+        let caller = self.caller.clone();
         // The role does not matter: the group knows it if this is already a member.
         let member = Member { role: Role::Learner, priority: 0 };
         let newcomer = Newcomer { own, caller, member, name, site };

@@ -229,8 +229,12 @@ fn introduction(address: &Address, reply: Introduced) -> Introduction {
     let mut others: BTreeMap<MemberId, Vec<String>> = others.collect();
     others.insert(reply.answers, vec![address.to_string()]);
     others.remove(&reply.own.member);
-    let (own, has_begun) = (reply.own, reply.has_begun);
-    Introduction { own, has_begun, others, admitted: Admitted::default() }
+    Introduction {
+        own: reply.own,
+        has_begun: reply.has_begun,
+        others,
+        admitted: Admitted::default(),
+    }
 }
 
 /// Addresses as sorted lines.

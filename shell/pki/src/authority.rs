@@ -206,7 +206,8 @@ impl Authority {
         identity: &Identity,
         usage: Usage,
     ) -> Result<Signed, PkiError> {
-        let (crt, key) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
+        let crt = dir.join(format!("{name}.crt"));
+        let key = dir.join(format!("{name}.key"));
         if let (Ok(certificate), Ok(key)) = (read(&crt), read(&key))
             && is_reusable(&certificate, &key, identity)
             && crate::is_signed_by(&certificate, &self.certificate)
@@ -417,7 +418,8 @@ mod tests {
         let certificate =
             authority.signer.sign(&request, Usage::Server, LEAF_LIFE).expect("signed");
         let node = Signed { certificate, key };
-        let (ca, for_nodes) = (authority.certificate(), authority.for_nodes());
+        let ca = authority.certificate();
+        let for_nodes = authority.for_nodes();
         for trust in [Trust::Authority(&for_nodes), Trust::Nodes(ca)] {
             assert!(takes(trust, &node, name));
             assert!(!takes(trust, &node, "node-2"));

@@ -37,7 +37,8 @@ pub(crate) fn unusable(path: &Path, problem: &str, remedy: &str) -> PkiError {
 /// The CA's certificate and key, PEM; both are made at the first start.
 pub(crate) fn ca(dir: &Path) -> Result<(String, String), PkiError> {
     crate::rotation::complete_switch(dir)?;
-    let (crt_path, key_path) = (dir.join("ca.crt"), dir.join("ca.key"));
+    let crt_path = dir.join("ca.crt");
+    let key_path = dir.join("ca.key");
     // `sa.key` is written last. Without it, a lone certificate is from an interrupted first start.
     let was_used = dir.join("sa.key").exists();
     let (certificate, key) = match (read_if_present(&crt_path)?, read_if_present(&key_path)?) {

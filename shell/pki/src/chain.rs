@@ -40,7 +40,8 @@ pub fn is_signed_by(leaf: &str, bundle: &str) -> bool {
         let all = crate::tls::certificates(pem).unwrap_or_default();
         all.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
     };
-    let (leaves, algorithms) = (parse(leaf), crate::verifier::ALGORITHMS.all);
+    let leaves = parse(leaf);
+    let algorithms = crate::verifier::ALGORITHMS.all;
     let Some(leaf) = leaves.first() else { return false };
     parse(bundle).iter().any(|issuer| leaf.check_signed_by(issuer, algorithms).is_ok())
 }

@@ -104,8 +104,10 @@ mod tests {
 
     #[test]
     fn only_the_ca_pinned_by_the_token_is_trusted() {
-        let (here, there) = (tempfile::tempdir(), tempfile::tempdir());
-        let (here, there) = (here.expect("a folder"), there.expect("a folder"));
+        let here = tempfile::tempdir();
+        let there = tempfile::tempdir();
+        let here = here.expect("a folder");
+        let there = there.expect("a folder");
         let ours = Authority::load_or_create(here.path()).expect("a CA");
         let theirs = Authority::load_or_create(there.path()).expect("a CA");
         let hash = ca_hash(ours.certificate()).expect("a certificate");

@@ -116,7 +116,8 @@ pub fn next(dir: &Path) -> Result<Signed, PkiError> {
 /// # Errors
 /// As [`next`].
 pub fn probe(dir: &Path) -> Result<Signed, PkiError> {
-    let (ca, key) = (next(dir)?, KeyPair::generate()?);
+    let ca = next(dir)?;
+    let key = KeyPair::generate()?;
     let issuer = Issuer::from_ca_cert_pem(&ca.certificate, KeyPair::from_pem(&ca.key)?)?;
     let identity = Identity { name: "knarr:ca-rotation".to_owned(), ..Identity::default() };
     let certificate = leaf_params(&identity, Usage::Client, LEAF_LIFE)?.signed_by(&key, &issuer)?;
@@ -125,7 +126,8 @@ pub fn probe(dir: &Path) -> Result<Signed, PkiError> {
 
 /// A new CA, linked to that of a directory.
 fn successor(dir: &Path) -> Result<Signed, PkiError> {
-    let (old, key) = (read(&dir.join("ca.crt"))?, KeyPair::generate()?);
+    let old = read(&dir.join("ca.crt"))?;
+    let key = KeyPair::generate()?;
     let issuer = Issuer::from_ca_cert_pem(&old, KeyPair::from_pem(&read(&dir.join("ca.key"))?)?)?;
     let identity = Identity { name: ENDORSED.to_owned(), ..Identity::default() };
     let endorsement = leaf_params(&identity, Usage::Client, LEAF_LIFE)?.signed_by(&key, &issuer)?;
@@ -203,7 +205,8 @@ pub(crate) fn complete_switch(dir: &Path) -> Result<(), PkiError> {
     if phase(dir) != Phase::Switched || !dir.join(NEXT).exists() {
         return Ok(());
     }
-    let (ca, own) = (next(dir)?, ca_hash(&read(&dir.join("ca.crt"))?)?);
+    let ca = next(dir)?;
+    let own = ca_hash(&read(&dir.join("ca.crt"))?)?;
     if own != ca_hash(&ca.certificate)? && own != ca_hash(&read(&dir.join(PREVIOUS))?)? {
         let remedy = "move it away until `knarr certificate rotate-ca finish` has run here";
         return Err(unusable(&dir.join(NEXT), "is from a later rotation", remedy));
@@ -246,7 +249,8 @@ pub enum CatchUp {
 /// Those of the file system, or a damaged CA.
 pub fn catch_up(dir: &Path, published: &str) -> Result<CatchUp, PkiError> {
     let [new] = &split_certificates(published)[..] else { return Ok(CatchUp::NotBehind) };
-    let (phase, own) = (phase(dir), read(&dir.join("ca.crt"))?);
+    let phase = phase(dir);
+    let own = read(&dir.join("ca.crt"))?;
     let old = if phase == Phase::Switched { read(&dir.join(PREVIOUS))? } else { own.clone() };
     if !succeeds(new, &old) {
         // After `switch`, the cluster may even have finished the next rotation.
@@ -268,12 +272,14 @@ mod tests {
 
     #[test]
     fn each_rotation_step_changes_signer_or_trust_and_survives_a_crash() {
-        let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let other = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let load = || Authority::load_or_create(dir).unwrap();
         let identity = Identity { name: "a".to_owned(), ..Identity::default() };
         let leaf = || load().issue_to(dir, "a", &identity, Usage::Client).unwrap().certificate;
-        let (old, old_leaf) = (load().certificate().to_owned(), leaf());
+        let old = load().certificate().to_owned();
+        let old_leaf = leaf();
         let imported = Authority::load_or_create(other.path()).unwrap().certificate().to_owned();
         write_public(&dir.join(CLIENTS), imported.as_bytes()).unwrap();
 
@@ -304,7 +310,8 @@ mod tests {
 
     #[test]
     fn new_ca_is_linked_only_to_its_predecessor() {
-        let ((dir, old), (_other, other)) = (cluster(), cluster());
+        let (dir, old) = cluster();
+        let (_other, other) = cluster();
         let new = successor(dir.path()).unwrap().certificate;
         assert!(succeeds(&new, old.certificate()) && precedes(old.certificate(), &new));
         assert!(!succeeds(&new, other.certificate()) && !precedes(other.certificate(), &new));
@@ -329,7 +336,8 @@ mod tests {
 
     #[test]
     fn prepared_ca_is_never_replaced_by_another() {
-        let ((child, _), (own, _)) = (cluster(), cluster());
+        let (child, _) = cluster();
+        let (own, _) = cluster();
         prepare(&[own.path()]).unwrap();
         let new = next(own.path()).unwrap();
         prepare(&[child.path(), own.path()]).unwrap();
@@ -343,7 +351,8 @@ mod tests {
         prepare(&[dir]).unwrap();
         switch(dir).unwrap();
         complete_switch(dir).unwrap();
-        let (key, later) = (read(&dir.join("ca.key")).unwrap(), successor(dir).unwrap());
+        let key = read(&dir.join("ca.key")).unwrap();
+        let later = successor(dir).unwrap();
         write_private(&dir.join(NEXT), (later.certificate + &later.key).as_bytes()).unwrap();
         assert!(finish(dir).unwrap_err().to_string().contains("later rotation"));
         assert_eq!(read(&dir.join("ca.key")).unwrap(), key);
@@ -362,7 +371,8 @@ mod tests {
         }
         prepare(&[switched, prepared, done]).unwrap();
         [switched, done].into_iter().for_each(|dir| switch(dir).unwrap());
-        let (both, foreign) = (bundle(switched), tempfile::tempdir().unwrap());
+        let both = bundle(switched);
+        let foreign = tempfile::tempdir().unwrap();
         finish(done).unwrap();
         let new = bundle(done);
         for dir in [done, switched, prepared, idle] {

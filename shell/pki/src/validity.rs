@@ -23,7 +23,8 @@ impl Validity {
     /// The validity of a certificate in DER.
     pub fn of_der(certificate: &[u8]) -> Option<Self> {
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-        let (start, end) = (parsed.validity().not_before, parsed.validity().not_after);
+        let start = parsed.validity().not_before;
+        let end = parsed.validity().not_after;
         Some(Self { not_before: start.timestamp(), not_after: end.timestamp() })
     }
 }
@@ -42,7 +43,8 @@ pub fn ends_at(certificate: &str) -> Option<i64> {
 /// Whether a certificate (PEM) is valid now and has a third of a leaf's life left. One that was
 /// issued while the clock was ahead is not fresh.
 pub fn is_fresh(certificate: &str) -> bool {
-    let (now, reserve) = (now(), LEAF_LIFE.as_secs().cast_signed() / 3);
+    let now = now();
+    let reserve = LEAF_LIFE.as_secs().cast_signed() / 3;
     Validity::of(certificate)
         .is_some_and(|own| own.not_before <= now && own.not_after - now > reserve)
 }

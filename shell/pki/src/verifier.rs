@@ -80,7 +80,8 @@ impl Roots {
 
     /// The same keys, renamed to the subject of the first certificate in `other`.
     pub(crate) fn renamed(mut self, other: &Self) -> Self {
-        let (parsed, anchor) = (&other.parsed[0], &other.webpki.roots[0]);
+        let parsed = &other.parsed[0];
+        let anchor = &other.webpki.roots[0];
         self.parsed.iter_mut().for_each(|root| root.subject.clone_from(&parsed.subject));
         self.webpki.roots.iter_mut().for_each(|root| root.subject = anchor.subject.clone());
         self
@@ -131,7 +132,8 @@ impl Roots {
         }
         let leaf = ParsedCertificate::try_from(leaf)?;
         if path.needs_webpki() {
-            let (roots, all) = (&self.webpki, ALGORITHMS.all);
+            let roots = &self.webpki;
+            let all = ALGORITHMS.all;
             verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, all)?;
         }
         Ok(leaf)
@@ -253,7 +255,8 @@ pub fn any_client_verifier() -> Arc<dyn ClientCertVerifier> {
 
 impl ClientVerifier {
     pub(crate) fn new(roots: Roots, auth: ClientAuth) -> Result<Self, PkiError> {
-        let (store, provider) = (roots.webpki.clone().into(), default_provider().into());
+        let store = roots.webpki.clone().into();
+        let provider = default_provider().into();
         let webpki = WebPkiClientVerifier::builder_with_provider(store, provider).build();
         Ok(Self::Roots { roots, webpki: webpki.map_err(material)?, auth })
     }

@@ -117,8 +117,8 @@ fn check_certificate(input: &[u8]) -> bool {
     assert_eq!((ours.emails.len(), ours.is_ca), (read.emails, theirs.is_ca()));
     assert_eq!(Some(ours.key), PublicKey::from_der(theirs.public_key().raw));
     let validity = [theirs.validity().not_before, theirs.validity().not_after].map(|time| {
-        let ((year, month, day), (hour, minute, second)) =
-            (time.to_datetime().to_calendar_date(), time.to_datetime().to_hms());
+        let (year, month, day) = time.to_datetime().to_calendar_date();
+        let (hour, minute, second) = time.to_datetime().to_hms();
         format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z", month as u8)
     });
     assert_eq!([ours.not_before, ours.not_after], validity);
@@ -179,7 +179,8 @@ fn check_issued(der: &[u8], mut approved: Request, verified: Option<Signed<'_>>)
 }
 
 fn fuzz_requests(seeds: u64) {
-    let (key, signer) = (key(), signer());
+    let key = key();
+    let signer = signer();
     let info = |params: CertificateParams| {
         elements(params.serialize_request(&key).unwrap().der())[0].to_vec()
     };

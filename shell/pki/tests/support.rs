@@ -59,8 +59,8 @@ impl Issued {
     }
 
     pub fn issue(&self, params: CertificateParams) -> Self {
-        let (key, issuer) =
-            (KeyPair::generate().unwrap(), Issuer::from_params(&self.params, &self.key));
+        let key = KeyPair::generate().unwrap();
+        let issuer = Issuer::from_params(&self.params, &self.key);
         Self { der: params.signed_by(&key, &issuer).unwrap().der().to_vec(), key, params }
     }
 
@@ -96,7 +96,8 @@ fn to_v1(der: &[u8], issuer: &KeyPair) -> Vec<u8> {
 
 /// The elements of a DER SEQUENCE, with their headers.
 pub fn elements(sequence: &[u8]) -> Vec<&[u8]> {
-    let (mut rest, mut all) = (Any::from_der(sequence).unwrap().1.data, Vec::new());
+    let mut rest = Any::from_der(sequence).unwrap().1.data;
+    let mut all = Vec::new();
     while !rest.is_empty() {
         let after = Any::from_der(rest).unwrap().0;
         all.push(&rest[..rest.len() - after.len()]);

@@ -81,7 +81,8 @@ fn v1_server_certificate_works_only_without_verification() {
 
 #[test]
 fn self_signed_certificate_from_openssl_is_its_own_ca() {
-    let (own, roots) = (openssl(OPENSSL_SELF_SIGNED), OPENSSL_SELF_SIGNED);
+    let own = openssl(OPENSSL_SELF_SIGNED);
+    let roots = OPENSSL_SELF_SIGNED;
     for trust in [Trust::Authority(roots), Trust::Bundle(roots), Trust::SystemAnd(roots)] {
         as_server(trust, &own, "localhost").unwrap();
         as_server(trust, &own, "127.0.0.1").unwrap();
@@ -127,11 +128,13 @@ fn leaves(issuer: &Issued) -> [Issued; 3] {
 fn directly_trusted_leaf_is_still_validated() {
     for (fault, reason) in FAULTS {
         let own = Issued::self_signed(with(ca("own"), fault));
-        let (roots, signed) = (own.pem(), own.signed(&[]));
+        let roots = own.pem();
+        let signed = own.signed(&[]);
         assert_refused(as_server(Trust::Authority(&roots), &signed, "localhost"), reason);
         assert_refused(as_client(&roots, &signed), reason);
     }
-    let (own, twin) = (Issued::self_signed(ca("own")), Issued::self_signed(ca("own")));
+    let own = Issued::self_signed(ca("own"));
+    let twin = Issued::self_signed(ca("own"));
     let twin = twin.signed(&[]);
     assert_refused(as_server(Trust::Authority(&own.pem()), &twin, "localhost"), "BadSignature");
 }
@@ -167,7 +170,8 @@ fn critical_policy_constraint_is_ignored_only_on_a_root() {
 
 #[test]
 fn v1_leaf_needs_a_valid_period_and_the_root_signature() {
-    let (root, twin) = (Issued::self_signed(ca("root")), Issued::self_signed(ca("root")));
+    let root = Issued::self_signed(ca("root"));
+    let twin = Issued::self_signed(ca("root"));
     for (fault, reason) in &FAULTS[..2] {
         let leaf = root.issue_v1(with(leaf(), fault));
         assert_refused(as_client(&root.pem(), &leaf.signed(&[])), reason);
@@ -227,7 +231,8 @@ fn path_length_and_name_constraints_are_enforced() {
 
 #[test]
 fn certificate_path_search_is_bounded() {
-    let (root, looping) = (Issued::self_signed(ca("root")), Issued::self_signed(ca("loop")));
+    let root = Issued::self_signed(ca("root"));
+    let looping = Issued::self_signed(ca("loop"));
     let params = || ca("loop");
     // Each of these is signed by the key of all the others.
     let copies: Vec<Issued> = (0..16)
@@ -273,7 +278,8 @@ fn present(
 #[test]
 fn v1_certificate_requires_its_private_key() {
     let root = Issued::self_signed(ca("root"));
-    let (v1, other_key) = (root.issue_v1(leaf()), root.key.serialize_pem());
+    let v1 = root.issue_v1(leaf());
+    let other_key = root.key.serialize_pem();
     let rsa = CertificateDer::from_pem_slice(OPENSSL_V1.as_bytes()).unwrap();
     for version in [&TLS12, &TLS13] {
         present(&root, unchecked(&v1.der, &v1.key.serialize_pem()), version).unwrap();

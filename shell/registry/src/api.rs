@@ -78,7 +78,8 @@ impl Api {
         headers: &HeaderMap,
         body: impl Read,
     ) -> Result<Reply, Error> {
-        let (Self { storage, uploads }, content_range) = (self, header(headers, CONTENT_RANGE));
+        let Self { storage, uploads } = self;
+        let content_range = header(headers, CONTENT_RANGE);
         let start = || uploads.start(storage, name).map(|id| Reply::upload(202, name, &id, 0));
         let created = |digest| Reply::created(name, "blobs", digest);
         match &action {

@@ -155,7 +155,8 @@ async fn handle(
     client: Arc<Client>,
     shared: Arc<Shared>,
 ) -> Response<Body> {
-    let ((head, body), (send, frames)) = (request.into_parts(), mpsc::channel(4));
+    let (head, body) = request.into_parts();
+    let (send, frames) = mpsc::channel(4);
     let thread = shared.threads.clone().acquire_owned().await;
     let reply = spawn_blocking(move || {
         let _thread = thread;

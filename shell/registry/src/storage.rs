@@ -57,7 +57,8 @@ impl Storage {
 
     /// Creates an empty file for new content.
     pub(crate) fn stage(&self) -> Result<Staged, Error> {
-        let (id, dir) = (uuid().map_err(storage_error)?, self.root.join("uploads"));
+        let id = uuid().map_err(storage_error)?;
+        let dir = self.root.join("uploads");
         let path = dir.join(&id);
         let file =
             create_dir(&dir).and_then(|()| File::create_new(&path)).map_err(storage_error)?;
@@ -150,7 +151,8 @@ impl Storage {
         let path = self.manifest_path(name, &digest);
         let Some(all) = optional(fs::read(&path))? else { return Ok(None) };
         let end = all.iter().position(|byte| *byte == b'\n').ok_or_else(|| damaged(&path))?;
-        let (media_type, bytes) = (String::from_utf8_lossy(&all[..end]).into(), &all[end + 1..]);
+        let media_type = String::from_utf8_lossy(&all[..end]).into();
+        let bytes = &all[end + 1..];
         digest.verify(&hash(bytes, Some(&digest))?).map_err(|_| damaged(&path))?;
         Ok(Some(StoredManifest { digest, media_type, bytes: bytes.to_vec() }))
     }
@@ -213,7 +215,8 @@ impl Storage {
         if !manifests.contains_key(digest) {
             return Ok(None);
         }
-        let (mut tagged, mut paths) = (BTreeSet::new(), Vec::new());
+        let mut tagged = BTreeSet::new();
+        let mut paths = Vec::new();
         for tag in self.tags(name)?.iter().filter_map(|tag| Tag::parse(tag)) {
             let target = self.resolve(name, &tag)?;
             paths.extend((target.as_ref() == Some(digest)).then(|| self.tag_path(name, &tag)));
@@ -227,7 +230,8 @@ impl Storage {
     }
 
     fn manifests(&self, name: &Repository) -> Result<BTreeMap<Digest, Manifest>, Error> {
-        let (dir, mut all) = (self.repository(name).join("manifests"), BTreeMap::new());
+        let dir = self.repository(name).join("manifests");
+        let mut all = BTreeMap::new();
         for digest in file_names(&dir)?.iter().filter_map(|file| Digest::parse(file).ok()) {
             let path = self.manifest_path(name, &digest);
             let Some(stored) = self.read_manifest(name, digest)? else { continue };
@@ -256,7 +260,8 @@ impl Staged {
         length: Option<u64>,
         limit: u64,
     ) -> Result<(), Error> {
-        let (mut end, mut buffer) = (self.size, vec![0; BUFFER]);
+        let mut end = self.size;
+        let mut buffer = vec![0; BUFFER];
         let mut copy = || loop {
             let count = body.read(&mut buffer).map_err(|error| Code::UploadInvalid.with(error))?;
             if end + count as u64 > limit {

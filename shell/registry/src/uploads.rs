@@ -101,7 +101,8 @@ mod tests {
     #[test]
     fn uploads_are_limited_and_abandoned_ones_are_removed_from_the_disk() {
         let dir = tempfile::tempdir().unwrap();
-        let (storage, uploads) = (Storage::open(dir.path().into()).unwrap(), Uploads::default());
+        let storage = Storage::open(dir.path().into()).unwrap();
+        let uploads = Uploads::default();
         let start = || uploads.start(&storage, &Repository::parse("app").unwrap());
         let files = || std::fs::read_dir(dir.path().join("uploads")).unwrap().count();
         assert!((0..MAX_UPLOADS).all(|_| start().is_ok()));

@@ -56,7 +56,8 @@ fn descriptor(media_type: &str, text: &str) -> Value {
 }
 
 fn image(config: &str, layer: &str) -> String {
-    let (config, layer) = (descriptor("config", config), descriptor("layer", layer));
+    let config = descriptor("config", config);
+    let layer = descriptor("layer", layer);
     json!({"schemaVersion": 2, "config": config, "layers": [layer]}).to_string()
 }
 
@@ -78,7 +79,8 @@ impl Served {
     /// Sends `METHOD TARGET`.
     fn send(&self, line: &str, headers: &[&str], body: &str) -> Response {
         let (method, target) = line.split_once(' ').unwrap();
-        let (mut curl, file) = (Command::new("curl"), self.dir.path().join("body"));
+        let mut curl = Command::new("curl");
+        let file = self.dir.path().join("body");
         std::fs::write(&file, body).unwrap();
         curl.args(["-sSi", "--noproxy", "*", "-H", "Expect:"]);
         match method {
@@ -159,7 +161,8 @@ fn cancelled_and_corrupt_uploads_leave_nothing() {
 
 #[test]
 fn mounted_blob_outlives_its_source() {
-    let (registry, text) = (Served::new(), "layer".repeat(200_000));
+    let registry = Served::new();
+    let text = "layer".repeat(200_000);
     let mount = |query| format!("POST /v2/other/blobs/uploads/?mount={}{query}", digest(&text));
     registry.ask(&mount("&from=team/app")).expect(202);
     registry.push_blob(&text);
@@ -173,7 +176,9 @@ fn mounted_blob_outlives_its_source() {
 
 #[test]
 fn manifests_need_their_parts_survive_a_restart_and_free_them_when_deleted() {
-    let (registry, first, second) = (Served::new(), image("1", ""), image("2", ""));
+    let registry = Served::new();
+    let first = image("1", "");
+    let second = image("2", "");
     let index = json!({"schemaVersion": 2, "manifests": [descriptor(IMAGE, &first)]}).to_string();
     registry.ask("GET /v2/team/app/tags/list").refused(404, "NAME_UNKNOWN");
     registry.push_manifest("v1", IMAGE, &first).refused(400, "MANIFEST_BLOB_UNKNOWN");

@@ -35,8 +35,8 @@ fn user_program(name: &str) -> Option<Command> {
 
 /// Wraps a command so that it runs in a new delegated scope; `None` without a user's manager.
 pub(crate) fn in_scope(inner: &Command, name: &str) -> Option<Command> {
-    let (mut command, unit) =
-        (user_program("systemd-run")?, format!("{name}-{}", std::process::id()));
+    let mut command = user_program("systemd-run")?;
+    let unit = format!("{name}-{}", std::process::id());
     command.args(["--scope", "--quiet", "--collect", "--property=Delegate=yes", "--unit", &unit]);
     command.arg("--").arg(inner.get_program()).args(inner.get_args());
     command.env(SCOPE, format!("{unit}.scope"));

@@ -222,7 +222,8 @@ impl Machine {
             return Ok(());
         }
         self.remove_cgroups()?;
-        let (log, mut plain) = (File::create(self.file("log"))?, own_program(LAUNCH)?);
+        let log = File::create(self.file("log"))?;
+        let mut plain = own_program(LAUNCH)?;
         let scoped = cgroups::in_scope(&plain, &self.name());
         // Without a report, systemd-run has failed.
         let report = scoped.and_then(|mut it| self.launch(&mut it, needed, &log).ok().flatten());

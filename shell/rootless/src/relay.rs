@@ -48,7 +48,8 @@ pub(crate) struct LiveHost {
 
 impl Host for LiveHost {
     fn resolv_conf(&self) -> String {
-        let (flags, mut text) = (OFlags::RDONLY | OFlags::CLOEXEC, String::new());
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC;
+        let mut text = String::new();
         let open = || {
             rustix::fs::openat2(
                 &self.root,
@@ -132,7 +133,8 @@ async fn copy(mut inner: TcpStream, mut outer: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
     }
-    let (from, to) = (&mut inner, &mut outer);
+    let from = &mut inner;
+    let to = &mut outer;
     if tokio::io::copy_bidirectional_with_sizes(from, to, COPY_BUFFER, COPY_BUFFER).await.is_err() {
         [&inner, &outer].into_iter().try_for_each(TcpStream::set_zero_linger)?;
     }
@@ -151,7 +153,8 @@ impl Relay {
                 warn_of_limit();
                 continue;
             };
-            let ((send, accepted), relay) = (oneshot::channel(), self.clone());
+            let (send, accepted) = oneshot::channel();
+            let relay = self.clone();
             lock(&self.opening).insert(syn.ends, send);
             tokio::spawn(async move {
                 match relay.handshake(&syn, accepted).await {
@@ -219,7 +222,8 @@ impl Relay {
         let socket = UdpSocket::from_std(socket.into()).ok()?;
         let flow = Arc::new(Flow { socket, sent: Notify::new() });
         flows.insert((peer, wanted), flow.clone());
-        let (relay, own) = (self.clone(), flow.clone());
+        let relay = self.clone();
+        let own = flow.clone();
         tokio::spawn(async move {
             let idle = if wanted.port() == DNS_PORT { DNS_IDLE } else { UDP_IDLE };
             while timeout(idle, relay.next_activity(&own, peer)).await.is_ok() {}

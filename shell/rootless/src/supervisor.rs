@@ -78,8 +78,8 @@ fn serve_host_sockets(sock_diag: OwnedFd) -> io::Result<()> {
 }
 
 async fn reap_until_terminated(ready: impl FnOnce()) -> io::Result<()> {
-    let (mut exits, mut terminate) =
-        (signal(SignalKind::child())?, signal(SignalKind::terminate())?);
+    let mut exits = signal(SignalKind::child())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     ready();
     loop {
         tokio::select! {

@@ -22,7 +22,8 @@ const APPARMOR_RESTRICTION: &str = "/proc/sys/kernel/apparmor_restrict_unprivile
 pub(crate) type IdMaps = [String; 2];
 
 fn maps_from(read: impl Fn(&str) -> String) -> IdMaps {
-    let (uid, passwd) = (geteuid().as_raw(), read("/etc/passwd"));
+    let uid = geteuid().as_raw();
+    let passwd = read("/etc/passwd");
     let has_uid = |line: &&str| line.split(':').nth(2) == Some(&uid.to_string());
     let name = passwd.lines().find(has_uid).and_then(|line| line.split(':').next());
     // A static program cannot look up the users of a directory service.

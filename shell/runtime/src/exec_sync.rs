@@ -33,7 +33,8 @@ pub(crate) async fn exec_sync(
     command: &[String],
     timeout: Duration,
 ) -> Result<ExecSyncResponse, Error> {
-    let (id, command) = (id.to_owned(), command.to_vec());
+    let id = id.to_owned();
+    let command = command.to_vec();
     let streams = StreamOptions { stdout: true, stderr: true, ..StreamOptions::default() };
     let ended = async {
         let begin = move |inner: &Inner| inner.sandboxes.exec(&id, &command, streams, timeout);
@@ -63,7 +64,8 @@ async fn read_until(
 ) -> Result<(i32, [Vec<u8>; 2]), Error> {
     let opened = |stream| Output::new(stream).map_err(|error| Error::Io("exec".into(), error));
     let [stdout, stderr] = streams.map(opened);
-    let (mut stdout, mut stderr) = (stdout?, stderr?);
+    let mut stdout = stdout?;
+    let mut stderr = stderr?;
     let code = tokio::select! {
         code = exit => code?,
         (never, _) = async { tokio::join!(stdout.follow(), stderr.follow()) } => match never {},
@@ -136,7 +138,8 @@ mod tests {
 
     #[tokio::test]
     async fn exec_output_is_drained_and_truncated() {
-        let ((stdout, mut out), (stderr, mut err)) = (stream(), stream());
+        let (stdout, mut out) = stream();
+        let (stderr, mut err) = stream();
         let (end, ended) = tokio::sync::oneshot::channel();
         let writing = std::thread::spawn(move || {
             err.write_all(b"why").expect("written");

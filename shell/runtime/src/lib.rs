@@ -124,7 +124,8 @@ impl Runtime {
     ) -> Result<(Self, knarr_sandbox::Events), Box<dyn std::error::Error + Send + Sync>> {
         let images_dir = config.state_dir.join("images");
         let images = Arc::new(Store::open(images_dir.clone())?);
-        let (certs, registries) = (config.certs_dir.clone(), config.registries_file.clone());
+        let certs = config.certs_dir.clone();
+        let registries = config.registries_file.clone();
         let puller = Puller::open_with(images.clone(), Some(certs), Some(registries))?;
         let (sandboxes, happened) = knarr_sandbox::Runtime::open(knarr_sandbox::Config {
             state_dir: config.state_dir.join("runtime"),

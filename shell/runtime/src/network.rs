@@ -255,7 +255,8 @@ impl PodNetwork {
         self.sources.ensure().map_err(|error| format!("load the source address rules: {error}"))?;
         let want = Attachment { link: self.link(sandbox), addresses };
         let macs = self.links.attach(netns, &want).await?;
-        let (sandbox, config) = (sandbox.to_owned(), config.clone());
+        let sandbox = sandbox.to_owned();
+        let config = config.clone();
         blocking(inner, move |inner| {
             inner.network.host_ports.add(&sandbox, &config, &want.addresses)?;
             inner.network.route_loopback(&sandbox).map(|()| macs)

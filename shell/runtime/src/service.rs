@@ -85,7 +85,8 @@ impl RuntimeService for Runtime {
     }
 
     async fn update_runtime_config(&self, config: &RuntimeConfig) -> Result<(), CriError> {
-        let (network, ranges) = (&self.inner.network, &config.network_config.pod_cidr);
+        let network = &self.inner.network;
+        let ranges = &config.network_config.pod_cidr;
         network.set_pod_cidr(ranges).map_err(unknown)?;
         // A Node that registers again may get another range, and another node its old one.
         for PodSandbox { id, .. } in self.inner.sandboxes.list_pod_sandbox() {
@@ -139,7 +140,8 @@ impl RuntimeService for Runtime {
             NamespaceMode::Node => NetworkNs::Node,
             _ => NetworkNs::New,
         };
-        let (own, wanted) = (netns != NetworkNs::Node, config.clone());
+        let own = netns != NetworkNs::Node;
+        let wanted = config.clone();
         let made =
             self.blocking(move |inner| inner.sandboxes.run_pod_sandbox(&wanted, netns)).await;
         let id = made.map_err(refused)?;
@@ -194,7 +196,8 @@ impl RuntimeService for Runtime {
         config: &ContainerConfig,
         _: &PodSandboxConfig,
     ) -> Result<String, CriError> {
-        let (sandbox, config) = (pod_sandbox_id.to_owned(), config.clone());
+        let sandbox = pod_sandbox_id.to_owned();
+        let config = config.clone();
         let made = self.blocking(move |inner| create(inner, &sandbox, config)).await?;
         events::report(&self.inner, &made, ContainerEventType::Created);
         Ok(made)
@@ -244,7 +247,8 @@ impl RuntimeService for Runtime {
         id: &str,
         resources: &LinuxContainerResources,
     ) -> Result<(), CriError> {
-        let (id, resources) = (id.to_owned(), resources.clone());
+        let id = id.to_owned();
+        let resources = resources.clone();
         let update =
             move |inner: &Inner| inner.sandboxes.update_pod_sandbox_resources(&id, &resources);
         self.blocking(update).await.map_err(refused)
@@ -255,7 +259,8 @@ impl RuntimeService for Runtime {
         id: &str,
         linux: &LinuxContainerResources,
     ) -> Result<(), CriError> {
-        let (id, linux) = (id.to_owned(), linux.clone());
+        let id = id.to_owned();
+        let linux = linux.clone();
         let update = move |inner: &Inner| inner.sandboxes.update_container_resources(&id, &linux);
         self.blocking(update).await.map_err(refused)
     }

@@ -311,7 +311,8 @@ impl Hierarchies {
     /// There is no such group.
     pub fn usage(&self, path: &str) -> io::Result<(CpuUsage, MemoryUsage)> {
         if let Some(stats) = self.stats_of_processes(path) {
-            let (usage_bytes, working_set_bytes) = (stats.memory_usage, stats.memory_working_set);
+            let usage_bytes = stats.memory_usage;
+            let working_set_bytes = stats.memory_working_set;
             let cpu = CpuUsage { usage_core_nano_seconds: stats.cpu };
             return Ok((cpu, MemoryUsage { usage_bytes, working_set_bytes }));
         }

@@ -35,7 +35,8 @@ pub(crate) fn pin(sandbox: &str, shim: i32) -> io::Result<()> {
 /// The path of a sandbox's network namespace. Sandboxes of earlier releases have no pin.
 pub(crate) fn path(sandbox: &str, shim: i32) -> String {
     let identity = |path: &Path| fs::metadata(path).map(|meta| (meta.dev(), meta.ino())).ok();
-    let (pin, own) = (pin_of(sandbox), of_process(shim));
+    let pin = pin_of(sandbox);
+    let own = of_process(shim);
     let is_pinned = identity(&pin).is_some_and(|pinned| Some(pinned) == identity(&own));
     if is_pinned { pin } else { own }.display().to_string()
 }

@@ -36,9 +36,15 @@ pub fn probe_cgroups(name: &str) -> io::Result<Vec<&'static str>> {
         pids_limit: if missing.contains(&"pids") { 0 } else { 16 },
         ..LinuxContainerResources::default()
     };
-    let (kind, access) = (DeviceKind::All, "rwm".to_owned());
-    let deny = DeviceRule { allow: false, kind, major: None, minor: None, access };
-    let (existed, group) = (hierarchies.exists(name), format!("{name}/{}", unique_name()));
+    let deny = DeviceRule {
+        allow: false,
+        kind: DeviceKind::All,
+        major: None,
+        minor: None,
+        access: "rwm".to_owned(),
+    };
+    let existed = hierarchies.exists(name);
+    let group = format!("{name}/{}", unique_name());
     let created = hierarchies.create(&group, &limits, &[deny]);
     let removed = hierarchies.remove(&group);
     if !existed {
@@ -67,7 +73,8 @@ pub fn probe_overlay(dir: &Path) -> io::Result<()> {
 fn try_overlay(scratch: &Path) -> io::Result<()> {
     sys::unshare(libc::CLONE_NEWNS)?;
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
-    let (lower, point) = (scratch.join("lower"), scratch.join("rootfs"));
+    let lower = scratch.join("lower");
+    let point = scratch.join("rootfs");
     writable_dirs(scratch).iter().chain([&lower, &point]).try_for_each(fs::create_dir)?;
     fs::write(lower.join("file"), "lower")?;
     let lower = [lower.to_string_lossy().into_owned()];

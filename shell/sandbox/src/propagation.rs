@@ -30,7 +30,8 @@ impl HostMount {
         let id = mount_id(&path)?;
         let on_mount = path.ancestors().take_while(|it| mount_id(it).is_ok_and(|it| it == id));
         let point = on_mount.last().unwrap_or(&path).to_owned();
-        let (table, start) = (fs::read("/proc/thread-self/mountinfo")?, format!("{id} "));
+        let table = fs::read("/proc/thread-self/mountinfo")?;
+        let start = format!("{id} ");
         let table = String::from_utf8_lossy(&table);
         let line = table.lines().find(|line| line.starts_with(&start)).unwrap_or_default();
         let tags = line.split(' ').skip(6).take_while(|field| *field != "-");

@@ -247,8 +247,12 @@ impl Runtime {
             .map_err(|error| Error::Invalid(error.to_string()))
             .and_then(|mut spec| {
                 spec.mount_label = self.inner.shared_label(&id, config);
-                let (version, config) = (knarr_oci_core::record::VERSION, config.clone());
-                let record = SandboxRecord { version, config, spec, created_at: state::now() };
+                let record = SandboxRecord {
+                    version: knarr_oci_core::record::VERSION,
+                    config: config.clone(),
+                    spec,
+                    created_at: state::now(),
+                };
                 self.start_sandbox(&id, record)
             });
         if started.is_err() {
@@ -409,12 +413,14 @@ impl Runtime {
             SecurityProfile::Localhost(path) => read_profile(path)?,
             SecurityProfile::RuntimeDefault | SecurityProfile::Unconfined => String::new(),
         };
-        let (users, sandbox_label) = (sandbox.spec.users, sandbox.spec.mount_label.clone());
+        let users = sandbox.spec.users;
+        let sandbox_label = sandbox.spec.mount_label.clone();
         let shm = match sandbox.spec.ipc {
             NamespaceMode::Node => "/dev/shm".into(),
             _ => dir.shm().to_string_lossy().into_owned(),
         };
-        let (sandbox, uname) = (&sandbox.config, rustix::system::uname());
+        let sandbox = &sandbox.config;
+        let uname = rustix::system::uname();
         let effective = resolv_conf::mounted(&dir, config);
         let request = ContainerRequest {
             id: &id,
@@ -432,7 +438,8 @@ impl Runtime {
             .map_err(|error| Error::Invalid(error.to_string()))?;
         edits.apply(&mut spec);
         for name in capability::unknown(&config.linux.security_context.capabilities) {
-            let (pod, container) = (&sandbox.metadata, &config.metadata.name);
+            let pod = &sandbox.metadata;
+            let container = &config.metadata.name;
             let pod = format!("{}/{}", pod.namespace, pod.name);
             tracing::warn!(pod, container, capability = name, "ignoring an unknown capability");
         }
@@ -445,8 +452,9 @@ impl Runtime {
             return Err(Error::Invalid(why.into()));
         }
         let spec = protocol::spec_for_version(version, spec);
-        let (version, config) = (protocol::record_version(version), config.clone());
-        let record = ContainerRecord { version, config, spec, created_at: state::now() };
+        let version = protocol::record_version(version);
+        let record =
+            ContainerRecord { version, config: config.clone(), spec, created_at: state::now() };
         let dir = dir.container(&id);
         fs::create_dir_all(&dir.0).map_err(io_error("create the container directory"))?;
         state::write(&dir.record(), &record.to_json()).map_err(io_error("write container.json"))?;

@@ -132,7 +132,8 @@ pub(crate) fn kill(pid: i32, signal: i32) -> io::Result<()> {
 /// Returns the soft `RLIMIT_LOCKS` of a process, and sets it if `new` is given.
 pub(crate) fn locks_limit(pid: i32, new: Option<u64>) -> io::Result<u64> {
     let limit = |rlim_cur| libc::rlimit { rlim_cur, rlim_max: libc::RLIM_INFINITY };
-    let (new, mut old) = (new.map(limit), limit(0));
+    let new = new.map(limit);
+    let mut old = limit(0);
     let new = new.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
     // SAFETY: `new` is null or points to a limit that outlives the call, as does `old`.
     check(unsafe { libc::prlimit(pid, libc::RLIMIT_LOCKS, new, &raw mut old) }.into())?;
@@ -374,7 +375,8 @@ pub(crate) fn execve(path: &CString, args: &[CString], env: &[CString]) -> io::E
     let list = |texts: &[CString]| -> Vec<*const libc::c_char> {
         texts.iter().map(|t| t.as_ptr()).chain([std::ptr::null()]).collect()
     };
-    let (args, env) = (list(args), list(env));
+    let args = list(args);
+    let env = list(env);
     // SAFETY: both lists end with null and outlive the call, as do the texts they point to.
     unsafe { libc::execve(path.as_ptr(), args.as_ptr(), env.as_ptr()) };
     io::Error::last_os_error()

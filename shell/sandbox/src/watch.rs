@@ -113,7 +113,8 @@ impl Shared {
 
         let mut links = self.links();
         links.next += 1;
-        let (number, socket) = (links.next, Arc::new(socket));
+        let number = links.next;
+        let socket = Arc::new(socket);
         let data = epoll::EventData::new_u64(number);
         epoll::add(&self.epoll, socket.as_fd(), data, epoll::EventFlags::IN)?;
         links.by_number.insert(number, (sandbox.to_string(), socket));

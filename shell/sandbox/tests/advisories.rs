@@ -13,7 +13,8 @@ use crate::support::{Fixture, probe};
 #[test]
 fn empty_seccomp_profile_does_not_run_unconfined() {
     let fixture = Fixture::new();
-    let (sandbox, dir) = (fixture.sandbox(), fixture.dir.path().display().to_string());
+    let sandbox = fixture.sandbox();
+    let dir = fixture.dir.path().display().to_string();
     fs::write(fixture.dir.path().join("empty.json"), "").unwrap();
     for path in [String::new(), format!("{dir}/"), format!("{dir}/empty.json")] {
         let mut config = probe(&["exit", "0"]);
@@ -28,7 +29,8 @@ fn empty_seccomp_profile_does_not_run_unconfined() {
 #[test]
 fn group_file_is_read_only_up_to_a_limit_and_only_if_it_is_regular() {
     let fixture = Fixture::new();
-    let (sandbox, group) = (fixture.sandbox(), fixture.layer().join("etc/group"));
+    let sandbox = fixture.sandbox();
+    let group = fixture.layer().join("etc/group");
     let identity = || {
         let mut config = probe(&["id"]);
         config.linux.security_context.run_as_username = "web".into();
@@ -48,7 +50,8 @@ fn group_file_is_read_only_up_to_a_limit_and_only_if_it_is_regular() {
 #[test]
 fn console_mount_follows_no_symlinks() {
     let fixture = Fixture::new();
-    let (sandbox, ttl) = (fixture.sandbox(), "/proc/sys/net/ipv4/ip_default_ttl");
+    let sandbox = fixture.sandbox();
+    let ttl = "/proc/sys/net/ipv4/ip_default_ttl";
     let pts = fixture.layer().join("dev/pts");
     fs::create_dir_all(&pts).unwrap();
     for link in ["../console", "0", "ptmx"] {
@@ -60,8 +63,8 @@ fn console_mount_follows_no_symlinks() {
     assert_eq!(out, format!("0:5 620 136,0\n{ttl} write EROFS\n"));
 
     // The same links in a volume.
-    let (container_path, host_path) = ("/dev/pts".into(), pts.to_str().unwrap().into());
-    let mounts = vec![Mount { container_path, host_path, ..Mount::default() }];
+    let host_path = pts.to_str().unwrap().into();
+    let mounts = vec![Mount { container_path: "/dev/pts".into(), host_path, ..Mount::default() }];
     let id = fixture.create(&sandbox, &ContainerConfig { mounts, ..terminal() });
     let refused = fixture.runtime().start_container(&id).unwrap_err().to_string();
     assert!(refused.contains("open a terminal"), "{refused}");

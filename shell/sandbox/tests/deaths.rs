@@ -183,7 +183,8 @@ fn adopted_late(signal: rustix::process::Signal) {
     let mut fixture = Fixture::new();
     let sandbox = fixture.sandbox();
     let id = fixture.start(&sandbox, &probe(&["deaf", "pause"]));
-    let (shim, pid) = (pidfd(fixture.shim_of(&sandbox)), fixture.runtime().pid(&id).unwrap());
+    let shim = pidfd(fixture.shim_of(&sandbox));
+    let pid = fixture.runtime().pid(&id).unwrap();
     fixture.close();
     rustix::process::pidfd_send_signal(&shim, rustix::process::Signal::STOP).unwrap();
     fixture.open();
@@ -252,7 +253,8 @@ fn stopped_sandbox_with_an_unreadable_record_is_moved_aside() {
     fixture.runtime().stop_pod_sandbox(&sandbox).unwrap();
     fixture.close();
     let record = |dir: &str| fixture.state_dir().join(dir).join(&sandbox).join("sandbox.json");
-    let (record, kept) = (record("sandboxes"), record("damaged"));
+    let kept = record("damaged");
+    let record = record("sandboxes");
     fs::write(record, "{").unwrap();
     fixture.open();
     assert!(fixture.runtime().list_pod_sandbox().is_empty());
@@ -363,9 +365,12 @@ fn container_that_was_never_forked_stays_exited_after_a_restart() {
     let mut fixture = Fixture::new();
     let sandbox = fixture.sandbox();
     let mut config = probe(&["id"]);
-    let (container_path, host_path) = ("/dev/x".into(), "/dev/no-such-device".into());
     let permissions = "r".into();
-    config.devices = vec![knarr_oci_core::cri::Device { container_path, host_path, permissions }];
+    config.devices = vec![knarr_oci_core::cri::Device {
+        container_path: "/dev/x".into(),
+        host_path: "/dev/no-such-device".into(),
+        permissions,
+    }];
     let id = fixture.create(&sandbox, &config);
     fixture.runtime().start_container(&id).unwrap_err();
     fixture.close();

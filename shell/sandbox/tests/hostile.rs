@@ -208,7 +208,8 @@ fn container_gets_its_own_session_keyring() {
     let mut config = probe(&["keyring"]);
     config.linux.security_context.seccomp = SecurityProfile::Unconfined;
     let keyring = || node.fixture.run(&sandbox, &config).1;
-    let (first, second) = (keyring(), keyring());
+    let first = keyring();
+    let second = keyring();
     assert!(first.starts_with("keyring=") && !first.starts_with("keyring=-"), "{first}");
     assert_ne!(first, second);
     node.finish();
@@ -282,7 +283,8 @@ fn image_declared_volumes_cannot_unmask_proc_or_sys() {
 #[test]
 fn sysctls_apply_only_within_the_pod_namespaces() {
     let node = node();
-    let (up, dots) = (format!("..{}", node.mark()), node.mark().replace('/', "."));
+    let up = format!("..{}", node.mark());
+    let dots = node.mark().replace('/', ".");
     let ttl = "net.ipv4.ip_default_ttl";
     for name in
         [node.mark(), &dots, &up, "net/../../../mark", "fs.binfmt_misc.register", "kernel.none"]
@@ -326,7 +328,8 @@ fn no_new_privs_disables_setuid_binaries() {
 #[test]
 fn root_in_a_user_namespace_is_unprivileged_on_the_host() {
     let node = node();
-    let (first, second) = (node.own_users(), node.own_users());
+    let first = node.own_users();
+    let second = node.own_users();
     let data = node.fixture.dir.path().join("data");
     fs::create_dir(&data).unwrap();
     let host_path: String = data.to_str().unwrap().into();
@@ -410,13 +413,15 @@ fn sub_path_symlink_swap_cannot_reach_the_host() {
     let node = node();
     let sandbox = node.fixture.sandbox();
     let volume = node.fixture.dir.path().join("volume");
-    let (part, trap) = (volume.join("part"), volume.join("trap"));
+    let part = volume.join("part");
+    let trap = volume.join("trap");
     fs::create_dir_all(&part).unwrap();
     fs::write(part.join("mark"), "mine\n").unwrap();
     std::os::unix::fs::symlink(node.fixture.dir.path(), &trap).unwrap();
     let over = std::sync::atomic::AtomicBool::new(false);
     let mut config = probe(&["cat", "/data/mark"]);
-    let (mut read, mut refused) = (Vec::new(), 0);
+    let mut read = Vec::new();
+    let mut refused = 0;
     std::thread::scope(|scope| {
         scope.spawn(|| {
             use rustix::fs::{CWD, RenameFlags, renameat_with};

@@ -45,7 +45,8 @@ fn running(fixture: &Fixture) -> PathBuf {
 /// An strace prefix that logs the steps of a program and its forks until they exec, and kills at
 /// one of them.
 fn strace(log: &Path, kill: Option<&str>) -> Vec<String> {
-    let (log, trace) = (log.display().to_string(), format!("trace={STEPS}"));
+    let log = log.display().to_string();
+    let trace = format!("trace={STEPS}");
     let words = [
         "/usr/bin/strace",
         "-f",

@@ -31,7 +31,8 @@ fn pin_survives_a_restart_and_ends_with_the_sandbox() {
 #[test]
 fn pins_are_removed_after_a_crash_and_by_cleanup() {
     let mut fixture = Fixture::new();
-    let (crashed, running) = (fixture.sandbox(), fixture.sandbox());
+    let crashed = fixture.sandbox();
+    let running = fixture.sandbox();
     let shim = Pid::from_raw(fixture.shim_of(&crashed)).unwrap();
     fixture.close();
     kill_process(shim, Signal::KILL).unwrap();
@@ -50,7 +51,8 @@ fn pins_are_removed_after_a_crash_and_by_cleanup() {
 #[test]
 fn sandbox_without_a_pin_is_reached_through_its_shim() {
     let mut fixture = Fixture::new();
-    let (earlier, interrupted) = (fixture.sandbox(), fixture.sandbox());
+    let earlier = fixture.sandbox();
+    let interrupted = fixture.sandbox();
     fixture.close();
     for sandbox in [&earlier, &interrupted] {
         unmount(netns_pin(sandbox), UnmountFlags::DETACH).unwrap();

@@ -66,7 +66,8 @@ fn file_capabilities_apply_under_no_new_privs() {
         security.capabilities.add_capabilities = vec!["NET_BIND_SERVICE".into()];
         config
     };
-    let (granted, none) = ("CapEff:\t0000000000000400", "CapPrm:\t0000000000000000");
+    let granted = "CapEff:\t0000000000000400";
+    let none = "CapPrm:\t0000000000000000";
     for users in BOTH {
         let sandbox = sandbox(&fixture, users);
         let config = ContainerConfig { command: vec!["capable".into()], ..restricted("status") };
@@ -136,7 +137,8 @@ fn image_declared_volume_is_a_copy_that_is_removed_with_the_container() {
     let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
     fs::File::open(data.join("sub")).unwrap().set_modified(modified).unwrap();
     for users in BOTH {
-        let (sandbox, mut config) = (sandbox(&fixture, users), script("pause"));
+        let sandbox = sandbox(&fixture, users);
+        let mut config = script("pause");
         config.linux.security_context.run_as_username = "web".into();
         let id = fixture.create_with_volumes(&sandbox, &config, &["/data", "/data/sub"]);
         fixture.runtime().start_container(&id).unwrap();
@@ -180,7 +182,8 @@ fn image_declared_volume_can_be_larger_than_the_memory_limit() {
 #[test]
 fn image_declared_volume_omits_the_mounts_below_it() {
     let fixture = Fixture::new();
-    let (layer, dev) = (fixture.layer(), fixture.dir.path().join("dev"));
+    let layer = fixture.layer();
+    let dev = fixture.dir.path().join("dev");
     // A volume at /dev leaves the image's /dev/shm link in effect when the Pod's shm is mounted.
     for dir in [&layer.join("data/shm"), &layer.join("dev"), &dev] {
         fs::create_dir_all(dir).unwrap();
@@ -202,7 +205,8 @@ fn image_declared_volumes_beyond_the_copy_limit_are_still_writable() {
     let fixture = Fixture::new();
     let paths: Vec<String> = (10..30).map(|number| format!("/v{number}")).collect();
     let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
-    let (sandbox, mut config) = (fixture.sandbox(), script("pause"));
+    let sandbox = fixture.sandbox();
+    let mut config = script("pause");
     config.linux.security_context.readonly_rootfs = true;
     let id = fixture.create_with_volumes(&sandbox, &config, &paths);
     fixture.runtime().start_container(&id).unwrap();
@@ -383,8 +387,10 @@ fn verbose_info_has_the_pid_and_the_runtime_spec() {
     let fixture = Fixture::new();
     let sandbox = fixture.sandbox();
     let id = fixture.start(&sandbox, &script("pause"));
-    let (pod, container) = (fixture.runtime().inspect(&sandbox), fixture.runtime().inspect(&id));
-    let (pod, container) = (pod.unwrap(), container.unwrap());
+    let pod = fixture.runtime().inspect(&sandbox);
+    let container = fixture.runtime().inspect(&id);
+    let pod = pod.unwrap();
+    let container = container.unwrap();
     assert_eq!(fs::read(format!("/proc/{}/cmdline", container["pid"])).unwrap(), b"probe\0pause\0");
     assert_eq!(
         container["runtimeSpec"]["linux"]["cgroupsPath"],

@@ -52,7 +52,8 @@ fn in_cgroup_namespace(name: &str, controllers: Controllers, inside: fn()) {
 
 #[test]
 fn cgroup_probe_cleans_up_and_keeps_existing_cgroups() {
-    let (fixture, hierarchies) = (Fixture::new(), Hierarchies::detect().unwrap());
+    let fixture = Fixture::new();
+    let hierarchies = Hierarchies::detect().unwrap();
     let own = unified_root().join(&fixture.name);
     probe_cgroups(&fixture.name).unwrap();
     assert!(!own.exists());
@@ -127,9 +128,11 @@ fn overlay_probe_names_nested_overlayfs_as_the_cause() {
     [&lower, &upper, &work, &point].into_iter().try_for_each(fs::create_dir).unwrap();
     let [lower, upper, work] = [&lower, &upper, &work].map(|path| path.display());
     let options = format!("lowerdir={lower},upperdir={upper},workdir={work}");
-    let (options, flags) = (std::ffi::CString::new(options), rustix::mount::MountFlags::empty());
+    let options = std::ffi::CString::new(options);
+    let flags = rustix::mount::MountFlags::empty();
     rustix::mount::mount("overlay", &point, "overlay", flags, &*options.unwrap()).unwrap();
-    let (probed, left) = (probe_overlay(&point), fs::read_dir(&point).unwrap().count());
+    let probed = probe_overlay(&point);
+    let left = fs::read_dir(&point).unwrap().count();
     knarr_mount::unmount_below(&point).unwrap();
     let error = probed.unwrap_err().to_string();
     assert!(error.ends_with("(the directory is itself on overlayfs)"), "{error}");

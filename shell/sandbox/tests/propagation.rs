@@ -18,8 +18,8 @@ fn tmpfs(at: &Path, mode: Mode) {
 }
 
 fn volume(path: &Path, propagation: MountPropagation) -> Mount {
-    let (container_path, host_path) = ("/v".into(), path.to_str().unwrap().into());
-    Mount { container_path, host_path, propagation, ..Mount::default() }
+    let host_path = path.to_str().unwrap().into();
+    Mount { container_path: "/v".into(), host_path, propagation, ..Mount::default() }
 }
 
 #[test]
@@ -47,7 +47,8 @@ fn propagation_is_refused_on_a_mount_that_cannot_provide_it() {
 #[test]
 fn mounts_below_the_kubelet_directory_are_made_shared() {
     let fixture = Fixture::new();
-    let (disk, sandbox) = (fixture.dir.path().join("disk"), fixture.sandbox());
+    let disk = fixture.dir.path().join("disk");
+    let sandbox = fixture.sandbox();
     let kubelet = disk.join("kubelet");
     let [empty_dir, memory] = ["empty-dir", "memory"].map(|name| kubelet.join(name));
     tmpfs(&disk, Mode::PRIVATE);

@@ -37,8 +37,9 @@ fn run(
     image.config.env.push("PATH=/bin".into());
     let rootfs = Rootfs { lower: lower.to_vec() };
     let image_volumes = [("same".into(), rootfs.clone())].into();
-    let (sandbox_id, image) = (&sandbox(fixture, users), &image);
-    let request = CreateContainer { sandbox_id, config, image, rootfs, image_volumes, edits };
+    let sandbox_id = &sandbox(fixture, users);
+    let request =
+        CreateContainer { sandbox_id, config, image: &image, rootfs, image_volumes, edits };
     fixture.run_created(&fixture.runtime().create_container(request).unwrap()).1
 }
 
@@ -66,7 +67,8 @@ fn image_with_127_layers_runs_under_a_long_path() {
 #[test]
 fn mount_points_behind_dangling_symlinks_stay_inside_the_rootfs() {
     let fixture = Fixture::new();
-    let (volume, outside) = (fixture.dir.path().join("volume"), fixture.dir.path().join("outside"));
+    let volume = fixture.dir.path().join("volume");
+    let outside = fixture.dir.path().join("outside");
     fs::create_dir(&volume).unwrap();
     fs::write(volume.join("file"), "mounted\n").unwrap();
     for (link, target) in [
@@ -104,7 +106,8 @@ fn mount_points_behind_dangling_symlinks_stay_inside_the_rootfs() {
 
 /// A null device with mode 0640 that belongs to 7:109.
 fn make_device(path: &Path) {
-    let (kind, mode) = (FileType::CharacterDevice, Mode::from_raw_mode(0o640));
+    let kind = FileType::CharacterDevice;
+    let mode = Mode::from_raw_mode(0o640);
     rustix::fs::mknodat(CWD, path, kind, mode, rustix::fs::makedev(1, 3)).unwrap();
     rustix::fs::chmod(path, mode).unwrap();
     chown(path, Some(7), Some(109)).unwrap();
@@ -123,8 +126,11 @@ fn devices_keep_their_owner_and_group() {
     for users in BOTH {
         let stats = ["/dev/plugin", "/dev/cdi", "/dev/given"].map(|path| ["stat", path]).concat();
         let mut config = probe(&[&stats[..], &["cat", "/dev/plugin"]].concat());
-        let (container_path, permissions) = ("/dev/plugin".into(), "rw".into());
-        config.devices = vec![Device { container_path, host_path: text(&host), permissions }];
+        config.devices = vec![Device {
+            container_path: "/dev/plugin".into(),
+            host_path: text(&host),
+            permissions: "rw".into(),
+        }];
         config.linux.security_context.run_as_username = "web".into();
         config.linux.security_context.supplemental_groups = vec![109];
         let edits = cdi::edits(&["a.io/b=c".into()], &specs).unwrap();
@@ -187,8 +193,8 @@ fn missing_host_path_is_created_with_mode_0755() {
     let fixture = Fixture::new();
     let path = fixture.dir.path().join("not/there");
     let mut config = probe(&["id"]);
-    let (container_path, host_path) = ("/data".into(), text(&path));
-    config.mounts = vec![Mount { container_path, host_path, ..Mount::default() }];
+    let host_path = text(&path);
+    config.mounts = vec![Mount { container_path: "/data".into(), host_path, ..Mount::default() }];
     fixture.run(&fixture.sandbox(), &config);
     for dir in path.ancestors().take(2) {
         assert_eq!(fs::metadata(dir).unwrap().mode() & 0o7777, 0o755, "{}", dir.display());

@@ -49,7 +49,9 @@ async fn puts(what: &str, store: &Store, mut go: impl FnMut(usize) -> bool) {
     }
     took.sort_unstable();
     let at = |per_mille: usize| took[(took.len() - 1) * per_mille / 1000];
-    let (p50, p99, max) = (at(500), at(990), at(1000));
+    let p50 = at(500);
+    let p99 = at(990);
+    let max = at(1000);
     println!("{what}: {} puts, p50 {p50:?}, p99 {p99:?}, max {max:?}", took.len());
 }
 

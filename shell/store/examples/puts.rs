@@ -62,7 +62,8 @@ fn processor() -> BTreeMap<String, u64> {
 }
 
 async fn costs(store: &Store, clients: usize, writes: usize, keys: usize) {
-    let (before, start) = (processor(), Instant::now());
+    let before = processor();
+    let start = Instant::now();
     fill(store, clients, writes, keys).await;
     let rate = writes as f64 / start.elapsed().as_secs_f64();
     let used = processor().into_iter().map(|(name, ns)| {
@@ -89,7 +90,10 @@ async fn alone(what: &str, store: &Store, mut go: impl FnMut(usize) -> bool) {
     }
     took.sort_unstable();
     let at = |per_mille: usize| took[(took.len() - 1) * per_mille / 1000];
-    let (p50, p90, p99, max) = (at(500), at(900), at(990), at(1000));
+    let p50 = at(500);
+    let p90 = at(900);
+    let p99 = at(990);
+    let max = at(1000);
     println!("{what}: {} puts, p50 {p50:?}, p90 {p90:?}, p99 {p99:?}, max {max:?}", took.len());
 }
 
@@ -117,7 +121,8 @@ async fn keys(dir: &Path) {
     for _ in 0..3 {
         costs(&store, 100, KEYS, KEYS).await;
     }
-    let (grown, weights) = (resident() - before, store.weights());
+    let grown = resident() - before;
+    let weights = store.weights();
     println!("{KEYS} keys: {} bytes a key resident; {weights:?}", grown / KEYS);
     for clients in [1000, 1000, 100, 100] {
         costs(&store, clients, KEYS, KEYS).await;

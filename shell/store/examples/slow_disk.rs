@@ -23,7 +23,8 @@ async fn main() {
     let slow = SlowDisk { disk: disk.clone(), is_slow: Arc::new(true.into()) };
     let clock = Arc::new(SystemClock::default());
     let store = Store::open(Arc::new(slow), clock, StoreConfig::default()).unwrap();
-    let (began, syncs) = (Instant::now(), disk.syncs());
+    let began = Instant::now();
+    let syncs = disk.syncs();
     let ends = began + Duration::from_secs(seconds);
     let mut clients = tokio::task::JoinSet::new();
     for client in 0..CLIENTS {
@@ -31,7 +32,8 @@ async fn main() {
         clients.spawn(async move {
             let mut writes = 0_u64;
             while Instant::now() < ends {
-                let (key, value) = (format!("key-{client}").into(), vec![b'v'; 256].into());
+                let key = format!("key-{client}").into();
+                let value = vec![b'v'; 256].into();
                 let put = Op::Put { key, value, lease: LeaseId(0) };
                 store.txn(Txn { success: vec![put], ..Txn::default() }).await.unwrap();
                 writes += 1;
@@ -41,7 +43,8 @@ async fn main() {
     }
     let writes: u64 = clients.join_all().await.into_iter().sum();
     let took = began.elapsed().as_secs_f64();
-    let (writes, syncs) = (writes as f64 / took, (disk.syncs() - syncs) as f64 / took);
+    let writes = writes as f64 / took;
+    let syncs = (disk.syncs() - syncs) as f64 / took;
     println!("{writes:.0} writes/s, {syncs:.0} syncs/s");
     store.close().await;
 }

@@ -59,8 +59,9 @@ impl Appender {
 
     /// Writes the buffered bytes, and returns their number.
     pub(crate) fn write(&mut self) -> io::Result<u64> {
-        let (kept, len, written) =
-            (self.partial_block_len(), self.buffer.len(), self.pending() as u64);
+        let kept = self.partial_block_len();
+        let len = self.buffer.len();
+        let written = self.pending() as u64;
         self.buffer.resize(len.next_multiple_of(self.block), 0);
         self.file.write_at(self.end - kept as u64, &self.buffer)?;
         self.buffer.truncate(len);

@@ -151,7 +151,8 @@ fn write(
     config: &StoreConfig,
     state: &Arc<RwLock<Keyspace>>,
 ) -> io::Result<()> {
-    let (pace, items) = (Pace::default(), Items::new(state.clone(), config.history_bytes));
+    let pace = Pace::default();
+    let items = Items::new(state.clone(), config.history_bytes);
     pace.set(Tempo::Hurried);
     let index = CheckpointJob::new(disk.clone(), config.identity, 1, items, pace).run()?;
     let header = FileHeader { magic: Magic::Log, identity: config.identity, index: index + 1 };

@@ -116,7 +116,8 @@ impl Store {
         after: Revision,
         upto: Revision,
     ) -> Result<EventBatch, WatchError> {
-        let (store, (reply, result)) = (self.clone(), oneshot::channel());
+        let store = self.clone();
+        let (reply, result) = oneshot::channel();
         // In its own task: a watch that its client stalls must not hold a permit.
         tokio::spawn(async move {
             let _permit = store.hub().catch_up.readers.acquire().await;
@@ -161,7 +162,8 @@ impl<'a> Read<'a> {
     fn events(&self, after: Revision) -> Result<EventBatch, PastError> {
         let Some(hash) = KeyHash::of_range(self.range) else { return self.scan(after, self.upto) };
         self.caches().expires_at = None;
-        let (mut batch, mut bytes) = (EventBatch { events: Vec::new(), next: after }, 0);
+        let mut batch = EventBatch { events: Vec::new(), next: after };
+        let mut bytes = 0;
         // Held across steps, because a full index may evict a segment as soon as it is built.
         let mut segment: Option<Arc<Segment>> = None;
         let mut segment_end = after;

@@ -93,7 +93,8 @@ impl CheckpointJob {
 
     fn write(&mut self, temporary: &str) -> io::Result<()> {
         let mut out = Output::new(self.disk.create(temporary)?)?;
-        let (identity, index) = (self.identity, self.items.meta().index);
+        let identity = self.identity;
+        let index = self.items.meta().index;
         let header = FileHeader { magic: Magic::Checkpoint, identity, index };
         out.file.put().extend_from_slice(&header.encode());
         let mut start = Record::begin(out.file.put());

@@ -117,8 +117,11 @@ impl StoreConfig {
     }
 
     pub(crate) fn history_limits(&self) -> HistoryLimits {
-        let (budget, cache) = (self.history_bytes, self.history_cache);
-        HistoryLimits { budget, cache, quota: self.memory_bytes }
+        HistoryLimits {
+            budget: self.history_bytes,
+            cache: self.history_cache,
+            quota: self.memory_bytes,
+        }
     }
 }
 

@@ -391,7 +391,8 @@ impl Engine {
         }
         let disk = self.log.disk.clone();
         let items = Items::new(self.keyspace.clone(), self.config.history_bytes);
-        let (log, pace) = (&self.log, self.pace.clone());
+        let log = &self.log;
+        let pace = self.pace.clone();
         let job = CheckpointJob::new(disk, log.identity, log.term, items, pace)
             .keeping(self.checkpoint_index);
         self.checkpoint = Checkpoint::Running(self.log_bytes);
@@ -419,7 +420,8 @@ impl Engine {
         let archive = self.archive.clone().filter(|_| self.failed.get().is_none())?;
         let budget = self.config.history_bytes;
         let keyspace = read_lock(&self.keyspace);
-        let (bytes, end) = (keyspace.history_bytes(), archive.end());
+        let bytes = keyspace.history_bytes();
+        let end = archive.end();
         let compacted = keyspace.compacted().0 > end.0 + 1 && keyspace.floor() <= end;
         let over = bytes > budget + budget / 4 && end < keyspace.revision();
         drop(keyspace);
@@ -427,8 +429,12 @@ impl Engine {
             return None;
         }
         self.archiving = Archiving::Running;
-        let (keyspace, pace) = (self.keyspace.clone(), self.pace.clone());
-        Some(ArchiveJob { archive, keyspace, budget, pace })
+        Some(ArchiveJob {
+            archive,
+            keyspace: self.keyspace.clone(),
+            budget,
+            pace: self.pace.clone(),
+        })
     }
 
     /// Handles the result of an archive job. Unwritten history stays in memory up to a limit, and

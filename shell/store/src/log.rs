@@ -194,7 +194,9 @@ impl Log {
         &mut self,
         payloads: impl Iterator<Item = &'a [u8]>,
     ) -> io::Result<u64> {
-        let (mut index, term, committed) = (self.next, self.term, self.next - 1);
+        let mut index = self.next;
+        let term = self.term;
+        let committed = self.next - 1;
         let file = &mut self.segment.file;
         for payload in payloads {
             Record { index, term, committed, payload }.encode(file.put());

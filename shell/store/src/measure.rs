@@ -160,8 +160,8 @@ impl MeasuredDisk {
     fn file(&self, name: &str, file: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
         // Segments under a temporary name count as the log, because writes wait for them too.
         let made = [MADE, SPARE].contains(&name);
-        let (is_log, measures) = (made || parse_segment(name).is_some(), self.measures.clone());
-        Box::new(MeasuredFile { file, is_log, measures })
+        let is_log = made || parse_segment(name).is_some();
+        Box::new(MeasuredFile { file, is_log, measures: self.measures.clone() })
     }
 }
 

@@ -95,7 +95,8 @@ impl Past {
         let mut state = Restore::new();
         items.into_iter().try_for_each(|item| state.push(item)).map_err(RestoreError::Items)?;
         let keyspace = state.finish().map_err(RestoreError::Items)?;
-        let (disk, mut identity) = (SimDisk::default(), None);
+        let disk = SimDisk::default();
+        let mut identity = None;
         for (name, bytes) in files {
             identity = identity.or_else(|| identity_of(&bytes));
             let file = disk.create(&name).and_then(|mut file| file.write_at(0, &bytes));
@@ -183,7 +184,9 @@ impl Past {
         limit: usize,
         expired: ExpiredRenewals,
     ) -> Result<PastState, PastError> {
-        let (mut undo, mut cursor, mut window) = (Undo::new(range.clone()), at, limit.max(1));
+        let mut undo = Undo::new(range.clone());
+        let mut cursor = at;
+        let mut window = limit.max(1);
         let mut kvs = loop {
             let keyspace = read_lock(&self.keyspace);
             if at > keyspace.revision() {
@@ -252,7 +255,8 @@ impl Past {
 
     /// Indexes the segment that follows a cursor. The store must have reached its end.
     pub(crate) fn segment(&self, cursor: Revision) -> Result<Segment, PastError> {
-        let ((after, upto), mut segment) = (Segment::bounds(cursor), Segment::new(cursor));
+        let (after, upto) = Segment::bounds(cursor);
+        let mut segment = Segment::new(cursor);
         let keyspace = read_lock(&self.keyspace);
         let floor = keyspace.floor();
         if after < floor && self.archive.is_none() {

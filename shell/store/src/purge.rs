@@ -66,7 +66,8 @@ fn without_history(mut keyspace: Keyspace, index: u64) -> Keyspace {
 /// Writes a checkpoint and a segment that begins with `records`, then removes all others.
 fn replace(log: &Log, state: &Keyspace, records: &[Vec<u8>]) -> io::Result<()> {
     let Log { disk, magic, identity, .. } = log;
-    let (items, pace) = (Items::new(Arc::new(RwLock::new(state.clone())), 0), Pace::default());
+    let items = Items::new(Arc::new(RwLock::new(state.clone())), 0);
+    let pace = Pace::default();
     pace.set(Tempo::Hurried);
     let index = CheckpointJob::new(disk.clone(), *identity, log.term, items, pace).run()?;
     let header = FileHeader { magic: *magic, identity: *identity, index: log.next };

@@ -104,7 +104,8 @@ pub(crate) fn read(
         }
         Ok(())
     })?;
-    let (newest, floor) = (keyspace.revision(), keyspace.floor());
+    let newest = keyspace.revision();
+    let floor = keyspace.floor();
     if let Some(archive) = archive.as_ref().filter(|archive| archive.is_ahead_of(newest)) {
         tracing::warn!("history archive is ahead of the log; discarding it");
         archive.reset(floor).map_err(io_error("the archive"))?;

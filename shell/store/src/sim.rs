@@ -584,7 +584,8 @@ impl Store {
         config: StoreConfig,
         group: Option<GroupConfig>,
     ) -> Result<(Self, Pump), OpenError> {
-        let (disk, clock) = (Arc::new(disk.clone()), clock.clone());
+        let disk = Arc::new(disk.clone());
+        let clock = clock.clone();
         let mut pump = Pump { writer: None, aside: Arc::default() };
         let store = Self::begin(disk, clock, config, group, pump.aside.clone(), |writer| {
             pump.writer = Some(writer);

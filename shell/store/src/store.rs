@@ -134,9 +134,11 @@ impl Store {
         let keyspace = engine.keyspace();
         write_lock(&keyspace).renew_all(clock.now());
         let identity = engine.identity();
-        let (revision, index) = (engine.revision(), read_lock(&keyspace).index());
+        let revision = engine.revision();
+        let index = read_lock(&keyspace).index();
         tracing::info!(revision = revision.0, index, "opened the store");
-        let (archive, usage) = (engine.archive(), Arc::<Usage>::default());
+        let archive = engine.archive();
+        let usage = Arc::<Usage>::default();
         let failure = engine.failure();
         let now = clock.now();
         let compactor = Compactor::new(config.auto_compaction, now, revision);
@@ -189,12 +191,23 @@ impl Store {
         config: StoreConfig,
     ) -> Result<Self, StoreError> {
         let (backend, mirror) = External::connect(external, config.history_limits()).await?;
-        let (keyspace, durable, hub) = (mirror.keyspace, mirror.durable, mirror.hub);
+        let keyspace = mirror.keyspace;
+        let durable = mirror.durable;
+        let hub = mirror.hub;
         let identity = Identity { cluster: mirror.cluster, ..config.identity };
-        let (term, clock) = (mirror.term, Arc::new(SystemClock::default()));
-        let (backend, measures) = (Backend::External(backend), Arc::default());
-        let shared =
-            Shared { keyspace, durable, hub, term, clock, config, identity, measures, backend };
+        let clock = Arc::new(SystemClock::default());
+        let backend = Backend::External(backend);
+        let shared = Shared {
+            keyspace,
+            durable,
+            hub,
+            term: mirror.term,
+            clock,
+            config,
+            identity,
+            measures: Arc::default(),
+            backend,
+        };
         Ok(Self { shared: Arc::new(shared) })
     }
 
@@ -273,7 +286,8 @@ impl Store {
             return Vec::new();
         }
         let CheckStatus { alarms, last_check } = self.check_status();
-        let (alarms, checked) = (alarms.len() as u64, last_check.map_or(0, |last| last.0));
+        let alarms = alarms.len() as u64;
+        let checked = last_check.map_or(0, |last| last.0);
         let is_corrupt = self.is_corrupt().into();
         let log_bytes = self.group().map_or(0, |group| group.borrow().log_bytes);
         vec![
@@ -576,7 +590,8 @@ impl Store {
                 Err(PastError::Compacted(compacted))
             }
             Err(ReadError::Compacted(_)) => {
-                let (range, at) = (query.range.clone(), query.at);
+                let range = query.range.clone();
+                let at = query.at;
                 let state = self.aside(move |past| past.state(&range, at)).await?;
                 Ok(query.answer(state.kvs.iter()))
             }

@@ -108,8 +108,8 @@ impl Hub {
         if watched.closed {
             bell.close();
         }
-        let (id, listener) =
-            ((Arc::as_ptr(bell).addr(), token), Listener { bell: bell.clone(), token });
+        let id = (Arc::as_ptr(bell).addr(), token);
+        let listener = Listener { bell: bell.clone(), token };
         watched.change(range, |listeners| listeners.insert(id, listener));
     }
 

@@ -236,7 +236,9 @@ impl Writer {
         end: fn(&mut Engine, io::Result<T>),
     ) {
         self.begun += 1;
-        let (queue, (tell, result), number) = (self.queue.clone(), mpsc::channel(), self.begun);
+        let queue = self.queue.clone();
+        let (tell, result) = mpsc::channel();
+        let number = self.begun;
         let work = move || {
             // A closing writer waits for the result directly, and a stopped one needs none.
             let _ = tell.send(job());
@@ -314,7 +316,8 @@ impl Writer {
     fn commit(&mut self, first: Job) {
         let jobs = self.batch(first);
         let taken = jobs.iter().map(|job| job.room as usize).sum();
-        let (mut entries, mut replies) = (Vec::with_capacity(jobs.len()), Vec::new());
+        let mut entries = Vec::with_capacity(jobs.len());
+        let mut replies = Vec::new();
         for job in jobs {
             if let Err(refusal) = self.engine.check_in_memory(&job.command) {
                 // A caller that no longer waits is no error.
@@ -337,8 +340,10 @@ impl Writer {
     /// Collects a batch that starts with `first`. A job that exceeds the memory budget only with
     /// the pending ones is not refused, because they may free memory: it starts the next batch.
     fn batch(&mut self, first: Job) -> Vec<Job> {
-        let (mut room, mut pending) = (self.engine.batch_bytes(), 0);
-        let (mut jobs, mut next) = (Vec::new(), self.admitted(first, &mut pending));
+        let mut room = self.engine.batch_bytes();
+        let mut pending = 0;
+        let mut jobs = Vec::new();
+        let mut next = self.admitted(first, &mut pending);
         while let Some(job) = next.take() {
             room = room.saturating_sub(Engine::cost(&job.bytes));
             jobs.push(job);
@@ -382,7 +387,8 @@ impl Writer {
         if !found {
             self.probe_at = self.clock.now() + PROBE_EVERY;
         }
-        let (dir, is_member) = (self.engine.disk().path().display(), self.group.is_some());
+        let dir = self.engine.disk().path().display();
+        let is_member = self.group.is_some();
         match (was_full, found) {
             (false, false) if is_member => tracing::error!(
                 "no space left on {dir}: this member pauses until space is freed, and the \

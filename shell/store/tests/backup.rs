@@ -60,7 +60,8 @@ fn snapshot_is_restored_under_a_new_cluster_identity() {
     let mut after = Engine::open(Arc::new(disk), config(3)).unwrap();
     assert_eq!(after.identity().cluster, 2);
     assert_eq!(after.revision(), before.revision());
-    let (old, new) = (items(&before), items(&after));
+    let old = items(&before);
+    let new = items(&after);
     let values = |items: &[Item]| -> Vec<Item> {
         items.iter().filter(|item| matches!(item, Item::Change { .. })).cloned().collect()
     };

@@ -191,9 +191,12 @@ fn torn_log_tail_is_truncated_permanently() {
 fn checkpoint_frees_space_on_a_full_disk() {
     let disk = SimDisk::default();
     // The history goes into a checkpoint too.
-    let (archive, history_bytes) = (ArchiveConfig::OFF, 1000);
-    let config =
-        StoreConfig { segment_bytes: 4096, history_bytes, archive, ..StoreConfig::default() };
+    let config = StoreConfig {
+        segment_bytes: 4096,
+        history_bytes: 1000,
+        archive: ArchiveConfig::OFF,
+        ..StoreConfig::default()
+    };
     let mut engine = Engine::open(Arc::new(disk.clone()), config).unwrap();
     disk.set_capacity(5 * 4096 + 2000);
     while engine.commit(&[put(1)]).is_ok() {
@@ -215,15 +218,13 @@ fn next_log_segment_is_preallocated() {
     let mut engine = Engine::open(Arc::new(disk.clone()), config()).unwrap();
     let segments = || disk.files().iter().filter(|(name, _)| name.starts_with("log-")).count();
     for can_be_made in [true, false, true] {
-        let (before, job) = (
-            segments(),
-            loop {
-                match engine.begin_segment() {
-                    Some(job) => break job,
-                    None => write(&mut engine, 0..1),
-                }
-            },
-        );
+        let before = segments();
+        let job = loop {
+            match engine.begin_segment() {
+                Some(job) => break job,
+                None => write(&mut engine, 0..1),
+            }
+        };
         write(&mut engine, 0..1);
         assert_eq!(segments(), before, "due in the middle of one");
         assert!(engine.begin_segment().is_none(), "one at a time");
@@ -272,7 +273,8 @@ fn reordered_checkpoint_records_are_refused() {
     let config = StoreConfig { segment_bytes: 64 << 10, checkpoint_bytes: 1, ..config() };
     let mut engine = Engine::open(Arc::new(disk.clone()), config).unwrap();
     for number in 0..60 {
-        let (key, value) = (format!("key-{number:02}").into(), vec![number; 4000].into());
+        let key = format!("key-{number:02}").into();
+        let value = vec![number; 4000].into();
         let put = Op::Put { key, value, lease: LeaseId(0) };
         let txn = Txn { success: vec![put], ..Txn::default() };
         engine.commit(&[Entry::new(Command::Txn(txn))]).unwrap().remove(0).unwrap();

@@ -51,7 +51,8 @@ struct Rig {
 
 impl Rig {
     fn new(config: StoreConfig) -> Self {
-        let (disk, clock) = (SimDisk::default(), Arc::default());
+        let disk = SimDisk::default();
+        let clock = Arc::default();
         let (store, pump) = Store::simulated(&disk, &clock, config).unwrap();
         Self { disk, clock, store, pump, model: Keyspace::new() }
     }
@@ -104,8 +105,8 @@ impl Rig {
 
     /// Reads a watch up to the latest revision, and checks each event against the model.
     async fn watch(&self, range: &KeyRange, after: Revision) -> Result<usize, WatchError> {
-        let (mut watch, expected) =
-            (self.store.watch(range.clone(), after), self.expected(range, after));
+        let mut watch = self.store.watch(range.clone(), after);
+        let expected = self.expected(range, after);
         let mut seen = 0;
         while let Some(batch) = watch.try_next().await? {
             assert_eq!(batch.events, expected[seen..][..batch.events.len()]);
@@ -143,7 +144,8 @@ fn random_range(rng: &mut Random) -> KeyRange {
 
 /// Reads and watches at a revision; returns how many of the two were refused.
 async fn probe(rig: &Rig, rng: &mut Random, at: Revision, is_recent: bool) -> usize {
-    let (range, past) = (random_range(rng), rig.store.past());
+    let range = random_range(rng);
+    let past = rig.store.past();
     let limit = [1, 2, 7, usize::MAX][rng.below(4) as usize];
     let mut refused = 0;
     match past.page(&range, at, limit, ExpiredRenewals::Refuse) {
@@ -186,7 +188,8 @@ fn history_matches_the_model_except_for_expired_renewals() {
         // It begins as an older release, which keeps renewals with all other history.
         let archive = ArchiveConfig::default();
         let mut rig = Rig::new(StoreConfig { archive, ..config.clone() });
-        let (mut revisions, mut refused) = (Vec::new(), 0);
+        let mut revisions = Vec::new();
+        let mut refused = 0;
         for step in 0..3500 {
             rig.clock.advance(TICK_MS);
             rig.commit(random_ops(&mut rng));
@@ -228,7 +231,8 @@ async fn renewals_do_not_displace_other_history() {
     // Of 11 MB of changes, 1 % are not renewals, and 10 % are within their retention.
     assert!(rig.bytes("hist-") < 150_000, "{}", rig.bytes("hist-"));
     assert!(rig.bytes("renewals-") < 1_600_000, "{}", rig.bytes("renewals-"));
-    let (leases, newest) = (KeyRange::prefix(LEASES), rig.model.revision());
+    let leases = KeyRange::prefix(LEASES);
+    let newest = rig.model.revision();
     assert_eq!(rig.watch(&leases, Revision(newest.0 - 1000)).await, Ok(990));
     assert!(matches!(rig.watch(&leases, Revision(500)).await, Err(WatchError::Compacted(_))));
 
@@ -292,7 +296,8 @@ async fn history_has_no_gap_after_a_restart_without_renewals_files() {
     // Without a checkpoint, every start replays the whole log.
     let config = StoreConfig { checkpoint_bytes: 64 << 20, ..config() };
     let mut rig = Rig::new(StoreConfig { archive: ArchiveConfig::default(), ..config.clone() });
-    let (mut rng, leases) = (Random(1), KeyRange::prefix(LEASES));
+    let mut rng = Random(1);
+    let leases = KeyRange::prefix(LEASES);
     (0..500).for_each(|_| rig.write(put(format!("{LEASES}n/k"), 500)));
     rig.crash(&mut rng, config.clone());
     let held = rig.store.read(|keyspace, _| keyspace.history_bytes());
@@ -311,7 +316,8 @@ async fn history_has_no_gap_after_a_restart_without_renewals_files() {
 fn offline_tools_read_and_purge_renewals_without_configuration() {
     let rig = renew(config());
     let disk: Arc<dyn Disk> = Arc::new(rig.disk.clone());
-    let (past, leases) = (Past::open(disk.clone()).unwrap(), KeyRange::prefix(LEASES));
+    let past = Past::open(disk.clone()).unwrap();
+    let leases = KeyRange::prefix(LEASES);
     let at = Revision(rig.model.revision().0 - 900);
     assert_eq!(past.state(&leases, at).unwrap().kvs, rig.model.held_at(&leases, at, usize::MAX));
     check_restore(&rig, &past, Revision(500));
@@ -350,7 +356,8 @@ async fn watches_that_resume_after_a_crash_share_the_catch_up() {
     // First with all history in memory, and then with nearly all on disk.
     for history_bytes in [64 << 20, 100_000] {
         let config = StoreConfig { history_bytes, checkpoint_bytes: 2 << 20, ..config() };
-        let (mut rig, mut rng) = (Rig::new(config.clone()), Random(1));
+        let mut rig = Rig::new(config.clone());
+        let mut rng = Random(1);
         // The last segment is not indexed until it is complete: here it has ten revisions.
         for step in 1..REVISIONS + 10 {
             rig.write(match step % 100 {

@@ -40,7 +40,8 @@ async fn until<T>(pump: &mut Pump, done: impl Future<Output = T>) -> T {
 async fn incremental_snapshot_is_consistent_during_writes() {
     let config =
         StoreConfig { history_bytes: 0, archive: ArchiveConfig::OFF, ..StoreConfig::default() };
-    let (disk, clock) = (SimDisk::default(), Arc::<SimClock>::default());
+    let disk = SimDisk::default();
+    let clock = Arc::<SimClock>::default();
     let (store, mut pump) = Store::simulated(&disk, &clock, config).unwrap();
     until(&mut pump, put_all(&store, "one")).await;
 

@@ -180,7 +180,9 @@ impl Run {
     /// Compares all retained states and changes with the reference, which keeps everything.
     fn look_back(&mut self) {
         let past = self.engine.past();
-        let (oldest, newest, all) = (past.oldest(), past.newest(), KeyRange::prefix(""));
+        let oldest = past.oldest();
+        let newest = past.newest();
+        let all = KeyRange::prefix("");
         self.seen.retired += u64::from(oldest > Revision(0));
         let floor = self.engine.keyspace().read().unwrap().floor();
         let first = oldest.0.max(1);
@@ -192,7 +194,8 @@ impl Run {
             assert_eq!(state.wall_ms, self.reference.marks().time_of(at), "at {at:?}");
             self.seen.read_from_disk += u64::from(at < floor);
         }
-        let (mut cursor, mut seen) = (oldest, Vec::new());
+        let mut cursor = oldest;
+        let mut seen = Vec::new();
         while cursor < newest {
             let batch = past.events(&all, cursor, newest, 2000).unwrap();
             assert!(batch.next > cursor, "no progress at {cursor:?}");
@@ -284,7 +287,8 @@ impl Run {
     fn compare(&mut self) {
         let keyspace = self.engine.keyspace();
         let keyspace = keyspace.read().unwrap();
-        let (acknowledged, index) = (self.reference.index(), keyspace.index());
+        let acknowledged = self.reference.index();
+        let index = keyspace.index();
         assert!(index >= acknowledged, "acknowledged commands are lost: {index} < {acknowledged}");
         assert!(keyspace.revision() >= self.shown, "a shown revision is lost");
         let kept = (index - acknowledged) as usize;

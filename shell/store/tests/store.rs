@@ -24,7 +24,8 @@ fn put(key: &str, value: &[u8]) -> Txn {
 }
 
 fn put_with(key: &str, value: &[u8], lease: LeaseId) -> Txn {
-    let (key, value) = (Bytes::from(key.to_owned()), Bytes::copy_from_slice(value));
+    let key = Bytes::from(key.to_owned());
+    let value = Bytes::copy_from_slice(value);
     Txn { success: vec![Op::Put { key, value, lease }], ..Txn::default() }
 }
 
@@ -87,7 +88,8 @@ async fn watch_is_delivered_in_batches_without_gaps() {
         store.txn(put(&format!("k{number}"), b"v")).await.unwrap();
     }
     let mut watch = store.watch(KeyRange::prefix(""), Revision(1));
-    let (mut seen, mut batches) = (Vec::new(), 0);
+    let mut seen = Vec::new();
+    let mut batches = 0;
     while seen.len() < 40 {
         seen.extend(keys(&mut watch).await);
         batches += 1;
@@ -219,8 +221,9 @@ async fn senders_do_not_commit_unless_configured() {
 #[tokio::test]
 async fn sender_commits_still_trigger_lease_expiry_and_history_trimming() {
     let clock = Arc::new(SystemClock::default());
-    let (history_bytes, archive) = (100_000, ArchiveConfig::OFF);
-    let config = StoreConfig { history_bytes, archive, senders_commit: true, ..small() };
+    let history_bytes = 100_000;
+    let config =
+        StoreConfig { history_bytes, archive: ArchiveConfig::OFF, senders_commit: true, ..small() };
     let store = Store::open(Arc::new(SimDisk::default()), clock, config).unwrap();
     // Returns whether the sender committed both commands itself.
     let leased = async |id| {
@@ -290,7 +293,8 @@ async fn second_open_of_a_data_directory_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let store = real(dir.path()).unwrap();
     let error = real(dir.path()).unwrap_err().to_string();
-    let (path, pid) = (dir.path().display(), std::process::id());
+    let path = dir.path().display();
+    let pid = std::process::id();
     assert_eq!(error, format!("another knarr is running on {path} (pid {pid})"));
     store.close().await;
     real(dir.path()).unwrap().close().await;
@@ -298,7 +302,8 @@ async fn second_open_of_a_data_directory_is_refused() {
 
 #[tokio::test]
 async fn leases_expire_by_the_clock_unless_kept_alive() {
-    let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
+    let disk = SimDisk::default();
+    let clock = Arc::new(SimClock::default());
     let store = simulated(&disk, &clock);
     let (id, ttl) = store.lease_grant(LeaseId(0), 10).await.unwrap();
     assert_eq!(ttl, 10);
@@ -348,7 +353,8 @@ fn writes_wait_when_history_grows_faster_than_it_is_archived() {
             write(vec![put(&format!("s{n}"), &[0; 10_000])]);
         }
         let rounds = (0..4).map(|_| write((0..300).map(|_| put("k", &[0; 1000])).collect()));
-        let (heaviest, limit) = (rounds.max().unwrap(), 2 * history_bytes + held);
+        let heaviest = rounds.max().unwrap();
+        let limit = 2 * history_bytes + held;
         assert!(heaviest < limit + 2_000, "{heaviest} bytes of history, not {limit}");
         assert!(heaviest > limit - 2_000, "{heaviest}: it never came to {limit}");
     }
@@ -357,7 +363,8 @@ fn writes_wait_when_history_grows_faster_than_it_is_archived() {
 /// A failed revocation is retried after a back-off, not in every turn.
 #[tokio::test]
 async fn lease_expiry_on_a_full_disk_backs_off_and_resumes() {
-    let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
+    let disk = SimDisk::default();
+    let clock = Arc::new(SimClock::default());
     let store = simulated(&disk, &clock);
     let (id, _) = store.lease_grant(LeaseId(0), 10).await.unwrap();
     store.txn(put_with("a", b"1", id)).await.unwrap();
@@ -385,7 +392,8 @@ async fn lease_expiry_on_a_full_disk_backs_off_and_resumes() {
 
 #[tokio::test]
 async fn lease_ttls_restart_after_a_store_restart() {
-    let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
+    let disk = SimDisk::default();
+    let clock = Arc::new(SimClock::default());
     let store = simulated(&disk, &clock);
     clock.advance(1_000_000);
     store.lease_grant(LeaseId(5), 10).await.unwrap();
@@ -438,7 +446,8 @@ async fn failed_sync_stops_writes_but_not_reads() {
 async fn acknowledged_concurrent_writes_survive_a_power_cut() {
     let mut answered = 0;
     for seed in 0..40 {
-        let (disk, mut writers) = (SimDisk::default(), tokio::task::JoinSet::new());
+        let disk = SimDisk::default();
+        let mut writers = tokio::task::JoinSet::new();
         let store = simulated(&disk, &Arc::default());
         disk.crash_after(5 + seed * 3);
         for writer in 0..8 {
@@ -520,7 +529,8 @@ async fn fill(store: &Store, clock: &SimClock) -> Revision {
 
 #[tokio::test]
 async fn watch_starts_from_disk_history_and_continues_in_memory() {
-    let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
+    let disk = SimDisk::default();
+    let clock = Arc::new(SimClock::default());
     let store = forgetful(&disk, &clock);
     let newest = fill(&store, &clock).await;
     let mut watch = store.watch(KeyRange::single("k"), Revision(1));
@@ -539,7 +549,8 @@ async fn watch_starts_from_disk_history_and_continues_in_memory() {
 /// restart.
 #[tokio::test]
 async fn compaction_hides_revisions_only_from_queries_and_watches() {
-    let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
+    let disk = SimDisk::default();
+    let clock = Arc::new(SimClock::default());
     let store = forgetful(&disk, &clock);
     let newest = fill(&store, &clock).await;
     let at = |at| Query { at: Revision(at), ..Query::one("k") };
@@ -572,7 +583,8 @@ async fn compaction_hides_revisions_only_from_queries_and_watches() {
 /// taken first, as in a backup, because the archive job may move history to the files at any time.
 #[tokio::test]
 async fn saved_history_is_complete_despite_compaction() {
-    let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
+    let disk = SimDisk::default();
+    let clock = Arc::new(SimClock::default());
     let store = forgetful(&disk, &clock);
     let newest = fill(&store, &clock).await;
     store.compact(newest).await.unwrap();
@@ -612,7 +624,8 @@ async fn history_is_readable_beside_a_running_store() {
 
 #[tokio::test]
 async fn growth_beyond_the_budget_is_refused_until_there_is_room() {
-    let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
+    let disk = SimDisk::default();
+    let clock = Arc::new(SimClock::default());
     let archive = ArchiveConfig::OFF;
     let config = StoreConfig { memory_bytes: 200_000, history_bytes: 1000, archive, ..small() };
     let store = Store::open(Arc::new(disk.clone()), clock.clone(), config.clone()).unwrap();
@@ -654,9 +667,14 @@ async fn growth_beyond_the_budget_is_refused_until_there_is_room() {
 /// Earlier commands in a batch may free memory, or need less than their upper bound.
 #[test]
 fn memory_budget_accounts_for_earlier_commands_in_the_batch() {
-    let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
-    let (memory_bytes, archive) = (4000, ArchiveConfig::OFF);
-    let config = StoreConfig { memory_bytes, history_bytes: 0, archive, ..small() };
+    let disk = SimDisk::default();
+    let clock = Arc::new(SimClock::default());
+    let config = StoreConfig {
+        memory_bytes: 4000,
+        history_bytes: 0,
+        archive: ArchiveConfig::OFF,
+        ..small()
+    };
     let (store, mut pump) = Store::simulated(&disk, &clock, config).unwrap();
     let delete = |key: &'static str| Op::Delete { range: KeyRange::single(key) };
     let delete = |key| Txn { success: vec![delete(key)], ..Txn::default() };
@@ -687,7 +705,8 @@ fn memory_budget_accounts_for_earlier_commands_in_the_batch() {
 
 #[tokio::test]
 async fn periodic_auto_compaction_advances() {
-    let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
+    let disk = SimDisk::default();
+    let clock = Arc::new(SimClock::default());
     let auto_compaction = AutoCompaction::Periodic(10_000);
     let config = StoreConfig { auto_compaction, ..small() };
     let store = Store::open(Arc::new(disk), clock.clone(), config).unwrap();
@@ -706,7 +725,8 @@ async fn periodic_auto_compaction_advances() {
 /// Even if the wall clock goes back.
 #[tokio::test]
 async fn revision_timestamps_never_decrease() {
-    let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
+    let disk = SimDisk::default();
+    let clock = Arc::new(SimClock::default());
     let store = simulated(&disk, &clock);
     for wall in [50_000, 2_000, 60_000] {
         clock.advance(1000);

@@ -92,8 +92,7 @@ impl Guest {
         let programs = BTreeSet::from(["/bin/dash".into()]);
         let modules = kernel_dir().join("lib/modules");
         run(Command::new("cp").arg("-r").arg(modules).arg(root.join("lib/modules")));
-        let (modules, parameters) = (String::new(), String::new());
-        Self { dir, programs, modules, parameters, memory: 1024 }
+        Self { dir, programs, modules: String::new(), parameters: String::new(), memory: 1024 }
     }
 
     /// Sets its memory in MiB; the default is 1024.
@@ -140,7 +139,8 @@ impl Guest {
         self.file("/init", PREPARE);
         executable(&self.inside(Path::new("/init")));
         self.copy_programs();
-        let (initrd, disk) = (self.dir.path().join("initrd"), self.dir.path().join("disk"));
+        let initrd = self.dir.path().join("initrd");
+        let disk = self.dir.path().join("disk");
         begin(&self.dir.path().join("first"), &initrd);
         let mut format = Command::new("/sbin/mke2fs");
         let root = self.dir.path().join("root");
@@ -295,7 +295,8 @@ mod guest {
 
     #[test]
     fn cmpxchg16b_is_absent_or_preserves_the_flags() {
-        let (dir, mut guest) = (tempfile::tempdir().unwrap(), Guest::new());
+        let dir = tempfile::tempdir().unwrap();
+        let mut guest = Guest::new();
         let program = dir.path().join("cmpxchg16b");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src/cmpxchg16b.c");
         run(Command::new("cc").args(["-Wall", "-Werror", source, "-o"]).arg(&program));

@@ -89,7 +89,8 @@ impl Kubelet {
     }
 
     async fn offer_until_answered(&self, server: &str) -> Option<Stream> {
-        let (mut retry, mut failures) = (RETRY, 0);
+        let mut retry = RETRY;
+        let mut failures = 0;
         loop {
             let answer = timeout(OFFER_TIMEOUT, self.offer(server)).await;
             let error = match answer.unwrap_or_else(|elapsed| Err(elapsed.into())) {

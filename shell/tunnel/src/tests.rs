@@ -24,9 +24,11 @@ fn kubelet() -> (Arc<Kubelet>, UnboundedReceiver<Stream>) {
 
 /// Opens a tunnel of node `a`. The task ends when the server has removed it.
 async fn open(tunnels: &Arc<Tunnels>, host: &str) -> (UnboundedReceiver<Stream>, JoinHandle<()>) {
-    let ((near, far), (kubelet, accepted)) = (duplex(1 << 16), kubelet());
+    let (near, far) = duplex(1 << 16);
+    let (kubelet, accepted) = kubelet();
     tokio::spawn(kubelet.serve(Box::new(far), KEEPALIVE));
-    let (tunnels, host) = (tunnels.clone(), host.to_owned());
+    let tunnels = tunnels.clone();
+    let host = host.to_owned();
     let served = tokio::spawn(async move { tunnels.serve("a", host, Box::new(near)).await });
     tokio::task::yield_now().await;
     (accepted, served)
@@ -100,7 +102,8 @@ async fn replaced_tunnel_keeps_its_connections() {
 
 #[tokio::test]
 async fn oldest_tunnel_of_a_node_is_dropped_at_the_limit() {
-    let (tunnels, mut all) = (Arc::default(), Vec::new());
+    let tunnels = Arc::default();
+    let mut all = Vec::new();
     for host in 0..=MAX_PER_NODE {
         all.push(open(&tunnels, &host.to_string()).await);
     }

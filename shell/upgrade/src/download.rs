@@ -64,7 +64,8 @@ impl Location {
 
 /// Returns the number of bytes, and stops once that exceeds `limit`.
 async fn download(url: &str, limit: u64, out: &mut impl Write) -> Result<u64, BoxError> {
-    let (mut body, mut size) = (get(url).await?.into_body(), 0);
+    let mut body = get(url).await?.into_body();
+    let mut size = 0;
     while size <= limit
         && let Some(frame) = timeout(TIMEOUT, body.frame()).await.map_err(|_| "timed out")?
     {
@@ -79,7 +80,8 @@ async fn get(url: &str) -> Result<Response<Incoming>, BoxError> {
     let proxy = Proxy::from_environment();
     let tls = knarr_pki::client_config(knarr_pki::Trust::System, None)?;
     let pool = Connector::new(tls, Options { proxy: proxy.clone(), ..Options::default() });
-    let (pool, mut url) = (pool.into_pool(), url.to_owned());
+    let pool = pool.into_pool();
+    let mut url = url.to_owned();
     for _ in 0..=MAX_REDIRECTS {
         let mut request = Request::get(&url).header(USER_AGENT, "knarr").body(Full::default())?;
         if let Some(credentials) = proxy.authorization(request.uri()) {

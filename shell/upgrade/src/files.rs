@@ -19,7 +19,8 @@ pub(crate) fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Replaces `to` by a rename. Processes that run the old file keep it.
 pub(crate) fn replace(from: &Path, to: &Path, duplicate: Duplicate) -> io::Result<()> {
-    let (dir, temporary) = (to.parent().unwrap_or(to), to.with_added_extension("new"));
+    let dir = to.parent().unwrap_or(to);
+    let temporary = to.with_added_extension("new");
     fs::create_dir_all(dir)?;
     remove(&temporary)?;
     let renamed = duplicate(from, &temporary)

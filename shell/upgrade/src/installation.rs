@@ -135,7 +135,8 @@ impl Installation {
     /// Prepares the files to install, and returns their paths. That is only the binary, unless
     /// `install.sh` made this installation.
     pub async fn stage(&self, package: &Package, staging: &Staging) -> Result<Vec<String>, Error> {
-        let (root, binary) = (staging.path("root"), self.binary().display().to_string());
+        let root = staging.path("root");
+        let binary = self.binary().display().to_string();
         if self.prefix.join(UNINSTALLER).exists() {
             let mut command = Command::new("sh");
             command.arg(package.dir.join("install.sh"));

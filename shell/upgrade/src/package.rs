@@ -30,11 +30,13 @@ impl Package {
         arch: &str,
         staging: &Staging,
     ) -> Result<Self, Error> {
-        let (tarball, unpacked) = (staging.path("tarball"), staging.path("unpacked"));
+        let tarball = staging.path("tarball");
+        let unpacked = staging.path("unpacked");
         source.fetch(trust, arch, &tarball).await?;
         let name = unpack(&tarball, &unpacked)
             .map_err(|why| Error(format!("failed to unpack the tarball: {why}")))?;
-        let (version, dir) = (version_of_directory(&name, arch)?, unpacked.join(&name));
+        let version = version_of_directory(&name, arch)?;
+        let dir = unpacked.join(&name);
         let build = program::build_of(&dir.join("knarr")).await.map_err(|why| {
             Error(format!("the binary of knarr {version} does not run on this machine: {why}"))
         })?;

@@ -18,7 +18,8 @@ fn encode_frame(tag: &[u8], body: &[u8]) -> Vec<u8> {
 }
 
 fn read<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<Frame>, SpdyError> {
-    let (mut reader, mut frames) = (Reader::default(), Vec::new());
+    let mut reader = Reader::default();
+    let mut frames = Vec::new();
     for piece in pieces {
         reader.push(piece);
         while let Some(frame) = with_memory_limit(MEMORY_PER_FRAME, || reader.next())? {
@@ -32,7 +33,8 @@ fn check_frames(input: &[u8]) -> bool {
     let frames = read([input]);
     assert_eq!(read(input.chunks(13)), frames);
     let Ok(frames) = frames else { return false };
-    let (mut writer, mut reader) = (None, Reader::default());
+    let mut writer = None;
+    let mut reader = Reader::default();
     for mut frame in frames {
         reader.push(&match &mut frame {
             Frame::Open { stream, headers, last } => {

@@ -29,7 +29,8 @@ fn pages() -> Vec<(String, Command, String, String)> {
     while let Some((path, mut command)) = open.pop() {
         let inner = command.get_subcommands().filter(|it| !it.is_hide_set());
         open.extend(inner.map(|it| (format!("{path} {}", it.get_name()), it.clone())));
-        let (short, long) = (command.render_help(), command.render_long_help());
+        let short = command.render_help();
+        let long = command.render_long_help();
         pages.push((path, command, short.to_string(), long.to_string()));
     }
     pages

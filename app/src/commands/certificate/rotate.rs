@@ -54,7 +54,8 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
     let children = knarr_paths::servers(&cluster.data);
     let dirs: Vec<PathBuf> =
         children.iter().map(|it| knarr_paths::pki(it)).chain([pki.clone()]).collect();
-    let (own, phase) = (std::fs::read_to_string(pki.join("ca.crt"))?, rotation::phase(&pki));
+    let own = std::fs::read_to_string(pki.join("ca.crt"))?;
+    let phase = rotation::phase(&pki);
     let has_next = pki.join(rotation::NEXT).exists();
     let new = if has_next { rotation::next(&pki)?.certificate } else { own };
     let is_interrupted = dirs.iter().any(|dir| rotation::phase(dir) == Phase::Prepared);
@@ -169,8 +170,8 @@ async fn lagging_members(step: Step, cluster: &Cluster, new: &str) -> Result<Vec
             behind.push(format!("server {server}"));
         }
     }
-    let (nodes, hash) =
-        (discovery::get(&cluster.client, "/api/v1/nodes").await?, knarr_pki::ca_hash(new)?);
+    let nodes = discovery::get(&cluster.client, "/api/v1/nodes").await?;
+    let hash = knarr_pki::ca_hash(new)?;
     let nodes = items(&nodes, "/items").filter(|node| {
         !node["metadata"]["annotations"][annotation].as_str().is_some_and(|it| it.contains(&hash))
     });

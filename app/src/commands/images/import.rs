@@ -19,7 +19,8 @@ pub(super) fn run(stores: &Stores, sources: Sources, name: Option<&str>) -> Resu
 }
 
 fn import(stores: &Stores, source: Source, name: Option<&str>) -> Result<(), Fatal> {
-    let (label, first) = (source.label.clone(), stores.first());
+    let label = source.label.clone();
+    let first = stores.first();
     let names: Vec<String> =
         source.image_name.as_deref().into_iter().chain(name).map(Into::into).collect();
     let archive = source.into_archive(&first.paths.state)?;

@@ -135,7 +135,8 @@ fn bar(name: &str, done: u64, total: Option<u64>) -> String {
     let Some(total) = total else { return format!("{name} {:.1} MB", megabytes(done)) };
     let done = done.min(total);
     let filled = (done * WIDTH).checked_div(total).unwrap_or(WIDTH) as usize;
-    let (bar, rest) = ("=".repeat(filled), " ".repeat(WIDTH as usize - filled));
+    let bar = "=".repeat(filled);
+    let rest = " ".repeat(WIDTH as usize - filled);
     format!("{name} [{bar}{rest}] {:.1}/{:.1} MB", megabytes(done), megabytes(total))
 }
 

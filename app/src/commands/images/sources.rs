@@ -66,7 +66,8 @@ impl Source {
                 reasons += &format!("\n  {program}: {why}");
                 continue;
             }
-            let (label, mut command) = (format!("`{program} save {image}`"), Command::new(program));
+            let label = format!("`{program} save {image}`");
+            let mut command = Command::new(program);
             let started = command.args(save).arg(image).stdin(Stdio::null()).stdout(Stdio::piped());
             let mut child = started
                 .spawn()

@@ -53,7 +53,8 @@ impl Datastore {
         };
         let (objects, stored, unreadable) = Default::default();
         let mut this = Self { objects, stored, revision, unreadable };
-        let (catalog, schema) = (Catalog::storable(), Schema::builtin());
+        let catalog = Catalog::storable();
+        let schema = Schema::builtin();
         for kv in all {
             let key = String::from_utf8_lossy(&kv.key).into_owned();
             if !key.starts_with("/registry/") || note_of_a_server(&key).is_some() {
@@ -139,7 +140,9 @@ fn read_consistently<T, V: PartialEq>(
     read: impl Fn() -> Result<T, Fatal>,
 ) -> Result<T, Fatal> {
     for _ in 0..READ_ATTEMPTS {
-        let (before, contents, after) = (version(), read()?, version());
+        let before = version();
+        let contents = read()?;
+        let after = version();
         if before == after {
             return Ok(contents);
         }
@@ -182,8 +185,14 @@ fn read_sqlite(file: &Path) -> Result<(Revision, Vec<KeyValue>), Fatal> {
 
 fn key_value(key: Vec<u8>, value: Vec<u8>, revisions: [Revision; 2]) -> KeyValue {
     let [create_revision, mod_revision] = revisions;
-    let (key, value) = (key.into(), value.into());
-    KeyValue { key, value, create_revision, mod_revision, version: 1, lease: LeaseId(0) }
+    KeyValue {
+        key: key.into(),
+        value: value.into(),
+        create_revision,
+        mod_revision,
+        version: 1,
+        lease: LeaseId(0),
+    }
 }
 
 #[cfg(test)]

@@ -129,7 +129,8 @@ pub(super) struct Plan<'a> {
 
 impl<'a> Plan<'a> {
     pub(super) fn new(k3s: &'a K3s, data_dir: &Path, root: &Path) -> Result<Self, Fatal> {
-        let (data_dir, root) = (std::path::absolute(data_dir)?, std::path::absolute(root)?);
+        let data_dir = std::path::absolute(data_dir)?;
+        let root = std::path::absolute(root)?;
         if k3s.contains(&data_dir) || k3s.contains(&root) || is_below(&k3s.data_dir, &data_dir) {
             let why = "--data-dir and --root-dir must be apart from k3s's directories";
             return Err(Fatal(format!("{why}: `knarr reset` would delete k3s's volumes")));
@@ -162,8 +163,8 @@ impl<'a> Plan<'a> {
         }
         let ca = Signed { certificate, key: self.blocks("server-ca.key")?.swap_remove(0) };
         Signer::of_ca(&ca).map_err(|why| Fatal(format!("k3s's server CA is unusable: {why}")))?;
-        let (clients, tokens) =
-            (self.blocks("client-ca.crt")?.concat(), self.blocks("service.key")?);
+        let clients = self.blocks("client-ca.crt")?.concat();
+        let tokens = self.blocks("service.key")?;
         knarr_apiserver::TokenKeys::new(&tokens[0])?;
         let files = [
             ("ca.crt", ca.certificate),
@@ -256,7 +257,8 @@ impl<'a> Plan<'a> {
         let text = String::from_utf8_lossy(&bytes);
         let dirs = self.k3s.dirs();
         if let Some(dir) = dirs.iter().find(|dir| text.contains(&*dir.to_string_lossy())) {
-            let (to, dir) = (to.display(), dir.display());
+            let to = to.display();
+            let dir = dir.display();
             self.notes.push(format!("{to} names paths in {dir}: move them before you remove k3s"));
         }
         self.files.insert(to, bytes);
@@ -318,7 +320,8 @@ impl<'a> Plan<'a> {
     }
 
     pub(super) fn note_agent_files(&mut self) {
-        let (agent, kubelet) = (self.k3s.data_dir.join("agent"), NodePaths::new(&self.root).pods);
+        let agent = self.k3s.data_dir.join("agent");
+        let kubelet = NodePaths::new(&self.root).pods;
         let of_kubelet = KUBELET_FILES.map(|name| (kubelet.join(name), MOVED_ASIDE));
         let of_agent = AGENT_FILES.map(|(name, remedy)| (agent.join(name), remedy));
         for (path, remedy) in of_agent.into_iter().chain(of_kubelet) {

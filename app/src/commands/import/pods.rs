@@ -31,7 +31,8 @@ pub(super) async fn refusals(
         classes: of_kind("RuntimeClass"),
         volumes: of_kind("PersistentVolume"),
     };
-    let (mut lines, mut namespaces) = (Vec::new(), BTreeSet::new());
+    let mut lines = Vec::new();
+    let mut namespaces = BTreeSet::new();
     for object in objects {
         let why = match template_pod(object) {
             None if is_active_pod(object) => cluster.kubelet_refusal(object, kubelet),

@@ -131,7 +131,8 @@ fn about(object: &Value, messages: Vec<String>) -> impl Iterator<Item = String> 
 }
 
 fn store(datastore: &Datastore) -> Result<Store, Fatal> {
-    let (disk, config) = (Arc::new(SimDisk::default()), StoreConfig::default());
+    let disk = Arc::new(SimDisk::default());
+    let config = StoreConfig::default();
     knarr_store::restore(disk.clone(), &config, datastore.items(&OMITTED)?)?;
     Ok(Store::open(disk, Arc::new(SystemClock::default()), config)?)
 }
@@ -158,7 +159,8 @@ async fn manifests(dir: &Path, client: &Client) -> Result<Vec<String>, Fatal> {
 
 /// The objects of [`GROUPS`] as the server serves them, and so decrypted.
 async fn list(server: &Server, client: &Client, findings: &mut Findings) -> Vec<Value> {
-    let (views, mut objects) = (server.views(), Vec::new());
+    let views = server.views();
+    let mut objects = Vec::new();
     let is_evaluated = |kind: &&Arc<Kind>| {
         let preferred = views.catalog.preferred(kind.group_resource());
         GROUPS.contains(&&*kind.group)
@@ -166,8 +168,8 @@ async fn list(server: &Server, client: &Client, findings: &mut Findings) -> Vec<
             && preferred.is_some_and(|it| it.version == kind.version)
     };
     for kind in views.catalog.kinds().filter(is_evaluated) {
-        let (root, version) =
-            (if kind.group.is_empty() { "api" } else { "apis" }, kind.api_version());
+        let root = if kind.group.is_empty() { "api" } else { "apis" };
+        let version = kind.api_version();
         let mut list =
             match discovery::get(client, &format!("/{root}/{version}/{}", kind.plural)).await {
                 Ok(list) => list,

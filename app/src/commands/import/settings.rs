@@ -67,7 +67,8 @@ impl Sources {
     pub(super) fn read(root: &Command, file: &Path) -> Result<Self, Fatal> {
         let host = std::path::absolute(file)?;
         let host = host.ancestors().nth(4).filter(|top| host.starts_with(top.join("etc/rancher")));
-        let (host, mut service) = (host.unwrap_or("/".as_ref()).to_owned(), Service::default());
+        let host = host.unwrap_or("/".as_ref()).to_owned();
+        let mut service = Service::default();
         let unit = host.join(UNIT);
         for file in [unit.clone()].into_iter().chain(drop_ins(&unit.with_extension("service.d"))?) {
             service.add_unit(&read_optional(&file)?);
@@ -168,8 +169,10 @@ impl Sources {
         for (key, name) in S3_VARIABLES {
             variables.extend(self.config.take(key).map(|value| (name.to_owned(), value)));
         }
-        let (file, text) = (plan.root.join(OWN_ENVIRONMENT_FILE), environment_file(&variables));
-        let (existing, path) = (read_optional(&file)?, file.display().to_string());
+        let file = plan.root.join(OWN_ENVIRONMENT_FILE);
+        let text = environment_file(&variables);
+        let existing = read_optional(&file)?;
+        let path = file.display().to_string();
         if self.config.is_on("etcd-s3") {
             let has_keys = variables.contains_key(SECRET_KEY) || existing.contains(SECRET_KEY);
             plan.notes.push(match has_keys {

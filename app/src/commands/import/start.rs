@@ -163,7 +163,8 @@ fn usage(error: &clap::Error) -> Failure {
 
 /// The steps of `knarr up` that read settings and their files, without those that use the machine.
 fn load(flags: UpFlags) -> Result<Loaded, Fatal> {
-    let (server, node) = (&flags.server, &flags.node);
+    let server = &flags.server;
+    let node = &flags.node;
     flags.check_node_numbers()?;
     let config = server.control_plane()?;
     server.host_tasks(Some(&node.root_dir))?;

@@ -111,7 +111,8 @@ fn plan<'a>(
         _ => {
             let ids: Vec<&str> = found.iter().copied().map(id).collect();
             let at = found.iter().map(|it| format!("{} is at {}", id(it), address(it)));
-            let (ids, at) = (ids.join(" or "), at.collect::<Vec<_>>().join(", "));
+            let ids = ids.join(" or ");
+            let at = at.collect::<Vec<_>>().join(", ");
             return Err(format!("{wanted:?} names several members: use {ids} ({at})"));
         }
     };

@@ -104,7 +104,8 @@ pub(crate) fn run(command: HistoryCommand) -> Result<(), Fatal> {
     | HistoryCommand::Diff { place, .. }) = &command;
     let resolved = place.resolve();
     let keys: Vec<String> = resolved.iter().map(|it| it.key.clone()).collect();
-    let (data, out) = (&place.data_dir, &mut io::BufWriter::new(io::stdout().lock()));
+    let data = &place.data_dir;
+    let out = &mut io::BufWriter::new(io::stdout().lock());
     let matched = match &command {
         HistoryCommand::Log { at, .. } => log(data, &keys, at.as_deref().unwrap_or_default(), out),
         HistoryCommand::Show { at, output, .. } => {

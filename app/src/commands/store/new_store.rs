@@ -39,7 +39,8 @@ pub(crate) fn effect(items: &[Item], data: &Path) -> Result<String, Fatal> {
     let dir = knarr_paths::store(data);
     refuse_existing(data)?;
     let state = state(items.to_vec())?;
-    let (keys, revision) = (everything(&state).count(), state.revision().0);
+    let keys = everything(&state).count();
+    let revision = state.revision().0;
     let deletes = recovery::interrupted(data)?.map_or(String::new(), |command| {
         format!("Replaces the store and keys that an interrupted `knarr {command}` has left.\n")
     });

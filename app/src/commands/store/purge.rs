@@ -35,7 +35,8 @@ pub(crate) struct PurgeFlags {
 
 /// Purges a data directory, and those of the child servers of `up --servers`.
 pub(crate) fn run(flags: &PurgeFlags) -> Result<(), Fatal> {
-    let (mut effect, mut stores) = (Vec::new(), Vec::new());
+    let mut effect = Vec::new();
+    let mut stores = Vec::new();
     for data in [flags.data_dir.clone()].into_iter().chain(knarr_paths::servers(&flags.data_dir)) {
         state_format::check(&data)?;
         let dir = knarr_paths::store(&data);
@@ -47,7 +48,8 @@ pub(crate) fn run(flags: &PurgeFlags) -> Result<(), Fatal> {
         }
         stores.extend((!flags.confirm.dry_run).then(|| lock(&dir)).transpose()?);
         let past = history::past(&data)?;
-        let (oldest, newest) = (past.oldest(), past.newest());
+        let oldest = past.oldest();
+        let newest = past.newest();
         let dir = dir.display();
         effect
             .push(format!("Deletes the history of {dir}, revisions {} to {}.", oldest.0, newest.0));
@@ -78,7 +80,8 @@ pub(crate) fn run(flags: &PurgeFlags) -> Result<(), Fatal> {
 }
 
 fn lock(dir: &Path) -> Result<Arc<dyn Disk>, Fatal> {
-    let (name, uid) = (dir.display(), fs::metadata(dir)?.uid());
+    let name = dir.display();
+    let uid = fs::metadata(dir)?.uid();
     // The server could not open files that another user made.
     if uid != rustix::process::geteuid().as_raw() {
         return Err(Fatal(format!("run this as the owner of {name}, user {uid}")));

@@ -63,10 +63,12 @@ pub(super) fn plan_backups(
     selected: &InstanceFlags,
     version: &Version,
 ) -> (Vec<(InstanceFlags, PathBuf)>, Vec<String>) {
-    let (mut backups, mut omitted) = (Vec::new(), Vec::new());
+    let mut backups = Vec::new();
+    let mut omitted = Vec::new();
     let time = knarr_clock::now().strftime("%Y%m%dT%H%M%SZ").to_string();
     for place in all(selected) {
-        let (data, dir) = (&place.data_dir, place.data_dir.display());
+        let data = &place.data_dir;
+        let dir = place.data_dir.display();
         if knarr_paths::members(data).exists() {
             omitted.push(format!("no backup or quorum check for the witness in {dir}"));
         } else if knarr_paths::store(data).exists() {
@@ -82,7 +84,8 @@ pub(super) fn plan_backups(
 /// Makes a backup with the binary that must be able to restore it. The configuration applies, so
 /// that it is encrypted if other backups are, but cannot omit the state.
 pub(super) async fn back_up(binary: &Path, place: &InstanceFlags, to: &Path) -> Result<(), Fatal> {
-    let (dir, partial) = (to.parent().unwrap_or(to), to.with_file_name("before-upgrade.partial"));
+    let dir = to.parent().unwrap_or(to);
+    let partial = to.with_file_name("before-upgrade.partial");
     let made = async {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         knarr_pki::remove_file(&partial)?;

@@ -39,7 +39,8 @@ impl Services {
         installation: &Installation,
         earlier: Option<&Record>,
     ) -> Result<Self, Fatal> {
-        let (place, started) = (flags.place(earlier), systemd::started().await?);
+        let place = flags.place(earlier);
+        let started = systemd::started().await?;
         for (name, unit) in &started {
             check_unit(name, unit, &installation.binary(), &place)?;
         }
@@ -55,14 +56,24 @@ impl Services {
             refuse_unmanaged(&place, &started)?;
             (wanted.collect(), Vec::new())
         };
-        let (wait, is_restart_skipped) = (flags.wait, flags.no_restart);
-        Ok(Self { names, left_stopped, place, wait, is_restart_skipped })
+        Ok(Self {
+            names,
+            left_stopped,
+            place,
+            wait: flags.wait,
+            is_restart_skipped: flags.no_restart,
+        })
     }
 
     /// The same cluster, as with `--no-restart`.
     pub(super) fn without_restart(&self) -> Self {
-        let (left_stopped, place) = (self.left_stopped.clone(), self.place.clone());
-        Self { names: Vec::new(), left_stopped, place, is_restart_skipped: true, ..*self }
+        Self {
+            names: Vec::new(),
+            left_stopped: self.left_stopped.clone(),
+            place: self.place.clone(),
+            is_restart_skipped: true,
+            ..*self
+        }
     }
 
     /// Their lines in the list of effects.
@@ -132,7 +143,8 @@ impl Services {
     /// The outer error is `systemctl`'s, the inner one the unit's.
     async fn restart_unit(&self, name: &str) -> Result<Result<(), Error>, Error> {
         let mut last = systemd::show(name).await?;
-        let (mut restart, began) = (Restart::new(&last, self.wait), Instant::now());
+        let mut restart = Restart::new(&last, self.wait);
+        let began = Instant::now();
         let mut since = knarr_clock::now();
         systemd::request_restart(name).await?;
         loop {
@@ -183,7 +195,8 @@ impl Services {
 /// Fails if a unit runs another binary, or keeps its state where it would not be backed up.
 fn check_unit(name: &str, unit: &Unit, binary: &Path, place: &InstanceFlags) -> Result<(), Fatal> {
     if !fs::canonicalize(&unit.program).is_ok_and(|program| program == binary) {
-        let (program, binary) = (&unit.program, binary.display());
+        let program = &unit.program;
+        let binary = binary.display();
         return Err(Fatal(format!("{name} runs {program}, not {binary}: upgrade that one")));
     }
     let is_there = cluster::processes(place).iter().any(|(pid, _)| *pid == unit.pid);

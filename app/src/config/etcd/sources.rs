@@ -49,7 +49,8 @@ impl CommandLine {
             args.insert(1, ETCD.to_owned());
         }
         let Some(at) = subcommand(root, &args) else { return Ok(Self { args, notes: Vec::new() }) };
-        let (known, mut notes) = (KnownFlags::new(), Vec::new());
+        let known = KnownFlags::new();
+        let mut notes = Vec::new();
         let (mut given, rest) = known.flags(args.split_off(at + 1).into_iter());
         let env: FlagValues = env.filter_map(|(name, value)| variable(&name, value)).collect();
         let file = given.remove("config-file").or_else(|| env.get("config-file").cloned());
@@ -101,7 +102,8 @@ impl KnownFlags {
 
     /// Returns the last value of each etcd flag, and the remaining arguments.
     fn flags(&self, mut words: impl Iterator<Item = String>) -> (FlagValues, Vec<String>) {
-        let (mut given, mut rest) = (FlagValues::new(), Vec::new());
+        let mut given = FlagValues::new();
+        let mut rest = Vec::new();
         while let Some(word) = words.next() {
             let flag = word.strip_prefix("--").or_else(|| word.strip_prefix('-'));
             let (name, value) = match flag.map(|flag| flag.split_once('=').unwrap_or((flag, ""))) {

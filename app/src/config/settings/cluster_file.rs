@@ -67,7 +67,8 @@ impl ClusterFile {
     /// The flags of `up`. Fails with all errors and warnings, if there is an error.
     pub(super) fn flags(&mut self, root: &Command, data_dir: &Path) -> Result<Flags, Fatal> {
         let up = root.find_subcommand("up").expect("it is a subcommand");
-        let (mut flags, mut of_k3s) = (Flags::new(), Settings::new());
+        let mut flags = Flags::new();
+        let mut of_k3s = Settings::new();
         self.add_data_dir_files(data_dir);
         self.add_kubelet_configurations();
         let Translation { settings, errors, warnings, .. } = &mut self.translation;

@@ -101,7 +101,8 @@ impl Files {
             error.kind() == io::ErrorKind::NotFound
                 || error.kind() == io::ErrorKind::PermissionDenied && !serves
         };
-        let (mut files, flags) = (Self::default(), all_flags(root));
+        let mut files = Self::default();
+        let flags = all_flags(root);
         match if is_required { cluster_file::read(file) } else { read_file(file) } {
             Ok(bytes) if is_required && is_cluster_file(&bytes) => files.cluster_file = Some(bytes),
             Err(error) if !is_required && is_away(&error) => {}
@@ -167,7 +168,8 @@ impl Files {
             self.set(name, before.chain(values.into_iter().map(Scalar::from)).collect(), file, at);
         }
         if !unused.is_empty() {
-            let (file, fields) = (file.display(), unused.join(", "));
+            let file = file.display();
+            let fields = unused.join(", ");
             self.unused.push(format!("{file}: these fields have no effect in knarr: {fields}"));
         }
         errors
@@ -176,7 +178,8 @@ impl Files {
     fn add_flags(&mut self, flags: &[&Arg], file: &Path, root: &Node) -> Vec<Error> {
         let mut errors = Vec::new();
         for (key, value) in root.entries().into_iter().flatten() {
-            let (text, at) = (key.text().unwrap_or_default(), key.position());
+            let text = key.text().unwrap_or_default();
+            let at = key.position();
             let name = text.trim_end_matches('+');
             let name = match RENAMED.iter().find(|(old, _)| *old == name) {
                 Some((old, new)) if *old == text && root.get(new).is_some() => continue,

@@ -136,7 +136,8 @@ pub(super) fn select(
     let value =
         |flag: &str| line.value(flag).or_else(|| last(files, flag).filter(|_| name.is_none()));
     let given = |flag: &str| value(flag).filter(|_| line.takes(flag));
-    let (data_dir, root_dir) = (given("data-dir"), given("root-dir"));
+    let data_dir = given("data-dir");
+    let root_dir = given("root-dir");
     let shared = need.and_then(|_| shared_dir(caller, name.as_deref()));
     let is_remote = line.top != "up" && given("kubeconfig").or_else(|| given("context")).is_some();
     let is_placed = data_dir.is_some() || root_dir.is_some() || shared.is_some() || is_remote;

@@ -129,8 +129,8 @@ fn first_state(
     has_file: bool,
 ) -> Result<Option<Remembered>, Fatal> {
     let is_new = !has_run(&selected.data_dir) || given.contains_key("server-number");
-    let (is_created, is_local) =
-        (given.contains_key("kind-syntax"), selected.allocations.is_some());
+    let is_created = given.contains_key("kind-syntax");
+    let is_local = selected.allocations.is_some();
     if has_file && !is_new && !is_local {
         let why = "the default cluster exists, and a cluster file would change it for good: set \
                    --name for a new cluster";
@@ -219,7 +219,8 @@ mod tests {
 
     /// Runs a start of root's up to readiness. Returns the flags that were added, and the hints.
     fn start(base: &Path, flags: &str) -> Result<(String, String), String> {
-        let (dir, caller) = (base.join("root/knarr"), caller(base, Owner::Root));
+        let dir = base.join("root/knarr");
+        let caller = caller(base, Owner::Root);
         let completed = complete(&format!("up --data-dir={} {flags}", dir.display()), &caller)?;
         Cli::try_parse_from(&completed.args).unwrap();
         fs::create_dir_all(knarr_paths::store(&dir)).unwrap();

@@ -261,7 +261,8 @@ fn adding<'a>(pod: PodLike<'a>, allowed: &[&str]) -> (Vec<&'a str>, Words) {
 
 fn must_not_add((containers, added): &(Vec<&str>, Words)) -> Option<String> {
     (!containers.is_empty()).then(|| {
-        let (containers, added) = (named("container", containers), quoted(added));
+        let containers = named("container", containers);
+        let added = quoted(added);
         format!("{containers} must not include {added} in securityContext.capabilities.add")
     })
 }
@@ -313,7 +314,8 @@ fn host_ports(pod: PodLike<'_>) -> Option<Violation> {
         return None;
     }
     let ports: Vec<String> = ports.into_iter().collect();
-    let (uses, word) = (uses(containers.len()), plural("hostPort", ports.len()));
+    let uses = uses(containers.len());
+    let word = plural("hostPort", ports.len());
     let detail = format!("{} {uses} {word} {}", named("container", containers), ports.join(", "));
     violation("hostPort", detail)
 }
@@ -343,7 +345,8 @@ fn host_probes_and_lifecycle(pod: PodLike<'_>) -> Option<Violation> {
     if containers.is_empty() {
         return None;
     }
-    let (uses, reason) = (uses(containers.len()), "probe or lifecycle host");
+    let uses = uses(containers.len());
+    let reason = "probe or lifecycle host";
     let detail = format!("{} {uses} {}", named("container", &containers), named(reason, &hosts));
     violation(reason, detail)
 }
@@ -373,7 +376,9 @@ const SELINUX: [&str; 4] = ["", "container_t", "container_init_t", "container_kv
 const SELINUX_31: &[&str] = &["container_engine_t"];
 
 fn selinux(pod: PodLike<'_>, more: &[&str]) -> Option<Violation> {
-    let (mut types, mut user, mut role) = (Words::new(), false, false);
+    let mut types = Words::new();
+    let mut user = false;
+    let mut role = false;
     let mut forbidden = |holder: &Value| {
         let Some(options) = holder.pointer("/securityContext/seLinuxOptions") else {
             return false;
@@ -383,8 +388,8 @@ fn selinux(pod: PodLike<'_>, more: &[&str]) -> Option<Violation> {
         if bad_type {
             types.insert(kind.into());
         }
-        let (sets_user, sets_role) =
-            (!text(options, "/user").is_empty(), !text(options, "/role").is_empty());
+        let sets_user = !text(options, "/user").is_empty();
+        let sets_role = !text(options, "/role").is_empty();
         user |= sets_user;
         role |= sets_role;
         bad_type || sets_user || sets_role
@@ -419,7 +424,8 @@ fn seccomp_annotations(pod: PodLike<'_>) -> Option<Violation> {
     if bad.is_empty() {
         return None;
     }
-    let (word, list) = (plural("annotation", bad.len()), Vec::from_iter(bad).join(", "));
+    let word = plural("annotation", bad.len());
+    let list = Vec::from_iter(bad).join(", ");
     violation("seccompProfile", format!("forbidden {word} {list}"))
 }
 
@@ -494,7 +500,8 @@ fn restricted_volumes(pod: PodLike<'_>) -> Option<Violation> {
         "projected",
         "secret",
     ];
-    let (mut names, mut types) = (Vec::new(), Words::new());
+    let mut names = Vec::new();
+    let mut types = Words::new();
     for volume in pod.volumes() {
         let sources = volume.as_object().into_iter().flatten();
         let mut sources =
@@ -508,7 +515,8 @@ fn restricted_volumes(pod: PodLike<'_>) -> Option<Violation> {
     if names.is_empty() {
         return None;
     }
-    let (uses, types) = (uses(names.len()), named("restricted volume type", types));
+    let uses = uses(names.len());
+    let types = named("restricted volume type", types);
     violation("restricted volume types", format!("{} {uses} {types}", named("volume", names)))
 }
 

@@ -134,7 +134,8 @@ fn namespace(ctx: &Context, attributes: &Attributes<'_>, object: &Value) -> Resu
         let kind = core(ctx, "namespaces").ok_or_else(Status::no_such_path)?;
         return Err(Status::invalid(kind, name, &causes));
     }
-    let (new, was) = (policy.enforce, old_policy.enforce);
+    let new = policy.enforce;
+    let was = old_policy.enforce;
     let stricter = new.level != Level::Privileged
         && new != was
         && (new.version != was.version || new.level > was.level);
@@ -164,7 +165,8 @@ fn exempt_warning(object: &Value, policy: Policy, config: &PodSecurity) -> Optio
         level.level != Level::Privileged && labelled
     });
     let set: Vec<String> = set.map(|(mode, level)| format!("{mode}={level}")).collect();
-    let (name, set) = (text(object, "/metadata/name"), set.join(", "));
+    let name = text(object, "/metadata/name");
+    let set = set.join(", ");
     Some(format!(
         "namespace {name:?} is exempt from Pod Security, and the policy ({set}) will be ignored"
     ))
@@ -184,7 +186,8 @@ fn violating_pods(ctx: &Context, namespace: &str, enforce: LevelVersion) -> Vec<
             continue;
         }
         let reasons: Vec<&str> = violations.iter().map(|v| v.reason.as_str()).collect();
-        let (reasons, name) = (reasons.join(", "), text(pod, "/metadata/name"));
+        let reasons = reasons.join(", ");
+        let name = text(pod, "/metadata/name");
         match found.iter_mut().find(|(known, _)| *known == reasons) {
             Some((_, names)) => names.push(name),
             None => found.push((reasons, [name].into())),

@@ -116,7 +116,8 @@ impl AdmissionResponse {
             return Err(format!("expected response.uid={uid:?}, got {:?}", self.uid));
         }
         let word = |key: &str| review[key].as_str().unwrap_or_default();
-        let (api_version, kind) = (word("apiVersion"), word("kind"));
+        let api_version = word("apiVersion");
+        let kind = word("kind");
         if (api_version, kind) != (V1, "AdmissionReview") {
             return Err(format!(
                 "expected webhook response of {V1}, Kind=AdmissionReview, got {api_version}, \

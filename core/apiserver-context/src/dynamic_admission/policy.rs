@@ -78,9 +78,11 @@ impl<R: Rules> Policies<R> {
         let ctx = exchange.context();
         for (name, bound) in self.bindings.iter().filter(|_| !is_exempt(attributes.kind)) {
             let Some(policy) = self.policies.get(name) else { continue };
-            let invocation = |binding, uses| {
-                let (name, policy) = (name.clone(), policy.clone());
-                Invocation { name, policy, binding, uses }
+            let invocation = |binding, uses| Invocation {
+                name: name.clone(),
+                policy: policy.clone(),
+                binding,
+                uses,
             };
             let Kinds { object: kind, params } =
                 match policy.matching_kinds(&ctx, attributes, object) {

@@ -209,8 +209,8 @@ impl Cluster {
         while self.keyspace.get().revision() < Revision(revision - 1) {
             self.index += 1;
             let range = KeyRange::single(Bytes::from_static(b"/passing"));
-            let (key, value) =
-                (Bytes::from_static(b"/passing"), Bytes::from(self.index.to_string()));
+            let key = Bytes::from_static(b"/passing");
+            let value = Bytes::from(self.index.to_string());
             let put = Op::Put { key, value, lease: LeaseId(0) };
             let success = match self.keyspace.get().revision() == Revision(revision - 2) {
                 true => vec![Op::Delete { range }],
@@ -282,7 +282,8 @@ impl Cluster {
     /// Creates an object as an administrator.
     pub fn create(&mut self, object: &Value) {
         let word = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or("");
-        let (api_version, namespace) = (word("/apiVersion"), word("/metadata/namespace"));
+        let api_version = word("/apiVersion");
+        let namespace = word("/metadata/namespace");
         let plural = self.views.catalog.kind(api_version, word("/kind")).unwrap().plural.clone();
         let root = if api_version.contains('/') { "apis" } else { "api" };
         let path = match namespace {
@@ -353,7 +354,8 @@ impl Cluster {
     fn step<T>(&mut self, call: &mut Call<T>, answer: Option<Answer>) -> Step<T> {
         let snapshot = self.keyspace.snapshot();
         Arc::make_mut(&mut self.views).advance(&snapshot);
-        let (views, config) = (self.views.clone(), self.config.clone());
+        let views = self.views.clone();
+        let config = self.config.clone();
         let seed = scattered(self.seed);
         call.step(
             Context {

@@ -100,7 +100,8 @@ pub(super) const ROWS: &[Row] = &[
         "sets.intersects",
         Cost::Sets(1),
         Run::Plain(|args| {
-            let (one, other) = (list(args)?, list(&args[1..])?);
+            let one = list(args)?;
+            let other = list(&args[1..])?;
             Ok(one.items.iter().any(|item| other.items.contains(item)).into())
         }),
         SETS,
@@ -244,7 +245,8 @@ fn flatten(args: &[Value]) -> Outcome {
 /// Sorts one list by the keys in another.
 fn sort(args: &[Value], keys: &[Value]) -> Outcome {
     let (list, keys) = (list(args)?, list(keys)?);
-    let (count, wanted) = (list.items.len(), keys.items.len());
+    let count = list.items.len();
+    let wanted = keys.items.len();
     if count != wanted {
         return Err(format!(
             "@sortByAssociatedKeys() expected a list of the same size as the associated keys list, \

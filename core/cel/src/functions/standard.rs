@@ -318,7 +318,8 @@ fn size(args: &[Value]) -> Outcome {
 }
 
 fn no_conversion(value: &Value, to: &Type) -> Outcome {
-    let (from, to) = (value.type_of(), to.name());
+    let from = value.type_of();
+    let to = to.name();
     Err(format!("type conversion error from '{}' to '{to}'", from.name()).into())
 }
 

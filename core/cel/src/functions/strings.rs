@@ -158,7 +158,8 @@ fn split(args: &[Value]) -> Outcome {
     let parts: Vec<Value> = match separator.is_empty() {
         // An empty separator splits between characters, with no empty first or last part.
         true => {
-            let (mut rest, mut parts) = (&**text, Vec::new());
+            let mut rest = &**text;
+            let mut parts = Vec::new();
             while let Some(c) = rest.chars().next().filter(|_| parts.len() < limit) {
                 let is_last = parts.len() + 1 == limit;
                 let (part, after) = rest.split_at(if is_last { rest.len() } else { c.len_utf8() });
@@ -186,7 +187,8 @@ fn substring(args: &[Value]) -> Outcome {
     let index = |at: i64| {
         usize::try_from(at).ok().filter(|at| *at <= length).ok_or_else(|| out_of_range(at))
     };
-    let (start, end) = (index(start)?, index(end)?);
+    let start = index(start)?;
+    let end = index(end)?;
     Ok(text.chars().skip(start).take(end - start).collect::<String>().into())
 }
 

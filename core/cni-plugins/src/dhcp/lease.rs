@@ -200,8 +200,14 @@ impl Asking {
         }
         let to_all = self.said > 0;
         self.said += 1;
-        let (mac, transaction) = (self.mac, self.transaction);
-        ClientMessage { mac, transaction, own, to_all, options: &options }.encode()
+        ClientMessage {
+            mac: self.mac,
+            transaction: self.transaction,
+            own,
+            to_all,
+            options: &options,
+        }
+        .encode()
     }
 
     /// Handles a received frame.

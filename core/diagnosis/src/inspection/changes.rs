@@ -32,7 +32,8 @@ pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
         );
     }
     found.extend(it.environment.mounts.iter().find_map(|mount| {
-        let (object, file) = (mount.source?, text(mount.spec, "/subPath"));
+        let object = mount.source?;
+        let file = text(mount.spec, "/subPath");
         let is_renamed = items(&mount.volume[mount.kind()], "/items").next().is_some();
         let effect = match file {
             "" if object.kind == "secret" || has_reloader(it) => return None,
@@ -50,7 +51,8 @@ fn has_reloader(it: &Inspection<'_>) -> bool {
 }
 
 fn restart(pod: &Object<'_>) -> alloc::string::String {
-    let (kind, name) = (text(pod.controller(), "/kind"), text(pod.controller(), "/name"));
+    let kind = text(pod.controller(), "/kind");
+    let name = text(pod.controller(), "/name");
     let hash = format!("-{}", text(pod.labels(), "/pod-template-hash"));
     let (kind, name) = match (kind, name.strip_suffix(&hash)) {
         ("ReplicaSet", Some(name)) => ("deployment", name),

@@ -84,13 +84,15 @@ pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
 
 /// A `command` or `args` that takes the place of the program that the image runs.
 fn replaced_entrypoint(it: &Inspection<'_>) -> Option<Finding> {
-    let (spec, facts) = (it.container.spec, &it.facts);
+    let spec = it.container.spec;
+    let facts = &it.facts;
     let (field, first) = match text(spec, "/command/0") {
         "" => ("args", text(spec, "/args/0")),
         program => ("command", program),
     };
     let is_missing = !first.is_empty() && it.line_with(&["executable file not found"]).is_some();
-    let (entrypoint, cmd) = (&facts.image_entrypoint, &facts.image_cmd);
+    let entrypoint = &facts.image_entrypoint;
+    let cmd = &facts.image_cmd;
     let (why, remedy) = match field {
         _ if !it.is_failing => return None,
         "args"

@@ -78,7 +78,8 @@ fn drops(pod: &Object<'_>, cluster: &Snapshot) -> Vec<DroppedConnection> {
 
 /// A connection of the container that a policy dropped at another Pod of its namespace.
 fn dropped_at_server(it: &Inspection<'_>) -> Option<Finding> {
-    let (namespace, own) = (it.pod.namespace(), policies::addresses(it.pod));
+    let namespace = it.pod.namespace();
+    let own = policies::addresses(it.pod);
     let pods: Vec<_> = it.cluster.objects(PODS, namespace).filter(pod::is_active).collect();
     let policies = it.cluster.objects(NETWORK_POLICIES, namespace);
     let policies = policies.filter(|policy| network_policy::restricts(policy, "Ingress"));
@@ -172,13 +173,18 @@ fn uses(it: &Inspection<'_>) -> Vec<Use> {
     }
     for (address, is_lookup) in failed.take(10 * MAX_ADDRESSES) {
         let is_same = |old: &Use| {
-            let (own, ports) = (&old.address, [old.address.port, address.port]);
+            let own = &old.address;
+            let ports = [old.address.port, address.port];
             (own.host == address.host || own.is_loopback() && address.is_loopback())
                 && (is_lookup || ports[0] == ports[1] || ports.contains(&None))
         };
         let at = uses.iter().position(is_same).unwrap_or_else(|| {
-            let (address, source) = (address.clone(), String::new());
-            uses.push(Use { address, source, has_failed: true, is_unresolved: false });
+            uses.push(Use {
+                address: address.clone(),
+                source: String::new(),
+                has_failed: true,
+                is_unresolved: false,
+            });
             uses.len() - 1
         });
         let used = &mut uses[at];
@@ -440,7 +446,8 @@ fn loopback(it: &Inspection<'_>, used: &Use) -> Option<Finding> {
     if used.source.is_empty() && lines.into_iter().any(addresses::is_failure) {
         return None;
     }
-    let (port, listeners) = (used.address.port.map(u64::from), Listeners::of(it.pod, it.cluster));
+    let port = used.address.port.map(u64::from);
+    let listeners = Listeners::of(it.pod, it.cluster);
     if !(used.has_failed || is_variable && may_have_failed(it, used)) {
         return unserved_upstream(it, used, &listeners?);
     }

@@ -75,7 +75,8 @@ impl<'a> Mount<'a> {
 
     /// `the configMap volume "conf" at /etc/app`.
     pub(super) fn title(&self) -> String {
-        let (name, path) = (text(self.spec, "/name"), text(self.spec, "/mountPath"));
+        let name = text(self.spec, "/name");
+        let path = text(self.spec, "/mountPath");
         format!("the {} volume {name:?} at {path}", self.kind())
     }
 
@@ -106,12 +107,14 @@ fn variable<'a>(name: String, object: Object<'a>, key: &'a str) -> Option<Variab
 
 impl<'a> Environment<'a> {
     pub(super) fn of(container: &Container<'a>, cluster: &'a Snapshot) -> Self {
-        let (pod, spec) = (container.pod, container.spec);
+        let pod = container.pod;
+        let spec = container.spec;
         let source = |tree: &Value, [config_map, secret]: [&str; 2]| {
             let find = |resource, at| cluster.find(resource, pod.namespace(), text(tree, at));
             find(CONFIG_MAPS, config_map).or_else(|| find(SECRETS, secret))
         };
-        let (mut variables, mut is_complete) = (Vec::new(), true);
+        let mut variables = Vec::new();
+        let mut is_complete = true;
         for item in items(spec, "/envFrom").take(MAX_SOURCES) {
             let found = source(item, ["/configMapRef/name", "/secretRef/name"]);
             is_complete &= found.is_some();
@@ -123,7 +126,8 @@ impl<'a> Environment<'a> {
                 .extend(keys.filter_map(|(it, key)| variable(format!("{prefix}{key}"), it, key)));
         }
         variables.extend(items(spec, "/env").take(MAX_ITEMS + 1).filter_map(|item| {
-            let (name, from) = (text(item, "/name").to_string(), &item["valueFrom"]);
+            let name = text(item, "/name").to_string();
+            let from = &item["valueFrom"];
             let reference = from.get("configMapKeyRef").unwrap_or(&from["secretKeyRef"]);
             match source(from, ["/configMapKeyRef/name", "/secretKeyRef/name"]) {
                 Some(object) => variable(name, object, text(reference, "/key")),

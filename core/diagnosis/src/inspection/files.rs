@@ -170,7 +170,8 @@ impl<'a> File<'a> {
     }
 
     fn missing(&self) -> Option<Finding> {
-        let (path, elsewhere) = (self.path, self.same_name().or_else(|| self.unmounted_key()));
+        let path = self.path;
+        let elsewhere = self.same_name().or_else(|| self.unmounted_key());
         let is_program = matches!(self.facts.source, PathSource::Program | PathSource::Probe);
         // Web servers log every request for a missing file.
         let is_expected = self.it.is_failing
@@ -219,7 +220,8 @@ impl<'a> File<'a> {
 
     /// A key with the file's name that no mount of the container shows.
     fn unmounted_key(&self) -> Option<Finding> {
-        let (name, pod) = (self.name(), self.it.pod);
+        let name = self.name();
+        let pod = self.it.pod;
         let has_key = |object: &Object<'_>| object.at("/data")[name].is_string();
         let sources = dependencies::source_names(pod.at("/spec")).into_iter();
         let mut own = sources

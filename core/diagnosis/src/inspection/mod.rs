@@ -60,10 +60,19 @@ struct Inspection<'a> {
 
 impl<'a> Inspection<'a> {
     fn new(container: &'a Container<'a>, output: &'a str, cluster: &'a Snapshot) -> Self {
-        let (pod, facts) = (&container.pod, facts::of_container(container, cluster));
+        let pod = &container.pod;
+        let facts = facts::of_container(container, cluster);
         let environment = Environment::of(container, cluster);
-        let (is_failing, has_pod_facts) = (false, false);
-        Self { container, pod, cluster, output, facts, environment, is_failing, has_pod_facts }
+        Self {
+            container,
+            pod,
+            cluster,
+            output,
+            facts,
+            environment,
+            is_failing: false,
+            has_pod_facts: false,
+        }
     }
 
     /// The established causes, and then the suspicions. Only the first check that finds a kind of

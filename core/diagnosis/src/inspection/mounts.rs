@@ -74,7 +74,8 @@ fn data_outside(it: &Inspection<'_>) -> Option<Finding> {
 }
 
 fn missing_sub_path(mount: &Mount<'_>) -> Option<Finding> {
-    let (source, files) = (mount.source?, mount.files());
+    let source = mount.source?;
+    let files = mount.files();
     let wanted = Some(text(mount.spec, "/subPath")).filter(|it| !matches!(*it, "" | "."))?;
     let name = wanted.trim_start_matches("./").trim_end_matches('/');
     let is_there = |file: &&str| *file == name || file.starts_with(&format!("{name}/"));

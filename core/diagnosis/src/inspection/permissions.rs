@@ -11,7 +11,8 @@ use crate::{Finding, logs};
 /// The output is a tenant's text, so only a request of the Pod's own ServiceAccount counts, and
 /// only while RBAC still denies it.
 pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
-    let (namespace, account) = (it.pod.namespace(), it.pod.text("/spec/serviceAccountName"));
+    let namespace = it.pod.namespace();
+    let account = it.pod.text("/spec/serviceAccountName");
     let user = format!("system:serviceaccount:{namespace}:{account}");
     let lines = it.output.lines().rev().filter(|line| line.contains(" cannot "));
     let lines: Vec<String> = lines.map(|line| line.replace('\\', "")).collect();

@@ -33,7 +33,8 @@ fn throttled(it: &Inspection<'_>) -> Option<Finding> {
     let share = |of: u64| throttled_periods.saturating_mul(100) / of.max(throttled_periods).max(1);
     let is_heavy = share(lifetime) >= THROTTLED_PERCENT[usize::from(it.is_failing)];
     (is_heavy && share(periods) >= 50 && throttled_periods >= MIN_THROTTLED).then(|| {
-        let (limit, share) = (text(it.container.spec, "/resources/limits/cpu"), share(periods));
+        let limit = text(it.container.spec, "/resources/limits/cpu");
+        let share = share(periods);
         let why = format!(
             "its CPU limit of {limit} has throttled it in {share} % of the periods in which it ran"
         );
@@ -55,7 +56,8 @@ fn killed_process(it: &Inspection<'_>) -> Option<Finding> {
 }
 
 fn usage(kill: &OomKill) -> Option<Finding> {
-    let (peak, limit) = (kill.peak?, kill.limit);
+    let peak = kill.peak?;
+    let limit = kill.limit;
     let below = limit.filter(|limit| peak < limit / 10 * 9).map(|limit| {
         format!(", less than its limit of {}: its Pod or node ran out", mebibytes(limit))
     });

@@ -60,7 +60,8 @@ fn service_link(it: &Inspection<'_>) -> Option<Finding> {
     it.line_with(&["tcp://", "udp://", "_port", "port is deprecated"])?;
     let variable = |name: &str| format!("{}_PORT", name.to_uppercase().replace('-', "_"));
     let service = it.cluster.objects(SERVICES, it.pod.namespace()).find(|service| {
-        let (name, address) = (variable(service.name()), service.text("/spec/clusterIP"));
+        let name = variable(service.name());
+        let address = service.text("/spec/clusterIP");
         let is_about = |line: &str| {
             line.contains(&format!("://{address}:")) || line.contains(&name) && logs::is_error(line)
         };
@@ -68,7 +69,8 @@ fn service_link(it: &Inspection<'_>) -> Option<Finding> {
             && it.environment.get(&name).is_none()
             && it.line_where(is_about).is_some()
     })?;
-    let (name, address) = (variable(service.name()), service.text("/spec/clusterIP"));
+    let name = variable(service.name());
+    let address = service.text("/spec/clusterIP");
     let port = service.count("/spec/ports/0/port");
     let why = format!(
         "makes the kubelet set {name}=tcp://{address}:{port}, which the program reads as its own \
@@ -164,7 +166,8 @@ fn unexpanded(it: &Inspection<'_>, at: usize) -> Option<Finding> {
     let variable = &variables[at];
     let value = variable.public().filter(|value| !value.contains('\n'))?;
     references(value).find_map(|reference| {
-        let (written, name) = (reference.written, reference.name);
+        let written = reference.written;
+        let name = reference.name;
         let is_shown = it.line_where(|line| line.contains(written)).is_some();
         let position = variables.iter().position(|it| it.name == name);
         let is_known = position.is_some() || ["PATH", "HOME", "HOSTNAME"].contains(&name);

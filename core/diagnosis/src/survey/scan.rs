@@ -102,8 +102,8 @@ fn symptom(pod: &Value) -> String {
     let scheduled = items(pod, "/status/conditions").find(|it| it["type"] == "PodScheduled");
     let scheduled = scheduled.map(|it| text(it, "/message"));
     let [namespace, phase] = ["/metadata/namespace", "/status/phase"].map(|it| text(pod, it));
-    let (states, is_alive) =
-        (Vec::from_iter(states), pod["metadata"]["deletionTimestamp"].is_null());
+    let states = Vec::from_iter(states);
+    let is_alive = pod["metadata"]["deletionTimestamp"].is_null();
     format!("{:?}", (namespace, phase, is_alive, is_ready(pod), scheduled, states, template(pod)))
 }
 
@@ -148,7 +148,8 @@ impl<'a> Scan<'a> {
         let selectors = selectors.iter().filter(|(_, it)| !it.is_empty());
         let query: String =
             selectors.map(|(name, it)| format!("{name}={}&", encoded(it))).collect();
-        let (namespace, limit) = (self.namespace, self.limits.listed);
+        let namespace = self.namespace;
+        let limit = self.limits.listed;
         let list = sample::of(resource, namespace, &format!("{query}limit={limit}"), self.cluster)?;
         self.survey.warned.extend(list.warned.into_iter().map(String::from));
         self.survey
@@ -174,7 +175,8 @@ impl<'a> Scan<'a> {
         let lists = ["Pending", "Running", "Failed"].map(|phase| {
             self.list(PODS, &format!("status.phase={phase}"), &format!("{phase} Pods"))
         });
-        let (mut groups, mut has_all) = (BTreeMap::<_, Vec<_>>::new(), true);
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        let mut has_all = true;
         for list in lists {
             let (pods, is_complete) = list?;
             has_all &= is_complete;

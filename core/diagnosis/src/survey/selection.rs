@@ -35,7 +35,8 @@ impl Selection<'_> {
         let Self { namespace, selector, .. } = *self;
         let wanted =
             LabelSelector::parse(selector).map_err(|why| format!("invalid selector: {why}"))?;
-        let (targets, mut survey) = (self.targets(&wanted, cluster)?, Survey::default());
+        let targets = self.targets(&wanted, cluster)?;
+        let mut survey = Survey::default();
         let own = NAMESPACES.object_path(&ObjectKey::new("", namespace), "");
         if !namespace.is_empty()
             && self.manifests.is_empty()

@@ -144,7 +144,8 @@ fn differences<'a>(old: &'a Snapshot, new: &'a Snapshot) -> Vec<(&'a str, &'a Va
     let mut found = BTreeMap::new();
     for (path, old) in old.answers() {
         let Some(new) = new.answers().get(path) else { continue };
-        let (old, new) = (objects(old), objects(new));
+        let old = objects(old);
+        let new = objects(new);
         for (uid, (kind, _)) in old.iter().chain(&new) {
             let [old, new] = [&old, &new].map(|it| it.get(uid).map_or(&Value::Null, |it| it.1));
             found.extend((version(old) != version(new)).then_some((*uid, (*kind, old, new))));

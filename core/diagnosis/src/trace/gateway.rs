@@ -116,7 +116,8 @@ impl Client<'_> {
         namespace: &str,
         steps: &mut Vec<Step>,
     ) -> Result<bool, Unknown> {
-        let (router, number) = (self.router(namespace)?, self.listener(request.port));
+        let router = self.router(namespace)?;
+        let number = self.listener(request.port);
         let Some(port) = router.ports().into_iter().find(|(_, (own, protocol))| {
             *own == number && matches!(protocol, Protocol::Http | Protocol::Tls)
         }) else {
@@ -125,7 +126,8 @@ impl Client<'_> {
         let (path, query) = request.path.split_once('?').unwrap_or((request.path, ""));
         let path = normalised_path(if path.is_empty() { "/" } else { path })
             .ok_or(String::from("invalid path"))?;
-        let (host, is_https) = (request.host.replace('*', "any"), port.1.1 == Protocol::Tls);
+        let host = request.host.replace('*', "any");
+        let is_https = port.1.1 == Protocol::Tls;
         let head = RequestHead {
             client: self.addresses[0],
             is_https,
@@ -193,7 +195,8 @@ impl Client<'_> {
         decision: &Decision,
         head: &RequestHead<'_>,
     ) -> (Step, Vec<SocketAddr>) {
-        let (rule, request) = (&decision.rule, format!("{}{}", head.host, head.path));
+        let rule = &decision.rule;
+        let request = format!("{}{}", head.host, head.path);
         let route = self.object_of(rule);
         let say = |code, text: String| match &route {
             Some((_, object)) => object.finding(code, &text),

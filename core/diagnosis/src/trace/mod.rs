@@ -165,7 +165,8 @@ fn from_ingress(
     to: &str,
     cluster: &Snapshot,
 ) -> Result<Trace, Unknown> {
-    let (namespace, mut steps) = (ingress.namespace(), Vec::new());
+    let namespace = ingress.namespace();
+    let mut steps = Vec::new();
     if crate::ingress::is_foreign(ingress, cluster) {
         return Err(gateway::foreign(ingress));
     }
@@ -276,7 +277,8 @@ impl<'a> Client<'a> {
             }
             _ => None,
         };
-        let (addresses, (is_gateway, is_forwarded)) = (addresses(&pod), Default::default());
+        let addresses = addresses(&pod);
+        let (is_gateway, is_forwarded) = Default::default();
         Ok(Self { cluster, pod, is_gateway, is_forwarded, addresses, protocol, few_nodes, zone })
     }
 

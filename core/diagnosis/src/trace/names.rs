@@ -50,7 +50,8 @@ impl Client<'_> {
             return Ok(Vec::new());
         }
         let is_built_in = asks_cluster && !self::servers(zone).is_empty();
-        let (custom, names) = (custom(is_built_in, self.cluster)?, candidates(host, &config));
+        let custom = custom(is_built_in, self.cluster)?;
+        let names = candidates(host, &config);
         let known = match asks_cluster {
             true => first(names.clone(), |name| self.addresses_of(name, &custom, MAX_ALIASES))?,
             false => first([host.to_string()].into(), |name| outside(name, self.cluster))?,

@@ -80,7 +80,8 @@ impl Client<'_> {
     fn no_port(&self, key: &Key, service: &Service, port: u16) -> Finding {
         let protocol = |it: &ServicePort| it.protocol.name().to_uppercase();
         let all = service.ports.iter().map(|it| format!("{} {}", protocol(it), it.port));
-        let (name, wanted) = (&key.name, self.protocol.name().to_uppercase());
+        let name = &key.name;
+        let wanted = self.protocol.name().to_uppercase();
         let all = all.collect::<Vec<_>>().join(", ");
         Finding::new(
             Code::ServicePortNotFound,

@@ -114,7 +114,8 @@ impl Meta {
             && u64_at(meta, META)? == fnv64a(&meta[..META])
             && page_size.is_power_of_two()
             && (at == 0 || at == page_size);
-        let (root, transaction) = (u64_at(meta, 16)?, u64_at(meta, 48)?);
+        let root = u64_at(meta, 16)?;
+        let transaction = u64_at(meta, 48)?;
         valid.then_some(Self { page_size, root, transaction })
     }
 }
@@ -166,7 +167,8 @@ impl<'a> Elements<'a> {
             return Err(fault);
         }
         while let Some((page, next)) = self.path.last_mut() {
-            let (page, at) = (*page, *next);
+            let page = *page;
+            let at = *next;
             *next += 1;
             if at == page.count {
                 self.path.pop();
@@ -246,7 +248,8 @@ impl<'a> Page<'a> {
     fn pair(&self, at: usize) -> Option<(u32, &'a [u8], &'a [u8])> {
         let entry = HEADER + ELEMENT * at;
         let word = |number: usize| u32_at(self.bytes, entry + 4 * number);
-        let (key, value) = (word(2)? as usize, word(3)? as usize);
+        let key = word(2)? as usize;
+        let value = word(3)? as usize;
         let start = entry.checked_add(word(1)? as usize)?;
         let key = slice(self.bytes, start, key)?;
         let value = slice(self.bytes, start.checked_add(key.len())?, value)?;

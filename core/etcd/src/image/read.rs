@@ -39,7 +39,8 @@ struct VersionKey {
 pub fn read(file: &[u8]) -> Result<Vec<Item>, ReadError> {
     let root = Database::open(file)?.root();
     let bucket = |name: &'static str| root.bucket(name.as_bytes())?.ok_or(ReadError::Missing(name));
-    let (mut meta, keys) = (numbers(bucket(META)?)?, bucket(KEY)?);
+    let mut meta = numbers(bucket(META)?)?;
+    let keys = bucket(KEY)?;
     let (base, changes) = versions(keys, meta.compacted)?;
     let newest = changes.last().map_or(Revision(1), |(revision, _)| *revision);
     meta.revision = newest.max(meta.compacted);
@@ -82,7 +83,8 @@ fn versions(
         let (key, value) = pair?;
         let at = VersionKey::parse(key).ok_or(ReadError::Entry(KEY))?;
         let version = Version::decode(value).map_err(|_| ReadError::Entry(KEY))?;
-        let (key, new) = (version.key.clone(), (!at.deleted).then(|| KeyValue::from(version)));
+        let key = version.key.clone();
+        let new = (!at.deleted).then(|| KeyValue::from(version));
         if new.as_ref().is_some_and(|kv| kv.mod_revision != at.revision) {
             return Err(ReadError::Entry(KEY));
         }

@@ -84,7 +84,8 @@ fn itself(family: Family, verdict: Verdict) -> Rule {
 /// Baseline tier.
 fn tiers(name: &str, direction: Direction, family: Family) -> Vec<Chain> {
     let goto = |chain: &str| Verdict::Goto(chain.to_string());
-    let (namespaces, baseline) = (format!("{name}-namespaces"), format!("{name}-baseline"));
+    let namespaces = format!("{name}-namespaces");
+    let baseline = format!("{name}-baseline");
     let pod = vec![Load::Address(family, direction.sides()[0])];
     let isolated = vec![
         Statement::Family(family),

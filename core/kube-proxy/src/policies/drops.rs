@@ -73,7 +73,8 @@ pub(super) fn record(direction: Direction, family: Family) -> Rule {
 
 /// The chains that [`record`] jumps to, and [`DENY`].
 pub(super) fn chains(recording: DropRecording) -> Vec<Chain> {
-    let (mut chains, mut deny) = (Vec::new(), Vec::new());
+    let mut chains = Vec::new();
+    let mut deny = Vec::new();
     for family in Family::ALL {
         for direction in [Direction::Egress, Direction::Ingress] {
             let rules = (recording == DropRecording::On).then(|| rules(direction, family));
@@ -96,8 +97,8 @@ pub(super) fn chains(recording: DropRecording) -> Vec<Chain> {
 fn rules(direction: Direction, family: Family) -> Vec<Rule> {
     let [source, destination] =
         [Side::Source, Side::Destination].map(|it| Load::Address(family, it));
-    let (key, set) =
-        (vec![source, destination, Load::Protocol, Load::Port], direction.dropped(family));
+    let key = vec![source, destination, Load::Protocol, Load::Port];
+    let set = direction.dropped(family);
     let within = |address, role, rate| {
         Statement::Track(vec![address], Set { role, family }, DROP_RETENTION, Some(rate))
     };

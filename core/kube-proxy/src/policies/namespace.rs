@@ -329,9 +329,11 @@ impl<'a> Planner<'a> {
         let list = number((family, allowed.clone()), known, self.numbers);
         let of_list = Bytes::default().index(list);
         for ports in allowed {
-            let (role, (protocols, numbers, peers)) = (role(&ports), ports);
+            let role = role(&ports);
+            let (protocols, numbers, peers) = ports;
             let key = |protocol, port| of_list.protocol_number(protocol).port(port);
-            let (first, last) = (key(protocols.0, numbers.0), key(protocols.1, numbers.1));
+            let first = key(protocols.0, numbers.0);
+            let last = key(protocols.1, numbers.1);
             let data = Value::Data(Bytes::default().index(peers));
             let (key, value) = match role {
                 Role::AllowedOtherPorts => (of_list, data),
@@ -403,7 +405,8 @@ impl<'a> Planner<'a> {
 
     /// The number of a rule's peer source. Its addresses are computed only once.
     fn source(&mut self, source: Source, rule: &Rule, family: Family) -> Option<u32> {
-        let (with, direction) = (source.with.clone(), source.direction);
+        let with = source.with.clone();
+        let direction = source.direction;
         let known = (&self.before.sources, &mut self.plan.lists.sources);
         let number = number(source, known, self.numbers);
         if !self.peers.contains_key(&(family, number)) {
@@ -425,7 +428,8 @@ impl<'a> Planner<'a> {
             return Some(Peers { blocks: vec![everybody(family)], ..Peers::default() });
         }
         let range = |cidr: &ip::Cidr| (ip::number(cidr.network()), ip::number(cidr.last()));
-        let (mut blocks, mut ids) = (Vec::new(), BTreeSet::new());
+        let mut blocks = Vec::new();
+        let mut ids = BTreeSet::new();
         for peer in &rule.peers {
             match peer {
                 Peer::Block(cidr, except) if cidr.family() == family && with.is_none() => {
@@ -521,7 +525,8 @@ pub(super) fn boxes((first, last): Range) -> impl Iterator<Item = ((u8, u8), (u1
         let [.., protocol, high, low] = place.to_be_bytes();
         (protocol, u16::from_be_bytes([high, low]))
     };
-    let ((from, first), (until, last)) = (at(first), at(last));
+    let (from, first) = at(first);
+    let (until, last) = at(last);
     let boxes = if from == until {
         [Some(((from, from), (first, last))), None, None]
     } else {

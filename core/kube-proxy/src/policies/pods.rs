@@ -36,7 +36,8 @@ pub struct LocalPod {
 impl LocalPod {
     /// Extracts the fields that policies need.
     pub fn of(pod: &Pod) -> Self {
-        let (spec, status) = (pod.spec.as_ref(), pod.status.as_ref());
+        let spec = pod.spec.as_ref();
+        let status = pod.status.as_ref();
         let host_network = spec.is_some_and(|spec| spec.host_network == Some(true));
         let addresses = status.and_then(|status| status.pod_ips.as_ref()).into_iter().flatten();
         let addresses = addresses.filter_map(|address| address.ip.parse().ok());

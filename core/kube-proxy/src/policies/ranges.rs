@@ -23,7 +23,9 @@ pub(crate) fn pieces(lists: &[Vec<Range>], steps: &mut usize) -> Option<Vec<Piec
     let mut ends: Vec<((bool, u128), usize, bool)> =
         lists.iter().enumerate().flat_map(ends).collect();
     ends.sort_unstable();
-    let (mut inside, mut pieces, mut from) = (BTreeSet::new(), Vec::new(), (false, 0));
+    let mut inside = BTreeSet::new();
+    let mut pieces = Vec::new();
+    let mut from = (false, 0);
     for (at, list, begins) in ends {
         if at > from && !inside.is_empty() {
             *steps = steps.checked_sub(inside.len())?;

@@ -130,7 +130,8 @@ pub(super) fn complete<'t>(
 }
 
 fn named_flag<'t>(invocation: &Invocation<'t>, arg: &str) -> Option<&'t Flag> {
-    let (table, command) = (invocation.table, invocation.command);
+    let table = invocation.table;
+    let command = invocation.command;
     match (arg.strip_prefix("--"), arg.as_bytes()) {
         (Some(name), _) => table.long(command, name),
         (None, [b'-', letter]) => table.short(command, char::from(*letter)),
@@ -189,7 +190,8 @@ impl Completion<'_> {
     }
 
     fn flag_names(&mut self) {
-        let (table, command) = (self.invocation.table, self.invocation.command);
+        let table = self.invocation.table;
+        let command = self.invocation.command;
         for flag in table.flags(command).filter(|flag| !flag.is_deprecated()) {
             self.offer(&format!("--{}", flag.name), flag.help);
             if let Some(letter) = flag.shorthand {
@@ -221,7 +223,8 @@ impl Completion<'_> {
     }
 
     fn subcommands(&mut self, host: &dyn Host, kuberc: &Kuberc) {
-        let (table, command) = (self.invocation.table, self.invocation.command);
+        let table = self.invocation.table;
+        let command = self.invocation.command;
         let args = self.invocation.args.clone();
         if args.is_empty() {
             table.children(command).iter().for_each(|it| self.offer(it.name(), it.summary));
@@ -239,7 +242,8 @@ impl Completion<'_> {
     }
 
     fn argument(&mut self, host: &dyn Host) {
-        let (command, args) = (self.invocation.command, self.invocation.args.clone());
+        let command = self.invocation.command;
+        let args = self.invocation.args.clone();
         let names = |kind: &str| Some(Lookup::Names(kind.to_string()));
         match (command.completion.as_slice(), args.as_slice()) {
             ([], _) if self.candidates.is_empty() => self.directive = FILES,

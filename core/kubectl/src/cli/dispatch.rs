@@ -119,12 +119,14 @@ pub(super) fn expand_alias<'k>(
     let at = table.first_word(table.root(), args).filter(|_| is_unknown(args));
     let alias = at.and_then(|at| kuberc.aliases.iter().find(|alias| alias.name == args[at]));
     let Some((at, alias)) = at.zip(alias) else { return Ok((args.to_vec(), None)) };
-    let (name, command) = (&alias.name, &alias.target.command);
+    let name = &alias.name;
+    let command = &alias.target.command;
     if is_unknown(&words(command)) {
         let why = format!("command {command:?} not found to set alias {name:?}: [{command}]");
         return Err(preferences_error(why));
     }
-    let (before, after) = (&args[..at], &args[at + 1..]);
+    let before = &args[..at];
+    let after = &args[at + 1..];
     let parts = [&words(command)[..], &alias.prepend_args, before, after, &alias.append_args];
     Ok((parts.concat(), Some(alias)))
 }

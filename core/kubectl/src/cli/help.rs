@@ -10,7 +10,8 @@ use super::table::{Command, Flag, Table};
 use super::value::FlagType;
 
 pub(super) fn command(table: &Table, command: &Command) -> String {
-    let (name, children) = (command.full_name(), table.children(command));
+    let name = command.full_name();
+    let children = table.children(command);
     let mut sections = alloc::vec![format!("{}.\n", command.summary)];
     if !command.aliases.is_empty() {
         sections.push(format!("Aliases:\n{}, {}\n", command.name(), command.aliases.join(", ")));
@@ -61,8 +62,8 @@ fn default(flag: &Flag) -> String {
 
 /// cobra's error, with the commands that the word resembles.
 pub(super) fn unknown_command(table: &Table, word: &str) -> String {
-    let (mut text, lower) =
-        (format!("unknown command {word:?} for \"kubectl\""), word.to_lowercase());
+    let mut text = format!("unknown command {word:?} for \"kubectl\"");
+    let lower = word.to_lowercase();
     let resembles = |command: &&Command| {
         let name = command.name();
         let is_close = distance(&lower, name) <= 2 || name.starts_with(&lower);

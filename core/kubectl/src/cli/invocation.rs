@@ -83,7 +83,8 @@ impl<'t> Invocation<'t> {
     /// Reads a group such as `-it`, `-ojson` or `-o=json`.
     fn parse_short(&mut self, group: &str, rest: &mut Args<'_>) -> Result<(), String> {
         for (at, letter) in group.char_indices() {
-            let (left, after) = (&group[at..], &group[at + letter.len_utf8()..]);
+            let left = &group[at..];
+            let after = &group[at + letter.len_utf8()..];
             let flag = self.table.short(self.command, letter);
             let flag =
                 flag.ok_or_else(|| format!("unknown shorthand flag: {letter:?} in -{left}"))?;

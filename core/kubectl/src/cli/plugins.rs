@@ -56,7 +56,8 @@ impl PluginFile {
 
 /// The files of `kubectl plugin list`. `warnings` receives the directories that cannot be read.
 pub fn list_plugins(table: &Table, host: &dyn Host, warnings: &mut Vec<String>) -> Vec<PluginFile> {
-    let (dirs, mut files) = (host.variable("PATH").unwrap_or_default(), Vec::new());
+    let dirs = host.variable("PATH").unwrap_or_default();
+    let mut files = Vec::new();
     for dir in distinct(dirs.split(':')).into_iter().filter(|dir| !dir.trim().is_empty()) {
         let entries = host.list(dir).unwrap_or_else(|error| {
             let why = error.reading(dir);
@@ -75,7 +76,8 @@ pub fn list_plugins(table: &Table, host: &dyn Host, warnings: &mut Vec<String>) 
 }
 
 fn check(table: &Table, host: &dyn Host, file: String, earlier: &[PluginFile]) -> PluginFile {
-    let (name, mut problems) = (path::base(&file).to_string(), Vec::new());
+    let name = path::base(&file).to_string();
+    let mut problems = Vec::new();
     if host.kind(&file) != Ok(FileKind::Executable) {
         let problem = "identified as a kubectl plugin, but it is not executable";
         problems.push(format!("warning: {file} {problem}"));

@@ -110,7 +110,8 @@ impl Command {
 impl Table {
     /// The commands, with the flags that the environment's feature gates enable.
     pub fn new(host: &dyn Host) -> Self {
-        let (mut shared, mut commands) = (BTreeMap::new(), Vec::<Command>::new());
+        let mut shared = BTreeMap::new();
+        let mut commands = Vec::<Command>::new();
         for line in COMMANDS.lines() {
             if let Some((path, summary)) = line.strip_prefix("command").and_then(split_summary) {
                 commands.push(Command { path, summary, ..Command::default() });
@@ -160,7 +161,8 @@ impl Table {
 
     /// The innermost command that the arguments name, and the arguments without its words.
     pub(super) fn find(&self, args: &[String]) -> (&Command, Vec<String>) {
-        let (mut command, mut args) = (self.root(), args.to_vec());
+        let mut command = self.root();
+        let mut args = args.to_vec();
         while let Some(at) = self.first_word(command, &args) {
             let word = args[at].as_str();
             let is_named = |child: &&Command| child.name() == word || child.aliases.contains(&word);

@@ -148,7 +148,8 @@ fn parse_csv(text: &str) -> Result<Vec<String>, String> {
     let error = |rest: &str, why: &str| {
         format!("parse error on line 1, column {}: {why}", text.len() - rest.len() + 1)
     };
-    let (mut fields, mut rest) = (Vec::new(), text);
+    let mut fields = Vec::new();
+    let mut rest = text;
     if text.is_empty() {
         return Ok(fields);
     }

@@ -96,7 +96,8 @@ fn listing<'a>(names: impl Iterator<Item = &'a String>) -> String {
 }
 
 fn contexts(flags: &Invocation<'_>, config: &Config, names: &[&str]) -> Result<String> {
-    let (output, is_short) = (flags.text("output"), flags.has("output"));
+    let output = flags.text("output");
+    let is_short = flags.has("output");
     let problem = format!(
         "--output {output} is not available in kubectl config get-contexts; resetting to default \
          output format"

@@ -43,8 +43,8 @@ pub(super) fn set_cluster(
     config: &mut Config,
     name: &str,
 ) -> Result<String> {
-    let (has_ca, is_insecure) =
-        (flags.has("certificate-authority"), flags.is_on("insecure-skip-tls-verify"));
+    let has_ca = flags.has("certificate-authority");
+    let is_insecure = flags.is_on("insecure-skip-tls-verify");
     Error::when(name.is_empty(), "you must specify a non-empty cluster name")?;
     let problem = "you cannot specify a certificate authority and insecure mode at the same time";
     Error::when(is_insecure && has_ca, problem)?;
@@ -60,8 +60,8 @@ pub(super) fn set_cluster(
     if has_ca || flags.is_set("insecure-skip-tls-verify") {
         cluster.insecure_skip_tls_verify = is_insecure;
     }
-    let (path, data) =
-        (&mut cluster.certificate_authority, &mut cluster.certificate_authority_data);
+    let path = &mut cluster.certificate_authority;
+    let data = &mut cluster.certificate_authority_data;
     if is_insecure {
         path.clear();
         data.clear();
@@ -97,8 +97,8 @@ pub(super) fn set_user(
     config: &mut Config,
     name: &str,
 ) -> Result<String> {
-    let (has_token, has_basic) =
-        (flags.has("token"), flags.has("username") || flags.has("password"));
+    let has_token = flags.has("token");
+    let has_basic = flags.has("username") || flags.has("password");
     Error::when(name.is_empty(), "you must specify a non-empty user name")?;
     Error::when(
         has_token && has_basic,

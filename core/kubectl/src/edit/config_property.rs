@@ -71,7 +71,8 @@ fn entry<T: Record>(
     let fields: Vec<&str> = T::default().slots().into_iter().map(|(name, _)| name).collect();
     let is_field = |word: &&str| fields.iter().any(|field| is_named(field, word));
     let length = words.iter().skip(1).position(is_field).map_or(words.len(), |at| at + 1);
-    let (name, rest) = (words[..length].join("."), &words[length..]);
+    let name = words[..length].join(".");
+    let rest = &words[length..];
     match (change, rest) {
         (Change::Unset, []) if words.is_empty() => entries.clear(),
         (Change::Unset, []) => drop(entries.remove(&name)),

@@ -31,7 +31,8 @@ pub(super) fn parse<'a>(flags: &'a Invocation<'_>, stdin: &str) -> Result<(&'a [
     Error::when(flags.is_on("list") && flags.has("output"), problem)?;
     let problem = "when specifying --keys, a configmap or secret must be provided with --from";
     Error::when(!flags.list("keys").is_empty() && !flags.has("from"), problem)?;
-    let (mut pairs, mut remove) = (Vec::new(), Vec::new());
+    let mut pairs = Vec::new();
+    let mut remove = Vec::new();
     for spec in flags.list("env").iter().chain(specs) {
         match (spec.split_once('='), spec.strip_suffix('-')) {
             (_, Some("")) => {
@@ -74,10 +75,11 @@ impl Env {
 
     /// Applies the changes. Existing variables keep their order, and new ones are appended.
     fn updated(&self, flags: &Invocation<'_>, container: &Value) -> Result<Vec<Value>> {
-        let (mut env, mut covered) =
-            (Vec::new(), Vec::from_iter(self.remove.iter().map(|it| &**it)));
+        let mut env = Vec::new();
+        let mut covered = Vec::from_iter(self.remove.iter().map(|it| &**it));
         for old in items(container, "/env") {
-            let (name, value) = (text(old, "/name"), text(old, "/value"));
+            let name = text(old, "/name");
+            let value = text(old, "/value");
             let new = self.set.iter().find(|new| new["name"] == name);
             if !flags.is_on("overwrite") && new.is_some_and(|new| text(new, "/value") != value) {
                 let problem =
@@ -110,7 +112,8 @@ impl Edit<'_> {
             ("", "ConfigMap") => "configMapKeyRef",
             _ => return Err("unsupported resource specified in --from".into()),
         };
-        let (wanted, prefix) = (self.flags.list("keys"), self.flags.text("prefix"));
+        let wanted = self.flags.list("keys");
+        let prefix = self.flags.text("prefix");
         let keys = source["data"].as_object().into_iter().flat_map(|data| data.keys());
         for key in keys.filter(|key| wanted.is_empty() || wanted.iter().any(|it| it == *key)) {
             let variable = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_").to_uppercase();
@@ -130,12 +133,15 @@ impl Edit<'_> {
         object: &Value,
         resolve: &mut dyn FnMut(&Value, &Value) -> Option<String>,
     ) -> Result<String> {
-        let (mut copy, mut lines) = (object.clone(), String::new());
+        let mut copy = object.clone();
+        let mut lines = String::new();
         for container in containers(&mut copy, self.flags.text("containers"))? {
-            let (kind, own) = (group_kind(object).1, text(container, "/name"));
+            let kind = group_kind(object).1;
+            let own = text(container, "/name");
             lines += &format!("# {kind} {}, container {own}\n", name(object));
             for variable in items(container, "/env") {
-                let (name, from) = (text(variable, "/name"), &variable["valueFrom"]);
+                let name = text(variable, "/name");
+                let from = &variable["valueFrom"];
                 let value = match from {
                     Value::Null => Some(text(variable, "/value").to_string()),
                     from => resolve(container, from),
@@ -172,7 +178,8 @@ fn describe_reference(from: &Value) -> String {
     let Some((kind, it)) = from.as_object().and_then(|from| from.iter().next()) else {
         return "invalid valueFrom".to_string();
     };
-    let (name, key) = (text(it, "/name"), text(it, "/key"));
+    let name = text(it, "/name");
+    let key = text(it, "/key");
     match (kind.as_str(), text(it, "/containerName")) {
         ("configMapKeyRef", _) => format!("configmap {name}, key {key}"),
         ("secretKeyRef", _) => format!("secret {name}, key {key}"),

@@ -40,8 +40,9 @@ pub fn set(flags: &Invocation<'_>, old: &Value) -> Result<Value> {
 }
 
 fn set_entry(flags: &Invocation<'_>, file: &mut Value, section: &str) -> Result<()> {
-    let (is_alias, prepended, appended) =
-        (section == "aliases", flags.list("prependarg"), flags.list("appendarg"));
+    let is_alias = section == "aliases";
+    let prepended = flags.list("prependarg");
+    let appended = flags.list("appendarg");
     Error::when(is_alias && !flags.has("name"), "--name is required when --section=aliases")?;
     let problem = "--name should not be specified when --section=defaults";
     Error::when(!is_alias && flags.has("name"), problem)?;
@@ -51,7 +52,8 @@ fn set_entry(flags: &Invocation<'_>, file: &mut Value, section: &str) -> Result<
     Error::when(!flags.has("command"), problem)?;
     let options = flags.list("option").iter().map(|it| option(it)).collect::<Result<Vec<_>>>()?;
     let key = if is_alias { "name" } else { "command" };
-    let (mut entries, id) = (Vec::from_iter(elements(&file[section]).cloned()), flags.text(key));
+    let mut entries = Vec::from_iter(elements(&file[section]).cloned());
+    let id = flags.text(key);
     let at = entries.iter().position(|entry| entry[key] == id);
     let problem = match is_alias {
         true => format!("alias {id:?} already exists, use --overwrite to replace"),
@@ -83,7 +85,8 @@ fn option(pair: &str) -> Result<Value> {
 
 fn set_policy(flags: &Invocation<'_>, file: &mut Value) -> Result<()> {
     const WHEN: &str = "when --section=credentialplugin";
-    let (policy, entries) = (flags.text("policy"), flags.list("allowlist-entry"));
+    let policy = flags.text("policy");
+    let entries = flags.list("allowlist-entry");
     let problem = match (policy, entries) {
         ("AllowAll" | "DenyAll", []) | ("Allowlist", [_, ..]) => String::new(),
         ("", _) => format!("--policy is required {WHEN}"),

@@ -78,7 +78,8 @@ fn update(object: &mut Value, field: &str, changes: &Changes) -> (bool, bool) {
         return (false, false);
     }
     let entries = map_at(object, &format!("/metadata/{field}"));
-    let (mut has_set, mut has_removed) = (false, false);
+    let mut has_set = false;
+    let mut has_removed = false;
     for (key, value) in &changes.set {
         has_set |=
             entries.insert(key.clone(), value.as_str().into()).is_none_or(|old| old != *value);

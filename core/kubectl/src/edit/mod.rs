@@ -142,7 +142,8 @@ impl<'a> Edit<'a> {
         let normalized =
             |object: &Value| if is_untyped { Ok(object.clone()) } else { typed(schema, object) };
         let mut old = normalized(object)?;
-        let (mut new, mut report) = (old.clone(), Report::default());
+        let mut new = old.clone();
+        let mut report = Report::default();
         let changed = self.change(&mut new, &mut report);
         changed.map_err(|error| self.about(resource, object, error))?;
         record_change_cause(self.flags, &mut new);
@@ -191,7 +192,8 @@ impl<'a> Edit<'a> {
     /// Prefixes an error with the object's name. `set` and `rollout` each have their own format.
     fn about(&self, resource: Option<&ApiResource>, object: &Value, error: Error) -> Error {
         let Error::Message(why) = &error else { return error };
-        let ((group, kind), name) = (group_kind(object), name(object));
+        let (group, kind) = group_kind(object);
+        let name = name(object);
         let local = || qualified(&kind.to_lowercase(), group);
         match self.flags.command.path.split(' ').next() {
             Some("set") if !matches!(self.change, Change::Selector(_)) => {

@@ -172,7 +172,8 @@ fn covers(rule: &Value, part: &Value) -> bool {
         _ => own == "*",
     };
     RULE_FIELDS.into_iter().all(|(_, field)| {
-        let (own, wanted) = (words(rule, field), words(part, field));
+        let own = words(rule, field);
+        let wanted = words(part, field);
         match wanted.first() {
             _ if field == "resourceNames" && own.is_empty() => true,
             None => field != "resourceNames",

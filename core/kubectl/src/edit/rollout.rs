@@ -68,7 +68,8 @@ pub(super) fn resume(object: &mut Value) -> Result<&'static str> {
 pub(super) fn restart(object: &mut Value, now: Timestamp) -> Result<&'static str> {
     Error::when(Workload::of(object).is_none(), "restarting is not supported")?;
     Error::when(is_paused(object), "can't restart paused deployment (run rollout resume first)")?;
-    let (key, time) = ("kubectl.kubernetes.io/restartedAt", Value::from(format!("{now:.0}")));
+    let key = "kubectl.kubernetes.io/restartedAt";
+    let time = Value::from(format!("{now:.0}"));
     map_at(object, "/spec/template/metadata/annotations").insert(key.to_string(), time);
     Ok("restarted")
 }
@@ -153,8 +154,8 @@ fn stateful_set_status(object: &Value) -> Progress {
         ["readyReplicas", "updatedReplicas", "currentReplicas"].map(|field| count(object, field));
     let rolling = &object["spec"]["updateStrategy"]["rollingUpdate"];
     let to_update = rolling["partition"].as_i64().map_or(0, |partition| wanted - partition);
-    let (old, new) =
-        (text(object, "/status/currentRevision"), text(object, "/status/updateRevision"));
+    let old = text(object, "/status/currentRevision");
+    let new = text(object, "/status/updateRevision");
     if ready < wanted {
         Progress::Waiting(format!("Waiting for {} pods to be ready...", wanted - ready))
     } else if updated < to_update {
@@ -240,7 +241,8 @@ pub fn undo(workload: &Value, records: &[Value], to_revision: i64) -> Result<Und
         "you cannot rollback a paused deployment; resume it first with 'kubectl rollout resume' \
          and try again",
     )?;
-    let (template, wanted) = (revision.template.clone(), comparable(&revision.template));
+    let template = revision.template.clone();
+    let wanted = comparable(&revision.template);
     if wanted == comparable(&workload["spec"]["template"]) {
         let outcome =
             format!("skipped rollback (current template already matches revision {to_revision})");

@@ -66,8 +66,8 @@ pub(super) fn parse_resources(flags: &Invocation<'_>) -> Result<Change> {
         !flags.has("limits") && !flags.has("requests"),
         "you must specify an update to requests or limits (in the form of --requests/--limits)",
     )?;
-    let (limits, requests) =
-        (quantities(flags.text("limits"))?, quantities(flags.text("requests"))?);
+    let limits = quantities(flags.text("limits"))?;
+    let requests = quantities(flags.text("requests"))?;
     Ok(Change::Resources([("limits", limits), ("requests", requests)]))
 }
 

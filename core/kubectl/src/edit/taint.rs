@@ -99,7 +99,8 @@ impl Taints {
     }
 
     pub(super) fn apply(&self, flags: &Invocation<'_>, node: &mut Value) -> Result<&'static str> {
-        let (kind, overwrite) = (group_kind(node).1.to_lowercase(), flags.is_on("overwrite"));
+        let kind = group_kind(node).1.to_lowercase();
+        let overwrite = flags.is_on("overwrite");
         let problem = format!("invalid resource type {kind}, only node types are supported");
         Error::when(kind != "node", &problem)?;
         let old = || items(node, "/spec/taints");

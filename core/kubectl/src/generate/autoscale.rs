@@ -14,15 +14,18 @@ use crate::{Error, Result};
 impl Generator<'_> {
     /// The HorizontalPodAutoscaler of an object whose resource has the `scale` subresource.
     pub fn autoscale(&self, target: &Target<'_>) -> Result<Value> {
-        let (flags, resource) = (self.flags, target.resource);
-        let (min, max) = (flags.integer("min"), flags.integer("max"));
+        let flags = self.flags;
+        let resource = target.resource;
+        let min = flags.integer("min");
+        let max = flags.integer("max");
         let problem = format!("--max=MAXPODS is required and must be at least 1, max: {max}");
         Error::when(max < 1, &problem)?;
         let problem = "--max=MAXPODS must be larger or equal to --min=MINPODS";
         Error::when(max < min, &format!("{problem}, max: {max}, min: {min}"))?;
         let metrics = self.metrics()?;
         if !resource.subresources.iter().any(|name| name == "scale") {
-            let (kind, plural) = (&resource.kind, &resource.plural);
+            let kind = &resource.kind;
+            let plural = &resource.plural;
             return Err(format!(
                 "cannot autoscale a {kind}: could not find scale subresource for {}/{}, \
                  Resource={plural} in discovery information",

@@ -52,8 +52,10 @@ impl Generator<'_> {
         let flags = self.flags;
         let profile = flags.text("profile");
         Error::when(!PROFILES.contains(&profile), &format!("unknown profile: {profile}"))?;
-        let (has_image, has_args) = (flags.has("image"), !flags.after_dash().is_empty());
-        let (is_copy, sets_images) = (flags.has("copy-to"), !flags.map("set-image").is_empty());
+        let has_image = flags.has("image");
+        let has_args = !flags.after_dash().is_empty();
+        let is_copy = flags.has("copy-to");
+        let sets_images = !flags.map("set-image").is_empty();
         let has_container = has_image || flags.has("container");
         let policy = flags.text("image-pull-policy");
         let rules: [(bool, &str); 12] = [
@@ -166,10 +168,12 @@ impl Generator<'_> {
         pod: &Value,
         notes: &mut Vec<String>,
     ) -> Result<String> {
-        let (flags, given) = (self.flags, self.flags.text("container"));
+        let flags = self.flags;
+        let given = self.flags.text("container");
         if style == Style::Node {
             let container = if given.is_empty() { "debugger" } else { given };
-            let (pod, node) = (name(pod), text(pod, "/spec/nodeName"));
+            let node = text(pod, "/spec/nodeName");
+            let pod = name(pod);
             notes.push(format!(
                 "Creating debugging pod {pod} with container {container} on node {node}."
             ));
@@ -197,7 +201,8 @@ impl Generator<'_> {
     }
 
     fn pod_copy(&self, pod: &Value) -> Value {
-        let (flags, old) = (self.flags, &pod["metadata"]);
+        let flags = self.flags;
+        let old = &pod["metadata"];
         let metadata = json!({
             "namespace": old["namespace"], "labels": old["labels"],
             "annotations": old["annotations"],
@@ -229,7 +234,8 @@ impl Generator<'_> {
 
     /// Applies the flags and the debug profile to the container.
     fn configure(&self, container: &mut Value, style: Style) -> Result<()> {
-        let (flags, args) = (self.flags, self.flags.after_dash());
+        let flags = self.flags;
+        let args = self.flags.after_dash();
         if !args.is_empty() {
             container["args"] = Value::Null;
             container[if flags.is_on("arguments-only") { "args" } else { "command" }] = json!(args);
@@ -267,7 +273,8 @@ impl Generator<'_> {
 
     /// Applies the debug profile to a Pod, unless it is a copy that only changes images.
     fn apply_pod_profile(&self, pod: &mut Value, style: Style, container: &str) {
-        let (flags, profile) = (self.flags, self.flags.text("profile"));
+        let flags = self.flags;
+        let profile = self.flags.text("profile");
         if style == Style::Node && !matches!(profile, "baseline" | "restricted") {
             for field in ["hostNetwork", "hostPID", "hostIPC"] {
                 pod["spec"][field] = true.into();

@@ -52,7 +52,8 @@ impl Generator<'_> {
     }
 
     fn exposed_ports(&self, source: &Value) -> Result<Vec<Value>> {
-        let (flags, declared) = (self.flags, declared_ports(source));
+        let flags = self.flags;
+        let declared = declared_ports(source);
         let mut numbers: Vec<i64> = Vec::new();
         if flags.has("port") {
             for text in flags.text("port").split(',') {
@@ -97,7 +98,8 @@ fn is_empty(labels: &Value) -> bool {
 }
 
 fn selector_of(source: &Value) -> core::result::Result<Value, String> {
-    let (kind, selector) = (group_kind(source).1, &source["spec"]["selector"]);
+    let kind = group_kind(source).1;
+    let selector = &source["spec"]["selector"];
     let labels = match kind {
         "Pod" => &source["metadata"]["labels"],
         "Service" | "ReplicationController" => selector,

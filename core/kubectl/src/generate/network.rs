@@ -12,7 +12,8 @@ use crate::{Error, Result};
 
 impl Generator<'_> {
     pub(super) fn service(&self, name: &str, kind: &str) -> Result<Value> {
-        let (cluster_ip, host) = (self.flags.text("clusterip"), self.flags.text("external-name"));
+        let cluster_ip = self.flags.text("clusterip");
+        let host = self.flags.text("external-name");
         if kind == "ExternalName" {
             let problem = format!("invalid service external name {host}");
             Error::when(names::dns1123_subdomain(host).is_err(), &problem)?;

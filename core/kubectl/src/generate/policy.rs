@@ -50,7 +50,8 @@ impl Generator<'_> {
 
     /// The body for the `token` subresource of the named ServiceAccount.
     pub(super) fn token_request(&self) -> Result<Value> {
-        let (duration, audiences) = (self.flags.duration("duration"), self.flags.list("audience"));
+        let duration = self.flags.duration("duration");
+        let audiences = self.flags.list("audience");
         Error::when(duration.is_negative(), "--duration must be greater than or equal to 0")?;
         let problem = "--duration cannot be expressed in units less than seconds";
         Error::when(duration.subsec_nanos() != 0, problem)?;

@@ -102,7 +102,8 @@ impl Generator<'_> {
         for spec in self.or_wildcard("resource") {
             let (resource, subresource) = spec.split_at(spec.find('/').unwrap_or(spec.len()));
             let (resource, group) = resolve(mapper, resource, &verbs, warnings)?;
-            let (resources, entry) = (groups.entry(group).or_default(), resource + subresource);
+            let resources = groups.entry(group).or_default();
+            let entry = resource + subresource;
             if !resources.contains(&entry) {
                 resources.push(entry);
             }
@@ -118,7 +119,8 @@ impl Generator<'_> {
     }
 
     fn url_rule(&self) -> Result<Value> {
-        let (verbs, urls) = (self.or_wildcard("verb"), self.distinct("non-resource-url"));
+        let verbs = self.or_wildcard("verb");
+        let urls = self.distinct("non-resource-url");
         if let Some(verb) = verbs.iter().find(|verb| !URL_VERBS.split(' ').any(|it| it == **verb)) {
             return Err(format!("invalid verb: '{verb}' for nonResourceURL").into());
         }

@@ -23,7 +23,8 @@ impl Generator<'_> {
     /// The Pod of `run`, and with `--expose` its Service.
     pub fn run(&self) -> Result<(Value, Option<Value>)> {
         self.check_run()?;
-        let (flags, name) = (self.flags, self.flags.args[0].as_str());
+        let flags = self.flags;
+        let name = self.flags.args[0].as_str();
         let selector =
             if flags.has("labels") { labels(flags.text("labels"))? } else { json!({"run": name}) };
         let annotations = Changes::parse_pairs(flags.list("annotations"), "annotations")?;

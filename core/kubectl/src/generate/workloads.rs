@@ -71,7 +71,8 @@ impl Generator<'_> {
         self.check_job_source()?;
         let problem = format!("unknown object type {}", go_type(cron_job));
         Error::when(group_kind(cron_job) != ("batch", "CronJob"), &problem)?;
-        let (owner, template) = (&cron_job["metadata"], &cron_job["spec"]["jobTemplate"]);
+        let owner = &cron_job["metadata"];
+        let template = &cron_job["spec"]["jobTemplate"];
         let owner = json!({
             "apiVersion": "batch/v1", "kind": "CronJob", "name": owner["name"],
             "uid": owner["uid"], "controller": true,

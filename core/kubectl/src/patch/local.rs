@@ -15,7 +15,8 @@ use crate::tree::{group_version_kind, type_of};
 impl Patch {
     /// The patched object.
     pub fn apply(&self, schema: &Schema, object: &Value) -> Result<Value> {
-        let (mut copy, body) = (object.clone(), self.body.clone());
+        let mut copy = object.clone();
+        let body = self.body.clone();
         let patched = match self.kind {
             PatchType::Json => json_patch(object, &body),
             PatchType::Merge => merge_patch(&mut copy, body).map(|()| copy),

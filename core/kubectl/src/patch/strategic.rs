@@ -39,7 +39,9 @@ pub fn strategic_three_way(
     [applied, wanted, live]: [&Value; 3],
     conflicts: Conflicts,
 ) -> Result<Value> {
-    let (applied, wanted, live) = (object(applied)?, object(wanted)?, object(live)?);
+    let applied = object(applied)?;
+    let wanted = object(wanted)?;
+    let live = object(live)?;
     let changes = Diff::new(Scope::Changes).maps(rules, live, wanted)?;
     let mut patch = Diff::new(Scope::Deletions).maps(rules, applied, wanted)?;
     join(rules, &mut patch, changes);
@@ -83,7 +85,8 @@ struct ListPatch {
 
 impl Diff {
     fn new(scope: Scope) -> Self {
-        let (has_changes, has_deletions) = (scope != Scope::Deletions, scope != Scope::Changes);
+        let has_changes = scope != Scope::Deletions;
+        let has_deletions = scope != Scope::Changes;
         Self { has_changes, has_deletions, retains_keys: false }
     }
 
@@ -182,7 +185,8 @@ impl Diff {
                 format!("map: {} does not contain declared merge key: {key}", go_fmt(keyless));
             return Err(DiffError::Invalid(problem));
         }
-        let (mut patch, mut deleted) = (ListPatch::default(), Vec::new());
+        let mut patch = ListPatch::default();
+        let mut deleted = Vec::new();
         for pair in pair_up(old, new, |element| go_fmt(&element[key])) {
             match pair {
                 (Some(old), Some(new)) => {
@@ -246,7 +250,9 @@ fn pair_up<'v>(
         keyed.sort_by(|a, b| a.0.cmp(&b.0));
         keyed.into_iter().peekable()
     };
-    let (mut old, mut new, mut pairs) = (sorted(old), sorted(new), Vec::new());
+    let mut old = sorted(old);
+    let mut new = sorted(new);
+    let mut pairs = Vec::new();
     loop {
         let order = match (old.peek(), new.peek()) {
             (Some(a), Some(b)) => a.0.cmp(&b.0),

@@ -47,7 +47,8 @@ pub fn review_spec(
     let namespace = if flags.is_on("all-namespaces") { "" } else { namespace };
     let (resource, group) = match mapper.by_argument(&kind, &mut Vec::new()) {
         Ok(found) => {
-            let (plural, group) = (found.plural.as_str(), found.group.as_str());
+            let plural = found.plural.as_str();
+            let group = found.group.as_str();
             if !found.is_namespaced && !namespace.is_empty() {
                 warn(format!("resource '{plural}' is not namespace scoped{}", in_group(group)));
             }
@@ -101,8 +102,8 @@ pub fn rules(flags: &Invocation<'_>, status: &Value) -> String {
     let header = "Resources\tNon-Resource URLs\tResource Names\tVerbs\n";
     let mut table = String::from(if flags.is_on("no-headers") { "" } else { header });
     for rule in &rules {
-        let (resource, group) =
-            (words(rule, "resources").concat(), words(rule, "apiGroups").concat());
+        let resource = words(rule, "resources").concat();
+        let group = words(rule, "apiGroups").concat();
         let (base, subresource) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
         let [urls, names, verbs] =
             ["nonResourceURLs", "resourceNames", "verbs"].map(|it| words(rule, it).join(" "));

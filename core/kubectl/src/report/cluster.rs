@@ -39,7 +39,8 @@ pub fn versions(format: &str, client: &str, platform: &str, server: Option<&Valu
 
 /// The warning for a server that is more than one minor version away.
 pub fn skew_warning(client: &str, server: &Value) -> Option<String> {
-    let (own, other) = (numbers(client)?, numbers(text(server, "/gitVersion"))?);
+    let own = numbers(client)?;
+    let other = numbers(text(server, "/gitVersion"))?;
     (own.0 != other.0 || own.1.abs_diff(other.1) > 1).then(|| {
         format!(
             "Warning: version difference between client ({}.{}) and server ({}.{}) exceeds the \
@@ -51,9 +52,10 @@ pub fn skew_warning(client: &str, server: &Value) -> Option<String> {
 
 /// A Service's URL: its load balancer, or the API server's proxy.
 pub fn service_line(server: &str, service: &Value) -> String {
-    let (name, namespace) = (text(service, "/metadata/name"), text(service, "/metadata/namespace"));
-    let (ingress, ports) =
-        (&service["status"]["loadBalancer"]["ingress"][0], &service["spec"]["ports"]);
+    let name = text(service, "/metadata/name");
+    let namespace = text(service, "/metadata/namespace");
+    let ingress = &service["status"]["loadBalancer"]["ingress"][0];
+    let ports = &service["spec"]["ports"];
     let link =
         match (ingress["ip"].as_str().or(ingress["hostname"].as_str()), text(&ports[0], "/name")) {
             (Some(host), _) => {

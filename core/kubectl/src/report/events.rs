@@ -22,7 +22,8 @@ pub fn last_seen(event: &Value) -> Option<Timestamp> {
 /// The cells under [`HEADER`].
 pub fn row(event: &Value, now: Timestamp) -> String {
     let first = if event["eventTime"].is_string() { "eventTime" } else { "firstTimestamp" };
-    let (first, series) = (age(&event[first], now), &event["series"]);
+    let first = age(&event[first], now);
+    let series = &event["series"];
     let seen = match event["count"].as_i64() {
         _ if series.is_object() => {
             format!("{} (x{} over {first})", age(&series["lastObservedTime"], now), series["count"])

@@ -77,7 +77,8 @@ impl<'a> Page<'a> {
 
     /// A schema, and those of its `allOf`, its elements and its map values.
     fn layers(&self, schema: &'a Value) -> Vec<&'a Value> {
-        let (mut layers, mut pending) = (Vec::new(), vec![schema]);
+        let mut layers = Vec::new();
+        let mut pending = vec![schema];
         while let Some(next) = pending.pop().filter(|_| layers.len() < MAX_DEPTH) {
             let next = self.resolve(next);
             let inner =
@@ -183,11 +184,13 @@ fn indent(amount: usize, text: &str) -> String {
 fn wrap(width: usize, text: &str) -> String {
     let is_space = |c: char| c.is_whitespace() && c != '\u{a0}';
     let wrap_line = |mut rest: &str| {
-        let (mut out, mut column) = (String::new(), 0);
+        let mut out = String::new();
+        let mut column = 0;
         while !rest.is_empty() {
             let (space, after) = rest.split_at(rest.find(|c| !is_space(c)).unwrap_or(rest.len()));
             let (word, after) = after.split_at(after.find(is_space).unwrap_or(after.len()));
-            let (gap, length) = (space.chars().count(), word.chars().count());
+            let gap = space.chars().count();
+            let length = word.chars().count();
             // As upstream, at most `width - 1` characters of a word count towards the break.
             if column + gap + length.min(width - 1) <= width {
                 (column, out) = (column + gap + length, out + space + word);

@@ -78,8 +78,8 @@ pub fn nodes(flags: &Invocation<'_>, metrics: &mut [Value], nodes: &[Value]) -> 
             .find(|it| name(it) == name(entry))
             .map_or(&Value::Null, |it| &it["status"]);
         let field = if flags.is_on("show-capacity") { "capacity" } else { "allocatable" };
-        let (used, Usage([cpu, memory, _])) =
-            (Usage::sum([&entry["usage"]]), Usage::sum([&status[field]]));
+        let used = Usage::sum([&entry["usage"]]);
+        let Usage([cpu, memory, _]) = Usage::sum([&status[field]]);
         let available = [Some(cpu), Some(memory), status["nodeInfo"]["swap"]["capacity"].as_i64()];
         table += &format!("{}\t", name(entry));
         for (column, available) in available.into_iter().enumerate().take(columns(flags)) {
@@ -127,7 +127,8 @@ pub fn pods(flags: &Invocation<'_>, metrics: &mut [Value]) -> String {
     }
     if flags.is_on("sum") {
         let indent = "\t".repeat(1 + first.matches('\t').count());
-        let (rule, total) = ("________\t".repeat(columns(flags)), Usage::of_pods(metrics.iter()));
+        let rule = "________\t".repeat(columns(flags));
+        let total = Usage::of_pods(metrics.iter());
         table += &format!("{indent}{rule}\n{indent}{}\n", total.cells(flags));
     }
     align(&table)

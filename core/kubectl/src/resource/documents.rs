@@ -57,7 +57,9 @@ fn with_invalid_comments(bytes: &[u8]) -> Option<Vec<Result<Value, String>>> {
 
 /// The text between `---` lines. An error is the last element.
 fn split_yaml(text: &str) -> Vec<Result<&str, String>> {
-    let (mut parts, mut start, mut end) = (Vec::new(), 0, 0);
+    let mut parts = Vec::new();
+    let mut start = 0;
+    let mut end = 0;
     for line in text.split_inclusive('\n') {
         match line.strip_prefix("---").map(str::trim) {
             Some(rest) if rest.is_empty() || rest.starts_with('#') => {

@@ -34,7 +34,8 @@ pub enum Input {
 
 /// The inputs of `-f`, `-R` and `-k`, with directories and patterns expanded.
 pub fn inputs(host: &dyn Host, invocation: &Invocation<'_>) -> Result<Vec<Input>> {
-    let (names, kustomization) = (invocation.list("filename"), invocation.text("kustomize"));
+    let names = invocation.list("filename");
+    let kustomization = invocation.text("kustomize");
     let is_recursive = invocation.is_on("recursive");
     if !kustomization.is_empty() {
         Error::when(!names.is_empty(), "only one of -f or -k can be specified")?;
@@ -45,7 +46,8 @@ pub fn inputs(host: &dyn Host, invocation: &Invocation<'_>) -> Result<Vec<Input>
     let errors = names.iter().filter_map(|name| walk.add(name).err()).collect();
     Error::any(errors)?;
     if walk.inputs.is_empty() && !names.is_empty() {
-        let (names, extensions) = (names.join(" "), EXTENSIONS.join(" "));
+        let names = names.join(" ");
+        let extensions = EXTENSIONS.join(" ");
         let problem =
             format!("error reading [{names}]: recognized file extensions are [{extensions}]");
         return Err(problem.into());
@@ -159,9 +161,10 @@ impl Manifest {
 
     /// The object's target. Sets its namespace, or clears it for a cluster-scoped resource.
     pub fn target<'m>(&mut self, mapper: &'m Mapper, namespace: &Namespace) -> Result<Target<'m>> {
-        let (object, source) = (&mut self.object, &self.source);
-        let (name, own) =
-            (name(object).to_string(), text(object, "/metadata/namespace").to_string());
+        let object = &mut self.object;
+        let source = &self.source;
+        let name = name(object).to_string();
+        let own = text(object, "/metadata/namespace").to_string();
         let resource = mapper.by_kind(text(object, "/apiVersion"), text(object, "/kind"));
         let resource = resource.map_err(|error| match error {
             Error::NoMatch(why) => Error::NoMatch(format!(

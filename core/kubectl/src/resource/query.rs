@@ -119,7 +119,8 @@ impl<'a> Query<'a> {
         mapper: &'m Mapper,
         warnings: &mut Vec<String>,
     ) -> Result<Targets<'m>> {
-        let (words, flags) = (Words::parse(self.args)?, self.invocation);
+        let words = Words::parse(self.args)?;
+        let flags = self.invocation;
         let has_selector = !self.label_selector.is_empty() || !self.field_selector.is_empty();
         if flags.is_on("local") && !self.args.is_empty() {
             let problem = "you must specify resources by --filename when --local is set.";

@@ -72,7 +72,8 @@ mod tests {
             (profile(&pod, container), reject(&pod, false).is_some(), reject(&pod, true).is_some())
         };
         let of = |pod: &Value, own: &Value| annotated("", pod, own);
-        let (unconfined, none) = (json!({"type": "Unconfined"}), Value::Null);
+        let unconfined = json!({"type": "Unconfined"});
+        let none = Value::Null;
         let local = json!({"type": "Localhost", "localhostProfile": "mine"});
         let mine = || Some(SecurityProfile::Localhost("mine".into()));
         assert_eq!(of(&none, &none), (None, false, false));

@@ -287,7 +287,8 @@ pub fn container(
         namespaces.pid = cri::NamespaceMode::Target;
         namespaces.target_id.clone_from(&options.target_id);
     }
-    let (variables, mut budget) = (options.variables(), Budget::of(pod));
+    let variables = options.variables();
+    let mut budget = Budget::of(pod);
     let mut expanded = |field: &str, list: &Option<Vec<String>>| {
         let expand = |text: &String| budget.expand(text, |name| variables.get(name).copied());
         let words: Result<Vec<String>, String> = list.iter().flatten().map(expand).collect();
@@ -343,7 +344,8 @@ fn check_non_root(
     container: &Container,
     image: &cri::Image,
 ) -> Result<(), SpecError> {
-    let (own, whole) = (container.security_context.as_ref(), spec.security_context.as_ref());
+    let own = container.security_context.as_ref();
+    let whole = spec.security_context.as_ref();
     let wanted = own.and_then(|own| own.run_as_non_root);
     if !wanted.or(whole.and_then(|whole| whole.run_as_non_root)).unwrap_or(false) {
         return Ok(());
@@ -365,7 +367,8 @@ fn check_non_root(
              user is non-root"
         ),
     };
-    let (name, namespace) = (word(&pod.metadata.name), word(&pod.metadata.namespace));
+    let name = word(&pod.metadata.name);
+    let namespace = word(&pod.metadata.namespace);
     let uid = word(&pod.metadata.uid);
     let whose = format!("{name}_{namespace}({uid})");
     Err(format!("{why} (pod: {whose:?}, container: {})", container.name).into())

@@ -71,7 +71,8 @@ impl Resolver {
 
     /// Drops what exceeds the resolver's limits, and returns upstream's warnings about it.
     fn fit_limits(&mut self) -> Vec<String> {
-        let (servers, domains) = (self.servers.len(), self.search.len());
+        let servers = self.servers.len();
+        let domains = self.search.len();
         self.servers.truncate(MAX_SERVERS);
         self.search.truncate(MAX_SEARCH);
         self.search.retain(|domain| domain.len() <= MAX_DOMAIN_BYTES);

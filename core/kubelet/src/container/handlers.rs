@@ -118,7 +118,8 @@ impl Target<'_> {
         let mut headers: Vec<(String, String)> =
             headers.map(|header| (header.name.clone(), header.value.clone())).collect();
         self.default_headers(&mut headers);
-        let (host, port) = (self.host(&get.host), self.port(&get.port)?);
+        let host = self.host(&get.host);
+        let port = self.port(&get.port)?;
         Ok(Check::Http(HttpGet { scheme, host, port, path, headers }))
     }
 
@@ -201,7 +202,8 @@ pub(crate) fn of_probe(
     }
     let Some(grpc) = &probe.grpc else {
         let name = |word: &Option<String>| word.clone().unwrap_or_default();
-        let (pod, namespace) = (name(&pod.metadata.name), name(&pod.metadata.namespace));
+        let namespace = name(&pod.metadata.namespace);
+        let pod = name(&pod.metadata.name);
         return Err(
             format!("missing probe handler for {pod}_{namespace}:{}", container.name).into()
         );

@@ -83,7 +83,8 @@ pub(crate) fn mounts(
         ..cri::Mount::default()
     });
     let mut mounts: Vec<cri::Mount> = files.collect();
-    let (variables, mut budget) = (options.variables(), Budget::of(pod));
+    let variables = options.variables();
+    let mut budget = Budget::of(pod);
     for mount in own {
         let whole = volume_mount(pod, container, mount, options)?;
         mounts.push(cri::Mount { sub_path: sub_path(mount, &variables, &mut budget)?, ..whole });
@@ -125,7 +126,8 @@ fn volume_mount(
     let image = options.image_volumes.get(&mount.name);
     let volume = options.volumes.get(&mount.name);
     if image.is_none() && volume.is_none() {
-        let (volume, container) = (&mount.name, &container.name);
+        let volume = &mount.name;
+        let container = &container.name;
         return Err(format!("cannot find volume {volume:?} to mount into container {container:?}"));
     }
     let propagation = match mount.mount_propagation.as_deref() {

@@ -43,13 +43,19 @@ mod tests {
     #[test]
     fn stopped_sandboxes_and_exited_containers_are_omitted() {
         let sandbox = |name: &str, state| {
-            let (name, namespace, uid) = (name.into(), "d".into(), name.into());
-            let metadata = PodSandboxMetadata { name, namespace, uid, ..Default::default() };
+            let uid = name.into();
+            let name = name.into();
+            let metadata =
+                PodSandboxMetadata { name, namespace: "d".into(), uid, ..Default::default() };
             PodSandbox { id: metadata.uid.clone(), metadata, state, ..PodSandbox::default() }
         };
         let container = |name: &str, state| {
-            let (pod_sandbox_id, image) = ("a".into(), "x".into());
-            let mut own = Container { pod_sandbox_id, state, image, ..Container::default() };
+            let mut own = Container {
+                pod_sandbox_id: "a".into(),
+                state,
+                image: "x".into(),
+                ..Container::default()
+            };
             own.metadata.name = name.into();
             own
         };

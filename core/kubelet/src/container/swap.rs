@@ -126,7 +126,8 @@ mod tests {
             let new = typed(pod("Burstable", request, limit));
             behavior.refuse_resize(&typed(old.clone()), &new).is_some()
         };
-        let (mut swaps, fixed) = (pod("Burstable", "1Gi", "2Gi"), pod("Burstable", "1Gi", "1Gi"));
+        let mut swaps = pod("Burstable", "1Gi", "2Gi");
+        let fixed = pod("Burstable", "1Gi", "1Gi");
         assert!(is_refused(LIMITED, &swaps, "2Gi", "2Gi"));
         assert!(is_refused(LIMITED, &fixed, "2Gi", "3Gi"));
         assert!(!is_refused(LIMITED, &fixed, "2Gi", "2Gi"));

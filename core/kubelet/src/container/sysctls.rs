@@ -60,7 +60,8 @@ impl Allowlist {
     #[must_use]
     pub fn reject(&self, pod: &Pod) -> Option<Rejection> {
         let spec = pod.spec.as_ref()?;
-        let (net, ipc) = (spec.host_network.unwrap_or(false), spec.host_ipc.unwrap_or(false));
+        let net = spec.host_network.unwrap_or(false);
+        let ipc = spec.host_ipc.unwrap_or(false);
         let sysctls = spec.security_context.as_ref()?.sysctls.iter().flatten();
         let shared = |namespace| if namespace == Namespace::Net { net } else { ipc };
         let fault = |name: &str| {

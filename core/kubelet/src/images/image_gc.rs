@@ -46,7 +46,8 @@ impl Policy {
     /// The time between two collections: upstream's, or a shorter maximum age.
     #[must_use]
     pub fn period(&self) -> Duration {
-        let (shortest, longest) = (Duration::from_secs(1), Duration::from_secs(300));
+        let shortest = Duration::from_secs(1);
+        let longest = Duration::from_secs(300);
         self.max_age.map_or(longest, |age| age.clamp(shortest, longest))
     }
 }
@@ -185,7 +186,8 @@ impl History {
         let mut order: Vec<(Record, &Present)> =
             images.iter().filter_map(|image| Some((*self.0.get(&image.id)?, image))).collect();
         order.sort_by_key(|(record, image)| (record.last_used, record.detected, &image.id));
-        let (mut chosen, mut freed) = (Vec::new(), 0_u64);
+        let mut chosen = Vec::new();
+        let mut freed = 0_u64;
         for (record, image) in order {
             if freed >= wanted {
                 break;

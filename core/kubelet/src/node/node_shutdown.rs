@@ -35,8 +35,8 @@ pub fn period_of(pod: &Pod, periods: &[GracePeriod]) -> usize {
 
 /// The eviction that terminates a Pod at shutdown.
 pub fn termination(period: GracePeriod) -> Eviction {
-    let (message, cause) = (MESSAGE.to_owned(), Cause::NodeShutdown);
-    Eviction { message, grace_seconds: period.seconds, cause }
+    let message = MESSAGE.to_owned();
+    Eviction { message, grace_seconds: period.seconds, cause: Cause::NodeShutdown }
 }
 
 /// Stops a Pod until the next boot. One that is to run to completion and has begun fails, as with

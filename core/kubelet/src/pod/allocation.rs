@@ -105,7 +105,8 @@ impl Allocation {
     #[must_use]
     pub fn resize_order(&self, pod: &Pod, pending: Option<&PendingResize>) -> impl Ord + use<> {
         let requests = |pod: &Pod| pod_total(&pod.to_tree()["spec"], Requirement::Requests);
-        let (has, wants) = (requests(&self.applied(pod)), requests(pod));
+        let has = requests(&self.applied(pod));
+        let wants = requests(pod);
         let grows = ["cpu", "memory"].iter().any(|name| wants.get(*name) > has.get(*name));
         let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
         let class = pod.status.as_ref().and_then(|status| status.qos_class.as_deref());

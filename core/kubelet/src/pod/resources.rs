@@ -112,7 +112,8 @@ impl Totals {
     fn new(spec: &PodSpec, list: impl Fn(&ResourceRequirements) -> Option<&ApiAmounts>) -> Totals {
         let of = |container: &Container| parsed(container.resources.as_ref().and_then(&list));
         let mut each: Vec<Amounts> = spec.containers.iter().map(of).collect();
-        let (mut sidecars, mut peak) = (Amounts::new(), Amounts::new());
+        let mut sidecars = Amounts::new();
+        let mut peak = Amounts::new();
         for container in spec.init_containers.iter().flatten() {
             let mut now = sidecars.clone();
             add(&mut now, &of(container));

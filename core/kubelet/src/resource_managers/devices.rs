@@ -303,7 +303,8 @@ impl DeviceManager {
         let reusable = self.reusable(pod, container, resource).into_iter();
         let reusable = reusable.filter(|id| healthy.contains(id)).take(count);
         let reusable: BTreeSet<String> = reusable.collect();
-        let (needed, free) = (count - reusable.len(), &free - &reusable);
+        let needed = count - reusable.len();
+        let free = &free - &reusable;
         if free.len() < needed {
             return Err(format!(
                 "requested number of devices unavailable for {resource}. Requested: {needed}, \
@@ -313,7 +314,8 @@ impl DeviceManager {
             .into());
         }
         let [near, far, anywhere] = by_affinity(&known.devices, free, affinity);
-        let (mut must_include, mut order) = (reusable, near);
+        let mut must_include = reusable;
+        let mut order = near;
         if needed >= order.len() {
             must_include.append(&mut order.into_iter().collect());
             order = [far, anywhere].concat();
@@ -539,7 +541,8 @@ impl DeviceManager {
         if known.values().all(|device| device.numa_nodes.is_empty()) {
             return None;
         }
-        let (none, taken) = (BTreeSet::new(), self.taken(resource));
+        let none = BTreeSet::new();
+        let taken = self.taken(resource);
         let (free, reusable): (BTreeSet<&String>, _) = match own {
             Some(own) if own.len() != count => return Some(Vec::new()),
             Some(own) => (own.iter().collect(), &none),
@@ -548,7 +551,8 @@ impl DeviceManager {
         let near = |id: &&String, nodes| known.get(*id).is_some_and(|own| is_near(own, nodes));
         let located = |id: &&String| known.get(*id).is_some_and(|own| !own.numa_nodes.is_empty());
         let reusable: Vec<&String> = reusable.iter().filter(located).collect();
-        let (mut least, mut found) = (self.nodes_of(known).len(), Vec::new());
+        let mut least = self.nodes_of(known).len();
+        let mut found = Vec::new();
         for nodes in self.nodes_of(known).subsets() {
             if known.values().filter(|device| is_near(device, nodes)).count() >= count {
                 least = least.min(nodes.len());

@@ -138,9 +138,15 @@ mod tests {
         sandbox.annotations.insert(HANDLER.into(), "forged".into());
         mark_sandbox(&mut sandbox, handler);
         let container = &pod.spec.as_ref().unwrap().containers[0];
-        let (sandbox, pod, plugins_dir) = (&sandbox.annotations, &pod, "/plugins");
-        let (runtime, has_claims, known) = (EMBEDDED_RUNTIME, false, devices.cdi_devices.len());
-        let request = GpuRequest { runtime, sandbox, pod, container, plugins_dir, has_claims };
+        let known = devices.cdi_devices.len();
+        let request = GpuRequest {
+            runtime: EMBEDDED_RUNTIME,
+            sandbox: &sandbox.annotations,
+            pod: &pod,
+            container,
+            plugins_dir: "/plugins",
+            has_claims: false,
+        };
         assert!(GpuRequest { runtime: "containerd", ..request }.apply(&mut devices).is_none());
         let warning = request.apply(&mut devices).map(|event| event.reason.to_string());
         let accepted = devices.annotations.get(ACCEPT_VARIABLE).map(|_| "variable".to_string());

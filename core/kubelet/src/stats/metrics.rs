@@ -191,7 +191,8 @@ const CGROUPS: [Row<CgroupStats>; 16] = [
 #[must_use]
 pub fn cadvisor(node: &NodeStats) -> String {
     let root = root(node);
-    let (mut page, groups) = (Page::default(), groups(node, &root));
+    let mut page = Page::default();
+    let groups = groups(node, &root);
     for (metric, value) in CGROUPS {
         for (labels, usage) in &groups {
             page.sample(metric, labels, value(usage));
@@ -276,7 +277,8 @@ fn network(page: &mut Page, node: &NodeStats) {
         for pod in &node.pods {
             for link in &pod.interfaces {
                 // As upstream, use the pause container's labels: queries select `image!=""`.
-                let (id, name) = (&pod.group.path, &pod.sandbox);
+                let id = &pod.group.path;
+                let name = &pod.sandbox;
                 let labels = ["", id, "pause", &link.name, name, &pod.namespace, &pod.name];
                 page.sample(metric, &labels, value(link));
             }

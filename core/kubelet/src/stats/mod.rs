@@ -133,7 +133,8 @@ pub struct ProcessStats {
 pub fn device_of<'a>(mounts: &'a str, path: &str) -> Option<&'a str> {
     let holding = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ');
-        let (device, point) = (fields.next()?, fields.next()?.replace("\\040", " "));
+        let device = fields.next()?;
+        let point = fields.next()?.replace("\\040", " ");
         let rest = path.strip_prefix(point.trim_end_matches('/'))?;
         (rest.is_empty() || rest.starts_with('/')).then_some((point.len(), device))
     });

@@ -60,8 +60,8 @@ mod tests {
             let init = json!({"terminated": {"startedAt": at(5), "finishedAt": at(8)}});
             let status = json!({"phase": "Running", "initContainerStatuses": [{"state": init}],
                 "containerStatuses": [{"state": {state: {}}}]});
-            let (pod, pulling) =
-                (knarr_json_core::from_value(pod).unwrap(), SignedDuration::from_secs(4));
+            let pod = knarr_json_core::from_value(pod).unwrap();
+            let pulling = SignedDuration::from_secs(4);
             let found = StartLatency::of(&pod, &status, pulling, at(10).parse().unwrap())?;
             Some((found.total.as_secs(), found.sli.map(|sli| sli.as_secs())))
         };

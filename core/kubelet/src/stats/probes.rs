@@ -57,7 +57,8 @@ impl ProbeCounts {
         let [uid, namespace, name] =
             [&pod.metadata.uid, &pod.metadata.namespace, &pod.metadata.name]
                 .map(|text| text.as_deref().unwrap_or_default());
-        let (own, kind) = (self.0.entry(uid.into()).or_default(), kind.to_string());
+        let own = self.0.entry(uid.into()).or_default();
+        let kind = kind.to_string();
         let labels = [container, namespace, name, uid, &kind, result].map(String::from);
         *own.results.entry(labels).or_default() += 1;
         if !matches!(outcome, Outcome::Failure(_)) {

@@ -88,7 +88,8 @@ fn container(node: &NodeStats, own: &ContainerStats, only_cpu_and_memory: bool) 
 }
 
 fn group(own: &GroupStats, node: &NodeStats, stats: &mut Value) {
-    let (usage, at) = (&own.usage, time(node.at));
+    let usage = &own.usage;
+    let at = time(node.at);
     stats["cpu"] = json!({"time": at, "usageCoreNanoSeconds": usage.cpu});
     if let Some(rate) = own.cpu_rate {
         stats["cpu"]["usageNanoCores"] = rate.into();
@@ -160,8 +161,8 @@ mod tests {
     /// Upstream's clients dereference these fields without a nil check.
     #[test]
     fn node_summary_has_memory_usage_working_set_and_rss() {
-        let (memory, memory_available, memory_rss) = (10, 4, 5);
-        let node = NodeStats { memory, memory_available, memory_rss, ..NodeStats::default() };
+        let node =
+            NodeStats { memory: 10, memory_available: 4, memory_rss: 5, ..NodeStats::default() };
         let memory = &summary(&node, true)["node"]["memory"];
         let found = ["usageBytes", "workingSetBytes", "rssBytes"].map(|name| memory[name].as_u64());
         assert_eq!(found, [Some(6), Some(6), Some(5)]);

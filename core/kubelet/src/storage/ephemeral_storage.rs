@@ -66,7 +66,8 @@ pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<String> {
         return Some(format!("{what} {total}. "));
     }
     apps(pod).find_map(|container| {
-        let (name, limit) = (&container.name, limit(container)?);
+        let name = &container.name;
+        let limit = limit(container)?;
         let used = usage.containers.get(name)?;
         let text = limit.to_string();
         (*used > limit.value()).then(|| {

@@ -105,8 +105,10 @@ pub fn request(
     (node, account): (&Value, &Value),
     stub: &[u8],
 ) -> Value {
-    let (name, uid) = (&pod.metadata.name, &pod.metadata.uid);
-    let (node, account) = (&node["metadata"], &account["metadata"]);
+    let name = &pod.metadata.name;
+    let uid = &pod.metadata.uid;
+    let node = &node["metadata"];
+    let account = &account["metadata"];
     json!({"apiVersion": Feature::API_VERSION, "kind": "PodCertificateRequest",
         "metadata": {"generateName": "req-",
             "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid}]},

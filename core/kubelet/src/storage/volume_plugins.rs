@@ -52,7 +52,8 @@ pub fn directories(pod: &Pod, sources: &Sources) -> Directories {
 pub fn local_devices(pod: &Pod, sources: &Sources) -> BTreeMap<String, String> {
     let device = |volume: &Volume| {
         let claimed = sources.volumes.get(&claim_name(pod, volume)?)?;
-        let (name, spec) = (claimed["metadata"]["name"].as_str()?, &claimed["spec"]);
+        let name = claimed["metadata"]["name"].as_str()?;
+        let spec = &claimed["spec"];
         let path = spec["local"]["path"].as_str().filter(|_| spec["volumeMode"] == "Block")?;
         Some((name.to_owned(), path.to_owned()))
     };
@@ -73,7 +74,8 @@ fn inline(volume: &Volume) -> Option<String> {
 }
 
 fn persistent(volume: &Value) -> Option<String> {
-    let (spec, plugins) = (&volume["spec"], [("nfs", NFS_VOLUMES), ("local", LOCAL_VOLUMES)]);
+    let spec = &volume["spec"];
+    let plugins = [("nfs", NFS_VOLUMES), ("local", LOCAL_VOLUMES)];
     let is_used = |kind: &str| spec[kind].is_object() && spec["volumeMode"] != "Block";
     let (_, plugin) = plugins.into_iter().find(|(kind, _)| is_used(kind))?;
     Some(format!("{plugin}/{}", volume["metadata"]["name"].as_str()?))

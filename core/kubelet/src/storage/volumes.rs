@@ -133,7 +133,8 @@ pub fn needs(pod: &Pod) -> BTreeSet<Need> {
             needs.extend(from.secret_ref.iter().map(|r| Need::Secret(r.name.clone())));
         }
         for source in container.env.iter().flatten().filter_map(|env| env.value_from.as_ref()) {
-            let (map, secret) = (&source.config_map_key_ref, &source.secret_key_ref);
+            let map = &source.config_map_key_ref;
+            let secret = &source.secret_key_ref;
             needs.extend(map.iter().map(|r| Need::ConfigMap(r.name.clone())));
             needs.extend(secret.iter().map(|r| Need::Secret(r.name.clone())));
         }

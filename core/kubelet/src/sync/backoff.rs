@@ -104,7 +104,8 @@ pub(crate) fn delay_end(since: Timestamp, delay: SignedDuration, now: Timestamp)
 }
 
 fn decided(window: Option<Window>, ended: &ContainerStatus, ending: Ending<'_>) -> Record {
-    let (attempt, end) = (ended.metadata.attempt, ended.finished_at);
+    let attempt = ended.metadata.attempt;
+    let end = ended.finished_at;
     let last_end = match ending {
         Ending::Exited => end,
         Ending::Killed(Some(before)) => before.finished_at,

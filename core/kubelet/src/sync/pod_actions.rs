@@ -84,7 +84,8 @@ pub fn decide(
 fn pod_of(view: &PodView<'_>, name: &str, before: &str) -> String {
     let metadata = &view.pod.metadata;
     let word = |word: &Option<String>| word.clone().unwrap_or_default();
-    let (pod, namespace) = (word(&metadata.name), word(&metadata.namespace));
+    let pod = word(&metadata.name);
+    let namespace = word(&metadata.namespace);
     format!("{name} {before}{pod}_{namespace}({})", word(&metadata.uid))
 }
 
@@ -463,8 +464,11 @@ impl DecisionBuilder<'_> {
         for old in runs.iter().skip(1) {
             self.act(Action::RemoveContainer { id: old.id.clone() });
         }
-        let (name, sandbox) = (name.to_owned(), sandbox.to_owned());
-        self.act(Action::StartContainer { name, sandbox, attempt });
+        self.act(Action::StartContainer {
+            name: name.to_owned(),
+            sandbox: sandbox.to_owned(),
+            attempt,
+        });
     }
 
     fn crash_text(&self, view: &PodView<'_>, name: &str, wait: i64) -> String {
@@ -503,8 +507,7 @@ impl DecisionBuilder<'_> {
     fn pull(&mut self, wanted: &str, name: &str, attempt: u32) {
         let begun = |a: &Action| matches!(a, Action::Pull { image, .. } if image == wanted);
         if !self.decision.actions.iter().any(begun) {
-            let (image, name) = (wanted.to_owned(), name.to_owned());
-            self.act(Action::Pull { image, name, attempt });
+            self.act(Action::Pull { image: wanted.to_owned(), name: name.to_owned(), attempt });
         }
     }
 

@@ -198,8 +198,18 @@ impl Probes {
             let began = Timestamp::from_nanosecond(run.started_at.into()).unwrap_or_default();
             let next = after(began, seconds(probe.initial_delay_seconds, 0));
             let done = kind == ProbeKind::Startup && healthy == Some(true);
-            let (id, last, times, in_flight) = (run.id.clone(), None, 0, false);
-            self.records.insert(key, Record { id, healthy, last, times, done, in_flight, next });
+            self.records.insert(
+                key,
+                Record {
+                    id: run.id.clone(),
+                    healthy,
+                    last: None,
+                    times: 0,
+                    done,
+                    in_flight: false,
+                    next,
+                },
+            );
         }
     }
 
@@ -238,8 +248,11 @@ impl Probes {
             record.in_flight = true;
             // Count from now: missed probes are not made up.
             record.next = after(now, seconds(probe.period_seconds, 10));
-            let (name, id) = (container.name.clone(), run.id.clone());
-            due.actions.push(Action::Probe { name, kind, id });
+            due.actions.push(Action::Probe {
+                name: container.name.clone(),
+                kind,
+                id: run.id.clone(),
+            });
         }
     }
 

@@ -224,7 +224,8 @@ pub fn already_present(
 /// milliseconds; `size` is in bytes.
 #[must_use]
 pub fn done(image: &str, took: u64, waited: u64, size: u64) -> PodEvent {
-    let (took, waited) = (duration(took), duration(waited));
+    let took = duration(took);
+    let waited = duration(waited);
     let text = format!(
         "Successfully pulled image {image:?} in {took} ({waited} including waiting). \
          Image size: {size} bytes."
@@ -244,7 +245,8 @@ pub fn failed(image: &str, why: &str) -> [PodEvent; 2] {
 
 /// Milliseconds as Go writes a duration.
 fn duration(millis: u64) -> String {
-    let (minutes, rest) = (millis / 60_000, millis % 60_000);
+    let minutes = millis / 60_000;
+    let rest = millis % 60_000;
     let seconds = || {
         let fraction = format!("{:03}", rest % 1000);
         let fraction = fraction.trim_end_matches('0');

@@ -169,7 +169,8 @@ pub fn below_usage(run: &ContainerStatus, limit: i64, usage: u64) -> Option<Stri
 /// Whether new limits lower a container's memory limit.
 #[must_use]
 pub fn lowers_memory(run: &ContainerStatus, resources: &LinuxContainerResources) -> bool {
-    let (old, new) = (run.resources.memory_limit_in_bytes, resources.memory_limit_in_bytes);
+    let old = run.resources.memory_limit_in_bytes;
+    let new = resources.memory_limit_in_bytes;
     new > 0 && (old <= 0 || new < old)
 }
 

@@ -344,7 +344,8 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
             .inferred_state(container)
             .unwrap_or_else(|| json!({"waiting": {"reason": default_wait(view, container)}})),
     };
-    let (reported, reset) = (view.reported(&container.name), view.reset.get(&container.name));
+    let reported = view.reported(&container.name);
+    let reset = view.reset.get(&container.name);
     let id = newest.map_or(String::new(), |run| view.container_id(run));
     let last = match last_exit(&runs, reset, current.get("terminated").is_some()) {
         Some(run) => terminated(view, run),

@@ -96,7 +96,8 @@ fn add_affix(
 }
 
 pub(super) fn replicas(_: &Context, _: &Loader, config: Config) -> Result<Transformer> {
-    let (Replica { name, count }, specs) = (config.replica, config.field_specs.unwrap_or_default());
+    let Replica { name, count } = config.replica;
+    let specs = config.field_specs.unwrap_or_default();
     Ok(Box::new(move |cx, resources| {
         let mut is_found = false;
         for spec in &specs {

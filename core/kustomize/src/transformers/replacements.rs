@@ -193,7 +193,8 @@ fn write_target(
     if write_embedded(cx, object, &steps, create, value)? {
         return Ok(());
     }
-    let (mut is_found, mut failure) = (false, None);
+    let mut is_found = false;
+    let mut failure = None;
     let searched = visit_matches(object, &steps, create, &mut |node| {
         is_found = true;
         if failure.is_none() {
@@ -248,7 +249,8 @@ fn write_embedded(
         return Ok(false);
     };
     let Ok(mut document) = parse_embedded(&scalar.text) else { return Ok(false) };
-    let (mut is_found, size) = (false, value.size());
+    let mut is_found = false;
+    let size = value.size();
     let searched = visit_matches(&mut document, &steps[count..], create, &mut |node| {
         is_found = true;
         cx.count_copy(size)?;

@@ -146,7 +146,8 @@ fn refold(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
     while let Some(at) = rest.find('\n') {
-        let (line, next) = (&rest[..at], rest[at..].trim_start_matches('\n'));
+        let line = &rest[..at];
+        let next = rest[at..].trim_start_matches('\n');
         let mut breaks = rest.len() - at - next.len();
         if !line.is_empty() && !line.starts_with(' ') {
             let is_clipped = next.is_empty() && breaks == 1;

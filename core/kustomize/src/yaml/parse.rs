@@ -155,7 +155,8 @@ impl Tree<'_> {
 /// Builds a map's entries and expands merge keys (`<<`). Explicit keys win over merged ones, and an
 /// earlier merged map over a later one.
 fn entries(children: Vec<Node>) -> Result<Vec<(Scalar, Node)>> {
-    let (mut entries, mut merged) = (Vec::new(), None);
+    let mut entries = Vec::new();
+    let mut merged = None;
     let mut children = children.into_iter();
     while let (Some(key), Some(value)) = (children.next(), children.next()) {
         let Node::Scalar(key) = key else { fail!("yaml: invalid map key: not a scalar") };

@@ -81,9 +81,20 @@ impl Session {
     pub fn new(speaker: Speaker, now: Time) -> Self {
         let output = message::open(&speaker);
         let (wanted, told, received) = Default::default();
-        let (state, hold, heard) = (State::OpenSent, Some(OPENING), now);
-        let (spoken, has_ended) = (now, false);
-        Self { speaker, state, received, output, hold, heard, spoken, wanted, told, has_ended }
+        let hold = Some(OPENING);
+        let heard = now;
+        Self {
+            speaker,
+            state: State::OpenSent,
+            received,
+            output,
+            hold,
+            heard,
+            spoken: now,
+            wanted,
+            told,
+            has_ended: false,
+        }
     }
 
     /// Whether routes are exchanged.

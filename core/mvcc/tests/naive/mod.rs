@@ -70,8 +70,8 @@ impl Model {
     }
 
     pub fn mark(&self) -> Mark {
-        let (states, events) = (self.states.len(), self.events.len());
-        Mark { states, events, aside: self.aside.clone() }
+        let states = self.states.len();
+        Mark { states, events: self.events.len(), aside: self.aside.clone() }
     }
 
     pub fn rewind(&mut self, mark: &Mark) {
@@ -99,7 +99,8 @@ impl Model {
                 Err(Refusal::LeaseExists)
             }
             Command::LeaseGrant { id, ttl_secs, .. } => {
-                let (id, ttl_secs) = (*id, (*ttl_secs).max(1));
+                let id = *id;
+                let ttl_secs = (*ttl_secs).max(1);
                 self.aside.leases.insert(id, ttl_secs);
                 Ok(Answer::LeaseGrant { id, ttl_secs })
             }

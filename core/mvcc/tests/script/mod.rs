@@ -50,7 +50,8 @@ fn option_word(words: &mut Words<'_>, name: &str) -> Option<u64> {
 pub fn op(words: &mut Words<'_>) -> Op {
     match words.next().unwrap() {
         "put" => {
-            let (key, value) = (bytes(words.next().unwrap()), bytes(words.next().unwrap()));
+            let key = bytes(words.next().unwrap());
+            let value = bytes(words.next().unwrap());
             let lease = LeaseId(option_word(words, "lease").unwrap_or(0) as i64);
             Op::Put { key, value, lease }
         }
@@ -121,7 +122,8 @@ fn list<T>(words: &mut Words<'_>, read: fn(&mut Words<'_>) -> T) -> Vec<T> {
 }
 
 fn compare(words: &mut Words<'_>) -> Compare {
-    let (what, range) = (words.next().unwrap(), range(words.next().unwrap()));
+    let what = words.next().unwrap();
+    let range = range(words.next().unwrap());
     let op = match words.next().unwrap() {
         "=" => CompareOp::Equal,
         "!=" => CompareOp::NotEqual,
@@ -144,7 +146,8 @@ fn compare(words: &mut Words<'_>) -> Compare {
 
 /// Formats a key-value.
 pub fn show(kv: &KeyValue) -> String {
-    let (key, value) = (String::from_utf8_lossy(&kv.key), String::from_utf8_lossy(&kv.value));
+    let key = String::from_utf8_lossy(&kv.key);
+    let value = String::from_utf8_lossy(&kv.value);
     let lease = if kv.lease.0 == 0 { String::new() } else { format!(" lease {}", kv.lease.0) };
     format!(
         "{key}={value} (create {} mod {} version {}{lease})",

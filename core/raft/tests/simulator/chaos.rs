@@ -103,7 +103,8 @@ fn client(world: &mut Simulator, random: &mut Random) {
 
 fn trouble(world: &mut Simulator, random: &mut Random, faults: &Faults) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
-    let (one, other) = (random.pick(&ids), random.pick(&ids));
+    let one = random.pick(&ids);
+    let other = random.pick(&ids);
     match random.below(20) {
         0..=2 => cut(world, random, one, other),
         3..=5 => heal(world),
@@ -120,7 +121,8 @@ fn trouble(world: &mut Simulator, random: &mut Random, faults: &Faults) {
             disk.is_full = random.percent(20);
         }
         12 => {
-            let (now, clock) = (world.now, &mut world.members.get_mut(&one).expect("it").clock);
+            let now = world.now;
+            let clock = &mut world.members.get_mut(&one).expect("it").clock;
             let jump = if faults.jumps { random.below(3 * ELECTION) } else { 0 };
             // Clock rates differ by at most the configured drift.
             let rate = 1000 - random.below(faults.drift * 10 / 2 + 1);
@@ -178,7 +180,8 @@ fn crash(world: &mut Simulator, random: &mut Random, id: MemberId) {
 }
 
 pub fn leader(world: &mut Simulator) -> Option<(&mut Raft, u64)> {
-    let (now, leader) = (world.now, world.leader()?);
+    let now = world.now;
+    let leader = world.leader()?;
     world.members.get_mut(&leader)?.raft_mut(now)
 }
 
@@ -279,7 +282,8 @@ pub fn begin_epoch(world: &mut Simulator, id: MemberId) {
     let now = world.now;
     let member = world.members.get_mut(&id).expect("it exists");
     let Some((raft, now)) = member.raft_mut(now) else { return };
-    let (epoch, commit) = (raft.epoch(), raft.commit());
+    let epoch = raft.epoch();
+    let commit = raft.commit();
     if raft.promote(now).is_ok() {
         let newer = raft.epoch();
         let mut history = world.check.histories.get(&epoch).cloned().unwrap_or_default();
@@ -307,7 +311,8 @@ fn recover(world: &mut Simulator, random: &mut Random) {
     heal(world);
     (world.network.loss_percent, world.network.repeat_percent) = (0, 0);
     world.network.delay = (1, 3);
-    let (start, ids) = (world.now, world.members.keys().copied().collect::<Vec<_>>());
+    let start = world.now;
+    let ids = world.members.keys().copied().collect::<Vec<_>>();
     for id in ids {
         let member = world.members.get_mut(&id).expect("it exists");
         (member.disk.latency, member.disk.is_full) = (2, false);
@@ -326,7 +331,8 @@ fn recover(world: &mut Simulator, random: &mut Random) {
 fn await_write(world: &mut Simulator, random: &mut Random) {
     let newest = |world: &Simulator| world.check.histories.keys().max().copied().unwrap_or(0);
     let written = |world: &Simulator| world.check.histories[&newest(world)].written;
-    let (start, before) = (world.now, written(world));
+    let start = world.now;
+    let before = written(world);
     while written(world) == before {
         assert!(world.now < start + RECOVERY, "nothing is written though it could be");
         world.run_until(world.now + 5);

@@ -33,7 +33,8 @@ impl Check {
     /// Checks that each member, including witnesses, votes once per term.
     pub fn sent(&mut self, message: &Message) {
         if let Body::Vote { campaign: Campaign::Vote, granted: true } = message.body {
-            let (voter, term) = (message.from, message.term);
+            let voter = message.from;
+            let term = message.term;
             let first = *self.votes.entry((voter, term)).or_insert(message.to);
             assert_eq!(first, message.to, "{voter} votes twice in term {term}");
         }
@@ -41,7 +42,8 @@ impl Check {
 
     /// Checks election safety and leader completeness. Returns whether the leader is new.
     pub fn leads(&mut self, raft: &Raft) -> bool {
-        let (id, term) = (raft.id(), raft.term());
+        let id = raft.id();
+        let term = raft.term();
         if let Some(first) = self.leaders.get(&term) {
             assert_eq!(*first, id, "term {term} has two leaders");
             return false;

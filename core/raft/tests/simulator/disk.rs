@@ -107,7 +107,8 @@ impl Stored {
                 }
             }
             Part::Entry(entry) => {
-                let (index, first) = (entry.position.index, self.snapshot().0.position.index + 1);
+                let index = entry.position.index;
+                let first = self.snapshot().0.position.index + 1;
                 if index >= first {
                     self.entries.truncate((index - first) as usize);
                     assert_eq!(self.entries.len() as u64, index - first, "the log has no gap");

@@ -82,7 +82,8 @@ impl Member {
     pub fn start(&mut self, now: u64) {
         let now = self.clock.at(now);
         let stored = &self.disk.stored;
-        let (machine, timeout) = (stored.snapshot().1, self.config.election_timeout);
+        let machine = stored.snapshot().1;
+        let timeout = self.config.election_timeout;
         let core = if self.is_witness() {
             Core::Witness(Witness::new(self.id, timeout, stored.witness, now))
         } else {

@@ -39,7 +39,8 @@ fn seeds(from: u64, to: u64) {
     for seed in from..to {
         match catch_unwind(|| chaos::run(seed, None)) {
             Ok(run) => {
-                let (writes, reads) = (sum.0 + run.writes, sum.1 + run.reads);
+                let writes = sum.0 + run.writes;
+                let reads = sum.1 + run.reads;
                 sum = (writes, reads, sum.2 + run.lost, sum.3 + run.epochs - 1);
                 millis += run.millis;
             }

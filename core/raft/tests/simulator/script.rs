@@ -28,7 +28,9 @@ use super::world::{Held, Simulator, Trace};
 
 /// Runs a script and returns it with its output.
 pub fn run(script: &str) -> String {
-    let (mut out, mut world, mut reads) = (String::new(), None, ReadMode::Index);
+    let mut out = String::new();
+    let mut world = None;
+    let mut reads = ReadMode::Index;
     for line in script.lines().filter(|line| line.starts_with(['>', '#']) || line.is_empty()) {
         out += line;
         out += "\n";
@@ -125,7 +127,8 @@ fn act(world: &mut Simulator, command: &str, words: &[&str]) -> String {
             disk.latency = words[1].parse().unwrap_or(disk.latency);
         }
         "wait" => {
-            let (now, id) = (world.now, number());
+            let now = world.now;
+            let id = number();
             world.members.get_mut(&id).expect("a member").clock.change(now, 200, 1000);
             world.pump(id);
         }
@@ -161,7 +164,9 @@ fn show(world: &Simulator) -> String {
                 State::Follower if !raft.membership().may_lead(*id) => "Learner".into(),
                 state => format!("{state:?}"),
             };
-            let (term, last, commit) = (raft.term(), raft.last(), raft.commit());
+            let term = raft.term();
+            let last = raft.last();
+            let commit = raft.commit();
             let _ = writeln!(out, "{id} {state:<9} term {term}, last {last}, commit {commit}");
         }
     }

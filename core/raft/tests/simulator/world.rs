@@ -110,8 +110,10 @@ impl Simulator {
             }
             let disk = Disk { stored, latency: 2, ..Disk::default() };
             let clock = Clock::new(1000 + random.below(5000));
-            let (running, boots, is_lost) = (None, 0, false);
-            all.insert(id, Member { id, config, disk, clock, running, boots, is_lost });
+            all.insert(
+                id,
+                Member { id, config, disk, clock, running: None, boots: 0, is_lost: false },
+            );
         }
         let network =
             Network { cut: BTreeSet::new(), loss_percent: 0, repeat_percent: 0, delay: (1, 3) };
@@ -195,7 +197,8 @@ impl Simulator {
     }
 
     fn begin_write(&mut self, id: MemberId) {
-        let (latency, boot) = (self.members[&id].disk.latency, self.members[&id].boots);
+        let latency = self.members[&id].disk.latency;
+        let boot = self.members[&id].boots;
         let chance = if self.is_scripted { latency } else { self.random.below(latency + 1) };
         self.schedule(self.now + chance, Event::Written(id, boot));
     }
@@ -227,7 +230,8 @@ impl Simulator {
     }
 
     fn deliver(&mut self, message: &Message) {
-        let (now, id) = (self.now, message.to);
+        let now = self.now;
+        let id = message.to;
         if self.members[&id].running.is_none() {
             return;
         }
@@ -309,7 +313,8 @@ impl Simulator {
     fn apply(&mut self, id: MemberId, entry: &knarr_raft_core::Entry) {
         let member = self.members.get_mut(&id).expect("it exists");
         let machine = member.apply(entry);
-        let (index, term) = (entry.position.index, entry.position.term);
+        let index = entry.position.index;
+        let term = entry.position.term;
         let epoch = member.raft().expect("it applies").epoch();
         let proposed = member.running.as_mut().and_then(|running| running.proposals.remove(&index));
         self.check.applied(id, epoch, entry.position, machine);
@@ -339,7 +344,8 @@ impl Simulator {
 
     pub fn send(&mut self, mut message: Message) {
         self.check.sent(&message);
-        let (from, to) = (message.from, message.to);
+        let from = message.from;
+        let to = message.to;
         if let Body::Snapshot(piece) = &mut message.body {
             let sender = self.members.get_mut(&from).expect("it sends");
             let bytes = sender.disk.read_snapshot(piece.snapshot.position, piece.offset);
@@ -388,7 +394,8 @@ impl Simulator {
 
     pub fn read(&mut self, id: MemberId) {
         self.contexts += 1;
-        let (now, context) = (self.now, self.contexts);
+        let now = self.now;
+        let context = self.contexts;
         let Some(member) = self.members.get_mut(&id) else { return };
         let Some((raft, now)) = member.raft_mut(now) else { return };
         let floor = self.check.floor(raft.epoch());

@@ -171,7 +171,8 @@ impl Sim {
 
     /// Stores an object as another client would, and notifies the engine.
     pub fn put(&mut self, mut tree: Value) -> u64 {
-        let (resource, key) = (resource_of(&tree), key_of(&tree));
+        let resource = resource_of(&tree);
+        let key = key_of(&tree);
         let old = self.objects.get(&(resource, key.clone())).map(|(tree, _)| tree.clone());
         let now = self.stamp();
         let metadata = &mut tree["metadata"];
@@ -456,7 +457,9 @@ impl Sim {
         let finished = execution.finish();
         if matches!(finished.outcome, Outcome::Failed(..)) {
             for event in finished.events.iter().filter(|it| it.kind == EventKind::Warning) {
-                let (kind, reason, message) = (event.kind, &event.reason, &event.message);
+                let kind = event.kind;
+                let reason = &event.reason;
+                let message = &event.message;
                 writeln!(self.log, "  refused: {kind:?} {reason}: {message}").unwrap();
             }
         }

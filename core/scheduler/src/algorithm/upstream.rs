@@ -94,7 +94,8 @@ impl Words<'_> {
 
 fn reason(words: &Words<'_>, rejection: &Rejection) -> String {
     let Rejection { plugin, status } = rejection;
-    let (plugin, reasons) = (PLUGINS[*plugin].name, status.reasons.join(", "));
+    let plugin = PLUGINS[*plugin].name;
+    let reasons = status.reasons.join(", ");
     words.number(&format!("{plugin} {:?}: {reasons}", status.code))
 }
 
@@ -105,7 +106,8 @@ fn schedule_and_format(scheduler: &mut Scheduler, pod: &Value, words: &Words<'_>
     let pod =
         Pod::read(bytes.as_bytes(), 0, &cache.profiles, &mut scheduler.infos, &mut cache.resources);
     let pod = pod.unwrap();
-    let (cache, algorithm) = (&scheduler.cache, &mut scheduler.algorithm);
+    let cache = &scheduler.cache;
+    let algorithm = &mut scheduler.algorithm;
     let state = CycleState::new(&pod.key, &pod.info, cache);
     let chosen = algorithm.schedule(&pod.key, &pod.info, cache, &ExtenderResponses::default());
     let mut line = Vec::new();
@@ -114,7 +116,8 @@ fn schedule_and_format(scheduler: &mut Scheduler, pod: &Value, words: &Words<'_>
         Ok(named) => {
             let mut shared = algorithm.take_shared(&pod.info, cache);
             let mut search = Search::new(&state, &mut shared);
-            let (mut reasons, mut feasible) = (Vec::new(), Vec::new());
+            let mut reasons = Vec::new();
+            let mut feasible = Vec::new();
             for at in cache.node_names().map(|name| cache.find(name).unwrap()) {
                 let name = &*cache.node(at).node.name;
                 reasons.push(match &named {
@@ -197,7 +200,8 @@ fn scheduling_decisions_match_upstream() {
     };
     let words = Words(words.map(|(number, word)| (text(word), number)).collect());
     let mut lines = EXPECTED.lines().filter(|line| !line.starts_with(['=', '#']));
-    let (mut wrong, mut count) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut count = 0;
     while let Some(line) = lines.next() {
         let (seed, known) = line.strip_prefix("cluster ").unwrap().split_once(' ').unwrap();
         let Cluster { objects, pods } = Cluster::random(seed.parse().unwrap());

@@ -50,7 +50,8 @@ fn post_filter(
             let others = core::iter::repeat_n("Preemption is not helpful for scheduling", others);
             let reasons = statuses.iter().flat_map(|status| &status.reasons);
             let reasons = reasons.map(|reason| &**reason).chain(others);
-            let (all, why) = (state.cache.len(), histogram(reasons));
+            let all = state.cache.len();
+            let why = histogram(reasons);
             let message = alloc::format!("preemption: 0/{all} nodes are available: {why}");
             PostFilterResult { nomination: Nomination::None, message }
         }
@@ -107,7 +108,8 @@ fn find_candidate<'a>(
     let [percentage, number] = state.profile().candidates;
     let enough = (nodes.len() * percentage / 100).max(number);
     let (before, after) = nodes.split_at(random as usize % nodes.len().max(1));
-    let (mut found, mut statuses) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut statuses = Vec::new();
     for node in after.iter().chain(before) {
         match select_victims_on_node(state, *node) {
             Ok(victims) => found.push(victims),

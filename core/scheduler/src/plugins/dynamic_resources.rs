@@ -83,7 +83,8 @@ fn check(state: &CycleState<'_>) -> Result<(), Status> {
             return Err(Status::unresolvable(why));
         }
         for request in claim.devices.requests.iter().flat_map(|request| &request.alternatives) {
-            let (name, class) = (&request.name, &request.device_class_name);
+            let name = &request.name;
+            let class = &request.device_class_name;
             if !devices.classes.contains_key(class) {
                 let why = format!("request {name}: device class {class} does not exist");
                 return Err(Status::unresolvable(why));
@@ -133,7 +134,8 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     if leftover(state).is_some() {
         return Err(Status::unresolvable("cannot schedule extended resource claim"));
     }
-    let (devices, node) = (&state.cache.listers.devices, &node.node);
+    let devices = &state.cache.listers.devices;
+    let node = &node.node;
     let new = new_claim(devices, &state.cache.resources, (state.key, state.pod), node, "");
     let mut claims = claims(devices, state.key, state.pod).map_err(Status::unresolvable)?;
     claims.extend(new.iter().map(|NewClaim { key, claim, .. }| (key.clone(), claim)));

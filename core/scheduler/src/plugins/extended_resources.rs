@@ -92,7 +92,12 @@ impl NewClaim {
 /// The requests that deallocate and delete the claim of a Pod that was not bound.
 pub(super) fn removal(deallocation: PreBindRequest) -> Vec<PreBindRequest> {
     let body = json!({"preconditions": {"uid": deallocation.body["metadata"]["uid"]}});
-    let (key, subresource) = (deallocation.key.clone(), "");
-    let delete = PreBindRequest { verb: Verb::Delete, subresource, key, body, ..deallocation };
+    let delete = PreBindRequest {
+        verb: Verb::Delete,
+        subresource: "",
+        key: deallocation.key.clone(),
+        body,
+        ..deallocation
+    };
     Vec::from([deallocation, delete])
 }

@@ -135,7 +135,8 @@ fn relations<'a>(
     listers: &Listers,
 ) -> Vec<(Relation, &'a str)> {
     let mut relations = Vec::new();
-    let (own, others) = (&pod.affinity, &other.affinity);
+    let own = &pod.affinity;
+    let others = &other.affinity;
     if own.is_satisfied_by(&other.meta, listers) {
         relations.extend(own.required.iter().map(|term| (Relation::Affinity, &*term.topology_key)));
     }
@@ -205,7 +206,8 @@ fn is_first(state: &CycleState<'_>) -> bool {
 
 fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     let PodAffinity { required, required_anti, .. } = &state.pod.affinity;
-    let (counts, node) = (&state.affinity, &*node.node);
+    let counts = &state.affinity;
+    let node = &*node.node;
     let near = |relation, term: &AffinityTerm| counts.near(relation, node, &term.topology_key);
     let labelled = required.iter().all(|term| node.label(&term.topology_key).is_some());
     let satisfied = required.iter().all(|term| near(Relation::Affinity, term));
@@ -239,7 +241,8 @@ fn weights<'a>(
 }
 
 fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
-    let (pod, cache) = (state.pod, state.cache);
+    let pod = state.pod;
+    let cache = state.cache;
     let profile = state.profile();
     if profile.ignores_preferences_of_others && pod.affinity.preferred.is_empty() {
         return None;
@@ -261,7 +264,8 @@ fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     let sum =
         |at: &NodeIndex| cache.node(*at).node.labels().filter_map(|pair| domains.get(&pair)).sum();
     let sums: Vec<i64> = nodes.iter().map(sum).collect();
-    let (least, most) = (sums.iter().min()?, sums.iter().max()?);
+    let least = sums.iter().min()?;
+    let most = sums.iter().max()?;
     let share = |sum: &i64| MAX_NODE_SCORE as f64 * ((sum - least) as f64 / (most - least) as f64);
     Some(sums.iter().map(|sum| if most > least { share(sum) as i64 } else { 0 }).collect())
 }

@@ -48,7 +48,8 @@ fn square_root(x: f64) -> f64 {
     if x <= 0.0 {
         return 0.0;
     }
-    let (mut root, mut next) = (1.0, (1.0 + x) / 2.0);
+    let mut root = 1.0;
+    let mut next = (1.0 + x) / 2.0;
     while next < root {
         (root, next) = (next, (next + x / next) / 2.0);
     }
@@ -94,10 +95,12 @@ mod tests {
                 put(Kind::Pod, pod(&["on-", name].concat(), Some(name), &requests));
             }
         }
-        let (cache, infos) = (&mut scheduler.cache, &mut scheduler.infos);
+        let cache = &mut scheduler.cache;
+        let infos = &mut scheduler.infos;
         let bytes = pod("new", None, requests).to_string();
         let pod = Pod::read(bytes.as_bytes(), 0, &cache.profiles, infos, &mut cache.resources);
-        let (pod, key) = (pod.unwrap(), ObjectKey::new("x", "new"));
+        let pod = pod.unwrap();
+        let key = ObjectKey::new("x", "new");
         let state = CycleState::new(&key, &pod.info, cache);
         ["n1", "n2"].map(|name| score(&state, cache.node(cache.find(name).unwrap())))
     }

@@ -49,7 +49,8 @@ pub(crate) fn insufficient_resources(pod: &PodInfo, node: &NodeInfo) -> Vec<Insu
 /// provides it and the node does not advertise it.
 pub(crate) fn lacking(state: &CycleState<'_>, node: &NodeInfo) -> Vec<InsufficientResource> {
     let mut lacking = insufficient_resources(state.pod, node);
-    let (devices, names) = (&state.cache.listers.devices, &state.cache.resources);
+    let devices = &state.cache.listers.devices;
+    let names = &state.cache.resources;
     lacking.retain(|lacking| {
         let name = names.name(lacking.id);
         !state.profile().ignores(name) && (lacking.capacity > 0 || !devices.has_class_of(name))
@@ -84,7 +85,8 @@ fn score(state: &CycleState<'_>, node: &NodeInfo) -> i64 {
     let known = profile.scored_resources().iter().filter(|(id, _)| {
         node.allocatable(*id) > 0 && (is_used_by_all(*id) || state.pod.scored_requests.get(*id) > 0)
     });
-    let (mut sum, mut weights) = (0, 0);
+    let mut sum = 0;
+    let mut weights = 0;
     for (id, weight) in known {
         let all = if is_basic(*id) { &node.non_zero_requested } else { &node.requested };
         let score = profile
@@ -125,7 +127,8 @@ fn between(shape: &[(i64, i64)], at: i64) -> i64 {
         None => shape.last().map_or(0, |(_, height)| *height),
         Some(0) => shape[0].1,
         Some(next) => {
-            let ((from, low), (to, high)) = (shape[next - 1], shape[next]);
+            let (from, low) = shape[next - 1];
+            let (to, high) = shape[next];
             low + (high - low) * (at - from) / (to - from)
         }
     }

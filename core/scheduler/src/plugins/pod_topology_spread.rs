@@ -299,7 +299,8 @@ struct SoftConstraint<'a> {
 }
 
 fn soft<'a>(state: &CycleState<'a>) -> Vec<SoftConstraint<'a>> {
-    let (pod, cache) = (state.pod, state.cache);
+    let pod = state.pod;
+    let cache = state.cache;
     let others = || cache.pod_index.in_namespace(&pod.meta.namespace);
     let soft = Constraints::new(pod, cache, UnsatisfiableConstraintAction::ScheduleAnyway);
     let Some(selectors) = soft.selectors else {
@@ -394,7 +395,8 @@ fn ln(mut x: f64) -> f64 {
         (x, doublings) = (x / 2.0, doublings + 1.0);
     }
     let t = (x - 1.0) / (x + 1.0);
-    let (mut power, mut sum) = (t, 0.0);
+    let mut power = t;
+    let mut sum = 0.0;
     for odd in (1..40).step_by(2) {
         sum += power / f64::from(odd);
         power *= t * t;

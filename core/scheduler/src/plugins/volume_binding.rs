@@ -123,7 +123,8 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     if state.pod.claims.is_empty() {
         return Ok(());
     }
-    let (listers, node) = (&state.cache.listers, &*node.node);
+    let listers = &state.cache.listers;
+    let node = &*node.node;
     let mut bound = claims(state).filter_map(|(_, claim)| match Binding::of(claim?, listers) {
         Binding::Dangling => Some(NO_VOLUME),
         Binding::Bound(volume) if !reaches(volume, node) => Some(NODE_CONFLICT),

@@ -90,7 +90,8 @@ impl Cluster {
     }
 
     pub fn put(&mut self, mut tree: Value) {
-        let (kind, key) = (kind_of(&tree), key_of(&tree));
+        let kind = kind_of(&tree);
+        let key = key_of(&tree);
         let old = self.get(kind, &key).map(|(old, _)| old.clone());
         let metadata = &mut tree["metadata"];
         match &old {

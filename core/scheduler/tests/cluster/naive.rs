@@ -193,7 +193,8 @@ fn balanced_allocation(pod: &Value, node: &Value, pods: &[&Value]) -> i64 {
 fn image_locality(node: &Value, all: &[&Value]) -> i64 {
     let size = |node: &Value| node["status"]["images"][0]["sizeBytes"].as_i64().unwrap_or(0);
     let spread = all.iter().filter(|node| size(node) > 0).count() as f64 / all.len() as f64;
-    let (least, most) = (23 << 20, 1000 << 20);
+    let least = 23 << 20;
+    let most = 1000 << 20;
     let sum = ((size(node) as f64 * spread) as i64).clamp(least, most);
     100 * (sum - least) / (most - least)
 }
@@ -224,7 +225,8 @@ fn attraction(pod: &Value, node: &Value, nodes: &Nodes<'_>) -> i64 {
 
 fn attractions(pod: &Value, feasible: &[usize], nodes: &Nodes<'_>) -> Vec<i64> {
     let sums: Vec<i64> = feasible.iter().map(|at| attraction(pod, nodes[*at].0, nodes)).collect();
-    let (least, most) = (sums.iter().min().unwrap_or(&0), sums.iter().max().unwrap_or(&0));
+    let least = sums.iter().min().unwrap_or(&0);
+    let most = sums.iter().max().unwrap_or(&0);
     let share = |sum: &i64| 100.0 * ((sum - least) as f64 / (most - least) as f64);
     sums.iter().map(|sum| if most > least { share(sum) as i64 } else { 0 }).collect()
 }
@@ -242,7 +244,8 @@ fn evenness(pod: &Value, feasible: &[usize], nodes: &Nodes<'_>) -> Vec<i64> {
     };
     let counts = feasible.iter().zip(values).map(count);
     let sums: Vec<i64> = counts.map(|count| (count as f64 * weight).round() as i64).collect();
-    let (least, most) = (sums.iter().min().unwrap_or(&0), sums.iter().max().unwrap_or(&0));
+    let least = sums.iter().min().unwrap_or(&0);
+    let most = sums.iter().max().unwrap_or(&0);
     let score = |sum: &i64| if *most == 0 { 100 } else { 100 * (most + least - sum) / most };
     sums.iter().map(score).collect()
 }

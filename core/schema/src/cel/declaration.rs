@@ -89,8 +89,14 @@ impl Declaration {
     }
 
     fn scalar(ty: Type, max_elements: u64, min_size: u64) -> Self {
-        let (inner, rules) = (Inner::Scalar, Vec::new());
-        Self { ty, max_elements, min_size, inner, rules, has_rules: false }
+        Self {
+            ty,
+            max_elements,
+            min_size,
+            inner: Inner::Scalar,
+            rules: Vec::new(),
+            has_rules: false,
+        }
     }
 
     fn text(schema: &Json) -> Self {
@@ -116,7 +122,8 @@ impl Declaration {
         let is_required = |property: &str| {
             schema["required"].as_array().is_some_and(|all| all.iter().any(|one| one == property))
         };
-        let (mut fields, mut min_size) = (BTreeMap::new(), 2);
+        let mut fields = BTreeMap::new();
+        let mut min_size = 2;
         for (property, schema) in properties(schema, is_resource) {
             let key = field_key(property);
             let field = Self::inner(schema, &format!("{name}.{key}"), environment);

@@ -8,7 +8,8 @@ use knarr_json_core::Value as Json;
 
 /// The field path for error reports, if the schema has the field.
 pub fn field_path(text: &str, mut schema: &Json) -> Option<String> {
-    let (mut path, mut rest) = (String::new(), text);
+    let mut path = String::new();
+    let mut rest = text;
     while !rest.is_empty() {
         let name = match token(&mut rest)? {
             "." => token(&mut rest)?.to_owned(),

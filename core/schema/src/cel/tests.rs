@@ -26,7 +26,9 @@ fn validate_value(schema: &Json, object: &Json, old: Option<&Json>) -> Vec<Strin
 
 #[test]
 fn validation_rules_are_typed_by_the_schema() {
-    let (mut properties, mut object, mut old) = (Json::Null, Json::Null, None);
+    let mut properties = Json::Null;
+    let mut object = Json::Null;
+    let mut old = None;
     let mut wrong = Vec::new();
     for line in lines(include_str!("../../tests/rules.txt")) {
         match line.split_once(' ').unwrap_or((line, "")) {
@@ -119,7 +121,8 @@ fn failed_rule_uses_its_message_reason_and_field_path() {
 fn optional_old_self_rule_runs_on_create() {
     let rule = json!({"rule": "oldSelf.orValue(0) < self", "optionalOldSelf": true});
     let schema = with_rule(json!({"type": "integer"}), rule);
-    let (low, high) = (json!({"f": 0}), json!({"f": 5}));
+    let low = json!({"f": 0});
+    let high = json!({"f": 5});
     assert_eq!(validate_value(&schema, &low, None).len(), 1);
     assert!(validate_value(&schema, &high, None).is_empty());
     assert_eq!(validate_value(&schema, &low, Some(&high)).len(), 1);
@@ -162,7 +165,8 @@ fn rules_are_limited_by_per_call_and_total_cost_budgets() {
 fn schemas_share_the_compiled_form_of_a_custom_type() {
     let schema = with_rule(json!({"type": "integer"}), json!({"rule": "self > 5"}));
     let widget = crate::CustomType::new("example.com", "v1", "Widget", &schema);
-    let (builtin, widget) = (crate::Schema::builtin(), alloc::sync::Arc::new(widget));
+    let builtin = crate::Schema::builtin();
+    let widget = alloc::sync::Arc::new(widget);
     let first = builtin.clone().with_type(widget.clone());
     let second = builtin.with_custom("example.com", "v1", "Gadget", &schema).with_type(widget);
     let id = first.type_id("com.example.v1.Widget").expect("it was declared");

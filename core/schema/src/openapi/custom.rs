@@ -59,7 +59,8 @@ fn nested(schema: &Value, form: Form) -> Value {
 fn older(schema: &Value, out: &mut Map) {
     let mut leave_out = |names: &[&str]| names.iter().for_each(|name| drop(out.remove(name)));
     leave_out(&["allOf", "anyOf", "oneOf", "not", "default", "nullable"]);
-    let (is_nullable, is_free) = (schema["nullable"] == true, schema[PRESERVE] == true);
+    let is_nullable = schema["nullable"] == true;
+    let is_free = schema[PRESERVE] == true;
     if is_nullable || is_free {
         leave_out(&["items", "properties"]);
     }

@@ -355,8 +355,10 @@ impl<'a> Served<'a> {
             false if target.names.contains(&"path") => "WithPath",
             false => "",
         };
-        let (group, version) = (capital(&self.group_word()), capital(self.version));
-        let (kind, sub) = (&self.kind.kind, capital(target.subresource));
+        let group = capital(&self.group_word());
+        let version = capital(self.version);
+        let kind = &self.kind.kind;
+        let sub = capital(target.subresource);
         format!("{word}{group}{version}{place}{namespaced}{kind}{sub}{list}{suffix}")
     }
 }

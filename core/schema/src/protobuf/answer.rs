@@ -34,10 +34,12 @@ impl Schema {
     /// An object or a list in its envelope. `items` are a list's, if they are encoded already.
     fn enveloped(&self, tree: &Value, items: Option<Vec<u8>>) -> Result<Vec<u8>, ProtobufError> {
         let word = |key: &str| tree[key].as_str().unwrap_or_default();
-        let (api_version, kind) = (word("apiVersion"), word("kind"));
+        let api_version = word("apiVersion");
+        let kind = word("kind");
         let items = match (items, kind.strip_suffix("List"), tree["items"].as_array()) {
             (None, Some(kind), Some(items)) => {
-                let (id, mut out) = (self.message_type(api_version, kind)?, Vec::new());
+                let id = self.message_type(api_version, kind)?;
+                let mut out = Vec::new();
                 items.iter().for_each(|item| self.put_item(id, item, &mut out));
                 Some(out)
             }

@@ -150,7 +150,8 @@ impl Message<'_> {
 
     /// Decodes a map entry. A zero key or value may be omitted.
     fn entry(self, element: &Shape, bytes: &[u8]) -> Result<(String, Value)> {
-        let (mut key, mut value) = ("", zero_element(element));
+        let mut key = "";
+        let mut value = zero_element(element);
         let mut reader = Reader(bytes);
         while let Some((number, wire)) = reader.next()? {
             match (number, element) {
@@ -165,7 +166,8 @@ impl Message<'_> {
 
     /// Decodes a list that is wrapped in a message, because it is a map's value.
     fn wrapped(self, element: &Shape, bytes: &[u8]) -> Result<Value> {
-        let (mut items, mut reader) = (Vec::new(), Reader(bytes));
+        let mut items = Vec::new();
+        let mut reader = Reader(bytes);
         while let Some((number, wire)) = reader.next()? {
             if number == 1 {
                 self.items(element, wire, &mut items)?;
@@ -176,7 +178,9 @@ impl Message<'_> {
 
     /// Decodes a union of a schema and a list or a boolean.
     fn schema_or(self, shape: &Shape, id: TypeId, bytes: &[u8]) -> Result<Value> {
-        let (mut schema, mut items, mut allows) = (Value::Null, Vec::new(), false);
+        let mut schema = Value::Null;
+        let mut items = Vec::new();
+        let mut allows = false;
         let mut reader = Reader(bytes);
         while let Some((number, wire)) = reader.next()? {
             match (shape, number) {
@@ -222,7 +226,8 @@ fn zero_element(shape: &Shape) -> Value {
 
 /// Field 1 of a message.
 fn only_field(bytes: &[u8]) -> Result<Option<Wire<'_>>> {
-    let (mut found, mut reader) = (None, Reader(bytes));
+    let mut found = None;
+    let mut reader = Reader(bytes);
     while let Some((number, wire)) = reader.next()? {
         if number == 1 {
             found = Some(wire);
@@ -254,7 +259,9 @@ fn read_scalar(shape: &Shape, wire: Wire<'_>) -> Result<Value> {
 }
 
 fn int_or_string(bytes: &[u8]) -> Result<Value> {
-    let (mut is_text, mut number, mut text) = (false, 0, "");
+    let mut is_text = false;
+    let mut number = 0;
+    let mut text = "";
     let mut reader = Reader(bytes);
     while let Some((field, wire)) = reader.next()? {
         match field {
@@ -272,7 +279,8 @@ fn time(bytes: &[u8], precision: Precision) -> Result<Value> {
     if bytes.is_empty() {
         return Ok(Value::Null);
     }
-    let (mut seconds, mut nanos) = (0, 0);
+    let mut seconds = 0;
+    let mut nanos = 0;
     let mut reader = Reader(bytes);
     while let Some((number, wire)) = reader.next()? {
         match number {

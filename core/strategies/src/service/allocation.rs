@@ -120,7 +120,8 @@ impl<'a> Pool<'a> {
             let found = ctx.catalog().preferred(GroupResource { group: NETWORKING, resource });
             found.ok_or_else(|| Status::internal(format!("{resource} are not served")))
         };
-        let (addresses, ranges) = (find("ipaddresses")?, find("servicecidrs")?);
+        let addresses = find("ipaddresses")?;
+        let ranges = find("servicecidrs")?;
         let mut found: Vec<Value> = ctx
             .snapshot
             .prefix(&ranges.prefix())
@@ -338,7 +339,8 @@ impl<'a> Pool<'a> {
     /// Finds a free port; the caller allocates it.
     fn take_any_port(&self, held: &mut BTreeSet<u16>) -> Result<u16, Status> {
         let range = &self.ctx.config.node_ports;
-        let (start, size) = (u128::from(*range.start()), range.len() as u128);
+        let start = u128::from(*range.start());
+        let size = range.len() as u128;
         let places = order(size, static_band_size(size, 128, 32), self.ctx.seed);
         let ports = places.filter_map(|at| u16::try_from(start + at).ok());
         let reserved = reserved_ports(self.ctx);
@@ -358,7 +360,8 @@ impl<'a> Pool<'a> {
         // A transaction writes only one object per resource; the controller releases a second
         // address.
         let address = mine.into_iter().next().map(|address| self.address_key(address));
-        let (held, before) = (held_ports(service), held_ports(live));
+        let held = held_ports(service);
+        let before = held_ports(live);
         let ports = before.difference(&held).map(|port| format!("{PORTS}{port}"));
         for key in address.into_iter().chain(ports) {
             if let Some(kv) = self.ctx.snapshot.key(&key) {

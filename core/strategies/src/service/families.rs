@@ -87,7 +87,8 @@ fn infer_policy(service: &mut Value, live: Option<&Value>) {
 fn shrink(service: &mut Value, live: &Value, causes: &mut Vec<Cause>) {
     for (field, what) in [("clusterIPs", "cluster IP"), ("ipFamilies", "IP family")] {
         let path = format!("/spec/{field}");
-        let (old, new) = (strings(live, &path), strings(service, &path));
+        let old = strings(live, &path);
+        let new = strings(service, &path);
         if policy(service) == SINGLE {
             if old == new && new.len() > 1 {
                 set(service, &["spec", field], json!([new[0]]));

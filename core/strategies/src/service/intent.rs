@@ -44,7 +44,8 @@ fn is_blank(value: &Value) -> bool {
 }
 
 fn same(a: &Value, b: &Value, field: &str) -> bool {
-    let (a, b) = (&a["spec"][field], &b["spec"][field]);
+    let a = &a["spec"][field];
+    let b = &b["spec"][field];
     a == b || is_blank(a) && is_blank(b)
 }
 
@@ -97,7 +98,8 @@ pub(super) fn node_ports(service: &Value) -> BTreeSet<u16> {
 }
 
 fn preserve_node_ports(service: &mut Value, live: &Value) {
-    let (old, new) = (node_ports(live), node_ports(service));
+    let old = node_ports(live);
+    let new = node_ports(service);
     let kept: BTreeSet<u64> = old.intersection(&new).map(|port| u64::from(*port)).collect();
     let of_live = live["spec"]["ports"].as_array().into_iter().flatten();
     let by_name: BTreeMap<&str, u64> = of_live
@@ -114,7 +116,8 @@ fn preserve_node_ports(service: &mut Value, live: &Value) {
 
 /// Syncs `clusterIPs` with `clusterIP`, which is all that old clients know.
 fn align_addresses(service: &mut Value, live: &Value) {
-    let (old, new) = (text(live, "/spec/clusterIP"), text(service, "/spec/clusterIP").to_owned());
+    let old = text(live, "/spec/clusterIP");
+    let new = text(service, "/spec/clusterIP").to_owned();
     if old == new {
         if is_blank(&service["spec"]["clusterIPs"]) && !is_blank(&live["spec"]["clusterIPs"]) {
             service["spec"]["clusterIPs"] = live["spec"]["clusterIPs"].clone();

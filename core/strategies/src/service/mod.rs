@@ -36,7 +36,8 @@ pub(crate) fn prepare(tree: &mut Value, live: Option<&Value>) {
 
 pub(crate) fn service(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
-    let (kind, ports) = (spec.get("type"), spec.get("ports"));
+    let kind = spec.get("type");
+    let ports = spec.get("ports");
     if let Some(live) = live {
         unchanged(tree, live, out);
     }
@@ -110,12 +111,14 @@ fn affinity(spec: &Part<'_>, out: &mut Vec<Cause>) {
 
 /// Validates cluster IPs, IP families and their policy.
 fn cluster_ip_errors(tree: &Value) -> Vec<Cause> {
-    let (spec, mut causes) = (Part::root(tree).get("spec"), Vec::new());
+    let spec = Part::root(tree).get("spec");
+    let mut causes = Vec::new();
     let out = &mut causes;
     if spec.get("type").text() == "ExternalName" {
         return causes;
     }
-    let (single, list) = (spec.get("clusterIP"), spec.get("clusterIPs"));
+    let single = spec.get("clusterIP");
+    let list = spec.get("clusterIPs");
     let first = list.items().next().map(|first| first.text()).unwrap_or_default();
     match (single.text(), first) {
         ("", "") => {}
@@ -145,7 +148,8 @@ fn cluster_ip_errors(tree: &Value) -> Vec<Cause> {
 }
 
 fn cluster_ips(spec: &Part<'_>, out: &mut Vec<Cause>) {
-    let (list, before) = (spec.get("clusterIPs"), out.len());
+    let list = spec.get("clusterIPs");
+    let before = out.len();
     let count = list.items().count();
     let families = spec.get("ipFamilies").texts();
     let mut found = Vec::new();
@@ -228,8 +232,8 @@ fn source_ranges_annotation(tree: &Value, live: Option<&Value>, out: &mut Vec<Ca
 }
 
 fn policies(tree: &Value, spec: &Part<'_>, out: &mut Vec<Cause>) {
-    let (external, internal) =
-        (spec.get("externalTrafficPolicy"), spec.get("internalTrafficPolicy"));
+    let external = spec.get("externalTrafficPolicy");
+    let internal = spec.get("internalTrafficPolicy");
     if intent::is_external(tree) {
         external.one_of(&["Cluster", "Local"], out);
     } else if !external.is_empty() {
@@ -332,7 +336,8 @@ fn node_ports(kind: &str, ports: &Part<'_>, out: &mut Vec<Cause>) {
     let mut taken = BTreeSet::new();
     let mut pairs = BTreeSet::new();
     for port in ports.items() {
-        let (node, protocol) = (port.get("nodePort"), port.get("protocol").text());
+        let node = port.get("nodePort");
+        let protocol = port.get("protocol").text();
         let number = node.int().unwrap_or_default();
         if number != 0 && kind == "ClusterIP" {
             node.forbidden("may not be used when `type` is 'ClusterIP'", out);
@@ -352,7 +357,8 @@ fn node_ports(kind: &str, ports: &Part<'_>, out: &mut Vec<Cause>) {
 
 pub(crate) fn lease(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
-    let (duration, transitions) = (spec.get("leaseDurationSeconds"), spec.get("leaseTransitions"));
+    let duration = spec.get("leaseDurationSeconds");
+    let transitions = spec.get("leaseTransitions");
     if duration.int().is_some_and(|seconds| seconds <= 0) {
         duration.invalid("must be greater than 0", out);
     }

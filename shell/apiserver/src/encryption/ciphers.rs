@@ -49,7 +49,8 @@ impl Cipher for AesGcm {
     fn seal(key: &[u8], place: &[u8], text: &[u8]) -> Result<Vec<u8>, Unreadable> {
         let nonce = random::<NONCE_LEN>();
         let mut out = [&nonce, text].concat();
-        let (key, nonce) = (gcm(key)?, Nonce::assume_unique_for_key(nonce));
+        let key = gcm(key)?;
+        let nonce = Nonce::assume_unique_for_key(nonce);
         let tag = key.seal_in_place_separate_tag(nonce, Aad::from(place), &mut out[NONCE_LEN..]);
         out.extend_from_slice(tag.map_err(|_| Unreadable)?.as_ref());
         Ok(out)
@@ -57,7 +58,8 @@ impl Cipher for AesGcm {
 
     fn open(key: &[u8], place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, Unreadable> {
         let (nonce, sealed) = sealed.split_first_chunk::<NONCE_LEN>().ok_or(Unreadable)?;
-        let (nonce, mut text) = (Nonce::assume_unique_for_key(*nonce), sealed.to_vec());
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let mut text = sealed.to_vec();
         let opened = gcm(key)?.open_in_place(nonce, Aad::from(place), &mut text);
         let len = opened.map_err(|_| Unreadable)?.len();
         text.truncate(len);
@@ -80,7 +82,8 @@ impl Cipher for AesCbc {
     fn seal(key: &[u8], _: &[u8], text: &[u8]) -> Result<Vec<u8>, Unreadable> {
         let iv = random::<AES_CBC_IV_LEN>();
         let key = PaddedBlockEncryptingKey::cbc_pkcs7(block(key)?).map_err(|_| Unreadable)?;
-        let (mut text, context) = (text.to_vec(), EncryptionContext::Iv128(FixedLength::from(iv)));
+        let mut text = text.to_vec();
+        let context = EncryptionContext::Iv128(FixedLength::from(iv));
         key.less_safe_encrypt(&mut text, context).map_err(|_| Unreadable)?;
         Ok([&iv, &text[..]].concat())
     }
@@ -88,8 +91,8 @@ impl Cipher for AesCbc {
     fn open(key: &[u8], _: &[u8], sealed: &[u8]) -> Result<Vec<u8>, Unreadable> {
         let (iv, sealed) = sealed.split_first_chunk::<AES_CBC_IV_LEN>().ok_or(Unreadable)?;
         let key = PaddedBlockDecryptingKey::cbc_pkcs7(block(key)?).map_err(|_| Unreadable)?;
-        let (mut text, context) =
-            (sealed.to_vec(), DecryptionContext::Iv128(FixedLength::from(*iv)));
+        let mut text = sealed.to_vec();
+        let context = DecryptionContext::Iv128(FixedLength::from(*iv));
         let len = key.decrypt(&mut text, context).map_err(|_| Unreadable)?.len();
         text.truncate(len);
         Ok(text)
@@ -120,7 +123,8 @@ pub(crate) struct DerivedGcm;
 
 fn derived(seed: &[u8], info: &[u8]) -> Result<[u8; 32], Unreadable> {
     let mut key = [0; 32];
-    let (seed, info) = (Prk::new_less_safe(HKDF_SHA256, seed), [info]);
+    let seed = Prk::new_less_safe(HKDF_SHA256, seed);
+    let info = [info];
     let out = seed.expand(&info, HKDF_SHA256).map_err(|_| Unreadable)?;
     out.fill(&mut key).map_err(|_| Unreadable)?;
     Ok(key)

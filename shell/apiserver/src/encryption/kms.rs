@@ -214,7 +214,8 @@ impl Service {
             annotations,
             encrypted_dek_source_type: DERIVED,
         };
-        let (seed, mut state) = (Arc::<[u8]>::from(seed), self.state());
+        let seed = Arc::<[u8]>::from(seed);
+        let mut state = self.state();
         state.known.insert(ciphertext, seed.clone());
         state.writing = Some((seed, object, ends));
         Ok(())
@@ -429,7 +430,8 @@ mod tests {
         let kms = format!("apiVersion: v2\nname: a\nendpoint: unix://{}\n", path.display());
         let kms: Kms =
             knarr_json_core::from_value(knarr_yaml_core::to_json(kms.as_bytes()).unwrap()).unwrap();
-        let (ours, theirs) = (Service::start(&kms).await, Service::start(&kms).await);
+        let ours = Service::start(&kms).await;
+        let theirs = Service::start(&kms).await;
         let sealed = theirs.seal(b"/a", b"a secret").expect("sealed");
         for _ in 0..3 {
             assert_eq!(ours.open(b"/a", &sealed).as_deref(), Ok(&b"a secret"[..]));

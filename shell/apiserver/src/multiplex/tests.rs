@@ -36,7 +36,8 @@ impl Fixture {
         pod["spec"]["volumes"] =
             json!(["one", "two"].map(|name| json!({"name": name, "configMap": {"name": name}})));
         assert_eq!(server.create(&pod).await.code, 201);
-        let (address, drain) = ((Ipv4Addr::LOCALHOST, 0).into(), watch::Sender::new(false));
+        let address = (Ipv4Addr::LOCALHOST, 0).into();
+        let drain = watch::Sender::new(false);
         let mut fixture = Self { server, authority, address, drain };
         fixture.listen().await;
         fixture
@@ -49,14 +50,16 @@ impl Fixture {
             knarr_pki::server_config(&signed, Clients::MayShow(&self.authority.for_clients()));
         let listener = TcpListener::bind(self.address).await.unwrap();
         (self.address, self.drain) = (listener.local_addr().unwrap(), watch::Sender::new(false));
-        let (tls, drain) = (watch::channel(tls.unwrap()).1, self.drain.subscribe());
+        let tls = watch::channel(tls.unwrap()).1;
+        let drain = self.drain.subscribe();
         tokio::spawn(crate::serve(self.server.clone(), listener, tls, drain));
     }
 
     fn client(&self, name: &str, group: &str) -> Client {
-        let (name, groups) = (name.to_owned(), vec![group.to_owned()]);
-        let signed =
-            self.authority.issue(&Identity { name, groups, ..<_>::default() }, Usage::Client);
+        let groups = vec![group.to_owned()];
+        let signed = self
+            .authority
+            .issue(&Identity { name: name.to_owned(), groups, ..<_>::default() }, Usage::Client);
         let url = format!("https://{}", self.address);
         let config = Kubeconfig::new(url, self.authority.certificate());
         Client::connect(&config.with_client(signed.unwrap())).unwrap().multiplexed()
@@ -104,7 +107,8 @@ async fn next(stream: &mut WatchStream) -> String {
 #[tokio::test]
 async fn refused_expired_and_closed_watches_leave_the_others_open() {
     let fixture = Fixture::start().await;
-    let (client, store) = (fixture.node(), fixture.server.store());
+    let client = fixture.node();
+    let store = fixture.server.store();
     let mut one = by_name(&client, "one", "").await.unwrap();
     assert!(by_name(&client, "other", "").await.err().unwrap().is(Reason::Forbidden));
     assert!(client.watch(CONFIG_MAPS, "x", "").await.err().unwrap().is(Reason::Forbidden));
@@ -128,7 +132,8 @@ async fn refused_expired_and_closed_watches_leave_the_others_open() {
 #[tokio::test]
 async fn unread_watch_is_paused_and_delays_no_other() {
     let fixture = Fixture::start().await;
-    let (client, large) = (fixture.node(), "x".repeat(WINDOW / 4));
+    let client = fixture.node();
+    let large = "x".repeat(WINDOW / 4);
     let mut unread = by_name(&client, "one", LIST).await.unwrap();
     let mut other = by_name(&client, "two", LIST).await.unwrap();
     // More than the windows of the watch and of HTTP/2.
@@ -154,8 +159,10 @@ async fn watch_without_credit_stops_at_its_window() {
     let mut request = Server::own_request(Method::Get, path, &Value::Null);
     request.query = format!("watch=true&resourceVersion={from}&timeoutSeconds=1");
     let Body::Watch(spec) = fixture.server.call(request).await.body else { panic!("refused") };
-    let (watcher, schema) = (fixture.server.watch(spec), fixture.server.views().schema.clone());
-    let ((out, mut sent), credit) = (mpsc::channel(MAX_MESSAGES), Arc::new(Semaphore::new(1)));
+    let watcher = fixture.server.watch(spec);
+    let schema = fixture.server.views().schema.clone();
+    let (out, mut sent) = mpsc::channel(MAX_MESSAGES);
+    let credit = Arc::new(Semaphore::new(1));
     let _permit = credit.clone().try_acquire_owned().unwrap();
     // A watch that waits for credit then returns.
     credit.close();
@@ -166,11 +173,12 @@ async fn watch_without_credit_stops_at_its_window() {
 #[tokio::test]
 async fn watches_reopen_in_one_request_and_unchanged_objects_are_not_sent() {
     let mut fixture = Fixture::start().await;
-    let (client, mut watches) = (fixture.node(), Vec::new());
+    let client = fixture.node();
+    let mut watches = Vec::new();
     for name in ["one", "two"] {
         fixture.put(name, "old").await;
-        let (mut stream, mut known) =
-            (by_name(&client, name, LIST).await.unwrap(), KnownVersion::default());
+        let mut stream = by_name(&client, name, LIST).await.unwrap();
+        let mut known = KnownVersion::default();
         known.observe(&stream.next().await.unwrap());
         assert_eq!(next(&mut stream).await, "listed");
         watches.push((name, stream, known));
@@ -255,9 +263,11 @@ async fn new_credentials_apply_to_the_next_watch() {
     let fixture = Fixture::start().await;
     let client = fixture.node();
     let mut open = by_name(&client, "one", "").await.unwrap();
-    let (name, groups) = ("system:node:b".to_owned(), vec!["system:nodes".to_owned()]);
-    let other =
-        fixture.authority.issue(&Identity { name, groups, ..<_>::default() }, Usage::Client);
+    let groups = vec!["system:nodes".to_owned()];
+    let other = fixture.authority.issue(
+        &Identity { name: "system:node:b".to_owned(), groups, ..<_>::default() },
+        Usage::Client,
+    );
     let config = Kubeconfig::new("", fixture.authority.certificate());
     client.set_credentials(&config.with_client(other.unwrap())).unwrap();
     assert!(by_name(&client, "one", "").await.err().unwrap().is(Reason::Forbidden));
@@ -292,7 +302,8 @@ async fn invalid_frames_and_targets_get_status_400() {
 #[tokio::test]
 async fn connection_has_a_limited_number_of_streams() {
     let fixture = Fixture::start().await;
-    let (client, target) = (fixture.node(), "/api/v1/services?watch=true");
+    let client = fixture.node();
+    let target = "/api/v1/services?watch=true";
     let body = Bytes::from(format!("watch 1 {}\n{target}", target.len()));
     let open = |_| Box::pin(client.send(Method::Post, PATH, MEDIA_TYPE, body.clone()));
     let (first_to_end, ..) = futures_util::future::select_all((0..=MAX_STREAMS).map(open)).await;

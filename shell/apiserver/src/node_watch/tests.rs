@@ -56,7 +56,9 @@ async fn until_last(watcher: &mut Watcher) -> Vec<(EventType, Revision, Bytes)> 
 
 /// Creates, binds, labels or deletes a random Pod. Many of these requests fail, which is harmless.
 async fn mutate(server: &Arc<Server>, random: &mut impl FnMut(usize) -> usize) {
-    let (space, name, node) = (SPACES[random(2)], format!("p{}", random(4)), NODES[random(3)]);
+    let space = SPACES[random(2)];
+    let name = format!("p{}", random(4));
+    let node = NODES[random(3)];
     let path = format!("{NAMESPACES}/{space}/pods/{name}");
     let binding = json!({"metadata": {"name": name}, "target": {"kind": "Node", "name": node}});
     let labels = json!({"metadata": {"labels": {"l": random(2).to_string()}}});
@@ -76,12 +78,13 @@ async fn indexed_and_unindexed_watches_and_lists_agree() {
         let mut generator = knarr_random_core::Random(seed);
         let mut random = |end| generator.index(end);
         let server = test_server::start(&SPACES).await;
-        let (mut pairs, mut revisions) = (Vec::new(), vec![server.store().durable()]);
+        let mut pairs = Vec::new();
+        let mut revisions = vec![server.store().durable()];
         for _ in 0..80 {
             mutate(&server, &mut random).await;
             revisions.push(server.store().durable());
-            let (node, path) =
-                (NODES[random(3)], ["/api/v1/pods", "/api/v1/namespaces/x/pods"][random(2)]);
+            let node = NODES[random(3)];
+            let path = ["/api/v1/pods", "/api/v1/namespaces/x/pods"][random(2)];
             let labels = ["", "&labelSelector=l!%3D0"][random(2)];
             let [indexed, scanned] = [on(node), on_no_other(node)].map(|fields| fields + labels);
             let list = async |query: &String| get(&server, path, query.clone()).await.bytes();
@@ -147,7 +150,8 @@ async fn lagging_watch_ends_and_resumes_without_a_gap() {
         assert_eq!(server.create(&pod).await.code, 201);
         fast.next().await.unwrap();
     }
-    let (mut seen, mut last) = (0, Revision(0));
+    let mut seen = 0;
+    let mut last = Revision(0);
     let end = loop {
         match slow.next().await {
             Ok(Next::Seen(event)) => (seen, last) = (seen + 1, event.revision),
@@ -188,7 +192,8 @@ async fn watches_that_resume_before_the_dispatcher_share_one_scan() {
             server.create(&pod("x", &format!("{name}-{node}"), &format!("n{node}"))).await;
         }
     }
-    let (scans, mut watchers) = (&server.store().measures().watch_scans, Vec::new());
+    let scans = &server.store().measures().watch_scans;
+    let mut watchers = Vec::new();
     let before = scans.get();
     // Each starts further back than the one before.
     for node in (0..NODES).rev() {
@@ -219,8 +224,11 @@ fn trimmed_index_does_not_answer_for_older_revisions() {
 #[tokio::test]
 async fn watch_expires_when_an_undecryptable_object_is_deleted() {
     let server = test_server::start(&["x"]).await;
-    let (key, value) = ("/registry/secrets/x/lost".into(), "k8s:enc:aesgcm:v1:lost:?".into());
-    let put = Op::Put { key, value, lease: LeaseId(0) };
+    let put = Op::Put {
+        key: "/registry/secrets/x/lost".into(),
+        value: "k8s:enc:aesgcm:v1:lost:?".into(),
+        lease: LeaseId(0),
+    };
     let stored = server.store().txn(Txn { success: vec![put], ..Txn::default() }).await.unwrap();
     let from = format!("resourceVersion={}", stored.revision.0);
     let mut secrets = watch(&server, "/api/v1/secrets", &from).await;

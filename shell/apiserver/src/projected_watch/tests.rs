@@ -255,7 +255,8 @@ async fn stale_watch_does_not_prevent_backfill_for_a_recent_one() {
         revisions.push(set_status(&server, "addresses", addresses(last)).await);
     }
     let from = |revision: Revision| format!("resourceVersion={}", revision.0);
-    let (newest, mut stale) = (revisions.pop().unwrap(), watch(&server, &from(revisions[0])).await);
+    let newest = revisions.pop().unwrap();
+    let mut stale = watch(&server, &from(revisions[0])).await;
     while next(&mut stale).await.1 < newest {}
     let scanned = server.store().measures().watch_scans.get();
     let mut recent = watch(&server, &from(revisions[revisions.len() - 9])).await;
@@ -267,7 +268,8 @@ async fn stale_watch_does_not_prevent_backfill_for_a_recent_one() {
 async fn large_projections_are_limited_by_size_and_still_delivered() {
     const LARGE: usize = 100_000;
     let server = start().await;
-    let (mut slow, mut revisions) = (watch(&server, EVERY_VERSION).await, Vec::new());
+    let mut slow = watch(&server, EVERY_VERSION).await;
+    let mut revisions = Vec::new();
     next(&mut slow).await;
     for at in 0..2 * MAX_BYTES / LARGE {
         let address =
@@ -317,7 +319,8 @@ async fn invalid_uses_of_the_projection_parameter_are_bad_requests() {
 #[tokio::test]
 async fn watch_from_a_compacted_revision_expires_even_within_the_log() {
     let server = start().await;
-    let (_running, before) = (watch(&server, "").await, server.store().durable());
+    let _running = watch(&server, "").await;
+    let before = server.store().durable();
     for last in 2..5 {
         set_status(&server, "addresses", addresses(last)).await;
     }

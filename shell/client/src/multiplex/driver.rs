@@ -242,7 +242,8 @@ mod tests {
     #[test]
     fn throttled_and_new_watches_are_sent_together_after_the_pause() {
         let (commands, receiver) = mpsc::unbounded_channel();
-        let (mut driver, (upload, mut sent)) = (Driver::new(receiver), mpsc::unbounded_channel());
+        let mut driver = Driver::new(receiver);
+        let (upload, mut sent) = mpsc::unbounded_channel();
         let watch = |id| {
             let (reply, outcome) = oneshot::channel();
             let entry = Entry { pending: Some(("/a".into(), reply)), data: upload.clone() };

@@ -14,7 +14,8 @@ use knarr_store::{Store, StoreConfig};
 const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
 
 pub async fn cluster() -> Client {
-    let (disk, clock) = (Arc::new(SimDisk::default()), Arc::new(SimClock::default()));
+    let disk = Arc::new(SimDisk::default());
+    let clock = Arc::new(SimClock::default());
     cluster_on(Store::open(disk, clock, StoreConfig::default()).unwrap()).await
 }
 

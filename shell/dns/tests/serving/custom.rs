@@ -58,7 +58,8 @@ fn keys(corp: SocketAddr) -> Value {
 
 /// The script with a server's answers. Each query is repeated until the server has started.
 async fn answers(server: SocketAddr) -> String {
-    let (socket, mut out) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), String::new());
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let mut out = String::new();
     for (id, line) in (1_u16..).zip(SCRIPT.lines().filter(|line| !line.starts_with("= "))) {
         writeln!(out, "{line}").unwrap();
         let Some((name, kind)) = line.strip_prefix("? ").and_then(|it| it.split_once(' ')) else {
@@ -153,7 +154,8 @@ mod long {
     /// With `KNARR_BLESS=1`, it records the answers.
     #[tokio::test]
     async fn recorded_answers_are_those_of_coredns() {
-        let ([public, corp], dir) = (upstreams().await, tempfile::tempdir().unwrap());
+        let [public, corp] = upstreams().await;
+        let dir = tempfile::tempdir().unwrap();
         let mount = format!("{}/", dir.path().display());
         for (key, text) in keys(corp.address).as_object().unwrap() {
             let text = text.as_str().unwrap().replace(":53 ", " ");

@@ -57,15 +57,14 @@ impl Connection {
         write.put_u16(4); // SETTINGS_INITIAL_WINDOW_SIZE
         write.put_u32(STREAM_WINDOW);
         welcome(&mut write, 0, WINDOW);
-        let (read, waiting) = (BytesMut::new(), VecDeque::new());
         Self {
             stream,
-            read,
+            read: BytesMut::new(),
             write,
             fields: first(method),
             next: 1,
             window: 65_535,
-            waiting,
+            waiting: VecDeque::new(),
             heard: 0,
         }
     }
@@ -111,7 +110,8 @@ impl Connection {
                 break;
             }
             let mut frame = self.read.split_to(9 + len).freeze();
-            let (kind, flags) = (frame[3], frame[4]);
+            let kind = frame[3];
+            let flags = frame[4];
             frame.advance(5);
             let stream = frame.get_u32();
             self.frame(kind, flags, stream, frame, &mut heard);

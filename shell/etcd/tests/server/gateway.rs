@@ -284,7 +284,8 @@ async fn gateway_requests_are_counted_in_grpc_metrics() {
     let mut kv = KvClient::new(channel.connect().await.unwrap());
     let answer = kv.range(range.clone()).await.unwrap().into_inner();
     // Once as JSON and once by gRPC.
-    let (received, sent) = (range.encoded_len() as f64 * 2.0, answer.encoded_len() as f64 * 2.0);
+    let received = range.encoded_len() as f64 * 2.0;
+    let sent = answer.encoded_len() as f64 * 2.0;
     assert_eq!(bytes().await, (received, sent));
     let mut answer = client.post("lease/keepalive", r#"{"ID":"1"}{"ID":"2"}{"IX"}"#).await.unwrap();
     answer.rest().await;
@@ -303,7 +304,8 @@ async fn gateway_requests_are_counted_in_grpc_metrics() {
 async fn grpc_latency_is_measured_only_when_enabled() {
     let served = Served::new(&Store::in_memory(), quick(), None).await;
     assert!(!get(&served, "/metrics").await.1.contains("handling_seconds"));
-    let (store, config) = (Store::in_memory(), EtcdConfig { timed: true, ..quick() });
+    let store = Store::in_memory();
+    let config = EtcdConfig { timed: true, ..quick() };
     let served = Served::new(&store, config, None).await;
     let timed = async |what: &str, method: &str| {
         let row =

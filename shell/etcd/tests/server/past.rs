@@ -11,8 +11,8 @@ async fn history_evicted_from_memory_is_served_from_disk() {
     let mut hand = ByHand::new(StoreConfig { history_bytes: 2000, ..StoreConfig::default() });
     let store = hand.store.clone();
     for number in 2..40 {
-        let (key, value) = ("a".into(), format!("{number:0500}").into());
-        let put = Op::Put { key, value, lease: LeaseId(0) };
+        let value = format!("{number:0500}").into();
+        let put = Op::Put { key: "a".into(), value, lease: LeaseId(0) };
         let txn = Txn { success: vec![put], ..Txn::default() };
         hand.until(store.txn(txn)).await.unwrap();
     }

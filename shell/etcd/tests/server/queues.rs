@@ -137,7 +137,8 @@ async fn recreated_lock_key_expires_the_waiting_session() {
     let client = served.client();
     hand.until(client.ask("lease/grant", &json!({"ID": 1, "TTL": 600}))).await;
     let lock = |lease: u64| {
-        let (client, body) = (client.clone(), json!({"name": b64("q"), "lease": lease}));
+        let client = client.clone();
+        let body = json!({"name": b64("q"), "lease": lease});
         async move { client.ask("lock/lock", &body).await }
     };
     let first = Op::Put { key: "q/0".into(), value: "".into(), lease: LeaseId(0) };

@@ -82,7 +82,8 @@ async fn write_is_authorized_at_its_position_in_the_log() {
     let channel = channel.connect().await.unwrap();
     let put = || {
         let put = pb::PutRequest { key: "a".into(), ..Default::default() };
-        let (mut kv, put) = (KvClient::new(channel.clone()), by(&ann, put));
+        let mut kv = KvClient::new(channel.clone());
+        let put = by(&ann, put);
         async move { kv.put(put).await }
     };
     // A change of other users' permissions does not fail it.
@@ -98,7 +99,8 @@ async fn write_is_authorized_at_its_position_in_the_log() {
         let mut auth = AuthClient::new(channel.clone());
         async move { auth.role_add(add).await }
     };
-    let (one, two) = (Edit::RoleAdd("one".into()), Edit::RoleAdd("two".into()));
+    let one = Edit::RoleAdd("one".into());
+    let two = Edit::RoleAdd("two".into());
     assert_eq!(behind(&mut hand, one, &channel, add("three")).await, Ok(()));
     let taken = Err(Code::FailedPrecondition);
     assert_eq!(behind(&mut hand, two, &channel, add("two")).await, taken);

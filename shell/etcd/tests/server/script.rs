@@ -116,8 +116,10 @@ impl Own {
 }
 
 fn put(key: &str, lease: LeaseId) -> Txn {
-    let (key, value) = (key.to_owned().into(), "x".into());
-    Txn { success: vec![Op::Put { key, value, lease }], ..Txn::default() }
+    Txn {
+        success: vec![Op::Put { key: key.to_owned().into(), value: "x".into(), lease }],
+        ..Txn::default()
+    }
 }
 
 impl Played {
@@ -219,7 +221,8 @@ impl Played {
     }
 
     fn serve(&mut self, options: &str) -> String {
-        let (mut server, mut config) = (quick(), StoreConfig::default());
+        let mut server = quick();
+        let mut config = StoreConfig::default();
         for option in options.split_whitespace() {
             let (name, value) = option.split_once('=').unwrap();
             let number = || value.parse::<usize>().unwrap();

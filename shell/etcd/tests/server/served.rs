@@ -45,7 +45,8 @@ pub struct ByHand {
 
 impl ByHand {
     pub fn new(config: StoreConfig) -> Self {
-        let (disk, clock) = (SimDisk::default(), Arc::<SimClock>::default());
+        let disk = SimDisk::default();
+        let clock = Arc::<SimClock>::default();
         let (store, pump) = Store::simulated(&disk, &clock, config).unwrap();
         Self { store, disk, clock, pump }
     }

@@ -30,7 +30,8 @@ impl Place {
             fs::create_dir(dir.path().join(name)).unwrap();
             Authority::load_or_create(&dir.path().join(name)).unwrap()
         };
-        let (ours, theirs) = (authority("ours"), authority("theirs"));
+        let ours = authority("ours");
+        let theirs = authority("theirs");
         Self { dir, ours, theirs }
     }
 
@@ -131,7 +132,9 @@ async fn certificate_common_name_is_the_etcd_user() {
         let shown = place.ours.issue(&named(name), Usage::Client).unwrap();
         who(&served, &place.ours, Some(&shown))
     };
-    let (root, ann, ghost) = (of("root"), of("ann"), of("ghost"));
+    let root = of("root");
+    let ann = of("ann");
+    let ghost = of("ghost");
     for (path, body) in [
         ("auth/user/add", json!({"name": "root", "options": {"no_password": true}})),
         ("auth/user/grant", json!({"user": "root", "role": "root"})),

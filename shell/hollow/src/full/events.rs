@@ -64,7 +64,8 @@ pub(super) fn record_for_pod(node: &Node, pod: &Pod, event: &PodEvent) {
 
 /// Records that a pressure condition has changed to this reason.
 pub(crate) fn record_transition(node: &Node, reason: &str) {
-    let (name, reason) = (&node.name, reason.replace("Kubelet", "Node"));
+    let name = &node.name;
+    let reason = reason.replace("Kubelet", "Node");
     let about = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": name});
     let message = format!("Node {name} status is now: {reason}");
     let event = PodEvent::normal(reason, message);

@@ -55,7 +55,8 @@ impl Kubelet {
 
 /// A fake image. Every image exists, and runs as a non-root user.
 fn image(name: &str) -> Image {
-    let (id, repo_tags) = (name.to_owned(), vec![name.to_owned()]);
+    let id = name.to_owned();
+    let repo_tags = vec![name.to_owned()];
     Image { id, repo_tags, size: IMAGE_SIZE, uid: Some(65535), ..Image::default() }
 }
 

@@ -26,7 +26,8 @@ pub(super) struct Runtime {
 
 impl Runtime {
     pub(super) fn new(node_ip: IpAddr, pod_ip: Option<IpAddr>) -> Self {
-        let (runtime_name, node_addresses) = (RUNTIME.to_owned(), vec![node_ip.to_string()]);
+        let runtime_name = RUNTIME.to_owned();
+        let node_addresses = vec![node_ip.to_string()];
         Self { observed: Observed { runtime_name, node_addresses, ..Observed::default() }, pod_ip }
     }
 
@@ -59,8 +60,10 @@ impl Runtime {
 
     /// Records that an image was pulled for an attempt of a container.
     pub(super) fn pull(&mut self, image: String, name: String, attempt: u32) {
-        let (outcome, error) = (PullOutcome::Done, String::new());
-        self.observed.pulls.insert(image, Pull { name, attempt, outcome, failures: 0, error });
+        self.observed.pulls.insert(
+            image,
+            Pull { name, attempt, outcome: PullOutcome::Done, failures: 0, error: String::new() },
+        );
     }
 
     pub(super) fn was_pulled_for(&self, image: &str, name: &str, attempt: u32) -> bool {

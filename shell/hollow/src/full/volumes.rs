@@ -113,7 +113,8 @@ pub(super) struct PodSources(Vec<(Need, Source)>);
 impl PodSources {
     /// Fetches what is missing. Failures show in [`Self::current`].
     pub(super) async fn gather(&mut self, node: &Arc<Node>, pod: &Pod) {
-        let (namespace, mut missing) = (key(pod).namespace, needs(pod));
+        let namespace = key(pod).namespace;
+        let mut missing = needs(pod);
         self.0
             .retain(|(need, source)| !matches!(source, Source::Failed(_)) && missing.remove(need));
         let mut requested = Vec::new();

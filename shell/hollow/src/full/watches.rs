@@ -61,7 +61,8 @@ pub(crate) fn spawn(node: &Arc<Node>, tasks: &mut JoinSet<()>) {
 }
 
 async fn drain(node: Arc<Node>, mut watcher: Watcher, consumer: Consumer) {
-    let (stats, mut is_listing) = (&node.api.stats, false);
+    let stats = &node.api.stats;
+    let mut is_listing = false;
     loop {
         let Ok(item) = watcher.next().await else { continue };
         is_listing = match item {

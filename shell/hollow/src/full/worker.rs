@@ -138,7 +138,8 @@ impl Worker {
     async fn wait(&mut self, Idle { until, draining }: Idle) {
         let delay =
             until.map(|at| Duration::try_from(at.duration_since(now())).unwrap_or_default());
-        let (fleet, seen) = (&self.node.fleet, self.runtime.observed.endpoint_state);
+        let fleet = &self.node.fleet;
+        let seen = self.runtime.observed.endpoint_state;
         let drained = async |uid: String| {
             fleet.endpoints.subscribe().wait_for(|all| all.state(&uid) != seen).await.ok();
         };

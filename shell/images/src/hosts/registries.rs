@@ -136,8 +136,10 @@ impl Mirror {
 impl Auth {
     fn credentials(&self) -> Option<AuthConfig> {
         if !self.username.is_empty() {
-            let (username, password) = (self.username.clone(), self.password.clone());
-            return Some(AuthConfig { username, password });
+            return Some(AuthConfig {
+                username: self.username.clone(),
+                password: self.password.clone(),
+            });
         }
         AuthConfig::parse(&String::from_utf8(BASE64_STANDARD.decode(&self.auth).ok()?).ok()?)
     }

@@ -140,7 +140,8 @@ impl Store {
             sync_dir(&dir)
         };
         rename().map_err(io_error(format!("move the damaged {} aside", path.display())))?;
-        let (path, kept) = (path.display(), place.display());
+        let path = path.display();
+        let kept = place.display();
         warn!(%path, %kept, "moved a damaged part of the image store aside; it can be deleted");
         Ok(())
     }

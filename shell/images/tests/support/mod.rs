@@ -77,10 +77,13 @@ impl Fake {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let log = Arc::new(Mutex::new(Vec::new()));
-        let (script, kept) = (Arc::new(script), log.clone());
+        let script = Arc::new(script);
+        let kept = log.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let (script, log, tls) = (script.clone(), kept.clone(), tls.clone());
+                let script = script.clone();
+                let log = kept.clone();
+                let tls = tls.clone();
                 std::thread::spawn(move || match tls.map(ServerConnection::new) {
                     Some(tls) => answer(StreamOwned::new(tls.unwrap(), stream), &*script, &log),
                     None => answer(stream, &*script, &log),
@@ -112,7 +115,8 @@ fn answer(
     let Some(first) = lines.next() else { return };
     let mut words = first.split(' ');
     let mut word = || words.next().unwrap_or_default().to_owned();
-    let (method, path) = (word(), word());
+    let method = word();
+    let path = word();
     let header = |line: String| {
         let (name, value) = line.split_once(": ")?;
         Some((name.to_lowercase(), value.to_owned()))

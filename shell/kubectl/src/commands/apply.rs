@@ -34,13 +34,15 @@ See https://kubernetes.io/docs/reference/using-api/server-side-apply/#conflicts"
 
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     super::require_files(cx)?;
-    let (writer, mut output) = (writer(cx)?, Output::new(cx.flags)?);
+    let writer = writer(cx)?;
+    let mut output = Output::new(cx.flags)?;
     check(&writer)?;
     let mut pruner = Pruner::new(writer)?;
     let (mut infos, read) = cx.select(&[], NoName::NeedsAllFlag)?.collect(Fetch::Nothing);
     Error::when(infos.is_empty() && read.is_ok(), "no objects passed to apply")?;
     pruner.prepare(&mut infos)?;
-    let (mut errors, mut objects) = (Vec::from_iter(read.err()), Vec::new());
+    let mut errors = Vec::from_iter(read.err());
+    let mut objects = Vec::new();
     for mut info in infos {
         record_change_cause(cx.flags, &mut info.object);
         match apply(&writer, &info) {
@@ -73,7 +75,8 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
 
 /// The writer of `apply` and `diff`, whose default field manager depends on `--server-side`.
 pub(super) fn writer<'a>(cx: &'a Context<'a>) -> Result<Writer<'a>> {
-    let (flags, mut writer) = (cx.flags, Writer::new(cx)?);
+    let flags = cx.flags;
+    let mut writer = Writer::new(cx)?;
     let problem = "--force-conflicts only works with --server-side";
     Error::when(flags.is_on("force-conflicts") && !flags.is_on("server-side"), problem)?;
     if flags.is_on("server-side") && !flags.is_set("field-manager") {
@@ -86,7 +89,8 @@ fn check(writer: &Writer<'_>) -> Result<()> {
     let flags = writer.cx.flags;
     let [server_side, force, all, prune] =
         ["server-side", "force", "all", "prune"].map(|it| flags.is_on(it));
-    let (has_set, has_selector) = (flags.is_set("applyset"), flags.has("selector"));
+    let has_set = flags.is_set("applyset");
+    let has_selector = flags.has("selector");
     Error::first(&[
         (
             server_side && writer.dry_run == DryRun::Client,

@@ -28,7 +28,8 @@ fn review(cx: &Context<'_>, group: &str, kind: &str, spec: Option<Value>) -> Res
 }
 
 pub(super) fn can_i(cx: &Context<'_>) -> Result<()> {
-    let (flags, namespace) = (cx.flags, &cx.namespace()?.name);
+    let flags = cx.flags;
+    let namespace = &cx.namespace()?.name;
     if flags.is_on("list") {
         Error::when(!flags.args.is_empty(), "list option must be specified with no arguments")?;
         Error::when(
@@ -88,7 +89,8 @@ pub(super) fn whoami(cx: &Context<'_>) -> Result<()> {
 pub(super) fn reconcile<'a>(cx: &'a Context<'a>) -> Result<()> {
     Error::when(!cx.flags.args.is_empty(), "no arguments are allowed")?;
     super::require_files(cx)?;
-    let (writer, mut output) = (Writer::new(cx)?, Output::new(cx.flags)?);
+    let writer = Writer::new(cx)?;
+    let mut output = Output::new(cx.flags)?;
     cx.select(&[], NoName::NeedsAllFlag)?.visit(
         Fetch::Offline,
         &mut |Info { source, object, .. }| {
@@ -147,12 +149,14 @@ pub(super) fn decide_certificate<'a>(cx: &'a Context<'a>) -> Result<()> {
     let flags = cx.flags;
     let problem = "one or more CSRs must be specified as <name> or -f <filename>";
     Error::when(flags.args.is_empty() && !flags.has_files(), problem)?;
-    let (writer, mut output) = (Writer::new(cx)?, Output::new(flags)?);
+    let writer = Writer::new(cx)?;
+    let mut output = Output::new(flags)?;
     let (verb, decision, opposite, reason) = match flags.command.name() {
         "approve" => ("approve", "Approved", "Denied", "KubectlApprove"),
         _ => ("deny", "Denied", "Approved", "KubectlDeny"),
     };
-    let (kind, done) = ("CertificateSigningRequest.certificates.k8s.io", decision.to_lowercase());
+    let kind = "CertificateSigningRequest.certificates.k8s.io";
+    let done = decision.to_lowercase();
     cx.select_names("certificatesigningrequests", &flags.args)?.visit(Fetch::Nothing, &mut |info| {
         let own = qualified(&info.target.resource.kind, &info.target.resource.group);
         Error::when(own != kind, &format!("can only handle {kind} objects, got {own}"))?;

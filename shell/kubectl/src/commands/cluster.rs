@@ -29,7 +29,8 @@ const DUMPED: [(&str, &str, &str); 7] = [
 ];
 
 pub(super) fn version(cx: &Context<'_>) -> Result<()> {
-    let (flags, format) = (cx.flags, cx.flags.text("output"));
+    let flags = cx.flags;
+    let format = cx.flags.text("output");
     Error::when(!flags.args.is_empty(), &format!("extra arguments: [{}]", flags.args.join(" ")))?;
     Error::when(!matches!(format, "" | "yaml" | "json"), "--output must be 'yaml' or 'json'")?;
     let server = (!flags.is_on("client")).then(|| cx.api()?.get("/version")).transpose();
@@ -81,7 +82,8 @@ pub(super) fn api_resources(cx: &Context<'_>) -> Result<()> {
 }
 
 pub(super) fn explain(cx: &Context<'_>) -> Result<()> {
-    let (flags, format) = (cx.flags, cx.flags.text("output"));
+    let flags = cx.flags;
+    let format = cx.flags.text("output");
     Error::first(&[
         (flags.args.is_empty(), &super::missing_type("explain")),
         (flags.args.len() > 1, "We accept only this format: explain RESOURCE"),
@@ -125,7 +127,8 @@ pub(super) fn explain(cx: &Context<'_>) -> Result<()> {
 }
 
 pub(super) fn info(cx: &Context<'_>) -> Result<()> {
-    let (api, namespace) = (cx.api()?, cx.flags.given("namespace").unwrap_or("kube-system"));
+    let api = cx.api()?;
+    let namespace = cx.flags.given("namespace").unwrap_or("kube-system");
     let request = Request::get(Resource::new("v1", "services").path(namespace));
     let services = cx.list(&request.param("labelSelector", "kubernetes.io/cluster-service=true"));
     if let Ok(services) = &services {
@@ -141,7 +144,9 @@ pub(super) fn info(cx: &Context<'_>) -> Result<()> {
 }
 
 pub(super) fn dump(cx: &Context<'_>) -> Result<()> {
-    let (flags, api, mut output) = (cx.flags, cx.api()?, Output::new(cx.flags)?);
+    let flags = cx.flags;
+    let api = cx.api()?;
+    let mut output = Output::new(cx.flags)?;
     let dir = Some(flags.text("output-directory")).filter(|dir| !matches!(*dir, "" | "-"));
     let save = |file: &str, bytes: &[u8]| match dir {
         // The file names come from the server, so reject path traversal.

@@ -18,7 +18,8 @@ use crate::files::{self, failed};
 use crate::output::Output;
 
 pub(super) fn kubeconfig(cx: &Context<'_>) -> Result<()> {
-    let (flags, mut warnings) = (cx.flags, Vec::new());
+    let flags = cx.flags;
+    let mut warnings = Vec::new();
     if flags.command.name() == "view" {
         return Output::new(flags)?.print(config::view(flags, &System)?, "");
     }

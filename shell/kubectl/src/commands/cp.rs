@@ -57,7 +57,8 @@ impl Container<'_> {
         }
         // `link/.` is the directory behind a symlink.
         let local = if path::base(local) == "." { local.to_owned() } else { path::clean(local) };
-        let (dir, mut command) = (path::dir(&remote), vec!["tar"]);
+        let dir = path::dir(&remote);
+        let mut command = vec!["tar"];
         if self.cx.flags.is_on("no-preserve") {
             command.extend(["--no-same-permissions", "--no-same-owner"]);
         }

@@ -23,7 +23,8 @@ pub(super) fn from_files<'a>(cx: &'a Context<'a>) -> Result<()> {
     if cx.flags.has("raw") {
         return writer::raw(cx, Method::POST);
     }
-    let (writer, mut output) = (Writer::new(cx)?, Output::new(cx.flags)?);
+    let writer = Writer::new(cx)?;
+    let mut output = Output::new(cx.flags)?;
     cx.select(&[], NoName::NeedsAllFlag)?.visit_some(Fetch::Nothing, &mut |info| {
         if cx.flags.is_on("edit") {
             return super::editor::create(cx, info);
@@ -56,8 +57,10 @@ pub(super) fn submit(writer: &Writer<'_>, object: Value) -> Result<Value> {
 }
 
 pub(super) fn generated<'a>(cx: &'a Context<'a>) -> Result<()> {
-    let (flags, generator) = (cx.flags, cx.generator()?);
-    let (writer, mut output) = (Writer::new(cx)?, Output::new(flags)?);
+    let flags = cx.flags;
+    let generator = cx.generator()?;
+    let writer = Writer::new(cx)?;
+    let mut output = Output::new(flags)?;
     let object = match flags.command.name() {
         "role" | "clusterrole" if !flags.list("resource").is_empty() => {
             cx.resolve(|mapper, warnings| generator.create(mapper, warnings))?
@@ -124,8 +127,10 @@ pub(super) fn token<'a>(cx: &'a Context<'a>) -> Result<()> {
 
 /// Implements `expose` and `autoscale`, which create an object for each selected one.
 pub(super) fn for_objects<'a>(cx: &'a Context<'a>) -> Result<()> {
-    let (writer, mut output) = (Writer::new(cx)?, Output::new(cx.flags)?);
-    let (generator, is_expose) = (cx.generator()?, cx.flags.command.path == "expose");
+    let writer = Writer::new(cx)?;
+    let mut output = Output::new(cx.flags)?;
+    let generator = cx.generator()?;
+    let is_expose = cx.flags.command.path == "expose";
     cx.select(&cx.flags.args, NoName::NeedsAllFlag)?.visit_some(Fetch::Named, &mut |info| {
         let (mut object, operation) = match is_expose {
             true => (generator.expose(&info.object)?, "exposed"),

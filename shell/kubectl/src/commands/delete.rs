@@ -23,7 +23,8 @@ const REPLACE_TIMEOUT: Duration = Duration::from_secs(300);
 const PATIENCE: Duration = Duration::from_secs(10);
 
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
-    let (flags, format) = (cx.flags, cx.flags.text("output"));
+    let flags = cx.flags;
+    let format = cx.flags.text("output");
     let mut deleter = Deleter::new(cx)?;
     if flags.has("raw") {
         return writer::raw(cx, Method::DELETE);
@@ -119,12 +120,15 @@ impl<'a> Deleter<'a> {
         if !self.writer.is_local() {
             self.delete_quietly(target).map_err(|error| error.with_source("deleting", source))?;
         }
-        let (kind, name, flags) = (type_name(target), &target.name, self.writer.cx.flags);
+        let kind = type_name(target);
+        let name = &target.name;
+        let flags = self.writer.cx.flags;
         let force = if self.options["gracePeriodSeconds"] == 0 { "force " } else { "" };
         let place = Some(&target.namespace)
             .filter(|it| !it.is_empty())
             .map(|it| format!(" from {it} namespace"));
-        let (place, suffix) = (place.unwrap_or_default(), self.writer.dry_run.suffix());
+        let place = place.unwrap_or_default();
+        let suffix = self.writer.dry_run.suffix();
         match flags.text("output") {
             _ if flags.is_on("quiet") => {}
             "name" => console::line(format!("{kind}/{name}")),
@@ -158,7 +162,8 @@ impl<'a> Deleter<'a> {
     }
 
     fn wait_for(&self, target: &Target<'_>, uid: &str, deadline: Option<Instant>) -> Result<()> {
-        let (api, patience) = (self.writer.cx.api()?, Instant::now() + PATIENCE);
+        let api = self.writer.cx.api()?;
+        let patience = Instant::now() + PATIENCE;
         if std::io::stderr().is_terminal()
             && deadline.is_none_or(|deadline| deadline > patience)
             && watch::until_deleted(api, target, uid, Some(patience)).is_err()

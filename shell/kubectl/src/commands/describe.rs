@@ -26,7 +26,8 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     // Upstream shows Events by default only for one object.
     let wants_events =
         flags.is_on("show-events") && (infos.len() == 1 || flags.is_set("show-events"));
-    let (mut errors, mut separator) = (Vec::from_iter(outcome.err()), "");
+    let mut errors = Vec::from_iter(outcome.err());
+    let mut separator = "";
     for info in &infos {
         let events = if wants_events { Events::Show } else { Events::Hide };
         let described = describe(cx, &info.object, events).and_then(|text| {
@@ -45,7 +46,8 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
 fn by_prefix(cx: &Context<'_>, target: &Target<'_>) -> Result<bool> {
     let mut objects = cx.list(&Request::get(target.resource.path(&target.namespace)))?;
     objects.retain(|object| tree::name(object).starts_with(&target.name));
-    let (flags, count) = (cx.flags, objects.len());
+    let flags = cx.flags;
+    let count = objects.len();
     let wants_events = flags.is_on("show-events") && flags.is_set("show-events");
     let events = if wants_events { Events::Show } else { Events::Hide };
     for object in objects {

@@ -34,7 +34,8 @@ fn compare<'a>(cx: &'a Context<'a>) -> Result<u8> {
     writer.dry_run = DryRun::Server;
     let mut pruner = Pruner::new(writer)?;
     let infos = cx.select(&[], NoName::NeedsAllFlag)?.all(Fetch::Nothing)?;
-    let (live, merged) = (files::temporary_dir("LIVE-")?, files::temporary_dir("MERGED-")?);
+    let live = files::temporary_dir("LIVE-")?;
+    let merged = files::temporary_dir("MERGED-")?;
     let dirs = [live.path(), merged.path()];
     let concurrency = cx.flags.integer("concurrency").try_into().unwrap_or(1);
     for (info, versions) in

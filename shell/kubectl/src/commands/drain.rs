@@ -22,7 +22,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const POLL_PERIOD: Duration = Duration::from_secs(1);
 
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
-    let (flags, command) = (cx.flags, cx.flags.command.path);
+    let flags = cx.flags;
+    let command = cx.flags.command.path;
     match (flags.args.is_empty(), flags.has("selector")) {
         (true, false) if !flags.is_set("selector") => {
             return Err(flags.usage_error(format!("USAGE: {command} NODE [flags]")));
@@ -36,7 +37,8 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     }
     let problem = "--pod-selector=<pod_selector> must be a valid label selector";
     Error::when(LabelSelector::parse(flags.text("pod-selector")).is_err(), problem)?;
-    let (writer, mut output) = (Writer::new(cx)?, Output::new(flags)?);
+    let writer = Writer::new(cx)?;
+    let mut output = Output::new(flags)?;
     let nodes = cx.select_names("nodes", &flags.args)?.all(Fetch::All)?;
     for node in &nodes {
         let resource = node.target.resource.qualified_name();
@@ -47,7 +49,8 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     }
     // Unlike upstream, a node that cannot be cordoned fails the command, and is not drained.
     Error::all(nodes.iter().filter_map(|node| cordon(&writer, &mut output, node).err()))?;
-    let (mut errors, mut pending) = (Vec::new(), String::new());
+    let mut errors = Vec::new();
+    let mut pending = String::new();
     for node in nodes.into_iter().filter(|_| command == "drain") {
         let name = &node.target.name;
         match remove_pods(&writer, name) {
@@ -88,7 +91,8 @@ fn cordon(writer: &Writer<'_>, output: &mut Output<'_>, node: &Info<'_>) -> Resu
 }
 
 fn remove_pods(writer: &Writer<'_>, node: &str) -> Result<()> {
-    let (cx, resource) = (writer.cx, writer.cx.resource("pods")?);
+    let cx = writer.cx;
+    let resource = writer.cx.resource("pods")?;
     let request =
         Request::get(resource.path("")).param("fieldSelector", &format!("spec.nodeName={node}"));
     let pods = cx.list(&request.param("labelSelector", cx.flags.text("pod-selector")))?;
@@ -125,7 +129,8 @@ struct Removal<'a> {
 
 impl Removal<'_> {
     fn remove(&self, pod: &Info<'_>) -> Result<()> {
-        let (writer, Target { namespace, name, .. }) = (self.writer, &pod.target);
+        let writer = self.writer;
+        let Target { namespace, name, .. } = &pod.target;
         let is_eviction = !writer.cx.flags.is_on("disable-eviction");
         let started = match is_eviction || writer.is_local() {
             true => self.evict(pod).map_err(|it| {
@@ -162,7 +167,8 @@ impl Removal<'_> {
     }
 
     fn evict(&self, pod: &Info<'_>) -> Result<()> {
-        let (writer, Target { namespace, name, .. }) = (self.writer, &pod.target);
+        let writer = self.writer;
+        let Target { namespace, name, .. } = &pod.target;
         let eviction = json!({
             "apiVersion": "policy/v1", "kind": "Eviction",
             "metadata": {"name": name, "namespace": namespace}, "deleteOptions": self.options,

@@ -19,7 +19,8 @@ use crate::writer::Writer;
 
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let flags = cx.flags;
-    let (writer, mut output) = (Writer::new(cx)?, Output::new(flags)?);
+    let writer = Writer::new(cx)?;
+    let mut output = Output::new(flags)?;
     let edit = parse(cx)?;
     let is_rollout = flags.command.path.starts_with("rollout");
     let no_name = if is_rollout { NoName::SelectsAll } else { NoName::NeedsAllFlag };
@@ -65,7 +66,8 @@ fn parse<'a>(cx: &'a Context<'a>) -> Result<Edit<'a>> {
     let problem = "standard input cannot be used for multiple arguments";
     Error::when(reads_stdin && flags.list("filename").iter().any(|file| file == "-"), problem)?;
     let stdin = if reads_stdin { console::read_stdin()? } else { Vec::new() };
-    let (namespace, now) = (&cx.namespace()?.name, knarr_clock::now());
+    let namespace = &cx.namespace()?.name;
+    let now = knarr_clock::now();
     let mut edit = Edit::parse(
         flags,
         Circumstances { namespace, now, stdin: &String::from_utf8_lossy(&stdin) },

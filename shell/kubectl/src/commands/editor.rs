@@ -85,7 +85,8 @@ impl<'a> Session<'a> {
         for info in &mut originals {
             map_at(&mut info.object, "/metadata").remove("managedFields");
         }
-        let (writer, output) = (Writer::new(cx)?, Output::new(cx.flags)?);
+        let writer = Writer::new(cx)?;
+        let output = Output::new(cx.flags)?;
         let suffix = if cx.flags.text("output") == "json" { ".json" } else { ".yaml" };
         let file = tempfile::Builder::new().prefix("kubectl-edit-").suffix(suffix).tempfile();
         let file = file
@@ -105,8 +106,8 @@ impl<'a> Session<'a> {
         let format =
             Some(self.writer.cx.flags.text("output")).filter(|it| matches!(*it, "json" | "kyaml"));
         let flags = OutputFlags { output: format.or(Some("yaml")), ..OutputFlags::default() };
-        let (mut printer, mut bytes): (Printer, _) =
-            (flags.for_command("", &read_template)?, Vec::new());
+        let mut printer: Printer = flags.for_command("", &read_template)?;
+        let mut bytes = Vec::new();
         let mut objects: Vec<_> = self.originals.iter().map(|info| info.object.clone()).collect();
         printer.print(
             if objects.len() == 1 { objects.remove(0) } else { list_of(objects) },
@@ -116,8 +117,10 @@ impl<'a> Session<'a> {
     }
 
     fn repeat(&mut self) -> Result<()> {
-        let (flags, original) = (self.writer.cx.flags, self.original_text()?);
-        let (mut text, mut reasons) = (original.clone(), Vec::<String>::new());
+        let flags = self.writer.cx.flags;
+        let original = self.original_text()?;
+        let mut text = original.clone();
+        let mut reasons = Vec::<String>::new();
         loop {
             let comments: String =
                 reasons.iter().flat_map(|it| it.lines()).map(|it| format!("# {it}\n")).collect();
@@ -165,7 +168,8 @@ impl<'a> Session<'a> {
                 return Ok(vec![format!("The edited file had a syntax error: {}", error.text())]);
             }
         };
-        let (mut reasons, mut errors) = (Vec::new(), Vec::new());
+        let mut reasons = Vec::new();
+        let mut errors = Vec::new();
         for manifest in manifests {
             let info = self.writer.cx.locate(manifest)?;
             let subject =
@@ -192,7 +196,8 @@ impl<'a> Session<'a> {
     }
 
     fn submit(&mut self, Info { target, object, .. }: Info<'a>) -> Result<()> {
-        let (writer, cx) = (&self.writer, self.writer.cx);
+        let writer = &self.writer;
+        let cx = self.writer.cx;
         let object = create::annotated(cx, object);
         if self.purpose == Purpose::Create {
             let created =

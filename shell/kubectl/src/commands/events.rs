@@ -14,15 +14,18 @@ use crate::output::Output;
 use crate::watch::Watch;
 
 pub(super) fn run(cx: &Context<'_>) -> Result<()> {
-    let (flags, types) = (cx.flags, cx.flags.list("types"));
+    let flags = cx.flags;
+    let types = cx.flags.list("types");
     let is_valid = |it: &String| ["normal", "warning"].contains(&it.to_lowercase().as_str());
     Error::when(!types.iter().all(is_valid), "valid --types are Normal or Warning")?;
     let is_wanted = |event: &Value| {
         types.is_empty() || types.iter().any(|it| it.eq_ignore_ascii_case(text(event, "/type")))
     };
-    let (request, mut output) = (request(cx)?, Output::new(flags)?);
+    let request = request(cx)?;
+    let mut output = Output::new(flags)?;
     let has_format = flags.has("output") || output.shows_objects();
-    let (mut table, mut needs_header) = (TabWriter::for_tables(), !flags.is_on("no-headers"));
+    let mut table = TabWriter::for_tables();
+    let mut needs_header = !flags.is_on("no-headers");
     let mut print_rows = |events: &[Value]| {
         let cell = |text: &str| {
             if flags.is_on("all-namespaces") { format!("{text}\t") } else { String::new() }
@@ -74,8 +77,9 @@ fn request(cx: &Context<'_>) -> Result<Request> {
     let problem = "arguments in resource/name form may not have more than one slash";
     Error::when(subject.matches('/').count() > 1, problem)?;
     let target = cx.target(subject)?;
-    let (kind, version, name) =
-        (&target.resource.kind, target.resource.api_version(), FieldSelector::escape(&target.name));
+    let kind = &target.resource.kind;
+    let version = target.resource.api_version();
+    let name = FieldSelector::escape(&target.name);
     let selector = format!(
         "involvedObject.kind={kind},involvedObject.apiVersion={version},involvedObject.name={name}"
     );

@@ -20,7 +20,8 @@ pub(super) fn exec<'a>(cx: &'a Context<'a>) -> Result<()> {
             "exec [POD] [COMMAND] is not supported anymore. Use exec [POD] -- [COMMAND] instead",
         ));
     }
-    let (names, command) = (flags.before_dash(), flags.after_dash());
+    let names = flags.before_dash();
+    let command = flags.after_dash();
     Error::when(
         names.is_empty() && !flags.has_files(),
         "pod, type/name or --filename must be specified",
@@ -65,11 +66,13 @@ pub(super) fn attach<'a>(cx: &'a Context<'a>) -> Result<()> {
 }
 
 pub(super) fn attach_to(cx: &Context<'_>, pod: &Value, container: &str) -> Result<()> {
-    let (flags, keys) = (cx.flags, DetachKeys::parse(cx.flags.text("detach-keys"))?);
+    let flags = cx.flags;
+    let keys = DetachKeys::parse(cx.flags.text("detach-keys"))?;
     let container = pods::container(cx, pod, container)
         .map_err(|it| it.context("cannot attach to the container"))?;
-    let (own, has_tty, is_quiet) =
-        (text(container, "/name"), container["tty"] == true, flags.is_on("quiet"));
+    let own = text(container, "/name");
+    let has_tty = container["tty"] == true;
+    let is_quiet = flags.is_on("quiet");
     if flags.is_on("tty") && !has_tty && !is_quiet {
         console::note(format!("error: Unable to use a TTY - container {own} did not allocate one"));
     }

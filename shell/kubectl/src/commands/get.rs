@@ -85,7 +85,9 @@ impl<'a> Get<'a> {
 
     /// Prints the objects. Unless they are sorted, they are streamed and not kept in memory.
     fn objects(&self, mut printer: Printer) -> Result<()> {
-        let (mut out, mut held, mut count) = (Vec::new(), Vec::new(), 0);
+        let mut out = Vec::new();
+        let mut held = Vec::new();
+        let mut count = 0;
         let is_single = self.selection.is_single();
         let outcome = self.ignoring(self.selection.visit(Fetch::All, &mut |mut info| {
             count += 1;
@@ -166,10 +168,12 @@ impl<'a> Get<'a> {
     }
 
     fn tables(&self) -> Result<()> {
-        let (flags, now) = (self.cx.flags, knarr_clock::now());
+        let flags = self.cx.flags;
+        let now = knarr_clock::now();
         // Only lists can be long, and it is known in advance whether they are of several kinds.
         let is_one_list = matches!(&self.selection.targets, Targets::Lists(all) if all.len() == 1);
-        let (mut printers, mut held) = (Vec::<(&ApiResource, TablePrinter)>::new(), Vec::new());
+        let mut printers = Vec::<(&ApiResource, TablePrinter)>::new();
+        let mut held = Vec::new();
         let mut add = |resource: &'a ApiResource, table: &Value, has_several_kinds: bool| {
             if printers.last().is_none_or(|last| last.0 != resource) {
                 let mut options = self.table_options(resource);

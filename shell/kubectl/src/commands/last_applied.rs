@@ -46,10 +46,12 @@ pub(super) fn view<'a>(cx: &'a Context<'a>) -> Result<()> {
 }
 
 pub(super) fn set<'a>(cx: &'a Context<'a>) -> Result<()> {
-    let (writer, mut output) = (Writer::new(cx)?, Output::new(cx.flags)?);
+    let writer = Writer::new(cx)?;
+    let mut output = Output::new(cx.flags)?;
     let mut changes = Vec::new();
     for info in cx.select(&[], NoName::NeedsAllFlag)?.all(Fetch::Nothing)? {
-        let (live, name) = (cx.get(&info.target)?, &info.target.name);
+        let live = cx.get(&info.target)?;
+        let name = &info.target.name;
         let remedy = "to create the annotation, run the command with --create-annotation";
         let is_missing = last_applied(&live).is_none() && !cx.flags.is_on("create-annotation");
         Error::when(is_missing, &format!("{MISSING}: {name}, {remedy}"))?;

@@ -60,7 +60,8 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     if !flags.is_on("follow") || logs.len() < 2 {
         return logs.iter().try_for_each(|log| print(cx, log, logs.len()));
     }
-    let (count, limit) = (logs.len(), flags.integer("max-log-requests"));
+    let count = logs.len();
+    let limit = flags.integer("max-log-requests");
     let problem = format!(
         "you are attempting to follow {count} log streams, but maximum allowed concurrency is \
          {limit}, use --max-log-requests to increase the limit"

@@ -40,7 +40,8 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         &format!("unable to forward port because pod is not running. Current status={phase}"),
     )?;
     let addresses = addresses(flags.list("address"))?;
-    let (api, request) = (cx.api()?, pods::request(cx, &pod, "portforward")?);
+    let api = cx.api()?;
+    let request = pods::request(cx, &pod, "portforward")?;
     let link = match is_disabled("KUBECTL_PORT_FORWARD_WEBSOCKETS") {
         true => None,
         false => {
@@ -134,8 +135,10 @@ fn accept(listener: &TcpListener, session: &Arc<Session>, forward: Forward) {
 /// Forwards one connection, and returns the content of its error stream.
 fn tunnel(session: &Session, mut connection: &TcpStream, port: u16) -> Result<Vec<u8>> {
     static NEXT_ID: AtomicU64 = AtomicU64::new(0);
-    let (id, port) = (NEXT_ID.fetch_add(1, Ordering::Relaxed).to_string(), port.to_string());
-    let ((data_queue, data), (error_queue, errors)) = (spdy::queue(), spdy::queue());
+    let id = NEXT_ID.fetch_add(1, Ordering::Relaxed).to_string();
+    let port = port.to_string();
+    let (data_queue, data) = spdy::queue();
+    let (error_queue, errors) = spdy::queue();
     let open = |kind, output| {
         session.open(&[("streamtype", kind), ("port", &port), ("requestid", &id)], Some(output))
     };

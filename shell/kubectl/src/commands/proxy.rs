@@ -32,7 +32,8 @@ struct Proxy {
 }
 
 pub(super) fn run(cx: &Context<'_>) -> Result<()> {
-    let (flags, api) = (cx.flags, cx.api()?.clone());
+    let flags = cx.flags;
+    let api = cx.api()?.clone();
     let socket = flags.text("unix-socket");
     Error::when(
         !socket.is_empty() && flags.is_set("port"),

@@ -29,7 +29,8 @@ pub(super) struct Pruner<'a> {
 impl<'a> Pruner<'a> {
     /// Creates a pruner, which finds nothing without `--prune`.
     pub(super) fn new(writer: Writer<'a>) -> Result<Self> {
-        let (cx, mut searched) = (writer.cx, Extent::default());
+        let cx = writer.cx;
+        let mut searched = Extent::default();
         let set =
             cx.flags.given("applyset").map(|parent| apply_set(&writer, parent)).transpose()?;
         let resources = match cx.flags.is_on("prune") && set.is_none() {
@@ -73,7 +74,8 @@ impl<'a> Pruner<'a> {
         let Some(set) = self.set.as_ref().filter(|_| !self.writer.is_local()) else {
             return Ok(());
         };
-        let (mut writer, parent) = (self.writer, set.parent_object(extent, self.writer.cx.version));
+        let mut writer = self.writer;
+        let parent = set.parent_object(extent, self.writer.cx.version);
         writer.manager = "kubectl-applyset";
         let applied = writer.apply(&set.parent, &parent, Ownership::Force);
         applied.map(drop).map_err(|error| error.context("failed to update ApplySet"))
@@ -88,7 +90,8 @@ impl<'a> Pruner<'a> {
 
     /// The objects to delete.
     pub(super) fn find(&self) -> Result<Vec<Info<'a>>> {
-        let (cx, mut found) = (self.writer.cx, Vec::new());
+        let cx = self.writer.cx;
+        let mut found = Vec::new();
         let selector = self
             .set
             .as_ref()
@@ -112,7 +115,8 @@ impl<'a> Pruner<'a> {
     }
 
     pub(super) fn prune(&self, output: &mut Output<'_>) -> Result<()> {
-        let (writer, flags) = (&self.writer, self.writer.cx.flags);
+        let writer = &self.writer;
+        let flags = self.writer.cx.flags;
         if !flags.is_on("prune") {
             return Ok(());
         }

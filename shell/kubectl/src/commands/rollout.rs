@@ -20,14 +20,16 @@ use crate::writer::Writer;
 use crate::{console, watch};
 
 fn select<'a>(cx: &'a Context<'a>) -> Result<Selection<'a>> {
-    let (flags, revision) = (cx.flags, cx.flags.integer("revision"));
+    let flags = cx.flags;
+    let revision = cx.flags.integer("revision");
     Error::when(flags.args.is_empty() && !flags.has_files(), "required resource not specified")?;
     Error::when(revision < 0, &format!("revision must be a positive integer: {revision}"))?;
     cx.select(&flags.args, NoName::SelectsAll)
 }
 
 pub(super) fn status<'a>(cx: &'a Context<'a>) -> Result<()> {
-    let (selection, mut is_empty) = (select(cx)?, true);
+    let selection = select(cx)?;
+    let mut is_empty = true;
     selection.visit(Fetch::All, &mut |info| {
         is_empty = false;
         watch::until(
@@ -69,7 +71,8 @@ fn records(cx: &Context<'_>, info: &Info<'_>, role: &str) -> Result<Vec<Value>> 
 }
 
 pub(super) fn history<'a>(cx: &'a Context<'a>) -> Result<()> {
-    let (mut output, wanted) = (Output::new(cx.flags)?, cx.flags.integer("revision"));
+    let mut output = Output::new(cx.flags)?;
+    let wanted = cx.flags.integer("revision");
     select(cx)?.visit(Fetch::All, &mut |info| {
         let records = records(cx, &info, "history viewer")?;
         let mut revisions = rollout::history(&info.object, &records);
@@ -108,10 +111,11 @@ fn revision_table(revisions: &[Revision<'_>]) -> String {
 }
 
 pub(super) fn undo<'a>(cx: &'a Context<'a>) -> Result<()> {
-    let (writer, mut output) = (Writer::new(cx)?, Output::new(cx.flags)?);
+    let writer = Writer::new(cx)?;
+    let mut output = Output::new(cx.flags)?;
     select(cx)?.visit(Fetch::All, &mut |info| {
-        let (records, revision) =
-            (records(cx, &info, "rollbacker")?, cx.flags.integer("to-revision"));
+        let records = records(cx, &info, "rollbacker")?;
+        let revision = cx.flags.integer("to-revision");
         if last_applied(&info.object).is_some() {
             console::note(format!(
                 "Warning: resource {}/{} was previously managed with 'kubectl apply'. Rolling \

@@ -20,7 +20,8 @@ use crate::{console, watch};
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let flags = cx.flags;
     Error::when(flags.has_files(), "run takes no files; use create or apply")?;
-    let (writer, mut output) = (Writer::new(cx)?, Output::new(flags)?);
+    let writer = Writer::new(cx)?;
+    let mut output = Output::new(flags)?;
     let (pod, service) = cx.generator()?.run()?;
     let pod = submit(&writer, pod)?;
     let (service, exposed) = match service.map(|service| submit(&writer, service)).transpose() {
@@ -74,10 +75,8 @@ fn follow(cx: &Context<'_>, pod: &Value) -> Result<()> {
         "OnFailure" => wait(&|pod| pod["status"]["phase"] == "Succeeded")?,
         _ => return Ok(()),
     };
-    let (end, subject) = (
-        &pod["status"]["containerStatuses"][0]["state"]["terminated"],
-        format!("pod {}/{}", target.namespace, target.name),
-    );
+    let end = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
+    let subject = format!("pod {}/{}", target.namespace, target.name);
     match end["exitCode"].as_u64().and_then(|code| u8::try_from(code).ok()) {
         _ if pod["status"]["phase"] == "Succeeded" => Ok(()),
         Some(code @ 1..) => {
@@ -98,7 +97,8 @@ fn print_log(cx: &Context<'_>, pod: &Value, container: &str) -> Result<()> {
 
 fn attach_or_print_log(cx: &Context<'_>, pod: &Value, container: &str) -> Result<()> {
     exec::attach_to(cx, pod, container).or_else(|error| {
-        let (pod_name, why) = (name(pod), error.text());
+        let pod_name = name(pod);
+        let why = error.text();
         console::note(format!(
             "warning: couldn't attach to pod/{pod_name}, falling back to streaming logs: {why}"
         ));
@@ -127,7 +127,8 @@ pub(super) fn debug<'a>(cx: &'a Context<'a>) -> Result<()> {
 }
 
 fn debug_one<'a>(cx: &'a Context<'a>, info: &Info<'_>) -> Result<()> {
-    let (flags, writer) = (cx.flags, Writer::new(cx)?);
+    let flags = cx.flags;
+    let writer = Writer::new(cx)?;
     let DebugPlan { request, container, notes, warnings } = cx.generator()?.debug(&info.object)?;
     notes.iter().for_each(console::line);
     console::notes(warnings);

@@ -10,7 +10,8 @@ use crate::console;
 use crate::context::Context;
 
 pub(super) fn run(cx: &Context<'_>) -> Result<()> {
-    let (flags, is_node) = (cx.flags, cx.flags.command.name() == "node");
+    let flags = cx.flags;
+    let is_node = cx.flags.command.name() == "node";
     if flags.args.len() > 1 {
         return Err(flags.usage_error(format!("{} [NAME | -l label]", flags.command.name())));
     }
@@ -46,7 +47,8 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
 }
 
 fn read(cx: &Context<'_>, resource: &ApiResource) -> Result<Vec<Value>> {
-    let (flags, namespace) = (cx.flags, cx.scope()?);
+    let flags = cx.flags;
+    let namespace = cx.scope()?;
     if let Some(name) = flags.args.first() {
         return Ok(vec![cx.get(&Target {
             resource,

@@ -23,7 +23,8 @@ use crate::{files, watch};
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 
 pub(super) fn patch<'a>(cx: &'a Context<'a>) -> Result<()> {
-    let (writer, mut output) = (Writer::new(cx)?, Output::new(cx.flags)?);
+    let writer = Writer::new(cx)?;
+    let mut output = Output::new(cx.flags)?;
     let patch = given_patch(cx)?;
     cx.select(&cx.flags.args, NoName::NeedsAllFlag)?.visit_some(Fetch::Named, &mut |info| {
         let patched = match writer.is_local() {
@@ -101,9 +102,11 @@ fn record(writer: &Writer<'_>, target: &Target<'_>, object: Value) -> Result<Val
 }
 
 pub(super) fn replace<'a>(cx: &'a Context<'a>) -> Result<()> {
-    let (flags, is_forced) = (cx.flags, cx.flags.is_on("force"));
+    let flags = cx.flags;
+    let is_forced = cx.flags.is_on("force");
     super::require_files(cx)?;
-    let (writer, mut output) = (Writer::new(cx)?, Output::new(flags)?);
+    let writer = Writer::new(cx)?;
+    let mut output = Output::new(flags)?;
     Error::first(&[
         (
             flags.integer("grace-period") >= 0 && !is_forced,
@@ -159,8 +162,10 @@ fn recreate<'a>(writer: &Writer<'a>, output: &mut Output<'_>, infos: Vec<Info<'a
 }
 
 pub(super) fn scale<'a>(cx: &'a Context<'a>) -> Result<()> {
-    let (flags, replicas) = (cx.flags, cx.flags.integer("replicas"));
-    let (writer, mut output) = (Writer::new(cx)?, Output::new(flags)?);
+    let flags = cx.flags;
+    let replicas = cx.flags.integer("replicas");
+    let writer = Writer::new(cx)?;
+    let mut output = Output::new(flags)?;
     Error::first(&[
         (
             replicas < 0,
@@ -190,15 +195,17 @@ pub(super) fn scale<'a>(cx: &'a Context<'a>) -> Result<()> {
 }
 
 fn set_scale(writer: &Writer<'_>, target: &Target<'_>) -> Result<()> {
-    let (cx, path) = (writer.cx, format!("{}/scale", target.path()?));
-    let (replicas, expected) = (cx.flags.integer("replicas"), cx.flags.integer("current-replicas"));
+    let cx = writer.cx;
+    let path = format!("{}/scale", target.path()?);
+    let replicas = cx.flags.integer("replicas");
+    let expected = cx.flags.integer("current-replicas");
     let count = |scale: &Value, part: &str| scale[part]["replicas"].as_i64().unwrap_or_default();
     let mut body = json!({"spec": {"replicas": replicas}});
     loop {
         if expected != -1 || cx.flags.has("resource-version") {
             let scale = cx.api()?.get(&path)?;
-            let (actual, version) =
-                (count(&scale, "spec"), text(&scale, "/metadata/resourceVersion"));
+            let actual = count(&scale, "spec");
+            let version = text(&scale, "/metadata/resourceVersion");
             let wanted =
                 cx.flags.given("resource-version").filter(|it| !it.is_empty()).unwrap_or(version);
             Error::when(

@@ -17,10 +17,11 @@ use crate::watch;
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
-    let (flags, mut output) = (cx.flags, Output::new(cx.flags)?);
+    let flags = cx.flags;
+    let mut output = Output::new(cx.flags)?;
     let conditions = Condition::parse_all(flags.list("for"))?;
-    let (selection, deadline) =
-        (cx.select(&flags.args, NoName::NeedsAllFlag)?, cx.deadline("timeout"));
+    let selection = cx.select(&flags.args, NoName::NeedsAllFlag)?;
+    let deadline = cx.deadline("timeout");
     let (mut infos, mut read) = selection.collect(Fetch::All);
     let mut outage = watch::Outage::default();
     while conditions.iter().any(|it| matches!(it, Condition::Create))

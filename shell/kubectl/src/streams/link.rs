@@ -87,7 +87,8 @@ impl Link {
     {
         let upgraded = RUNTIME.block_on(hyper::upgrade::on(response));
         let upgraded = upgraded.map_err(|why| format!("unable to upgrade connection: {why}"))?;
-        let ((to_server, outgoing), (incoming, from_server)) = (channel(QUEUE), channel(QUEUE));
+        let (to_server, outgoing) = channel(QUEUE);
+        let (incoming, from_server) = channel(QUEUE);
         api::spawn(pump(TokioIo::new(upgraded), Self { sender: incoming, receiver: outgoing }));
         Ok(Self { sender: to_server, receiver: from_server })
     }
@@ -156,7 +157,8 @@ mod tests {
     #[test]
     fn session_ends_when_the_server_stops_responding() {
         let (ours, _server) = tokio::io::duplex(CHUNK);
-        let ((_input, receiver), (sender, _output)) = (channel(1), channel(1));
+        let (_input, receiver) = channel(1);
+        let (sender, _output) = channel(1);
         let pump = pump_messages(ours, Link { sender, receiver }, Duration::from_millis(1));
         assert!(RUNTIME.block_on(async { timeout(Duration::from_secs(60), pump).await }).is_ok());
     }

@@ -187,7 +187,8 @@ impl Read for Process {
 }
 
 fn open_streams(link: Link, mode: Mode) -> Result<(Input, Source)> {
-    let ((session, _), (queue, pieces)) = (Session::start(link), spdy::queue());
+    let (session, _) = Session::start(link);
+    let (queue, pieces) = spdy::queue();
     let open = |kind, tag: Option<u8>| {
         session.open(&[("streamtype", kind)], tag.map(|tag| (tag, queue.clone())))
     };

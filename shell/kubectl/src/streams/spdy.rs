@@ -65,7 +65,8 @@ impl Session {
         headers: &[(&str, &str)],
         output: Option<(u8, SyncSender<Piece>)>,
     ) -> Result<u32> {
-        let ((reply, replied), mut opener) = (sync_channel(1), lock(&self.opener));
+        let (reply, replied) = sync_channel(1);
+        let mut opener = lock(&self.opener);
         let id = opener.1;
         opener.1 += 2;
         lock(&self.streams).insert(id, Stream { reply, output });

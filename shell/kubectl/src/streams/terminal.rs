@@ -37,7 +37,8 @@ pub(crate) fn interact(mut process: Process, mode: Mode, mut keys: DetachKeys) -
     let _raw = if mode == Mode::Terminal { Some(RawMode::enter(&process.input)?) } else { None };
     let has_detached = Arc::new(AtomicBool::new(false));
     if mode != Mode::OutputOnly {
-        let (mut input, has_detached) = (process.input.clone(), has_detached.clone());
+        let mut input = process.input.clone();
+        let has_detached = has_detached.clone();
         std::thread::spawn(move || {
             let mut buffer = vec![0; CHUNK];
             while let Ok(count @ 1..) = Blocking(io::stdin()).read(&mut buffer) {

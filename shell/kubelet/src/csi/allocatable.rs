@@ -29,7 +29,8 @@ pub(super) async fn follow(node: &Arc<Node>) {
     let watch = node.informers.subscribe(Scope::all(DRIVERS), send);
     let handle = async {
         // `stale` holds the updaters of CSIDrivers that a relist has not delivered yet.
-        let (mut updaters, mut stale) = (Updaters::new(), Updaters::new());
+        let mut updaters = Updaters::new();
+        let mut stale = Updaters::new();
         while let Some((_, change)) = items.recv().await {
             match &change {
                 Change::Restarted(_) => stale.append(&mut updaters),

@@ -96,9 +96,9 @@ impl VolumeMounter {
     async fn call_expand(&self, bytes: i64) -> Result<(), PluginError> {
         let Self { node, pod, info, volume, .. } = self;
         let secrets = self.secrets("NodeExpandSecretRef", volume.expand_secret.as_ref()).await;
-        let (driver, fs_group) = (&CsiDriver::default(), None);
+        let driver = &CsiDriver::default();
         let capabilities = self.growth.capabilities;
-        let context = MountContext { volume, driver, capabilities, pod: info, fs_group };
+        let context = MountContext { volume, driver, capabilities, pod: info, fs_group: None };
         let secrets = secrets?;
         let request = MountRequest { secrets, ..context.stage_request() };
         let client = self.client()?;

@@ -119,7 +119,8 @@ async fn stopped(stop: &watch::Receiver<bool>) {
 
 impl VolumeMounter {
     async fn run(mut self) {
-        let (mut retry, mut next) = (FIRST_RETRY, Next::Again);
+        let mut retry = FIRST_RETRY;
+        let mut next = Next::Again;
         loop {
             let mounted = match next {
                 Next::Again => self.mount().await,
@@ -151,7 +152,8 @@ impl VolumeMounter {
 
     /// Names the mount step that failed.
     fn failed(&self, step: &str) -> impl Fn(PluginError) -> PluginError + use<> {
-        let (step, name) = (format!("MountVolume.{step}"), self.volume.spec_name.clone());
+        let step = format!("MountVolume.{step}");
+        let name = self.volume.spec_name.clone();
         move |error| error.during(&step, &name)
     }
 
@@ -177,7 +179,8 @@ impl VolumeMounter {
         let began = std::time::Instant::now();
         let path = self.call_driver(&driver, publish_context).await;
         metrics::mounted(&format!("kubernetes.io/csi:{}", self.volume.driver), began, path.is_ok());
-        let (name, path) = (self.volume.name.clone(), path?.display().to_string());
+        let name = self.volume.name.clone();
+        let path = path?.display().to_string();
         self.mounted.send_if_modified(|mounted| mounted.insert(name, path).is_none());
         Ok(if driver.requires_republish() { Next::Again } else { Next::Done })
     }
@@ -317,7 +320,8 @@ impl VolumeMounter {
                 granted.map_err(PluginError::api)?
             }
         };
-        let (text, expires) = (token.text.clone(), stamp(token.expires));
+        let text = token.text.clone();
+        let expires = stamp(token.expires);
         self.tokens.insert(need, token);
         Ok(Token { token: text, expiration_timestamp: expires })
     }

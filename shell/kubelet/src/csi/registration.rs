@@ -32,7 +32,8 @@ pub(crate) async fn register(node: &Node, live: &Value) -> Result<(), ClientErro
 
 /// The node's CSINode, created if absent.
 async fn own_csi_node(node: &Node, live: &Value) -> Result<Value, ClientError> {
-    let (key, uid) = (own_key(node), live["metadata"]["uid"].as_str().unwrap_or_default());
+    let key = own_key(node);
+    let uid = live["metadata"]["uid"].as_str().unwrap_or_default();
     match node.client.get(CSI_NODES, &key).await {
         Ok(found) if is_owned_by(&found, uid) => return Ok(found),
         Ok(found) => {

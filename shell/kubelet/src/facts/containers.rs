@@ -41,7 +41,8 @@ struct Container<'a> {
 }
 
 pub(super) async fn of(subject: &Subject<'_>, unchecked: &mut Vec<String>) -> Vec<ContainerFacts> {
-    let (deadline, mut room) = (Instant::now() + FILES_TIMEOUT, MAX_FILES);
+    let deadline = Instant::now() + FILES_TIMEOUT;
+    let mut room = MAX_FILES;
     let mut all = Vec::new();
     for spec in containers(&subject.pod) {
         let Some(container) = Container::find(subject, spec).await else { continue };
@@ -49,7 +50,8 @@ pub(super) async fn of(subject: &Subject<'_>, unchecked: &mut Vec<String>) -> Ve
             unchecked.push(format!("containers: only the first {MAX_CONTAINERS} are reported"));
             break;
         }
-        let (mut facts, name) = (container.facts().await, container.name);
+        let mut facts = container.facts().await;
+        let name = container.name;
         if container.image.is_none() {
             unchecked.push(format!("image entrypoint and arguments of {name}: {NOT_REPORTED}"));
         }
@@ -79,7 +81,8 @@ pub(crate) async fn preserve_files(node: &Node, pod: &Pod, instances: &[Containe
         return;
     }
     let Ok(subject) = Subject::new(node, pod).await else { return };
-    let (deadline, mut files) = (Instant::now() + FILES_TIMEOUT, BTreeMap::new());
+    let deadline = Instant::now() + FILES_TIMEOUT;
+    let mut files = BTreeMap::new();
     for spec in containers(&subject.pod).take(MAX_CONTAINERS) {
         let Some(container) = Container::find(&subject, spec).await else { continue };
         if let Some(latest) = container.instances.first().filter(|it| has_failed(it))
@@ -93,7 +96,8 @@ pub(crate) async fn preserve_files(node: &Node, pod: &Pod, instances: &[Containe
 
 impl<'a> Container<'a> {
     async fn find(subject: &'a Subject<'a>, spec: &'a Value) -> Option<Self> {
-        let (node, name) = (subject.node, text(&spec["name"]));
+        let node = subject.node;
+        let name = text(&spec["name"]);
         let instances = subject.instances(name);
         let (image, details) = match instances.first() {
             Some(it) => (it.image_id.as_str(), node.runtime.container_details(&it.id).await),
@@ -108,7 +112,8 @@ impl<'a> Container<'a> {
     async fn facts(&self) -> ContainerFacts {
         let config = self.image.as_ref().map(|image| &image.config);
         let first = |words: Option<&Vec<String>>| words.and_then(|it| it.first().cloned());
-        let (stats, identity) = (self.stats().await, self.identity());
+        let stats = self.stats().await;
+        let identity = self.identity();
         let throttling = stats.as_ref().map(|it| it.throttling).filter(|_| self.has_cpu_limit());
         ContainerFacts {
             name: self.name.to_owned(),
@@ -138,8 +143,8 @@ impl<'a> Container<'a> {
     /// The statistics of its cgroup, if it runs.
     async fn stats(&self) -> Option<CgroupStats> {
         let running = self.instances.first().filter(|it| it.state == ContainerState::Running)?;
-        let (cgroups, group) =
-            (self.subject.node.cgroups.clone(), self.subject.cgroup_of(&running.id));
+        let cgroups = self.subject.node.cgroups.clone();
+        let group = self.subject.cgroup_of(&running.id);
         Some(blocking(move || cgroups.stats(&group)).await)
     }
 
@@ -162,8 +167,8 @@ impl<'a> Container<'a> {
         for instance in &self.instances {
             let details = self.subject.node.runtime.container_details(&instance.id).await;
             let limit = u64::try_from(instance.resources.memory_limit_in_bytes).ok();
-            let (time, limit) = (instance.finished_at, limit.filter(|limit| *limit > 0));
-            let exit = OomRecord { time, limit, ..OomRecord::default() };
+            let limit = limit.filter(|limit| *limit > 0);
+            let exit = OomRecord { time: instance.finished_at, limit, ..OomRecord::default() };
             let exit = (instance.reason == "OOMKilled").then_some(exit);
             if let Some(kill) = details.and_then(|it| it.oom).or(survived.take()).or(exit) {
                 return Some(kill);
@@ -230,7 +235,8 @@ impl<'a> Container<'a> {
         let reader =
             self.subject.node.facts.reserve_reader(self.subject.namespace()).ok_or(late)?;
         let logs = self.instances.iter().take(2).rev().map(|it| it.log_path.clone()).collect();
-        let (spec, identity) = (self.spec.clone(), self.identity());
+        let spec = self.spec.clone();
+        let identity = self.identity();
         let examination = Examination { spec, container, identity, logs };
         let findings = blocking(move || {
             let _reader = reader;

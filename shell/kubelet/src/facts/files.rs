@@ -51,7 +51,8 @@ impl Examination {
         if container.mounts.len() > MAX_MOUNTS {
             return Findings { is_incomplete: true, ..Findings::default() };
         }
-        let (process, storage) = (&container.process, HostStorage { container, deadline });
+        let process = &container.process;
+        let storage = HostStorage { container, deadline };
         let mounts: Vec<Mount> = container.mounts.iter().map(mount).collect();
         let root = Root::new(&storage, &Vec::from_iter(mounts.iter().map(|it| it.target.as_str())));
         let user = self.user(&root);
@@ -66,7 +67,8 @@ impl Examination {
             handlers: &binfmt_handlers(),
         };
         let log: String = self.logs.iter().map(|path| log_tail(path)).collect();
-        let (mut files, mut is_incomplete) = (Vec::new(), false);
+        let mut files = Vec::new();
+        let mut is_incomplete = false;
         for candidate in candidates::of(spec, &process.args, &process.cwd, &log) {
             match examiner.examine(&candidate) {
                 Ok(file) => files.push(file),

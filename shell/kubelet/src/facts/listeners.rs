@@ -39,8 +39,8 @@ pub(super) async fn of(subject: &Subject<'_>) -> Result<Vec<Listener>, String> {
             running.map(|container| subject.cgroup_of(&container.id)).collect();
         blocking(move || of_processes(groups.iter().map(|it| cgroups.processes(it)))).await
     } else {
-        let (path, group) =
-            (node.runtime.network_namespace(&sandbox.id), subject.cgroup_of(&sandbox.id));
+        let path = node.runtime.network_namespace(&sandbox.id);
+        let group = subject.cgroup_of(&sandbox.id);
         let of_pause = move || Some(format!("/proc/{}/ns/net", cgroups.processes(&group).first()?));
         blocking(move || in_namespace(&path.or_else(of_pause).ok_or(ErrorKind::NotFound)?)).await
     };
@@ -67,7 +67,8 @@ fn in_namespace(path: &str) -> io::Result<Sockets> {
 
 /// The listeners in the node's namespace that these containers' processes hold.
 fn of_processes(containers: impl Iterator<Item = Vec<i32>>) -> io::Result<Sockets> {
-    let (mut inodes, mut count) = (BTreeSet::new(), 0);
+    let mut inodes = BTreeSet::new();
+    let mut count = 0;
     for processes in containers {
         if processes.is_empty() {
             return Err(io::Error::other("a container's processes were not found"));
@@ -123,7 +124,8 @@ fn table(protocol: Protocol, name: &str) -> io::Result<Sockets> {
         }
         file => file?,
     };
-    let (mut reader, mut sockets) = (BufReader::new(file).take(MAX_TABLE), Sockets::new());
+    let mut reader = BufReader::new(file).take(MAX_TABLE);
+    let mut sockets = Sockets::new();
     for line in reader.by_ref().lines().skip(1) {
         match sockets::listener(protocol, &line?) {
             Some(socket) => sockets.push(socket),
@@ -137,10 +139,12 @@ fn table(protocol: Protocol, name: &str) -> io::Result<Sockets> {
 
 /// The inodes of the listeners with `IPV6_V6ONLY`.
 fn ipv6_only(protocol: Protocol) -> io::Result<BTreeSet<u64>> {
-    let (flags, family) = (SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, Some(netlink::SOCK_DIAG));
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let family = Some(netlink::SOCK_DIAG);
     let socket = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, family)?;
     rustix::net::send(&socket, &sockets::diag_request(protocol), SendFlags::empty())?;
-    let (mut buffer, mut inodes) = (vec![0; 32 << 10], BTreeSet::new());
+    let mut buffer = vec![0; 32 << 10];
+    let mut inodes = BTreeSet::new();
     loop {
         let (length, _) = rustix::net::recv(&socket, &mut buffer[..], RecvFlags::empty())?;
         match sockets::read_diag(&buffer[..length], &mut inodes) {

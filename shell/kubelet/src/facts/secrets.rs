@@ -45,7 +45,8 @@ pub(super) async fn redactor(subject: &Subject<'_>) -> Result<Redactor, String> 
 }
 
 async fn read(subject: &Subject<'_>) -> Result<Secrets, String> {
-    let (names, mut found) = (secrets::of_pod(&subject.pod), Secrets::new());
+    let names = secrets::of_pod(&subject.pod);
+    let mut found = Secrets::new();
     if names.len() > MAX_SECRETS {
         return Err(TOO_MANY.into());
     }

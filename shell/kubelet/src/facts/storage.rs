@@ -87,7 +87,8 @@ impl Storage for HostStorage<'_> {
         if !is_regular || overlay_attribute(&file, "metacopy").is_some() {
             return None;
         }
-        let (flags, mut head) = (OFlags::NONBLOCK.bits().cast_signed(), Vec::new());
+        let flags = OFlags::NONBLOCK.bits().cast_signed();
+        let mut head = Vec::new();
         let file = File::options().read(true).custom_flags(flags).open(fd_path(&file)).ok()?;
         file.take(limit as u64).read_to_end(&mut head).ok().map(|_| head)
     }
@@ -123,7 +124,8 @@ fn child(dirs: &[OwnedFd], name: &str) -> Result<Stack, Errno> {
     if name == ".." || name.contains('/') {
         return Err(Errno::XDEV);
     }
-    let (flags, mut found) = (OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Stack::new());
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut found = Stack::new();
     for dir in dirs {
         let file = match rustix::fs::openat(dir, name, flags, Mode::empty()) {
             Err(Errno::NOENT | Errno::NAMETOOLONG) => continue,
@@ -150,7 +152,8 @@ fn child(dirs: &[OwnedFd], name: &str) -> Result<Stack, Errno> {
 
 /// The first byte of one of overlayfs's extended attributes, if the file has it.
 fn overlay_attribute(file: &OwnedFd, name: &str) -> Option<u8> {
-    let (name, mut value) = (opaque_attribute().replace("opaque", name), [0; 4096]);
+    let name = opaque_attribute().replace("opaque", name);
+    let mut value = [0; 4096];
     rustix::fs::getxattr(fd_path(file), name, &mut value[..]).ok().map(|_| value[0])
 }
 

@@ -41,8 +41,8 @@ struct Job {
 impl Job {
     fn start(dirs: VolumeDirs, request: CreateVolume) -> Self {
         let source = request.source.as_ref().map(|source| source.name.clone());
-        let (cancel, (done, state)) =
-            (Arc::<AtomicBool>::default(), watch::channel(Creation::Pending));
+        let cancel = Arc::<AtomicBool>::default();
+        let (done, state) = watch::channel(Creation::Pending);
         let cancelled = cancel.clone();
         tokio::task::spawn_blocking(move || done.send(dirs.create(&request, &cancelled)).ok());
         Self { source, cancel, state, requested: Instant::now() }
@@ -66,7 +66,8 @@ async fn result(mut state: watch::Receiver<Creation>) -> Creation {
 
 impl Jobs {
     async fn create(&self, dirs: VolumeDirs, request: CreateVolume) -> Creation {
-        let (name, mut jobs) = (request.name.clone(), self.0.lock().await);
+        let name = request.name.clone();
+        let mut jobs = self.0.lock().await;
         let is_busy = jobs.values().filter(|job| job.is_copying()).count() >= MAX_COPIES;
         if is_busy && request.source.is_some() && !jobs.contains_key(&name) {
             return Creation::Pending;
@@ -156,7 +157,8 @@ mod tests {
     #[tokio::test]
     async fn only_a_volume_whose_result_was_not_fetched_is_removed_as_abandoned() {
         let root = tempfile::tempdir().unwrap();
-        let (dirs, jobs) = (VolumeDirs(root.path().to_owned()), Jobs::default());
+        let dirs = VolumeDirs(root.path().to_owned());
+        let jobs = Jobs::default();
         while jobs.create(dirs.clone(), request("pvc-a")).await == Creation::Pending {}
         // The second job for the complete volume stands for a repeated request that was dropped.
         for name in ["pvc-a", "pvc-b"] {

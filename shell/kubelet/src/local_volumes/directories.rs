@@ -103,7 +103,8 @@ impl VolumeDirs {
     }
 
     fn fill(&self, parent: &Path, request: &CreateVolume, cancel: &AtomicBool) -> io::Result<()> {
-        let (name, path) = (&request.name, parent.join(&request.name));
+        let name = &request.name;
+        let path = parent.join(&request.name);
         if path.symlink_metadata().is_ok() {
             return Err(io::Error::other(format!("{path:?} exists already: move it away")));
         }
@@ -158,7 +159,8 @@ impl VolumeDirs {
 
     /// Removes a volume. It may be partial or absent.
     pub(super) fn remove(&self, name: &str) -> io::Result<()> {
-        let (entry, path) = (self.0.join(name), self.path(name));
+        let entry = self.0.join(name);
+        let path = self.path(name);
         if path != entry {
             // An interrupted removal has left the marker, so other missing data is on its disk.
             if !path.ends_with(name) || !path.exists() && !self.marker(name).exists() {
@@ -206,7 +208,8 @@ mod tests {
     impl Fixture {
         fn new() -> Self {
             let root = tempfile::tempdir().unwrap();
-            let (dirs, disk) = (VolumeDirs(root.path().join("volumes")), root.path().join("disk"));
+            let dirs = VolumeDirs(root.path().join("volumes"));
+            let disk = root.path().join("disk");
             fs::create_dir(&disk).unwrap();
             Self { root, dirs, disk }
         }
@@ -233,7 +236,8 @@ mod tests {
     #[test]
     fn only_an_incomplete_volume_is_created_again() {
         let fixture = Fixture::with_data();
-        let (clone, stray) = (fixture.disk.join("pvc-b"), fixture.disk.join("pvc-b/stray"));
+        let clone = fixture.disk.join("pvc-b");
+        let stray = fixture.disk.join("pvc-b/stray");
         let ready = Creation::Ready(clone.display().to_string());
         assert_eq!(fixture.create("pvc-b", Some("pvc-a")), ready);
         fs::write(&stray, "").unwrap();

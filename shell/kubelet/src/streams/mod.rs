@@ -40,8 +40,10 @@ pub(crate) async fn remote_command(
         Ok(None) => return answer(500, format!("container not found ({container:?})")),
         Err(error) => return answer(500, error.to_string()),
     };
-    let (tty, stdin) = (query.flag("tty"), query.flag("input"));
-    let (stdout, stderr) = (query.flag("output"), query.flag("error") && !tty);
+    let tty = query.flag("tty");
+    let stdin = query.flag("input");
+    let stdout = query.flag("output");
+    let stderr = query.flag("error") && !tty;
     let url = if verb == "exec" {
         let cmd = query.all("command").map(str::to_owned).collect();
         let exec = ExecRequest { container_id, cmd, tty, stdin, stdout, stderr };

@@ -26,7 +26,8 @@ pub(super) async fn update_resources(
     let run = observed.containers.iter().find(|run| run.id == id);
     if let Some(run) = run.filter(|run| resize::lowers_memory(run, resources)) {
         let stats = runtime.container_stats(id).await.or_fail(ResizeError)?;
-        let (limit, usage) = (resources.memory_limit_in_bytes, stats.memory.usage_bytes);
+        let limit = resources.memory_limit_in_bytes;
+        let usage = stats.memory.usage_bytes;
         let refused = resize::below_usage(run, limit, usage);
         refused.map_or(Ok(()), |why| Err(ResizeError.because(why)))?;
     }

@@ -43,7 +43,8 @@ impl StartContext<'_> {
         attempt: u32,
     ) -> Result<Start, StepError> {
         let Self { node, pod, observed, images, .. } = *self;
-        let (name, image) = (&container.name, container.image.as_deref().unwrap_or_default());
+        let name = &container.name;
+        let image = container.image.as_deref().unwrap_or_default();
         for event in
             knarr_kubelet_core::pulls::already_present(pod, container, attempt, &observed.pulls)
         {

@@ -118,7 +118,8 @@ impl ContainerTasks {
         }
         self.starting.extend(starts.iter().map(|start| start.name.clone()));
         self.halt.send_replace(false);
-        let (sender, mut halt) = (self.sender.clone(), self.halt.subscribe());
+        let sender = self.sender.clone();
+        let mut halt = self.halt.subscribe();
         self.tasks.spawn(async move {
             for start in starts {
                 let name = start.name.clone();

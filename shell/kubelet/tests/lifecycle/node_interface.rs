@@ -21,7 +21,8 @@ async fn container_log_link_lives_as_long_as_its_container() {
 
     // As after an upgrade from a release without links.
     fs::remove_file(&link).unwrap();
-    let (dead, foreign) = (links.join("dead.log"), links.join("foreign.log"));
+    let dead = links.join("dead.log");
+    let foreign = links.join("foreign.log");
     symlink(fixture.config.logs_dir.join("gone/0.log"), &dead).unwrap();
     symlink(fixture.dir.path().join("other/0.log"), &foreign).unwrap();
     fixture.replace_agent();
@@ -85,8 +86,9 @@ impl Fixture {
     /// Requests a path from the kubelet on 127.0.0.1, as an administrator.
     async fn get(&self, path: &str) -> (u16, String) {
         let authority = Authority::load_or_create(&self.dir.path().join("pki")).unwrap();
-        let (name, groups) = ("admin".to_owned(), vec!["system:masters".to_owned()]);
-        let identity = knarr_pki::Identity { name, groups, ..Default::default() };
+        let groups = vec!["system:masters".to_owned()];
+        let identity =
+            knarr_pki::Identity { name: "admin".to_owned(), groups, ..Default::default() };
         let admin = authority.issue(&identity, Usage::Client).unwrap();
         let tls = knarr_pki::client_config(knarr_pki::Trust::Anyone, Some(&admin)).unwrap();
         let socket = TcpStream::connect(("127.0.0.1", self.config.port)).await.unwrap();
@@ -108,7 +110,8 @@ async fn missing_container_log_is_not_an_internal_error() {
     let missing = (400, "unable to retrieve container logs for fake://c-0".to_owned());
     fs::remove_dir_all(&fixture.config.logs_dir).unwrap();
     assert_eq!(fixture.get(path).await, missing);
-    let (key, evicted) = (ObjectKey::new("default", "p"), json!({"status": {"reason": "Evicted"}}));
+    let key = ObjectKey::new("default", "p");
+    let evicted = json!({"status": {"reason": "Evicted"}});
     fixture.client.patch(PODS, &key, "status", PatchType::Merge, &evicted).await.unwrap();
     eventually!("the containers are removed", fixture.runtime.state().containers.is_empty());
     let terminated = "container \"c\" in pod \"p\" is terminated".to_owned();
@@ -289,13 +292,13 @@ async fn pod_fails_if_its_attachment_exceeds_a_mutable_volume_limit() {
         "spec": {"nodeAllocatableUpdatePeriodSeconds": 10}});
     fixture.client.create(storage("csidrivers"), "", &driver).await.unwrap();
     fixture.create_volume().await;
-    let (attachments, name) =
-        (storage("volumeattachments"), knarr_csi_core::attachment_name("d", "h", "node"));
+    let attachments = storage("volumeattachments");
+    let name = knarr_csi_core::attachment_name("d", "h", "node");
     let attachment = json!({"metadata": {"name": name},
         "spec": {"attacher": "d", "nodeName": "node", "source": {"persistentVolumeName": "pv"}}});
     fixture.client.create(attachments, "", &attachment).await.unwrap();
-    let (key, full) =
-        (ObjectKey::new("", name), json!({"status": {"attachError": {"errorCode": 8}}}));
+    let key = ObjectKey::new("", name);
+    let full = json!({"status": {"attachError": {"errorCode": 8}}});
     fixture.client.patch(attachments, &key, "status", PatchType::Merge, &full).await.unwrap();
     let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
     fixture

@@ -6,7 +6,8 @@ use super::*;
 
 impl Fixture {
     async fn patch_status(&self, status: Value) -> Value {
-        let (key, patch) = (ObjectKey::new("default", "p"), json!({"status": status}));
+        let key = ObjectKey::new("default", "p");
+        let patch = json!({"status": status});
         let pod = self.client.patch(PODS, &key, "status", PatchType::Strategic, &patch).await;
         pod.unwrap()["status"].take()
     }
@@ -50,7 +51,8 @@ async fn status_patch_replaces_addresses_and_only_the_kubelets_conditions() {
     let unready = json!({"type": "Ready", "status": "False", "reason": "ContainersNotReady"});
     let first = status("10.0.0.1", json!([unready, condition("PodResizePending", "True")]));
     fixture.patch_status(status_patch(&first)).await;
-    let (ready, target) = (condition("Ready", "True"), condition("DisruptionTarget", "True"));
+    let ready = condition("Ready", "True");
+    let target = condition("DisruptionTarget", "True");
     fixture.patch_status(json!({"conditions": [target]})).await;
 
     let stale = status("10.0.0.2", json!([ready, condition("DisruptionTarget", "False")]));

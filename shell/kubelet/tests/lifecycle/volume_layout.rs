@@ -111,7 +111,8 @@ async fn pod_of_state_format_3_keeps_its_layout_and_its_volumes_are_refreshed() 
     assert_eq!(fixture.host_path("/data"), local);
     assert_eq!(read(volumes.join("scratch/file")), "kept");
 
-    let (key, two) = (ObjectKey::new("default", "map"), json!({"data": {"key": "two"}}));
+    let key = ObjectKey::new("default", "map");
+    let two = json!({"data": {"key": "two"}});
     fixture.client.patch(CONFIG_MAPS, &key, "", PatchType::Merge, &two).await.unwrap();
     eventually!("the ConfigMap volume is updated", read(volumes.join("map/key")) == "two");
     // A new agent requests a new token.

@@ -168,7 +168,8 @@ impl State {
 #[async_trait]
 impl RuntimeService for FakeRuntime {
     async fn version(&self) -> Cri<VersionResponse> {
-        let (name, version) = ("fake".to_owned(), "1.0".to_owned());
+        let name = "fake".to_owned();
+        let version = "1.0".to_owned();
         Ok(VersionResponse { runtime_name: name, runtime_version: version })
     }
 
@@ -326,7 +327,8 @@ impl RuntimeService for FakeRuntime {
         resources: &LinuxContainerResources,
     ) -> Cri<()> {
         let mut state = self.state();
-        let (shares, memory) = (resources.cpu_shares, resources.memory_limit_in_bytes);
+        let shares = resources.cpu_shares;
+        let memory = resources.memory_limit_in_bytes;
         state.calls.push(format!("resize {id}: {shares} shares, {memory} bytes"));
         let status = state.sandboxes.get_mut(id).ok_or_else(|| not_found(id))?;
         status.resources = Some(resources.clone());
@@ -339,7 +341,8 @@ impl RuntimeService for FakeRuntime {
         linux: &LinuxContainerResources,
     ) -> Cri<()> {
         let mut state = self.state();
-        let (shares, memory) = (linux.cpu_shares, linux.memory_limit_in_bytes);
+        let shares = linux.cpu_shares;
+        let memory = linux.memory_limit_in_bytes;
         state.calls.push(format!("resize {id}: {shares} shares, {memory} bytes"));
         let (_, status) = state.containers.get_mut(id).ok_or_else(|| not_found(id))?;
         status.resources = updated(&status.resources, linux);

@@ -88,7 +88,8 @@ impl MemberConfig {
                     .to_owned(),
             ));
         }
-        let (named, mut rivals) = (self.named(), Vec::new());
+        let named = self.named();
+        let mut rivals = Vec::new();
         for id in &preview.rivals {
             let known = Named::recorded(&preview.state, *id).or_else(|| named.get(id).cloned());
             let Named { name, peer_urls } = known.unwrap_or_default();
@@ -120,7 +121,8 @@ async fn refuse_running(rivals: impl Iterator<Item = Named>) -> Result<(), Error
 }
 
 fn effect(preview: &ForcePreview, rivals: &[&str]) -> String {
-    let (revision, Position { term, index }) = (preview.state.revision().0, preview.last);
+    let revision = preview.state.revision().0;
+    let Position { term, index } = preview.last;
     let rivals = if rivals.is_empty() { "none".to_owned() } else { rivals.join(", ") };
     format!(
         "--force-new-cluster makes this member the only one of its group, in a new epoch.\n\

@@ -41,7 +41,8 @@ pub(crate) struct NotAdmitted {
 pub(crate) async fn admit(server: Arc<EtcdServer>, mut joining: mpsc::Receiver<Joining>) {
     while let Some((newcomer, answer)) = joining.recv().await {
         let Newcomer { own, caller, member, name, site } = newcomer;
-        let (id, has_joined) = (own.member, own.cluster != 0);
+        let id = own.member;
+        let has_joined = own.cluster != 0;
         let named = Named { name, peer_urls: caller.urls };
         let result = match own.cluster == 0 || own.cluster == server.cluster() {
             true => {
@@ -129,9 +130,9 @@ impl MemberConfig {
 
     /// The join request of a member that has no cluster ID yet.
     pub(super) fn newcomer(&self, name: &str, member: Member) -> Newcomer {
-        let (own, name, site) =
-            (LocalMember { cluster: 0, member: 0 }, name.to_owned(), self.site.clone());
-        Newcomer { own, caller: self.caller(), member, name, site }
+        let own = LocalMember { cluster: 0, member: 0 };
+        let site = self.site.clone();
+        Newcomer { own, caller: self.caller(), member, name: name.to_owned(), site }
     }
 
     /// Joins under a new random ID, retrying for up to [`JOIN_TIMEOUT`].
@@ -148,7 +149,8 @@ impl MemberConfig {
         }
         let newcomer =
             Newcomer { own: LocalMember { cluster: 0, member: seed()?.max(1) }, ..newcomer };
-        let (start, mut last_error) = (Instant::now(), String::new());
+        let start = Instant::now();
+        let mut last_error = String::new();
         loop {
             match self.join(&newcomer, members, tls).await {
                 Ok(Introduction { own, others, admitted, .. }) => {
@@ -177,7 +179,8 @@ impl MemberConfig {
         members: &[Vec<String>],
         tls: &PeerTls,
     ) -> Result<Introduction, NotAdmitted> {
-        let (mut errors, mut superseded_by) = (Vec::new(), None);
+        let mut errors = Vec::new();
+        let mut superseded_by = None;
         for urls in members.iter().filter(|urls| !self.are_own(urls)) {
             let unusable =
                 |error: Error| NotAdmitted { why: error.to_string(), superseded_by: None };

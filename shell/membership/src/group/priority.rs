@@ -16,7 +16,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// starts with priority 0.
 pub(crate) async fn run(store: Store, priority: u8) {
     let Some(mut group) = store.group() else { return };
-    let (own, wanted) = (store.identity().member, Member { role: Role::Voter, priority });
+    let own = store.identity().member;
+    let wanted = Member { role: Role::Voter, priority };
     let differs = |group: &GroupStatus| {
         let member = group.members.get(&own);
         member.is_some_and(|member| member.role == Role::Voter && *member != wanted)

@@ -121,7 +121,8 @@ impl Superseded {
         let mut tree: Value = serde_json::from_str(&text)?;
         let members = knarr_json_core::from_value(tree["members"].take())?;
         let dir = PathBuf::from(tree["dir"].as_str().unwrap_or_default());
-        let (old, aside) = (knarr_paths::store(data), knarr_paths::store(&dir));
+        let old = knarr_paths::store(data);
+        let aside = knarr_paths::store(&dir);
         if old.exists() && !aside.exists() {
             // The list of lost writes may hold Secrets.
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;

@@ -30,8 +30,8 @@ impl PeerTls {
         let (Some(certificate), Some(key)) = (&flags.peer_cert_file, &flags.peer_key_file) else {
             return Ok(Self(None));
         };
-        let (client, authority) =
-            ((certificate.clone(), key.clone()), flags.peer_trusted_ca_file.clone());
+        let client = (certificate.clone(), key.clone());
+        let authority = flags.peer_trusted_ca_file.clone();
         let (certificate, key) = client.clone();
         let server = TlsKeeper::open(TlsFiles { certificate, key, client_ca: authority.clone() })?;
         Ok(Self(Some(Credentials { server, client, authority })))

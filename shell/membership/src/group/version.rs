@@ -20,7 +20,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// does not support the group's version.
 pub(crate) async fn run(server: Arc<EtcdServer>, store: Store, peers: Arc<Peers>, known: Versions) {
     let Some(mut group) = store.group() else { return };
-    let (own, mut connected) = (store.identity().member, peers.versions());
+    let own = store.identity().member;
+    let mut connected = peers.versions();
     loop {
         // Read this first, so that any later change triggers the next round.
         let now = group.borrow_and_update().clone();

@@ -77,7 +77,8 @@ impl MemberConfig {
             served.spawn(knarr_peers::serve(peers.clone(), inbox.clone(), listener, is_secure));
         }
         let newcomer = Newcomer { own, ..self.newcomer(name, self.member()) };
-        let (config, data) = (self.clone(), data.to_owned());
+        let config = self.clone();
+        let data = data.to_owned();
         served.spawn(async move {
             config.track_members(&newcomer, &named, others, &peers, &tls, &data).await;
         });
@@ -159,7 +160,9 @@ impl MemberConfig {
         asked: &[Vec<String>],
         tls: &PeerTls,
     ) -> Result<Others, NotAdmitted> {
-        let (mut all, mut why, mut newer) = (Others::new(), Vec::new(), None);
+        let mut all = Others::new();
+        let mut why = Vec::new();
+        let mut newer = None;
         for urls in asked {
             match self.join(newcomer, std::slice::from_ref(urls), tls).await {
                 Ok(reply) if reply.admitted.is_led => return Ok(reply.others),

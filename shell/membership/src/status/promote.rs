@@ -14,7 +14,8 @@ use crate::group::reachable;
 
 /// The data that a promotion of this member would lose, and the reason if it would be refused.
 pub(crate) async fn outlook(server: &EtcdServer, store: &Store) -> Value {
-    let (placed, own) = (server.placed(), store.identity().member);
+    let placed = server.placed();
+    let own = store.identity().member;
     let status = store.group().map(|group| group.borrow().clone()).unwrap_or_default();
     let is_own = |member: &&Placed| member.id == own;
     let at = status.behind_since(store.now()).and_then(|behind| {

@@ -140,8 +140,12 @@ mod tests {
     use super::*;
 
     fn placed(id: u64, name: &str, site: &str, role: Role) -> Placed {
-        let (name, site) = (name.to_owned(), site.to_owned());
-        Placed { id, name, site, member: Member { role, priority: 0 } }
+        Placed {
+            id,
+            name: name.to_owned(),
+            site: site.to_owned(),
+            member: Member { role, priority: 0 },
+        }
     }
 
     fn status(id: u64, role: Role, match_index: u64, lag: u64, is_late: bool) -> MemberStatus {
@@ -150,8 +154,8 @@ mod tests {
 
     #[test]
     fn single_member_status_reports_no_data_loss() {
-        let (members, losses) =
-            (vec![status(1, Role::Voter, 9, 0, false)], vec![Loss::Entries { after: 0 }]);
+        let members = vec![status(1, Role::Voter, 9, 0, false)];
+        let losses = vec![Loss::Entries { after: 0 }];
         let standing = Some(ClusterStatus { leader: 1, commit: 9, members, losses });
         let placed = vec![placed(1, "a", "a", Role::Voter)];
         let printed = text(&Report { placed, own: 1, standing, ..Report::default() }.tree());
@@ -203,7 +207,8 @@ mod tests {
         let losses = vec![Loss::None, Loss::Entries { after: 7 }, Loss::None, Loss::Availability];
         let standing = Some(ClusterStatus { leader: 1, commit: 9, members, losses });
         let versions = BTreeMap::from([(1, 3), (2, 2), (3, 3)]);
-        let (behind, version) = (Some(0), Some(2));
+        let behind = Some(0);
+        let version = Some(2);
         let peer_urls = (1..5).map(|id| (id, vec![format!("https://10.0.{id}.1:2380")])).collect();
         let report = Report {
             placed,

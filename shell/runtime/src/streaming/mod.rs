@@ -140,7 +140,8 @@ mod tests {
             let container_id = id.to_owned();
             server.url(Request::Exec(ExecRequest { container_id, ..ExecRequest::default() }))
         };
-        let (one, other) = (exec("one").expect("a URL"), exec("other").expect("a URL"));
+        let one = exec("one").expect("a URL");
+        let other = exec("other").expect("a URL");
         assert!(one.starts_with(&format!("http://{}/exec/", server.address)), "{one}");
         let Some(Request::Exec(found)) = server.take(&one) else { panic!("{one}") };
         assert_eq!(found.container_id, "one");

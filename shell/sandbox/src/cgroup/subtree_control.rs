@@ -55,7 +55,8 @@ pub(super) fn enable(root: &Path, group: &Path) -> io::Result<()> {
 /// Changes all controllers in one write, so that a refusal changes nothing.
 fn write(group: &Path, sign: char, controllers: &[String]) -> io::Result<()> {
     let change: Vec<String> = controllers.iter().map(|name| format!("{sign}{name}")).collect();
-    let (file, change) = (group.join(SUBTREE_CONTROL), change.join(" "));
+    let file = group.join(SUBTREE_CONTROL);
+    let change = change.join(" ");
     fs::write(&file, &change).map_err(|error| {
         let hint = match error.kind() {
             ErrorKind::ResourceBusy => "; move the processes of this cgroup into a child cgroup",

@@ -77,8 +77,8 @@ impl Inner {
         }
         state.users.extend(record.spec.users.map(|range| (id.to_string(), range)));
         // Its shim reports its version before any container can be requested.
-        let (ready, version) = (PodSandboxState::Ready, 0);
-        let sandbox = Sandbox { record, state: ready, netns, version, shim: None };
+        let ready = PodSandboxState::Ready;
+        let sandbox = Sandbox { record, state: ready, netns, version: 0, shim: None };
         state.sandboxes.insert(id.to_string(), sandbox);
     }
 
@@ -208,14 +208,14 @@ mod tests {
         let (runtime, _events) = Runtime::open(config).unwrap();
         let mut image = ImageConfig::default();
         image.config.volumes = BTreeMap::from([("/data".into(), Default::default())]);
-        let (command, image_name) = (vec!["x".into()], "box:1".into());
+        let command = vec!["x".into()];
+        let image_name = "box:1".into();
         let config = ContainerConfig { command, image: image_name, ..Default::default() };
-        let (image, rootfs) = (&image, Rootfs::default());
         let request = CreateContainer {
             sandbox_id: "old",
             config: &config,
-            image,
-            rootfs,
+            image: &image,
+            rootfs: Rootfs::default(),
             image_volumes: BTreeMap::new(),
             edits: Default::default(),
         };

@@ -29,7 +29,8 @@ impl Runtime {
         let mut state = self.inner.lock();
         let sandbox = state.sandboxes.get_mut(id).ok_or_else(|| not_found("sandbox", id))?;
         let spec = &mut sandbox.record.spec;
-        let (group, hierarchies) = (&spec.cgroup_parent, &self.inner.hierarchies);
+        let group = &spec.cgroup_parent;
+        let hierarchies = &self.inner.hierarchies;
         let limit = resources.memory_limit_in_bytes;
         if limit > 0 && hierarchies.memory_limit(group).is_none_or(|now| limit < now) {
             let usage =

@@ -17,7 +17,8 @@ pub(super) fn write(dir: &SandboxDir, dns: Option<&DnsConfig>) -> io::Result<()>
 
 /// A container's configuration with a mount of its sandbox's file, if there is one.
 pub(super) fn mounted(dir: &SandboxDir, config: &ContainerConfig) -> ContainerConfig {
-    let (file, mut config) = (dir.resolv_conf(), config.clone());
+    let file = dir.resolv_conf();
+    let mut config = config.clone();
     if file.exists() {
         generate::mount_resolv_conf(&mut config, &file.to_string_lossy());
     }

@@ -40,7 +40,8 @@ impl Runtime {
             return Some(inspect::container(&record.spec, sandbox, *pid));
         }
         let sandbox = state.sandboxes.get(id)?;
-        let (spec, netns) = (sandbox.record.spec.clone(), sandbox.netns.clone());
+        let spec = sandbox.record.spec.clone();
+        let netns = sandbox.netns.clone();
         drop(state);
         // The shim's children pass through its cgroup, so the socket identifies it.
         let shim = cleanup::shim_pid(&self.inner.sandbox_dir(id));

@@ -33,7 +33,8 @@ impl Runtime {
         let measure =
             |path: &Path| knarr_mount::disk_usage(path).map_err(io_error("measure disk usage"));
         let upper = dir.0.join("upper");
-        let (layer, volumes) = (measure(&upper)?, measure(&dir.volumes())?);
+        let layer = measure(&upper)?;
+        let volumes = measure(&dir.volumes())?;
         Ok(cri::FilesystemUsage {
             fs_id: cri::FilesystemIdentifier { mountpoint: upper.display().to_string() },
             used_bytes: u64::try_from(layer.bytes.saturating_add(volumes.bytes)).ok(),

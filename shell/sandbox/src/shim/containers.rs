@@ -73,8 +73,12 @@ pub(super) struct Exec {
 impl Container {
     /// Its entry in `Hello`; `None` while it is starting.
     pub(super) fn running(&self, id: &str) -> Option<Running> {
-        let (id, started_at) = (id.to_string(), self.started_at);
-        self.setup.is_none().then_some(Running { id, pid: self.process.pid, started_at })
+        let started_at = self.started_at;
+        self.setup.is_none().then_some(Running {
+            id: id.to_string(),
+            pid: self.process.pid,
+            started_at,
+        })
     }
 
     /// The master of its terminal, if it has one.
@@ -384,7 +388,8 @@ impl Shim {
         fds: Vec<OwnedFd>,
     ) -> Result<(), Failure> {
         let container = self.running(id)?;
-        let (cgroup, init) = (container.spec.cgroup.clone(), container.process.pid);
+        let cgroup = container.spec.cgroup.clone();
+        let init = container.process.pid;
         let streams: Streams = <[OwnedFd; 3]>::try_from(fds).ok();
         let (ours, theirs) = protocol::pair().doing(|| "socket".into())?;
         let Some(forked) = sys::fork(0).doing(|| "fork".into())? else {
@@ -422,7 +427,8 @@ impl Shim {
         let exec = self.execs.get_mut(&id).expect("it was just found");
         exec.setup = None;
         if exec.failure.is_none() {
-            let (client, terminal) = (exec.client, exec.terminal.iter());
+            let client = exec.client;
+            let terminal = exec.terminal.iter();
             let started = Reply::Started { pid: exec.process.pid, at: state::now() };
             let fds: Vec<OwnedFd> = terminal.flat_map(OwnedFd::try_clone).collect();
             self.send_reply_with(client, &started, &fds);

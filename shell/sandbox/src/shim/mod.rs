@@ -171,7 +171,8 @@ impl Shim {
             next_exec: 0,
             ending: false,
         };
-        let (listener, signals) = (shim.listener.try_clone()?, shim.signals.try_clone()?);
+        let listener = shim.listener.try_clone()?;
+        let signals = shim.signals.try_clone()?;
         shim.watch(&listener, Source::Listener)?;
         shim.watch(&signals, Source::Signals)?;
         Ok(shim)

@@ -393,7 +393,8 @@ impl Root<'_> {
 
     /// Chowns a new file to the container's root user.
     fn own(&self, parent: &OwnedFd, name: &str) -> Result<(), Errno> {
-        let (uid, gid) = (Uid::from_raw(self.owner), Gid::from_raw(self.owner));
+        let uid = Uid::from_raw(self.owner);
+        let gid = Gid::from_raw(self.owner);
         match self.owner {
             0 => Ok(()),
             _ => {

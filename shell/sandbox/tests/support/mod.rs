@@ -165,9 +165,14 @@ impl Fixture {
         let layers = ["upper-layer", "layer"].map(|name| self.dir.path().join(name));
         let lower = layers.map(|path| path.to_str().unwrap().into()).into();
         let image_volumes = [("two-layers".into(), Rootfs { lower })].into();
-        let (image, edits) = (&image, Default::default());
-        let request =
-            CreateContainer { sandbox_id: sandbox, config, image, rootfs, image_volumes, edits };
+        let request = CreateContainer {
+            sandbox_id: sandbox,
+            config,
+            image: &image,
+            rootfs,
+            image_volumes,
+            edits: Default::default(),
+        };
         self.runtime().create_container(request)
     }
 

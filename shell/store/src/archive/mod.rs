@@ -110,7 +110,8 @@ impl Archive {
 
     /// Removes the oldest file of each series from a full disk. Returns whether any was removed.
     pub(crate) fn shed(&self) -> io::Result<bool> {
-        let (renewals, changes) = (self.renewals.shed(), self.changes.shed());
+        let renewals = self.renewals.shed();
+        let changes = self.changes.shed();
         Ok(renewals? | changes?)
     }
 
@@ -146,16 +147,19 @@ impl Archive {
         expired: ExpiredRenewals,
     ) -> Result<EventBatch, PastError> {
         let mut batch = EventBatch { events: Vec::new(), next: after };
-        let (mut chunks, mut bytes) = (self.changes.chunks(after)?, 0);
+        let mut chunks = self.changes.chunks(after)?;
+        let mut bytes = 0;
         for scanned in 0..SCAN_LIMIT {
             if batch.next >= upto || scanned > 0 && bytes >= budget {
                 break;
             }
             let chunk = chunks.read(&mut within(range, after, upto))?;
             let mut chunk = chunk.ok_or_else(|| ends_before(upto))?;
-            let (from, to) = (batch.next, chunk.upto.min(upto));
+            let from = batch.next;
+            let to = chunk.upto.min(upto);
             if let Some(omitted) = chunk.omitted.filter(|it| it.affects(range, from, to)) {
-                let (from, to) = (from.max(omitted.first.previous()), to.min(omitted.last));
+                let from = from.max(omitted.first.previous());
+                let to = to.min(omitted.last);
                 match self.read_renewals(range, from, to) {
                     Ok(renewals) => chunk.events.extend(renewals),
                     Err(error) if !self.is_expiry(&error) => return Err(error),
@@ -179,7 +183,8 @@ impl Archive {
         after: Revision,
         upto: Revision,
     ) -> Result<Vec<Event>, PastError> {
-        let (mut chunks, mut events) = (self.renewals.chunks(after)?, Vec::new());
+        let mut chunks = self.renewals.chunks(after)?;
+        let mut events = Vec::new();
         while let Some(chunk) = chunks.read(&mut within(range, after, upto))? {
             events.extend(chunk.events);
             if chunk.upto >= upto {

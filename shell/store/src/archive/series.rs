@@ -156,7 +156,8 @@ impl Series {
 
     /// Zeroes a torn write, so that its remains cannot look valid after later records.
     fn cut(&self, entry: &HistoryFile, torn: u64) -> io::Result<()> {
-        let (file, offset) = (entry.name(), entry.len);
+        let file = entry.name();
+        let offset = entry.len;
         tracing::warn!(file, offset, "truncating the history archive; the rest will be rewritten");
         let mut file = self.disk.open(&file)?;
         let torn = usize::try_from(torn).map_err(io::Error::other)?;
@@ -212,7 +213,9 @@ impl Series {
         &self,
         mut next: impl FnMut(Revision, &mut Vec<u8>) -> Option<Added>,
     ) -> io::Result<()> {
-        let (mut after, mut bytes, mut written) = (self.end(), Vec::new(), 0);
+        let mut after = self.end();
+        let mut bytes = Vec::new();
+        let mut written = 0;
         let mut tail: Option<(HistoryFile, Appender)> = None;
         while written < SYNC_EVERY && tail.as_ref().is_none_or(|(entry, _)| !self.is_long(entry)) {
             bytes.clear();
@@ -267,9 +270,11 @@ impl Series {
     fn create(&self, entry: &HistoryFile) -> io::Result<()> {
         let temporary = format!("{TEMPORARY}hist");
         let first = entry.after.next();
-        let (magic, identity, index) = (Magic::History, self.identity, first.0);
+        let identity = self.identity;
+        let index = first.0;
         let mut file = Appender::open(self.disk.create(&temporary)?, 0)?;
-        file.put().extend_from_slice(&FileHeader { magic, identity, index }.encode());
+        file.put()
+            .extend_from_slice(&FileHeader { magic: Magic::History, identity, index }.encode());
         file.write()?;
         file.sync()?;
         self.disk.rename(&temporary, &entry.name())?;

@@ -36,7 +36,8 @@ impl HashJob {
     }
 
     pub(crate) fn run(self) -> HashReport {
-        let (revision, mut sum) = (self.items.meta().revision.0, Sha256::new());
+        let revision = self.items.meta().revision.0;
+        let mut sum = Sha256::new();
         for item in self.items {
             add_item(&mut sum, item);
         }

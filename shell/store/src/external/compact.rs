@@ -99,8 +99,8 @@ mod tests {
             known[*turn] = next;
             done.push(compact.map(|revision| revision.0));
             // A client writes between two rounds.
-            let (key, value) = (Bytes::from_static(b"a"), Bytes::new());
-            let success = vec![Op::Put { key, value, lease: LeaseId(0) }];
+            let key = Bytes::from_static(b"a");
+            let success = vec![Op::Put { key, value: Bytes::new(), lease: LeaseId(0) }];
             apply(Txn { success, ..Txn::default() });
         }
         done

@@ -78,7 +78,8 @@ impl Freshness {
 
 /// Binary search for etcd's oldest readable revision, above `gone` and at most `has`.
 async fn search(link: &Link, gone: Revision, has: Revision) -> Result<Revision, StoreError> {
-    let (mut gone, mut has) = (gone.0, has.0);
+    let mut gone = gone.0;
+    let mut has = has.0;
     while gone + 1 < has {
         let middle = gone.midpoint(has);
         match ask(link, Revision(middle)).await {

@@ -42,8 +42,10 @@ async fn load_once(link: &Link) -> Result<Loaded, StoreError> {
     let (key, range_end) = named(&scope.range());
     let mut page = pb::RangeRequest { key, range_end, ..Default::default() };
     let mut restore = Restore::new();
-    let (mut first, mut anchor) = (None, None);
-    let (mut size, mut max_size) = (MIN_PAGE, MAX_PAGE);
+    let mut first = None;
+    let mut anchor = None;
+    let mut size = MIN_PAGE;
+    let mut max_size = MAX_PAGE;
     loop {
         page.limit = wire::signed(size as u64);
         let answer = match link.range(page.clone()).await {

@@ -78,7 +78,8 @@ impl Mirror {
     /// Follows etcd until it is restored from a snapshot.
     pub(crate) async fn run(mut self) {
         let peers = self.link.peers.clone();
-        let (mut failed, mut foreign) = (0, 0);
+        let mut failed = 0;
+        let mut foreign = 0;
         loop {
             let (turn, name, channel) = peers.current();
             let before = *self.announce.borrow();

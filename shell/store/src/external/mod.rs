@@ -102,12 +102,14 @@ impl External {
         let link = Link { peers, scope: config.scope };
         let load::Loaded { keyspace, header, anchor } = load::load(&link).await?;
         let is_limited = link.is_limited().await?;
-        let (revision, keys) = (keyspace.revision(), keyspace.held_keys());
+        let revision = keyspace.revision();
+        let keys = keyspace.held_keys();
         tracing::info!(revision = revision.0, keys, "loaded keys from etcd");
         let (announce, durable) = watch::channel(revision);
         let keyspace = Arc::new(RwLock::new(keyspace));
         let hub = Arc::<Hub>::default();
-        let (cluster, term) = (header.cluster_id, header.raft_term);
+        let cluster = header.cluster_id;
+        let term = header.raft_term;
         let mirror = Mirror {
             link: link.clone(),
             is_limited,

@@ -63,7 +63,8 @@ impl Peers {
         if list.is_empty() {
             return Err("no etcd server is configured".to_owned());
         }
-        let (turn, answer_within) = (watch::Sender::new(0), Mutex::new(ANSWER));
+        let turn = watch::Sender::new(0);
+        let answer_within = Mutex::new(ANSWER);
         Ok(Self { list, tls: tls.clone(), turn, answer_within })
     }
 
@@ -138,7 +139,8 @@ impl Peers {
         let mut was_slow = false;
         for asked in 1.. {
             let (turn, name, channel) = self.current();
-            let (start, timeout) = (Instant::now(), self.answer_within());
+            let start = Instant::now();
+            let timeout = self.answer_within();
             let limit = match repeat {
                 Repeat::Always => deadline.min(start + timeout),
                 Repeat::Large => deadline.min(start + LARGE),

@@ -66,8 +66,13 @@ impl Tls {
         let trust = authority.as_deref().map_or(Trust::System, Trust::Authority);
         let config = knarr_pki::client_config(trust, client.as_ref())
             .map_err(|error| format!("cannot use {}: {error}", self.file_names()))?;
-        let (connect_timeout, alpn) = (Some(timeout), &["h2"]);
-        let options = Options { connect_timeout, alpn, requires_tls: true, ..Options::default() };
+        let alpn = &["h2"];
+        let options = Options {
+            connect_timeout: Some(timeout),
+            alpn,
+            requires_tls: true,
+            ..Options::default()
+        };
         Ok(Connector::new(config, options))
     }
 

@@ -71,7 +71,8 @@ pub fn recorded_ids(state: &Keyspace, prefix: &str) -> Vec<MemberId> {
 
 /// The members that a new epoch has left behind, and that have not joined again.
 pub fn former_members(state: &Keyspace, members: &Members) -> Vec<MemberId> {
-    let (mut ids, left) = (recorded_ids(state, MEMBERS), recorded_ids(state, LEAVING));
+    let mut ids = recorded_ids(state, MEMBERS);
+    let left = recorded_ids(state, LEAVING);
     ids.retain(|id| !members.contains_key(id) && !left.contains(id));
     ids
 }
@@ -102,7 +103,8 @@ pub(super) fn first_commands(
         return Vec::new();
     }
     let revision = state.revision().after_recovery(wall_ms);
-    let (version, [epoch, advance]) = (agreed(state).unwrap_or(0).max(KNOWS_ADVANCE), keys);
+    let version = agreed(state).unwrap_or(0).max(KNOWS_ADVANCE);
+    let [epoch, advance] = keys;
     let mut entries = vec![
         (epoch, Some(noted.unwrap_or(shared.0).to_string().into())),
         (advance, Some(revision.0.to_string().into())),

@@ -56,13 +56,16 @@ impl Frame {
         let mut input = Input(bytes);
         let frame = match input.number()? {
             0 => {
-                let (from, to) = (input.number()?, input.number()?);
+                let from = input.number()?;
+                let to = input.number()?;
                 let term = Term(input.number()?);
                 Self::Raft(Message { from, to, term, body: take_body(&mut input)? })
             }
             1 => {
-                let (term, session) = (Term(input.number()?), input.number()?);
-                let (done, commands) = (input.number()?, input.list(Input::string)?);
+                let term = Term(input.number()?);
+                let session = input.number()?;
+                let done = input.number()?;
+                let commands = input.list(Input::string)?;
                 Self::Propose(Proposal { term, session, done, commands })
             }
             2 => Self::Declined(Term(input.number()?), input.list(Input::number)?),
@@ -163,7 +166,9 @@ fn take_status(input: &mut Input) -> Option<MemberStatus> {
         2 => Role::Learner,
         _ => return None,
     };
-    let (match_index, has_lag, lag) = (input.number()?, input.flag()?, input.number()?);
+    let match_index = input.number()?;
+    let has_lag = input.flag()?;
+    let lag = input.number()?;
     let lag = has_lag.then_some(lag);
     Some(MemberStatus { id, role, match_index, lag, is_late: input.flag()? })
 }
@@ -220,13 +225,16 @@ fn put_body(out: &mut Output, body: &Body) {
 fn take_body(input: &mut Input) -> Option<Body> {
     Some(match input.number()? {
         0 => {
-            let (campaign, last) = (take_campaign(input)?, input.position()?);
-            let (is_some, transfer) = (input.flag()?, input.number()?);
+            let campaign = take_campaign(input)?;
+            let last = input.position()?;
+            let is_some = input.flag()?;
+            let transfer = input.number()?;
             Body::RequestVote { campaign, last, transfer: is_some.then_some(transfer) }
         }
         1 => Body::Vote { campaign: take_campaign(input)?, granted: input.flag()? },
         2 => {
-            let (prev, commit) = (input.position()?, input.number()?);
+            let prev = input.position()?;
+            let commit = input.number()?;
             Body::Append { prev, commit, entries: input.list(Input::entry)? }
         }
         3 => Body::Advance { last: input.position()? },
@@ -237,14 +245,16 @@ fn take_body(input: &mut Input) -> Option<Body> {
             commit: input.number()?,
             leader_commit: input.number()?,
             epochs: input.list(|input| {
-                let (term, committed) = (Term(input.number()?), input.number()?);
+                let term = Term(input.number()?);
+                let committed = input.number()?;
                 Some(EpochStart { term, committed, last: input.position()? })
             })?,
         },
         7 => Body::HeartbeatResponse { beat: take_beat(input)? },
         8 => {
             let snapshot: Snapshot = input.snapshot()?;
-            let (offset, is_last) = (input.number()?, input.flag()?);
+            let offset = input.number()?;
+            let is_last = input.flag()?;
             Body::Snapshot(SnapshotPiece { snapshot, offset, data: input.string()?, is_last })
         }
         9 => Body::SnapshotReceived { position: input.position()?, offset: input.number()? },
@@ -260,7 +270,8 @@ fn put_beat(out: &mut Output, beat: Beat) -> &mut Output {
 }
 
 fn take_beat(input: &mut Input) -> Option<Beat> {
-    let (round, sent_at) = (input.number()?, input.number()?);
+    let round = input.number()?;
+    let sent_at = input.number()?;
     Some(Beat { round, sent_at, transfers: input.number()? })
 }
 
@@ -328,13 +339,16 @@ mod tests {
                     last: position(rng),
                 };
                 let epochs = (0..rng.below(3)).map(|_| start(rng)).collect();
-                let (commit, leader_commit) = (rng.draw(), rng.draw());
+                let commit = rng.draw();
+                let leader_commit = rng.draw();
                 Body::Heartbeat { beat, commit, leader_commit, epochs }
             }
             7 => Body::HeartbeatResponse { beat },
             8 => {
                 let snapshot = Snapshot { position: position(rng), membership: membership(rng) };
-                let (offset, data, is_last) = (rng.draw(), bytes(rng), rng.one_in(2));
+                let offset = rng.draw();
+                let data = bytes(rng);
+                let is_last = rng.one_in(2);
                 Body::Snapshot(SnapshotPiece { snapshot, offset, data, is_last })
             }
             9 => Body::SnapshotReceived { position: position(rng), offset: rng.draw() },
@@ -361,7 +375,8 @@ mod tests {
         let id = LeaseId(rng.draw() as i64);
         match rng.below(13) {
             12 => {
-                let (position, hash) = (position(rng), [rng.draw() as u8; 32]);
+                let position = position(rng);
+                let hash = [rng.draw() as u8; 32];
                 Frame::Hash(HashReport { position, revision: rng.draw(), hash })
             }
             10 => {
@@ -371,7 +386,9 @@ mod tests {
             11 => Frame::Tell(rng.draw(), LeaderResponse::ClusterStatus(standing(rng))),
             0 => {
                 let commands = (0..3).map(|_| bytes(rng)).collect();
-                let (term, session, done) = (Term(rng.draw()), rng.draw(), rng.draw());
+                let term = Term(rng.draw());
+                let session = rng.draw();
+                let done = rng.draw();
                 Frame::Propose(Proposal { term, session, done, commands })
             }
             1 => Frame::Declined(Term(rng.draw()), (0..3).map(|_| rng.draw()).collect()),
@@ -389,7 +406,9 @@ mod tests {
             6 if rng.one_in(2) => Frame::Tell(rng.draw(), LeaderResponse::Done),
             6 => Frame::Tell(rng.draw(), LeaderResponse::Refused("no".into())),
             _ => {
-                let (from, to, term) = (rng.draw(), rng.draw(), Term(rng.draw()));
+                let from = rng.draw();
+                let to = rng.draw();
+                let term = Term(rng.draw());
                 Frame::Raft(Message { from, to, term, body: body(rng) })
             }
         }

@@ -159,8 +159,12 @@ impl Member {
         let position = restored.snapshot.position;
         let last = restored.entries.last().map_or(position.index, |entry| entry.position.index);
         let written = VecDeque::from([(last, engine.first_record())]);
-        let (hard_state, checkpoint) = (restored.hard_state, position.index);
-        let disk = Writes { hard_state, written, checkpoint, ..Writes::default() };
+        let disk = Writes {
+            hard_state: restored.hard_state,
+            written,
+            checkpoint: position.index,
+            ..Writes::default()
+        };
         let raft = Raft::new(config, restored, now);
         let mut check = CorruptionCheck::new(id, alarm);
         check.evaluate(&raft.membership().members);
@@ -361,8 +365,8 @@ impl Member {
         while let Some(write) = writes.front() {
             let taken = match write {
                 Write::Record(..) => {
-                    let (batch, first) =
-                        (batch(writes, engine.batch_bytes()), engine.next_record());
+                    let batch = batch(writes, engine.batch_bytes());
+                    let first = engine.next_record();
                     engine.write(batch.iter().map(|(_, record)| *record))?;
                     let highest = batch.iter().map(|(index, _)| *index).max().unwrap_or(0);
                     self.disk.written.push_back((highest, first));
@@ -524,7 +528,8 @@ impl Member {
         if now < self.rests_until {
             return;
         }
-        let (term, own) = (self.raft.term(), self.raft.id());
+        let term = self.raft.term();
+        let own = self.raft.id();
         if let Some(leader) = self.raft.leader().filter(|leader| *leader != own) {
             let overdue = self.commands.overdue(now, term);
             if !overdue.is_empty() {
@@ -635,8 +640,11 @@ impl Member {
     /// Publishes the group's status.
     fn publish_status(&self, now: u64, engine: &Engine) {
         let settings = read_lock(&engine.keyspace()).settings().version();
-        let (raft, applied) = (&self.raft, self.applied.1);
-        let (term, leader, commit) = (raft.term().0, raft.leader(), raft.commit());
+        let raft = &self.raft;
+        let applied = self.applied.1;
+        let term = raft.term().0;
+        let leader = raft.leader();
+        let commit = raft.commit();
         let heard = raft.leader_commit();
         let synced_at = if self.is_leader() { Some(now) } else { self.heard_at };
         let synced_at = synced_at.filter(|_| applied >= heard);
@@ -646,8 +654,11 @@ impl Member {
             let is_news = (known.term, known.leader, known.settings) != (term, leader, settings)
                 || (known.is_superseded, &known.members) != (is_superseded, members);
             if is_news {
-                let (members, epochs) = (members.clone(), epochs.clone());
-                let told = GroupStatus { members, epochs, ..GroupStatus::default() };
+                let told = GroupStatus {
+                    members: members.clone(),
+                    epochs: epochs.clone(),
+                    ..GroupStatus::default()
+                };
                 *known = GroupStatus { term, leader, settings, synced_at: known.synced_at, ..told };
                 known.is_superseded = is_superseded;
             }

@@ -76,7 +76,8 @@ impl Writer {
     /// Admits a command and queues it for the leader.
     pub(crate) fn submit(&mut self, job: Job) {
         let Some(job) = self.admitted(job, &mut 0) else { return };
-        let (now, has_room) = (self.clock.now(), self.has_room());
+        let now = self.clock.now();
+        let has_room = self.has_room();
         let refused = match (self.engine.failure().get(), self.engine.check_in_memory(&job.command))
         {
             (Some(why), _) => Err(StoreError::Failed(why.clone())),

@@ -39,7 +39,8 @@ impl Record {
         let record = match input.number()? {
             0 => {
                 let term = Term(input.number()?);
-                let (has_vote, vote) = (input.flag()?, input.number()?);
+                let has_vote = input.flag()?;
+                let vote = input.number()?;
                 let commit = input.number()?;
                 let epoch = u32::try_from(input.number()?).ok()?;
                 Self::HardState(HardState { term, vote: has_vote.then_some(vote), commit, epoch })

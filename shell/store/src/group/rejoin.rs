@@ -111,14 +111,19 @@ fn has_command(entry: &Entry) -> bool {
 
 /// Asks the Raft core where the newer epoch diverged from this log; `None` if the log begins later.
 fn fence(mut restored: Restored, epochs: &[EpochStart]) -> Option<Fence> {
-    let (own, newer) = (1, 2);
+    let own = 1;
+    let newer = 2;
     let term = epochs.iter().map(|epoch| epoch.term).max()?;
     // The member may have seen later terms, which say nothing about its log.
     let last = restored.entries.last().map_or(restored.snapshot.position, |entry| entry.position);
     restored.hard_state.term = last.term;
     let mut raft = Raft::new(Config::new(own, 0), restored, 0);
-    let (beat, epochs) = (Beat::default(), epochs.to_vec());
-    let body = Body::Heartbeat { beat, commit: 0, leader_commit: 0, epochs };
+    let body = Body::Heartbeat {
+        beat: Beat::default(),
+        commit: 0,
+        leader_commit: 0,
+        epochs: epochs.to_vec(),
+    };
     raft.step(0, Message { from: newer, to: own, term, body });
     let fence = raft.ready().fence?;
     raft.position(fence.received).map(|_| fence)

@@ -52,8 +52,9 @@ impl Journal {
 
     /// Reads a log of at least one segment, and returns its end.
     fn read(&mut self, disk: &Arc<dyn Disk>, segments: Vec<u64>) -> Result<LogEnd, OpenError> {
-        let (magic, last) = (Magic::GroupLog, segments[0] - 1);
-        let mut records = Records { magic, identity: None, term: 1, last, log_bytes: 0 };
+        let last = segments[0] - 1;
+        let mut records =
+            Records { magic: Magic::GroupLog, identity: None, term: 1, last, log_bytes: 0 };
         let end = records.read(disk, &segments, |record| {
             // An empty record is only a marker.
             if !record.payload.is_empty() {
@@ -118,7 +119,8 @@ fn writer(disk: &dyn Disk, first: u64) -> Result<Owner, OpenError> {
 
 /// Splits off the segments from before the store had a group.
 fn take_obsolete(disk: &dyn Disk, segments: &mut Vec<u64>) -> Result<Vec<u64>, OpenError> {
-    let (newest, mut obsolete) = (owner(disk)?, Vec::new());
+    let newest = owner(disk)?;
+    let mut obsolete = Vec::new();
     while let Some(first) = segments.first()
         && writer(disk, *first)? != newest
     {

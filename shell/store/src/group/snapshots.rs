@@ -34,7 +34,8 @@ impl Snapshots {
         to: MemberId,
         piece: &mut SnapshotPiece,
     ) -> io::Result<()> {
-        let (index, most) = (piece.snapshot.position.index, engine.batch_bytes() as u64);
+        let index = piece.snapshot.position.index;
+        let most = engine.batch_bytes() as u64;
         let file = engine.disk().open(&checkpoint_name(index))?;
         let left = file.len()?.checked_sub(piece.offset).ok_or(io::ErrorKind::UnexpectedEof)?;
         let mut bytes = vec![0; left.min(most) as usize];

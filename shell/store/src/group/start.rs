@@ -110,7 +110,8 @@ fn force(disk: &Arc<dyn Disk>, config: &StoreConfig) -> Result<(), OpenError> {
 fn found(disk: &Arc<dyn Disk>, config: &StoreConfig) -> Result<(), OpenError> {
     let Recovered { keyspace, log, .. } = recovery::recover(disk.clone(), config)?;
     let items = Items::new(Arc::new(RwLock::new(keyspace)), config.history_bytes);
-    let (term, pace) = (Term(1), Pace::default());
+    let term = Term(1);
+    let pace = Pace::default();
     pace.set(Tempo::Hurried);
     let job = CheckpointJob::new(disk.clone(), log.identity, 1, items, pace);
     let index = job.run().map_err(io_error("a checkpoint"))?;

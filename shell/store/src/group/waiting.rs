@@ -130,8 +130,14 @@ pub(super) fn parts(payload: &[u8]) -> Option<(MemberId, u64, &[u8])> {
 impl Commands {
     /// Tickets begin with a random number: those of an earlier start may still be in the log.
     pub(super) fn new(id: MemberId, seed: u64) -> Self {
-        let (waiting, unsent) = (BTreeMap::new(), VecDeque::new());
-        Self { id, session: seed, waiting, unsent, next: seed, look_at: 0 }
+        Self {
+            id,
+            session: seed,
+            waiting: BTreeMap::new(),
+            unsent: VecDeque::new(),
+            next: seed,
+            look_at: 0,
+        }
     }
 
     pub(super) fn add(&mut self, now: u64, job: Job) {
@@ -463,7 +469,8 @@ mod tests {
     fn sent() -> Commands {
         let mut commands = Commands::new(7, 100);
         let command = Command::LeaseRevoke { id: LeaseId(1) };
-        let (bytes, (reply, _)) = (command.encode(), oneshot::channel());
+        let bytes = command.encode();
+        let (reply, _) = oneshot::channel();
         commands.add(0, Job { command, bytes, reply, room: 1 });
         assert_eq!(commands.unsent(1000).len(), 1);
         commands.sent(0, 1, FIRST);

@@ -69,8 +69,9 @@ impl WitnessStore {
                 log.map_err(io_error(&segment_name(1)))?
             }
             Some(first) => {
-                let (magic, last) = (Magic::Witness, first - 1);
-                let mut records = Records { magic, identity: None, term: 1, last, log_bytes: 0 };
+                let last = first - 1;
+                let mut records =
+                    Records { magic: Magic::Witness, identity: None, term: 1, last, log_bytes: 0 };
                 let end = records.read(&disk, &files.segments, |record| {
                     let state = decode(Bytes::copy_from_slice(record.payload));
                     durable = state.ok_or("the record is invalid")?;
@@ -192,7 +193,9 @@ fn encode(state: &WitnessState) -> Vec<u8> {
 
 fn decode(bytes: Bytes) -> Option<WitnessState> {
     let mut input = Input(bytes);
-    let (term, has_vote, vote) = (Term(input.number()?), input.flag()?, input.number()?);
+    let term = Term(input.number()?);
+    let has_vote = input.flag()?;
+    let vote = input.number()?;
     let state = WitnessState { term, vote: has_vote.then_some(vote), last: input.position()? };
     input.finish(state)
 }

@@ -80,7 +80,8 @@ async fn contract_holds_on_etcd_itself() {
 }
 
 fn embedded() -> Store {
-    let (disk, clock) = (Arc::<SimDisk>::default(), Arc::<SimClock>::default());
+    let disk = Arc::<SimDisk>::default();
+    let clock = Arc::<SimClock>::default();
     Store::open(disk, clock, StoreConfig::default()).unwrap()
 }
 
@@ -198,7 +199,8 @@ impl Subject {
             Revision(word.parse().unwrap())
         };
         let range = range(line.split_whitespace().nth(1).unwrap());
-        let (after, until) = (option("after="), option("until="));
+        let after = option("after=");
+        let until = option("until=");
         let events: Vec<Event> = match self {
             Self::Etcd(etcd) => in_time(etcd.watch(&range, after, until)).await?,
             Self::Store(store) => {

@@ -11,8 +11,8 @@ use super::*;
 const EVERY: Duration = Duration::from_millis(300);
 
 async fn compacting(endpoints: Vec<String>) -> Store {
-    let (tls, scope) = (Tls::default(), Scope::everything());
-    let external = ExternalConfig { endpoints, tls, scope, compact_every: EVERY };
+    let scope = Scope::everything();
+    let external = ExternalConfig { endpoints, tls: Tls::default(), scope, compact_every: EVERY };
     Store::connect(external, StoreConfig::default()).await.unwrap()
 }
 
@@ -46,7 +46,9 @@ async fn servers_compact_once_per_interval() {
     let key = KeyRange::single("compact_rev_key");
     let mut turns = Turns(judge.watch(key, judge.durable()));
     let mut seen = servers[1].watch(KeyRange::single("a"), first.previous());
-    let (start, mut last, mut written) = (Instant::now(), Revision(0), vec![first]);
+    let start = Instant::now();
+    let mut last = Revision(0);
+    let mut written = vec![first];
     for turn in 1..=6 {
         let (kv, upto) = turns.next().await;
         assert_eq!(kv.version, turn, "a turn was taken twice");
@@ -95,7 +97,8 @@ async fn servers_compact_once_per_interval() {
 #[tokio::test(flavor = "multi_thread")]
 async fn mirror_honours_compaction_by_other_clients() {
     let etcd = Etcd::of(1).await;
-    let (mirror, writer) = (store(etcd.endpoints()).await, store(etcd.endpoints()).await);
+    let mirror = store(etcd.endpoints()).await;
+    let writer = store(etcd.endpoints()).await;
     let first = writer.txn(put("a", "0")).await.unwrap().revision;
     let mut newest = first;
     for number in 1..40 {

@@ -5,7 +5,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::*;
 
 async fn fill(etcd: &Etcd, prefix: &str, count: usize, size: usize) {
-    let (store, value) = (store(etcd.endpoints()).await, "x".repeat(size));
+    let store = store(etcd.endpoints()).await;
+    let value = "x".repeat(size);
     for first in (0..count).step_by(100) {
         let puts = (first..first + 100).flat_map(|n| put(&format!("{prefix}{n}"), &value).success);
         store.txn(Txn { success: puts.collect(), ..Txn::default() }).await.unwrap();

@@ -23,8 +23,8 @@ use crate::contract::etcd::{self, Etcd};
 use road::Road;
 
 async fn connect(endpoints: Vec<String>, scope: Scope) -> Store {
-    let (tls, compact_every) = (Tls::default(), Duration::ZERO);
-    let external = ExternalConfig { endpoints, tls, scope, compact_every };
+    let external =
+        ExternalConfig { endpoints, tls: Tls::default(), scope, compact_every: Duration::ZERO };
     Store::connect(external, StoreConfig::default()).await.unwrap()
 }
 
@@ -33,7 +33,8 @@ async fn store(endpoints: Vec<String>) -> Store {
 }
 
 fn put(key: &str, value: &str) -> Txn {
-    let (key, value) = (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
+    let key = Bytes::from(key.to_owned());
+    let value = Bytes::from(value.to_owned());
     Txn { success: vec![Op::Put { key, value, lease: LeaseId(0) }], ..Txn::default() }
 }
 
@@ -44,7 +45,8 @@ fn get(store: &Store, key: &str) -> Option<KeyValue> {
 #[tokio::test(flavor = "multi_thread")]
 async fn write_on_one_server_is_immediately_readable_on_another() {
     let etcd = Etcd::of(1).await;
-    let (one, other) = (store(etcd.endpoints()).await, store(etcd.endpoints()).await);
+    let one = store(etcd.endpoints()).await;
+    let other = store(etcd.endpoints()).await;
     for n in 0..200 {
         let revision = one.txn(put("a", &n.to_string())).await.unwrap().revision;
         assert_eq!(get(&one, "a").unwrap().mod_revision, revision, "its own write");
@@ -70,7 +72,8 @@ async fn member_failure_under_load_loses_and_duplicates_nothing() {
     let stop = Arc::new(AtomicBool::new(false));
     let mut writers = JoinSet::new();
     for writer in 0..8 {
-        let (store, stop) = (stores[writer % 2].clone(), stop.clone());
+        let store = stores[writer % 2].clone();
+        let stop = stop.clone();
         writers.spawn(async move { write(&store, &format!("w{writer}"), &stop).await });
     }
     let watchers = stores.clone().map(|store| tokio::spawn(follow(store, start)));
@@ -266,9 +269,13 @@ async fn values_are_canonicalized_in_loads_watches_and_responses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_endpoint_is_named_in_the_error() {
-    let (tls, compact_every) = (Tls::default(), Duration::ZERO);
     let endpoints = vec!["http://127.0.0.1:1".to_owned()];
-    let external = ExternalConfig { endpoints, tls, scope: Scope::everything(), compact_every };
+    let external = ExternalConfig {
+        endpoints,
+        tls: Tls::default(),
+        scope: Scope::everything(),
+        compact_every: Duration::ZERO,
+    };
     let error = Store::connect(external, StoreConfig::default()).await.unwrap_err();
     let text = error.to_string();
     assert!(matches!(error, StoreError::Unreachable(_)), "{text}");
@@ -279,7 +286,8 @@ async fn unreachable_endpoint_is_named_in_the_error() {
 async fn etcd_with_700_ms_latency_is_usable() {
     let etcd = Etcd::of(1).await;
     let road = Road::to(etcd.endpoint()).await;
-    let (near, far) = (store(etcd.endpoints()).await, store(vec![road.endpoint.clone()]).await);
+    let near = store(etcd.endpoints()).await;
+    let far = store(vec![road.endpoint.clone()]).await;
     road.slow();
     for value in ["1", "2"] {
         near.txn(put("a", value)).await.unwrap();

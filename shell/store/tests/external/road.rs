@@ -73,7 +73,8 @@ impl Road {
 /// Proxies a connection until it is cut.
 async fn carry(here: TcpStream, target: String, state: Arc<watch::Sender<State>>) {
     let there = TcpStream::connect(target).await.unwrap();
-    let ((from, back), (answers, to)) = (here.into_split(), there.into_split());
+    let (from, back) = here.into_split();
+    let (answers, to) = there.into_split();
     let mut cut = state.subscribe();
     tokio::select! {
         _ = cut.wait_for(|state| *state == State::Cut) => {}

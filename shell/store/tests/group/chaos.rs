@@ -51,7 +51,8 @@ pub fn run(seed: u64) -> (u64, Seen) {
     let reads = [ReadMode::Index, ReadMode::Lease { drift_percent: DRIFT_PERCENT }];
     let mut world = Simulation::new(seed, GROUPS[seed as usize % 3], reads[seed as usize % 2]);
     let first = if seed % 5 < 2 { begin_checks(&mut world) } else { Model::new() };
-    let (clients, current) = (Clients::new(first, Seen::default()), world.ids().collect());
+    let clients = Clients::new(first, Seen::default());
+    let current = world.ids().collect();
     let mut run = Run {
         world,
         clients,
@@ -136,7 +137,8 @@ impl Run {
 
     fn fault(&mut self, id: u64) {
         let world = &mut self.world;
-        let (kind, amount) = (world.rng.below(12), world.rng.below(3 * ELECTION));
+        let kind = world.rng.below(12);
+        let amount = world.rng.below(3 * ELECTION);
         let node = world.nodes.get_mut(&id).unwrap();
         let what = match kind {
             0 => {
@@ -184,7 +186,8 @@ impl Run {
     /// Partitions a member from some or all others, in one direction or both.
     fn partition(&mut self, id: u64) {
         let world = &mut self.world;
-        let (ways, is_whole) = (world.rng.below(3) as usize, world.rng.one_in(2));
+        let ways = world.rng.below(3) as usize;
+        let is_whole = world.rng.one_in(2);
         for other in world.ids() {
             if is_whole || world.rng.one_in(2) {
                 let links = [(id, other), (other, id)];
@@ -204,7 +207,8 @@ impl Run {
         }
         let Some(store) = self.any_store() else { return };
         let ids: Vec<u64> = self.world.members.keys().copied().collect();
-        let (id, priority) = (self.world.pick(&ids), self.world.rng.below(2) as u8);
+        let id = self.world.pick(&ids);
+        let priority = self.world.rng.below(2) as u8;
         let (what, id, member) = match self.world.rng.below(4) + ids.len() as u64 {
             ..4 => {
                 let role = if self.world.rng.one_in(4) { Witness } else { Learner };
@@ -236,7 +240,8 @@ impl Run {
 
     /// Starts a new machine, reusing the data of a member of the previous epoch if there is one.
     fn build(&mut self, role: Role, asked: &Store) -> u64 {
-        let (id, status) = (self.world.build(role), asked.group().unwrap().borrow().clone());
+        let id = self.world.build(role);
+        let status = asked.group().unwrap().borrow().clone();
         let is_newest = status.epochs.len() == self.promotions;
         if let Some(old) = self.former.pop_if(|_| role != Witness && is_newest)
             && self.world.inherit(old, id, &status).is_some()
@@ -256,7 +261,8 @@ impl Run {
         self.world.isolate(id);
         self.world.settle(3 * ELECTION);
         self.clients.pass(self.world.now);
-        let (store, status) = (self.world.store(id), self.world.status(id));
+        let store = self.world.store(id);
+        let status = self.world.status(id);
         let is_newest = status.epochs.len() == self.promotions;
         if status.leader.is_some() || !status.members.contains_key(&id) || !is_newest {
             return;
@@ -264,7 +270,8 @@ impl Run {
         let is_forced = status.members.len() > 1 && self.world.rng.one_in(3);
         self.note(if is_forced { "forces" } else { "promotions" }, id);
         self.promotions += 1;
-        let (all, shared) = (KeyRange::prefix(""), store.durable());
+        let all = KeyRange::prefix("");
+        let shared = store.durable();
         let had = store.read(|keyspace, at| keyspace.iter(&all, at).unwrap().collect());
         if shared >= self.clients.began_at() {
             self.clients.note(What::Old(all.clone(), shared, had));
@@ -323,8 +330,8 @@ impl Run {
         self.current.iter().for_each(|id| self.world.start(*id));
         self.world.settle(6 * ELECTION);
         self.clients.pass(u64::MAX);
-        let (id, call) =
-            (self.world.pick(&self.world.data()), self.clients.begin(traffic::marker()));
+        let id = self.world.pick(&self.world.data());
+        let call = self.clients.begin(traffic::marker());
         let answer = self.world.write(id);
         let running = self.current.iter().filter(|id| self.world.running(**id).is_some());
         let all: Vec<_> = running.map(|id| (id, self.world.status(*id))).collect();

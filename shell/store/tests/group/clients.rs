@@ -78,7 +78,8 @@ impl Clients {
 
     /// Records an observation as an instantaneous call.
     pub fn note(&mut self, what: What) {
-        let (called, until) = (self.tick(), self.tick());
+        let called = self.tick();
+        let until = self.tick();
         self.calls.push(Call { called, until, what });
     }
 
@@ -106,7 +107,8 @@ impl Clients {
         if store.group().unwrap().borrow().leader.is_none() && !world.rng.one_in(8) {
             return;
         }
-        let (rng, revision) = (&mut world.rng, store.durable());
+        let rng = &mut world.rng;
+        let revision = store.durable();
         self.clients[at] = Some(if rng.one_in(3) {
             let query = Query { at: Revision(0), ..traffic::query(rng, revision) };
             let wanted = query.clone();
@@ -139,7 +141,8 @@ impl Clients {
                 Poll::Ready(Err(_)) => {}
                 Poll::Ready(Ok((answer, revision))) => {
                     self.seen.count("reads");
-                    let (until, what) = (self.tick(), What::Read(query.clone(), answer, revision));
+                    let until = self.tick();
+                    let what = What::Read(query.clone(), answer, revision);
                     self.calls.push(Call { called: *called, until, what });
                 }
             },

@@ -90,8 +90,8 @@ impl Fleet {
     pub fn new(seed: u64, machines: usize, voters: usize) -> Self {
         let machine = |at| Machine { url: format!("m{at}"), ..Machine::default() };
         let machines = (0..machines).map(machine).collect();
-        let (rng, clock) = (Random(seed), Arc::default());
-        let mut fleet = Self { rng, machines, names_addresses: false, clock };
+        let rng = Random(seed);
+        let mut fleet = Self { rng, machines, names_addresses: false, clock: Arc::default() };
         let ids: Vec<u64> = (0..voters).map(|_| fleet.rng.draw()).collect();
         let first: Members =
             ids.iter().map(|id| (*id, Member { role: Role::Voter, priority: 0 })).collect();
@@ -140,10 +140,16 @@ impl Fleet {
     /// machine without data joins through machine `join`.
     pub fn start(&mut self, at: usize, join: Option<usize>) -> Option<Start> {
         let Machine { disk, force, superseded, .. } = &self.machines[at];
-        let (disk, is_superseded) = (shared(disk), superseded.is_some());
-        let (force, joins) = (*force, join.is_some());
-        let options =
-            StartOptions { force, is_superseded, joins, has_site: true, ..StartOptions::default() };
+        let disk = shared(disk);
+        let is_superseded = superseded.is_some();
+        let joins = join.is_some();
+        let options = StartOptions {
+            force: *force,
+            is_superseded,
+            joins,
+            has_site: true,
+            ..StartOptions::default()
+        };
         let start = plan_start(&*disk, options).unwrap();
         if matches!(start, Start::Bootstrap | Start::Refuse)
             || start == Start::Force && self.has_rivals(at)
@@ -189,7 +195,8 @@ impl Fleet {
     /// Asks the members at these URLs to admit a machine, and reuses the shared part of its old
     /// data.
     fn admit(&mut self, at: usize, urls: &[String]) -> Option<Admission> {
-        let (id, machine) = (self.rng.draw(), &self.machines[at]);
+        let id = self.rng.draw();
+        let machine = &self.machines[at];
         let named = Named { name: format!("n{at}"), peer_urls: vec![machine.url.clone()] };
         let member = Member { priority: u8::from(!machine.is_follower), ..JOINER };
         let joiner = Joiner { id, has_joined: false, member, named, site: String::new() };
@@ -201,8 +208,8 @@ impl Fleet {
             self.try_wait(server.admit(joiner.clone()))?.ok()?;
             let identity = Identity { cluster: server.cluster(), member: id };
             if let Some((old, _)) = self.machines[at].superseded.take() {
-                let (new, epochs) =
-                    (&self.machines[at].disk, server.group()?.borrow().epochs.clone());
+                let new = &self.machines[at].disk;
+                let epochs = server.group()?.borrow().epochs.clone();
                 let config = StoreConfig { identity, ..config(0) };
                 copy_shared_state(&shared(&old), &shared(new), &config, &epochs).unwrap();
             }
@@ -222,21 +229,23 @@ impl Fleet {
             seed: self.rng.draw(),
             network: Arc::new(Line { from: 0, wire: wire.clone() }),
         };
-        let (machine, config) = (&mut self.machines[at], StoreConfig { identity, ..config(0) });
+        let machine = &mut self.machines[at];
+        let config = StoreConfig { identity, ..config(0) };
         let opened = Store::simulated_member(&machine.disk, &self.clock, config, Some(group));
         let (store, pump) = opened.unwrap();
-        let (name, peer_urls) = (format!("n{at}"), vec![machine.url.clone()]);
+        let name = format!("n{at}");
+        let peer_urls = vec![machine.url.clone()];
         let server =
             EtcdServer::new(store.clone(), EtcdConfig { name, peer_urls, ..EtcdConfig::default() });
-        let (server, book, routes) = (server.unwrap(), AddressBook::default(), BTreeMap::new());
+        let server = server.unwrap();
         let process = Process {
             store,
             server,
             pump,
             wire,
-            book,
+            book: AddressBook::default(),
             told,
-            routes,
+            routes: BTreeMap::new(),
             publishing: None,
             superseded_by: None,
         };
@@ -248,8 +257,10 @@ impl Fleet {
         let known: BTreeMap<usize, _> =
             self.running().map(|(at, it)| (at, it.recorded())).collect();
         for (from, recorded) in &known {
-            let (process, mut told) = (self.process(*from), Vec::new());
-            let (own, mut routes) = (process.store.identity(), BTreeMap::new());
+            let process = self.process(*from);
+            let mut told = Vec::new();
+            let own = process.store.identity();
+            let mut routes = BTreeMap::new();
             for (to, receiver) in self.running().filter(|(to, _)| to != from) {
                 let Identity { cluster, member } = receiver.store.identity();
                 let mut book = process.book.clone();
@@ -269,8 +280,8 @@ impl Fleet {
                     routes.insert(member, to);
                 }
             }
-            let (url, reached) =
-                (self.machines[*from].url.clone(), BTreeSet::from_iter(routes.values()));
+            let url = self.machines[*from].url.clone();
+            let reached = BTreeSet::from_iter(routes.values());
             for (at, machine) in self.machines.iter_mut().enumerate() {
                 let Some(Process { book, superseded_by, .. }) = &mut machine.process else {
                     continue;

@@ -38,7 +38,8 @@ fn is_replay() -> bool {
 
 /// Runs many seeds, and names those that fail.
 fn seeds(seeds: Range<u64>, run: fn(u64) -> Seen) -> Seen {
-    let (mut total, mut failed) = (Seen::default(), Vec::new());
+    let mut total = Seen::default();
+    let mut failed = Vec::new();
     for seed in seeds {
         match catch_unwind(|| run(seed)) {
             Ok(seen) => {

@@ -123,7 +123,8 @@ impl Run {
 
     /// Sets the wall clock days ahead or behind, or corrects it.
     fn jump_clock(&mut self) {
-        let (now, error) = (self.true_time(), DAY + self.clock_rng.below(9 * DAY));
+        let now = self.true_time();
+        let error = DAY + self.clock_rng.below(9 * DAY);
         let (what, wall) = match self.clock_rng.below(30) {
             0 => ("clocks set ahead", now + error),
             1 => ("clocks set back", now - error),
@@ -138,8 +139,10 @@ impl Run {
     fn check_point_in_time(&mut self) {
         let now = self.true_time();
         let Some(at) = self.leader().filter(|_| self.fleet.clock.wall() == now) else { return };
-        let (leader, time) = (self.fleet.process(at), now - self.clock_rng.below(3000));
-        let (past, own) = (leader.store.past(), epoch(leader));
+        let leader = self.fleet.process(at);
+        let time = now - self.clock_rng.below(3000);
+        let past = leader.store.past();
+        let own = epoch(leader);
         match past.revision_at(time, now) {
             Ok(found) => {
                 let mut undone = self.revisions.range(found.next()..);
@@ -182,7 +185,8 @@ impl Run {
             return;
         }
         self.fleet.machines[at].force &= !is_empty;
-        let (force, join) = (self.fleet.machines[at].force, self.leader().filter(|_| is_empty));
+        let force = self.fleet.machines[at].force;
+        let join = self.leader().filter(|_| is_empty);
         let Some(start) = self.fleet.start(at, join) else { return };
         let had_flag = std::mem::replace(&mut self.had_flag[at], force);
         assert!(start != Start::Force || !had_flag, "a flag that was left on forces again");
@@ -238,7 +242,8 @@ impl Run {
         self.lose_others(at);
         self.fleet.settle(3 * ELECTION);
         let Some(process) = &self.fleet.machines[at].process else { return };
-        let (store, had) = (process.store.clone(), contents(&process.store));
+        let store = process.store.clone();
+        let had = contents(&process.store);
         let members = process.status().members;
         let rivals = Membership::new(members.clone()).other_voters(store.identity().member);
         let rivals = process.server.members().into_iter().filter(|it| rivals.contains(&it.id));
@@ -285,7 +290,8 @@ impl Run {
         let asked = if self.fleet.rng.one_in(2) { Some(at) } else { self.leader() };
         let find = |at| self.members().find(|(other, _)| *other == at).map(|(_, it)| it);
         let Some((removed, asked)) = find(at).zip(asked.and_then(find)) else { return };
-        let (id, server) = (removed.store.identity().member, asked.server.clone());
+        let id = removed.store.identity().member;
+        let server = asked.server.clone();
         self.left_behind.entry(epoch(asked)).and_modify(|members| _ = members.remove(&id));
         let patience = [20, 40, 10 * ELECTION][self.fleet.rng.below(3) as usize];
         match self.fleet.wait_for(patience, server.remove(id)) {
@@ -306,7 +312,8 @@ impl Run {
     fn replace(&mut self, at: usize) {
         let Some(leader) = self.leader().filter(|leader| *leader != at) else { return };
         let Some(process) = &self.fleet.machines[at].process else { return };
-        let (identity, group) = (process.store.identity(), self.fleet.process(leader));
+        let identity = process.store.identity();
+        let group = self.fleet.process(leader);
         let is_newer = identity.cluster == self.cluster && epoch(process) > epoch(group);
         let store = group.store.clone();
         if is_newer || is_member(&group.server, identity) {
@@ -343,7 +350,8 @@ impl Run {
 
     fn check(&mut self) {
         for (at, process) in self.fleet.running() {
-            let (status, state) = (process.status(), contents(&process.store));
+            let status = process.status();
+            let state = contents(&process.store);
             assert_eq!(process.store.check_status().alarms, BTreeMap::new(), "at machine {at}");
             let known = self.states.entry((epoch(process), status.applied));
             assert_eq!(*known.or_insert(state.clone()), state, "machine {at} has diverged");

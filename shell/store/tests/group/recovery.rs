@@ -114,7 +114,8 @@ fn only_one_of_two_forced_groups_remains() {
 #[test]
 fn cancelled_self_removal_keeps_the_member_record() {
     let mut fleet = Fleet::new(0, 3, 3);
-    let (server, own) = (fleet.process(0).server.clone(), id(&fleet, 0));
+    let server = fleet.process(0).server.clone();
+    let own = id(&fleet, 0);
     assert!(poll(pin!(server.remove(own))).is_pending());
     fleet.settle(3 * ELECTION);
     assert!(fleet.process(1).server.begun().contains(&own), "an empty disk could take its place");
@@ -123,7 +124,8 @@ fn cancelled_self_removal_keeps_the_member_record() {
 #[test]
 fn member_that_starts_during_its_removal_is_not_a_former_member() {
     let mut fleet = Fleet::new(0, 3, 3);
-    let (server, own) = (fleet.process(1).server.clone(), id(&fleet, 0));
+    let server = fleet.process(1).server.clone();
+    let own = id(&fleet, 0);
     let mut removal = pin!(server.remove(own));
     assert!(poll(removal.as_mut()).is_pending());
     fleet.crash(0);
@@ -139,7 +141,8 @@ fn member_that_starts_during_its_removal_is_not_a_former_member() {
 fn new_epoch_fences_a_member_unless_its_removal_took_effect() {
     for is_forced in [false, true] {
         let mut fleet = Fleet::new(0, 4, 4);
-        let (removed, kept) = (id(&fleet, 0), id(&fleet, 1));
+        let removed = id(&fleet, 0);
+        let kept = id(&fleet, 1);
         let [first, second] = [0, 1].map(|at| fleet.process(at).server.clone());
         fleet.wait(first.remove(removed)).unwrap();
         assert!(poll(pin!(second.remove(kept))).is_pending());
@@ -179,7 +182,8 @@ fn group_promoted_by_an_older_build_serves_reads_with_one_member() {
     let mut fleet = forced();
     bring_back(&mut fleet, &[0]);
     // Older builds did not record a promotion.
-    let (store, server) = (fleet.process(2).store.clone(), fleet.process(2).server.clone());
+    let store = fleet.process(2).store.clone();
+    let server = fleet.process(2).server.clone();
     let forget = store.read(|state, _| {
         let entries = state.settings().iter(b"epochs/").map(|(key, _)| (key.clone(), None));
         Change { expect: state.settings().version(), entries: entries.collect() }
@@ -193,7 +197,8 @@ fn group_promoted_by_an_older_build_serves_reads_with_one_member() {
 fn corrupt(disk: &SimDisk, from: &[u8], to: &[u8]) {
     let mut found = false;
     for (name, len) in disk.files().into_iter().filter(|(_, len)| *len > 64) {
-        let (mut file, mut bytes) = (disk.open(&name).unwrap(), vec![0; len as usize]);
+        let mut file = disk.open(&name).unwrap();
+        let mut bytes = vec![0; len as usize];
         file.read_at(0, &mut bytes).unwrap();
         let mut offset = 64;
         while let Some(size) = bytes.get(offset..offset + 4) {
@@ -236,7 +241,8 @@ fn corrupt_member_stops_serving_but_still_votes() {
     assert!(matches!(fleet.wait(store.fresh()), Err(StoreError::Corrupt)));
     assert!(matches!(fleet.wait(store.command(put("k"))), Err(StoreError::Corrupt)));
     // It gives up leadership despite its priority.
-    let (own, healthy) = (id(&fleet, 0), fleet.process(1).store.clone());
+    let own = id(&fleet, 0);
+    let healthy = fleet.process(1).store.clone();
     let preferred = Member { role: Role::Voter, priority: 9 };
     fleet.wait(healthy.change_member(own, Some(preferred))).unwrap();
     assert!(fleet.wait(healthy.move_leader(own)).is_err());
@@ -329,7 +335,8 @@ fn segment_with_a_corrupt_header_is_not_deleted() {
 fn leader_of_a_new_epoch_can_be_demoted_to_a_follower() {
     let mut fleet = forced();
     bring_back(&mut fleet, &[0, 1]);
-    let (store, own) = (fleet.process(2).store.clone(), id(&fleet, 2));
+    let store = fleet.process(2).store.clone();
+    let own = id(&fleet, 2);
     let follower = Member { role: Role::Learner, priority: 0 };
     fleet.wait(store.change_member(own, Some(follower))).unwrap();
     fleet.settle(8 * ELECTION);

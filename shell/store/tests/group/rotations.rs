@@ -64,7 +64,8 @@ pub fn run(seed: u64) -> Seen {
         let millis = ELECTION + run.fleet.rng.below(4 * ELECTION);
         run.fleet.settle(millis);
         (0..SERVERS).for_each(|at| run.serve(at));
-        let (at, secret) = (run.pick(SERVERS), SECRETS[run.pick(SECRETS.len())]);
+        let at = run.pick(SERVERS);
+        let secret = SECRETS[run.pick(SECRETS.len())];
         run.write_secret(at, secret);
         run.check();
     }
@@ -85,7 +86,8 @@ fn copy_ca(from: &Path, to: &Path) {
 
 impl Run {
     fn new(seed: u64) -> Self {
-        let (fleet, keys) = (Fleet::new(seed, SERVERS, SERVERS), keys::initial(0, &[0; 32]));
+        let fleet = Fleet::new(seed, SERVERS, SERVERS);
+        let keys = keys::initial(0, &[0; 32]);
         fleet.clock.set_wall(START);
         let server =
             |()| Server { keys: keys.clone(), pki: TempDir::new().unwrap(), trusted: None };
@@ -180,8 +182,8 @@ impl Run {
     /// Returns whether the write was acknowledged.
     fn put(&mut self, at: usize, key: &'static str, value: String) -> bool {
         let put = Op::Put { key: key.into(), value: value.into(), lease: LeaseId(0) };
-        let (store, txn) =
-            (self.fleet.process(at).store.clone(), Txn { success: vec![put], ..Txn::default() });
+        let store = self.fleet.process(at).store.clone();
+        let txn = Txn { success: vec![put], ..Txn::default() };
         matches!(self.fleet.wait_for(5 * ELECTION, store.txn(txn)), Some(Ok(_)))
     }
 
@@ -280,7 +282,8 @@ impl Run {
         if !reachable.contains(&at) {
             return;
         }
-        let (pki, new) = (self.servers[at].pki.path().to_owned(), self.cas.len() - 1);
+        let pki = self.servers[at].pki.path().to_owned();
+        let new = self.cas.len() - 1;
         let others: Vec<_> =
             reachable.iter().flat_map(|at| self.servers[*at].trusted.clone()).collect();
         let signer = self.servers[at].trusted.as_ref().unwrap()[0];

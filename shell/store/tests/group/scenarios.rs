@@ -97,9 +97,12 @@ fn promoted_follower_supersedes_the_old_members() {
 #[test]
 fn promotion_ends_only_the_watches_of_lost_revisions() {
     let mut world = apart(0);
-    let (far, lost) = (world.store(FAR), world.store(1).durable());
-    let (last, watch) = (far.durable(), |after| far.watch(KeyRange::prefix(""), after));
-    let (mut level, mut ahead) = (watch(last), watch(lost));
+    let far = world.store(FAR);
+    let lost = world.store(1).durable();
+    let last = far.durable();
+    let watch = |after| far.watch(KeyRange::prefix(""), after);
+    let mut level = watch(last);
+    let mut ahead = watch(lost);
     assert!(next(&mut level).unwrap().is_none() && next(&mut ahead).unwrap().is_none());
     let mut waiting = pin!(far.command(traffic::marker()));
     assert!(poll(waiting.as_mut()).is_pending());
@@ -185,7 +188,8 @@ fn deposed_leader_renews_no_lease() {
 fn any_member_can_remove_any_member() {
     for (removed, asked) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
         let (mut world, servers) = servers::<3>();
-        let (id, began) = (servers[removed].0, world.now);
+        let id = servers[removed].0;
+        let began = world.now;
         let request = tonic::Request::new(MemberRemoveRequest { id });
         let left = world.wait(servers[asked].1.member_remove(request)).unwrap().into_inner();
         assert_eq!(left.members.len(), 2);
@@ -257,7 +261,8 @@ fn leader_with_a_stalled_disk_stops_counting_as_the_leader() {
 #[test]
 fn uncommitted_removal_leaves_no_member_without_a_record() {
     let (mut world, [(leader, first), (other, server), (id, _), ..]) = servers::<5>();
-    let (mut removal, mut start) = (pin!(first.remove(id)), pin!(server.publish()));
+    let mut removal = pin!(first.remove(id));
+    let mut start = pin!(server.publish());
     assert!(poll(removal.as_mut()).is_pending() && poll(start.as_mut()).is_pending());
     world.settle(ELECTION);
     // Only one follower gets the membership entry, and the next leader overwrites it.
@@ -362,7 +367,8 @@ impl Wake for SyncsAtWake {
 #[test]
 fn write_waits_only_for_its_own_sync() {
     let (mut world, leader, other) = three();
-    let (store, disk) = (world.store(leader), world.node(leader).disk.clone());
+    let store = world.store(leader);
+    let disk = world.node(leader).disk.clone();
     let before = [disk.syncs(), world.node(other).disk.syncs()];
     let woken = Arc::new(SyncsAtWake(disk, OnceLock::new()));
     let mut first = pin!(store.command(traffic::marker()));

@@ -255,7 +255,8 @@ impl Simulation {
         if stepped {
             self.vote(id);
             self.observe(id);
-            let (now, node) = (self.now, self.node(id));
+            let now = self.now;
+            let node = self.node(id);
             node.busy_until = now + (node.disk.syncs() - syncs) * node.sync_millis;
         }
         stepped
@@ -323,7 +324,8 @@ impl Simulation {
     pub fn open(&mut self, id: u64) -> Result<Process, OpenError> {
         let Node { disk, clock, is_witness, first, .. } = &self.nodes[&id];
         if *is_witness {
-            let (disk, identity) = (Arc::new(disk.clone()), config(id).identity);
+            let disk = Arc::new(disk.clone());
+            let identity = config(id).identity;
             let store = WitnessStore::open(disk, identity, ELECTION, clock.now())?;
             return Ok(Process::Witness(store, Vec::new()));
         }

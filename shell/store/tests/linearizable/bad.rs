@@ -29,7 +29,8 @@ fn kv(key: &str, value: &str, create: u64, modified: u64, version: u64) -> KeyVa
 }
 
 fn write(key: &str, value: &str) -> Op {
-    let (key, value) = (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
+    let key = Bytes::from(key.to_owned());
+    let value = Bytes::from(value.to_owned());
     Op::Put { key, value, lease: LeaseId(0) }
 }
 
@@ -39,10 +40,10 @@ fn put(key: &str, value: &str) -> Command {
 
 /// Puts a key if it does not exist.
 fn create(key: &str, value: &str) -> Command {
-    let (range, op) = (KeyRange::single(key.to_owned()), CompareOp::Equal);
+    let range = KeyRange::single(key.to_owned());
     let target = CompareTarget::Version(0);
     let read = Op::Range(Query::one(key.to_owned()));
-    let compare = vec![Compare { range, op, target }];
+    let compare = vec![Compare { range, op: CompareOp::Equal, target }];
     Command::Txn(Txn { compare, success: vec![write(key, value)], failure: vec![read] })
 }
 
@@ -98,7 +99,8 @@ fn checker_rejects_a_stale_read() {
     // A read concurrent with the write may see either state.
     holds(&[wrote(0, 4, "a", "x", 2, None), read(2, 3, "a", 1, vec![])], &[]);
     // But not the new state and then the old one.
-    let (new, old) = (read(1, 2, "a", 2, vec![kv("a", "x", 2, 2, 1)]), read(3, 4, "a", 1, vec![]));
+    let new = read(1, 2, "a", 2, vec![kv("a", "x", 2, 2, 1)]);
+    let old = read(3, 4, "a", 1, vec![]);
     fails(&[wrote(0, 5, "a", "x", 2, None), new, old], &[]);
 }
 
@@ -152,7 +154,8 @@ fn checker_rejects_a_partial_transaction() {
 fn checker_rejects_a_watch_with_a_gap_or_duplicate() {
     let x = kv("a", "x", 2, 2, 1);
     let calls = [wrote(0, 1, "a", "x", 2, None), wrote(2, 3, "b", "y", 3, None)];
-    let (first, second) = ((2, "a", Some(x), None), (3, "b", Some(kv("b", "y", 3, 3, 1)), None));
+    let first = (2, "a", Some(x), None);
+    let second = (3, "b", Some(kv("b", "y", 3, 3, 1)), None);
     holds(&calls, &[told(&[first.clone(), second.clone()], 3)]);
     holds(&calls, &[told(from_ref(&first), 2)]);
     // A progress notification claims that nothing else happened up to revision 3.

@@ -158,7 +158,8 @@ enum Step {
 
 impl Search<'_> {
     fn go(&mut self) -> bool {
-        let (done, begun) = (self.done.clone(), self.begun);
+        let done = self.done.clone();
+        let begun = self.begun;
         if self.settle() && (self.finished() || self.branch()) {
             return true;
         }
@@ -194,7 +195,8 @@ impl Search<'_> {
             .filter(|&at| self.open(at, horizon))
             .partition(|&at| self.must(at));
         for at in certain.iter().copied().chain(doubtful) {
-            let (mark, begun) = (self.model.mark(), self.begun);
+            let mark = self.model.mark();
+            let begun = self.begun;
             let step = self.linearize(at);
             if matches!(step, Step::Moved) || matches!(step, Step::Idle) && self.must(at) {
                 self.put(at);
@@ -370,7 +372,8 @@ impl Search<'_> {
     fn stuck(&mut self, at: usize) {
         let done = self.done.iter().filter(|done| **done).count();
         if done >= self.best.0 {
-            let (call, (now, state)) = (&self.calls[at], self.model.now());
+            let call = &self.calls[at];
+            let (now, state) = self.model.now();
             let state: Vec<_> = state.values().map(|kv| (&kv.key, kv.mod_revision)).collect();
             let aside = &self.model.aside;
             self.best = (

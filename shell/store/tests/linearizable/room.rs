@@ -18,7 +18,8 @@ pub fn fits(model: &Model, command: &Command, budget: usize, floor: Revision) ->
 
 /// The memory cost of a key-value. The overhead is measured on a real keyspace.
 fn weight(key: &[u8], value: &[u8]) -> usize {
-    let (name, lease) = (Bytes::from_static(b"k"), LeaseId(0));
+    let name = Bytes::from_static(b"k");
+    let lease = LeaseId(0);
     let put = Op::Put { key: name.clone(), value: Bytes::new(), lease };
     let mut one = Keyspace::new();
     one.apply(1, &Command::Txn(Txn { success: vec![put], ..Txn::default() })).unwrap();

@@ -160,7 +160,8 @@ impl Run {
             },
             ..StoreConfig::default()
         };
-        let (disk, clock) = (SimDisk::default(), Arc::<SimClock>::default());
+        let disk = SimDisk::default();
+        let clock = Arc::<SimClock>::default();
         let (store, pump) = Store::simulated(&disk, &clock, config.clone()).unwrap();
         disk.set_fault(lies);
         Self {
@@ -252,7 +253,8 @@ impl Run {
                 self.floors[at] = floor;
                 let command = traffic::command(&mut self.rng, revision, now);
                 self.granting(&command, now);
-                let (call, called) = (self.calls.len(), self.tick());
+                let call = self.calls.len();
+                let called = self.tick();
                 let what = What::Write(command.clone(), None);
                 self.calls.push(Call { called, until: FOREVER, what });
                 let store = self.store.clone();
@@ -280,7 +282,8 @@ impl Run {
                 self.calls[call].until = self.tick();
                 let what = &mut self.calls[call].what;
                 let What::Write(command, _) = what else { unreachable!() };
-                let (budget, floor) = (self.config.memory_bytes, self.floors[at]);
+                let budget = self.config.memory_bytes;
+                let floor = self.floors[at];
                 *what = What::NoRoom(command.clone(), budget, floor);
                 return;
             }
@@ -309,7 +312,8 @@ impl Run {
     }
 
     fn pump(&mut self) -> bool {
-        let (called, before) = (self.tick(), self.clock.now());
+        let called = self.tick();
+        let before = self.clock.now();
         self.stepped = called;
         let stepped = self.pump.step();
         let now = self.clock.now();
@@ -348,7 +352,8 @@ impl Run {
             }
         };
         self.seen.compacted_itself += u64::from(!self.calls.iter().any(told));
-        let (called, until) = (self.stepped, self.tick());
+        let called = self.stepped;
+        let until = self.tick();
         self.calls.push(Call { called, until, what: What::Auto(compacted, kept) });
     }
 
@@ -358,7 +363,8 @@ impl Run {
 
     /// Makes a historical read, which ignores compaction.
     fn look_back(&mut self) {
-        let (range, past) = (traffic::range(&mut self.rng), self.store.past());
+        let range = traffic::range(&mut self.rng);
+        let past = self.store.past();
         let at = Revision(1 + self.rng.below(past.newest().0));
         let what = match past.state(&range, at) {
             Ok(state) => {
@@ -411,7 +417,8 @@ impl Run {
             unreachable!("keep-alives do not wait")
         };
         let alive = alive.unwrap().is_some();
-        let (now, time) = (self.clock.now(), self.time);
+        let now = self.clock.now();
+        let time = self.time;
         if let Some(ends) = self.leases.get_mut(&id) {
             if !alive && ends.at <= now {
                 return;
@@ -511,7 +518,8 @@ impl Run {
     }
 
     fn progress(&mut self, at: usize) {
-        let (upto, told) = (self.watchers[at].watch.progress(), self.watchers[at].told);
+        let upto = self.watchers[at].watch.progress();
+        let told = self.watchers[at].told;
         self.told[told].progress(upto).unwrap();
         self.saw(told);
     }
@@ -526,7 +534,8 @@ impl Run {
 
     fn over(&mut self, at: usize, error: WatchError) {
         let watcher = self.watchers.swap_remove(at);
-        let (range, upto) = (&self.told[watcher.told].range, self.told[watcher.told].upto);
+        let range = &self.told[watcher.told].range;
+        let upto = self.told[watcher.told].upto;
         match error {
             WatchError::Closed => self.resume.push((range.clone(), upto)),
             WatchError::Compacted(gone) => {
@@ -618,7 +627,8 @@ impl Run {
         let flips = |(name, len): &(String, u64)| *len > 0 && !name.starts_with("hist-");
         let files: Vec<_> = files.into_iter().filter(flips).collect();
         let (name, len) = &files[self.rng.below(files.len() as u64) as usize];
-        let (offset, mask) = (self.rng.below(*len) as usize, 1 << self.rng.below(8));
+        let offset = self.rng.below(*len) as usize;
+        let mask = 1 << self.rng.below(8);
         self.disk.flip(name, offset, mask);
         match Store::simulated(&self.disk, &self.clock, self.config.clone()) {
             Ok(_) => self.seen.flips_harmless += 1,
@@ -677,7 +687,8 @@ impl Run {
 
     /// Runs a command that cannot be refused.
     fn finish(&mut self, command: Command) {
-        let (call, called) = (self.calls.len(), self.tick());
+        let call = self.calls.len();
+        let called = self.tick();
         self.calls.push(Call { called, until: FOREVER, what: What::Write(command.clone(), None) });
         let store = self.store.clone();
         self.poll(0, call, Box::pin(async move { store.command(command).await }));

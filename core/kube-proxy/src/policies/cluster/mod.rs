@@ -221,7 +221,8 @@ impl ClusterPolicies {
 
     /// The class of a Pod or node address, if some rule selects it.
     fn class_at(&self, address: &IpAddr, pods: &OwnPods) -> Option<Class> {
-        let (scope, mut class) = (&self.scope, Class::default());
+        let scope = &self.scope;
+        let mut class = Class::default();
         if let Some(pod) = pods.at(address) {
             // Local Pods are matched directly, without the controller's slices.
             for (peer, lists) in scope.peers.values() {
@@ -358,7 +359,8 @@ impl Tables {
         table: &PortTable,
         numbers: &mut ListNumbers,
     ) -> Option<u32> {
-        let (before, now) = (&self.before[family as usize], &mut self.now[family as usize]);
+        let before = &self.before[family as usize];
+        let now = &mut self.now[family as usize];
         if let Some(known) = now.get(table) {
             return Some(*known);
         }

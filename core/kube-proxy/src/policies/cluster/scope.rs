@@ -95,7 +95,8 @@ impl Scope {
         }
         let used: BTreeSet<usize> =
             scope.subjects.keys().flat_map(|(about, _)| about.iter().copied()).collect();
-        let (mut left, mut too_large) = (MAX_RANGES, BTreeSet::new());
+        let mut left = MAX_RANGES;
+        let mut too_large = BTreeSet::new();
         for (at, (name, policy)) in order.into_iter().enumerate() {
             let mut rules = Vec::new();
             for (direction, rule) in in_order(policy).filter(|_| used.contains(&at)) {
@@ -151,7 +152,8 @@ impl Scope {
 
     /// The peer lists that have a CIDR containing this address.
     pub(super) fn networks_at(&self, address: &IpAddr) -> impl Iterator<Item = u32> {
-        let (family, at) = (Family::of(*address), ip::number(*address));
+        let family = Family::of(*address);
+        let at = ip::number(*address);
         let mut before = self.networks.range((family, 0)..=(family, at));
         let found = before.next_back().filter(|(_, (last, _))| at <= *last);
         found.into_iter().flat_map(|(_, (_, lists))| lists.iter().copied())
@@ -205,7 +207,8 @@ pub(super) fn port_table<'a>(
     if class.lists.is_empty() {
         return rules.next().map(|_| closed());
     }
-    let (mut lists, mut actions) = (Vec::new(), Vec::new());
+    let mut lists = Vec::new();
+    let mut actions = Vec::new();
     for rule in rules.filter(|rule| class.lists.contains(&rule.peers)) {
         lists.push(rule.ranges(own, class));
         actions.push(rule.action);

@@ -105,7 +105,8 @@ pub(super) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<SignedDurat
 pub fn merge(
     files: Vec<(String, Vec<CredentialProvider>)>,
 ) -> Result<Vec<CredentialProvider>, ConfigError> {
-    let (mut providers, mut names) = (Vec::new(), BTreeSet::new());
+    let mut providers = Vec::new();
+    let mut names = BTreeSet::new();
     for (file, own) in files {
         for (at, provider) in own.into_iter().enumerate() {
             if !names.insert(provider.name.clone()) {
@@ -210,7 +211,8 @@ fn check_pattern(pattern: &str) -> Result<(), &'static str> {
 
 impl TokenAttributes {
     fn check(&self) -> Result<(), String> {
-        let (required, optional) = (&self.required_annotations, &self.optional_annotations);
+        let required = &self.required_annotations;
+        let optional = &self.optional_annotations;
         if self.audience.is_empty() {
             return Err(".serviceAccountTokenAudience: Required value".into());
         }

@@ -96,7 +96,9 @@ impl TokenAttributes {
         let mut annotations: BTreeMap<_, _> =
             self.required_annotations.iter().map(value).collect::<Option<_>>()?;
         annotations.extend(self.optional_annotations.iter().filter_map(value));
-        let (namespace, name, uid) = (word("namespace"), word("name"), word("uid"));
+        let namespace = word("namespace");
+        let name = word("name");
+        let uid = word("uid");
         Some(ServiceAccount { namespace, name, uid, annotations })
     }
 }
@@ -320,7 +322,8 @@ mod tests {
             let answer = own.answer(&bytes, asked, Some(&first)).expect("it is right");
             let mut cache = Cache::default();
             cache.insert(&own, Some(&first), answer, now);
-            let (again, at) = (identity(&own, name, token), now + SignedDuration::from_secs(after));
+            let again = identity(&own, name, token);
+            let at = now + SignedDuration::from_secs(after);
             let found = cache.lookup(&own, image, Some(&again), at).is_some();
             assert_eq!(found, holds, "{cache_type} {more} {image} {name} {token} {after}");
             assert!(cache.lookup(&own, image, None, now).is_none(), "for a Pod without an account");

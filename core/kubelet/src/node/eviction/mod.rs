@@ -144,8 +144,12 @@ impl Manager {
     /// Creates a manager without observations.
     #[must_use]
     pub fn new(config: Config) -> Manager {
-        let (crossed, unresolved, seen) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
-        Manager { config, crossed, unresolved, seen }
+        Manager {
+            config,
+            crossed: BTreeMap::new(),
+            unresolved: BTreeSet::new(),
+            seen: BTreeMap::new(),
+        }
     }
 
     /// Processes a sample. Returns the shortage to act on, if any.

@@ -130,8 +130,10 @@ impl Shortage {
 
     /// The eviction message, and the Event's annotations.
     pub(super) fn message(&self, candidate: &Candidate) -> (String, BTreeMap<String, String>) {
-        let (resource, pod) = (self.signal.resource(), &candidate.pod);
-        let (threshold, available) = (&self.threshold, &self.available);
+        let resource = self.signal.resource();
+        let pod = &candidate.pod;
+        let threshold = &self.threshold;
+        let available = &self.available;
         let mut message = format!(
             "The node was low on resource: {resource}. \
              Threshold quantity: {threshold}, available: {available}. "
@@ -146,7 +148,8 @@ impl Shortage {
             annotate("offending_pod", name);
             annotate("offending_pod_usage", used);
         }
-        let (mut names, mut usages) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut usages = Vec::new();
         for (container, used, request) in exceeding(pod, stats, resource) {
             message += &consumption("Container", &container.name, &used, &request, resource);
             names.push(container.name.as_str());

@@ -223,8 +223,12 @@ fn thresholds(statements: &BTreeMap<String, String>) -> Result<Vec<Threshold>, S
             let range = "a threshold must be a positive quantity, or from 0% to 100%";
             return Err(format!("{name}: {text:?}: {range}"));
         }
-        let (grace_period, min_reclaim) = (SignedDuration::ZERO, None);
-        found.extend(signal.map(|signal| Threshold { signal, value, grace_period, min_reclaim }));
+        found.extend(signal.map(|signal| Threshold {
+            signal,
+            value,
+            grace_period: SignedDuration::ZERO,
+            min_reclaim: None,
+        }));
     }
     Ok(found)
 }

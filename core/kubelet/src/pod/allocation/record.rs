@@ -53,7 +53,8 @@ impl From<Record> for Allocation {
             let claim = |Claim { name, request }| ResourceClaim { name, request };
             let amounts = |amounts| map(amounts, Quantity);
             let claims = claims.map(|claims| claims.into_iter().map(claim).collect());
-            let (limits, requests) = (limits.map(amounts), requests.map(amounts));
+            let limits = limits.map(amounts);
+            let requests = requests.map(amounts);
             ResourceRequirements { claims, limits, requests }
         };
         Self { generation, containers: map(containers, resources), pod: pod.map(resources) }

@@ -128,9 +128,16 @@ mod tests {
         if !own.is_empty() {
             exclusive.insert("own".into(), BTreeMap::from([("main".into(), own)]));
         }
-        let (policy, shared) = (CpuManagerPolicy::Static, parse_cpus(free).expect("CPUs"));
+        let shared = parse_cpus(free).expect("CPUs");
         let options = PolicyOptions::default();
-        CpuManager { policy, options, topology, reserved: CpuSet::new(), shared, exclusive }
+        CpuManager {
+            policy: CpuManagerPolicy::Static,
+            options,
+            topology,
+            reserved: CpuSet::new(),
+            shared,
+            exclusive,
+        }
     }
 
     fn shown(hints: &Hints) -> String {

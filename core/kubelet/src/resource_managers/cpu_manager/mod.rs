@@ -122,7 +122,8 @@ impl CpuManager {
     ) -> Result<Self, ConfigError> {
         let all = topology.cpus();
         if !config.reserved.is_subset(&all) {
-            let (reserved, all) = (cpu_list(&config.reserved), cpu_list(&all));
+            let reserved = cpu_list(&config.reserved);
+            let all = cpu_list(&all);
             return Err(
                 format!("reserved-cpus: {reserved} is not a subset of online-cpus: {all}").into()
             );
@@ -144,8 +145,9 @@ impl CpuManager {
             }
             _ => topology.take_by_topology(&all, count, &options)?,
         };
-        let (policy, exclusive) = (config.policy, Assignments::new());
-        let mut this = Self { policy, options, topology, reserved, shared: all, exclusive };
+        let exclusive = Assignments::new();
+        let mut this =
+            Self { policy: config.policy, options, topology, reserved, shared: all, exclusive };
         this.shared = this.assignable();
         Ok(this)
     }
@@ -203,7 +205,8 @@ impl CpuManager {
         }
         let all = self.assignable();
         if known != all {
-            let (all, known) = (cpu_list(&all), cpu_list(&known));
+            let all = cpu_list(&all);
+            let known = cpu_list(&known);
             return Err(format!(
                 "current set of available CPUs {all:?} doesn't match with CPUs in state {known:?}"
             )
@@ -359,8 +362,8 @@ fn check_sockets(
     topology: &CpuTopology,
     policy: TopologyManagerPolicy,
 ) -> Result<(), String> {
-    let (sockets, nodes) =
-        (topology.all(|info| info.socket).len(), topology.all(|info| info.numa_node).len());
+    let sockets = topology.all(|info| info.socket).len();
+    let nodes = topology.all(|info| info.numa_node).len();
     let why = match options.has(PolicyOption::AlignBySocket) {
         true if policy == TopologyManagerPolicy::SingleNumaNode => {
             "Topology manager single-numa-node policy is incompatible with CPUManager \
@@ -497,8 +500,12 @@ mod tests {
         };
         assert_eq!(limits("other").cpu_quota, 200_000);
         assert_eq!(limits("main").cpu_quota, UNLIMITED);
-        let (state, resources) = (ContainerState::Running, limits("main"));
-        let run = ContainerStatus { state, resources, ..ContainerStatus::default() };
+        let resources = limits("main");
+        let run = ContainerStatus {
+            state: ContainerState::Running,
+            resources,
+            ..ContainerStatus::default()
+        };
         assert!(resize::needed(&pod, container, &run).is_none(), "nor does it get one");
     }
 

@@ -24,8 +24,12 @@ pub struct MemoryCheckpoint {
 
 impl MemoryCheckpoint {
     pub(super) fn new(policy: &str, machine: &MachineState, entries: &Assignments) -> Self {
-        let (machine_state, entries) = (machine.clone(), entries.clone());
-        let mut this = Self { policy_name: policy.to_owned(), machine_state, entries, checksum: 0 };
+        let mut this = Self {
+            policy_name: policy.to_owned(),
+            machine_state: machine.clone(),
+            entries: entries.clone(),
+            checksum: 0,
+        };
         this.checksum = this.sum();
         this
     }

@@ -372,7 +372,8 @@ impl MemoryManager {
     /// The sets of NUMA nodes that have enough memory.
     fn hints(&self, pod: &Pod, wanted: &Sizes) -> Vec<TopologyHint> {
         let all: NumaNodes = self.machine.keys().copied().collect();
-        let (mut least, mut found) = (all.len(), Vec::new());
+        let mut least = all.len();
+        let mut found = Vec::new();
         for nodes in all.subsets() {
             let sum = |kind: &str, of: fn(&state::MemoryTable) -> u64| -> u64 {
                 let tables = nodes.iter().filter_map(|id| self.machine[&id].memory_map.get(kind));
@@ -415,7 +416,8 @@ impl MemoryManager {
             let width = |own: &TopologyHint| own.affinity.map(NumaNodes::width);
             hints.min_by_key(|own| (!own.preferred, width(own))).copied()
         };
-        let (mut best_hint, mut kind) = (hint, "");
+        let mut best_hint = hint;
+        let mut kind = "";
         if hint.affinity.is_none() {
             best_hint = best(&mut hints.iter()).ok_or(
                 "failed to get the default NUMA affinity, no NUMA nodes with enough memory is \

@@ -164,7 +164,8 @@ impl TopologyManager {
     /// message.
     pub fn new(config: &TopologyManagerConfig, nodes: &[NumaNode]) -> Result<Self, ConfigError> {
         let TopologyManagerConfig { policy, scope, options } = config;
-        let (mut prefer_closest, mut max_nodes) = (false, DEFAULT_MAX_NODES);
+        let mut prefer_closest = false;
+        let mut max_nodes = DEFAULT_MAX_NODES;
         for (name, value) in options {
             match &**name {
                 "prefer-closest-numa-nodes" => prefer_closest = switch(name, value)?,
@@ -292,7 +293,8 @@ pub fn unexpected(why: &dyn ToString) -> Rejection {
 
 /// A Pod's peak demand for a resource. Later containers reuse what an init container had.
 pub(crate) fn pod_request(pod: &Pod, of: impl Fn(&Container) -> u64) -> u64 {
-    let (mut most, mut sidecars) = (0_u64, 0_u64);
+    let mut most = 0_u64;
+    let mut sidecars = 0_u64;
     for init in pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten()) {
         let with = sidecars.saturating_add(of(init));
         if is_sidecar(init) {

@@ -100,7 +100,8 @@ impl Root<'_> {
         let mode = mode.map_or(host.mode, |mode| Mode::from_raw_mode(mode & 0o777));
         // An id that the namespace does not map becomes the container's root.
         let outside = |id| ids.map_or(id, |ids| ids.first + if id < ids.length { id } else { 0 });
-        let (uid, gid) = (Uid::from_raw(outside(uid)), Gid::from_raw(outside(gid)));
+        let uid = Uid::from_raw(outside(uid));
+        let gid = Gid::from_raw(outside(gid));
         let (parent, name) = split(&node.path);
         let parent = self.make_dir(parent).doing(|| node.path.clone())?;
         let made = match rustix::fs::mknodat(&parent, name, host.kind, mode, host.number) {

@@ -44,7 +44,7 @@ pub(super) struct Checker {
 
 impl Checker {
     pub(super) fn new(check: CorruptionCheck, interval: u64, election_timeout: u64) -> Self {
-        let (resend_interval, handled, evaluated_for) = (2 * election_timeout, None, None);
+        let resend_interval = 2 * election_timeout;
         let status = watch::Sender::new(check.status());
         Self {
             check,
@@ -53,8 +53,8 @@ impl Checker {
             start_at: 0,
             resend_interval,
             resend_at: 0,
-            handled,
-            evaluated_for,
+            handled: None,
+            evaluated_for: None,
         }
     }
 

@@ -123,7 +123,8 @@ impl Member {
             }
             Question::ClusterStatus(sets) => {
                 let losses = sets.iter().map(|lost| self.raft.loss_of(lost)).collect::<Option<_>>();
-                let (leader, commit) = (self.raft.id(), self.raft.commit());
+                let leader = self.raft.id();
+                let commit = self.raft.commit();
                 let members = self.raft.members();
                 Some(LeaderResponse::ClusterStatus(ClusterStatus {
                     leader,
