@@ -30,6 +30,7 @@ const PURE: &[&str] = &[
     "smol_str",
     "spin",
     "subtle",
+    "thiserror",
 ];
 
 /// The only crates that may contain `unsafe`.

@@ -1,7 +1,6 @@
 //! API client requests and errors, independent of the transport.
 
 use alloc::string::{String, ToString};
-use core::fmt;
 
 use knarr_json_core::Value;
 
@@ -76,11 +75,13 @@ impl ApiRequest {
 }
 
 /// Why an API request failed.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum ClientError {
     /// The server answered, and refused.
+    #[error("{}", .0.message)]
     Refused(Status),
     /// No response: the request may or may not have been applied.
+    #[error("no answer from the API server: {0}")]
     Unknown(String),
 }
 
@@ -109,8 +110,6 @@ impl ClientError {
     }
 }
 
-impl core::error::Error for ClientError {}
-
 /// The type of a watch event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventType {
@@ -129,15 +128,6 @@ impl EventType {
             Self::Added => "ADDED",
             Self::Modified => "MODIFIED",
             Self::Deleted => "DELETED",
-        }
-    }
-}
-
-impl fmt::Display for ClientError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Refused(status) => f.write_str(&status.message),
-            Self::Unknown(why) => write!(f, "no answer from the API server: {why}"),
         }
     }
 }

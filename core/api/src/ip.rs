@@ -176,16 +176,9 @@ pub struct Cidr {
 }
 
 /// The error for a string that is not a CIDR.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)")]
 pub struct NoCidr;
-
-impl core::error::Error for NoCidr {}
-
-impl fmt::Display for NoCidr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)")
-    }
-}
 
 impl FromStr for Cidr {
     type Err = NoCidr;

@@ -34,30 +34,21 @@ enum Format {
 }
 
 /// Why a string is not a quantity. `Display` gives upstream's message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
     /// Not a number with a suffix.
+    #[error(
+        "quantities must match the regular expression \
+         '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
+    )]
     Format,
     /// The number is out of range.
+    #[error("unable to parse numeric part of quantity")]
     Numeric,
     /// No such suffix.
+    #[error("unable to parse quantity's suffix")]
     Suffix,
 }
-
-impl fmt::Display for QuantityError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            QuantityError::Format => {
-                "quantities must match the regular expression \
-                 '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
-            }
-            QuantityError::Numeric => "unable to parse numeric part of quantity",
-            QuantityError::Suffix => "unable to parse quantity's suffix",
-        })
-    }
-}
-
-impl core::error::Error for QuantityError {}
 
 const DECIMAL: [(&str, i32); 10] = [
     ("n", -9),

@@ -12,16 +12,9 @@ use knarr_json_core::{Value, json};
 use crate::names;
 
 /// A selector that does not parse; the text is upstream's.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct SelectorError(pub String);
-
-impl core::error::Error for SelectorError {}
-
-impl fmt::Display for SelectorError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Operator {

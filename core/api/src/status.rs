@@ -144,7 +144,8 @@ fn shown(value: &Value) -> String {
 }
 
 /// A failed request's answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct Status {
     /// The machine-readable reason.
     pub reason: Reason,
@@ -158,14 +159,6 @@ pub struct Status {
     pub details: Option<Value>,
     /// A token that resumes an expired paginated list, without consistency.
     pub continue_token: Option<String>,
-}
-
-impl core::error::Error for Status {}
-
-impl fmt::Display for Status {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
 }
 
 impl Status {

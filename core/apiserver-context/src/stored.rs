@@ -8,7 +8,6 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use core::fmt;
 
 use bytes::Bytes;
 use knarr_api_core::{Catalog, Kind, ObjectKey, Status};
@@ -85,15 +84,19 @@ pub struct Stored {
 }
 
 /// Why a value cannot become an object here.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unreadable {
     /// Encrypted by this provider.
+    #[error("encrypted ({0})")]
     Encrypted(String),
     /// Not an object in protobuf, JSON or CBOR.
+    #[error("no object")]
     NoObject,
     /// A built-in kind in a version that is not served here: apiVersion and kind.
+    #[error("{1} in version {0} is not served here")]
     Kind(String, String),
     /// It does not match its kind's schema.
+    #[error("{0}")]
     Malformed(String),
 }
 
@@ -224,21 +227,6 @@ impl<'a> Read<'a> {
 fn malformed(why: impl ToString) -> Unreadable {
     Unreadable::Malformed(why.to_string())
 }
-
-impl fmt::Display for Unreadable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Encrypted(provider) => write!(f, "encrypted ({provider})"),
-            Self::NoObject => f.write_str("no object"),
-            Self::Kind(api_version, kind) => {
-                write!(f, "{kind} in version {api_version} is not served here")
-            }
-            Self::Malformed(why) => f.write_str(why),
-        }
-    }
-}
-
-impl core::error::Error for Unreadable {}
 
 /// Refuses an object that is nested too deeply to be read back.
 pub fn check_depth(tree: &Value) -> Result<(), Status> {

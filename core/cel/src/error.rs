@@ -2,16 +2,18 @@
 
 use alloc::borrow::Cow;
 use alloc::string::String;
-use core::fmt;
 
 /// An evaluation failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// No overload matches these argument types.
+    #[error("no such overload")]
     NoSuchOverload,
     /// The cost limit was exceeded. Unlike other errors, `||` and `&&` do not absorb it.
+    #[error("operation cancelled: actual cost limit exceeded")]
     CostLimit,
     /// Anything else.
+    #[error("{0}")]
     Failed(Cow<'static, str>),
 }
 
@@ -24,17 +26,5 @@ impl From<String> for Error {
 impl From<&'static str> for Error {
     fn from(why: &'static str) -> Self {
         Self::Failed(why.into())
-    }
-}
-
-impl core::error::Error for Error {}
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NoSuchOverload => "no such overload",
-            Self::CostLimit => "operation cancelled: actual cost limit exceeded",
-            Self::Failed(why) => why,
-        })
     }
 }

@@ -28,16 +28,16 @@ impl Issue {
 }
 
 /// Why an expression cannot be used.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct Issues {
-    source: String,
+    expression: String,
     issues: Vec<Issue>,
 }
 
 impl Issues {
     pub(crate) fn new(source: &str, mut issues: Vec<Issue>) -> Self {
         issues.sort_by_key(|issue| issue.offset);
-        Self { source: source.into(), issues }
+        Self { expression: source.into(), issues }
     }
 
     /// The individual errors.
@@ -46,15 +46,13 @@ impl Issues {
     }
 }
 
-impl core::error::Error for Issues {}
-
 impl fmt::Display for Issues {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, issue) in self.issues.iter().enumerate() {
             if at > 0 {
                 f.write_str("\n")?;
             }
-            write(f, &self.source, issue)?;
+            write(f, &self.expression, issue)?;
         }
         Ok(())
     }

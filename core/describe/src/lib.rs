@@ -35,7 +35,6 @@ mod workloads;
 
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::fmt;
 
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
@@ -59,24 +58,15 @@ pub enum Events {
 }
 
 /// A failed description. Most failed requests only change the text.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     /// A request that the description cannot do without failed.
+    #[error("{0}")]
     Request(ClientError),
     /// `spec.request` of a CertificateSigningRequest is malformed.
+    #[error("Error parsing CSR: {0}")]
     InvalidCsr(&'static str),
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Request(error) => write!(f, "{error}"),
-            Self::InvalidCsr(cause) => write!(f, "Error parsing CSR: {cause}"),
-        }
-    }
-}
-
-impl core::error::Error for Error {}
 
 impl From<&ClientError> for Error {
     fn from(error: &ClientError) -> Self {

@@ -41,15 +41,13 @@ pub struct Target {
 }
 
 /// Why the arguments do not identify an object.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TargetError {
     /// The arguments are not `KIND/NAME`.
     Form,
     /// The kind does not exist, or is not known yet: see [`Snapshot::take_missing`].
     Kind(String),
 }
-
-impl core::error::Error for TargetError {}
 
 impl fmt::Display for TargetError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

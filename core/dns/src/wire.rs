@@ -3,7 +3,6 @@
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::fmt;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::kind;
@@ -48,20 +47,13 @@ pub enum Code {
 }
 
 /// Why a message is not a valid query.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("not a DNS query")]
 pub enum Malformed {
     /// Must not be answered: too short, or itself a response.
     Silent,
     /// To be answered with this code; the header's id and flags are in the message.
     Refuse(Code),
-}
-
-impl core::error::Error for Malformed {}
-
-impl fmt::Display for Malformed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("not a DNS query")
-    }
 }
 
 /// One question.

@@ -8,7 +8,6 @@
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::fmt;
 
 use bytes::Bytes;
 use knarr_mvcc_core::{Change, KeyRange, RangeEnd, Settings};
@@ -140,39 +139,55 @@ pub struct Auth {
 }
 
 /// Why something is refused; etcd's text is its `Display`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
     /// The root user does not exist.
+    #[error("root user does not exist")]
     RootUserNotExist,
     /// The root user cannot administrate.
+    #[error("root user does not have root role")]
     RootRoleNotExist,
     /// There is such a user already.
+    #[error("user name already exists")]
     UserAlreadyExist,
     /// A user needs a name.
+    #[error("user name is empty")]
     UserEmpty,
     /// The user does not exist.
+    #[error("user name not found")]
     UserNotFound,
     /// There is such a role already.
+    #[error("role name already exists")]
     RoleAlreadyExist,
     /// The role does not exist.
+    #[error("role name not found")]
     RoleNotFound,
     /// A role needs a name.
+    #[error("role name is empty")]
     RoleEmpty,
     /// Name or password is wrong.
+    #[error("authentication failed, invalid user ID or password")]
     AuthFailed,
     /// No permission was named.
+    #[error("permission not given")]
     PermissionNotGiven,
     /// The user may not do this.
+    #[error("permission denied")]
     PermissionDenied,
     /// The user does not have the role.
+    #[error("role is not granted to the user")]
     RoleNotGranted,
     /// The role does not have the permission.
+    #[error("permission is not granted to the role")]
     PermissionNotGranted,
     /// Authentication is not enabled.
+    #[error("authentication is not enabled")]
     AuthNotEnabled,
     /// The token is unknown or too old.
+    #[error("invalid auth token")]
     InvalidAuthToken,
     /// The change is invalid or would lock out all users.
+    #[error("invalid auth management")]
     InvalidAuthMgmt,
 }
 
@@ -506,28 +521,3 @@ fn end_of(range: &KeyRange) -> Option<Vec<u8>> {
         RangeEnd::Unbounded => None,
     }
 }
-
-impl fmt::Display for AuthError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::RootUserNotExist => "root user does not exist",
-            Self::RootRoleNotExist => "root user does not have root role",
-            Self::UserAlreadyExist => "user name already exists",
-            Self::UserEmpty => "user name is empty",
-            Self::UserNotFound => "user name not found",
-            Self::RoleAlreadyExist => "role name already exists",
-            Self::RoleNotFound => "role name not found",
-            Self::RoleEmpty => "role name is empty",
-            Self::AuthFailed => "authentication failed, invalid user ID or password",
-            Self::PermissionNotGiven => "permission not given",
-            Self::PermissionDenied => "permission denied",
-            Self::RoleNotGranted => "role is not granted to the user",
-            Self::PermissionNotGranted => "permission is not granted to the role",
-            Self::AuthNotEnabled => "authentication is not enabled",
-            Self::InvalidAuthToken => "invalid auth token",
-            Self::InvalidAuthMgmt => "invalid auth management",
-        })
-    }
-}
-
-impl core::error::Error for AuthError {}

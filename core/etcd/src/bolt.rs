@@ -7,8 +7,6 @@
 mod read;
 mod write;
 
-use core::fmt;
-
 pub use read::{Bucket, Database, Element, Elements};
 pub use write::{Source, Writer};
 
@@ -31,18 +29,11 @@ const FREE: u16 = 16;
 const NESTED: u32 = 1;
 
 /// Why a file is not a valid bbolt database.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("page {page} {what}")]
 pub struct Fault {
     /// On which page.
     pub page: u64,
     /// The problem with that page.
     pub what: &'static str,
 }
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "page {} {}", self.page, self.what)
-    }
-}
-
-impl core::error::Error for Fault {}

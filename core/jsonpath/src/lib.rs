@@ -21,7 +21,6 @@ mod parse;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::fmt;
 
 use knarr_json_core::Value;
 
@@ -40,35 +39,27 @@ pub const MAX_OUTPUT_BYTES: usize = DEFAULT_LIMIT * BYTES_PER_VALUE;
 const BYTES_PER_VALUE: usize = 16;
 
 /// A parse or evaluation error. `Display` gives client-go's text.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The template is malformed.
+    #[error("{0}")]
     Syntax(String),
     /// No object has this member, under [`MissingKeys::Error`].
+    #[error("{0} is not found")]
     NotFound(String),
     /// A step does not apply to its input, such as an index that is out of bounds.
+    #[error("{0}")]
     Evaluation(String),
     /// The template nests deeper than [`MAX_DEPTH`].
+    #[error("template nests deeper than {MAX_DEPTH} levels")]
     TooDeep,
     /// The evaluation exceeded its limit.
+    #[error("template selects too many values")]
     TooManyValues,
     /// The rendered text exceeded its limit.
+    #[error("template produces too much output")]
     TooMuchOutput,
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Syntax(message) | Self::Evaluation(message) => f.write_str(message),
-            Self::NotFound(name) => write!(f, "{name} is not found"),
-            Self::TooDeep => write!(f, "template nests deeper than {MAX_DEPTH} levels"),
-            Self::TooManyValues => f.write_str("template selects too many values"),
-            Self::TooMuchOutput => f.write_str("template produces too much output"),
-        }
-    }
-}
-
-impl core::error::Error for Error {}
 
 /// The handling of absent members (`--allow-missing-template-keys`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

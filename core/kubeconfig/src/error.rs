@@ -2,17 +2,19 @@
 
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::fmt;
 
 /// A configuration error, which no retry resolves. The texts are upstream's, and never quote a
 /// secret.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// No file, flag or Pod environment names a server.
+    #[error("invalid configuration: no configuration has been provided")]
     Empty,
     /// The selected cluster, user or context breaks these rules. kubectl prints them as a list.
+    #[error("invalid configuration: {}", aggregate(.0))]
     Invalid(Vec<String>),
     /// A file cannot be read or parsed, or a name or value is wrong.
+    #[error("{0}")]
     Other(String),
 }
 
@@ -22,20 +24,9 @@ impl From<String> for Error {
     }
 }
 
-impl core::error::Error for Error {}
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Empty => f.write_str("invalid configuration: no configuration has been provided"),
-            Self::Invalid(problems) => write!(f, "invalid configuration: {}", aggregate(problems)),
-            Self::Other(text) => f.write_str(text),
-        }
-    }
-}
-
 /// Why a request has no credentials. Only [`CredentialError::Failed`] is worth a retry.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub enum CredentialError {
     /// The plugin cannot run as configured: it is missing, not allowed, or needs a terminal.
     Config(String),
@@ -52,15 +43,6 @@ impl CredentialError {
         let (Self::Config(why) | Self::Failed(why) | Self::Invalid(why)) = &mut self;
         *why = alloc::format!("{operation}: {why}");
         self
-    }
-}
-
-impl core::error::Error for CredentialError {}
-
-impl fmt::Display for CredentialError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Config(why) | Self::Failed(why) | Self::Invalid(why)) = self;
-        f.write_str(why)
     }
 }
 

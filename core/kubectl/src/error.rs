@@ -35,7 +35,7 @@ const PERMANENT_CAUSES: [&str; 6] = [
 pub type Result<T> = core::result::Result<T, Error>;
 
 /// A command's error. `Display` gives the text for standard error, without the last newline.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// Printed after `error: `.
     Message(String),
@@ -213,8 +213,6 @@ impl From<ConfigError> for Error {
         }
     }
 }
-
-impl core::error::Error for Error {}
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

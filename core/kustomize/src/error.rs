@@ -7,7 +7,8 @@ use core::fmt;
 pub(crate) type Result<T> = core::result::Result<T, Error>;
 
 /// A build error. kubectl prints it after `error: ` and exits with 1.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct Error {
     pub(crate) cause: Cause,
     pub(crate) message: String,
@@ -43,14 +44,6 @@ impl Error {
         Self { cause: self.cause, message: format!("{prefix}: {}", self.message) }
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl core::error::Error for Error {}
 
 /// Returns an error with a formatted message.
 macro_rules! fail {

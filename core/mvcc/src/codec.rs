@@ -6,7 +6,6 @@
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
-use core::fmt;
 
 use bytes::Bytes;
 
@@ -29,17 +28,22 @@ const VERSION: u8 = 1;
 const ROOM: usize = 32;
 
 /// An error in decoding a command or an item.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// Written in this unsupported format version.
+    #[error("written in format {0}, this build reads {VERSION}")]
     Version(u8),
     /// The input is truncated.
+    #[error("unexpected end of data")]
     Truncated,
     /// There are trailing bytes.
+    #[error("unexpected trailing data")]
     Trailing,
     /// A tag or number is invalid.
+    #[error("invalid tag or number")]
     Invalid,
     /// Transactions are nested deeper than [`MAX_TXN_DEPTH`].
+    #[error("transactions are nested too deep")]
     TooDeep,
 }
 
@@ -605,17 +609,3 @@ impl<'a> Reader<'a> {
         })
     }
 }
-
-impl fmt::Display for CodecError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Version(v) => write!(f, "written in format {v}, this build reads {VERSION}"),
-            Self::Truncated => f.write_str("unexpected end of data"),
-            Self::Trailing => f.write_str("unexpected trailing data"),
-            Self::Invalid => f.write_str("invalid tag or number"),
-            Self::TooDeep => f.write_str("transactions are nested too deep"),
-        }
-    }
-}
-
-impl core::error::Error for CodecError {}

@@ -1,7 +1,6 @@
 //! The commands in the log, and the results of applying them.
 
 use alloc::boxed::Box;
-use core::fmt;
 
 use crate::model::{LeaseId, Revision, Txn, TxnResponse};
 use crate::settings::Change;
@@ -83,49 +82,36 @@ pub enum Answer {
 pub type Outcome = Result<Answer, Refusal>;
 
 /// Why a command changed nothing. All are the caller's fault and final: a retry gets the same.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// A key is empty.
+    #[error("key is not provided")]
     EmptyKey,
     /// One transaction writes a key twice (or puts what it also deletes).
+    #[error("duplicate key given in txn request")]
     DuplicateKey,
     /// Transactions are nested deeper than [`crate::MAX_TXN_DEPTH`].
+    #[error("transactions are nested too deep")]
     TooDeep,
     /// The lease does not exist.
+    #[error("requested lease not found")]
     LeaseNotFound,
     /// The lease exists already.
+    #[error("lease already exists")]
     LeaseExists,
     /// The time to live is over [`MAX_LEASE_TTL_SECS`].
+    #[error("too large lease TTL")]
     LeaseTtlTooLarge,
     /// The revision is compacted away already; the compaction revision.
+    #[error("required revision has been compacted (compacted at {})", .0.0)]
     Compacted(Revision),
     /// The revision is in the future. Holds the current revision.
+    #[error("required revision is a future revision (current is {})", .0.0)]
     FutureRevision(Revision),
     /// The key to amend does not exist.
+    #[error("key not found")]
     KeyNotFound,
     /// The settings changed since the command was authorized. Holds their version; authorize again.
+    #[error("the settings changed (now at {0})")]
     SettingsChanged(u64),
 }
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::EmptyKey => f.write_str("key is not provided"),
-            Self::DuplicateKey => f.write_str("duplicate key given in txn request"),
-            Self::TooDeep => f.write_str("transactions are nested too deep"),
-            Self::LeaseNotFound => f.write_str("requested lease not found"),
-            Self::LeaseExists => f.write_str("lease already exists"),
-            Self::LeaseTtlTooLarge => f.write_str("too large lease TTL"),
-            Self::KeyNotFound => f.write_str("key not found"),
-            Self::SettingsChanged(now) => write!(f, "the settings changed (now at {now})"),
-            Self::Compacted(at) => {
-                write!(f, "required revision has been compacted (compacted at {})", at.0)
-            }
-            Self::FutureRevision(at) => {
-                write!(f, "required revision is a future revision (current is {})", at.0)
-            }
-        }
-    }
-}
-
-impl core::error::Error for Refusal {}

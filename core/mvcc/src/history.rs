@@ -2,7 +2,7 @@
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
-use core::{fmt, mem};
+use core::mem;
 
 use bytes::Bytes;
 
@@ -87,7 +87,8 @@ pub struct Piece<'a> {
 }
 
 /// The requested history has been compacted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the requested history is gone; the oldest readable revision is {}", .oldest.0)]
 pub struct Compacted {
     /// The oldest revision at which a watch can start.
     pub oldest: Revision,
@@ -421,15 +422,3 @@ fn weight_of(key: usize, live: bool, old: Option<usize>) -> usize {
     let gone = if live { 0 } else { weight(key, 0) };
     mem::size_of::<Change>() + gone + old.map_or(0, |value| weight(key, value))
 }
-
-impl fmt::Display for Compacted {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "the requested history is gone; the oldest readable revision is {}",
-            self.oldest.0
-        )
-    }
-}
-
-impl core::error::Error for Compacted {}

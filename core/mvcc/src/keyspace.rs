@@ -1,7 +1,6 @@
 //! The versions of every key, and reading them at a revision.
 
 use alloc::vec::Vec;
-use core::fmt;
 
 use bytes::Bytes;
 
@@ -36,7 +35,8 @@ pub struct Keyspace {
 }
 
 /// Why a revision cannot be read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", Refusal::from(*self))]
 pub enum ReadError {
     /// The revision is compacted. Holds the oldest readable one.
     Compacted(Revision),
@@ -403,14 +403,6 @@ pub(crate) fn weight(version: &Version) -> usize {
 pub(crate) fn weight_of(key: usize, value: usize) -> usize {
     FRAME + version::weight(key, value)
 }
-
-impl fmt::Display for ReadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Refusal::from(*self).fmt(f)
-    }
-}
-
-impl core::error::Error for ReadError {}
 
 impl From<ReadError> for Refusal {
     fn from(error: ReadError) -> Self {

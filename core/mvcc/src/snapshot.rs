@@ -6,7 +6,6 @@
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
-use core::fmt;
 
 use bytes::Bytes;
 
@@ -106,11 +105,13 @@ pub struct Restore {
 }
 
 /// The items do not form a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     /// The metadata item is not first, or appears twice.
+    #[error("the snapshot does not begin with its metadata")]
     Meta,
     /// A key-value contradicts the metadata or is out of order.
+    #[error("the snapshot is inconsistent")]
     Order,
 }
 
@@ -302,14 +303,3 @@ impl Restore {
 fn require(holds: bool) -> Result<(), RestoreError> {
     if holds { Ok(()) } else { Err(RestoreError::Order) }
 }
-
-impl fmt::Display for RestoreError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Meta => "the snapshot does not begin with its metadata",
-            Self::Order => "the snapshot is inconsistent",
-        })
-    }
-}
-
-impl core::error::Error for RestoreError {}

@@ -8,7 +8,6 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
-use core::fmt;
 
 use crate::cri::{
     ContainerConfig, LinuxContainerSecurityContext, Mount, MountPropagation, NamespaceMode,
@@ -51,47 +50,33 @@ pub const DEFAULT_READONLY_PATHS: [&str; 5] =
 pub const TIME_OFFSETS: [&str; 2] = ["time.knarr.io/monotonic", "time.knarr.io/boottime"];
 
 /// Why a container spec cannot be generated.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GenerateError {
     /// Neither the configuration nor the image names a program.
+    #[error("no command specified")]
     NoCommand,
     /// A user or group number out of range.
+    #[error("user or group id {0} is out of range")]
     Number(i64),
     /// The seccomp profile is invalid.
+    #[error("decoding seccomp profile failed {0}")]
     Seccomp(String),
     /// An unknown signal.
+    #[error("invalid signal: {0:?}")]
     Signal(String),
     /// A path that must be absolute, or free of `..`.
+    #[error("path {0:?} must be absolute without \"..\"")]
     Path(String),
     /// The mount at this path is recursively read-only, but writable or not private.
+    #[error("recursive read-only mount {0:?} must be read-only and have private propagation")]
     RecursiveReadOnly(String),
     /// The image of an image volume is missing.
+    #[error("failed to mount image {0:?}: not found")]
     Image(String),
     /// The named annotation holds a clock offset that is not a number.
+    #[error("annotation {0}: must be a number of seconds")]
     TimeOffset(&'static str),
 }
-
-impl fmt::Display for GenerateError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            GenerateError::NoCommand => f.write_str("no command specified"),
-            GenerateError::Number(n) => write!(f, "user or group id {n} is out of range"),
-            GenerateError::Seccomp(why) => write!(f, "decoding seccomp profile failed {why}"),
-            GenerateError::Signal(name) => write!(f, "invalid signal: {name:?}"),
-            GenerateError::Path(path) => write!(f, "path {path:?} must be absolute without \"..\""),
-            GenerateError::RecursiveReadOnly(path) => write!(
-                f,
-                "recursive read-only mount {path:?} must be read-only and have private propagation"
-            ),
-            GenerateError::TimeOffset(name) => {
-                write!(f, "annotation {name}: must be a number of seconds")
-            }
-            GenerateError::Image(id) => write!(f, "failed to mount image {id:?}: not found"),
-        }
-    }
-}
-
-impl core::error::Error for GenerateError {}
 
 /// Everything a container's specification depends on.
 #[derive(Clone, Debug)]

@@ -189,9 +189,10 @@ pub struct RootfsConfig {
 }
 
 /// Why the parts of an image do not fit together.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
     /// No manifest for the platform.
+    #[error("no image for {wanted}; the index has [{}]", .offered.join(", "))]
     NoPlatform {
         /// `os/architecture` wanted.
         wanted: String,
@@ -199,6 +200,7 @@ pub enum ImageError {
         offered: Vec<String>,
     },
     /// The configuration is for another platform.
+    #[error("the image is for {found}, this machine is {wanted}")]
     WrongPlatform {
         /// `os/architecture` wanted.
         wanted: String,
@@ -206,6 +208,7 @@ pub enum ImageError {
         found: String,
     },
     /// The configuration names another number of layers than the manifest.
+    #[error("the manifest has {layers} layers, but the configuration names {diff_ids}")]
     LayerCount {
         /// Layers of the manifest.
         layers: usize,
@@ -213,28 +216,9 @@ pub enum ImageError {
         diff_ids: usize,
     },
     /// A digest is malformed.
+    #[error("{0:?} is not a sha256 digest")]
     Digest(String),
 }
-
-impl core::fmt::Display for ImageError {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        match self {
-            ImageError::NoPlatform { wanted, offered } => {
-                write!(f, "no image for {wanted}; the index has [{}]", offered.join(", "))
-            }
-            ImageError::WrongPlatform { wanted, found } => {
-                write!(f, "the image is for {found}, this machine is {wanted}")
-            }
-            ImageError::LayerCount { layers, diff_ids } => write!(
-                f,
-                "the manifest has {layers} layers, but the configuration names {diff_ids}"
-            ),
-            ImageError::Digest(text) => write!(f, "{text:?} is not a sha256 digest"),
-        }
-    }
-}
-
-impl core::error::Error for ImageError {}
 
 impl core::fmt::Display for Platform {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {

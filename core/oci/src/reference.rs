@@ -21,29 +21,18 @@ pub struct Reference {
 }
 
 /// Why a string is not an image reference.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReferenceError {
     /// It does not follow the grammar.
+    #[error("invalid reference format")]
     Format,
     /// The repository has upper-case letters.
+    #[error("invalid reference format: repository name must be lowercase")]
     Uppercase,
     /// The repository is longer than 255 bytes.
+    #[error("repository name must not be more than 255 characters")]
     TooLong,
 }
-
-impl fmt::Display for ReferenceError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            ReferenceError::Format => "invalid reference format",
-            ReferenceError::Uppercase => {
-                "invalid reference format: repository name must be lowercase"
-            }
-            ReferenceError::TooLong => "repository name must not be more than 255 characters",
-        })
-    }
-}
-
-impl core::error::Error for ReferenceError {}
 
 impl fmt::Display for Reference {
     /// `registry/repository@digest` when there is a digest, else `registry/repository:tag`.

@@ -30,7 +30,6 @@ mod tabwriter;
 pub mod terminal;
 
 use alloc::string::String;
-use core::fmt;
 
 pub use flags::{GetOutput, OutputFlags, ReadFile};
 pub use knarr_jsonpath_core::MissingKeys;
@@ -41,7 +40,8 @@ pub use table::{TableOptions, TablePrinter};
 pub use tabwriter::TabWriter;
 
 /// A failure with upstream's text, which kubectl prints after `error: `.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub enum Error {
     /// A flag or a template is invalid, whatever the objects are.
     Usage(String),
@@ -50,12 +50,3 @@ pub enum Error {
     /// The objects cannot be sorted by this field.
     Sort(String),
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Usage(message) | Self::Print(message) | Self::Sort(message)) = self;
-        f.write_str(message)
-    }
-}
-
-impl core::error::Error for Error {}

@@ -7,7 +7,6 @@
 //! epoch until it has discarded what only the old group committed.
 
 use alloc::vec::Vec;
-use core::fmt;
 
 use crate::config::Config;
 use crate::membership::{EpochStart, Member, Members, Membership, Role};
@@ -32,11 +31,13 @@ pub struct Fence {
 }
 
 /// Why a member cannot be promoted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PromoteError {
     /// It is not a member, or a newer epoch has fenced it.
+    #[error("only a member of the group can be promoted")]
     NotMember,
     /// It is the leader, or heard from the leader recently.
+    #[error("the group has a leader")]
     LeaderLives,
 }
 
@@ -179,14 +180,3 @@ impl Raft {
         self.leader_commit.max(self.commit)
     }
 }
-
-impl fmt::Display for PromoteError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NotMember => "only a member of the group can be promoted",
-            Self::LeaderLives => "the group has a leader",
-        })
-    }
-}
-
-impl core::error::Error for PromoteError {}

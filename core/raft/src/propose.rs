@@ -13,7 +13,7 @@ use crate::raft::{Raft, State};
 use crate::term::{MemberId, Millis, Position};
 
 /// Why a proposal was rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This member is not the leader. Holds the leader, if known.
     NotLeader(Option<MemberId>),
@@ -136,5 +136,3 @@ impl fmt::Display for ProposeError {
         }
     }
 }
-
-impl core::error::Error for ProposeError {}

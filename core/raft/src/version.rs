@@ -2,8 +2,6 @@
 //! members support. It never decreases, and increases only when all members are present; until then
 //! a member can be rolled back.
 
-use core::fmt;
-
 /// The range of group versions that a member supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Versions {
@@ -14,9 +12,13 @@ pub struct Versions {
 }
 
 /// Why a member cannot take part in a group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VersionError {
     /// The group's version is newer than any that the member supports.
+    #[error(
+        "the group uses version {group}, and this knarr knows versions up to {newest}: start a \
+         newer one"
+    )]
     TooOld {
         /// The group's version.
         group: u32,
@@ -24,6 +26,10 @@ pub enum VersionError {
         newest: u32,
     },
     /// The member no longer knows the group's version.
+    #[error(
+        "the group uses version {group}, and this knarr knows versions from {oldest} on: upgrade \
+         all members to an older release first"
+    )]
     TooNew {
         /// The group's version.
         group: u32,
@@ -65,25 +71,6 @@ pub fn next_version(
     let common = newest.reduce(|a, b| Some(a?.min(b?)))??;
     group.is_none_or(|group| common > group).then_some(common)
 }
-
-impl fmt::Display for VersionError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TooOld { group, newest } => write!(
-                f,
-                "the group uses version {group}, and this knarr knows versions up to {newest}: \
-                 start a newer one"
-            ),
-            Self::TooNew { group, oldest } => write!(
-                f,
-                "the group uses version {group}, and this knarr knows versions from {oldest} on: \
-                 upgrade all members to an older release first"
-            ),
-        }
-    }
-}
-
-impl core::error::Error for VersionError {}
 
 #[cfg(test)]
 mod tests {

@@ -56,22 +56,14 @@ pub fn strict_error(issues: &[FieldIssue]) -> String {
 }
 
 /// Why bytes are not an object of the type; Display is Go's text.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub enum DecodeError {
     /// Not JSON.
     Syntax(String),
     /// JSON, but a value does not fit its field.
     Type(String),
 }
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (DecodeError::Syntax(text) | DecodeError::Type(text)) = self;
-        f.write_str(text)
-    }
-}
-
-impl core::error::Error for DecodeError {}
 
 impl Schema {
     /// Decodes JSON bytes as an object of type `id`.

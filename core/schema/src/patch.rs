@@ -3,7 +3,6 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use core::fmt;
 
 use knarr_json_core::{Map, Value};
 
@@ -18,15 +17,19 @@ const PARSED_DEPTH: usize = 128;
 pub const MAX_COPY_BYTES: usize = 3 * 1024 * 1024;
 
 /// Why a patch cannot be applied. The variant determines the status code.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {
     /// The patch itself is malformed: 400.
+    #[error("{0}")]
     BadPatch(String),
     /// The patch is well-formed but does not fit this object: 422.
+    #[error("{0}")]
     Unprocessable(String),
     /// Too many operations: 413.
+    #[error("{0}")]
     TooLarge(String),
     /// An error for which upstream returns 500.
+    #[error("{0}")]
     Internal(String),
 }
 
@@ -39,19 +42,6 @@ impl PatchError {
         matches!(self, Self::Unprocessable(text) if text.ends_with(TEST_FAILED))
     }
 }
-
-impl fmt::Display for PatchError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            PatchError::BadPatch(text)
-            | PatchError::Unprocessable(text)
-            | PatchError::TooLarge(text)
-            | PatchError::Internal(text) => text,
-        })
-    }
-}
-
-impl core::error::Error for PatchError {}
 
 /// Applies an RFC 6902 patch: an array of at most [`MAX_OPERATIONS`] operations.
 pub fn json_patch(doc: &Value, patch: &Value) -> Result<Value, PatchError> {

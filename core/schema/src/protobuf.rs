@@ -22,51 +22,39 @@ use wire::{Reader, put_bytes, put_message};
 const MAGIC: &[u8] = b"k8s\0";
 
 /// Why bytes are not a protobuf message of a type.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtobufError {
     /// The bytes do not begin with `k8s\0`.
+    #[error(
+        "provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]"
+    )]
     Prefix,
     /// The bytes end inside a value.
+    #[error("unexpected EOF")]
     Truncated,
     /// A varint of more than 64 bits.
+    #[error("proto: integer overflow")]
     Overflow,
     /// An invalid field number, or an unmatched end of group.
+    #[error("proto: illegal tag")]
     Tag,
     /// This wire type does not fit the field, or does not exist.
+    #[error("proto: wrong wireType = {0}")]
     WireType(u8),
     /// A text that is not UTF-8.
+    #[error("proto: string field contains invalid UTF-8")]
     Utf8,
     /// Messages are nested too deeply.
+    #[error("exceeded max depth")]
     Depth,
     /// A value that its parser rejected (quantity, time, embedded JSON), with that parser's
     /// message.
+    #[error("{0}")]
     Value(String),
     /// The apiVersion and kind are unknown.
+    #[error("no kind {1:?} is registered for version {0:?}")]
     Kind(String, String),
 }
-
-impl fmt::Display for ProtobufError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ProtobufError::Prefix => f.write_str(
-                "provided data does not appear to be a protobuf message, expected prefix \
-                 [107 56 115 0]",
-            ),
-            ProtobufError::Truncated => f.write_str("unexpected EOF"),
-            ProtobufError::Overflow => f.write_str("proto: integer overflow"),
-            ProtobufError::Tag => f.write_str("proto: illegal tag"),
-            ProtobufError::WireType(found) => write!(f, "proto: wrong wireType = {found}"),
-            ProtobufError::Utf8 => f.write_str("proto: string field contains invalid UTF-8"),
-            ProtobufError::Depth => f.write_str("exceeded max depth"),
-            ProtobufError::Value(why) => f.write_str(why),
-            ProtobufError::Kind(api_version, kind) => {
-                write!(f, "no kind {kind:?} is registered for version {api_version:?}")
-            }
-        }
-    }
-}
-
-impl core::error::Error for ProtobufError {}
 
 /// The envelope's content: the object's type and its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,8 +6,6 @@
 
 extern crate alloc;
 
-use core::fmt;
-
 use alloc::string::{String, ToString};
 use knarr_json_core::Value;
 
@@ -20,16 +18,9 @@ pub use k8s_openapi::api::core::v1::{
 };
 
 /// Bytes that are not an object of the wanted type.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct NotTyped(String);
-
-impl core::error::Error for NotTyped {}
-
-impl fmt::Display for NotTyped {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 /// A type whose codec lives here.
 pub trait Typed: Sized {

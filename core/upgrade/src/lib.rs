@@ -14,18 +14,10 @@ pub mod release;
 pub mod service;
 
 use alloc::string::String;
-use core::fmt;
 
 pub use semver::Version;
 
 /// A failed or refused step, with its cause and remedy. No caller retries one.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct Error(pub String);
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl core::error::Error for Error {}

@@ -71,7 +71,7 @@ pub struct Decoder<'a> {
 }
 
 /// The error of a [`Decoder`].
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub struct DecodeError {
     /// The position of the innermost node that the error propagates through.
     at: Option<Position>,
@@ -93,8 +93,6 @@ impl fmt::Display for DecodeError {
         }
     }
 }
-
-impl core::error::Error for DecodeError {}
 
 impl de::Error for DecodeError {
     fn custom<T: fmt::Display>(message: T) -> Self {

@@ -38,7 +38,8 @@ impl fmt::Display for Position {
 }
 
 /// Why a text cannot be used.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+#[error("{at}: {message}")]
 pub struct Error {
     /// Where the problem is.
     pub at: Position,
@@ -69,14 +70,6 @@ impl Error {
         Self::new(at, format!("unknown field `{name}{cut}`; {remedy}"))
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.at, self.message)
-    }
-}
-
-impl core::error::Error for Error {}
 
 impl From<Error> for String {
     fn from(error: Error) -> Self {

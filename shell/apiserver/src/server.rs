@@ -1,7 +1,6 @@
 //! The API server: drives the request pipeline and performs its I/O.
 
 use std::cell::RefCell;
-use std::fmt;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
@@ -98,26 +97,17 @@ impl ServerConfig {
 }
 
 /// Why a server cannot start.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Keys or certificates are invalid.
+    #[error("keys and certificates: {0}")]
     Pki(PkiError),
     /// A bootstrap object was refused.
+    #[error("bootstrap objects: {0}")]
     Bootstrap(String),
     /// The configuration is invalid.
+    #[error("{0}")]
     Configuration(String),
-}
-
-impl std::error::Error for StartError {}
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Pki(error) => write!(f, "keys and certificates: {error}"),
-            Self::Bootstrap(why) => write!(f, "bootstrap objects: {why}"),
-            Self::Configuration(why) => f.write_str(why),
-        }
-    }
 }
 
 /// The API server; clones of its `Arc` share it.

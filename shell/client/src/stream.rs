@@ -1,7 +1,6 @@
 //! The client side of a watch, identical for both transports.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::LazyLock;
 
 use async_trait::async_trait;
@@ -54,26 +53,17 @@ pub enum StreamItem {
 }
 
 /// Why a watch ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
     /// The server ended it: watch again from the last revision.
+    #[error("the watch was closed")]
     Closed,
     /// The requested resource version is too old: relist.
+    #[error("the watch's resource version is too old")]
     Expired,
     /// The response is not a valid watch stream.
+    #[error("malformed watch event: {0}")]
     Garbled(String),
-}
-
-impl std::error::Error for WatchError {}
-
-impl fmt::Display for WatchError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Closed => f.write_str("the watch was closed"),
-            Self::Expired => f.write_str("the watch's resource version is too old"),
-            Self::Garbled(why) => write!(f, "malformed watch event: {why}"),
-        }
-    }
 }
 
 /// The events of a watch on an [`InProcess`](crate::InProcess) server.

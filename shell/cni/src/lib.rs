@@ -11,7 +11,6 @@ mod published;
 mod records;
 mod selection;
 
-use std::fmt;
 use std::fs;
 use std::io;
 use std::net::IpAddr;
@@ -60,45 +59,26 @@ pub struct Config {
 }
 
 /// Why a Pod's network could not be set up or torn down.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum CniError {
     /// A configuration is invalid.
+    #[error("failed to load CNI config list file {}: {}", .0.display(), .1)]
     Config(PathBuf, Box<dyn std::error::Error + Send + Sync>),
     /// This directory has no configuration yet.
+    #[error("{NOT_INITIALIZED}: no configuration in {}", .0.display())]
     NotInitialized(PathBuf),
     /// A plugin failed: its name, the operation, and its message.
+    #[error("plugin {} failed ({}): {}", .0, .1.word(), .2)]
     Plugin(String, Verb, String),
     /// The network assigned no address to the Pod.
+    #[error("network {0:?} assigned no address to the Pod")]
     NoAddress(String),
     /// A secondary network has too many attachments that cannot be deleted.
+    #[error("failed to delete {MAX_STUCK} attachments to network {0}")]
     Stuck(String),
     /// An attachment record or the built-in network's file cannot be written or read.
+    #[error("{}: {}", .0.display(), .1)]
     Record(PathBuf, io::Error),
-}
-
-impl std::error::Error for CniError {}
-
-impl fmt::Display for CniError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Config(path, why) => {
-                write!(f, "failed to load CNI config list file {}: {why}", path.display())
-            }
-            Self::NotInitialized(dir) => {
-                write!(f, "{NOT_INITIALIZED}: no configuration in {}", dir.display())
-            }
-            Self::Plugin(which, verb, why) => {
-                write!(f, "plugin {which} failed ({}): {why}", verb.word())
-            }
-            Self::NoAddress(network) => {
-                write!(f, "network {network:?} assigned no address to the Pod")
-            }
-            Self::Stuck(network) => {
-                write!(f, "failed to delete {MAX_STUCK} attachments to network {network}")
-            }
-            Self::Record(path, error) => write!(f, "{}: {error}", path.display()),
-        }
-    }
 }
 
 /// The CNI attachments of a node's Pods.

@@ -23,7 +23,6 @@ pub use extensions::{ContainerDetails, ImageDetails, ImageExtensions, OomRecord,
 pub use host::CgroupManager;
 pub use server::serve;
 
-use std::fmt;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -49,21 +48,14 @@ pub enum Code {
 }
 
 /// A failed runtime call.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct CriError {
     /// The kind of failure.
     pub code: Code,
     /// A human-readable message.
     pub message: String,
 }
-
-impl fmt::Display for CriError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for CriError {}
 
 /// CRI's RuntimeService: sandboxes and containers. Stopping and removing are idempotent.
 #[async_trait]

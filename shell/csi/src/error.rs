@@ -20,7 +20,8 @@ pub enum Fault {
 
 /// A failed operation, with upstream's message. A retry may succeed, unless
 /// [`is_infeasible`](Self::is_infeasible) or [`is_in_use`](Self::is_in_use).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct PluginError {
     /// What is at fault.
     pub fault: Fault,
@@ -88,11 +89,3 @@ impl From<Status> for PluginError {
         Self { fault: Fault::Plugin(status.code()), message }
     }
 }
-
-impl Display for PluginError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for PluginError {}

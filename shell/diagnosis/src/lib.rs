@@ -22,36 +22,24 @@ const CONCURRENCY: usize = 8;
 const MAX_STATUS: usize = 64 << 10;
 
 /// Why a cluster cannot be read at all.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The server at this URL did not answer.
+    #[error(
+        "no answer from the API server at {0}: {1}; check that the cluster is running (`knarr \
+         status`; `knarr up` starts it), or select another with --kubeconfig or --context"
+    )]
     Unreachable(String, String),
     /// The server has no point-in-time reads.
+    #[error("this API server keeps no history: only knarr serves past states")]
     NoHistory,
     /// The point in time is before the beginning of the history.
+    #[error("{0}")]
     Gone(String),
     /// The server refused a required request.
+    #[error("{0}")]
     Refused(String),
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreachable(server, why) => write!(
-                f,
-                "no answer from the API server at {server}: {why}; check that the cluster is \
-                 running (`knarr status`; `knarr up` starts it), or select another with \
-                 --kubeconfig or --context"
-            ),
-            Self::NoHistory => {
-                f.write_str("this API server keeps no history: only knarr serves past states")
-            }
-            Self::Gone(why) | Self::Refused(why) => f.write_str(why),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 /// A past point in time.
 #[derive(Clone, Debug)]

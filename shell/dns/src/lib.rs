@@ -16,7 +16,6 @@ mod tcp;
 mod tls;
 mod upstreams;
 
-use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -82,34 +81,23 @@ pub struct DnsConfig {
 }
 
 /// Why cluster DNS cannot start.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum DnsError {
     /// The address cannot be assigned.
+    #[error("failed to set up the cluster DNS address: {0}")]
     Link(NetError),
     /// The address cannot be bound.
+    #[error(
+        "failed to serve DNS on {0} port {1}: {2} (another program uses the port, or another \
+         cluster on this machine has the same --service-cluster-ip-range)"
+    )]
     Listen(IpAddr, u16, std::io::Error),
     /// The trust roots for DNS over TLS cannot be loaded.
+    #[error("failed to set up DNS over TLS: {0}")]
     Tls(PkiError),
     /// The threads cannot be started, or do not serve.
+    #[error("the DNS threads have failed: {0}")]
     Threads(std::io::Error),
-}
-
-impl std::error::Error for DnsError {}
-
-impl fmt::Display for DnsError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Link(error) => write!(f, "failed to set up the cluster DNS address: {error}"),
-            Self::Tls(error) => write!(f, "failed to set up DNS over TLS: {error}"),
-            Self::Threads(error) => write!(f, "the DNS threads have failed: {error}"),
-            Self::Listen(address, port, error) => write!(
-                f,
-                "failed to serve DNS on {address} port {port}: {error} (another program uses \
-                 the port, or another cluster on this machine has the same \
-                 --service-cluster-ip-range)"
-            ),
-        }
-    }
 }
 
 /// The cluster state shared by all serving threads.

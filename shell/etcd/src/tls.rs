@@ -3,7 +3,6 @@
 //! File metadata is compared at each handshake, so nothing polls. An unusable rotation (a
 //! half-written file, for example) is logged, and the last good certificate stays in use.
 
-use std::fmt;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -26,12 +25,14 @@ pub struct TlsFiles {
 }
 
 /// Why TLS cannot be configured.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read.
-    Read(PathBuf, io::Error),
+    #[error("{}: {}", .0.display(), .1)]
+    Read(PathBuf, #[source] io::Error),
     /// A file's content is invalid.
-    Pki(PkiError),
+    #[error("{0}")]
+    Pki(#[source] PkiError),
 }
 
 /// The TLS configuration, reloaded when its files change.
@@ -99,23 +100,5 @@ impl TlsFiles {
         let ca = self.client_ca.as_ref().map(read).transpose()?;
         let clients = ca.as_deref().map_or(Clients::Anyone, Clients::MustShow);
         knarr_pki::server_config(&signed, clients).map_err(TlsError::Pki)
-    }
-}
-
-impl fmt::Display for TlsError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Read(path, error) => write!(f, "{}: {error}", path.display()),
-            Self::Pki(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for TlsError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Read(_, error) => Some(error),
-            Self::Pki(error) => Some(error),
-        }
     }
 }

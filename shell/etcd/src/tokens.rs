@@ -35,7 +35,8 @@ pub enum TokenKind {
 }
 
 /// Why tokens cannot be configured.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct TokenError(String);
 
 pub(crate) enum Tokens {
@@ -200,14 +201,6 @@ impl fmt::Debug for Tokens {
         })
     }
 }
-
-impl fmt::Display for TokenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for TokenError {}
 
 #[cfg(test)]
 mod tests {

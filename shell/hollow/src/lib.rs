@@ -95,15 +95,19 @@ pub struct HollowConfig {
 }
 
 /// Why the nodes could not start.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum HollowError {
     /// A range has too few addresses for the nodes.
+    #[error("{0} is too small for this many nodes; use a larger range")]
     RangeTooSmall(Cidr),
     /// The CA or the kubeconfig's credentials are invalid.
+    #[error("failed to load credentials: {0}")]
     Pki(PkiError),
     /// The API server is unreachable.
+    #[error("failed to reach the API server: {0}")]
     Connect(Box<ClientError>),
     /// The named node failed to start.
+    #[error("failed to start node {0}: {1}")]
     Start(String, StartError),
 }
 
@@ -122,21 +126,6 @@ pub enum StartError {
     NoPodCidr,
     /// Its requests kept failing; holds the last error.
     Timeout(String),
-}
-
-impl std::error::Error for HollowError {}
-
-impl fmt::Display for HollowError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::RangeTooSmall(range) => {
-                write!(f, "{range} is too small for this many nodes; use a larger range")
-            }
-            Self::Pki(error) => write!(f, "failed to load credentials: {error}"),
-            Self::Connect(error) => write!(f, "failed to reach the API server: {error}"),
-            Self::Start(name, error) => write!(f, "failed to start node {name}: {error}"),
-        }
-    }
 }
 
 impl fmt::Display for StartError {

@@ -72,7 +72,7 @@ impl Default for Limits {
 }
 
 /// An image store error.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// No image of that name or id.
@@ -115,8 +115,6 @@ impl std::fmt::Display for Error {
         }
     }
 }
-
-impl std::error::Error for Error {}
 
 impl Error {
     fn is_disk_full(&self) -> bool {

@@ -45,7 +45,7 @@ const MAX_TOKEN: usize = 1 << 20;
 const MAX_COMPLAINT: usize = 64 << 10;
 
 /// Why a registry request failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RegistryError {
     /// There is no such image.
@@ -86,8 +86,6 @@ impl std::fmt::Display for RegistryError {
         }
     }
 }
-
-impl std::error::Error for RegistryError {}
 
 impl RegistryError {
     /// Whether a retry may succeed.

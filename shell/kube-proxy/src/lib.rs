@@ -10,7 +10,6 @@ pub mod loopback;
 mod sync_loop;
 mod upstream_rules;
 
-use std::fmt;
 use std::pin::Pin;
 
 use knarr_api_core::ip::Cidr;
@@ -55,26 +54,11 @@ pub struct ProxyListeners {
 }
 
 /// Why kube-proxy cannot start.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
     /// Netfilter cannot be used.
-    Netfilter(NetfilterError),
-}
-
-impl std::error::Error for ProxyError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Netfilter(error) => Some(error),
-        }
-    }
-}
-
-impl fmt::Display for ProxyError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Netfilter(error) => write!(f, "kube-proxy needs nftables: {error}"),
-        }
-    }
+    #[error("kube-proxy needs nftables: {0}")]
+    Netfilter(#[source] NetfilterError),
 }
 
 /// Waits for the shutdown signal.

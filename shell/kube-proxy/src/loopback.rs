@@ -5,10 +5,10 @@
 //! to the Service's cluster IP. TCP only.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use std::{fmt, io};
 
 use knarr_api_core::Resource;
 use knarr_handover::{Listener, Phase};
@@ -80,7 +80,8 @@ pub struct Config {
 }
 
 /// Why a port of `--publish` cannot be bound.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("--publish {address}:{port}: failed to listen on {address}: {cause}; {}", remedy(.cause))]
 pub struct BindError {
     /// The address on the host.
     pub address: SocketAddr,
@@ -89,19 +90,13 @@ pub struct BindError {
     pub cause: io::Error,
 }
 
-impl std::error::Error for BindError {}
-
-impl fmt::Display for BindError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { address, port, cause } = self;
-        let remedy = match cause.kind() {
-            io::ErrorKind::PermissionDenied => {
-                "without root, use a port from 1024, or lower net.ipv4.ip_unprivileged_port_start"
-            }
-            io::ErrorKind::AddrInUse => "stop the program that uses it, or choose another port",
-            _ => "choose an address of this machine",
-        };
-        write!(f, "--publish {address}:{port}: failed to listen on {address}: {cause}; {remedy}")
+fn remedy(cause: &io::Error) -> &'static str {
+    match cause.kind() {
+        io::ErrorKind::PermissionDenied => {
+            "without root, use a port from 1024, or lower net.ipv4.ip_unprivileged_port_start"
+        }
+        io::ErrorKind::AddrInUse => "stop the program that uses it, or choose another port",
+        _ => "choose an address of this machine",
     }
 }
 

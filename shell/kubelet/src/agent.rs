@@ -193,7 +193,7 @@ impl NodeConfig {
 }
 
 /// Why the kubelet cannot start.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     /// The kubelet's own state cannot be read.
     State(std::io::Error),
@@ -210,8 +210,6 @@ pub enum AgentError {
     /// The node's own server cannot listen.
     Listen(u16, std::io::Error),
 }
-
-impl std::error::Error for AgentError {}
 
 impl fmt::Display for AgentError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -10,7 +10,6 @@ mod port;
 mod virtual_ip;
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use knarr_api_core::Resource;
 use knarr_handover::Phase;
@@ -45,24 +44,13 @@ pub struct AnnounceConfig {
 const PRIORITY: i32 = -10;
 
 /// Why the speaker cannot start.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("failed to announce load balancer addresses: {0}")]
 pub enum AnnounceError {
     /// Netlink is unavailable.
     Network(NetError),
     /// Its thread cannot be started.
     Thread(std::io::Error),
-}
-
-impl std::error::Error for AnnounceError {}
-
-impl fmt::Display for AnnounceError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("failed to announce load balancer addresses: ")?;
-        match self {
-            Self::Network(error) => error.fmt(f),
-            Self::Thread(error) => error.fmt(f),
-        }
-    }
 }
 
 /// The watches of the resources that the cluster view needs so far.

@@ -2,7 +2,6 @@
 //! announces it there. The holder is chosen elsewhere.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::IpAddr;
 
 use knarr_net::{EthernetLink, NetError, Network};
@@ -19,34 +18,17 @@ const MAX_FRAMES: usize = 16;
 const LASTS: u32 = 2;
 
 /// Why a machine cannot hold a virtual IP.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum VirtualIpError {
     /// Netlink is unavailable.
+    #[error("{0}")]
     Network(NetError),
     /// No interface is in its subnet.
+    #[error("no Ethernet interface of this machine is in the subnet of {0}")]
     NoLink(IpAddr),
     /// The address is permanently assigned to an interface.
+    #[error("{0} is already assigned to {1} on this machine: choose an unused address")]
     Taken(IpAddr, String),
-}
-
-impl std::error::Error for VirtualIpError {}
-
-impl fmt::Display for VirtualIpError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Network(error) => error.fmt(f),
-            Self::NoLink(address) => {
-                write!(f, "no Ethernet interface of this machine is in the subnet of {address}")
-            }
-            Self::Taken(address, link) => {
-                write!(
-                    f,
-                    "{address} is already assigned to {link} on this machine: choose an unused \
-                     address"
-                )
-            }
-        }
-    }
 }
 
 /// One candidate machine's view of a virtual IP.

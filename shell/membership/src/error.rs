@@ -1,6 +1,6 @@
 //! The crate's error type.
 
-use std::{fmt, io};
+use std::io;
 
 use knarr_client::ClientError;
 use knarr_etcd::{TlsError, TokenError};
@@ -8,55 +8,32 @@ use knarr_pki::PkiError;
 use knarr_store::OpenError;
 
 /// Why a member could not start or join, or a token could not be used.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The configuration is invalid or unsafe.
+    #[error("{0}")]
     Config(String),
     /// The data directory is unusable, or does not fit the configuration.
+    #[error("{0}")]
     DataDir(String),
     /// No member admitted this one.
+    #[error("{0}")]
     Join(String),
     /// A join token is missing, malformed or rejected.
+    #[error("{0}")]
     Token(String),
     /// A forced start was declined by the operator or by a safety check.
+    #[error("{0}")]
     Cancelled(String),
     /// A listener, the random number generator or the cipher failed.
+    #[error("{0}")]
     System(String),
     /// An I/O error, unchanged.
-    Io(io::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
     /// An error of the store, the API client or the PKI, unchanged.
+    #[error(transparent)]
     Source(Box<dyn std::error::Error + Send + Sync>),
-}
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Config(why)
-            | Self::DataDir(why)
-            | Self::Join(why)
-            | Self::Token(why)
-            | Self::Cancelled(why)
-            | Self::System(why) => f.write_str(why),
-            Self::Io(error) => error.fmt(f),
-            Self::Source(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io(error) => error.source(),
-            Self::Source(error) => error.source(),
-            _ => None,
-        }
-    }
-}
-
-impl From<io::Error> for Error {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
 }
 
 macro_rules! from_source {

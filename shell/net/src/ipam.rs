@@ -18,23 +18,14 @@ use knarr_api_core::ip;
 use tracing::warn;
 
 /// Why an address cannot be allocated.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum PoolError {
     /// All addresses of the subnet are in use.
+    #[error("no free address in {0}")]
     Exhausted(Subnet),
     /// The files cannot be read or written.
+    #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, std::io::Error),
-}
-
-impl std::error::Error for PoolError {}
-
-impl fmt::Display for PoolError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Exhausted(subnet) => write!(f, "no free address in {subnet}"),
-            Self::Io(path, error) => write!(f, "{}: {error}", path.display()),
-        }
-    }
 }
 
 /// An address range, `10.0.0.0/24`.

@@ -42,13 +42,16 @@ const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
 
 /// Why a netlink request failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum NetfilterError {
     /// The socket cannot be opened, or cannot carry the request.
-    Socket(Errno),
+    #[error("netfilter's netlink: {0}")]
+    Socket(#[source] Errno),
     /// The kernel rejected a message: its position in the batch, and the error.
-    Refused(u32, Errno),
+    #[error("netfilter refused message {0}: {1}")]
+    Refused(u32, #[source] Errno),
     /// The kernel's reply was lost, so the outcome is unknown.
+    #[error("netfilter's reply was lost")]
     Unanswered,
 }
 
@@ -56,25 +59,6 @@ impl NetfilterError {
     /// The errno without the batch position, so that it stays the same across attempts.
     pub(crate) fn errno_text(&self) -> String {
         std::error::Error::source(self).map_or_else(|| self.to_string(), ToString::to_string)
-    }
-}
-
-impl std::error::Error for NetfilterError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Socket(errno) | Self::Refused(_, errno) => Some(errno),
-            Self::Unanswered => None,
-        }
-    }
-}
-
-impl fmt::Display for NetfilterError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Socket(errno) => write!(f, "netfilter's netlink: {errno}"),
-            Self::Refused(at, errno) => write!(f, "netfilter refused message {at}: {errno}"),
-            Self::Unanswered => f.write_str("netfilter's reply was lost"),
-        }
     }
 }
 

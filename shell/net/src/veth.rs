@@ -3,7 +3,6 @@
 //! Invariant: a Pod cannot reach the node's loopback address, although connections from there reach
 //! Pods.
 
-use std::fmt;
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
@@ -30,22 +29,11 @@ const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 pub(crate) const INSIDE: &str = "eth0";
 
 /// A failed network operation and its cause.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{what}: {source}")]
 pub struct NetError {
     what: String,
     source: Box<dyn std::error::Error + Send + Sync>,
-}
-
-impl std::error::Error for NetError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&*self.source)
-    }
-}
-
-impl fmt::Display for NetError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.what, self.source)
-    }
 }
 
 type Source = Box<dyn std::error::Error + Send + Sync>;

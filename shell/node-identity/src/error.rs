@@ -1,7 +1,5 @@
 //! The crate's error types.
 
-use std::fmt;
-
 use knarr_api_core::{Reason, node_key};
 use knarr_client::ClientError;
 use knarr_pki::PkiError;
@@ -9,41 +7,32 @@ use knarr_pki::PkiError;
 use crate::is_name_taken;
 
 /// Why a node has no usable certificates.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A file is missing, unreadable or invalid. An administrator has to repair it.
+    #[error("{0}")]
     File(String),
     /// The join token is missing, malformed or rejected.
+    #[error("{0}")]
     Token(String),
     /// The Node of this name belongs to another machine.
+    #[error("{}", node_key::name_taken(.0))]
     NameTaken(String),
     /// The cluster published a CA bundle that this node must not adopt.
+    #[error("{0}")]
     Untrusted(String),
     /// Key material could not be made, used or written.
+    #[error("{0}")]
     Pki(PkiError),
     /// An API request failed.
+    #[error("{0}")]
     Api(ClientError),
     /// A certificate request failed.
+    #[error("{0}")]
     Request(RequestError),
     /// The request with the current certificate failed, and so did the one with the join token.
+    #[error("with the current certificate: {}; with a token: {}", .0.0, .0.1)]
     Renewal(Box<(RequestError, Error)>),
-}
-
-impl std::error::Error for Error {}
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::File(why) | Self::Token(why) | Self::Untrusted(why) => f.write_str(why),
-            Self::NameTaken(name) => f.write_str(&node_key::name_taken(name)),
-            Self::Pki(error) => error.fmt(f),
-            Self::Api(error) => error.fmt(f),
-            Self::Request(error) => error.fmt(f),
-            Self::Renewal(both) => {
-                write!(f, "with the current certificate: {}; with a token: {}", both.0, both.1)
-            }
-        }
-    }
 }
 
 impl From<PkiError> for Error {
@@ -65,15 +54,22 @@ impl From<RequestError> for Error {
 }
 
 /// Why a CertificateSigningRequest yielded no certificate.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     /// Keys could not be made or used.
+    #[error("{0}")]
     Pki(PkiError),
     /// The API server refused.
+    #[error("failed to request the node's certificates: {0}")]
     Api(ClientError),
     /// A request was denied.
+    #[error("failed to request the node's certificates: {0}")]
     NotSigned(String),
     /// The request of this name was not approved in time.
+    #[error(
+        "failed to request the node's certificates: timed out waiting for certificate request \
+         {0} to be signed"
+    )]
     TimedOut(String),
 }
 
@@ -86,23 +82,6 @@ impl RequestError {
             }
             Self::TimedOut(_) => true,
             _ => false,
-        }
-    }
-}
-
-impl std::error::Error for RequestError {}
-
-impl fmt::Display for RequestError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Pki(error) => error.fmt(f),
-            Self::Api(error) => write!(f, "failed to request the node's certificates: {error}"),
-            Self::NotSigned(why) => write!(f, "failed to request the node's certificates: {why}"),
-            Self::TimedOut(name) => write!(
-                f,
-                "failed to request the node's certificates: timed out waiting for certificate \
-                 request {name} to be signed"
-            ),
         }
     }
 }

@@ -102,27 +102,16 @@ pub struct Admitted {
 }
 
 /// Why a join request was refused.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// Another site was promoted, and the cluster continues without this member. It may rejoin
     /// under a previously unused ID, without its old state.
+    #[error("another site was promoted, and the cluster continues without this member")]
     Superseded,
     /// Any other reason.
+    #[error("{0}")]
     Because(String),
 }
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Superseded => {
-                "another site was promoted, and the cluster continues without this member"
-            }
-            Self::Because(why) => why,
-        })
-    }
-}
-
-impl std::error::Error for Refusal {}
 
 /// The maximum number of concurrent join requests.
 const MAX_JOIN_REQUESTS: usize = 16;

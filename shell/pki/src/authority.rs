@@ -3,7 +3,6 @@
 //! Invariant: a node's serving certificate is trusted only by API servers and by nodes that fetch
 //! images, and only for that node's name.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,23 +36,14 @@ pub(crate) const NODES: &str = "kubernetes-kubelet-serving";
 pub(crate) const FRONT_PROXY: &str = "front-proxy-ca";
 
 /// A key or certificate error.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// A file could not be read or written.
+    #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, std::io::Error),
     /// Key material that cannot be used, and why.
+    #[error("{0}")]
     Material(String),
-}
-
-impl std::error::Error for PkiError {}
-
-impl fmt::Display for PkiError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io(path, error) => write!(f, "{}: {error}", path.display()),
-            Self::Material(why) => f.write_str(why),
-        }
-    }
 }
 
 impl From<rcgen::Error> for PkiError {

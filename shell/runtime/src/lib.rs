@@ -66,16 +66,9 @@ pub struct Config {
 }
 
 /// Why the runtime cannot start.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct OpenError(Box<dyn std::error::Error + Send + Sync>);
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl std::error::Error for OpenError {}
 
 /// The embedded runtime. Its background tasks stop when it is dropped.
 pub struct Runtime {

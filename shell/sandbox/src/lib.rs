@@ -50,33 +50,25 @@ pub use shutdown::stop_containers;
 pub use state::{OomRecord, check_records, layers_in_use};
 
 /// A sandbox runtime error.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// There is no sandbox or container of this id.
+    #[error("{0} not found")]
     NotFound(String),
     /// The request does not fit the state; the text says why.
+    #[error("{0}")]
     Invalid(String),
     /// The container's process could not be started; the text is for the user.
+    #[error("{0}")]
     Start(String),
     /// An exec ran longer than allowed.
+    #[error("the command timed out")]
     Timeout,
     /// A system call failed.
+    #[error("{0}: {1}")]
     Io(String, std::io::Error),
 }
-
-impl std::fmt::Display for Error {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Error::NotFound(what) => write!(f, "{what} not found"),
-            Error::Invalid(why) | Error::Start(why) => f.write_str(why),
-            Error::Timeout => f.write_str("the command timed out"),
-            Error::Io(what, error) => write!(f, "{what}: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 /// Adds the path to an error about it.
 fn named(path: &std::path::Path, error: std::io::Error) -> std::io::Error {

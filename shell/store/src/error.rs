@@ -8,7 +8,7 @@ use std::sync::Arc;
 use knarr_mvcc_core::{Compacted, Refusal, Revision};
 
 /// Why a store cannot be opened. Nothing on disk was changed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process holds the data directory.
     Locked {
@@ -52,78 +52,105 @@ pub enum OpenError {
 }
 
 /// Why a write did not happen, or may not have.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum StoreError {
     /// The keyspace refused it; a retry gets the same.
-    Refused(Refusal),
+    #[error("{0}")]
+    Refused(#[source] Refusal),
     /// The command is larger than the limit; its size and the limit in bytes.
+    #[error("request of {0} bytes is over the limit of {1}")]
     TooLarge(usize, usize),
     /// No space on the disk that has this directory. Nothing was written; later writes succeed once
     /// there is space.
+    #[error("{}: No space left on device", .0.display())]
     Full(Arc<Path>),
     /// The write would exceed the memory budget for state and history. Nothing was written;
     /// deletions and compactions are still accepted, and later writes succeed once there is room.
+    #[error("mvcc: database space exceeded")]
     NoSpace,
     /// The disk failed earlier. Whether the write survives shows after a restart.
+    #[error("the store stopped after a disk failure: {0}")]
     Failed(Arc<str>),
     /// The store is closed; nothing was written.
+    #[error("the store is closed")]
     Closed,
     /// The group has had no leader for a while; nothing was written.
+    #[error("no leader")]
     NoLeader,
     /// A majority of the group disagrees with this member's state; nothing was read or written.
+    #[error(
+        "this member's state differs from the majority's: use another server, and see `knarr \
+         sites`"
+    )]
     Corrupt,
     /// The membership or leadership change is not allowed.
+    #[error("{0}")]
     Group(Arc<str>),
     /// Encryption failed; the value is never written unencrypted.
+    #[error("encryption at rest: {0}")]
     Encryption(Arc<str>),
     /// The external etcd rejected it with this message; nothing was written.
+    #[error("etcd: {0}")]
     Etcd(Arc<str>),
     /// The external etcd is unreachable; nothing was written.
+    #[error("etcd is unreachable: {0}")]
     Unreachable(Arc<str>),
     /// The outcome is unknown, as after a broken connection to etcd: the write may have been
     /// applied, or may still be.
+    #[error("the outcome of the write is unknown: {0}")]
     Unknown(Arc<str>),
 }
 
 /// Why a file is not a valid etcd snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
     /// It does not end with a sha256.
+    #[error("the file has no sha256 trailer: it is truncated, or not a snapshot")]
     NoSum,
     /// Its sha256 does not match.
+    #[error("sha256 mismatch: the file is damaged")]
     Sum,
     /// Its content is damaged, or not etcd's.
+    #[error("{0}")]
     Content(knarr_etcd_core::ReadError),
 }
 
 /// Why a snapshot could not be restored.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// There are files already; none was touched.
+    #[error("a complete or partial store already exists")]
     NotEmpty,
     /// The items are not a valid snapshot.
+    #[error("{0}")]
     Items(knarr_mvcc_core::RestoreError),
     /// The disk failed.
+    #[error("{0}")]
     Io(io::Error),
     /// The restored store cannot be opened.
+    #[error("failed to open the restored store: {0}")]
     Open(OpenError),
     /// The restored store does not match the snapshot.
+    #[error("the restored store does not match the snapshot")]
     Differs,
 }
 
 /// Why a watch ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
     /// It asked for history that is gone: read the present, then watch from there.
+    #[error("{0}")]
     Compacted(Compacted),
     /// The history that it asked for cannot be read back.
+    #[error("{0}")]
     Past(PastError),
     /// The store is closed.
+    #[error("the store is closed")]
     Closed,
 }
 
 /// Why a historical read failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PastError {
     /// The request is older than the retained history.
     Gone {
@@ -195,89 +222,6 @@ impl fmt::Display for OpenError {
     }
 }
 
-impl std::error::Error for OpenError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io { source, .. } => Some(source),
-            _ => None,
-        }
-    }
-}
-
-impl fmt::Display for StoreError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Refused(refusal) => refusal.fmt(f),
-            Self::TooLarge(size, limit) => {
-                write!(f, "request of {size} bytes is over the limit of {limit}")
-            }
-            Self::Full(dir) => write!(f, "{}: No space left on device", dir.display()),
-            Self::NoSpace => f.write_str("mvcc: database space exceeded"),
-            Self::Failed(why) => write!(f, "the store stopped after a disk failure: {why}"),
-            Self::Closed => f.write_str("the store is closed"),
-            Self::NoLeader => f.write_str("no leader"),
-            Self::Corrupt => f.write_str(
-                "this member's state differs from the majority's: use another server, and see \
-                 `knarr sites`",
-            ),
-            Self::Group(why) => f.write_str(why),
-            Self::Encryption(why) => write!(f, "encryption at rest: {why}"),
-            Self::Etcd(why) => write!(f, "etcd: {why}"),
-            Self::Unreachable(why) => write!(f, "etcd is unreachable: {why}"),
-            Self::Unknown(why) => write!(f, "the outcome of the write is unknown: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for StoreError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Refused(refusal) => Some(refusal),
-            _ => None,
-        }
-    }
-}
-
-impl fmt::Display for BackupError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NoSum => {
-                f.write_str("the file has no sha256 trailer: it is truncated, or not a snapshot")
-            }
-            Self::Sum => f.write_str("sha256 mismatch: the file is damaged"),
-            Self::Content(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for BackupError {}
-
-impl fmt::Display for RestoreError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotEmpty => f.write_str("a complete or partial store already exists"),
-            Self::Items(error) => error.fmt(f),
-            Self::Io(error) => error.fmt(f),
-            Self::Open(error) => write!(f, "failed to open the restored store: {error}"),
-            Self::Differs => f.write_str("the restored store does not match the snapshot"),
-        }
-    }
-}
-
-impl std::error::Error for RestoreError {}
-
-impl fmt::Display for WatchError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Compacted(gone) => gone.fmt(f),
-            Self::Past(error) => error.fmt(f),
-            Self::Closed => f.write_str("the store is closed"),
-        }
-    }
-}
-
-impl std::error::Error for WatchError {}
-
 impl fmt::Display for PastError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -304,8 +248,6 @@ impl fmt::Display for PastError {
         }
     }
 }
-
-impl std::error::Error for PastError {}
 
 impl From<PastError> for WatchError {
     fn from(error: PastError) -> Self {

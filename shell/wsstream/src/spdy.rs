@@ -4,7 +4,6 @@
 //! none either), and header blocks are compressed with one dictionary per direction.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::LazyLock;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -145,26 +144,17 @@ pub enum Frame {
 }
 
 /// Why a frame cannot be decoded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpdyError {
     /// Not SPDY/3.
+    #[error("unsupported protocol: expected SPDY/3")]
     Version,
     /// A frame or header block is too long.
+    #[error("a SPDY frame is too long")]
     TooLong,
     /// A frame is malformed, or its header block cannot be decompressed.
+    #[error("a SPDY frame is malformed")]
     Broken,
-}
-
-impl std::error::Error for SpdyError {}
-
-impl fmt::Display for SpdyError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Version => "unsupported protocol: expected SPDY/3",
-            Self::TooLong => "a SPDY frame is too long",
-            Self::Broken => "a SPDY frame is malformed",
-        })
-    }
 }
 
 /// Reads frames out of bytes that come in pieces of any size.

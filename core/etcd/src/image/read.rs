@@ -2,7 +2,6 @@
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use core::fmt;
 
 use bytes::Bytes;
 use knarr_mvcc_core::{Item, KeyValue, Meta, Revision};
@@ -13,15 +12,19 @@ use crate::bolt::{Bucket, Database, Element, Fault};
 use crate::message::{Lease, Version};
 
 /// Why a file is not a valid etcd snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// The file is not a bbolt database, or is damaged.
+    #[error("the database is damaged: {0}")]
     File(Fault),
     /// This bucket is missing.
+    #[error("not an etcd snapshot: no bucket {0}")]
     Missing(&'static str),
     /// An entry of this bucket is invalid.
+    #[error("invalid entry in the bucket {0}")]
     Entry(&'static str),
     /// Buckets share their entries.
+    #[error("the database is damaged: buckets share their entries")]
     Twice,
 }
 
@@ -154,16 +157,3 @@ impl From<Fault> for ReadError {
         Self::File(fault)
     }
 }
-
-impl fmt::Display for ReadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::File(fault) => write!(f, "the database is damaged: {fault}"),
-            Self::Missing(bucket) => write!(f, "not an etcd snapshot: no bucket {bucket}"),
-            Self::Entry(bucket) => write!(f, "invalid entry in the bucket {bucket}"),
-            Self::Twice => f.write_str("the database is damaged: buckets share their entries"),
-        }
-    }
-}
-
-impl core::error::Error for ReadError {}

@@ -21,15 +21,13 @@ const LEAST_HOLD: u16 = 3;
 pub type Routes = BTreeMap<Cidr, BgpPath>;
 
 /// Why a session has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Ended {
     /// The peer sent a NOTIFICATION.
     ByPeer(Problem),
     /// The peer violated the protocol or timed out. It is sent a NOTIFICATION.
     ByUs(Problem),
 }
-
-impl core::error::Error for Ended {}
 
 impl fmt::Display for Ended {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
