@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 
 use crate::base::fatal::Fatal;
 use crate::base::logging::{self, LogFormat};

@@ -123,7 +123,7 @@ pub(crate) fn in_use(context: &str) -> Result<Option<Kubeconfig>, Fatal> {
     let sources = Sources::find(&System, "");
     // Otherwise the default file would be relative to the working directory.
     let is_located = KubeconfigOwner::of_this_process().is_some();
-    let admin = knarr_paths::kubeconfig(Path::new("/var/lib/knarr"));
+    let admin = knarr_os::paths::kubeconfig(Path::new("/var/lib/knarr"));
     let config = match sudo_file.map(|owner| owner.file) {
         Some(file) if file.exists() => read_for_sudo_user(&file, context)?,
         None if is_located && sources.files().iter().any(|file| Path::new(file).exists()) => {
@@ -182,7 +182,7 @@ pub(crate) fn load(flag: Option<&Path>, context: &str) -> Result<Kubeconfig, Fat
 
 /// Merges the admin entries into the owner's file, records that, and returns the file's path.
 pub(crate) fn install(owner: &KubeconfigOwner, data_dir: &Path) -> Result<PathBuf, Fatal> {
-    let own = knarr_paths::kubeconfig(data_dir);
+    let own = knarr_os::paths::kubeconfig(data_dir);
     if owner.file != own {
         let text = fs::read_to_string(&own)?;
         owner.with_fs_ids(|| merge(&owner.file, &text))?;
@@ -213,7 +213,7 @@ pub(crate) fn reinstall_if_changed(
     data_dir: &Path,
     write: impl FnOnce() -> Result<(), Fatal>,
 ) -> Result<(), Fatal> {
-    let read = || fs::read(knarr_paths::kubeconfig(data_dir)).ok();
+    let read = || fs::read(knarr_os::paths::kubeconfig(data_dir)).ok();
     let before = read();
     write()?;
     if read() != before {
@@ -240,12 +240,12 @@ fn installed(data_dir: &Path) -> Vec<KubeconfigOwner> {
 /// The most recently installed kubeconfig, else the admin kubeconfig.
 pub(crate) fn last_installed(data_dir: &Path) -> PathBuf {
     let last = installed(data_dir).pop().map(|owner| owner.file);
-    last.unwrap_or_else(|| knarr_paths::kubeconfig(data_dir))
+    last.unwrap_or_else(|| knarr_os::paths::kubeconfig(data_dir))
 }
 
 /// Removes the cluster's entries from all recorded files.
 pub(crate) fn uninstall(data_dir: &Path) {
-    let Ok(own) = fs::read_to_string(knarr_paths::kubeconfig(data_dir)) else { return };
+    let Ok(own) = fs::read_to_string(knarr_os::paths::kubeconfig(data_dir)) else { return };
     for owner in installed(data_dir) {
         if let Err(why) = owner.with_fs_ids(|| remove(&owner.file, &own)) {
             tracing::warn!("{why}");

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use jiff::SignedDuration;
 use knarr_gostd_core::duration::parse_wide;
-pub(crate) use knarr_paths::read_file;
+pub(crate) use knarr_os::paths::read_file;
 use knarr_yaml_core::Document;
 
 /// Parses a Go duration such as `1m30s`. Rejects zero.

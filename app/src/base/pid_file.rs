@@ -57,7 +57,7 @@ pub(crate) fn terminate(pid: Pid) -> io::Result<()> {
 /// The pid files that this process has locked.
 fn locked_files() -> MutexGuard<'static, Vec<File>> {
     static HELD: Mutex<Vec<File>> = Mutex::new(Vec::new());
-    knarr_sync::lock(&HELD)
+    knarr_os::sync::lock(&HELD)
 }
 
 fn is_among(held: &[File], path: &Path) -> bool {

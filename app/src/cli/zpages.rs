@@ -27,7 +27,7 @@ pub(super) fn process(mut root: Command, args: &[String]) -> Option<Process> {
         (component, flags.collect::<Flags>())
     };
     Some(Process {
-        started: knarr_clock::now(),
+        started: knarr_os::clock::now(),
         features: FeatureGates::from_arg_matches(matches).ok()?.enabled,
         flags: Component::ALL.map(flags_of).into(),
     })

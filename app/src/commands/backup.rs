@@ -14,7 +14,7 @@ use knarr_backup::history;
 use knarr_backup::in_place::effect;
 use knarr_backup::s3::Object;
 use knarr_backup::volumes::{self, Warnings};
-use knarr_clock::now;
+use knarr_os::clock::now;
 use knarr_store::mvcc::KeyRange;
 use knarr_store::{EtcdSnapshot, Past};
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use knarr_json_core::json;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use knarr_pki::Validity;
 
 use crate::base::fatal::Fatal;
@@ -63,7 +63,7 @@ pub(crate) fn run(flags: &CertificateFlags) -> Result<(), Fatal> {
 pub(crate) fn check(flags: &CertificateCheckFlags) -> Result<(), Fatal> {
     let place = &flags.place;
     let node = NodePaths::new(&place.root_dir);
-    let pki = knarr_paths::pki(&place.data_dir);
+    let pki = knarr_os::paths::pki(&place.data_dir);
     let mut dirs = vec![pki.join("peers"), pki, node.state.join("node")];
     dirs.extend(node.child_nodes().into_values().map(|paths| paths.state.join("node")));
     let entries = dirs.iter().flat_map(|dir| fs::read_dir(dir).into_iter().flatten().flatten());
@@ -78,7 +78,7 @@ pub(crate) fn check(flags: &CertificateCheckFlags) -> Result<(), Fatal> {
             "no readable certificates in {dir}: check --data-dir, or run this with sudo"
         )));
     }
-    let now = knarr_clock::now().as_second();
+    let now = knarr_os::clock::now().as_second();
     let mut rows = Vec::new();
     let mut lines = Vec::new();
     let mut problems = BTreeMap::new();

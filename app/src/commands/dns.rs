@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use knarr_api_core::ip::Cidr;
 use knarr_informer::Informers;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;

@@ -1,6 +1,6 @@
 //! `knarr down`: stops a cluster's processes, and optionally its containers.
 
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use knarr_rootless::Machine;
 
 use crate::base::fatal::Fatal;

@@ -125,7 +125,7 @@ impl Keys {
         }
         // Proves that this is the servers' file.
         self.wait_for_servers(RELOAD_TIMEOUT, "rotate").await?;
-        let now = knarr_clock::now().as_second();
+        let now = knarr_os::clock::now().as_second();
         let secret = random_bytes()?;
         self.edit(|tree| rotation::add(tree, now, &secret))?;
         self.wait_for_servers(RELOAD_TIMEOUT, "rotate").await?;
@@ -199,7 +199,7 @@ impl Keys {
             false => knarr_yaml_core::to_string(&self.tree).into(),
         };
         let is_own = self.file == own_encryption_file(&self.cluster.data);
-        let children = knarr_paths::servers(&self.cluster.data).into_iter().filter(|_| is_own);
+        let children = knarr_os::paths::servers(&self.cluster.data).into_iter().filter(|_| is_own);
         for file in children.map(|data| own_encryption_file(&data)).chain([self.file.clone()]) {
             let file = std::fs::canonicalize(file)?;
             let owner = rustix::fs::stat(&file)?;

@@ -115,7 +115,7 @@ async fn open_store(
     let config = flags.retention.apply_to(config).map_err(Fatal)?;
     let unusable = |error| Fatal(format!("failed to open --data-dir {}: {error}", data.display()));
     let superseded = member.take_superseded(data)?;
-    let disk = RealDisk::open(knarr_paths::store(data)).map_err(unusable)?;
+    let disk = RealDisk::open(knarr_os::paths::store(data)).map_err(unusable)?;
     member.keep_site(data, owner(&disk).map_err(unusable)?);
     match member.open(&flags.name, None, disk, config, superseded).await? {
         Opened::Member(joined) => Ok(joined),

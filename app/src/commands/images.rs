@@ -16,7 +16,7 @@ use knarr_json_core::json;
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::cri::Image;
 use knarr_oci_core::reference::Reference;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 
 use crate::base::fatal::Fatal;
 use crate::base::output::Format;

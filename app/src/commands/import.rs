@@ -21,7 +21,7 @@ use knarr_apiserver_core::{Config, bootstrap, uid};
 use knarr_json_core::Value;
 use knarr_k3s_core::objects::{self, Objects, Options, Report};
 use knarr_k3s_core::service::Service;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 
 use self::datastore::Datastore;
 use self::files::{K3s, Plan};
@@ -160,7 +160,7 @@ fn keep_default_classes(
         let key =
             kind.expect("it is built in").key(&ObjectKey::new("", text(&class, "/metadata/name")));
         class["metadata"]["uid"] = uid(u128::from_le_bytes(random_bytes()?)).into();
-        class["metadata"]["creationTimestamp"] = format!("{:.0}", knarr_clock::now()).into();
+        class["metadata"]["creationTimestamp"] = format!("{:.0}", knarr_os::clock::now()).into();
         objects::keep_default_class(objects, key, class, ingress_classes);
     }
     Ok(())

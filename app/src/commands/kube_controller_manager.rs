@@ -9,10 +9,10 @@ use clap::Args;
 use jiff::Timestamp;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::{Client, retry};
-use knarr_clock::{now, sleep_until};
 use knarr_controller_manager::{ControllerManager, Gauges};
 use knarr_json_core::json;
 use knarr_kubeconfig::Kubeconfig;
+use knarr_os::clock::{now, sleep_until};
 use tracing::warn;
 
 use crate::base::fatal::Fatal;

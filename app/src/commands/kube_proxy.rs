@@ -13,7 +13,7 @@ use knarr_kube_proxy::{Listener, ProxyConfig, ProxyListeners, replace_upstream};
 use knarr_kube_proxy_core::NodeTable;
 use knarr_kube_proxy_core::primary::primary_addresses;
 use knarr_kube_proxy_core::sets::TableKind;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 
 use crate::base::address::host_name;
 use crate::base::fatal::Fatal;

@@ -23,7 +23,7 @@ pub(crate) struct KubeconfigFlags {
 
 /// Merges the administrator's entries into a kubeconfig, where they are kept up to date.
 pub(crate) fn run(flags: &KubeconfigFlags) -> Result<(), Fatal> {
-    let admin = knarr_paths::kubeconfig(&flags.place.data_dir);
+    let admin = knarr_os::paths::kubeconfig(&flags.place.data_dir);
     let text = fs::read_to_string(&admin).map_err(|error| {
         let remedy = match error.kind() {
             io::ErrorKind::NotFound => "start the cluster first, with `knarr up`",

@@ -7,7 +7,7 @@ use knarr_kube_proxy_core::RoutePlan;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kubelet::DISK_CHECK_FILE;
 use knarr_net::Network;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use knarr_rootless::Machine;
 use knarr_store::{OpenError, RealDisk};
 use tracing::warn;
@@ -222,8 +222,9 @@ fn lock_all(place: &InstanceFlags) -> Result<Vec<RealDisk>, Fatal> {
     for dir in pid_dirs(place).iter().filter(|dir| dir.join("pid").exists()) {
         lock(dir)?;
     }
-    let servers = knarr_paths::servers(&place.data_dir).into_iter().chain([place.data_dir.clone()]);
-    let stores = servers.flat_map(|data| [knarr_paths::store(&data), data]);
+    let servers =
+        knarr_os::paths::servers(&place.data_dir).into_iter().chain([place.data_dir.clone()]);
+    let stores = servers.flat_map(|data| [knarr_os::paths::store(&data), data]);
     let locked = stores.filter(|dir| dir.join("LOCK").exists()).map(RealDisk::open);
     // Any other failure, such as a full disk, comes from a store that is not locked.
     let locked = locked.filter(|disk| matches!(disk, Ok(_) | Err(OpenError::Locked { .. })));

@@ -271,7 +271,7 @@ impl<'a> Backup<'a> {
             write_file(entry, &destination(data, entry), text)?;
         }
         new_store::finish(data)?;
-        files.insert(0, knarr_paths::store(data));
+        files.insert(0, knarr_os::paths::store(data));
         new_store::print_undo(&files);
         Ok(())
     }

@@ -134,7 +134,7 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
     let plane = ("control plane".to_owned(), place.data_dir.clone());
     let further = nodes(place).into_iter();
     let further = further.map(|(what, paths)| (State::of(&paths.pid_dir()), what, paths.state));
-    let servers = knarr_paths::servers(&place.data_dir).into_iter().map(|dir| {
+    let servers = knarr_os::paths::servers(&place.data_dir).into_iter().map(|dir| {
         let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
         (name, dir)
     });
@@ -151,7 +151,7 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
     let known = if is_running { known_nodes(place) } else { Vec::new() };
     let word = |is_ready: &bool| if *is_ready { "Ready" } else { "NotReady" };
     lines.extend(known.iter().map(|(name, is_ready)| format!("{name}: {}", word(is_ready))));
-    let file = knarr_paths::kubeconfig(&place.data_dir).exists();
+    let file = knarr_os::paths::kubeconfig(&place.data_dir).exists();
     let file = file.then(|| kubeconfig::last_installed(&place.data_dir));
     lines.extend(file.iter().map(|file| format!("kubeconfig: {}", file.display())));
     let gateway = GatewayPorts::recorded(&place.data_dir);
@@ -215,7 +215,7 @@ fn verdict(states: &[State]) -> Result<(), Fatal> {
 
 /// Each node's name and readiness; empty if this user cannot list them.
 fn known_nodes(place: &InstanceFlags) -> Vec<(String, bool)> {
-    let Ok(config) = Kubeconfig::read(&knarr_paths::kubeconfig(&place.data_dir)) else {
+    let Ok(config) = Kubeconfig::read(&knarr_os::paths::kubeconfig(&place.data_dir)) else {
         return Vec::new();
     };
     let mut known = Vec::new();

@@ -85,7 +85,7 @@ pub(crate) fn run(flags: StoreFlags) -> Result<(), Fatal> {
                     recovery::mark_as_copy(data)?;
                 }
                 new_store::finish(data)?;
-                print_undo(&[knarr_paths::store(data)]);
+                print_undo(&[knarr_os::paths::store(data)]);
             }
             Ok(())
         }

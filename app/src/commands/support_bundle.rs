@@ -17,7 +17,7 @@ use knarr_api_core::Resource;
 use knarr_client::Client;
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use tar::{Builder, Header};
 
 use crate::base::fatal::Fatal;
@@ -97,7 +97,7 @@ impl Bundle {
 }
 
 pub(crate) async fn run(flags: SupportFlags, root: clap::Command) -> Result<(), Fatal> {
-    let now = knarr_clock::now();
+    let now = knarr_os::clock::now();
     let folder = format!("knarr-support-{}", now.strftime("%Y%m%dT%H%M%SZ"));
     let file = flags.file.unwrap_or_else(|| PathBuf::from(format!("{folder}.tar.gz")));
     let cannot = |error| Fatal(format!("failed to write {}: {error}", file.display()));
@@ -118,7 +118,8 @@ pub(crate) async fn run(flags: SupportFlags, root: clap::Command) -> Result<(), 
             output.map_or_else(|error| error.to_string().into_bytes(), |output| output.stdout);
         bundle.add(name, &output)?;
     }
-    let objects = add_objects(&mut bundle, &knarr_paths::kubeconfig(&flags.place.data_dir)).await;
+    let objects =
+        add_objects(&mut bundle, &knarr_os::paths::kubeconfig(&flags.place.data_dir)).await;
     if let Err(why) = &objects {
         eprintln!("knarr: failed to collect the cluster's objects: {why}");
         bundle.add("objects/error.txt", why.to_string().as_bytes())?;

@@ -8,7 +8,6 @@ use jiff::Timestamp;
 use knarr_api_core::Reason;
 use knarr_client::Client;
 use knarr_client::discovery;
-use knarr_clock::now;
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::default_tokens;
@@ -18,6 +17,7 @@ use knarr_membership::socket::{self, Request};
 use knarr_membership::token::{
     self, JoinToken, NAMESPACE, Role, SECRET_TYPE, SECRETS, TokenDetails, field, load_default,
 };
+use knarr_os::clock::now;
 use knarr_pki::rotation::{self, Phase};
 
 use crate::base::address;
@@ -113,7 +113,7 @@ pub(crate) async fn run(flags: TokenFlags) -> Result<(), Fatal> {
 impl ClusterFlags {
     pub(crate) fn connect(&self) -> Result<Cluster, Fatal> {
         let config =
-            Kubeconfig::read(&knarr_paths::kubeconfig(&self.data_dir)).map_err(|error| {
+            Kubeconfig::read(&knarr_os::paths::kubeconfig(&self.data_dir)).map_err(|error| {
                 Fatal(format!("{error}; run this as root on a server, or set --data-dir"))
             })?;
         Ok(Cluster { client: Client::connect(&config)?, data: self.data_dir.clone(), config })
@@ -182,7 +182,7 @@ impl Cluster {
 
     async fn create(&self, role: Role, details: &TokenDetails) -> Result<String, Fatal> {
         let Self { client, data, config: Kubeconfig { ca, .. } } = self;
-        let pki = knarr_paths::pki(data);
+        let pki = knarr_os::paths::pki(data);
         let signer = std::fs::read_to_string(pki.join("ca.crt")).unwrap_or(ca.clone());
         if rotation::phase(&pki) == Phase::Switched
             && (pki.join(rotation::NEXT).exists()
@@ -194,7 +194,7 @@ impl Cluster {
             Role::Node => {
                 Ok(JoinToken::create(client, ca, role, details, json!({})).await?.to_string())
             }
-            Role::Server if knarr_paths::server_token(data).exists() => {
+            Role::Server if knarr_os::paths::server_token(data).exists() => {
                 Ok(ServerToken::create(client, data, ca, details).await?.to_string())
             }
             Role::Server => Err(Fatal(
@@ -258,8 +258,8 @@ impl Cluster {
 
     fn file(&self, role: Role) -> PathBuf {
         match role {
-            Role::Node => knarr_paths::token(&self.data),
-            Role::Server => knarr_paths::server_token(&self.data),
+            Role::Node => knarr_os::paths::token(&self.data),
+            Role::Server => knarr_os::paths::server_token(&self.data),
         }
     }
 }

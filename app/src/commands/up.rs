@@ -181,7 +181,7 @@ async fn check(flags: &UpFlags) -> Result<bool, Fatal> {
     state_format::check(&flags.node.paths().state)?;
     servers::check(flags)?;
     let result = first_node::preflight(flags).await;
-    if knarr_paths::store(&flags.server.data_dir).exists() {
+    if knarr_os::paths::store(&flags.server.data_dir).exists() {
         return Ok(result.is_ok());
     }
     result?;
@@ -215,7 +215,7 @@ async fn choose_addresses(
     let online = RestartWhen::Online(families, flags.server.ranges());
     // A new cluster is refused if its ranges contain the machine's address. An existing cluster
     // whose machine has moved into such a network continues as if offline.
-    let is_new = !knarr_paths::store(&flags.server.data_dir).exists();
+    let is_new = !knarr_os::paths::store(&flags.server.data_dir).exists();
     if online.reason().is_some() || is_new && has_route {
         return Ok((None, local_nodes, None));
     }

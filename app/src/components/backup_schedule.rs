@@ -9,9 +9,9 @@ use std::{io, thread};
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use knarr_clock::now;
 use knarr_metrics::apiserver::knarr_backup_failures_total as FAILURES;
 use knarr_metrics::apiserver::knarr_backup_last_success_timestamp_seconds as LAST;
+use knarr_os::clock::now;
 use tracing::{info, warn};
 
 use crate::base::process;

@@ -116,8 +116,8 @@ async fn remove_disabled(client: &Client, disabled: &[AddOn]) -> Result<(), Clie
 
 /// Revokes the default tokens that pin another CA, as after a rotation, so that they are replaced.
 async fn revoke_outdated_tokens(client: &Client, data: &Path, ca: &str) -> Result<(), Fatal> {
-    let node = token::load_default(&knarr_paths::token(data), JoinToken::parse)?;
-    let server = token::load_default(&knarr_paths::server_token(data), ServerToken::parse)?;
+    let node = token::load_default(&knarr_os::paths::token(data), JoinToken::parse)?;
+    let server = token::load_default(&knarr_os::paths::server_token(data), ServerToken::parse)?;
     let hash = knarr_pki::ca_hash(ca)?;
     for token in node.into_iter().chain(server.map(|it| it.join)).filter(|it| it.ca_hash != hash) {
         server_token::revoke(client, token.id()).await?;
@@ -160,12 +160,12 @@ pub(crate) async fn ensure_tokens(
     if let Err(error) = revoke_outdated_tokens(&client, data, ca).await {
         warn!(%error, "failed to check the CA of the join tokens; run `knarr token rotate`");
     }
-    token::ensure_default(&client, &knarr_paths::token(data), ca, &details).await?;
+    token::ensure_default(&client, &knarr_os::paths::token(data), ca, &details).await?;
     if server.store().group().is_some() {
         let address = members.first().map(|own| own.join(",")).unwrap_or_default();
         match server_token::offer(&client, data, ca, &details, members).await {
             // The API must come up, for example to free space.
-            Err(error) if is_api_error(&error) || knarr_paths::server_token(data).exists() => {
+            Err(error) if is_api_error(&error) || knarr_os::paths::server_token(data).exists() => {
                 warn!(%error, "failed to update the server token; new servers may fail to join");
             }
             result => result?,

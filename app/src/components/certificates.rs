@@ -95,7 +95,7 @@ impl Certificates {
 
     /// The API server's certificates. Those that are missing or due are issued.
     pub(crate) fn for_api_server(&self) -> Result<Issued, Fatal> {
-        let dir = knarr_paths::pki(&self.data_dir);
+        let dir = knarr_os::paths::pki(&self.data_dir);
         let mut serving =
             self.authority.issue_to(&dir, "apiserver", &self.serving, Usage::Server)?;
         serving.certificate.push_str(&ca_chain(&dir, &self.authority));
@@ -113,7 +113,7 @@ impl Certificates {
     fn client(&self, user: &str) -> Result<Signed, Fatal> {
         let identity = Identity { name: user.to_owned(), ..Identity::default() };
         let file = user.rsplit(':').next().unwrap_or(user);
-        let dir = knarr_paths::pki(&self.data_dir);
+        let dir = knarr_os::paths::pki(&self.data_dir);
         Ok(self.authority.issue_to(&dir, file, &identity, Usage::Client)?)
     }
 
@@ -124,7 +124,7 @@ impl Certificates {
             groups: vec!["system:masters".to_owned()],
             ..Identity::default()
         };
-        let dir = knarr_paths::pki(&self.data_dir);
+        let dir = knarr_os::paths::pki(&self.data_dir);
         Ok(self.authority.issue_to(&dir, "admin", &identity, Usage::Client)?)
     }
 
@@ -151,13 +151,13 @@ impl Certificates {
             let path = self.data_dir.join(format!("{file}.kubeconfig"));
             write(&path, &self.urls.own, user, self.client(user)?)?;
         }
-        let path = knarr_paths::kubeconfig(&self.data_dir);
+        let path = knarr_os::paths::kubeconfig(&self.data_dir);
         Ok(write(&path, &self.urls.endpoint, &self.name, self.admin()?)?)
     }
 
     /// Whether a certificate has to be renewed.
     pub(crate) fn are_due(&self) -> bool {
-        let files = fs::read_dir(knarr_paths::pki(&self.data_dir)).into_iter().flatten();
+        let files = fs::read_dir(knarr_os::paths::pki(&self.data_dir)).into_iter().flatten();
         let files = files.flatten().map(|entry| entry.path());
         let mut old = files.filter(|path| path.extension().is_some_and(|end| end == "crt"));
         let is_fresh = |path: &PathBuf| {

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use knarr_apiserver_core::User;
 use knarr_client::Client;
-use knarr_clock::POLL;
 use knarr_informer::KnownServers;
 use knarr_kubeconfig::{Error, Kubeconfig};
+use knarr_os::clock::POLL;
 use tracing::{info, warn};
 
 use crate::base::fatal::Fatal;

@@ -11,7 +11,7 @@ use knarr_cri::{CgroupManager, RemoteConfig, RemoteRuntime};
 use knarr_images::{PeerBody, Peers};
 use knarr_kubelet::{Cri, ImagePeers};
 use knarr_network_api_core::reserved_ports::ReservedPorts;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use tracing::warn;
 
 use crate::base::fatal::Fatal;

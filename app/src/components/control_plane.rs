@@ -93,7 +93,7 @@ impl ControlPlane {
         local_nodes: &LocalNodes,
         mut shutdown: ShutdownSignal,
     ) -> Result<Option<Self>, Fatal> {
-        let (mut store, note) = (None, knarr_paths::superseded(&config.data_dir));
+        let (mut store, note) = (None, knarr_os::paths::superseded(&config.data_dir));
         let is_rejoining = note.exists();
         let start = Self::start_with(config, local_nodes, shutdown.clone(), &mut store);
         let Some(started) = process::unless_shutdown(shutdown.clone(), start).await else {
@@ -135,7 +135,8 @@ impl ControlPlane {
         sd_notify::waiting("waiting for quorum", storage::wait_for_group(&store, data)).await;
         *opened = Some(store.clone());
         let authority = catch_up(config, &store, authority).await?;
-        let ca_rotation = (knarr_paths::pki(data), rotation::phase(&knarr_paths::pki(data)));
+        let ca_rotation =
+            (knarr_os::paths::pki(data), rotation::phase(&knarr_os::paths::pki(data)));
         let (url, endpoint) = (url_of(advertise), url_of(config.virtual_ip.unwrap_or(advertise)));
         let admin_url = config.host_address.map_or_else(|| endpoint.clone(), url_of);
         let urls = Urls { own: url.clone(), endpoint: admin_url.clone() };
@@ -175,7 +176,7 @@ impl ControlPlane {
             authority,
             ca_rotation,
             disabled: config.disabled.clone(),
-            kubeconfig: knarr_paths::kubeconfig(data),
+            kubeconfig: knarr_os::paths::kubeconfig(data),
             url,
             endpoint,
             admin_url,
@@ -424,7 +425,8 @@ fn claim_data_dir(config: &ControlPlaneConfig) -> Result<Option<Arc<Authority>>,
 /// `None` in an existing cluster.
 fn load_authority(config: &ControlPlaneConfig) -> Result<Option<Arc<Authority>>, Fatal> {
     let is_own = !config.apiserver.pki.existing.is_set();
-    let authority = is_own.then(|| Authority::load_or_create(&knarr_paths::pki(&config.data_dir)));
+    let authority =
+        is_own.then(|| Authority::load_or_create(&knarr_os::paths::pki(&config.data_dir)));
     let authority = authority.transpose()?;
     recovery::remove_marker(&config.data_dir, recovery::NEW_CA)?;
     Ok(authority.map(Arc::new))
@@ -440,7 +442,7 @@ async fn catch_up(
     if matches!(config.backend, Backend::Embedded { .. }) {
         recovery::advance_if_copied(store, &config.data_dir).await?;
     }
-    let pki = knarr_paths::pki(&config.data_dir);
+    let pki = knarr_os::paths::pki(&config.data_dir);
     match authority.is_some() && missed_rotation::catch_up_ca(store, &pki)? {
         true => load_authority(config),
         false => Ok(authority),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_apiserver::{Credentials, Server};
-use knarr_clock::until_next_check;
+use knarr_os::clock::until_next_check;
 use rustls::ServerConfig;
 use tokio::sync::watch;
 use tracing::{info, warn};

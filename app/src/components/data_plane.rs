@@ -16,8 +16,8 @@ use knarr_informer::KnownServers;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_kubelet::LookupQuery;
 use knarr_lb_speaker::PodRouters;
-use knarr_paths::NodePaths;
-use knarr_sync::lock;
+use knarr_os::paths::NodePaths;
+use knarr_os::sync::lock;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 

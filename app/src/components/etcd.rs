@@ -38,7 +38,7 @@ pub(crate) async fn serve_endpoint(
         ListenUrl::Tcp { host, .. } => Some(host.as_str()),
         ListenUrl::Unix(_) => None,
     });
-    let dir = knarr_paths::pki(data).join("etcd");
+    let dir = knarr_os::paths::pki(data).join("etcd");
     let files = TlsFiles {
         client_ca: Some(dir.join("ca.crt")),
         ..certificates::issue(&dir, "server", hosts)?

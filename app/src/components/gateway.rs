@@ -82,7 +82,7 @@ impl Gateway {
                     self.has_started.send_replace(true);
                     false
                 }
-                () = knarr_clock::until_next_check(CHECK_INTERVAL) => {
+                () = knarr_os::clock::until_next_check(CHECK_INTERVAL) => {
                     !credentials.borrow().clients.iter().all(|it| knarr_pki::is_fresh(&it.0))
                 }
             };

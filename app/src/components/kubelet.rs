@@ -13,6 +13,7 @@ use knarr_client::Client;
 use knarr_data_plane::{Credentials, Desired, Settings, without_reused_addresses};
 use knarr_dns::DnsConfig;
 use knarr_host_network::HostNetworkConfig;
+use knarr_host_network::routes::{Encryption, RoutesConfig};
 use knarr_images::Peers;
 use knarr_informer::Informers;
 use knarr_kube_proxy::{ProxyConfig, ProxyListeners, loopback};
@@ -24,8 +25,7 @@ use knarr_net::{HostNetwork, Network, Table};
 use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_network_policy::{DropLog, PoliciesConfig};
 use knarr_node_identity::Identity;
-use knarr_paths::NodePaths;
-use knarr_routes::{Encryption, RoutesConfig};
+use knarr_os::paths::NodePaths;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
@@ -236,8 +236,8 @@ impl PreparedNode {
             external_ips: self.config.cloud.external_ips.clone(),
             cluster_cidrs: self.cluster_cidrs.clone(),
         };
-        knarr_routes::prepare(&routes).await?;
-        let routes = knarr_routes::run(routes, informers.clone(), shutdown.clone());
+        knarr_host_network::routes::prepare(&routes).await?;
+        let routes = knarr_host_network::routes::run(routes, informers.clone(), shutdown.clone());
         let proxy = ProxyConfig {
             node_name: self.config.name.clone(),
             instance: self.config.instance.clone(),

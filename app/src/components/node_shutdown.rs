@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use tokio::sync::watch;
 use tracing::warn;
 

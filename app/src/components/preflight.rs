@@ -2,7 +2,7 @@
 
 use knarr_api_core::ip::Cidr;
 use knarr_check::host::{Finding, Severity, node, overlaps};
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use tracing::warn;
 
 use crate::base::fatal::Fatal;

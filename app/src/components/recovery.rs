@@ -55,8 +55,8 @@ pub(crate) fn check_complete(data: &Path) -> Result<(), Fatal> {
 
 /// Refuses a cluster whose CA is missing. With a new one, no node or kubeconfig would work.
 pub(crate) fn check_ca(data: &Path) -> Result<(), Fatal> {
-    let (pki, permit) = (knarr_paths::pki(data), data.join(NEW_CA));
-    if pki.join("ca.key").exists() || permit.exists() || !knarr_paths::store(data).exists() {
+    let (pki, permit) = (knarr_os::paths::pki(data), data.join(NEW_CA));
+    if pki.join("ca.key").exists() || permit.exists() || !knarr_os::paths::store(data).exists() {
         return Ok(());
     }
     // Opening the store reports why it is unreadable.
@@ -80,13 +80,13 @@ pub(crate) fn check_ca(data: &Path) -> Result<(), Fatal> {
 
 /// The file that records the [`fingerprint`] of a store. A copy of it no longer matches.
 fn origin(data: &Path) -> PathBuf {
-    knarr_paths::store(data).join("origin")
+    knarr_os::paths::store(data).join("origin")
 }
 
 /// Identifies the store's lock file, which is never replaced: by its creation time, or by its inode
 /// number on a file system without one.
 fn fingerprint(data: &Path) -> Result<String, Fatal> {
-    let lock = fs::metadata(knarr_paths::store(data).join("LOCK"))?;
+    let lock = fs::metadata(knarr_os::paths::store(data).join("LOCK"))?;
     let created = lock.created().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
     Ok(created.map_or(lock.ino().to_string(), |at| at.as_nanos().to_string()))
 }
@@ -155,7 +155,7 @@ mod tests {
     async fn failed_advance_does_not_stop_a_start_and_is_repeated_by_the_next() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
-        let disk = Arc::new(RealDisk::open(knarr_paths::store(data)).unwrap());
+        let disk = Arc::new(RealDisk::open(knarr_os::paths::store(data)).unwrap());
         let clock = Arc::new(SystemClock::default());
         let open = || Store::open(disk.clone(), clock.clone(), StoreConfig::default()).unwrap();
         let closed = open();

@@ -103,7 +103,7 @@ pub(crate) fn create_encryption_file(file: &Path, store: &Store) -> Result<(), F
             file.display()
         )));
     }
-    let now = knarr_clock::now().as_second();
+    let now = knarr_os::clock::now().as_second();
     let config = knarr_encryption_core::rotation::initial(now, &random_bytes()?);
     Ok(knarr_pki::write_private(file, format!("{config:#}\n").as_bytes())?)
 }
@@ -116,8 +116,8 @@ pub(crate) async fn wait_for_group(store: &Store, data: &Path) {
             store.until_not_corrupt().await;
             continue;
         }
-        let pki = knarr_paths::pki(data).display().to_string();
-        match knarr_paths::server_token(data).exists() {
+        let pki = knarr_os::paths::pki(data).display().to_string();
+        match knarr_os::paths::server_token(data).exists() {
             true => warn!("waiting for quorum: see `knarr sites`"),
             false => warn!("waiting for quorum; each member needs a copy of {pki}"),
         }
@@ -179,16 +179,16 @@ async fn open_log(
     let config = StoreConfig { identity: new_store()?.identity, ..config.clone() };
     let member = membership.configured()?;
     let superseded = member.take_superseded(data)?;
-    let disk = RealDisk::open(knarr_paths::store(data)).map_err(refused)?;
+    let disk = RealDisk::open(knarr_os::paths::store(data)).map_err(refused)?;
     let owner = owner(&disk).map_err(refused)?;
     let missing = match owner {
         Owner::Nobody if superseded.is_none() => {
             let has_members = membership.joins() || member.names_members();
-            if !has_members && knarr_paths::server_token(data).exists() {
+            if !has_members && knarr_os::paths::server_token(data).exists() {
                 return Err(Fatal(format!(
                     "this server was a member of a group, but its state is missing from {}: \
                      rejoin with --join, or create a new cluster in another --data-dir",
-                    knarr_paths::store(data).display()
+                    knarr_os::paths::store(data).display()
                 )));
             }
             Some(KeyScope::All)
@@ -206,7 +206,7 @@ async fn open_log(
     group.keep_site(data, owner);
     let name = group.own_name()?;
     group.check(&name)?;
-    let made = knarr_paths::pki(data).join("peers");
+    let made = knarr_os::paths::pki(data).join("peers");
     match group.open(&name, Some(&made), disk, config, superseded).await? {
         Opened::Member(joined) => Ok(joined.start_member(name, data, target)?),
         Opened::Alone(disk, config) => {

@@ -23,9 +23,9 @@ pub(crate) async fn run(
     state_format::check(data)?;
     pid_file::write_pid(data)?;
     state_format::write(data)?;
-    let made = knarr_paths::pki(data).join("peers");
+    let made = knarr_os::paths::pki(data).join("peers");
     let superseded = membership.configured()?.take_superseded(data)?;
-    let owner = owner(&RealDisk::open(knarr_paths::store(data))?)?;
+    let owner = owner(&RealDisk::open(knarr_os::paths::store(data))?)?;
     let is_new = owner == Owner::Nobody && superseded.is_none();
     let missing = is_new.then_some(KeyScope::Peers);
     let mut group = membership.resolve(data, address, missing).await?;

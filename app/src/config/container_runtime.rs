@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use knarr_kube_proxy_core::paths::PodRouting;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 
 use crate::base::fatal::Fatal;
 use crate::base::host_loopback;

@@ -67,7 +67,7 @@ pub(crate) fn instead_of_flag(name: &str) -> Option<String> {
 
 /// Both programs have `data-dir`, and `knarr reset` would remove k3s's state and volumes.
 pub(crate) fn refuse_data_dir(dir: &Path) -> Result<(), Fatal> {
-    if dir.join("server/db").exists() && !knarr_paths::store(dir).exists() {
+    if dir.join("server/db").exists() && !knarr_os::paths::store(dir).exists() {
         return Err(Fatal(format!(
             "--data-dir {} belongs to k3s: choose another, and see `knarr import k3s`",
             dir.display()

@@ -8,7 +8,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use knarr_kubelet::StandaloneConfig;
 use knarr_node_identity::CredentialSettings;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 
 use crate::base::address::host_name;
 use crate::base::fatal::Fatal;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use knarr_api_core::ip::Cidr;
 use knarr_host_network::FirewallMode;
+use knarr_host_network::routes::Encryption;
 use knarr_json_core::Value;
 use knarr_kube_proxy_core::paths::PodRouting;
 use knarr_kubelet::{
@@ -15,8 +16,7 @@ use knarr_kubelet::{
     SysctlAllowlist, TopologyManagerConfig,
 };
 use knarr_oci_core::cri::SecurityProfile;
-use knarr_paths::NodePaths;
-use knarr_routes::Encryption;
+use knarr_os::paths::NodePaths;
 
 use crate::base::fatal::Fatal;
 use crate::config::container_runtime::RuntimeConfig;

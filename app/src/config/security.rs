@@ -14,7 +14,7 @@ use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_auth_core::Authorizer;
 use knarr_controllers_core::selection::is_enabled;
 use knarr_encryption_core::Configuration;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use knarr_security_check_core::facts::{Audit, Cipher, Node, Readable, Rotation, Server, Store};
 use knarr_security_check_core::files::{File, Kind};
 use knarr_yaml_core::Document;
@@ -242,7 +242,7 @@ impl Inspector {
     pub(crate) fn store(&mut self, flags: &ServerFlags) -> Result<Store, Fatal> {
         let backend = &flags.backend;
         let group = &flags.backend.group;
-        for data in knarr_paths::servers(&flags.data_dir).iter().chain([&flags.data_dir]) {
+        for data in knarr_os::paths::servers(&flags.data_dir).iter().chain([&flags.data_dir]) {
             self.add_data_dir(data);
         }
         flags.backups.directories(&flags.data_dir).iter().for_each(|dir| self.add_backups(dir));
@@ -270,14 +270,14 @@ impl Inspector {
     }
 
     fn add_data_dir(&mut self, data: &Path) {
-        for dir in [data, &knarr_paths::store(data)] {
+        for dir in [data, &knarr_os::paths::store(data)] {
             self.add(Kind::State, dir);
         }
-        self.add_tree(&key_or_certificate, &knarr_paths::pki(data), 0);
+        self.add_tree(&key_or_certificate, &knarr_os::paths::pki(data), 0);
         for name in ["admin", "controller-manager", "scheduler"] {
             self.add(Kind::Kubeconfig, &data.join(format!("{name}.kubeconfig")));
         }
-        for token in [knarr_paths::token(data), knarr_paths::server_token(data)] {
+        for token in [knarr_os::paths::token(data), knarr_os::paths::server_token(data)] {
             self.add(Kind::Token, &token);
         }
     }

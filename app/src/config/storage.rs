@@ -133,7 +133,7 @@ impl StorageFlags {
 /// The `EncryptionConfiguration` of `--secrets-encryption`. It is among the keys that backups hold
 /// and that joining servers receive.
 pub(crate) fn own_encryption_file(data_dir: &Path) -> PathBuf {
-    knarr_paths::pki(data_dir).join("encryption.json")
+    knarr_os::paths::pki(data_dir).join("encryption.json")
 }
 
 /// A control plane's storage backend.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Access, OFlags};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};

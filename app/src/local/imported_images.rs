@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use knarr_images::Store;
 use knarr_oci_core::cri::Image;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use tracing::{info, warn};
 
 use crate::base::fatal::Fatal;

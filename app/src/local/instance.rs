@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use knarr_check::host::has_run;
 use knarr_kubelet_core::volume_plugins::LOCAL_VOLUMES;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use rustix::process::Pid;
 use tracing::warn;
 
@@ -27,7 +27,7 @@ pub(crate) fn nodes(flags: &InstanceFlags) -> Vec<(String, NodePaths)> {
 /// The directories of an instance that have a pid file.
 pub(crate) fn pid_dirs(flags: &InstanceFlags) -> Vec<PathBuf> {
     let states = nodes(flags).into_iter().map(|(_, paths)| paths.pid_dir());
-    let servers = knarr_paths::servers(&flags.data_dir);
+    let servers = knarr_os::paths::servers(&flags.data_dir);
     [flags.data_dir.clone()].into_iter().chain(states).chain(servers).collect()
 }
 

@@ -14,7 +14,7 @@ use knarr_kubelet_core::memory_manager::MemoryManagerPolicy;
 use knarr_membership::token::TokenSource;
 use knarr_net::{Namespace, Network, Seat};
 use knarr_node_identity::Identity;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -153,7 +153,7 @@ impl ChildConfig<'_> {
 
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         command.args(["--server", self.server, "--node-name", name]);
-        command.arg("--token-file").arg(knarr_paths::token(&self.flags.server.data_dir));
+        command.arg("--token-file").arg(knarr_os::paths::token(&self.flags.server.data_dir));
         command.arg("--node-ip").arg(addresses.join(",")).arg("--root-dir").arg(root);
         command.arg(format!("--node-index={}", number - 1));
 
@@ -353,7 +353,8 @@ pub(crate) fn local_identity(
     name: String,
     state: PathBuf,
 ) -> Identity {
-    let token = TokenSource { text: None, file: Some(knarr_paths::token(&flags.server.data_dir)) };
+    let token =
+        TokenSource { text: None, file: Some(knarr_os::paths::token(&flags.server.data_dir)) };
     let server = plane.local_url.clone();
     let ca = plane.authority().bundle();
     let signer = Some(plane.authority().signer());

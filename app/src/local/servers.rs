@@ -51,7 +51,7 @@ fn name(number: u16) -> String {
 
 /// Refuses to start fewer servers than the cluster has: they would wait for quorum.
 pub(crate) fn check(flags: &UpFlags) -> Result<(), Fatal> {
-    let known = 1 + knarr_paths::servers(&flags.server.data_dir).len();
+    let known = 1 + knarr_os::paths::servers(&flags.server.data_dir).len();
     match known > usize::from(flags.servers) {
         true if known > 1 => Err(Fatal(format!(
             "this cluster has {known} servers and needs them for quorum: start it with --servers \
@@ -83,7 +83,7 @@ impl Servers {
         flags.server.virtual_ip = network.addresses(SERVER_OFFSET + 1).first().copied();
         backend.begin_group(&name(1));
         for number in 2..=flags.servers {
-            let data = knarr_paths::server(data, &name(number));
+            let data = knarr_os::paths::server(data, &name(number));
             // Left over from a start whose first process was killed.
             pid_file::terminate_running(&data)?;
             if data.exists() && matches!(owner_of(&data)?, Owner::Member(_)) {
@@ -101,7 +101,7 @@ impl Servers {
     ) -> Result<(), Fatal> {
         for number in 2..=flags.servers {
             if !self.0.iter().any(|server| server.number == number) {
-                let data = knarr_paths::server(&flags.server.data_dir, &name(number));
+                let data = knarr_os::paths::server(&flags.server.data_dir, &name(number));
                 self.start(number, &data, network).await?;
             }
         }
@@ -171,7 +171,7 @@ impl Drop for Servers {
 }
 
 fn owner_of(data: &Path) -> Result<Owner, Fatal> {
-    Ok(owner(&RealDisk::open(knarr_paths::store(data))?)?)
+    Ok(owner(&RealDisk::open(knarr_os::paths::store(data))?)?)
 }
 
 /// This process's command line again, so that a child server has the same flags.
@@ -198,9 +198,10 @@ pub(crate) async fn run(
     let first = network.addresses(1)[0];
     let own = network.addresses(SERVER_OFFSET + number)[0];
     let first = SocketAddr::new(server.advertise_address.unwrap_or(first), server.secure_port);
-    let token = fs::read_to_string(knarr_paths::server_token(&server.data_dir)).unwrap_or_default();
+    let token =
+        fs::read_to_string(knarr_os::paths::server_token(&server.data_dir)).unwrap_or_default();
     server.backend.join_group(&name(number), format!("https://{first}"), token);
-    server.data_dir = knarr_paths::server(&server.data_dir, &name(number));
+    server.data_dir = knarr_os::paths::server(&server.data_dir, &name(number));
     server.bind_address = own;
     server.advertise_address = None;
     server.virtual_ip = network.addresses(SERVER_OFFSET + 1).first().copied();

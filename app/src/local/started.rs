@@ -47,7 +47,7 @@ pub(crate) async fn when_ready(flags: &UpFlags, plane: &ControlPlane) {
 pub(crate) fn kubeconfig(flags: &UpFlags) -> PathBuf {
     match owner(flags) {
         Some(_) => kubeconfig::last_installed(&flags.server.data_dir),
-        None => knarr_paths::kubeconfig(&flags.server.data_dir),
+        None => knarr_os::paths::kubeconfig(&flags.server.data_dir),
     }
 }
 

@@ -15,8 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use knarr_apiserver_core::{WatchSpec, project_event, project_node};
 use knarr_mvcc_core::{Event, KeyRange, KeyValue, Revision};
+use knarr_os::sync::lock;
 use knarr_store::{Watch, WatchError};
-use knarr_sync::lock;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

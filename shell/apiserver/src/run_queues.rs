@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::poll_immediate;
 use knarr_flowcontrol_core::Flow;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Slots per thread for a priority level's remote requests; in-process requests get one. A Pod

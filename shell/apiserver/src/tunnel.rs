@@ -10,7 +10,7 @@ use http::header::{CONNECTION, HOST, UPGRADE};
 use http::{HeaderValue, StatusCode};
 use knarr_api_core::{Reason, Status};
 use knarr_apiserver_core::TunnelOffer;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use knarr_tunnel::{PROTOCOL, Tunnels};
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;

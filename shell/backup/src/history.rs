@@ -29,7 +29,7 @@ const GAP_MS: u64 = 120_000;
 
 /// Opens the store of a data directory read-only, with its history. A server may be running.
 pub fn past(data: &Path) -> Result<Past, Error> {
-    let dir = knarr_paths::store(data);
+    let dir = knarr_os::paths::store(data);
     let unreadable = |why: &dyn std::fmt::Display| {
         Error::History(format!("failed to read the store in {}: {why}", dir.display()))
     };

@@ -11,7 +11,7 @@ pub use knarr_check_core::host::{Finding, Severity};
 use knarr_check_core::host::{clock, kernel, route_overlaps};
 use knarr_mount::UserNamespace;
 use knarr_net::{HostFirewall, Network, Scratch};
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use knarr_rootless_core::limitations::Limitations;
 
 /// Whether a knarr node has run below a root. Image archives may be put there before.

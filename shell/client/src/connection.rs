@@ -19,8 +19,8 @@ use hyper_util::client::legacy::connect::Connection as _;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use knarr_http_client::{BoxError, Connector, Options, Pool, with_causes};
 use knarr_kubeconfig::TransportOptions;
+use knarr_os::sync::lock;
 use knarr_pki::PkiError;
-use knarr_sync::lock;
 use tokio::sync::{mpsc, watch};
 
 use crate::{ClientError, Method, http_options};

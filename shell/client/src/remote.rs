@@ -10,8 +10,8 @@ use http_body_util::{BodyExt, Either, Full};
 use hyper::body::Incoming;
 use knarr_api_core::Method;
 use knarr_kubeconfig::{Kubeconfig, TransportOptions};
+use knarr_os::sync::lock;
 use knarr_pki::PkiError;
-use knarr_sync::lock;
 
 use crate::connection::{Connection, Payload, SendError, Timeouts, Upload};
 use crate::frames::{self, MEDIA_TYPE};

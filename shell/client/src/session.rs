@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use knarr_kubeconfig::{Authenticator, CredentialError, Credentials, Kubeconfig};
+use knarr_os::sync::lock;
 use knarr_pki::{PkiError, Signed};
-use knarr_sync::lock;
 
 /// Builds connections from the TLS settings of a kubeconfig.
 type Connect<T> = fn(&Kubeconfig) -> Result<T, PkiError>;

@@ -6,7 +6,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::time::{Instant, timeout};
 
 use crate::{Backoff, ClientError};

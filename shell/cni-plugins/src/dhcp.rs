@@ -16,7 +16,7 @@ use knarr_cni_plugins_core::{
     Asking, Call, Command, DhcpConfig, Failure, Heard, Lease, PAUSES, Success, client_id, hash,
 };
 use knarr_net::DhcpSocket;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 

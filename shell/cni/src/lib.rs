@@ -22,7 +22,7 @@ use std::time::Duration;
 use knarr_cni_core::{Attachment, Plugin, Verb, addresses, result};
 pub use knarr_cni_core::{BUILT_IN, BuiltInLink, List, Wanted, port_mappings, status};
 use knarr_json_core::Value;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 
 use published::Published;
 pub use published::unpublish;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Concurrent calls per driver, as the CSI sidecars' worker count.

@@ -13,7 +13,7 @@ use knarr_oci_core::cgroup_stats::CgroupStats;
 use knarr_oci_core::cri::{
     ContainerConfig, LinuxContainerResources, MemoryUsage, Mount, PodSandboxConfig,
 };
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use rustix::fs::FileType;
 
 use crate::users::UserNamespaces;

@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use knarr_oci_core::cri::PodSandbox;
 use knarr_oci_core::spec::IdRange;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 
 use crate::wire;
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use knarr_dra_core::PreparedDevice;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use serde::{Deserialize, Serialize};
 use tokio::fs;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};

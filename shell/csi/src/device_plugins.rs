@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Server};

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use knarr_csi_core::NodeInfo;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use rustix::fs::inotify;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;

@@ -15,7 +15,7 @@ use knarr_csi_core::{
     pod_volume_dir, pod_volumes_dir, staging_dir,
 };
 use knarr_mount::unmount_below;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::fs;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 

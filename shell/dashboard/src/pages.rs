@@ -47,7 +47,7 @@ async fn frame(cluster: &Cluster, mut at: Location) -> String {
         },
         Err(error) => Time::Failed(error.to_string()),
     };
-    knarr_dashboard_core::frame(&at, cluster.server(), &time, knarr_clock::now())
+    knarr_dashboard_core::frame(&at, cluster.server(), &time, knarr_os::clock::now())
 }
 
 async fn part(cluster: &Cluster, name: &str, at: &Location) -> Result<String, Error> {

@@ -82,7 +82,7 @@ impl StoredLists {
     }
 
     pub(crate) fn take(&self, resource: Resource) -> Option<Vec<Bytes>> {
-        let objects = knarr_sync::lock(&self.0).remove(resource.plural)?;
+        let objects = knarr_os::sync::lock(&self.0).remove(resource.plural)?;
         Some(objects.iter().map(|object| object.get().to_owned().into()).collect())
     }
 }

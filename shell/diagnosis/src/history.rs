@@ -90,7 +90,7 @@ impl Cluster {
             (Err(why), Some(moment)) => (why, moment),
             (answer, _) => return Ok(answer),
         };
-        let mut unread = Snapshot::new(knarr_clock::now());
+        let mut unread = Snapshot::new(knarr_os::clock::now());
         if question(&unread).is_err() && unread.take_missing().is_empty() {
             return Ok(Err(why));
         }

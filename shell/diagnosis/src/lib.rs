@@ -107,8 +107,8 @@ impl Cluster {
         question: impl Fn(&Snapshot) -> T,
     ) -> Result<(T, Snapshot), Error> {
         let mut known = match &self.moment {
-            Some(moment) => Snapshot::new(moment.time.unwrap_or_else(knarr_clock::now)),
-            None => Snapshot::new(knarr_clock::now()).with_nodes(),
+            Some(moment) => Snapshot::new(moment.time.unwrap_or_else(knarr_os::clock::now)),
+            None => Snapshot::new(knarr_os::clock::now()).with_nodes(),
         };
         loop {
             let missing = {

@@ -66,8 +66,11 @@ impl Cluster {
             };
             if self.works_at(target, &(number - 1).to_string(), namespace).await? {
                 // The past has no logs or facts, so a problem that only they show cannot be dated.
-                let now =
-                    self.moment.as_ref().and_then(|it| it.time).unwrap_or_else(knarr_clock::now);
+                let now = self
+                    .moment
+                    .as_ref()
+                    .and_then(|it| it.time)
+                    .unwrap_or_else(knarr_os::clock::now);
                 let later = time.checked_add(EFFECT).ok().filter(|later| *later < now);
                 let later = later.map_or(newest.to_string(), |later| later.to_string());
                 let is_proven = !self.works_at(target, &later, namespace).await?;

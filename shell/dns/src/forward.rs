@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use knarr_dns_core::custom::Upstream;
 use knarr_dns_core::{Query, least_ttl, set_ttls};
+use knarr_os::sync::lock;
 use knarr_pki::{PkiError, Trust, client_config};
-use knarr_sync::lock;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 

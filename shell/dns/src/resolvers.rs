@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use std::time::SystemTime;
 
 use knarr_dns_core::custom::Upstream;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use rustls_pki_types::ServerName;
 
 use crate::DnsConfig;

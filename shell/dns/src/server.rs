@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use knarr_dns_core::{Query, Reply};
 use knarr_handover::{HANG_SECONDS, Listener};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::runtime::{Builder, Runtime};

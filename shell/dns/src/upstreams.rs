@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use knarr_dns_core::{Query, UpstreamHealth, kind};
+use knarr_os::sync::lock;
 use knarr_pki::{Trust, client_config};
 use knarr_pool::Pool;
-use knarr_sync::lock;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use tracing::{info, warn};

@@ -19,7 +19,7 @@ use h2::server::{Builder, SendResponse};
 use h2::{RecvStream, SendStream};
 use http::{Request, Response};
 use http_body::{Body as _, Frame};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::task::unconstrained;
 use tonic::Status;

@@ -9,8 +9,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use knarr_os::sync::lock;
 use knarr_pki::{Clients, PkiError, Signed};
-use knarr_sync::lock;
 use rustls::ServerConfig;
 
 /// Paths of the TLS files.

@@ -11,7 +11,7 @@ use http::{Response, Version};
 use http_body::Body;
 use knarr_gateway_core::{Claim, Rule};
 use knarr_http::LingeringBody;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};

@@ -5,8 +5,8 @@ use std::hash::{Hash, Hasher};
 use std::sync::{Arc, LazyLock, Mutex};
 
 use knarr_gateway_core::{AltName, BackendTls, Redacted};
+use knarr_os::sync::lock;
 use knarr_pki::{Roots, ServerPolicy, client_config_with_policy};
-use knarr_sync::lock;
 use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;

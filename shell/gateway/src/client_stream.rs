@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use knarr_gateway_core::{Claim, RequestScanner, Scanned, escape_target};
 use knarr_http2_core::PathRewriter;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use knarr_gateway_core::LocalPort;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;

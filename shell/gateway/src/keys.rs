@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use knarr_gateway_core::ClientTls;
+use knarr_os::sync::lock;
 use knarr_pki::{Roots, any_client_verifier, certified_key};
-use knarr_sync::lock;
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;

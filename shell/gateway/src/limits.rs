@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use knarr_gateway_core::{Rate, RateLimit, RouteName};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 
 /// The number of buckets per generation. When one is full, the previous generation is dropped.
 const MAX_BUCKETS: usize = 1 << 16;

@@ -16,7 +16,7 @@ use std::time::Instant;
 
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::admission::{ExchangeState, ResponseState};

@@ -14,7 +14,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::HeaderValue;
 use knarr_gateway_core::{BasicAuth, PasswordHash};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use md5::{Digest as _, Md5};
 use tokio::sync::Semaphore;
 

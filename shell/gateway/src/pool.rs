@@ -15,7 +15,7 @@ use hyper::client::conn::{TrySendError, http1};
 use hyper_util::rt::TokioIo;
 use knarr_http::LingeringBody;
 use knarr_http_client::{Filtered, ReadFilter, UncleanClose};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, join};
 use tokio::task::AbortHandle;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use http::StatusCode;
 use knarr_gateway_core::{Capacity, Claim, PoolUsage, Shortage, client_network};
 use knarr_metrics::{count, gateway, set};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tracing::{info, warn};
 
 use crate::passwords;

@@ -15,8 +15,8 @@ use knarr_client::Client;
 use knarr_gateway_core::{Kind, RouteName, gateway_service};
 use knarr_informer::Recorder;
 use knarr_json_core::json;
+use knarr_os::sync::lock;
 use knarr_reconcile_core::{Event, EventKind, EventSource};
-use knarr_sync::lock;
 use serde::{Deserialize, Serialize};
 
 use crate::exchange::TIMED_OUT;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use http::StatusCode;
 use knarr_gateway_core::{Backend, ExternalName};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::sync::watch;
 
 use crate::proxy::Refusal;

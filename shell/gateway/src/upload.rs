@@ -8,7 +8,7 @@ use std::time::Duration;
 use http::StatusCode;
 use http_body::Body;
 use knarr_gateway_core::{Rule, Transport};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::time::Instant;
 
 use crate::admission::longest_timeout;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use knarr_informer::now;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use serde::Serialize;
 use tracing::debug;
 

@@ -8,6 +8,7 @@ mod bus;
 mod firewalld;
 mod network_managers;
 mod node_status;
+pub mod routes;
 
 use std::convert::Infallible;
 

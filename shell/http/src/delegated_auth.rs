@@ -9,7 +9,7 @@ use http::HeaderMap;
 use knarr_api_core::Resource;
 use knarr_client::{Client, ClientError};
 use knarr_json_core::{Value, json};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use sha2::{Digest, Sha256};
 
 const TOKEN_REVIEWS: Resource = Resource::new("authentication.k8s.io/v1", "tokenreviews");

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 type Lock = AsyncMutex<()>;

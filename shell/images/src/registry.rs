@@ -25,7 +25,7 @@ use knarr_oci_core::challenge::{Challenge, TokenAnswer};
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::go_json;
 use knarr_oci_core::image::MANIFEST_TYPES;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::sync::OnceCell;
 
 use crate::hosts::Host;

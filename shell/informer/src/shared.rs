@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, Weak};
 
 use knarr_api_core::Resource;
 use knarr_client::Client;
+use knarr_os::sync::lock;
 use knarr_reconcile_core::{Change, SharedCache, SubscriberId, Subset};
-use knarr_sync::lock;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::warn;

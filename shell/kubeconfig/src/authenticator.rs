@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_clock::now;
 use knarr_kubeconfig_core::{CredentialError, EXEC_INFO, Plugin, Stdin};
+use knarr_os::clock::now;
 use knarr_pki::Signed;
 use tokio::sync::Mutex;
 

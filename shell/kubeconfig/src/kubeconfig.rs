@@ -10,8 +10,8 @@ use knarr_kubeconfig_core::{
     User, in_cluster, load_leniently,
 };
 use knarr_oci_core::no_proxy::NoProxy;
+use knarr_os::sync::lock;
 use knarr_pki::{Signed, Trust};
-use knarr_sync::lock;
 
 use crate::System;
 

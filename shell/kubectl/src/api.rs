@@ -19,8 +19,8 @@ use knarr_http_client::{Connector, Options, Pool};
 use knarr_json_core::Value;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_kubectl_core::{Error, Result, ServerError, go_json};
+use knarr_os::sync::lock;
 use knarr_pki::PkiError;
-use knarr_sync::lock;
 use tokio::runtime::Runtime;
 
 use crate::{console, files, watch};
@@ -312,7 +312,7 @@ impl Api {
 
     pub(crate) fn log(&self, level: i64, line: impl FnOnce() -> String) {
         if self.verbosity >= level {
-            let time = knarr_clock::now().strftime("%m%d %H:%M:%S%.6f");
+            let time = knarr_os::clock::now().strftime("%m%d %H:%M:%S%.6f");
             console::note(format!("I{time} {:7} api.rs] {}", std::process::id(), line()));
         }
     }

@@ -6,9 +6,9 @@ use std::sync::{LazyLock, Mutex};
 
 use knarr_kubeconfig::{Host, System};
 use knarr_kubectl_core::Result;
+use knarr_os::sync::lock;
 use knarr_printers_core::colour;
 use knarr_printers_core::terminal::escape_all;
-use knarr_sync::lock;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::termios::{OptionalActions, Termios, tcsetattr};

@@ -14,7 +14,7 @@ use knarr_json_core::{Value, json};
 use knarr_kubeconfig::System;
 use knarr_kubectl_core::resource::{ApiResource, Mapper};
 use knarr_kubectl_core::{Error, Result};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 
 use crate::api::{Api, Request};
 use crate::console;

@@ -18,7 +18,7 @@ use knarr_kubelet_core::node_resources::ResourceList;
 use knarr_kubelet_core::topology_manager::{
     HintProvider, NumaNode, TopologyManager, resume, unexpected,
 };
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use knarr_typed_core::Pod;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

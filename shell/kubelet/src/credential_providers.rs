@@ -17,7 +17,7 @@ use knarr_kubelet_core::credential_provider::{
 use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::volumes::Need;
 use knarr_oci_core::credentials::Keyring;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use knarr_typed_core::Pod;
 use tokio::process::Command;
 use tracing::warn;
@@ -216,7 +216,7 @@ impl Plugin {
             command.env_remove(name);
         });
         command.envs(self.provider.env.iter().map(|own| (&own.name, &own.value)));
-        let ended = knarr_exec::run(command, request.as_bytes(), PATIENCE).await?;
+        let ended = knarr_os::exec::run(command, request.as_bytes(), PATIENCE).await?;
         if ended.status.success() {
             return Ok(ended.stdout.into());
         }

@@ -14,7 +14,7 @@ use knarr_kubelet_core::devices::{
 };
 use knarr_kubelet_core::topology_manager::containers;
 use knarr_oci_core::cri;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use knarr_typed_core::{Container, Pod};
 use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 use tracing::warn;

@@ -18,7 +18,7 @@ use knarr_dra_core::{
     extended_claim_name,
 };
 use knarr_json_core::Value;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use knarr_typed_core::{Container, ContainerExtendedResourceRequest, Pod};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use knarr_http::LingeringBody;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 

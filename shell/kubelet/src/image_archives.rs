@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
 use knarr_kubelet_core::image_archives::{FileVersion, ImageArchives, is_archive};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use rustix::fs::inotify::WatchFlags;
 use tokio::sync::watch;
 use tracing::{info, warn};

@@ -237,7 +237,7 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
     let live = node.client.get(NODES, &own_key(node)).await?;
     let runtime = node.runtime.status().await;
     if let Ok(runtime) = &runtime {
-        *knarr_sync::lock(&node.runtime_features) = runtime.features;
+        *knarr_os::sync::lock(&node.runtime_features) = runtime.features;
     }
     let mut status = status(node, not_ready_reason(node, &runtime).as_deref());
     for (name, value) in runtime.iter().flat_map(features) {

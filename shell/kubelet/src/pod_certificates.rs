@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use knarr_api_core::{Feature, ObjectKey, Resource, encoded};
 use knarr_client::{Backoff, ClientError};
-use knarr_clock::{now, sleep_until};
 use knarr_json_core::Value;
 use knarr_kubelet_core::pod_certificates::{Credential, Outcome, PrivateKey, outcome, request};
+use knarr_os::clock::{now, sleep_until};
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::PodCertificateProjection;
 use tokio::sync::watch;

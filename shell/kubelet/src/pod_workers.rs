@@ -19,9 +19,9 @@ use knarr_kubelet_core::static_pods::{from_api, is_static, mirrored_uid, static_
 use knarr_kubelet_core::{Rejection, grace, node_shutdown, platform};
 use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_oci_core::cri::{ContainerEventResponse, ContainerEventType};
+use knarr_os::sync::lock;
 use knarr_reconcile_core::Change;
 use knarr_scheduler_core::AdmissionFailure;
-use knarr_sync::lock;
 use knarr_typed_core::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use knarr_typed_core::{Pod, Typed};
 use tokio::sync::{Notify, mpsc, oneshot, watch};

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 
 use knarr_kubelet_core::credential_provider::ServiceAccount;
 use knarr_oci_core::credentials::AuthConfig;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tracing::warn;

@@ -17,7 +17,7 @@ use knarr_kubelet_core::pulls::{self, Pull, PullOutcome};
 use knarr_oci_core::credentials::{AuthConfig, ConfigForm, Keyring};
 use knarr_oci_core::cri::ImageSpec;
 use knarr_oci_core::reference::Reference;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use knarr_typed_core::Pod;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;

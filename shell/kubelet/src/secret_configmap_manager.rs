@@ -18,7 +18,7 @@ use knarr_kubelet_core::pod_certificates::Credential;
 use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::trust_bundles::TrustBundles;
 use knarr_kubelet_core::volumes::Need;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use knarr_typed_core::Pod;
 use tokio::sync::watch;
 use tracing::debug;

@@ -15,7 +15,7 @@ use knarr_kubelet_core::FailureReason::FailedMount;
 use knarr_kubelet_core::OrFail;
 use knarr_kubelet_core::StepError;
 use knarr_mount::remove_dir_all;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 
 use crate::files;
 

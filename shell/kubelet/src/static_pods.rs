@@ -15,7 +15,7 @@ use knarr_cri::CGROUP_PARENT;
 use knarr_json_core::{Value, json};
 use knarr_kubelet_core::static_pods::{self, MIRROR, Owner};
 use knarr_oci_core::cri::PodSandboxFilter;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use knarr_typed_core::Pod;
 use knarr_yaml_core::{Document, Duplicate};
 use rustix::fs::inotify::WatchFlags;

@@ -22,7 +22,7 @@ use knarr_oci_core::cri::{
     Container, ContainerFilter, ContainerState, LinuxContainerResources, PodSandbox,
     PodSandboxFilter, PodSandboxState,
 };
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
 use tokio::sync::mpsc;

@@ -15,7 +15,7 @@ use knarr_json_core::{Value, json};
 use knarr_manifests_core::{
     FIELD_MANAGER, LABEL, NAMESPACE, Reference, State, Status, annotated, is_prunable, parse,
 };
-use knarr_paths::read_file;
+use knarr_os::paths::read_file;
 use tokio::sync::watch;
 use tracing::{info, warn};
 

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use knarr_clock::{now, sleep_until};
 use knarr_etcd::TlsFiles;
+use knarr_os::clock::{now, sleep_until};
 use knarr_pki::{Authority, Identity, Usage};
 use tracing::warn;
 

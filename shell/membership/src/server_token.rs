@@ -96,7 +96,7 @@ impl ServerToken {
         getrandom::fill(&mut key)
             .map_err(|error| Error::System(format!("failed to get random bytes: {error}")))?;
         let annotations =
-            json!({CA_STATE: ca_state(ca, rotation::phase(&knarr_paths::pki(data)))?});
+            json!({CA_STATE: ca_state(ca, rotation::phase(&knarr_os::paths::pki(data)))?});
         let join = JoinToken::create(client, ca, Role::Server, details, annotations).await?;
         let token = Self { join, key };
         token.store_keys(client, data).await?;
@@ -106,7 +106,7 @@ impl ServerToken {
     /// Stores the `pki` directory, encrypted, where holders of server tokens may read it.
     async fn store_keys(&self, client: &Client, data: &Path) -> Result<(), Error> {
         let mut files = Files::new();
-        read_all(&knarr_paths::pki(data), "", &mut files)?;
+        read_all(&knarr_os::paths::pki(data), "", &mut files)?;
         let name = object_name(self.join.id());
         let meta = json!({"name": name, "namespace": NAMESPACE});
         let keys = json!({"apiVersion": "v1", "kind": "Secret", "metadata": meta, "type": "Opaque",
@@ -171,7 +171,7 @@ pub async fn offer(
         "metadata": {"name": MEMBERS, "namespace": NAMESPACE},
         "stringData": {"members": serde_json::to_string(&members)?}});
     put(client, SECRETS, &known).await?;
-    let file = knarr_paths::server_token(data);
+    let file = knarr_os::paths::server_token(data);
     if let Some(token) = token::load_default(&file, ServerToken::parse)? {
         if !token.join.is_revoked(client, &file).await {
             return token.store_keys(client, data).await;
@@ -222,7 +222,7 @@ pub async fn join(
     for server in servers {
         match fetch(server, &token).await {
             Ok((files, members)) => {
-                write_all(&knarr_paths::pki(data), &files, wanted)?;
+                write_all(&knarr_os::paths::pki(data), &files, wanted)?;
                 return Ok(members);
             }
             Err(error) => errors.push(format!("{server}: {error}")),

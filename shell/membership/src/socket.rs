@@ -87,19 +87,19 @@ pub async fn ask(data: &Path, request: Request, rest: &[u8]) -> io::Result<Value
 
 /// Connects to the member of a data directory, or else to one of its child servers.
 async fn connect(data: &Path) -> io::Result<UnixStream> {
-    let mut first = UnixStream::connect(knarr_paths::member_socket(data)).await;
-    for other in knarr_paths::servers(data) {
+    let mut first = UnixStream::connect(knarr_os::paths::member_socket(data)).await;
+    for other in knarr_os::paths::servers(data) {
         if first.is_ok() {
             break;
         }
-        first = UnixStream::connect(knarr_paths::member_socket(&other)).await.or(first);
+        first = UnixStream::connect(knarr_os::paths::member_socket(&other)).await.or(first);
     }
     first
 }
 
 /// Serves the admin socket until dropped.
 pub async fn serve(local_store: LocalStore, data: PathBuf) {
-    let path = knarr_paths::member_socket(&data);
+    let path = knarr_os::paths::member_socket(&data);
     let listener = match listen(&path) {
         Ok(listener) => listener,
         Err(error) => {

@@ -51,5 +51,5 @@ pub fn set_process(process: Process) {
 /// A component's `/statusz` or `/flagz`; `None` for other paths, and for a disabled page.
 #[must_use]
 pub fn zpage(component: Component, path: &str, accept: &str) -> Option<ZPage> {
-    PROCESS.get()?.page(component, path, accept, knarr_clock::now())
+    PROCESS.get()?.page(component, path, accept, knarr_os::clock::now())
 }

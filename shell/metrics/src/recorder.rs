@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex, PoisonError, RwLock};
 
 use knarr_metrics_core::{Kind, Metric, Page, SECTIONS};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 
 /// The most series of one metric. Further ones are not recorded.
 const MAX_SERIES: usize = 10_000;

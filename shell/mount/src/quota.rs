@@ -9,7 +9,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Mutex;
 
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use rustix::fd::{AsFd, AsRawFd};
 use rustix::io::Errno;
 use rustix::ioctl::{Getter, Opcode, Setter, ioctl, opcode};

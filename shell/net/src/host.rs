@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use knarr_kube_proxy_core::sets::TableKind;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::sync::{broadcast, watch};
 use tracing::warn;
 

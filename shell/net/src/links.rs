@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::net::IpAddr;
 
 use knarr_kube_proxy_core::links::{LinkChange, LinkSpec, LinkState, Mac, Sysctl, local_mac};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use nix::net::if_::if_indextoname;
 
 use crate::monitor::{KernelChange, Monitor};

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use knarr_kube_proxy_core::Delta;
 use knarr_kube_proxy_core::drift::{TableSummary, VerifiedGeneration};
 use knarr_kube_proxy_core::sets::TableKind;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::time::Instant;
 use tracing::warn;
 

@@ -8,7 +8,7 @@ use knarr_api_core::ip::Cidr;
 use knarr_kube_proxy_core::links::{DEFAULT_MTU, LinkSpec};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{RoutePlan, TUNNEL_PORT, tunnel_rules};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 
 use crate::links::{KeptLink, host_prefix, router_sysctls};
 use crate::nfnetlink::{Messages, NetfilterError};

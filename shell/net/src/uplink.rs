@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::AsRawFd as _;
 use std::sync::Mutex;
 
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use nix::libc;
 use socket2::{Domain, SockFilter, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{Connection, DROP_RETENTION, Direction, DropRecording, Family};
 use knarr_net::{NetfilterError, Table};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 
 const RETENTION: Duration = Duration::from_secs(DROP_RETENTION as u64);
 /// The most connections that outlast their table.

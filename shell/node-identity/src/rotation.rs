@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use knarr_clock::until_next_check;
+use knarr_os::clock::until_next_check;
 
 use crate::Error;
 

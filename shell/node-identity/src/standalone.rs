@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use knarr_api_core::{Feature, Features};
 use knarr_client::Client;
-use knarr_clock::now;
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
+use knarr_os::clock::now;
 use knarr_pki::{Clients, Identity, Signed, Validity};
 use tokio::sync::watch;
 use tracing::{info, warn};

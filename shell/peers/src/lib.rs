@@ -18,10 +18,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use knarr_os::sync::lock;
 use knarr_store::group::Network;
 use knarr_store::group::consensus::{EpochStart, Membership, VersionError};
 pub use knarr_store::group::consensus::{Member, Role, Versions};
-use knarr_sync::lock;
 use rustls::{ClientConfig, ServerConfig};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, mpsc, oneshot, watch};

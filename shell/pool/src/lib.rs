@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use knarr_metrics::{count, data_plane};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tracing::warn;
 
 /// The least time between two warnings about one pool.

@@ -17,9 +17,9 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use knarr_os::sync::lock;
 use knarr_registry_core::manifest::{Content, Manifest, deleted_with};
 use knarr_registry_core::{Code, Digest, Error, Reference, Repository, Tag};
-use knarr_sync::lock;
 use sha2::{Sha256, Sha512};
 
 use crate::storage_error;

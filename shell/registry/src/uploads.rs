@@ -5,8 +5,8 @@ use std::io::Read;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use knarr_os::sync::lock;
 use knarr_registry_core::{Code, Error, MAX_BLOB, Repository, range};
-use knarr_sync::lock;
 
 use crate::storage::{Staged, Storage};
 

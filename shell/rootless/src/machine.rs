@@ -109,7 +109,7 @@ impl Machine {
 
     /// The name of its cgroup and systemd scope.
     pub(crate) fn name(&self) -> String {
-        format!("knarr-{}", knarr_paths::NodePaths::new(&self.root).instance)
+        format!("knarr-{}", knarr_os::paths::NodePaths::new(&self.root).instance)
     }
 
     /// The contents of a file of its state; `None` if that is missing.

@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use knarr_net::{Handshake, Uplink};
+use knarr_os::sync::lock;
 use knarr_rootless_core::network::{DNS_PORT, Host, destinations};
 use knarr_rootless_core::syn::Syn;
-use knarr_sync::lock;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};

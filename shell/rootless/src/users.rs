@@ -93,7 +93,7 @@ fn explain(error: &str) -> String {
 
 fn apparmor_remedy(program: &Path) -> String {
     // Each binary needs a profile of its own.
-    let name = format!("knarr-{}", knarr_paths::NodePaths::new(program).instance);
+    let name = format!("knarr-{}", knarr_os::paths::NodePaths::new(program).instance);
     format!(
         "AppArmor forbids user namespaces to this program. Allow them once with: echo 'abi \
          <abi/4.0>, profile {name} \"{}\" flags=(unconfined) {{ userns, }}' | sudo tee \

@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use knarr_oci_core::cri::{ContainerEventResponse, ContainerEventType, ContainerState};
+use knarr_os::sync::lock;
 use knarr_sandbox::Event;
-use knarr_sync::lock;
 use tokio::sync::{mpsc, watch};
 
 use crate::{Inner, service};

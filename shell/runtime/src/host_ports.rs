@@ -13,8 +13,8 @@ use knarr_kube_proxy_core::{
 };
 use knarr_net::{Conntrack, NetfilterError, Pool, Table, TableWatch};
 use knarr_oci_core::cri::PodSandboxConfig;
+use knarr_os::sync::lock;
 use knarr_sandbox::Runtime;
-use knarr_sync::lock;
 
 /// A node's host port rules.
 pub(crate) struct PortRules {

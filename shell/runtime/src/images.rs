@@ -9,7 +9,7 @@ use knarr_cri::{CriError, ImageDetails, ImageExtensions, ImageService, PullProgr
 use knarr_images::{Progress, PullOptions, Stage, Watcher};
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::cri::{FilesystemIdentifier, FilesystemUsage, Image, ImageSpec};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 
 use crate::{Runtime, unknown};
 

@@ -21,7 +21,7 @@ use knarr_oci_core::cri::{
     ContainerFilter, NETWORK_READY, PodSandboxConfig, PodSandboxNetworkStatus, PodSandboxState,
     RuntimeCondition,
 };
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tracing::{info, warn};
 
 use crate::host_ports::PortRules;

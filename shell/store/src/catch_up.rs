@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use knarr_mvcc_core::{Compacted, Event, EventBatch, KeyHash, KeyRange, Revision, Segment};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::error::{PastError, WatchError};

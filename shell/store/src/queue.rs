@@ -8,7 +8,7 @@ use std::mem;
 use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 
 use crate::error::StoreError;
 use crate::writer::{Job, Message};

@@ -8,8 +8,8 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use knarr_os::sync::lock;
 use knarr_random_core::Random;
-use knarr_sync::lock;
 
 use crate::clock::{Clock, SystemClock};
 use crate::config::StoreConfig;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use knarr_mvcc_core::Keyspace;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 
 use crate::store::Store;
 

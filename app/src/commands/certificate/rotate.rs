@@ -49,11 +49,11 @@ enum Step {
 
 pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
     let cluster = flags.cluster.connect()?;
-    let pki = knarr_paths::pki(&cluster.data);
+    let pki = knarr_os::paths::pki(&cluster.data);
     // The first server is last: it restarts the child servers of `up --servers`.
-    let children = knarr_paths::servers(&cluster.data);
+    let children = knarr_os::paths::servers(&cluster.data);
     let dirs: Vec<PathBuf> =
-        children.iter().map(|it| knarr_paths::pki(it)).chain([pki.clone()]).collect();
+        children.iter().map(|it| knarr_os::paths::pki(it)).chain([pki.clone()]).collect();
     let own = std::fs::read_to_string(pki.join("ca.crt"))?;
     let phase = rotation::phase(&pki);
     let has_next = pki.join(rotation::NEXT).exists();
@@ -158,7 +158,7 @@ async fn lagging_members(step: Step, cluster: &Cluster, new: &str) -> Result<Vec
     let (probe, annotation) = match step {
         Step::Finish => (Kubeconfig { ca: new.to_owned(), ..cluster.config.clone() }, ISSUER),
         _ => (
-            cluster.config.with_client(rotation::probe(&knarr_paths::pki(&cluster.data))?),
+            cluster.config.with_client(rotation::probe(&knarr_os::paths::pki(&cluster.data))?),
             TRUSTED,
         ),
     };

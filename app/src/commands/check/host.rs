@@ -9,7 +9,7 @@ use knarr_check::host::{
     Finding, Severity, bridge_netfilter, firewall, mount_propagation, node, overlaps, port,
 };
 use knarr_json_core::json;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use knarr_rootless::Machine;
 use rustix::fs::Access;
 

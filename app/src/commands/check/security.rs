@@ -11,7 +11,7 @@ use knarr_api_core::{ClientError, Method, encoded};
 use knarr_client::Client;
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use knarr_security_check_core::cluster::{Cluster, LISTS, List};
 use knarr_security_check_core::facts::{Facts, Readable};
 use knarr_security_check_core::files::Kind;
@@ -162,7 +162,7 @@ fn running(place: &InstanceFlags, parser: &dyn CommandLines) -> Result<Vec<Subje
 fn planned(flags: &SecurityFlags, parser: &dyn CommandLines) -> Result<Subject, Fatal> {
     let InstanceFlags { name, data_dir, root_dir } = &flags.place;
     let node = knarr_node_identity::file(&NodePaths::new(root_dir).state, "kubeconfig");
-    let guess = match (knarr_paths::pki(data_dir).exists(), node.exists()) {
+    let guess = match (knarr_os::paths::pki(data_dir).exists(), node.exists()) {
         (true, false) => "server",
         (false, true) => "agent",
         _ => "up",
@@ -277,10 +277,10 @@ async fn connect(flags: &ServerFlags) -> Readable<Client> {
     let unusable =
         |file: &Path| format!("{} is missing or unusable; start the server.", file.display());
     let read = |file: &Path| Kubeconfig::read(file).map_err(|_| unusable(file));
-    let file = knarr_paths::kubeconfig(data);
+    let file = knarr_os::paths::kubeconfig(data);
     let mut config = read(&file)?;
     // The admin's kubeconfig then has the virtual IP, which another server may hold.
-    if flags.virtual_ip.is_some() || !knarr_paths::servers(data).is_empty() {
+    if flags.virtual_ip.is_some() || !knarr_os::paths::servers(data).is_empty() {
         config.server = read(&data.join("scheduler.kubeconfig"))?.server;
     }
     let client = Client::connect(&config).map_err(|_| unusable(&file))?;

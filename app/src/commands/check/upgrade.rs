@@ -18,7 +18,7 @@ use crate::local::instance;
 
 /// `knarr check upgrade`: whether this version can take over the state on this machine.
 pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
-    let (data, node) = (&place.data_dir, knarr_paths::NodePaths::new(&place.root_dir).state);
+    let (data, node) = (&place.data_dir, knarr_os::paths::NodePaths::new(&place.root_dir).state);
     let mut found: Vec<_> = [data, &node].into_iter().filter(|dir| dir.exists()).collect();
     found.dedup();
     if found.is_empty() {
@@ -37,7 +37,7 @@ pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
         return Err(Fatal(format!("{} does not exist: check --data-dir", data.display())));
     }
     check(&place.data_dir, &[])?;
-    if knarr_paths::store(&place.data_dir).exists() {
+    if knarr_os::paths::store(&place.data_dir).exists() {
         check_group_version(&place.data_dir)?;
         let unchecked = |why| vec![format!("stored objects were not checked: {why}")];
         let warnings = objects::warnings(&place.data_dir).unwrap_or_else(unchecked);
@@ -58,7 +58,7 @@ pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
 
 /// Fails if the store is a member's, and its group version is unsupported or cannot be read.
 fn check_group_version(data: &Path) -> Result<(), Fatal> {
-    let dir = knarr_paths::store(data);
+    let dir = knarr_os::paths::store(data);
     // A running store creates and removes files, so only a known non-member is exempt.
     let found = ReadDisk::open(&dir).ok().and_then(|disk| owner(&disk).ok());
     if found.is_some_and(|found| !matches!(found, Owner::Member(_))) {

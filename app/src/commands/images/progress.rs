@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use knarr_images::{Metered, Progress, Stage, Watcher};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 
 const FRAME: Duration = Duration::from_millis(100);
 const WIDTH: u64 = 30;

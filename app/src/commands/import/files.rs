@@ -12,7 +12,7 @@ use knarr_api_core::pem;
 use knarr_encryption_core::Configuration;
 use knarr_json_core::{Map, Value, json};
 use knarr_k3s_core::objects::{PACKAGED, is_own_chart};
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use knarr_pki::{Signed, Signer, rotation};
 use knarr_yaml_core::Document;
 
@@ -154,7 +154,7 @@ impl<'a> Plan<'a> {
     /// k3s's server CA becomes the cluster's CA, and its client CA stays trusted. Returns the
     /// configuration of encryption at rest.
     pub(super) fn add_keys(&mut self, settings: &Settings) -> Result<Option<Configuration>, Fatal> {
-        let pki = knarr_paths::pki(&self.data_dir);
+        let pki = knarr_os::paths::pki(&self.data_dir);
         // After a rotation, or with a custom CA, the first certificate is followed by its issuers.
         let mut chain = self.blocks("server-ca.crt")?;
         let certificate = chain.remove(0);

@@ -169,7 +169,7 @@ fn load(flags: UpFlags) -> Result<Loaded, Fatal> {
     let config = server.control_plane()?;
     server.host_tasks(Some(&node.root_dir))?;
     let ranges = Ranges::check(&config.service_cidrs, &config.cluster_cidrs, config.advertise)?;
-    let authority = Arc::new(Authority::load_or_create(&knarr_paths::pki(&config.data_dir))?);
+    let authority = Arc::new(Authority::load_or_create(&knarr_os::paths::pki(&config.data_dir))?);
     let urls = Urls { own: String::new(), endpoint: String::new() };
     let own = Certificates::new(authority, &config, urls, &LocalNodes::default(), &ranges);
     let (credentials, _) =

@@ -88,7 +88,7 @@ async fn tokens(
 ) -> Result<Option<(Client, Vec<String>)>, Fatal> {
     let mut members = report["members"].as_array().into_iter().flatten();
     let member = members.find(|it| it["id"] == id && it["role"] != "witness");
-    let file = knarr_paths::kubeconfig(data);
+    let file = knarr_os::paths::kubeconfig(data);
     let Some(member) = member.filter(|_| file.exists()) else { return Ok(None) };
     let client = Client::connect(&Kubeconfig::read(&file)?)?;
     let ids = default_tokens::of_member(&client, &address(member)).await?;

@@ -36,7 +36,7 @@ pub(crate) struct NewStoreFlags {
 
 /// Describes the store that [`restore_items`] would make; fails if there is one already.
 pub(crate) fn effect(items: &[Item], data: &Path) -> Result<String, Fatal> {
-    let dir = knarr_paths::store(data);
+    let dir = knarr_os::paths::store(data);
     refuse_existing(data)?;
     let state = state(items.to_vec())?;
     let keys = everything(&state).count();
@@ -52,7 +52,7 @@ pub(crate) fn effect(items: &[Item], data: &Path) -> Result<String, Fatal> {
 
 /// Fails if there is a store, unless an interrupted command has left it.
 fn refuse_existing(data: &Path) -> Result<(), Fatal> {
-    let dir = knarr_paths::store(data);
+    let dir = knarr_os::paths::store(data);
     if recovery::interrupted(data)?.is_some() || !dir.exists() {
         return Ok(());
     }
@@ -81,7 +81,7 @@ pub(crate) fn begin(data: &Path, command: &str) -> Result<(), Fatal> {
 
 /// Lets servers start on the data directory, with a new CA if it has none.
 pub(crate) fn finish(data: &Path) -> Result<(), Fatal> {
-    if !knarr_paths::pki(data).join("ca.key").exists() {
+    if !knarr_os::paths::pki(data).join("ca.key").exists() {
         knarr_pki::write_public(&data.join(recovery::NEW_CA), b"")?;
     }
     recovery::remove_marker(data, recovery::INCOMPLETE)
@@ -139,7 +139,7 @@ pub(crate) fn state(items: Vec<Item>) -> Result<Keyspace, Fatal> {
 
 /// Creates the store, in place of an incomplete one, and returns its state. Follows [`begin`].
 pub(crate) fn write(items: Vec<Item>, target: &NewStoreFlags) -> Result<Keyspace, Fatal> {
-    let dir = knarr_paths::store(&target.data_dir);
+    let dir = knarr_os::paths::store(&target.data_dir);
     let cannot = |error: &dyn Display| {
         Fatal(format!("failed to create a store in {}: {error}", dir.display()))
     };
@@ -157,7 +157,7 @@ pub(crate) fn summary(state: &Keyspace, target: &NewStoreFlags) -> String {
          plane without a node",
         everything(state).count(),
         state.revision().0,
-        knarr_paths::store(&target.data_dir).display(),
+        knarr_os::paths::store(&target.data_dir).display(),
         selection::qualify("`knarr up`")
     )
 }

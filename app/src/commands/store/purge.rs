@@ -37,9 +37,11 @@ pub(crate) struct PurgeFlags {
 pub(crate) fn run(flags: &PurgeFlags) -> Result<(), Fatal> {
     let mut effect = Vec::new();
     let mut stores = Vec::new();
-    for data in [flags.data_dir.clone()].into_iter().chain(knarr_paths::servers(&flags.data_dir)) {
+    for data in
+        [flags.data_dir.clone()].into_iter().chain(knarr_os::paths::servers(&flags.data_dir))
+    {
         state_format::check(&data)?;
-        let dir = knarr_paths::store(&data);
+        let dir = knarr_os::paths::store(&data);
         let unreadable = |error| Fatal(format!("failed to read {}: {error}", dir.display()));
         let kind = owner(&ReadDisk::open(&dir).map_err(unreadable)?)?;
         if matches!(kind, Owner::Nobody | Owner::Witness(_)) {

@@ -13,7 +13,7 @@ use knarr_client::Client;
 use knarr_json_core::Value;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::socket::{self, Request};
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use knarr_upgrade::program;
 use knarr_upgrade_core::{Error, Version};
 use tokio::time::timeout;
@@ -65,13 +65,13 @@ pub(super) fn plan_backups(
 ) -> (Vec<(InstanceFlags, PathBuf)>, Vec<String>) {
     let mut backups = Vec::new();
     let mut omitted = Vec::new();
-    let time = knarr_clock::now().strftime("%Y%m%dT%H%M%SZ").to_string();
+    let time = knarr_os::clock::now().strftime("%Y%m%dT%H%M%SZ").to_string();
     for place in all(selected) {
         let data = &place.data_dir;
         let dir = place.data_dir.display();
-        if knarr_paths::members(data).exists() {
+        if knarr_os::paths::members(data).exists() {
             omitted.push(format!("no backup or quorum check for the witness in {dir}"));
-        } else if knarr_paths::store(data).exists() {
+        } else if knarr_os::paths::store(data).exists() {
             let file = data.join(format!("backups/before-upgrade-from-{version}-{time}.knarr"));
             backups.push((place, file));
         } else if version_skew::file(data).exists() {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use knarr_data_plane::{ControlSocket, Role};
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 use knarr_upgrade::{Installation, systemd};
 use knarr_upgrade_core::plan::Record;
 use knarr_upgrade_core::service::{AGENT, Restart, SERVER, UNITS, Unit};
@@ -145,12 +145,12 @@ impl Services {
         let mut last = systemd::show(name).await?;
         let mut restart = Restart::new(&last, self.wait);
         let began = Instant::now();
-        let mut since = knarr_clock::now();
+        let mut since = knarr_os::clock::now();
         systemd::request_restart(name).await?;
         loop {
             let unit = systemd::show(name).await?;
             if unit.invocation != last.invocation {
-                since = knarr_clock::now();
+                since = knarr_os::clock::now();
             }
             let health = self.health(name, &unit, Some(since)).await;
             if let Some(outcome) = restart.observe(began.elapsed(), &unit, health) {

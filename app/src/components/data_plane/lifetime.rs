@@ -6,7 +6,7 @@ use std::process::Command;
 
 use knarr_data_plane::{ControlSocket, Owner, Role};
 use knarr_data_plane_core::lifetime::{is_restarting, is_stopped, unit_of};
-use knarr_paths::NodePaths;
+use knarr_os::paths::NodePaths;
 
 use super::program::is_earlier_release;
 use crate::base::fatal::Fatal;

@@ -108,7 +108,7 @@ impl ClusterFile {
         let registries =
             registries.as_ref().map(|_| ("private-registry", data_dir.join(REGISTRIES)));
         let kubeconfig =
-            leaves_kubeconfig.then(|| ("kubeconfig", knarr_paths::kubeconfig(data_dir)));
+            leaves_kubeconfig.then(|| ("kubeconfig", knarr_os::paths::kubeconfig(data_dir)));
         let files = registries.into_iter().chain(kubeconfig);
         settings
             .extend(files.map(|(key, file)| (key.to_owned(), Some(file.display().to_string()))));

@@ -213,7 +213,7 @@ fn add_for_command(
     let connects = matches!(command, "network" | "why" | "trace" | "dashboard");
     let is_configured = cluster.name.is_none() && line.value("kubeconfig").is_some();
     if connects && out.allocations.is_some() && !is_configured {
-        out.set("kubeconfig", knarr_paths::kubeconfig(&out.data_dir));
+        out.set("kubeconfig", knarr_os::paths::kubeconfig(&out.data_dir));
     }
     if let Some((cluster, dir)) = out.allocations.clone().filter(|_| command == "host") {
         let allocated = Allocator { cluster, dir, fixed: Default::default() }.existing();

@@ -145,7 +145,7 @@ fn first_state(
 
 /// A server with an external etcd has no store, but has a CA.
 fn has_run(data_dir: &Path) -> bool {
-    knarr_paths::store(data_dir).exists() || knarr_paths::pki(data_dir).exists()
+    knarr_os::paths::store(data_dir).exists() || knarr_os::paths::pki(data_dir).exists()
 }
 
 fn forget(
@@ -223,7 +223,7 @@ mod tests {
         let caller = caller(base, Owner::Root);
         let completed = complete(&format!("up --data-dir={} {flags}", dir.display()), &caller)?;
         Cli::try_parse_from(&completed.args).unwrap();
-        fs::create_dir_all(knarr_paths::store(&dir)).unwrap();
+        fs::create_dir_all(knarr_os::paths::store(&dir)).unwrap();
         completed.start.unwrap().remembered.iter().for_each(|it| it.write(&dir).unwrap());
         let added = completed.args[2..].iter().take_while(|arg| !arg.starts_with("--data-dir"));
         Ok((added.cloned().collect::<Vec<_>>().join(" "), completed.hints.join("\n")))
@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn named_cluster_of_a_release_remembers_only_after_create_cluster() {
         let base = tempfile::tempdir().unwrap();
-        fs::create_dir_all(knarr_paths::store(&base.path().join("root/knarr-a"))).unwrap();
+        fs::create_dir_all(knarr_os::paths::store(&base.path().join("root/knarr-a"))).unwrap();
         let remembered = |line| {
             complete(line, &caller(base.path(), Owner::Root)).unwrap().start.unwrap().remembered
         };

@@ -10,7 +10,7 @@ use http::header::CONTENT_TYPE;
 use http::{Response, Version};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, warn};

@@ -8,8 +8,8 @@ use knarr_client::ClientError;
 use knarr_informer::now;
 use knarr_json_core::{Value, json};
 use knarr_kubelet_core::PodEvent;
+use knarr_os::sync::lock;
 use knarr_reconcile_core::{Event, EventKind, EventSource, Recording};
-use knarr_sync::lock;
 use knarr_typed_core::Pod;
 use tokio::sync::Notify;
 

@@ -17,7 +17,7 @@ use std::sync::atomic::AtomicBool;
 use knarr_json_core::Value;
 use knarr_kubelet_core::image_gc;
 use knarr_oci_core::cri::Image;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 

@@ -14,7 +14,7 @@ use knarr_json_core::{Value, json};
 use knarr_kubelet_core::env::Sources;
 use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::volumes::{Need, needs};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use knarr_typed_core::Pod;
 use serde::Deserialize;
 use tokio::sync::watch;

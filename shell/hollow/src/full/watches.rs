@@ -15,7 +15,7 @@ use knarr_network_api_core::bgp_peer::BGP_PEERS;
 use knarr_network_api_core::cluster_network_policy::CLUSTER_NETWORK_POLICIES;
 use knarr_network_api_core::ip_pool::IP_POOLS;
 use knarr_network_api_core::network_policy::NETWORK_POLICIES;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::task::JoinSet;
 
 use crate::SENT_AT;

@@ -168,7 +168,7 @@ pub(super) fn decide_certificate<'a>(cx: &'a Context<'a>) -> Result<()> {
             Error::when(conditions.iter().any(|it| it["type"] == opposite), &problem)?;
             if !conditions.iter().any(|it| it["type"] == decision) {
                 let message = format!("This CSR was {done} by kubectl certificate {verb}.");
-                let now = format!("{:.0}", knarr_clock::now());
+                let now = format!("{:.0}", knarr_os::clock::now());
                 conditions.push(json!({
                     "type": decision, "status": "True", "reason": reason, "message": message,
                     "lastUpdateTime": now,

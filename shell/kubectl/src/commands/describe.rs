@@ -80,7 +80,7 @@ fn describe(cx: &Context<'_>, object: &Value, events: Events) -> Result<String> 
     };
     let answers: Answers =
         knarr_describe_core::requests(object, events).into_iter().map(answer).collect();
-    let now = knarr_clock::now().to_zoned(local_zone().unwrap_or(TimeZone::UTC));
+    let now = knarr_os::clock::now().to_zoned(local_zone().unwrap_or(TimeZone::UTC));
     knarr_describe_core::describe(object, events, &answers, &now).map_err(|error| match &error {
         knarr_describe_core::Error::Request(ClientError::Refused(status)) => {
             knarr_kubectl_core::ServerError::from_status(&status.to_json()).into()

@@ -24,7 +24,7 @@ fn diagnose(cx: &Context<'_>, info: &Info<'_>) -> Result<Option<Finding>> {
         name: info.target.name.clone(),
         path: info.target.path()?,
     };
-    let mut known = Snapshot::new(knarr_clock::now());
+    let mut known = Snapshot::new(knarr_os::clock::now());
     known.insert(target.path.clone(), Answer::Found(info.object.clone()));
     loop {
         let finding = problem(&target, &known)?;

@@ -96,7 +96,7 @@ fn remove_pods(writer: &Writer<'_>, node: &str) -> Result<()> {
     let request =
         Request::get(resource.path("")).param("fieldSelector", &format!("spec.nodeName={node}"));
     let pods = cx.list(&request.param("labelSelector", cx.flags.text("pod-selector")))?;
-    let plan = drain::plan(cx.flags, pods, knarr_clock::now(), &|namespace, name| {
+    let plan = drain::plan(cx.flags, pods, knarr_os::clock::now(), &|namespace, name| {
         let resource = cx.resource("daemonsets.apps")?;
         cx.get(&Target { resource, namespace: namespace.to_owned(), name: name.to_owned() })
             .map(drop)
@@ -149,7 +149,7 @@ impl Removal<'_> {
             writer.cx.find(&pod.target).map_err(|error| error.context(&context))?
             && live["metadata"]["uid"] == pod.object["metadata"]["uid"]
         {
-            if drain::is_overdue(writer.cx.flags, &live, knarr_clock::now()) {
+            if drain::is_overdue(writer.cx.flags, &live, knarr_os::clock::now()) {
                 let limit = writer.cx.flags.integer("skip-wait-for-delete-timeout");
                 console::line(format!(
                     "pod {name:?} has DeletionTimestamp older than {limit} seconds, skipping"

@@ -67,7 +67,7 @@ fn parse<'a>(cx: &'a Context<'a>) -> Result<Edit<'a>> {
     Error::when(reads_stdin && flags.list("filename").iter().any(|file| file == "-"), problem)?;
     let stdin = if reads_stdin { console::read_stdin()? } else { Vec::new() };
     let namespace = &cx.namespace()?.name;
-    let now = knarr_clock::now();
+    let now = knarr_os::clock::now();
     let mut edit = Edit::parse(
         flags,
         Circumstances { namespace, now, stdin: &String::from_utf8_lossy(&stdin) },

@@ -36,7 +36,7 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
         for event in events {
             table.write(
                 &(cell(text(event, "/metadata/namespace"))
-                    + &events::row(event, knarr_clock::now())),
+                    + &events::row(event, knarr_os::clock::now())),
             );
         }
         console::print_coloured(&table.flush(), knarr_printers_core::colour::table);

@@ -169,7 +169,7 @@ impl<'a> Get<'a> {
 
     fn tables(&self) -> Result<()> {
         let flags = self.cx.flags;
-        let now = knarr_clock::now();
+        let now = knarr_os::clock::now();
         // Only lists can be long, and it is known in advance whether they are of several kinds.
         let is_one_list = matches!(&self.selection.targets, Targets::Lists(all) if all.len() == 1);
         let mut printers = Vec::<(&ApiResource, TablePrinter)>::new();
@@ -282,7 +282,7 @@ impl WatchPrinter {
     fn print(&mut self, object: Value, event: Option<&str>) -> Result<()> {
         let printer = match self {
             Self::Table(table) => {
-                table.print(&object, event, knarr_clock::now());
+                table.print(&object, event, knarr_os::clock::now());
                 return Ok(());
             }
             Self::Objects(printer) => printer,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use knarr_kubectl_core::Result;
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use knarr_wsstream::spdy::{self, Frame, Reader, Writer};
 use tokio::sync::mpsc;
 

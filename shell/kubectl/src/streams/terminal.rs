@@ -86,7 +86,7 @@ impl RawMode {
         });
         let mut raw = saved.clone();
         raw.make_raw();
-        *knarr_sync::lock(&console::SAVED_TERMINAL) = Some(saved);
+        *knarr_os::sync::lock(&console::SAVED_TERMINAL) = Some(saved);
         termios::tcsetattr(io::stdin(), OptionalActions::Now, &raw).map_err(|why| failed(&why))?;
         Ok(Self)
     }

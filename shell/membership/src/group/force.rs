@@ -34,7 +34,7 @@ const SUPERSEDED: &str = "is ignored: this member joins the newer epoch that has
 impl MemberConfig {
     /// Sets the store aside if a newer epoch has superseded it. A dry run ends before that.
     pub fn take_superseded(&self, data: &Path) -> Result<Option<Superseded>, Error> {
-        if self.force_new_cluster == Force::DryRun && knarr_paths::superseded(data).exists() {
+        if self.force_new_cluster == Force::DryRun && knarr_os::paths::superseded(data).exists() {
             self.confirm(&format!("--force-new-cluster {SUPERSEDED}."))?;
         }
         Superseded::take(data)

@@ -46,7 +46,7 @@ impl MemberConfig {
         // A site would turn a standalone store, such as a restored one, into a group.
         let is_member = matches!(owner, Owner::Member(_) | Owner::Witness(_))
             || self.joins_by_itself()
-            || knarr_paths::superseded(data).exists();
+            || knarr_os::paths::superseded(data).exists();
         if self.site.is_empty() && is_member && !recorded.is_empty() {
             info!(site = recorded, "--site is not set; keeping the site of the last start");
             self.site = recorded;

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_backup::history;
-use knarr_clock::now;
 use knarr_etcd::{EtcdServer, Placed};
 use knarr_json_core::{Value, json};
+use knarr_os::clock::now;
 use knarr_peers::{Address, Admitted, Peers};
 use knarr_store::group::{Kept, copy_shared_state};
 use knarr_store::{Disk, ReadDisk, Store, StoreConfig};
@@ -98,7 +98,9 @@ async fn until_superseded_by_caller(server: &EtcdServer, store: &Store, peers: &
 pub(crate) fn end(data: &Path, members: Vec<Vec<String>>) {
     let dir = data.join(now().strftime("superseded-%Y%m%dT%H%M%SZ").to_string());
     let text = json!({"members": members, "dir": dir}).to_string();
-    if let Err(error) = knarr_pki::write_private(&knarr_paths::superseded(data), text.as_bytes()) {
+    if let Err(error) =
+        knarr_pki::write_private(&knarr_os::paths::superseded(data), text.as_bytes())
+    {
         return error!(%error, "{WHY}; this member stopped, but failed to record the reason");
     }
     error!("{WHY}: this member is superseded, and will join the new group on restart");
@@ -108,7 +110,7 @@ pub(crate) fn end(data: &Path, members: Vec<Vec<String>>) {
 impl Superseded {
     /// Reads the record of a data directory, if there is one, and moves the old store aside.
     pub(super) fn take(data: &Path) -> Result<Option<Self>, Error> {
-        let note = knarr_paths::superseded(data);
+        let note = knarr_os::paths::superseded(data);
         if crate::is_blank(&note) {
             // The store is still in place, and the newer epoch fences this member again.
             warn!(file = %note.display(), "removing an empty file");
@@ -121,8 +123,8 @@ impl Superseded {
         let mut tree: Value = serde_json::from_str(&text)?;
         let members = knarr_json_core::from_value(tree["members"].take())?;
         let dir = PathBuf::from(tree["dir"].as_str().unwrap_or_default());
-        let old = knarr_paths::store(data);
-        let aside = knarr_paths::store(&dir);
+        let old = knarr_os::paths::store(data);
+        let aside = knarr_os::paths::store(&dir);
         if old.exists() && !aside.exists() {
             // The list of lost writes may hold Secrets.
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
@@ -161,7 +163,7 @@ impl Superseded {
         config: &StoreConfig,
         admitted: &Admitted,
     ) -> Result<(), Error> {
-        let kept = match ReadDisk::open(knarr_paths::store(&self.dir)) {
+        let kept = match ReadDisk::open(knarr_os::paths::store(&self.dir)) {
             Ok(old) => copy_shared_state(&(Arc::new(old) as _), new, config, &admitted.epochs),
             Err(_) => Ok(None),
         };
@@ -183,8 +185,8 @@ impl Superseded {
             "If the newer group is lost for good, remove {}, replace {} by {}, and force a new \
              cluster with --force-new-cluster",
             self.note.display(),
-            knarr_paths::store(data).display(),
-            knarr_paths::store(&self.dir).display()
+            knarr_os::paths::store(data).display(),
+            knarr_os::paths::store(&self.dir).display()
         )
     }
 

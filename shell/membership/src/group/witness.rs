@@ -41,7 +41,7 @@ impl MemberConfig {
         let unusable = |error: OpenError| {
             Error::DataDir(format!("failed to open --data-dir {}: {error}", data.display()))
         };
-        let disk = Arc::new(RealDisk::open(knarr_paths::store(data)).map_err(unusable)?);
+        let disk = Arc::new(RealDisk::open(knarr_os::paths::store(data)).map_err(unusable)?);
         let tls = Arc::new(self.tls(made)?);
 
         // Listen first, so that messages sent right after admission wait in the backlog.
@@ -187,7 +187,7 @@ type Others = BTreeMap<MemberId, Vec<String>>;
 
 /// Reads the saved list; empty if it is unreadable, as the members are asked too.
 fn load(data: &Path) -> Others {
-    let text = fs::read(knarr_paths::members(data)).unwrap_or_default();
+    let text = fs::read(knarr_os::paths::members(data)).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
@@ -196,7 +196,7 @@ fn save(data: &Path, others: &Others) -> Result<(), Error> {
         true => Ok(()),
         false => {
             let text = serde_json::to_vec(others)?;
-            Ok(knarr_pki::write_private(&knarr_paths::members(data), &text)?)
+            Ok(knarr_pki::write_private(&knarr_os::paths::members(data), &text)?)
         }
     }
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use knarr_clock::now;
 use knarr_etcd::{EtcdServer, Named, Placed};
 use knarr_json_core::{Value, json};
+use knarr_os::clock::now;
 use knarr_store::Store;
 use knarr_store::group::consensus::Membership;
 

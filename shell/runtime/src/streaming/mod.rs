@@ -23,7 +23,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use knarr_cri::CriError;
 use knarr_oci_core::cri::{AttachRequest, ExecRequest, PortForwardRequest};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tracing::{debug, warn};

@@ -8,7 +8,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use knarr_mvcc_core::{Event, Item, Marks, Omitted, Revision};
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 
 use super::{Access, BEGINNING};
 use crate::append::Appender;

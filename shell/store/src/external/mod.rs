@@ -31,7 +31,7 @@ use knarr_etcdpb::etcdserverpb::lease_client::LeaseClient;
 use knarr_mvcc_core::{
     Answer, Command, HistoryLimits, Keyspace, LeaseId, Revision, Txn, TxnResponse,
 };
-use knarr_sync::lock;
+use knarr_os::sync::lock;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};

@@ -7,7 +7,7 @@ use knarr_kube_proxy_core::NodeTable;
 use tokio::sync::watch;
 use tracing::warn;
 
-use crate::RETRY;
+use crate::routes::RETRY;
 
 /// Sets annotations; a null value removes one.
 pub(crate) async fn patch(

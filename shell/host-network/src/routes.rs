@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use crate::probing::Targets;
+use crate::routes::probing::Targets;
 
 /// The length of the queue of watch events.
 const MAX_ITEMS: usize = 256;

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 
-use crate::send_if_changed;
+use crate::routes::send_if_changed;
 
 /// How much each path delays the next result, which costs a pass over all paths and routes.
 const RESULT_DELAY_PER_PATH: Duration = Duration::from_micros(200);

@@ -1,0 +1,7 @@
+//! What every component needs from the operating system: the paths of its state, files, the wall
+//! clock, mutexes and child programs.
+
+pub mod clock;
+pub mod exec;
+pub mod paths;
+pub mod sync;
