@@ -12,7 +12,9 @@ mod feature_gates;
 mod features;
 mod field_selector;
 pub mod ip;
+mod ip_net;
 pub mod json;
+mod name_metadata;
 pub mod names;
 pub mod node_key;
 pub mod pem;
@@ -30,6 +32,7 @@ pub use definition::{DefinitionVersion, PrinterColumn, ScalePaths, compare_versi
 pub use feature_gates::{FeatureGate, GateState};
 pub use features::{Feature, Features};
 pub use field_selector::FieldSelector;
+pub use name_metadata::NameMetadata;
 pub use resource::{Resource, encoded};
 pub use selector::{LabelSelector, SelectorError};
 pub use status::{Cause, Reason, Status};

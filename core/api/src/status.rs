@@ -250,13 +250,6 @@ impl Status {
         status
     }
 
-    /// The resource has no such verb.
-    pub fn method_not_supported(resource: GroupResource<'_>, action: &str) -> Self {
-        let message =
-            format!("{action} is not supported on resources of kind {:?}", resource.to_string());
-        Self::new(Reason::MethodNotAllowed, message).about(resource, "")
-    }
-
     /// The requested revision is no longer, or not yet, available.
     pub fn expired(message: impl Into<String>) -> Self {
         Self::new(Reason::Expired, message)

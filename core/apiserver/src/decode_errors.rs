@@ -5,6 +5,7 @@ use alloc::string::{String, ToString};
 use core::fmt::Display;
 
 use knarr_api_core::{Cause, Status};
+use knarr_gostd_core::hex;
 use knarr_json_core::Value;
 use knarr_schema_core::{DecodeError, go_fmt};
 
@@ -31,7 +32,7 @@ pub(crate) fn of_body(api_version: &str, kind: &str, body: &[u8], error: &Decode
     let excerpt = match start.first() {
         None => "<empty>".into(),
         Some(b'{') => String::from_utf8_lossy(start).into_owned(),
-        Some(_) => start.iter().map(|byte| format!("{byte:02x}")).collect(),
+        Some(_) => hex::encode(&start),
     };
     let more = if start.len() < body.len() { " ..." } else { "" };
     let cause = format!("couldn't get version/kind; json parse error: {why} ({excerpt}{more})");

@@ -5,6 +5,7 @@ use alloc::sync::Arc;
 use core::fmt;
 use core::net::IpAddr;
 
+use knarr_api_core::ip::IpNet;
 use knarr_api_core::quantity::Quantity;
 
 use crate::authorizer::{Attributes, Decision};
@@ -21,7 +22,7 @@ pub enum Extension {
     /// `ip("10.0.0.1")`
     Ip(IpAddr),
     /// `cidr("10.0.0.1/8")`
-    Cidr(Cidr),
+    Cidr(IpNet),
     /// `semver("1.2.3")`
     Semver(Semver),
     /// `format.dns1123Label()`
@@ -30,15 +31,6 @@ pub enum Extension {
     Authorizer(Scope, Arc<Attributes>),
     /// An authorizer's decision.
     Decision(Decision),
-}
-
-/// An address with a prefix length. Host bits are kept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cidr {
-    /// The address as it was given.
-    pub address: IpAddr,
-    /// Length of the network's part.
-    pub prefix: u8,
 }
 
 /// How much of an authorization request is known.

@@ -50,7 +50,7 @@ pub use environment::{Activation, Ast, Environment, Evaluation, Program};
 pub use error::Error;
 pub use escaping::{escape, is_reserved};
 pub use estimate::{Estimate, Sizes};
-pub use extension::{Cidr, Extension, Format, Scope};
+pub use extension::{Extension, Format, Scope};
 pub use issue::{Issue, Issues};
 pub use regexp::{Regex, go_regex};
 pub use semver::Semver;

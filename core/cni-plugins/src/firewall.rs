@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 use knarr_api_core::ip::Family;
 use serde::Deserialize;
 
+use crate::IpNet;
 use crate::call::{Call, Failure};
-use crate::ipnet::IpNet;
 use crate::result::Success;
 use crate::rules::{Chain, Match, Place, Rule, Sense, Table, Target};
 

@@ -8,8 +8,8 @@ use core::net::IpAddr;
 use knarr_api_core::ip::{Cidr, Family, address, number};
 use serde::Deserialize;
 
+use crate::IpNet;
 use crate::call::{Call, Failure};
-use crate::ipnet::IpNet;
 use crate::result::{Route, nullable};
 
 /// The address ranges that this host may allocate from.

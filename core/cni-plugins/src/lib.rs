@@ -14,7 +14,6 @@ mod dhcp;
 mod firewall;
 mod host_local;
 mod interface;
-mod ipnet;
 mod masquerade;
 mod portmap;
 mod result;
@@ -31,7 +30,7 @@ pub use interface::{
     BridgeConfig, DeviceConfig, LinkConfig, PortVlan, PtpConfig, SourceRoutingConfig, UpperConfig,
     VrfConfig, default_gateways,
 };
-pub use ipnet::IpNet;
+pub use knarr_api_core::ip::IpNet;
 pub use masquerade::{masquerade, masquerade_chain};
 pub use portmap::{PortMap, port_map, port_map_chains};
 pub use result::{Dns, Interface, Ip, Route, Success};

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ip::Family;
 
-use crate::ipnet::IpNet;
+use crate::IpNet;
 use crate::rules::{Chain, Match, Place, Rule, Sense, Table, Target, chain_name};
 
 /// The chain of a container.

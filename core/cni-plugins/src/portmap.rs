@@ -9,8 +9,8 @@ use core::net::IpAddr;
 use knarr_api_core::ip::Family;
 use serde::Deserialize;
 
+use crate::IpNet;
 use crate::call::{Call, Failure};
-use crate::ipnet::IpNet;
 use crate::result::{Success, nullable};
 use crate::rules::{Chain, Match, Place, Rule, Sense, Table, Target, chain_name};
 

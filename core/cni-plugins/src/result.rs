@@ -7,7 +7,7 @@ use core::net::IpAddr;
 use knarr_json_core::{Value, json};
 use serde::{Deserialize, Serialize};
 
-use crate::ipnet::IpNet;
+use crate::IpNet;
 
 /// The result of an ADD.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]

@@ -9,7 +9,7 @@ use core::net::IpAddr;
 use knarr_api_core::ip::Family;
 use sha2::{Digest, Sha512};
 
-use crate::ipnet::IpNet;
+use crate::IpNet;
 
 /// A table of `iptables`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

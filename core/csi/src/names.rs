@@ -4,6 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_gostd_core::hex;
 use sha2::{Digest, Sha256};
 
 use crate::Segments;
@@ -15,7 +16,7 @@ const DEVICES: &str = "plugins/kubernetes.io/csi/volumeDevices";
 fn sha256(parts: &[&str]) -> String {
     let mut sum = Sha256::new();
     parts.iter().for_each(|part| sum.update(part));
-    sum.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&sum.finalize())
 }
 
 /// The VolumeAttachment of a volume on a node.

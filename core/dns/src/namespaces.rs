@@ -3,17 +3,13 @@
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 
+use knarr_api_core::NameMetadata;
 use knarr_reconcile_core::Change;
 use serde::Deserialize;
 
 #[derive(Deserialize)]
 struct Namespace {
-    metadata: Metadata,
-}
-
-#[derive(Deserialize)]
-struct Metadata {
-    name: String,
+    metadata: NameMetadata,
 }
 
 #[derive(Clone, Debug, Default)]

@@ -7,6 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
 
+use knarr_api_core::NameMetadata;
 use knarr_api_core::quantity::Quantity;
 use knarr_json_core::Value;
 use knarr_pod_api_core::placement::NodeSelectorTerm;
@@ -278,13 +279,8 @@ pub struct ResourceSlice {
 
 #[derive(Deserialize)]
 struct SliceObject {
-    metadata: Metadata,
+    metadata: NameMetadata,
     spec: SliceSpec,
-}
-
-#[derive(Deserialize)]
-struct Metadata {
-    name: Box<str>,
 }
 
 #[derive(Default, Deserialize)]
@@ -325,7 +321,7 @@ impl From<SliceObject> for ResourceSlice {
             variable: Once::new(),
         };
         Self {
-            name: metadata.name,
+            name: metadata.name.into(),
             generation: spec.pool.generation,
             slice_count: spec.pool.resource_slice_count,
             nodes: spec.nodes.into(),

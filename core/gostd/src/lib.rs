@@ -5,6 +5,7 @@ extern crate alloc;
 
 pub mod duration;
 pub mod fnv;
+pub mod hex;
 pub mod percent;
 pub mod sort;
 pub mod spelling;

@@ -3,6 +3,7 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 
+use knarr_api_core::NameMetadata;
 use knarr_reconcile_core::Change;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -23,12 +24,7 @@ impl<T> Default for Table<T> {
 
 #[derive(Deserialize)]
 struct Object {
-    metadata: Metadata,
-}
-
-#[derive(Deserialize)]
-struct Metadata {
-    name: String,
+    metadata: NameMetadata,
 }
 
 impl<T: DeserializeOwned + PartialEq> Table<T> {

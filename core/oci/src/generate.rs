@@ -599,9 +599,3 @@ pub fn updated(
         unified,
     }
 }
-
-/// Whether the sandbox creates a PID namespace that its containers share.
-#[must_use]
-pub fn shares_processes(spec: &SandboxSpec) -> bool {
-    spec.pid == NamespaceMode::Pod
-}

@@ -10,6 +10,7 @@ use alloc::vec::Vec;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use jiff::Timestamp;
+use knarr_gostd_core::hex;
 use knarr_json_core::{Map, Number, Value};
 
 /// The self-described CBOR tag.
@@ -167,7 +168,7 @@ impl ExpectedEncoding {
             Self::None => String::from_utf8(bytes).map_err(|_| "cbor: invalid UTF-8 string".into()),
             Self::Base64Url => Ok(URL_SAFE_NO_PAD.encode(bytes)),
             Self::Base64 => Ok(STANDARD.encode(bytes)),
-            Self::Base16 => Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect()),
+            Self::Base16 => Ok(hex::encode(&bytes)),
         }
     }
 }

@@ -2,7 +2,15 @@
 use alloc::format;
 use alloc::string::{String, ToString};
 
+use jiff::SignedDuration;
+use jiff::civil::Date;
 use knarr_json_core::Value;
+
+const EPOCH: Date = Date::constant(1970, 1, 1);
+/// The period of the Gregorian calendar.
+const DAYS_IN_400_YEARS: i64 = 146_097;
+/// The years 0 to 9999, in seconds since 1970.
+const FOUR_DIGIT_YEARS: core::ops::Range<i64> = -62_167_219_200..253_402_300_800;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Precision {
@@ -34,15 +42,15 @@ pub(crate) fn moment(text: &str, precision: Precision) -> Option<(i64, u32)> {
 
 /// Formats a timestamp, if its year has four digits.
 pub(crate) fn text_of(seconds: i64, micros: u32, precision: Precision) -> Option<Value> {
-    let years = days_since_epoch(0, 1, 1) * 86_400..days_since_epoch(10_000, 1, 1) * 86_400;
-    let text = years.contains(&seconds).then(|| format_time(seconds, micros, precision))?;
+    let text =
+        FOUR_DIGIT_YEARS.contains(&seconds).then(|| format_time(seconds, micros, precision))?;
     Some(text.map_or(Value::Null, Value::from))
 }
 
 fn format_time(seconds: i64, micros: u32, precision: Precision) -> Option<String> {
     let days = seconds.div_euclid(86_400);
     let clock = seconds.rem_euclid(86_400);
-    let (year, month, day) = civil(days);
+    let (year, month, day) = civil_date(days);
     if (year, month, day, clock, micros) == (1, 1, 1, 0, 0) {
         return None;
     }
@@ -99,9 +107,9 @@ fn parse(text: &str, precision: Precision) -> Result<(i64, u32), Fault> {
     if !rest.is_empty() {
         return Err(Fault::Extra(rest.to_string()));
     }
-    check((1..=days_in(year, month)).contains(&day), "day")?;
+    let date = date(year, month, day).ok_or(Fault::Range("day"))?;
     let clock = hour * 3600 + minute * 60 + second;
-    Ok((days_since_epoch(year, month, day) * 86_400 + clock - offset, micros))
+    Ok((date.duration_since(EPOCH).as_secs() + clock - offset, micros))
 }
 
 fn check(holds: bool, what: &'static str) -> Result<(), Fault> {
@@ -162,36 +170,15 @@ fn offset(rest: &mut &str) -> Result<i64, Fault> {
     Ok(sign * (hours * 3600 + minutes * 60))
 }
 
-fn days_in(year: i64, month: i64) -> i64 {
-    let leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-    match month {
-        4 | 6 | 9 | 11 => 30,
-        2 => 28 + i64::from(leap),
-        _ => 31,
-    }
+/// The date for a year of four digits, if the month has that day.
+fn date(year: i64, month: i64, day: i64) -> Option<Date> {
+    Date::new(year.try_into().ok()?, month.try_into().ok()?, day.try_into().ok()?).ok()
 }
 
-/// Days from 1970-01-01 in the proleptic Gregorian calendar; years begin in March so that the leap
-/// day comes last.
-fn days_since_epoch(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let year_of_era = year.rem_euclid(400);
-    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    let day_of_era = year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year;
-    era * 146_097 + day_of_era - 719_468
-}
-
-/// The inverse of [`days_since_epoch`]: (year, month, day).
-fn civil(days: i64) -> (i64, i64, i64) {
-    let days = days + 719_468;
-    let era = days.div_euclid(146_097);
-    let day_of_era = days.rem_euclid(146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted = (5 * day_of_year + 2) / 153;
-    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
-    (year, month, day_of_year - (153 * shifted + 2) / 5 + 1)
+/// The year, month and day at a number of days from 1970-01-01.
+fn civil_date(days: i64) -> (i64, i8, i8) {
+    // An offset can move a time into the year 10000, which a `Date` cannot hold.
+    let cycles = days.div_euclid(DAYS_IN_400_YEARS);
+    let date = EPOCH + SignedDuration::from_hours(days.rem_euclid(DAYS_IN_400_YEARS) * 24);
+    (i64::from(date.year()) + cycles * 400, date.month(), date.day())
 }

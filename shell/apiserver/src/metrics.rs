@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use aws_lc_rs::digest::{SHA256, digest};
 use knarr_api_core::Catalog;
 use knarr_apiserver_core::{Body, Response};
+use knarr_gostd_core::hex;
 use knarr_metrics::{Page, apiserver, component_page, count, observe, replication, retain};
 use knarr_mvcc_core::KeyRange;
 use knarr_store::Store;
@@ -17,7 +18,7 @@ use crate::server::Server;
 /// The `hash` label under which a server reports a configuration file that it uses.
 pub fn config_hash(text: &[u8]) -> String {
     let sum = digest(&SHA256, text);
-    sum.as_ref().iter().fold("sha256:".to_owned(), |hex, byte| format!("{hex}{byte:02x}"))
+    format!("sha256:{}", hex::encode(sum.as_ref()))
 }
 
 impl Server {

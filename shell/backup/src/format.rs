@@ -20,6 +20,7 @@ use std::path::{Component, Path, PathBuf};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use knarr_gostd_core::hex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tar::{Archive, Builder, Entry, EntryType, Header};
@@ -90,10 +91,6 @@ impl<R: Read> Read for HashingReader<'_, R> {
     }
 }
 
-fn hex(sum: Sha256) -> String {
-    sum.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// A backup that is being written.
 pub struct Writer<'a> {
     tar: Builder<GzEncoder<&'a mut dyn Write>>,
@@ -118,7 +115,7 @@ impl<'a> Writer<'a> {
         header.set_mode(0o600);
         header.set_mtime(self.at);
         self.tar.append_data(&mut header, name, HashingReader(from, &mut sum))?;
-        self.sums.insert(name.to_owned(), hex(sum));
+        self.sums.insert(name.to_owned(), hex::encode(&sum.finalize()));
         Ok(())
     }
 
@@ -194,7 +191,7 @@ pub(crate) fn visit(
     // Gzip's checksum and age's last chunk are verified only at the end.
     io::copy(&mut unzipped, &mut io::sink())?;
     io::copy(&mut unzipped.into_inner(), &mut io::sink())?;
-    Ok(hex(sum))
+    Ok(hex::encode(&sum.finalize()))
 }
 
 /// Reads and verifies a backup.

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode, Uri};
+use knarr_gostd_core::hex;
 use knarr_gostd_core::percent;
 use knarr_http_client::{Connector, Options, Pool, Proxy};
 use knarr_os::clock::now;
@@ -219,7 +220,7 @@ impl Object {
             host: authority.unwrap_or_default(),
             path: &self.path,
             query: &query_text(query),
-            body: &hex(&Sha256::digest(body)),
+            body: &hex::encode(&Sha256::digest(body)),
             time: &now().strftime("%Y%m%dT%H%M%SZ").to_string(),
         };
         let scheme = self.server.scheme_str().unwrap_or("https");
@@ -327,13 +328,13 @@ impl Credentials {
         let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{body}");
         let day = &time[..8];
         let scope = format!("{day}/{}/s3/aws4_request", self.region);
-        let sum = hex(&Sha256::digest(canonical));
+        let sum = hex::encode(&Sha256::digest(canonical));
         let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{sum}");
         let key = format!("AWS4{}", self.secret).into_bytes();
         let key = [day, &self.region, "s3", "aws4_request"]
             .iter()
             .fold(key, |key, part| mac(&key, part).as_ref().to_vec());
-        let signature = hex(mac(&key, &text).as_ref());
+        let signature = hex::encode(mac(&key, &text).as_ref());
         let id = &self.id;
         format!(
             "AWS4-HMAC-SHA256 Credential={id}/{scope},SignedHeaders={names},Signature={signature}"
@@ -545,10 +546,6 @@ fn query_text(query: Query<'_>) -> String {
     query.join("&")
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -587,7 +584,7 @@ mod tests {
                 host: "examplebucket.s3.amazonaws.com",
                 path: "/",
                 query: &query_text(query),
-                body: &hex(&Sha256::digest("")),
+                body: &hex::encode(&Sha256::digest("")),
                 time: "20130524T000000Z",
             });
             let expected = format!(

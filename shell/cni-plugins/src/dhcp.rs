@@ -16,6 +16,7 @@ use knarr_cni_plugins_core::{
     Asking, Call, Command, DhcpConfig, Failure, Heard, Lease, PAUSES, Success, client_id, hash,
 };
 use knarr_net::DhcpSocket;
+use knarr_os::files::{Durability, replace_file};
 use knarr_os::sync::lock;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
@@ -243,8 +244,7 @@ impl LeaseDaemon {
     fn write(&self, record: &Record) {
         let path = self.file(&record.call);
         let text = serde_json::to_vec(record);
-        let next = path.with_extension("next");
-        let write = || fs::write(&next, text?).and_then(|()| fs::rename(&next, &path));
+        let write = || replace_file(&path, &text?, Durability::Volatile);
         if let Err(error) = write() {
             warn!(%error, "failed to save a DHCP lease; it will not survive a daemon restart");
         }

@@ -10,6 +10,7 @@ use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::{Path, PathBuf};
 
 use knarr_cni_core::{BUILT_IN_CONFIG, BUILT_IN_FILE, is_built_in};
+use knarr_os::files::{Durability, replace_file_with};
 use tracing::info;
 
 use crate::CniError;
@@ -50,7 +51,8 @@ fn is_ours(path: &Path) -> Result<bool, CniError> {
 
 fn write(path: &Path, content: &[u8]) -> Result<(), CniError> {
     let next = path.with_added_extension("next");
-    fs::write(&next, content).and_then(|()| fs::rename(&next, path)).map_err(at(path))
+    replace_file_with(path, &next, Durability::Volatile, |next| fs::write(next, content))
+        .map_err(at(path))
 }
 
 fn record_path(state_dir: &Path) -> PathBuf {

@@ -9,6 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use knarr_cni_core::{Attachment, Wanted};
+use knarr_os::files::{Durability, replace_file};
 
 use crate::CniError;
 
@@ -62,11 +63,9 @@ impl Records {
     pub(crate) fn put(&mut self, doing: &Attachment) -> Result<(), CniError> {
         let key = key(&doing.wanted);
         let path = self.path(&key);
-        let next = path.with_extension("next");
         let bytes = serde_json::to_vec(doing).expect("keys are strings");
         // Without the sync a power cut could leave an empty record, and no DEL would follow.
-        let synced = fs::write(&next, bytes).and_then(|()| fs::File::open(&next)?.sync_data());
-        let written = synced.and_then(|()| fs::rename(&next, &path));
+        let written = replace_file(&path, &bytes, Durability::Complete);
         written.map_err(|error| CniError::Record(path, error))?;
         self.known.insert(key, doing.clone());
         Ok(())

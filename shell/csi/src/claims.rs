@@ -22,8 +22,6 @@ use crate::records::{absent, entries, io_failed, make_dir, read, write};
 /// The subdirectory of a Pod's directory that holds the records.
 pub const CLAIMS_DIR: &str = "resource-claims";
 const KIND: &str = "json";
-/// The temporary file of a record being written.
-const NEXT: &str = "next";
 
 /// A claim whose devices may be prepared for a Pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +76,7 @@ impl Claims {
         let dir = pod_dir.join(CLAIMS_DIR);
         make_dir(&dir).await?;
         let file = dir.join(&claim.uid);
-        write((&file.with_extension(KIND), &file.with_extension(NEXT)), claim).await?;
+        write(&file.with_extension(KIND), claim).await?;
         let mut devices = Vec::new();
         for (name, mut driver) in drivers {
             devices.extend(driver.prepare(name, claim).await?);

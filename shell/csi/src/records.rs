@@ -6,10 +6,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use knarr_os::files::{Durability, replace_file};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::fs;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
+use tokio::task::spawn_blocking;
 
 use crate::error::PluginError;
 
@@ -28,22 +30,13 @@ pub(crate) fn absent(error: io::Error) -> io::Result<()> {
     }
 }
 
-/// Writes a record atomically, through the temporary file `next`.
-pub(crate) async fn write(
-    (file, next): (&Path, &Path),
-    record: &impl Serialize,
-) -> Result<(), PluginError> {
+/// Writes a record, which must be durable before the driver is called.
+pub(crate) async fn write(file: &Path, record: &impl Serialize) -> Result<(), PluginError> {
     let text = serde_json::to_vec(record).map_err(PluginError::node)?;
-    let written = async {
-        let mut new = fs::File::create(next).await?;
-        new.write_all(&text).await?;
-        // The record must be complete and durable before the driver is called.
-        new.sync_all().await?;
-        fs::rename(next, file).await?;
-        let dir = file.parent().unwrap_or(Path::new("/"));
-        fs::File::open(dir).await?.sync_all().await
-    };
-    written.await.map_err(io_failed(file))
+    let path = file.to_owned();
+
+    let task = spawn_blocking(move || replace_file(&path, &text, Durability::Durable));
+    task.await.map_err(PluginError::node)?.map_err(io_failed(file))
 }
 
 /// Reads a record; `None` if it is missing, or was truncated by a power failure, which also removed

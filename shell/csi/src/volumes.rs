@@ -92,7 +92,7 @@ async fn renew_record(dir: &Path, mut record: VolumeRecord) -> Result<VolumeReco
         record.device_name = existing.device_name;
     }
     make_dir(dir).await?;
-    write((&dir.join(RECORD), &dir.join(NEXT)), &record).await?;
+    write(&dir.join(RECORD), &record).await?;
     Ok(record)
 }
 

@@ -131,11 +131,6 @@ impl EtcdServer {
         self.store.identity().cluster
     }
 
-    /// The other members according to the configuration.
-    pub fn known_members(&self) -> &BTreeMap<u64, Named> {
-        &self.config.members
-    }
-
     /// All members, sorted by ID.
     pub fn members(&self) -> Vec<pb::Member> {
         let Some(group) = self.store.group() else { return vec![self.own()] };

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, encode};
 use knarr_etcd_core::auth::AuthError;
+use knarr_gostd_core::hex;
 use knarr_os::sync::lock;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -90,7 +91,7 @@ impl Tokens {
             Self::Simple { ttl, sessions } => {
                 let mut random = [0; 16];
                 getrandom::fill(&mut random).expect("the kernel gives randomness");
-                let token: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
+                let token = hex::encode(&random);
                 let now = Instant::now();
                 let mut sessions = lock(sessions);
                 sessions.retain(|_, session| session.ends > now);

@@ -6,6 +6,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use flate2::read::MultiGzDecoder;
+use knarr_gostd_core::hex;
 use sha2::{Digest, Sha256};
 
 /// The largest document (index, manifest, configuration) read into memory.
@@ -13,7 +14,7 @@ pub(crate) const MAX_DOCUMENT: u64 = 8 << 20;
 
 /// Formats a hash as `sha256:…`.
 pub(crate) fn digest_text(hash: Sha256) -> String {
-    let hex: String = hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(&hash.finalize());
     format!("sha256:{hex}")
 }
 

@@ -15,6 +15,7 @@ use knarr_oci_core::go_json;
 use knarr_oci_core::image::{ImageConfig, Platform};
 use knarr_oci_core::reference::{Reference, is_digest};
 use knarr_oci_core::spec::Rootfs;
+use knarr_os::files::{Durability, replace_file_with};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use serde::{Deserialize, Serialize};
 
@@ -514,13 +515,9 @@ impl Store {
         for name in NAME_FILES {
             let next = work.0.join(name);
             let path = self.root.join(name);
-            let write = || -> io::Result<()> {
-                let mut file = File::create(&next)?;
-                file.write_all(&serde_json::to_vec(names)?)?;
-                file.sync_all()?;
-                fs::rename(&next, &path)
-            };
-            write().map_err(io_error(format!("write {}", path.display())))?;
+            let write = |next: &Path| fs::write(next, serde_json::to_vec(names)?);
+            replace_file_with(&path, &next, Durability::Complete, write)
+                .map_err(io_error(format!("write {}", path.display())))?;
         }
         self.sync_folder("")
     }

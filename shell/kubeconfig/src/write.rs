@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use knarr_json_core::Value;
 use knarr_kubeconfig_core::{Config, Error, Paths, Sources, plan_writes};
+use knarr_os::files::{Durability, replace_file_with};
 
 use crate::System;
 use crate::system::file_error;
@@ -79,8 +80,9 @@ pub fn replace(file: &Path, bytes: &[u8], mode: Mode) -> io::Result<()> {
     }
     let next = with_suffix(&file, ".new");
     let _ = fs::remove_file(&next);
-    let outcome = write_next(&file, &next, bytes, mode).and_then(|()| fs::rename(&next, &file));
-    outcome.inspect_err(|_| drop(fs::remove_file(&next)))
+    replace_file_with(&file, &next, Durability::Complete, |next| {
+        write_next(&file, next, bytes, mode)
+    })
 }
 
 /// Writes a file that has other hard links in place, because a rename would separate it from them.
@@ -121,8 +123,7 @@ fn write_next(file: &Path, next: &Path, bytes: &[u8], mode: Mode) -> io::Result<
     if mode == Mode::Keep && old.is_file() {
         written.set_permissions(old.permissions())?;
     }
-    written.write_all(bytes)?;
-    written.sync_all()
+    written.write_all(bytes)
 }
 
 /// Locks the files, lets `edit` change their merged configuration, and writes the affected ones in

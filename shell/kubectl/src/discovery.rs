@@ -14,6 +14,7 @@ use knarr_json_core::{Value, json};
 use knarr_kubeconfig::System;
 use knarr_kubectl_core::resource::{ApiResource, Mapper};
 use knarr_kubectl_core::{Error, Result};
+use knarr_os::files::{Durability, replace_file_with};
 use knarr_os::sync::lock;
 
 use crate::api::{Api, Request};
@@ -171,7 +172,9 @@ fn read_cache(file: &Path) -> Option<Mapper> {
 fn write_cache(file: &Path, documents: &[Value]) -> std::io::Result<()> {
     let dir = file.parent().unwrap_or(file);
     std::fs::create_dir_all(dir)?;
+
+    // Several kubectls may write at once.
     let next = tempfile::NamedTempFile::new_in(dir)?;
-    std::fs::write(&next, serde_json::to_vec(documents).map_err(std::io::Error::other)?)?;
-    Ok(next.persist(file).map(drop)?)
+    let text = serde_json::to_vec(documents).map_err(std::io::Error::other)?;
+    replace_file_with(file, next.path(), Durability::Volatile, |next| std::fs::write(next, text))
 }

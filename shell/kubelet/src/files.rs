@@ -21,6 +21,7 @@ use knarr_kubelet_core::volume_plugins::Directories;
 use knarr_kubelet_core::volumes::{Content, File, GroupChange, Medium};
 use knarr_mount::{beneath, give_all, give_folder, quota, remove_dir_all, unmount_below};
 use knarr_oci_core::cri::Mount;
+use knarr_os::files::{Durability, replace_file};
 use knarr_typed_core::Container;
 use rustix::mount::MountFlags;
 use serde::de::DeserializeOwned;
@@ -323,10 +324,7 @@ fn allocation_file(paths: &Paths) -> PathBuf {
 /// Checkpoints a Pod's allocated resources.
 pub(crate) fn write_allocation(paths: &Paths, allocation: &Allocation) -> io::Result<()> {
     dir(Path::new(&paths.pod), 0o750)?;
-    let file = allocation_file(paths);
-    let next = file.with_extension("next");
-    fs::write(&next, serde_json::to_vec(allocation)?)?;
-    fs::rename(next, file)
+    replace_file(&allocation_file(paths), &serde_json::to_vec(allocation)?, Durability::Volatile)
 }
 
 /// Reads a Pod's allocation checkpoint.

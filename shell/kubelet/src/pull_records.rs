@@ -10,8 +10,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use knarr_gostd_core::hex;
 use knarr_kubelet_core::credential_provider::ServiceAccount;
 use knarr_oci_core::credentials::AuthConfig;
+use knarr_os::files::{Durability, replace_file};
 use knarr_os::sync::lock;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -34,7 +36,7 @@ impl Holder {
     /// The holder for these credentials, stored as a hash.
     pub(crate) fn of(credentials: &AuthConfig) -> Self {
         let hash = Sha256::new_with_prefix(credentials.basic()).finalize();
-        Self(hash.iter().map(|byte| format!("{byte:02x}")).collect())
+        Self(hex::encode(&hash))
     }
 
     /// The Pods of a service account.
@@ -194,14 +196,9 @@ impl PullRecords {
     }
 
     fn write(&self, records: &Records) -> io::Result<()> {
-        let next = self.file.with_extension("next");
-        let dir = self.file.parent().unwrap_or(&self.file);
-        fs::create_dir_all(dir)?;
-        fs::write(&next, serde_json::to_vec(records)?)?;
-        fs::File::open(&next)?.sync_all()?;
-        fs::rename(next, &self.file)?;
+        fs::create_dir_all(self.file.parent().unwrap_or(&self.file))?;
         // An intent that a power cut undoes would open a private image to all Pods.
-        fs::File::open(dir)?.sync_all()
+        replace_file(&self.file, &serde_json::to_vec(records)?, Durability::Durable)
     }
 }
 

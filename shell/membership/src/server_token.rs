@@ -14,6 +14,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::Client;
+use knarr_gostd_core::hex;
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_pki::rotation::{self, Phase};
@@ -66,7 +67,7 @@ pub enum KeyScope {
 
 impl fmt::Display for ServerToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let key: String = self.key.iter().map(|byte| format!("{byte:02x}")).collect();
+        let key = hex::encode(&self.key);
         write!(f, "{}::{key}", self.join)
     }
 }

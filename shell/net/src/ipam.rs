@@ -7,14 +7,12 @@
 //! that is atomic, and needs no data block on a full disk.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::fs;
 use std::io::Write;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
-use knarr_api_core::ip;
+use knarr_api_core::ip::Cidr;
 use tracing::warn;
 
 /// Why an address cannot be allocated.
@@ -22,57 +20,21 @@ use tracing::warn;
 pub enum PoolError {
     /// All addresses of the subnet are in use.
     #[error("no free address in {0}")]
-    Exhausted(Subnet),
+    Exhausted(Cidr),
     /// The files cannot be read or written.
     #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, std::io::Error),
 }
 
-/// An address range, `10.0.0.0/24`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Subnet {
-    base: IpAddr,
-    prefix: u8,
+/// The number of addresses of a subnet that the pool uses: at most 65,536.
+fn pool_size(subnet: Cidr) -> u32 {
+    let host_bits = subnet.family().bits() - subnet.prefix();
+    1 << host_bits.min(16)
 }
 
-impl FromStr for Subnet {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("{text:?} is not a CIDR such as 10.0.0.0/24");
-        let (base, prefix) = text.split_once('/').ok_or_else(bad)?;
-        let base: IpAddr = base.parse().map_err(|_| bad())?;
-        let prefix: u8 = prefix.parse().map_err(|_| bad())?;
-        let bits = if base.is_ipv4() { 32 } else { 128 };
-        if prefix > bits { Err(bad()) } else { Ok(Self { base, prefix }) }
-    }
-}
-
-impl fmt::Display for Subnet {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.base, self.prefix)
-    }
-}
-
-impl Subnet {
-    /// The number of allocatable addresses, capped at 65,536.
-    fn size(&self) -> u32 {
-        let bits = if self.base.is_ipv4() { 32 } else { 128 } - self.prefix;
-        1_u32.checked_shl(u32::from(bits.min(16))).unwrap_or(1 << 16)
-    }
-
-    /// The inverse of [`Self::nth`].
-    fn offset(&self, address: IpAddr) -> Option<u32> {
-        let offset = ip::number(address).checked_sub(ip::number(self.base))?;
-        u32::try_from(offset).ok().filter(|n| *n < self.size() && self.nth(*n) == address)
-    }
-
-    fn nth(&self, n: u32) -> IpAddr {
-        match self.base {
-            IpAddr::V4(base) => Ipv4Addr::from(u32::from(base) + n).into(),
-            IpAddr::V6(base) => Ipv6Addr::from(u128::from(base) + u128::from(n)).into(),
-        }
-    }
+fn pool_offset(subnet: Cidr, address: IpAddr) -> Option<u32> {
+    let offset = u32::try_from(subnet.offset(address)?).ok()?;
+    (offset < pool_size(subnet)).then_some(offset)
 }
 
 fn position_file(dir: &Path, address: IpAddr) -> PathBuf {
@@ -107,7 +69,7 @@ fn write_position(dir: &Path, address: IpAddr) -> std::io::Result<()> {
 pub struct Pool {
     dir: PathBuf,
     /// At most one subnet per family, with the offset of the last allocated address.
-    subnets: Vec<(Subnet, u32)>,
+    subnets: Vec<(Cidr, u32)>,
     used: BTreeMap<IpAddr, String>,
 }
 
@@ -116,7 +78,7 @@ impl Pool {
     ///
     /// # Errors
     /// The directory cannot be made, or it or an allocation cannot be read.
-    pub fn open(dir: &Path, subnets: &[Subnet]) -> Result<Self, PoolError> {
+    pub fn open(dir: &Path, subnets: &[Cidr]) -> Result<Self, PoolError> {
         let io = |error| PoolError::Io(dir.to_owned(), error);
         fs::create_dir_all(dir).map_err(io)?;
         let mut used = BTreeMap::new();
@@ -136,9 +98,9 @@ impl Pool {
 
         // Earlier releases stored no position; the highest address in use is the best guess.
         let positions = read_positions(dir).map_err(io)?;
-        let position = |subnet: &Subnet| {
+        let position = |subnet: &Cidr| {
             let mut candidates = positions.iter().chain(used.keys().rev());
-            candidates.find_map(|address| subnet.offset(*address)).unwrap_or(1)
+            candidates.find_map(|address| pool_offset(*subnet, *address)).unwrap_or(1)
         };
 
         let subnets = subnets.iter().map(|subnet| (*subnet, position(subnet))).collect();
@@ -162,13 +124,13 @@ impl Pool {
 
     fn allocate_of(&mut self, at: usize, owner: &str) -> Result<(), PoolError> {
         let (subnet, last) = self.subnets[at];
-        if self.of(owner).iter().any(|ip| ip.is_ipv4() == subnet.base.is_ipv4()) {
+        if self.of(owner).iter().any(|ip| ip.is_ipv4() == subnet.network().is_ipv4()) {
             return Ok(());
         }
-        let size = subnet.size();
+        let size = pool_size(subnet);
         for step in 1..=size {
             let n = (last + step) % size;
-            let address = subnet.nth(n);
+            let address = subnet.nth(n.into()).expect("the pool lies in the subnet");
             if n < 2 || n == size - 1 || self.used.contains_key(&address) {
                 continue;
             }
@@ -214,7 +176,7 @@ impl Pool {
         let own = self.used.iter().filter(|(_, o)| *o == owner).map(|(address, _)| *address);
         let mut own: Vec<IpAddr> = own.collect();
         own.sort_by_key(|ip| {
-            self.subnets.iter().position(|(subnet, _)| subnet.base.is_ipv4() == ip.is_ipv4())
+            self.subnets.iter().position(|(subnet, _)| subnet.network().is_ipv4() == ip.is_ipv4())
         });
         own
     }
@@ -237,7 +199,7 @@ mod tests {
     #[test]
     fn addresses_are_allocated_once_and_survive_a_restart() {
         let dir = tempfile::tempdir().expect("a folder");
-        let subnet: Subnet = "10.1.2.0/29".parse().expect("a subnet");
+        let subnet: Cidr = "10.1.2.0/29".parse().expect("a subnet");
         let mut pool = Pool::open(&dir.path().join("addresses"), &[subnet]).expect("a pool");
         let last: Vec<String> =
             ["a", "b", "c", "d", "e"].iter().map(|owner| given(&mut pool, owner)).collect();
@@ -334,7 +296,7 @@ mod tests {
     #[test]
     fn invalid_subnets_are_rejected() {
         for bad in ["10.0.0.0", "10.0.0.0/33", "x/8", "::/129", "10.0.0.0/"] {
-            assert!(bad.parse::<Subnet>().is_err(), "{bad}");
+            assert!(bad.parse::<Cidr>().is_err(), "{bad}");
         }
     }
 

@@ -49,7 +49,7 @@ pub use host_sockets::{
     HOST_SOCKETS_VARIABLE, SocketOwner, connect_on_host, host_socket_owner, listen_on_host,
     open_sock_diag, serve_host_sockets,
 };
-pub use ipam::{Pool, PoolError, Subnet};
+pub use ipam::{Pool, PoolError};
 pub use links::random_mac;
 pub use namespace::{Namespace, inside};
 pub use nfnetlink::NetfilterError;

@@ -3,5 +3,6 @@
 
 pub mod clock;
 pub mod exec;
+pub mod files;
 pub mod paths;
 pub mod sync;

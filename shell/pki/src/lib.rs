@@ -40,6 +40,8 @@ use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
+use knarr_os::files::{Durability, parent, replace_file_with, sync_dir};
+
 /// Atomically writes a file that only its owner may read.
 ///
 /// # Errors
@@ -79,11 +81,7 @@ fn write_with_mode(path: &Path, text: &[u8], mode: u32) -> Result<(), PkiError> 
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.tmp", std::process::id()));
     let temporary = path.with_file_name(name);
-    replace(path, &temporary, text, mode).map_err(|error| {
-        // Otherwise each start on a full disk would leave a temporary file.
-        let _ = std::fs::remove_file(&temporary);
-        PkiError::Io(path.to_owned(), error)
-    })
+    replace(path, &temporary, text, mode).map_err(|error| PkiError::Io(path.to_owned(), error))
 }
 
 fn replace(path: &Path, temporary: &Path, text: &[u8], mode: u32) -> std::io::Result<()> {
@@ -92,30 +90,10 @@ fn replace(path: &Path, temporary: &Path, text: &[u8], mode: u32) -> std::io::Re
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         sync_dir(parent(dir))?;
     }
-    let mut file = std::fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(mode)
-        .open(temporary)?;
-    file.write_all(text)?;
-    file.sync_all()?;
-    std::fs::rename(temporary, path)?;
-    sync_dir(dir)
-}
 
-fn parent(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-/// Makes a directory's entries durable, where its file system can: kubeconfigs are also written to
-/// shared home directories.
-fn sync_dir(dir: &Path) -> std::io::Result<()> {
-    use std::io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
-    match std::fs::File::open(dir).and_then(|dir| dir.sync_all()) {
-        Err(error) if matches!(error.kind(), InvalidInput | PermissionDenied | Unsupported) => {
-            Ok(())
-        }
-        result => result,
-    }
+    replace_file_with(path, temporary, Durability::Durable, |temporary| {
+        let mut options = std::fs::OpenOptions::new();
+        options.write(true).create(true).truncate(true).mode(mode);
+        options.open(temporary)?.write_all(text)
+    })
 }

@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use knarr_gostd_core::hex;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, Error};
 use sha2::{Digest, Sha256};
@@ -22,7 +23,7 @@ pub fn ca_hash(ca: &str) -> Result<String, PkiError> {
 }
 
 fn hash(der: &[u8]) -> String {
-    Sha256::digest(der).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&Sha256::digest(der))
 }
 
 /// Accepts a server whose CA has the hash `wanted`, and stores that CA.

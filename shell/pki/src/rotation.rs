@@ -219,7 +219,7 @@ pub(crate) fn complete_switch(dir: &Path) -> Result<(), PkiError> {
 /// Removes a file durably: if it reappeared after a power cut, it would undo a rotation step.
 fn remove_durably(dir: &Path, name: &str) -> Result<(), PkiError> {
     remove_file(&dir.join(name))?;
-    crate::sync_dir(dir).map_err(|error| PkiError::Io(dir.to_owned(), error))
+    knarr_os::files::sync_dir(dir).map_err(|error| PkiError::Io(dir.to_owned(), error))
 }
 
 /// Stops trusting the old CA, and the client CA of an imported cluster.

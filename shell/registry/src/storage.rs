@@ -17,6 +17,7 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use knarr_gostd_core::hex;
 use knarr_os::sync::lock;
 use knarr_registry_core::manifest::{Content, Manifest, deleted_with};
 use knarr_registry_core::{Code, Digest, Error, Reference, Repository, Tag};
@@ -356,11 +357,7 @@ fn hash(content: impl Read, like: Option<&Digest>) -> Result<Digest, Error> {
 fn hex_hash<H: sha2::Digest + io::Write>(content: impl Read) -> io::Result<String> {
     let mut hasher = H::new();
     io::copy(&mut io::BufReader::with_capacity(BUFFER, content), &mut hasher)?;
-    Ok(hex(&hasher.finalize()))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    Ok(hex::encode(&hasher.finalize()))
 }
 
 /// A UUID of version 4.
@@ -368,5 +365,5 @@ fn uuid() -> io::Result<String> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
     (bytes[6], bytes[8]) = (bytes[6] & 0x0f | 0x40, bytes[8] & 0x3f | 0x80);
-    Ok([0..4, 4..6, 6..8, 8..10, 10..16].map(|part| hex(&bytes[part])).join("-"))
+    Ok([0..4, 4..6, 6..8, 8..10, 10..16].map(|part| hex::encode(&bytes[part])).join("-"))
 }

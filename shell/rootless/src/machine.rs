@@ -8,6 +8,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use knarr_os::files::{Durability, replace_file};
 use knarr_rootless_core::ids;
 use nix::sched::{CloneFlags, setns};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -124,10 +125,7 @@ impl Machine {
         if self.read(name)?.as_deref() == Some(text) {
             return Ok(());
         }
-        let new = self.file(name).with_extension("new");
-        fs::write(&new, text)?;
-        File::open(&new)?.sync_data()?;
-        fs::rename(new, self.file(name))
+        replace_file(&self.file(name), text.as_bytes(), Durability::Complete)
     }
 
     /// Keeps the maps for later starts, because the owners of its files depend on them.

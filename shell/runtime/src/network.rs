@@ -15,7 +15,7 @@ use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{Cidr, source_rules};
 use knarr_net::{
-    Attachment, NetfilterError, Network, Pool, PoolError, Subnet, Table, TableWatch, VethMacs,
+    Attachment, NetfilterError, Network, Pool, PoolError, Table, TableWatch, VethMacs,
 };
 use knarr_oci_core::cri::{
     ContainerFilter, NETWORK_READY, PodSandboxConfig, PodSandboxNetworkStatus, PodSandboxState,
@@ -168,9 +168,13 @@ impl PodNetwork {
 
     /// Sets the Pod CIDRs of the built-in network.
     pub(crate) fn set_pod_cidr(&self, ranges: &str) -> Result<(), BoxError> {
-        let subnets: Result<Vec<Subnet>, String> = ranges.split(',').map(str::parse).collect();
+        let parse = |range: &str| {
+            range.parse().map_err(|_| format!("{range:?} is not a CIDR such as 10.0.0.0/24"))
+        };
+        let subnets: Vec<_> = ranges.split(',').map(parse).collect::<Result<_, _>>()?;
+
         let mut pool = self.pool();
-        *pool = Pool::open(&self.addresses_dir, &subnets?)?;
+        *pool = Pool::open(&self.addresses_dir, &subnets)?;
         info!(ranges, "set the Pod CIDR");
         Ok(())
     }

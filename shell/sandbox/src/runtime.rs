@@ -25,6 +25,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use knarr_gostd_core::hex;
 use knarr_oci_core::capability;
 use knarr_oci_core::cdi::ContainerEdits;
 use knarr_oci_core::cri::{
@@ -149,7 +150,7 @@ fn new_id() -> Result<String, Error> {
     let mut bytes = [0u8; 32];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
         .map_err(|error| Error::Io("random id".into(), error.into()))?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(&bytes))
 }
 
 /// Sends a request on a new connection, and returns the connection to read the reply from.

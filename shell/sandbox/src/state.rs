@@ -26,6 +26,7 @@ use std::path::{Path, PathBuf};
 pub(crate) use knarr_mount::remove_dir_all as remove_dir;
 pub(crate) use knarr_oci_core::record::{ContainerRecord, SandboxRecord};
 use knarr_oci_core::spec::{ContainerSpec, MountKind};
+use knarr_os::files::{Durability, replace_file};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -221,9 +222,7 @@ pub(crate) fn layers_of(spec: &ContainerSpec) -> Vec<String> {
 ///
 /// It is not synced: nothing that it describes survives a power failure either.
 pub(crate) fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    let next = path.with_extension("next");
-    fs::write(&next, serde_json::to_vec(value)?)?;
-    fs::rename(&next, path)
+    replace_file(path, &serde_json::to_vec(value)?, Durability::Volatile)
 }
 
 /// Nanoseconds since the Unix epoch.

@@ -1,8 +1,10 @@
 //! File operations that leave the old or the new content after a crash, never a mixture.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+
+use knarr_os::files::{Durability, replace_file_with};
 
 /// Creates the second path with the content of the first.
 pub(crate) type Duplicate = fn(&Path, &Path) -> io::Result<()>;
@@ -23,21 +25,15 @@ pub(crate) fn replace(from: &Path, to: &Path, duplicate: Duplicate) -> io::Resul
     let temporary = to.with_added_extension("new");
     fs::create_dir_all(dir)?;
     remove(&temporary)?;
-    let renamed = duplicate(from, &temporary)
-        .and_then(|()| sync(&temporary))
-        .and_then(|()| fs::rename(&temporary, to));
-    // It is left after an error, and by a rename between two links of one file.
-    renamed.and(remove(&temporary))?;
-    sync(dir)
+
+    replace_file_with(to, &temporary, Durability::Durable, |temporary| duplicate(from, temporary))?;
+    // A rename between two links of one file leaves both.
+    remove(&temporary)
 }
 
 pub(crate) fn is_equal(a: &Path, b: &Path) -> bool {
     let size = |path: &Path| path.metadata().map(|found| found.len()).ok();
     size(a) == size(b) && matches!((fs::read(a), fs::read(b)), (Ok(a), Ok(b)) if a == b)
-}
-
-fn sync(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
 }
 
 /// Removes a file or a directory tree, if it exists.

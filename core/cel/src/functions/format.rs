@@ -4,6 +4,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_gostd_core::hex;
+
 use super::standard::to_string;
 use super::{Outcome, unsupported};
 use crate::error::Error;
@@ -123,10 +125,10 @@ fn write((kind, precision): Clause, value: &Value) -> Result<String, String> {
             Err(word) => word.into(),
         },
         ('b', Value::Bool(value)) => u8::from(*value).to_string(),
-        ('x', Value::String(text)) => hex(text.as_bytes()),
-        ('X', Value::String(text)) => hex(text.as_bytes()).to_uppercase(),
-        ('x', Value::Bytes(bytes)) => hex(bytes),
-        ('X', Value::Bytes(bytes)) => hex(bytes).to_uppercase(),
+        ('x', Value::String(text)) => hex::encode(text.as_bytes()),
+        ('X', Value::String(text)) => hex::encode(text.as_bytes()).to_uppercase(),
+        ('x', Value::Bytes(bytes)) => hex::encode(bytes),
+        ('X', Value::Bytes(bytes)) => hex::encode(bytes).to_uppercase(),
         (_, Value::Int(value)) => {
             let sign = if *value < 0 { "-" } else { "" };
             format!("{sign}{}", number(kind, value.unsigned_abs()))
@@ -144,10 +146,6 @@ fn number(kind: char, value: u64) -> String {
         'X' => format!("{value:X}"),
         _ => format!("{value}"),
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// A double, or the text for NaN or an infinity.

@@ -9,13 +9,14 @@ use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use knarr_api_core::ip::IpNet;
 use knarr_api_core::names;
 use knarr_api_core::quantity::Quantity;
 
 use super::standard::map_of;
 use super::{Outcome, Row, Run, unsupported};
 use crate::cost::Cost;
-use crate::extension::{Cidr, Extension, Format};
+use crate::extension::{Extension, Format};
 use crate::semver::Semver;
 use crate::time::parse_timestamp;
 use crate::url::Url;
@@ -402,7 +403,7 @@ fn is_global_unicast(address: &IpAddr) -> bool {
         || is_link_local_unicast(address))
 }
 
-fn parse_cidr(text: &str) -> Result<Cidr, String> {
+fn parse_cidr(text: &str) -> Result<IpNet, String> {
     let wrong = |why: &str| {
         const WHAT: &str = "network address parse error during conversion from string";
         format!("{WHAT}: {WHAT}: netip.ParsePrefix({text:?}): {why}")
@@ -413,7 +414,7 @@ fn parse_cidr(text: &str) -> Result<Cidr, String> {
     let longest = if address.is_ipv4() { 32 } else { 128 };
     let prefix = prefix.parse().ok().filter(|prefix| is_plain && *prefix <= longest);
     let prefix = prefix.ok_or_else(|| wrong("prefix length out of range"))?;
-    Ok(Cidr { address: no_mapped(text, address)?, prefix })
+    Ok(IpNet { address: no_mapped(text, address)?, prefix })
 }
 
 fn cidr(text: &str) -> Result<Extension, String> {
@@ -434,7 +435,7 @@ fn network(address: IpAddr, prefix: u8) -> IpAddr {
     }
 }
 
-fn holds(cidr: &Cidr, address: IpAddr) -> bool {
+fn holds(cidr: &IpNet, address: IpAddr) -> bool {
     cidr.address.is_ipv4() == address.is_ipv4()
         && network(cidr.address, cidr.prefix) == network(address, cidr.prefix)
 }
@@ -468,7 +469,7 @@ fn prefix_length(args: &[Value]) -> Outcome {
 fn masked(args: &[Value]) -> Outcome {
     let Some(Extension::Cidr(cidr)) = extension(args) else { return unsupported() };
     let address = network(cidr.address, cidr.prefix);
-    Ok(Extension::Cidr(Cidr { address, ..*cidr }).into())
+    Ok(Extension::Cidr(IpNet { address, ..*cidr }).into())
 }
 
 fn to_semver(args: &[Value]) -> Outcome {

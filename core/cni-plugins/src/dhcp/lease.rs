@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::config::DhcpConfig;
 use super::frame::{Answer, ClientMessage, option};
-use crate::ipnet::IpNet;
+use crate::IpNet;
 use crate::result::{Ip, Route, Success};
 
 /// The retransmission timeouts. After the last one, the client gives up.

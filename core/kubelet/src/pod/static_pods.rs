@@ -11,6 +11,7 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::quantity::Quantity;
+use knarr_gostd_core::hex;
 use knarr_json_core::{Value, json};
 use knarr_oci_core::cri::PodSandbox;
 use knarr_typed_core::{Pod, Typed};
@@ -101,7 +102,7 @@ pub fn mirror_pod(
 /// A static Pod's uid: a hash of its manifest, the node name and the file's path.
 fn uid(pod: &Value, path: &str, node: &str) -> String {
     let hash = Sha256::digest(format!("{pod}\nhost:{node}\nfile:{path}"));
-    let mut digits: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+    let mut digits = hex::encode(&hash);
     digits.truncate(UID_DIGITS);
     digits
 }

@@ -11,6 +11,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::NameMetadata;
 use knarr_typed_core::Pod;
 use serde::Deserialize;
 
@@ -22,15 +23,9 @@ const MAX_WAIT: SignedDuration = SignedDuration::from_secs(5);
 
 #[derive(Deserialize)]
 struct Slice {
-    metadata: Metadata,
+    metadata: NameMetadata,
     #[serde(default)]
     endpoints: Option<Vec<Endpoint>>,
-}
-
-#[derive(Deserialize)]
-struct Metadata {
-    namespace: String,
-    name: String,
 }
 
 #[derive(Deserialize)]

@@ -6,10 +6,11 @@ use core::fmt;
 use core::net::IpAddr;
 use core::str::FromStr;
 
-use knarr_api_core::ip::{Cidr, Family};
 use serde::{Deserialize, Serialize};
 
-/// An address with the length of its network's prefix: `10.1.2.3/24`.
+use crate::ip::{self, Cidr, Family};
+
+/// An address with the length of its network's prefix: `10.1.2.3/24`. A range is a [`Cidr`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct IpNet {
@@ -37,7 +38,7 @@ impl IpNet {
 
     /// Everything of a family.
     pub fn everything(family: Family) -> Self {
-        Self { address: knarr_api_core::ip::address(family, 0), prefix: 0 }
+        Self { address: ip::address(family, 0), prefix: 0 }
     }
 }
 
@@ -47,7 +48,7 @@ impl FromStr for IpNet {
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || format!("invalid CIDR address: {text}");
         let (address, prefix) = text.split_once('/').ok_or_else(wrong)?;
-        let address = knarr_api_core::ip::parse(address).map_err(|_| wrong())?;
+        let address = ip::parse(address).map_err(|_| wrong())?;
         let prefix = prefix.parse().map_err(|_| wrong())?;
         Cidr::new(address, prefix).ok_or_else(wrong)?;
         Ok(Self { address, prefix })
