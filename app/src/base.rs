@@ -9,6 +9,7 @@ pub(crate) mod invocation;
 pub(crate) mod journal;
 pub(crate) mod kubeconfig;
 pub(crate) mod log_file;
+pub(crate) mod log_filter;
 pub(crate) mod log_queue;
 pub(crate) mod logging;
 pub(crate) mod output;

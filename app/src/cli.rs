@@ -13,6 +13,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use knarr_os::paths::NodePaths;
 
 use crate::base::fatal::Fatal;
+use crate::base::log_filter::LogFilter;
 use crate::base::logging::{self, LogFormat};
 use crate::base::version::VERSION;
 use crate::base::{init, pid_file, process, selection, umask};
@@ -69,9 +70,12 @@ use crate::local::detach;
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
-    /// Log verbosity: 0 warnings, 1 info, 2 every request, 4 trace.
+    /// Log verbosity: 0 warnings, 1 info, 2 every request and plan, 4 trace.
     #[arg(short = 'v', long = "v", global = true, default_value_t = 1)]
     pub(crate) verbosity: u8,
+    /// Log levels of single modules, such as `controller-manager=debug,gateway=warn`.
+    #[arg(long, global = true, value_name = "MODULE=LEVEL")]
+    pub(crate) log_filter: Option<LogFilter>,
     /// Log format.
     #[arg(long, global = true, value_enum, default_value_t = LogFormat::Text)]
     #[arg(value_name = "FORMAT")]
@@ -240,9 +244,11 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
         flags.inherited = flags.given.inherited(agent_command().get_arguments());
     }
     rootless::prepare(&mut cli.command)?;
+    let log_filter = cli.log_filter.clone().unwrap_or_default();
+    let log = logging::LogSettings::new(cli.verbosity, log_filter, cli.log_format);
     match &cli.command {
-        Command::Etcd(flags) => flags.log.start(cli.verbosity, cli.log_format)?,
-        _ => logging::log_to_stderr(cli.verbosity, cli.log_format),
+        Command::Etcd(flags) => flags.log.start(&log)?,
+        _ => log.apply(),
     }
     line.notes.iter().chain(&completed.notes).for_each(|note| tracing::warn!("{note}"));
     if let Some(process) = zpages::process(Cli::command(), &completed.args) {

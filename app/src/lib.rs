@@ -36,7 +36,7 @@ pub fn run(linkage: Linkage) -> ExitCode {
         return knarr_sandbox::shim_main(&std::env::args().skip(2).collect::<Vec<_>>());
     }
     if raw.get(1).is_some_and(|arg| arg == knarr_rootless::SUBCOMMAND) {
-        logging::log_to_stderr(1, logging::LogFormat::Text);
+        logging::LogSettings::new(1, Default::default(), logging::LogFormat::Text).apply();
         return local::rootless::main(&raw[2..]);
     }
     if linkage == Linkage::Static {

@@ -22,6 +22,7 @@ mod csi;
 mod custom_kinds;
 mod dashboard;
 mod data_plane;
+mod debug_log;
 mod deploy;
 mod device_plugins;
 mod differential;

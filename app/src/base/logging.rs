@@ -7,13 +7,16 @@ use std::sync::OnceLock;
 
 use clap::ValueEnum;
 use tracing::Level;
-use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::fmt::SubscriberBuilder;
+use tracing_subscriber::filter::{LevelFilter, filter_fn};
 use tracing_subscriber::fmt::format::{DefaultFields, Format};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{Layer, Registry};
 
 use crate::base::fatal::Fatal;
 use crate::base::journal::{self, Journal};
+use crate::base::log_filter::LogFilter;
 
 /// The value of `--log-format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -26,9 +29,10 @@ pub(crate) enum LogFormat {
 }
 
 /// How a process logs to standard error. The data plane's processes get those of knarr.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct LogSettings {
     verbosity: u8,
+    filter: LogFilter,
     format: LogFormat,
     is_journal: bool,
 }
@@ -36,29 +40,59 @@ pub(crate) struct LogSettings {
 static CURRENT: OnceLock<LogSettings> = OnceLock::new();
 
 impl LogSettings {
-    pub(crate) fn current() -> Self {
-        *CURRENT.get().expect("logging starts before any role")
+    pub(crate) fn new(verbosity: u8, filter: LogFilter, format: LogFormat) -> Self {
+        Self { verbosity, filter, format, is_journal: journal::is_stderr() }
     }
 
-    /// Installs the global subscriber.
+    pub(crate) fn current() -> &'static Self {
+        CURRENT.get().expect("logging starts before any role")
+    }
+
+    /// Installs the global subscriber, which writes to standard error.
     pub(crate) fn apply(self) {
-        let Self { verbosity, format, is_journal } = *CURRENT.get_or_init(|| self);
-        if !is_journal {
-            return log_to(
-                BoxMakeWriter::new(|| super::log_queue::Output),
-                level(verbosity),
-                format,
-            );
+        let settings = CURRENT.get_or_init(|| self);
+        let level = settings.level();
+        if !settings.is_journal {
+            return settings.log_to(BoxMakeWriter::new(|| super::log_queue::Output), level);
         }
 
         let writer = BoxMakeWriter::new(Journal(Level::INFO));
-        match format {
+        match settings.format {
             LogFormat::Text => {
-                let builder = subscriber(writer, level(verbosity)).with_target(false);
-                builder.without_time().with_level(false).init();
+                let output = output(writer).with_target(false).without_time().with_level(false);
+                settings.install(output, level);
             }
-            LogFormat::Json => log_to(writer, level(verbosity), format),
+            LogFormat::Json => settings.log_to(writer, level),
         }
+    }
+
+    /// The level of `-v`.
+    pub(crate) fn level(&self) -> LevelFilter {
+        match self.verbosity {
+            0 => LevelFilter::WARN,
+            1 => LevelFilter::INFO,
+            2..4 => LevelFilter::DEBUG,
+            _ => LevelFilter::TRACE,
+        }
+    }
+
+    /// Installs the global subscriber. `level` is for the modules that the filter does not name.
+    pub(crate) fn log_to(&self, writer: BoxMakeWriter, level: LevelFilter) {
+        match self.format {
+            LogFormat::Text => self.install(output(writer).with_target(false), level),
+            LogFormat::Json => self.install(output(writer).json(), level),
+        }
+    }
+
+    fn install(&self, output: impl Layer<Registry> + Send + Sync, default: LevelFilter) {
+        // `tracing` asks once per call site, and not at all above the hint.
+        let modules = self.filter.clone();
+        let filter = filter_fn(move |call_site| {
+            *call_site.level() <= modules.level_of(call_site.target()).unwrap_or(default)
+        });
+        let filter = filter.with_max_level_hint(self.filter.max_level(default));
+
+        Registry::default().with(output).with(filter).init();
     }
 }
 
@@ -66,7 +100,7 @@ impl fmt::Display for LogSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let format = if self.format == LogFormat::Json { "json" } else { "text" };
         let output = if self.is_journal { "journal" } else { "stderr" };
-        write!(f, "{},{format},{output}", self.verbosity)
+        write!(f, "{},{format},{output},{}", self.verbosity, self.filter)
     }
 }
 
@@ -74,21 +108,18 @@ impl FromStr for LogSettings {
     type Err = Fatal;
 
     fn from_str(text: &str) -> Result<Self, Fatal> {
-        let [verbosity, format, output] = text.split(',').collect::<Vec<_>>()[..] else {
+        let [verbosity, format, output, filter] = text.splitn(4, ',').collect::<Vec<_>>()[..]
+        else {
             return Err(Fatal(format!("invalid log settings {text:?}")));
         };
 
         Ok(Self {
             verbosity: verbosity.parse()?,
+            filter: filter.parse().map_err(Fatal)?,
             format: ValueEnum::from_str(format, false).map_err(Fatal)?,
             is_journal: output == "journal",
         })
     }
-}
-
-/// Sends logs to standard error.
-pub(crate) fn log_to_stderr(verbosity: u8, format: LogFormat) {
-    LogSettings { verbosity, format, is_journal: journal::is_stderr() }.apply();
 }
 
 /// Reports the error that ends the process.
@@ -100,34 +131,15 @@ pub(crate) fn report(error: &Fatal) {
     };
 }
 
-/// Maps `-v` to a log level.
-pub(crate) fn level(verbosity: u8) -> LevelFilter {
-    match verbosity {
-        0 => LevelFilter::WARN,
-        1 => LevelFilter::INFO,
-        2..4 => LevelFilter::DEBUG,
-        _ => LevelFilter::TRACE,
-    }
-}
-
 /// Whether `NO_COLOR` is set (<https://no-color.org>).
 fn no_color() -> bool {
     std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
 }
 
-/// Installs the global subscriber.
-pub(crate) fn log_to(writer: BoxMakeWriter, level: LevelFilter, format: LogFormat) {
-    match format {
-        LogFormat::Text => subscriber(writer, level).with_target(false).init(),
-        LogFormat::Json => subscriber(writer, level).json().init(),
-    }
-}
+type Output = tracing_subscriber::fmt::Layer<Registry, DefaultFields, Format, BoxMakeWriter>;
 
-type Subscriber = SubscriberBuilder<DefaultFields, Format, LevelFilter, BoxMakeWriter>;
-
-fn subscriber(writer: BoxMakeWriter, level: LevelFilter) -> Subscriber {
-    tracing_subscriber::fmt()
-        .with_max_level(level)
+fn output(writer: BoxMakeWriter) -> Output {
+    tracing_subscriber::fmt::layer()
         .with_ansi(std::io::stderr().is_terminal() && !no_color())
         // Internal errors would also go to standard error, where a failed write panics.
         .log_internal_errors(false)

@@ -54,7 +54,7 @@ const EVERYDAY_GROUPS: usize = 2;
 const CREATE: &str = "create cluster";
 const DELETE: &str = "delete cluster";
 /// The flags that every command has.
-const GLOBAL_FLAGS: [&str; 4] = ["config", "v", "log-format", "help"];
+const GLOBAL_FLAGS: [&str; 5] = ["config", "v", "log-filter", "log-format", "help"];
 /// How many examples `-h` shows.
 const SHORT_EXAMPLES: usize = 3;
 /// How many command names `knarr -h` puts on a line.

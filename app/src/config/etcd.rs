@@ -16,7 +16,7 @@ use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt as _};
 
 use crate::base::fatal::Fatal;
-use crate::base::logging::{self, LogFormat};
+use crate::base::logging::LogSettings;
 use crate::base::parse::{duration, duration_or_zero, parse_bool};
 use crate::config::etcd::ignored_flags::IgnoredFlags;
 use crate::config::membership::MemberFlags;
@@ -330,10 +330,10 @@ enum Level {
 
 impl EtcdLogFlags {
     /// Installs the global logger. Fails if a log file cannot be opened.
-    pub(crate) fn start(&self, verbosity: u8, format: LogFormat) -> Result<(), Fatal> {
+    pub(crate) fn start(&self, settings: &LogSettings) -> Result<(), Fatal> {
         let level = match self.log_level {
             _ if self.debug => LevelFilter::DEBUG,
-            None => logging::level(verbosity),
+            None => settings.level(),
             Some(Level::Debug) => LevelFilter::DEBUG,
             Some(Level::Info) => LevelFilter::INFO,
             Some(Level::Warn) => LevelFilter::WARN,
@@ -341,7 +341,7 @@ impl EtcdLogFlags {
         };
         let outputs = self.log_outputs.iter().map(|output| writer(output));
         let all = outputs.reduce(|all, one| Ok(BoxMakeWriter::new(all?.and(one?))));
-        logging::log_to(all.expect("there is a default")?, level, format);
+        settings.log_to(all.expect("there is a default")?, level);
         Ok(())
     }
 }

@@ -17,7 +17,7 @@ use crate::config::settings::is_secret_flag;
 
 pub(crate) const FILE: &str = "flags.json";
 /// Flags that select the cluster, or apply to one start.
-pub(crate) const ONE_OFF: [&str; 15] = [
+pub(crate) const ONE_OFF: [&str; 16] = [
     "background",
     "data-dir",
     "detach",
@@ -25,6 +25,7 @@ pub(crate) const ONE_OFF: [&str; 15] = [
     "forget",
     "help",
     "kind-syntax",
+    "log-filter",
     "log-format",
     "name",
     "root-dir",

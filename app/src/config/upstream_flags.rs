@@ -95,7 +95,11 @@ pub(crate) fn with_subcommand(mut args: Vec<String>) -> Vec<String> {
     }
     let mut at = 1;
     while let Some(flag) = args.get(at).filter(|word| word.starts_with('-')) {
-        at += if ["-v", "--v", "--log-format", "--config"].contains(&&**flag) { 2 } else { 1 };
+        at += if ["-v", "--v", "--log-filter", "--log-format", "--config"].contains(&&**flag) {
+            2
+        } else {
+            1
+        };
     }
     if args.get(at).is_some_and(|word| tables(word).is_some()) {
         args[1..=at].rotate_right(1);

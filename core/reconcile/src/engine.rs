@@ -34,6 +34,30 @@ const PANIC_FAILURES: u32 = 12;
 /// Runs a controller's function and returns false if it panicked. Only the shell can catch a panic.
 pub type Guard = fn(&mut dyn FnMut()) -> bool;
 
+/// Receives the engine's activity, for the debug log.
+pub type Observer = fn(&[Controller], &InformerCache, Activity<'_>);
+
+/// An input or a decision of the engine.
+#[derive(Clone, Copy)]
+pub enum Activity<'a> {
+    /// A watch event changed the cache.
+    Changed {
+        /// The object before and after.
+        delta: &'a Delta<'a>,
+        /// The keys that it enqueued, each with the index of its controller.
+        keys: &'a [(usize, Key)],
+    },
+    /// A controller reconciled a key.
+    Planned {
+        /// Index of the controller.
+        controller: usize,
+        /// The reconciled key.
+        key: &'a Key,
+        /// The result, which may be empty.
+        plan: &'a Plan,
+    },
+}
+
 /// A plan to be carried out.
 #[derive(Clone, Debug)]
 pub struct WorkItem {
@@ -75,6 +99,7 @@ pub struct Engine {
     since: Option<Timestamp>,
     turn: usize,
     guard: Guard,
+    observer: Option<Observer>,
     /// `None` if the periodic resync is off.
     resync: Option<Resync>,
 }
@@ -114,6 +139,7 @@ impl Engine {
             since: None,
             turn: 0,
             guard,
+            observer: None,
             resync: None,
         }
     }
@@ -122,6 +148,12 @@ impl Engine {
     #[must_use]
     pub fn with_guard(self, guard: Guard) -> Self {
         Self { guard, ..self }
+    }
+
+    /// Sets the observer of watch events and plans.
+    #[must_use]
+    pub fn with_observer(self, observer: Option<Observer>) -> Self {
+        Self { observer, ..self }
     }
 
     /// Turns on the periodic resync. Tests leave it off, because it hides missed wake-ups.
@@ -178,7 +210,12 @@ impl Engine {
     }
 
     fn wake(&mut self, delta: &Delta<'_>) {
-        for (controller, key) in self.keys_of(delta) {
+        let keys = self.keys_of(delta);
+        if let Some(observe) = self.observer {
+            observe(&self.controllers, &self.view, Activity::Changed { delta, keys: &keys });
+        }
+
+        for (controller, key) in keys {
             let queue = &mut self.queues[controller];
             if queue.state(&key).phase == Phase::BackingOff && changes_spec(delta, &key) {
                 queue.state(&key).phase = Phase::Idle;
@@ -353,6 +390,10 @@ impl Engine {
                 }
             }
 
+            if let Some(observe) = self.observer {
+                let activity = Activity::Planned { controller: at, key: &key, plan: &plan };
+                observe(&self.controllers, &self.view, activity);
+            }
             if plan.has_requests() || !plan.events.is_empty() {
                 return Some(WorkItem { controller: at, key, plan });
             }

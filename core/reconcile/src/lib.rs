@@ -27,6 +27,7 @@ mod definitions;
 mod engine;
 mod execution;
 mod gate;
+mod log_summary;
 mod object;
 mod plan;
 mod queue;
@@ -39,7 +40,7 @@ pub use controller::{Config, Controller, Ctx, HelmConfig, Key, KindRow, Wake, Wa
 pub use correlator::{EventCorrelator, EventSource, Recording};
 pub use cursor::{Cursor, WatchItem};
 pub use definitions::{CUSTOM_KINDS, DEFINITIONS};
-pub use engine::{Engine, Guard, Outcome, WorkItem};
+pub use engine::{Activity, Engine, Guard, Observer, Outcome, WorkItem};
 pub use execution::{Execution, Finished, Step, Verdict, judge};
 pub use gate::Written;
 pub use object::{CachedObject, Facts, Labels, ObjectMeta, Owner, or_default, timestamp};

@@ -27,7 +27,7 @@ use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
-use tracing::{debug, warn};
+use tracing::{Instrument as _, debug, debug_span, warn};
 
 use crate::batch::Batch;
 use crate::credentials::ClientIdentity;
@@ -165,7 +165,11 @@ async fn connection(
     let streams = Arc::new(Semaphore::new(multiplex::MAX_STREAMS));
     let peer = Peer { identity, expires, address, watches, streams };
     let closing = drain.clone();
-    let handle = move |request| handle(server.clone(), peer.clone(), request, closing.clone());
+    let handle = move |request: http::Request<LingeringBody>| {
+        // The query is left out: that of an exec request holds the command.
+        let span = debug_span!("request", method = %request.method(), path = request.uri().path());
+        handle(server.clone(), peer.clone(), request, closing.clone()).instrument(span)
+    };
     let result = knarr_http::serve_connection(stream, handle, drained(&mut drain)).await;
     if let Err(error) = result {
         debug!(%address, %error, "connection ended");

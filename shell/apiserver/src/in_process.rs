@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use knarr_apiserver_core::{Body, Credential, Request, User};
+use knarr_apiserver_core::{Body, Credential, Request, Response, User};
 use knarr_client::{
     Client, ClientError, EventSource, InProcess, RawRequest, StreamItem, WatchError, http_method,
     proxied_events,
 };
 use tokio::time::timeout;
+use tracing::{Instrument as _, debug, debug_span};
 
 use crate::aggregation::PATIENCE;
 use crate::nodes::{self, OwnRequest};
@@ -35,6 +36,14 @@ struct Component {
 }
 
 impl Component {
+    async fn call(&self, raw: RawRequest<'_>) -> Response {
+        let span = debug_span!("request", method = %http_method(raw.method), path = raw.target.split('?').next());
+
+        let response = self.server.call(self.request(raw)).instrument(span.clone()).await;
+        debug!(parent: &span, code = response.code, user = %self.user.name, "in-process request");
+        response
+    }
+
     fn request(&self, raw: RawRequest<'_>) -> Request {
         let (path, query) = raw.target.split_once('?').unwrap_or((raw.target, ""));
         let mut request = Request::new(raw.method, path, Credential::Component(self.user.clone()));
@@ -54,7 +63,7 @@ impl InProcess for Component {
         let target = raw.target;
         let content_type = raw.content_type;
         let body = raw.body.clone();
-        let response = self.server.call(self.request(raw)).await;
+        let response = self.call(raw).await;
         match &response.body {
             Body::Proxy(backend) => {
                 let content = content_type.parse().ok().filter(|_| !body.is_empty());
@@ -72,7 +81,7 @@ impl InProcess for Component {
     }
 
     async fn watch(&self, raw: RawRequest<'_>) -> Result<Box<dyn EventSource>, ClientError> {
-        let response = self.server.call(self.request(raw)).await;
+        let response = self.call(raw).await;
         match response.body {
             Body::Watch(spec) => Ok(Box::new(self.server.watch(spec))),
             Body::Proxy(backend) => {

@@ -6,6 +6,7 @@
 //! engine's next deadline. It makes no decisions about objects.
 
 mod call_limits;
+mod debug_log;
 mod discovery;
 mod execute;
 mod extenders;
@@ -27,6 +28,7 @@ use knarr_reconcile_core::{
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tracing::Instrument as _;
 
 use call_limits::Callees;
 use execute::PlanExecutor;
@@ -77,7 +79,10 @@ const GUARD: Guard =
 
 /// Runs the controllers until `drain` is signalled. Writes in flight are completed.
 pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
-    let mut engine = Engine::new(ring.controllers, ring.config).with_guard(GUARD).with_resync();
+    let mut engine = Engine::new(ring.controllers, ring.config)
+        .with_guard(GUARD)
+        .with_observer(debug_log::observer())
+        .with_resync();
     let (send, mut items) = mpsc::channel::<(Resource, Change)>(MAX_ITEMS);
     let mut apis = watch::channel(Vec::new()).1;
     let mut discovery = JoinSet::new();
@@ -110,7 +115,8 @@ pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
                 callees: callees.clone(),
             };
             let set = if job.plan.waits_for_others() { &mut calls } else { &mut jobs };
-            set.spawn(executor.execute(job));
+            let span = debug_log::reconcile_span(executor.controller, &job.key);
+            set.spawn(executor.execute(job).instrument(span));
         }
         let queues = engine.queue_stats();
         timers.iter_mut().zip(&queues).for_each(|(timer, queue)| timer.update(queue, woke));

@@ -177,6 +177,8 @@ impl Pump {
 }
 
 async fn bind(client: Client, pod: PodRef, binding: Value) -> Answer {
+    debug!(pod = %pod.key, node = binding["target"]["name"].as_str(), "planned binding");
+
     let outcome = match client.create_sub(PODS, &pod.key, "binding", &binding).await {
         Ok(_) => BindingOutcome::Bound,
         Err(ClientError::Unknown(why)) => {

@@ -21,7 +21,7 @@ use knarr_kubelet_core::{
 };
 use knarr_typed_core::{Container, Pod};
 use tokio::sync::{Notify, watch};
-use tracing::warn;
+use tracing::{Instrument as _, debug, debug_span, warn};
 
 use self::failures::{Failures, POD_STEP};
 use self::images::PodImages;
@@ -92,6 +92,14 @@ impl Worker {
     pub(crate) async fn run(mut self) {
         // Wait for the first admitted version.
         self.admitted.changed().await.ok();
+
+        let pod = self.admitted.borrow().pod.clone();
+        let span = debug_span!("pod_worker", pod = %key(&pod), uid = pod.metadata.uid.as_deref());
+        drop(pod);
+        self.sync_until_removed().instrument(span).await;
+    }
+
+    async fn sync_until_removed(&mut self) {
         let mut last_error = None;
         let mut timer = PodTimer::default();
         loop {
@@ -119,6 +127,7 @@ impl Worker {
             last_error = None;
             let decision = decide(&pod, &observed, &mut self.memory, now());
             let Some(mut decision) = decision else { return };
+            log_decision(&decision);
             self.report(&pod, &observed, &mut decision).await;
             let is_idle = decision.actions.is_empty();
             if !is_idle && self.act(&pod, &observed, &decision).await {
@@ -370,4 +379,13 @@ impl Worker {
             wakeup: self.wakeup.clone(),
         }
     }
+}
+
+fn log_decision(decision: &Decision) {
+    debug!(
+        actions = ?decision.actions,
+        phase = decision.status["phase"].as_str(),
+        next_sync = decision.wake.map(tracing::field::display),
+        "plan"
+    );
 }

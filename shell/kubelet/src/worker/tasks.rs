@@ -9,6 +9,7 @@ use knarr_kubelet_core::handlers::Hook;
 use knarr_kubelet_core::probes::{self, Outcome, ProbeKind};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tracing::Instrument as _;
 
 use crate::container_lifecycle::{ContainerLifecycle, Start, Stop};
 use crate::{now, prober};
@@ -76,7 +77,7 @@ impl ContainerTasks {
         let ContainerLifecycle { node, pod, addresses, .. } = lifecycle;
         let check = probes::check(&pod, &target.name, target.kind, &addresses);
         let sender = self.sender.clone();
-        self.tasks.spawn(async move {
+        let task = async move {
             let began = Instant::now();
             let outcome = match check {
                 Ok((check, seconds)) => {
@@ -92,7 +93,8 @@ impl ContainerTasks {
                 Err(why) => Outcome::Error(why.message),
             };
             sender.send(TaskResult::Probed(target, outcome, began.elapsed())).await.ok();
-        });
+        };
+        self.tasks.spawn(task.in_current_span());
     }
 
     pub(super) fn stop(&mut self, lifecycle: ContainerLifecycle, mut stop: Stop) {
@@ -104,11 +106,12 @@ impl ContainerTasks {
         // The hook runs once, even if a shorter grace period causes another stop.
         stop.hook = earlier.is_none().then_some(Hook::PreStop);
         let sender = self.sender.clone();
-        self.tasks.spawn(async move {
+        let task = async move {
             let id = stop.id.clone();
             let stopped = lifecycle.stop(stop).await;
             sender.send(TaskResult::Stopped(id, stopped)).await.ok();
-        });
+        };
+        self.tasks.spawn(task.in_current_span());
     }
 
     /// Starts containers in order, in one task.
@@ -120,12 +123,13 @@ impl ContainerTasks {
         self.halt.send_replace(false);
         let sender = self.sender.clone();
         let mut halt = self.halt.subscribe();
-        self.tasks.spawn(async move {
+        let task = async move {
             for start in starts {
                 let name = start.name.clone();
                 let started = lifecycle.start(start, &mut halt).await;
                 sender.send(TaskResult::Started(name, started)).await.ok();
             }
-        });
+        };
+        self.tasks.spawn(task.in_current_span());
     }
 }
