@@ -1,5 +1,6 @@
 //! Runs the gate or test groups with nextest, for `scripts/test`. CONTRIBUTING.md has the rules.
 
+mod crate_graph;
 mod due;
 mod junit;
 mod table;
@@ -9,6 +10,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
+use crate_graph::CrateGraph;
 use junit::Case;
 use table::Table;
 pub(crate) use table::check;
@@ -102,9 +104,14 @@ impl Suite<'_> {
     fn run_groups(&self, profile: &str, filter: &str, groups: &[&str]) -> Result<(), String> {
         let table = &self.table.groups;
         self.set_up(groups)?;
+
         // Compute the digests before the run, since files may be edited during it.
-        let digests: Vec<_> =
-            groups.iter().map(|name| due::digest(self.root, &table[*name])).collect();
+        let graph = CrateGraph::load(self.root)?;
+        let digests: Vec<_> = groups
+            .iter()
+            .map(|name| due::Inputs::new(self.root, &graph, &table[*name]).digests())
+            .collect();
+
         if self.run(profile, filter)? == Verdict::Passed {
             groups.iter().zip(digests).for_each(|(name, digest)| due::record(name, digest));
         }
