@@ -33,15 +33,8 @@ const PURE: &[&str] = &[
 ];
 
 /// The only crates that may contain `unsafe`.
-const UNSAFE: &[&str] = &[
-    "shell/allocator",
-    "shell/fuzz",
-    "shell/sandbox",
-    "shell/images",
-    "shell/mount",
-    "shell/net",
-    "shell/store",
-];
+const UNSAFE: &[&str] =
+    &["shell/allocator", "shell/fuzz", "shell/sandbox", "shell/mount", "shell/net"];
 
 /// Edges that must not exist: (crate, what it may not depend on, why).
 const FORBIDDEN_EDGES: &[(&str, &str, &str)] = &[

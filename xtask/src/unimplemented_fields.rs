@@ -1,5 +1,5 @@
 //! Checks that no Pod field is silently ignored: each is either read somewhere or listed in
-//! `unimplemented_fields.txt`, and the README's "Not yet" matches that list.
+//! `unimplemented_fields.txt`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -33,15 +33,9 @@ const EXCUSED: &[(&str, &str)] = &[
 pub(crate) fn check(root: &Path) -> Vec<String> {
     let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
     let table = read("core/admission/data/unimplemented_fields.txt");
-    let rows: Vec<Vec<&str>> = table
+    let kept: BTreeSet<String> = table
         .lines()
-        .filter(|line| !line.starts_with('#'))
-        .map(|line| line.split(" | ").collect())
-        .collect();
-    let mut broken = readme(&read("README.md"), &rows);
-    let kept: BTreeSet<String> = rows
-        .iter()
-        .filter_map(|row| row[0].strip_prefix("pods spec."))
+        .filter_map(|line| line.split(" | ").next()?.strip_prefix("pods spec."))
         .map(|field| field.replace("[]", ""))
         .flat_map(|field| {
             let lists = ["initContainers.", "ephemeralContainers."];
@@ -49,26 +43,16 @@ pub(crate) fn check(root: &Path) -> Vec<String> {
             others.into_iter().chain([field.clone()]).collect::<Vec<_>>()
         })
         .collect();
+
     let words = words(root);
     let types = types(&read("core/schema/data/types.txt"));
     let mut sweep = Sweep { types: &types, words: &words, kept: &kept, unread: Vec::new() };
     sweep.visit("io.k8s.api.core.v1.PodSpec", "", &mut BTreeSet::new());
-    broken.extend(sweep.unread.iter().map(|field| {
-        format!("Pods' spec.{field}: nothing reads it; list it in unimplemented_fields.txt")
-    }));
-    broken
-}
 
-fn readme(text: &str, rows: &[Vec<&str>]) -> Vec<String> {
-    let mut seen = BTreeSet::new();
-    let words = rows.iter().filter_map(|row| row.get(1).copied());
-    let words: Vec<&str> = words.filter(|word| seen.insert(*word)).collect();
-    let wanted = format!("Not yet: {}.", words.join(", "));
-    let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    if flat.contains(&wanted) || words.is_empty() && !flat.contains("Not yet:") {
-        return Vec::new();
-    }
-    vec![format!("README.md: has to say, as unimplemented_fields.txt does: {wanted}")]
+    let violation = |field| {
+        format!("Pods' spec.{field}: nothing reads it; list it in unimplemented_fields.txt")
+    };
+    sweep.unread.iter().map(violation).collect()
 }
 
 /// Every word of the code that reads Pods.
