@@ -262,7 +262,10 @@ mod tests {
              --log-outputs=stderr,/x --name=01 --peer-cert-file=/p --quota-backend-bytes=5"
         );
         assert_eq!(read.notes.len(), 2, "{:?}", read.notes);
-        assert_eq!(args("knarr etcd", &[("ETCD_CONFIG_FILE", &path)])[..10], *"knarr etcd");
+
+        let env = [("ETCD_CONFIG_FILE", path.as_str()), ("ETCD_DATA_DIR", "/ignored")];
+        assert_eq!(args("knarr etcd --snapshot-count 1", &env), read.args.join(" "));
+
         fs::write(file.path(), "name: {a: b}").expect("it can be written");
         assert!(super::tests::read(&line, &[]).is_err());
     }

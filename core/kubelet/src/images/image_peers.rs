@@ -125,8 +125,11 @@ mod tests {
 
     #[test]
     fn image_proof_is_per_peer_and_does_not_reveal_the_digest() {
-        let shown = proof("sha256:1", "a");
-        assert_eq!((shown.len(), proof("sha256:1", "a") == shown), (64, true));
-        assert!(proof("sha256:1", "b") != shown && !shown.contains("sha256:1"));
+        // From `printf 'sha256:1 a' | sha256sum`. Nodes of different releases must agree on it.
+        let expected = "00ee01537ec56256522c452ce6fd5d3485cdecead65b517a08ecb3891320ec1a";
+
+        assert_eq!(proof("sha256:1", "a"), expected);
+        assert_ne!(proof("sha256:1", "b"), expected, "the proof ignores the peer");
+        assert_ne!(proof("sha256:2", "a"), expected, "the proof ignores the digest");
     }
 }

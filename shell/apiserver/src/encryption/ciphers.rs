@@ -150,6 +150,16 @@ mod tests {
         assert_eq!(C::open(key, b"/b", &sealed).is_err(), authenticates);
         assert!(C::open(key, b"/a", &sealed[..sealed.len() - 1]).is_err());
         assert!(C::open(key, b"/a", b"").is_err());
+
+        for index in 0..key.len() {
+            let mut wrong_key = key.to_vec();
+            wrong_key[index] ^= 1;
+
+            // AES-CBC has no tag: a wrong key sometimes gives garbage with valid padding.
+            let opened = C::open(&wrong_key, b"/a", &sealed);
+            assert_ne!(opened.as_deref(), Ok(&b"a secret"[..]), "key byte {index} is ignored");
+            assert!(opened.is_err() || !authenticates);
+        }
     }
 
     #[test]
