@@ -13,6 +13,16 @@ jobs:
     permissions:
       contents: read
 
+  tests:
+    uses: ./.github/workflows/tests.yml # zizmor: ignore[self-repository]
+    permissions:
+      contents: read
+
+  nightly:
+    uses: ./.github/workflows/nightly.yml # zizmor: ignore[self-repository]
+    permissions:
+      contents: read
+
   packages:
     strategy:
       matrix:
@@ -43,12 +53,12 @@ jobs:
         run: dpkg -i target/dist/*/*.deb && knarr version
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
-          name: ${{ matrix.arch }}
+          name: packages-${{ matrix.arch }}
           path: target/dist
           if-no-files-found: error
 
   draft:
-    needs: [advisories, packages]
+    needs: [advisories, tests, nightly, packages]
     runs-on: ubuntu-24.04
     environment: release
     permissions:
@@ -61,6 +71,7 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
+          pattern: packages-*
           path: target/dist
           merge-multiple: true
       - run: sudo apt-get update && sudo apt-get install -y minisign
