@@ -1,6 +1,6 @@
 //! The debug log shows what a controller saw and planned, and no secret.
 
-use knarr_e2e::alone;
+use knarr_e2e::{UP, alone};
 
 const OBJECTS: &str = "
 apiVersion: v1
@@ -24,7 +24,7 @@ const ENCODED_PASSWORD: &str = "c3dvcmRmaXNo";
 fn filtered_modules_log_their_plans_in_spans_and_no_secret() {
     alone(|machine| {
         let filter = "controller-manager=debug,kubelet=debug,apiserver=debug,apiserver::http=info";
-        let knarr = machine.start(&format!("up --log-filter {filter}"));
+        let knarr = machine.start(&format!("{UP} --log-filter {filter}"));
         knarr.line("Ready", |line| line.starts_with("Ready"));
 
         machine.apply(OBJECTS);

@@ -107,32 +107,35 @@ pub struct Engine {
 impl Engine {
     /// Creates an engine. No controller runs before the resources that it watches have synced.
     pub fn new(controllers: Vec<Controller>, config: Config) -> Self {
-        let mut view = InformerCache::default();
+        let mut cache = InformerCache::default();
         let mut wakes = BTreeMap::<_, Vec<_>>::new();
         let mut custom_indexes = Vec::new();
-        for (at, controller) in controllers.iter().enumerate() {
+
+        for (index, controller) in controllers.iter().enumerate() {
             for watch in &controller.watches {
                 if watch.resource == CUSTOM_KINDS {
-                    view.watch(DEFINITIONS, &[]);
+                    cache.watch(DEFINITIONS, &[]);
                     wakes.entry(DEFINITIONS).or_default();
                     custom_indexes.extend(watch.indexes);
                 } else {
-                    view.watch(watch.resource, watch.indexes);
+                    cache.watch(watch.resource, watch.indexes);
                 }
-                wakes.entry(watch.resource).or_default().push((at, watch.wake));
+                wakes.entry(watch.resource).or_default().push((index, watch.wake));
             }
         }
+
         let queues = controllers.iter().map(|_| Queue::default()).collect();
         let guard: Guard = |function| {
             function();
             true
         };
+
         Self {
             synced: controllers.iter().map(|controller| controller.watches.is_empty()).collect(),
             controllers,
             queues,
             wakes,
-            view,
+            view: cache,
             config,
             definitions: Definitions::default(),
             custom_indexes,
@@ -182,6 +185,7 @@ impl Engine {
         if !self.view.watches(resource) {
             return;
         }
+
         for (old, new) in self.view.apply(resource, change) {
             let delta = Delta { resource, old: old.as_deref(), new: new.as_deref() };
             if resource == DEFINITIONS {
@@ -189,6 +193,7 @@ impl Engine {
             }
             self.wake(&delta);
         }
+
         if matches!(change, Change::Restarted(_) | Change::Synced(_)) {
             self.update_synced();
         }
@@ -267,8 +272,11 @@ impl Engine {
         if !self.watches_every_kind() {
             return;
         }
+
         let (old, new) = self.definitions.put(&definition.latest().key, definition.new);
-        let [before, after] = [&old, &new].map(|kind| kind.as_ref().map(|kind| kind.resource));
+        let before = old.as_ref().map(|kind| kind.resource);
+        let after = new.as_ref().map(|kind| kind.resource);
+
         if before != after {
             // Drop the cached objects of the previous kind.
             if let Some(resource) = before {
@@ -279,6 +287,7 @@ impl Engine {
                 self.view.watch(resource, &self.custom_indexes);
             }
         }
+
         // A CRD replaces an aggregated API's resource.
         self.definitions.aggregated.retain(|kind| Some(kind.resource) != after);
         let kinds = &mut self.config.kinds;
@@ -294,25 +303,29 @@ impl Engine {
     /// Sets the aggregated APIs, each a `group/version` with its APIResourceList, preferred ones
     /// first. A resource is watched at one version.
     pub fn discover(&mut self, apis: &[(String, Value)]) {
-        let old = core::mem::take(&mut self.definitions.aggregated);
+        let old_kinds = core::mem::take(&mut self.definitions.aggregated);
         let kinds = &mut self.config.kinds;
         let definitions = &mut self.definitions;
-        kinds.retain(|kind| !old.iter().any(|old| old.resource == kind.resource));
+        kinds.retain(|kind| !old_kinds.iter().any(|old| old.resource == kind.resource));
+
         let name = |kind: &KindRow| (kind.resource.group(), kind.resource.plural);
+        // The first version of a resource wins, and a CRD wins over all.
         for (version, list) in apis {
-            for new in definitions.discovered(version, list) {
-                if !kinds.iter().any(|kind| name(kind) == name(&new)) {
-                    definitions.aggregated.push(new.clone());
-                    kinds.push(new);
+            for discovered in definitions.discovered(version, list) {
+                if !kinds.iter().any(|kind| name(kind) == name(&discovered)) {
+                    definitions.aggregated.push(discovered.clone());
+                    kinds.push(discovered);
                 }
             }
         }
-        for KindRow { resource, .. } in old {
+
+        for KindRow { resource, .. } in old_kinds {
             if !kinds.iter().any(|kind| kind.resource == resource) {
                 self.view.unwatch(resource);
                 self.queues.iter_mut().for_each(|queue| queue.seen(resource, &self.view));
             }
         }
+
         for KindRow { resource, .. } in &definitions.aggregated {
             if !self.view.watches(*resource) {
                 self.view.watch(*resource, &self.custom_indexes);
@@ -475,19 +488,19 @@ impl Engine {
 /// Whether the key's own object has a new generation. This ends a back-off: the new spec may
 /// succeed, and clients may wait for its `observedGeneration`.
 fn changes_spec(delta: &Delta<'_>, key: &Key) -> bool {
-    let is_own = delta.resource == key.resource && delta.latest().key == key.object;
-    is_own && delta.differs(|row| row.field(&["metadata", "generation"]))
+    let is_same_object = delta.resource == key.resource && delta.latest().key == key.object;
+    is_same_object && delta.differs(|object| object.field(&["metadata", "generation"]))
 }
 
 /// An Event that reports a panic. It omits the panic message, which may hold secrets.
-fn panicked(controller: &str, view: &InformerCache, key: &Key) -> Plan {
-    let Some(row) = view.get(key.resource, &key.object) else { return Plan::none() };
-    let tree = row.tree();
+fn panicked(controller: &str, cache: &InformerCache, key: &Key) -> Plan {
+    let Some(object) = cache.get(key.resource, &key.object) else { return Plan::none() };
+    let tree = object.tree();
     let word = |name: &str| tree[name].as_str().unwrap_or_default();
     let text = alloc::format!("{controller} failed on this object and will try again later");
     let version = word("apiVersion");
     let kind = word("kind");
-    let event = Event::about(row, version, kind, EventKind::Warning, "InternalError", text);
+    let event = Event::about(object, version, kind, EventKind::Warning, "InternalError", text);
     Plan::none().with_event(event)
 }
 

@@ -82,12 +82,12 @@ pub(crate) struct Queue {
 
 impl Queue {
     /// Marks a key for reconciliation.
-    pub(crate) fn wake(&mut self, key: Key, view: &InformerCache) {
+    pub(crate) fn wake(&mut self, key: Key, cache: &InformerCache) {
         let state = self.state(&key);
         state.has_changed = true;
         state.is_resync = false;
         match state.phase {
-            Phase::Idle => self.run_when_seen(key, view),
+            Phase::Idle => self.run_when_seen(key, cache),
             Phase::Running => state.is_awake = true,
             Phase::BackingOff => self.shorten_back_off(&key),
             Phase::Ready | Phase::Gated => {}
@@ -124,9 +124,9 @@ impl Queue {
     }
 
     /// Queues a key as soon as the cache shows the key's writes.
-    pub(crate) fn run_when_seen(&mut self, key: Key, view: &InformerCache) {
+    pub(crate) fn run_when_seen(&mut self, key: Key, cache: &InformerCache) {
         let state = self.state(&key);
-        match state.gate.pending(view) {
+        match state.gate.pending(cache) {
             None => {
                 state.phase = Phase::Ready;
                 self.ready.push_back(key);
@@ -140,17 +140,17 @@ impl Queue {
     }
 
     /// Rechecks the keys that waited for this resource's current revision.
-    pub(crate) fn seen(&mut self, resource: Resource, view: &InformerCache) {
+    pub(crate) fn seen(&mut self, resource: Resource, cache: &InformerCache) {
         if self.gated.is_empty() {
             return;
         }
-        let upto = if view.watches(resource) { view.revision(resource) } else { u64::MAX };
+        let upto = if cache.watches(resource) { cache.revision(resource) } else { u64::MAX };
         let range = Pending { resource, revision: 0 }..=Pending { resource, revision: upto };
         let due: Vec<Pending> = self.gated.range(range).map(|(pending, _)| *pending).collect();
         // A key may be gated again.
         let keys = due.iter().filter_map(|pending| self.gated.remove(pending)).flatten();
         for key in keys.collect::<Vec<_>>() {
-            self.run_when_seen(key, view);
+            self.run_when_seen(key, cache);
         }
     }
 
@@ -179,14 +179,14 @@ impl Queue {
     }
 
     /// Wakes the keys whose timers are due.
-    pub(crate) fn wake_due(&mut self, now: Timestamp, view: &InformerCache) {
+    pub(crate) fn wake_due(&mut self, now: Timestamp, cache: &InformerCache) {
         while self.timers.first().is_some_and(|(at, _)| *at <= now) {
             let Some((_, key)) = self.timers.pop_first() else { return };
             let state = self.state(&key);
             state.timer = None;
             state.is_resync = false;
             if matches!(state.phase, Phase::Idle | Phase::BackingOff) {
-                self.run_when_seen(key, view);
+                self.run_when_seen(key, cache);
             }
         }
     }
@@ -201,12 +201,12 @@ impl Queue {
     }
 
     /// Retries a key that made no progress: at `at`, or earlier if it is woken.
-    pub(crate) fn retry(&mut self, key: &Key, at: Timestamp, view: &InformerCache) {
+    pub(crate) fn retry(&mut self, key: &Key, at: Timestamp, cache: &InformerCache) {
         self.set_timer(key, Some(at));
         let state = self.state(key);
         (state.phase, state.rounds) = (Phase::Idle, 0);
         if core::mem::take(&mut state.is_awake) {
-            self.run_when_seen(key.clone(), view);
+            self.run_when_seen(key.clone(), cache);
         }
     }
 

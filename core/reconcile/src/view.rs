@@ -118,11 +118,11 @@ struct Table {
 }
 
 impl Table {
-    fn put(&mut self, row: Arc<CachedObject>) -> Option<Arc<CachedObject>> {
-        self.stale.remove(&row.key);
-        self.revision = self.revision.max(row.revision);
-        let old = self.rows.replace(Entry(row.clone())).map(|Entry(old)| old);
-        self.reindex(old.as_deref(), Some(&row));
+    fn put(&mut self, object: Arc<CachedObject>) -> Option<Arc<CachedObject>> {
+        self.stale.remove(&object.key);
+        self.revision = self.revision.max(object.revision);
+        let old = self.rows.replace(Entry(object.clone())).map(|Entry(old)| old);
+        self.reindex(old.as_deref(), Some(&object));
         old
     }
 
@@ -133,44 +133,47 @@ impl Table {
     }
 
     fn reindex(&mut self, old: Option<&CachedObject>, new: Option<&CachedObject>) {
-        for (index, found) in &mut self.indexes {
-            let values = |row: Option<&CachedObject>| row.map(index.values).unwrap_or_default();
+        for (index, keys_by_value) in &mut self.indexes {
+            let values =
+                |object: Option<&CachedObject>| object.map(index.values).unwrap_or_default();
             let before = values(old);
             let after = values(new);
+
             for value in before.iter().filter(|value| !after.contains(value)) {
-                let Some(keys) = found.get_mut(value) else { continue };
+                let Some(keys) = keys_by_value.get_mut(value) else { continue };
                 keys.remove(&*old.expect("it had values").key);
                 if keys.is_empty() {
-                    found.remove(value);
+                    keys_by_value.remove(value);
                 }
             }
+
             for value in after.into_iter().filter(|value| !before.contains(value)) {
                 let key = &new.expect("it has values").key;
-                found.entry(value).or_default().insert(key.clone());
+                keys_by_value.entry(value).or_default().insert(key.clone());
             }
         }
     }
 
     fn add_index(&mut self, index: Index) {
         if !self.indexes.iter().any(|(known, _)| known.name == index.name) {
-            let mut found = BTreeMap::<String, Keys>::new();
-            for Entry(row) in &self.rows {
-                for value in (index.values)(row) {
-                    found.entry(value).or_default().insert(row.key.clone());
+            let mut keys_by_value = BTreeMap::<String, Keys>::new();
+            for Entry(object) in &self.rows {
+                for value in (index.values)(object) {
+                    keys_by_value.entry(value).or_default().insert(object.key.clone());
                 }
             }
-            self.indexes.push((index, found));
+            self.indexes.push((index, keys_by_value));
         }
     }
 
     fn index(&self, index: &Index) -> &BTreeMap<String, Keys> {
-        let mut all = self.indexes.iter();
-        let found = all.find(|(known, _)| known.name == index.name);
+        let mut indexes = self.indexes.iter();
+        let found = indexes.find(|(known, _)| known.name == index.name);
         &found.expect("a controller declares the indexes that it uses").1
     }
 
     fn get(&self, key: &ObjectKey) -> Option<&CachedObject> {
-        self.rows.get(key).map(|Entry(row)| &**row)
+        self.rows.get(key).map(|Entry(object)| &**object)
     }
 }
 
@@ -222,8 +225,8 @@ impl InformerCache {
 
     /// The objects of a resource, in order of namespace and name.
     pub fn all(&self, resource: Resource) -> impl Iterator<Item = &CachedObject> {
-        let rows = self.tables.get(&resource).into_iter().flat_map(|table| &table.rows);
-        rows.map(|Entry(row)| &**row).inspect(|_| self.visit())
+        let objects = self.tables.get(&resource).into_iter().flat_map(|table| &table.rows);
+        objects.map(|Entry(object)| &**object).inspect(|_| self.visit())
     }
 
     /// The objects of all resources that follow `position`, in order of resource and key.
@@ -248,9 +251,9 @@ impl InformerCache {
     ) -> impl Iterator<Item = &'a CachedObject> {
         let first = ObjectKey::new(namespace, "");
         let table = self.tables.get(&resource).into_iter();
-        let rows = table.flat_map(move |table| table.rows.range::<ObjectKey, _>(&first..));
-        let rows = rows.map(|Entry(row)| &**row).inspect(|_| self.visit());
-        rows.take_while(move |row| row.key.namespace == namespace)
+        let objects = table.flat_map(move |table| table.rows.range::<ObjectKey, _>(&first..));
+        let objects = objects.map(|Entry(object)| &**object).inspect(|_| self.visit());
+        objects.take_while(move |object| object.key.namespace == namespace)
     }
 
     /// The objects with an index value, in order of namespace and name.
@@ -280,8 +283,8 @@ impl InformerCache {
             let mut indexes = table.indexes.iter();
             let found = indexes.find(|(known, _)| known.name == index.name);
             let keys = found.and_then(|(_, found)| found.get(value)).into_iter().flatten();
-            let rows = keys.filter_map(|key| table.get(key)).inspect(|_| self.visit());
-            rows.map(|row| (*resource, row))
+            let objects = keys.filter_map(|key| table.get(key)).inspect(|_| self.visit());
+            objects.map(|object| (*resource, object))
         })
     }
 
@@ -347,19 +350,21 @@ impl InformerCache {
     /// Applies a change, and returns the old and new version of each affected object.
     pub(crate) fn apply(&mut self, resource: Resource, change: &Change) -> Vec<Versions> {
         let Some(table) = self.tables.get_mut(&resource) else { return Vec::new() };
+
         match change {
             Change::Restarted(began) => {
                 table.began = *began;
-                table.stale = table.rows.iter().map(|Entry(row)| row.key.clone()).collect();
+                table.stale = table.rows.iter().map(|Entry(object)| object.key.clone()).collect();
                 table.synced = false;
                 Vec::new()
             }
             Change::Put(bytes, revision) => {
-                let known = |key: &ObjectKey| Some(table.rows.get(key)?.0.key.clone());
-                let Some(row) = self.reader.read(bytes, *revision, known) else {
+                let cached_key = |key: &ObjectKey| Some(table.rows.get(key)?.0.key.clone());
+                let Some(object) = self.reader.read(bytes, *revision, cached_key) else {
                     return Vec::new();
                 };
-                let new = Arc::new(row);
+
+                let new = Arc::new(object);
                 match table.put(new.clone()) {
                     Some(old) if old.meta.uid != new.meta.uid => {
                         [(Some(old), None), (None, Some(new))].into()
@@ -378,6 +383,7 @@ impl InformerCache {
                     table.written = table.written.max(*revision);
                 }
                 table.synced = table.began >= table.asked;
+
                 let stale = core::mem::take(&mut table.stale);
                 let gone = stale.iter().filter_map(|key| table.remove(key));
                 gone.map(|old| (Some(old), None)).collect()
