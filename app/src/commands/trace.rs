@@ -58,7 +58,7 @@ pub(crate) async fn run(flags: TraceFlags) -> Result<(), Fatal> {
         text += "\nThe history does not record listening ports. Run knarr why for the Service.";
     }
     flags.question.output.print(&tree, text.trim_start())?;
-    match trace.map_err(Fatal)?.end() {
+    match trace?.end() {
         Some(step) => Err(Fatal(format!("the connection fails ({})", step.layer))),
         None => Ok(()),
     }

@@ -152,7 +152,7 @@ pub(crate) async fn run(flags: WhyFlags) -> Result<(), Fatal> {
         }
         Some((first, ends)) if first == CONNECTION => {
             let finding = cluster.ask_dated(|known| connection(ends, &namespace, known)).await?;
-            Report::of(&finding.map_err(Fatal)?)
+            Report::of(&finding?)
         }
         _ if !selects && Target::split(&flags.words).is_some() => {
             explain(&flags.words, &namespace, &cluster).await?
@@ -171,7 +171,7 @@ async fn explain(words: &[String], namespace: &str, cluster: &Cluster) -> Result
         let target = Target::parse(words, namespace, known).map_err(|error| error.to_string())?;
         Ok((why(&target, known)?, target))
     });
-    let (mut finding, target) = answer.await?.map_err(Fatal)?;
+    let (mut finding, target) = answer.await??;
     if !finding.is_healthy {
         cluster.add_last_change(&target, namespace, &mut finding).await;
     }
@@ -192,8 +192,7 @@ async fn survey(flags: &WhyFlags, namespace: &str, cluster: &Cluster) -> Result<
         namespace: if flags.all_namespaces { "" } else { namespace },
         selector: flags.selector.as_deref().unwrap_or_default(),
     };
-    let survey =
-        cluster.ask_dated(|known| selection.survey(LIMITS, known)).await?.map_err(Fatal)?;
+    let survey = cluster.ask_dated(|known| selection.survey(LIMITS, known)).await??;
     let level = match survey.is_healthy() {
         true => survey.has_suspicion().then_some(Level::Suspicion),
         false => Some(Level::Problem),

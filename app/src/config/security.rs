@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use knarr_api_core::IoError;
 use knarr_apiserver::{AuthenticationConfig, config_hash};
 use knarr_apiserver_core::Access;
 use knarr_apiserver_core::bootstrap::AddOn;
@@ -58,7 +59,9 @@ impl Inspector {
         let metadata = match fs::metadata(path) {
             Err(error) if error.kind() == NotFound => return,
             Ok(found) if !found.is_file() && !found.is_dir() => return,
-            found => found.map(|it| (it.mode(), it.uid())).map_err(|error| error.to_string()),
+            found => {
+                found.map(|it| (it.mode(), it.uid())).map_err(|error| IoError(error.to_string()))
+            }
         };
         self.push(kind, path, metadata);
     }
@@ -112,7 +115,7 @@ impl Inspector {
     fn entries(&mut self, kind: Kind, dir: &Path) -> Vec<PathBuf> {
         let list = || fs::read_dir(dir)?.map(|it| Ok(it?.path())).collect::<std::io::Result<_>>();
         list().unwrap_or_else(|error| {
-            self.push(kind, dir, Err(error.to_string()));
+            self.push(kind, dir, Err(IoError(error.to_string())));
             Vec::new()
         })
     }
@@ -143,7 +146,10 @@ impl Inspector {
         self.add(Kind::Configuration, file);
         require_file(file)?;
         match self.is_newer_than_process(file) {
-            true => Err(format!("{} changed after knarr started; restart knarr.", file.display())),
+            true => Err(IoError(format!(
+                "{} changed after knarr started; restart knarr.",
+                file.display()
+            ))),
             false => Ok(()),
         }
     }
@@ -167,7 +173,7 @@ impl Inspector {
             access: self.access(flags, &tokens.issuers),
             enabled_plugins: flags.enable_admission_plugins.clone(),
             disabled_plugins: flags.disable_admission_plugins.clone(),
-            pod_security: pod_security.map_err(|Fatal(why)| why),
+            pod_security: pod_security.map_err(|Fatal(why)| IoError(why)),
             audit: self.audit(flags),
             secrets_provider: self.secrets_provider(flags),
             extends_token_expiration: tokens.extends_expiration,
@@ -204,7 +210,7 @@ impl Inspector {
         self.add_each(Kind::AuditLog, &[&file]);
         self.add_each(Kind::Kubeconfig, &[&audit.audit_webhook_config_file]);
         let policy = self.require_unchanged(audit.audit_policy_file.as_deref());
-        let policy = policy.and_then(|()| audit.policy().map_err(|Fatal(why)| why));
+        let policy = policy.and_then(|()| audit.policy().map_err(|Fatal(why)| IoError(why)));
         Audit {
             policy: policy.map(|policy| policy.map(Arc::new)),
             is_forwarded: audit.audit_webhook_config_file.is_some() || audit.audit_log_path != file,
@@ -343,8 +349,8 @@ fn runs_policy_controllers(chosen: &[String]) -> bool {
 fn require_file(path: &Path) -> Readable<()> {
     match fs::metadata(path) {
         Ok(found) if found.is_file() => Ok(()),
-        Ok(_) => Err(format!("{} is not a regular file.", path.display())),
-        Err(error) => Err(format!("{}: {error}", path.display())),
+        Ok(_) => Err(IoError(format!("{} is not a regular file.", path.display()))),
+        Err(error) => Err(IoError(format!("{}: {error}", path.display()))),
     }
 }
 

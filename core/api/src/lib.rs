@@ -11,6 +11,7 @@ mod definition;
 mod feature_gates;
 mod features;
 mod field_selector;
+mod io_error;
 pub mod ip;
 mod ip_net;
 pub mod json;
@@ -32,6 +33,7 @@ pub use definition::{DefinitionVersion, PrinterColumn, ScalePaths, compare_versi
 pub use feature_gates::{FeatureGate, GateState};
 pub use features::{Feature, Features};
 pub use field_selector::FieldSelector;
+pub use io_error::IoError;
 pub use name_metadata::NameMetadata;
 pub use resource::{Resource, encoded};
 pub use selector::{LabelSelector, SelectorError};

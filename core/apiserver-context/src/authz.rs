@@ -24,8 +24,13 @@ pub fn allowed(ctx: &Context, user: &User, wanted: &Attributes) -> bool {
     decide(ctx, user, wanted).is_ok()
 }
 
-/// Runs the authorizers in order until one allows or denies. The error is the combined reason.
-pub fn decide(ctx: &Context, user: &User, wanted: &Attributes) -> Result<(), String> {
+/// A request is not authorized. Holds the authorizers' reasons, which may be empty.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Denied(pub String);
+
+/// Runs the authorizers in order until one allows or denies.
+pub fn decide(ctx: &Context, user: &User, wanted: &Attributes) -> Result<(), Denied> {
     if user.in_group("system:masters") {
         return Ok(());
     }
@@ -33,12 +38,12 @@ pub fn decide(ctx: &Context, user: &User, wanted: &Attributes) -> Result<(), Str
     for authorizer in &ctx.config.access.authorizers {
         match verdict(ctx, authorizer, user, wanted) {
             Verdict::Allow => return Ok(()),
-            Verdict::Deny(reason) => return Err(reason),
+            Verdict::Deny(reason) => return Err(Denied(reason)),
             Verdict::NoOpinion(reason) if reason.is_empty() => {}
             Verdict::NoOpinion(reason) => reasons.push(reason),
         }
     }
-    Err(reasons.join("\n"))
+    Err(Denied(reasons.join("\n")))
 }
 
 fn verdict(ctx: &Context, authorizer: &Authorizer, user: &User, wanted: &Attributes) -> Verdict {

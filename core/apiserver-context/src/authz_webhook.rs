@@ -50,7 +50,7 @@ struct Asked {
 impl Verdicts {
     pub(crate) fn of(&self, webhook: &Webhook, user: &User, wanted: &Attributes) -> Verdict {
         let spec = spec(user, wanted);
-        match webhook.is_asked(&spec) {
+        match webhook.is_asked(&spec).map_err(|error| alloc::format!("{error}")) {
             Ok(true) => {}
             Ok(false) => return Verdict::NoOpinion(String::new()),
             Err(why) if webhook.denies_on_failure => return Verdict::Deny(why),

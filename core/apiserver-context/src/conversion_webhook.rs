@@ -58,7 +58,7 @@ pub(crate) async fn convert(
     let config = &webhook.client_config;
     let request = config.request_to(config.url(), &ctx, TIMEOUT, &review);
     let answer = post(exchange, [request].into()).await.pop().unwrap_or(Ok(Value::Null));
-    let answer = answer.and_then(|answer| converted(answer, &review));
+    let answer = answer.and_then(|answer| Ok(converted(answer, &review)?));
     let converted = answer.map_err(|why| failed(format!("failed: {why}")))?;
     if converted.len() != objects.len() {
         let found = converted.len();

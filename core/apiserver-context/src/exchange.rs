@@ -7,6 +7,7 @@ use core::future::poll_fn;
 use core::task::Poll;
 
 use bytes::Bytes;
+use knarr_api_core::IoError;
 use knarr_api_core::Status;
 use knarr_flowcontrol_core::Flow;
 use knarr_mvcc_core::{KeyRange, Txn, TxnResponse};
@@ -105,7 +106,7 @@ pub enum Answer {
     /// The resource usage of the nodes that responded.
     ResourceMetrics(Arc<ResourceMetrics>),
     /// Each webhook's response or error.
-    Webhooks(Vec<Result<WebhookResponse, String>>),
+    Webhooks(Vec<Result<WebhookResponse, IoError>>),
     /// The pause, yield or wait is over.
     Paused,
     /// The past state, or why it is unavailable.
@@ -218,7 +219,7 @@ impl Exchange {
     pub(crate) async fn webhooks(
         &self,
         requests: Vec<WebhookRequest>,
-    ) -> Vec<Result<WebhookResponse, String>> {
+    ) -> Vec<Result<WebhookResponse, IoError>> {
         let Answer::Webhooks(answers) = self.ask(Ask::Webhooks(requests)).await else {
             wrong_answer()
         };

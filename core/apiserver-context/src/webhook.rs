@@ -11,6 +11,7 @@ use core::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use knarr_api_core::IoError;
 use knarr_api_core::{GroupResource, ObjectKey};
 use knarr_json_core::Value;
 use serde::Deserialize;
@@ -140,7 +141,7 @@ fn host_of(url: &str) -> String {
 pub async fn post(
     exchange: &Exchange,
     requests: Vec<Result<WebhookRequest, String>>,
-) -> Vec<Result<Value, String>> {
+) -> Vec<Result<Value, IoError>> {
     let sent: Vec<WebhookRequest> = requests.iter().flatten().cloned().collect();
     let urls: Vec<String> = sent.iter().map(|request| request.url.clone()).collect();
     let answers = if sent.is_empty() { Vec::new() } else { exchange.webhooks(sent).await };
@@ -149,7 +150,7 @@ pub async fn post(
         Err(why) => Err(format!("Post {url:?}: {why}")),
     });
     let mut next = || answers.next().unwrap_or_else(|| Err("no answer".to_owned()));
-    requests.into_iter().map(|request| request.and_then(|_| next())).collect()
+    requests.into_iter().map(|request| request.and_then(|_| next()).map_err(IoError)).collect()
 }
 
 fn read(WebhookResponse { code, body }: &WebhookResponse) -> Result<Value, String> {

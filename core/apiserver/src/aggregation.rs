@@ -88,7 +88,7 @@ impl Availability {
     }
 
     /// Interprets the result of a [`discovery_check`] request.
-    pub fn of_answer(target: &ProxyTarget, answer: Result<u16, String>) -> Self {
+    pub fn of_answer(target: &ProxyTarget, answer: Result<u16, Status>) -> Self {
         let url = format!("https://{}{}", target.host, target.target);
         let why = match answer {
             Ok(200..300) => {
@@ -96,7 +96,7 @@ impl Availability {
                 return Self { is_available: true, reason: "Passed", message };
             }
             Ok(code) => format!("bad status from {url}: {code}"),
-            Err(why) => why,
+            Err(status) => status.message,
         };
         let message = format!("failing or missing response from {url}: {why}");
         Self::missing("FailedDiscoveryCheck", message)

@@ -162,7 +162,7 @@ fn secret_data(secret: &Value, key: &str) -> Option<String> {
 
 pub(crate) fn authorize(ctx: &Context, user: &User, info: &RequestInfo) -> Result<(), Status> {
     let wanted = Attributes::of(info);
-    let decision = authz::decide(ctx, user, &wanted);
+    let decision = authz::decide(ctx, user, &wanted).map_err(|authz::Denied(reason)| reason);
     ctx.verdicts.settled()?;
     audit::authorized(ctx, user, &wanted, decision.as_ref().err());
     decision.map_err(|reason| wanted.forbidden(user, &reason))

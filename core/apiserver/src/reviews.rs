@@ -40,7 +40,7 @@ pub(crate) fn access(
     let wanted = attributes(spec);
     let (allowed, reason) = match authz::decide(ctx, &subject, &wanted) {
         Ok(()) => (true, ctx.views.rbac.grant(&subject, &wanted).unwrap_or_default()),
-        Err(reason) => (false, reason),
+        Err(authz::Denied(reason)) => (false, reason),
     };
     let mut status = json!({"allowed": allowed});
     if !reason.is_empty() {

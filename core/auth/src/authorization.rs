@@ -261,7 +261,7 @@ impl Webhook {
     ///
     /// # Errors
     /// If a match condition cannot be evaluated.
-    pub fn is_asked(&self, spec: &Value) -> Result<bool, String> {
+    pub fn is_asked(&self, spec: &Value) -> Result<bool, knarr_cel_core::Error> {
         let activation = BTreeMap::from([("request", knarr_cel_core::Value::from(spec))]);
         let mut left = LIMIT;
         let mut failure = None;
@@ -271,7 +271,7 @@ impl Webhook {
             match evaluation.result {
                 Ok(knarr_cel_core::Value::Bool(true)) => {}
                 Ok(_) => return Ok(false),
-                Err(error) => failure = failure.or(Some(format!("{error}"))),
+                Err(error) => failure = failure.or(Some(error)),
             }
         }
         failure.map_or(Ok(true), Err)

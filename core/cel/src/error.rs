@@ -9,6 +9,9 @@ pub enum Error {
     /// No overload matches these argument types.
     #[error("no such overload")]
     NoSuchOverload,
+    /// The same for a function, not an operator. Holds the call with its argument types.
+    #[error("no such overload: {0}")]
+    NoSuchFunctionOverload(alloc::boxed::Box<str>),
     /// The cost limit was exceeded. Unlike other errors, `||` and `&&` do not absorb it.
     #[error("operation cancelled: actual cost limit exceeded")]
     CostLimit,

@@ -364,7 +364,7 @@ fn no_overload(function: &Function, args: &[Value]) -> Error {
     }
     let names: Vec<_> = args.iter().map(|arg| crate::Type::object(arg.type_of().name())).collect();
     let signature: String = joined(&names);
-    format!("no such overload: {}({signature})", function.name).into()
+    Error::NoSuchFunctionOverload(format!("{}({signature})", function.name).into())
 }
 
 /// If the expression is an attribute, the name of its function, or an empty name.

@@ -28,8 +28,12 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
     let Found { kind, tree, .. } = Found::or_unavailable(at, cluster)?;
     let object = masked(&kind.name, tree);
     let now = cluster.now().to_zoned(TimeZone::UTC);
-    let all = outline(&object, &answers(&object, cluster)?, &now)
-        .map_err(|error| Problem::refused(&format!("{error}")))?;
+    let all = outline(&object, &answers(&object, cluster)?, &now).map_err(|error| match error {
+        knarr_describe_core::Error::Request(ClientError::Refused(status)) => {
+            Problem::refused(&status.into())
+        }
+        other => Problem::Failed(format!("{other}")),
+    })?;
     let lines = &all[..all.len().min(MAX_LINES)];
     // The data of a ConfigMap follows the first empty line. Its tabs are not cells.
     let data = lines.iter().position(|line| kind.name == "ConfigMap" && line.text.is_empty());

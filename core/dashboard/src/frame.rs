@@ -4,6 +4,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 
 use jiff::{SignedDuration, Timestamp};
+use knarr_diagnosis_core::DiagnosisError;
 use maud::{Markup, html};
 
 use crate::controls::visible;
@@ -76,7 +77,7 @@ pub enum Time {
     /// The revision in the location, which was written at this time.
     Past(Option<Timestamp>),
     /// The cluster cannot be read at the moment in the location, for this reason.
-    Failed(String),
+    Failed(DiagnosisError),
 }
 
 /// Renders the body of a page. `server` is the API server's URL, and `now` the present time.

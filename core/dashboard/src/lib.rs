@@ -40,6 +40,7 @@ mod widgets;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_diagnosis_core::DiagnosisError;
 use knarr_diagnosis_core::{Breakage, Revision, Snapshot};
 
 pub use frame::{Time, frame};
@@ -87,22 +88,26 @@ pub fn part(name: &str, at: &Location, cluster: &Snapshot) -> String {
     rendered(part.unwrap_or(Err(Problem::Missing("There is no such part.".into()))), at)
 }
 
+/// The HTML to show in place of a part.
+#[derive(Debug)]
+pub struct ErrorHtml(pub String);
+
 /// The API path of the object at a location, if it exists and may be read.
 ///
 /// # Errors
-/// The HTML to show instead.
-pub fn object_path(at: &Location, cluster: &Snapshot) -> Result<String, String> {
-    object::Found::at(at, cluster).map(|it| it.path).map_err(|it| rendered(Err(it), at))
+/// It does not exist, or may not be read.
+pub fn object_path(at: &Location, cluster: &Snapshot) -> Result<String, ErrorHtml> {
+    object::Found::at(at, cluster).map(|it| it.path).map_err(|it| ErrorHtml(rendered(Err(it), at)))
 }
 
 /// The logs that the page at a location shows.
 ///
 /// # Errors
-/// The reason why there are none, as text.
-pub fn log_streams(at: &Location, cluster: &Snapshot) -> Result<Vec<LogStream>, String> {
+/// The reason why there are none.
+pub fn log_streams(at: &Location, cluster: &Snapshot) -> Result<Vec<LogStream>, DiagnosisError> {
     logs::streams(at, cluster).map_err(|problem| match problem {
         Problem::Explained(_) => "The object does not exist.".into(),
-        problem => controls::visible(problem.message()),
+        problem => controls::visible(problem.message()).into(),
     })
 }
 
@@ -117,6 +122,6 @@ pub fn breakage(at: &Location, breakage: Option<&Breakage>) -> String {
 }
 
 /// Renders an error in place of a part.
-pub fn error(at: &Location, message: &str) -> String {
-    rendered(Err(Problem::refused(message)), at)
+pub fn error(at: &Location, error: &DiagnosisError) -> String {
+    rendered(Err(Problem::refused(error)), at)
 }

@@ -98,7 +98,8 @@ pub(crate) fn why(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> 
     let Found { kind, path, tree } = Found::at(at, cluster)?;
     let name = text(tree, "/metadata/name").into();
     let target = Target { kind: kind.name.to_lowercase(), resource: kind.resource(), name, path };
-    let finding = knarr_diagnosis_core::why(&target, cluster).map_err(Problem::Failed)?;
+    let finding = knarr_diagnosis_core::why(&target, cluster)
+        .map_err(|error| Problem::Failed(error.message().into()))?;
     let state = match (finding.is_suspicion, finding.is_healthy) {
         (true, _) => State::Warning,
         (_, true) => State::Good,

@@ -2,7 +2,7 @@
 
 use alloc::string::String;
 
-use knarr_diagnosis_core::{Answer, Snapshot};
+use knarr_diagnosis_core::{Answer, DiagnosisError, Snapshot};
 use knarr_json_core::Value;
 use maud::{Markup, html};
 
@@ -23,10 +23,10 @@ pub(crate) enum Problem {
 }
 
 impl Problem {
-    pub(crate) fn refused(message: &str) -> Self {
-        match message.contains("forbidden") {
-            true => Self::Forbidden(message.into()),
-            false => Self::Failed(message.into()),
+    pub(crate) fn refused(error: &DiagnosisError) -> Self {
+        match error {
+            DiagnosisError::Forbidden(message) => Self::Forbidden(message.clone()),
+            other => Self::Failed(other.message().into()),
         }
     }
 
@@ -75,6 +75,6 @@ pub(crate) fn read<'a>(cluster: &'a Snapshot, path: &str) -> Result<&'a Value, P
         None => Err(Problem::NotRead),
         Some(Answer::Found(tree)) => Ok(tree),
         Some(Answer::Absent) => Err(Problem::Missing("The server does not have it.".into())),
-        Some(Answer::Refused(message)) => Err(Problem::refused(message)),
+        Some(Answer::Refused(error)) => Err(Problem::refused(error)),
     }
 }

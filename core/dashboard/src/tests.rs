@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use jiff::Timestamp;
 use knarr_api_core::LabelSelector;
 use knarr_api_core::json::text;
+use knarr_diagnosis_core::DiagnosisError;
 use knarr_diagnosis_core::{Answer, Change, Projection, Revision, Snapshot, TABLE};
 use knarr_json_core::{Value, json};
 
@@ -159,7 +160,7 @@ fn assert_in_order(html: &str, parts: &[&str]) {
 }
 
 fn forbidden() -> Answer {
-    Answer::Refused("it is forbidden".into())
+    Answer::Refused(DiagnosisError::Forbidden("it is forbidden".into()))
 }
 
 #[test]

@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_kube_proxy_core::{Access, Connection, Direction, Family, Protocol};
 
+use crate::error::DiagnosisError;
 use crate::policies::{addresses, judge, pair};
 use crate::snapshot::{Unknown, or_nothing};
 use crate::target::pod;
@@ -19,8 +20,8 @@ pub fn connection(
     words: &[String],
     namespace: &str,
     cluster: &Snapshot,
-) -> Result<Finding, String> {
-    let form = || String::from("expected FROM TO:PORT, such as web db:5432");
+) -> Result<Finding, DiagnosisError> {
+    let form = || DiagnosisError::from("expected FROM TO:PORT, such as web db:5432");
     let [from, to] = words else { return Err(form()) };
     let (to, port) = to.rsplit_once(':').ok_or_else(form)?;
     let port: u16 = port.parse().map_err(|_| form())?;

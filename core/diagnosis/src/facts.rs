@@ -24,7 +24,7 @@ pub(crate) fn of_pod(pod: &Object<'_>, cluster: &Snapshot) -> PodFacts {
         None => "only `knarr why` in the present reads them from the node",
         Some(None) => return PodFacts::default(),
         Some(Some(Answer::Absent)) => "only knarr's current nodes report them",
-        Some(Some(Answer::Refused(why))) => why,
+        Some(Some(Answer::Refused(error))) => error.message(),
         Some(Some(Answer::Found(tree))) => match PodFacts::deserialize(tree) {
             Ok(facts) => {
                 let has_ended = !crate::pod::is_active(pod) || pod.text("/status/podIP").is_empty();

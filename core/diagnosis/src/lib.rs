@@ -30,6 +30,7 @@ mod denied;
 mod dependencies;
 mod devices;
 mod disruption;
+mod error;
 mod events;
 mod facts;
 mod finding;
@@ -84,6 +85,7 @@ pub use change::{Change, Line, Revision, redacted, to_yaml};
 pub use code::{CODES, Code, Role};
 pub use connection::connection;
 pub use denied::denied;
+pub use error::DiagnosisError;
 pub use events::time as event_time;
 pub use finding::{Finding, Reference, quoted, split_remedy};
 pub(crate) use object::Object;
@@ -185,7 +187,7 @@ fn row(resource: &str) -> Option<&'static (&'static str, Explainer, &'static str
 ///
 /// # Errors
 /// When it cannot be read, or does not exist.
-pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, String> {
+pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisError> {
     cluster.take_refusals();
     cluster.missing_facts.take();
     let mut found = problem(target, cluster)?;
@@ -219,13 +221,13 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, String> {
 ///
 /// # Errors
 /// As [`why`].
-pub fn problem(target: &Target, cluster: &Snapshot) -> Result<Option<Finding>, String> {
+pub fn problem(target: &Target, cluster: &Snapshot) -> Result<Option<Finding>, DiagnosisError> {
     match cluster.read(&target.path) {
         None => Ok(None),
         Some(Answer::Found(tree)) => {
             Ok(explain(&target.resource, &Object::new(&target.kind, tree), cluster))
         }
-        Some(Answer::Absent) => Err(target.absent(cluster)),
+        Some(Answer::Absent) => Err(target.absent(cluster).into()),
         Some(Answer::Refused(why)) => Err(why.clone()),
     }
 }

@@ -68,7 +68,7 @@ pub(crate) fn tail(container: &Container<'_>, run: Run, cluster: &Snapshot) -> S
     let values = match secret_values(pod, cluster) {
         (values, Ok(())) => values,
         (_, Err(Unknown::NotRead)) => return String::new(),
-        (_, Err(Unknown::Because(why))) => return unread(&why),
+        (_, Err(Unknown::Because(error))) => return unread(error.message()),
     };
     let path = PODS.object_path(&ObjectKey::new(pod.namespace(), pod.name()), "log");
     let range = match run {
@@ -79,7 +79,7 @@ pub(crate) fn tail(container: &Container<'_>, run: Run, cluster: &Snapshot) -> S
     let log = match cluster.peek(&format!("{LOG}{path}?container={name}&{range}&tailLines={LINES}"))
     {
         Some(Answer::Found(log)) => cleaned(log.as_str().unwrap_or_default(), &values),
-        Some(Answer::Refused(why)) => return unread(why),
+        Some(Answer::Refused(error)) => return unread(error.message()),
         _ => return String::new(),
     };
     let lines = log.lines().map(str::trim_end).filter(|line| !line.is_empty());
@@ -158,8 +158,7 @@ fn secret_values(pod: &Object<'_>, cluster: &Snapshot) -> (Vec<String>, Result<(
             .map(|at| text(it.status, &format!("{at}/startedAt")))
     });
     let starts: BTreeSet<Timestamp> = states.filter_map(|time| time.parse().ok()).collect();
-    let unreadable =
-        |why: &str| Err(Unknown::Because(format!("{why}, so they cannot be redacted")));
+    let unreadable = |why: &str| Err(Unknown::from(format!("{why}, so they cannot be redacted")));
     for name in dependencies::secret_names(pod.at("/spec")) {
         let secret =
             match cluster.peek(&SECRETS.object_path(&ObjectKey::new(pod.namespace(), name), "")) {

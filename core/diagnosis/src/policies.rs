@@ -24,7 +24,7 @@ pub(crate) fn put(object: &Value) -> Change {
 
 pub(crate) fn typed(pod: &Object<'_>) -> Result<Pod, Unknown> {
     let bytes = pod.tree.to_string();
-    Pod::decode(bytes.as_bytes()).map_err(|error| Unknown::Because(error.to_string()))
+    Pod::decode(bytes.as_bytes()).map_err(|error| Unknown::from(error.to_string()))
 }
 
 /// A Pod's addresses; empty once it has terminated.
@@ -84,7 +84,7 @@ pub(crate) fn judge(
 ) -> Result<(Access, Finding), Unknown> {
     let (of_cluster, unread) = match cluster.all(CLUSTER_NETWORK_POLICIES, "") {
         // A user who may not read ClusterNetworkPolicies still gets the verdict of NetworkPolicies.
-        Err(Unknown::Because(why)) => (Vec::new(), Some(why)),
+        Err(Unknown::Because(why)) => (Vec::new(), Some(why.to_string())),
         known => (known?, None),
     };
     let policies = cluster.all(NETWORK_POLICIES, own.namespace())?;

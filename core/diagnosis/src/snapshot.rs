@@ -11,6 +11,7 @@ use knarr_api_core::{ObjectKey, Resource, encoded};
 use knarr_json_core::Value;
 use knarr_scheduler_core::Scheduler;
 
+use crate::error::DiagnosisError;
 use crate::{Object, items, text};
 
 /// The API server's response to a GET.
@@ -20,8 +21,8 @@ pub enum Answer {
     Found(Value),
     /// 404.
     Absent,
-    /// Any other error, with its message.
-    Refused(String),
+    /// Any other error.
+    Refused(DiagnosisError),
 }
 
 /// The prefix of a pseudo-path that requests an external DNS lookup. The answer is a list of
@@ -52,18 +53,18 @@ fn is_plain(target: &str) -> bool {
 pub(crate) enum Unknown {
     /// The path has not been fetched yet.
     NotRead,
-    /// The lookup failed with this message.
-    Because(String),
+    /// The lookup failed.
+    Because(DiagnosisError),
 }
 
 impl From<String> for Unknown {
     fn from(why: String) -> Self {
-        Self::Because(why)
+        Self::Because(why.into())
     }
 }
 
 /// Turns `NotRead` into a default value. The caller fetches the missing paths and calls again.
-pub(crate) fn or_nothing<T: Default>(told: Result<T, Unknown>) -> Result<T, String> {
+pub(crate) fn or_nothing<T: Default>(told: Result<T, Unknown>) -> Result<T, DiagnosisError> {
     match told {
         Ok(told) => Ok(told),
         Err(Unknown::NotRead) => Ok(T::default()),
@@ -138,7 +139,7 @@ impl Snapshot {
     pub fn read(&self, path: &str) -> Option<&Answer> {
         let answer = self.peek(path);
         if let Some(Answer::Refused(why)) = answer {
-            self.refusals.borrow_mut().insert(why.clone());
+            self.refusals.borrow_mut().insert(why.to_string());
         }
         answer
     }
@@ -153,11 +154,6 @@ impl Snapshot {
             self.missing.borrow_mut().insert(path.to_string());
         }
         answer
-    }
-
-    /// Whether a message is that of a refusal that was looked up.
-    pub fn is_refusal(&self, message: &str) -> bool {
-        self.refusals.borrow().contains(message)
     }
 
     /// Takes the messages of the refusals that were looked up since the last call.
@@ -181,7 +177,7 @@ impl Snapshot {
             None => Err(Unknown::NotRead),
             Some(Answer::Found(tree)) => Ok(tree),
             Some(Answer::Absent) => Ok(&Value::Null),
-            Some(Answer::Refused(why)) => Err(why.clone().into()),
+            Some(Answer::Refused(why)) => Err(Unknown::Because(why.clone())),
         }
     }
 

@@ -15,6 +15,7 @@ use std::sync::LazyLock;
 
 use knarr_api_core::json::text;
 use knarr_api_core::{Catalog, LabelSelector};
+use knarr_diagnosis_core::DiagnosisError;
 use knarr_diagnosis_core::{
     Answer, FACTS, LOG, LOOKUP, Limits, Projection, Selection, Snapshot, Target, connection,
     denied, store_keys, trace, why,
@@ -72,7 +73,7 @@ impl Server {
             return Answer::Found(document);
         }
         if self.is_tenant && (!path.contains("/namespaces/default/") || path.contains("/secrets")) {
-            return Answer::Refused(format!("{path} is forbidden"));
+            return Answer::Refused(DiagnosisError::Forbidden(format!("{path} is forbidden")));
         }
         if let Some(object) = self.objects.get(path) {
             return Answer::Found(object.clone());
@@ -89,7 +90,7 @@ impl Server {
         let at = usize::from(words[0] == "apis") + 2;
         let (namespace, wanted) = match words[at..] {
             ["nodes" | "pods" | "services" | "endpointslices"] if self.is_large => {
-                return Answer::Refused(format!("{path} is too long"));
+                return Answer::Refused(DiagnosisError::Request(format!("{path} is too long")));
             }
             [plural] => ("", plural),
             ["namespaces", namespace, plural] => (namespace, plural),
@@ -155,7 +156,7 @@ impl Server {
         let namespace = if arguments.contains("-A") { "" } else { "default" };
         let selection = Selection { words: &words, namespace, selector, manifests: &[] };
         let survey = self.ask(|known| selection.survey(Limits { listed: 50, explained: 9 }, known));
-        survey.map_or_else(|why| why, |survey| survey.to_string())
+        survey.map_or_else(|error| error.to_string(), |survey| survey.to_string())
     }
 
     pub(crate) fn reply(&self, question: &str) -> String {
@@ -172,20 +173,21 @@ impl Server {
             "connection" => self.ask(|known| {
                 let words: Vec<String> = rest.split(' ').map(str::to_owned).collect();
                 let told = connection(&words, "default", known);
-                told.map_or_else(|why| why, |finding| finding.to_string())
+                told.map_or_else(|error| error.to_string(), |finding| finding.to_string())
             }),
             "trace" => self.ask(|known| {
                 let (from, to) = rest.split_once(' ').unwrap_or((rest, ""));
-                trace(from, to, "default", known).map_or_else(|why| why, |trace| trace.to_string())
+                trace(from, to, "default", known)
+                    .map_or_else(|error| error.to_string(), |trace| trace.to_string())
             }),
             _ => self.ask(|known| {
                 let words: Vec<String> = rest.split(' ').map(str::to_owned).collect();
                 match Target::parse(&words, "default", known) {
                     Err(error) => error.to_string(),
-                    Ok(target) if verb == "json" => {
-                        why(&target, known).map_or_else(|why| why, |f| f.to_json().to_string())
-                    }
-                    Ok(target) => why(&target, known).map_or_else(|why| why, |f| f.to_string()),
+                    Ok(target) if verb == "json" => why(&target, known)
+                        .map_or_else(|error| error.to_string(), |f| f.to_json().to_string()),
+                    Ok(target) => why(&target, known)
+                        .map_or_else(|error| error.to_string(), |f| f.to_string()),
                 }
             }),
         }

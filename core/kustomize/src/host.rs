@@ -4,6 +4,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_api_core::IoError;
+
 use crate::repository::Repository;
 
 /// The IO of a build. Errors are texts for the user. Remote access and helm are refused unless
@@ -12,10 +14,10 @@ pub trait Host {
     /// Makes a path absolute and resolves its symbolic links. Load restrictions rely on this.
     ///
     /// Upstream's text for a missing file is `lstat PATH: no such file or directory`.
-    fn resolve(&self, path: &str) -> Result<Entry, String>;
+    fn resolve(&self, path: &str) -> Result<Entry, IoError>;
 
     /// Reads a file. It may stop one byte after [`crate::limits::MAX_FILE_BYTES`].
-    fn read(&self, path: &str) -> Result<Vec<u8>, String>;
+    fn read(&self, path: &str) -> Result<Vec<u8>, IoError>;
 
     /// Shows a warning on standard error.
     fn warn(&self, warning: Warning);
@@ -27,18 +29,18 @@ pub trait Host {
 
     /// Checks out a repository and returns its resolved directory, which must last until the build
     /// ends. The URL and the reference are untrusted: git must not read them as options.
-    fn clone_repository(&self, repository: &Repository) -> Result<String, String> {
-        Err(format!("cannot clone {}: remote bases are not supported", repository.url))
+    fn clone_repository(&self, repository: &Repository) -> Result<String, IoError> {
+        Err(IoError(format!("cannot clone {}: remote bases are not supported", repository.url)))
     }
 
     /// Writes a file into a new temporary directory, and returns the file's path.
-    fn write_temporary(&self, name: &str, _content: &[u8]) -> Result<String, String> {
-        Err(format!("cannot write {name}: temporary files are not supported"))
+    fn write_temporary(&self, name: &str, _content: &[u8]) -> Result<String, IoError> {
+        Err(IoError(format!("cannot write {name}: temporary files are not supported")))
     }
 
     /// Runs helm and returns its standard output. `HELM_CONFIG_HOME` is `config_home` or else a
     /// temporary directory; `HELM_CACHE_HOME` and `HELM_DATA_HOME` are `.cache` and `.data` in it.
-    fn helm(&self, _arguments: &[String], _config_home: Option<&str>) -> Result<Vec<u8>, String> {
+    fn helm(&self, _arguments: &[String], _config_home: Option<&str>) -> Result<Vec<u8>, IoError> {
         Err("cannot run helm: Helm charts are not supported".into())
     }
 }

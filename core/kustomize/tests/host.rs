@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+use knarr_api_core::IoError;
 use knarr_kustomize_core::{Entry, FetchError, Host, Options, Output, Repository, Warning, build};
 
 pub const CONFIG_MAP: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n";
@@ -54,7 +55,7 @@ impl Memory {
 }
 
 impl Host for Memory {
-    fn resolve(&self, path: &str) -> Result<Entry, String> {
+    fn resolve(&self, path: &str) -> Result<Entry, IoError> {
         let path = absolute(path);
         let path = self.links.get(&path).cloned().unwrap_or(path);
         let prefix = format!("{path}/");
@@ -64,13 +65,13 @@ impl Host for Memory {
         } else if next.is_some_and(|(file, _)| file.starts_with(&prefix)) {
             Ok(Entry::Directory(path))
         } else {
-            Err(format!("lstat {path}: no such file or directory"))
+            Err(IoError(format!("lstat {path}: no such file or directory")))
         }
     }
 
-    fn read(&self, path: &str) -> Result<Vec<u8>, String> {
+    fn read(&self, path: &str) -> Result<Vec<u8>, IoError> {
         let content = self.files.get(path).cloned();
-        content.ok_or_else(|| format!("open {path}: no such file or directory"))
+        content.ok_or_else(|| IoError(format!("open {path}: no such file or directory")))
     }
 
     fn warn(&self, warning: Warning) {
@@ -82,17 +83,17 @@ impl Host for Memory {
         self.read(url).map_err(|_| FetchError::Status(404, "Not Found".into()))
     }
 
-    fn clone_repository(&self, repository: &Repository) -> Result<String, String> {
+    fn clone_repository(&self, repository: &Repository) -> Result<String, IoError> {
         self.calls.borrow_mut().push(format!("clone {} {}", repository.url, repository.reference));
         Ok("/clone".into())
     }
 
-    fn write_temporary(&self, name: &str, content: &[u8]) -> Result<String, String> {
+    fn write_temporary(&self, name: &str, content: &[u8]) -> Result<String, IoError> {
         self.calls.borrow_mut().push(String::from_utf8_lossy(content).into_owned());
         Ok(format!("/tmp/{name}"))
     }
 
-    fn helm(&self, arguments: &[String], _: Option<&str>) -> Result<Vec<u8>, String> {
+    fn helm(&self, arguments: &[String], _: Option<&str>) -> Result<Vec<u8>, IoError> {
         self.calls.borrow_mut().push(arguments.join(" "));
         Ok(if arguments[0] == "version" { "v3.19.0+g1" } else { CONFIG_MAP }.into())
     }

@@ -5,6 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_api_core::IoError;
 use knarr_jsonpath_core::{JsonPath, MissingKeys, go_format};
 
 use crate::custom_columns::CustomColumns;
@@ -17,7 +18,7 @@ const TEMPLATE_FORMATS: [&str; 4] = ["go-template", "go-template-file", "templat
 const COLUMN_FORMATS: [&str; 2] = ["custom-columns", "custom-columns-file"];
 
 /// Reads the file of a `-file` format. Its error is shown as is: `open PATH: no such file…`.
-pub type ReadFile<'a> = &'a dyn Fn(&str) -> Result<String, String>;
+pub type ReadFile<'a> = &'a dyn Fn(&str) -> Result<String, IoError>;
 
 /// The flags that choose an output format.
 #[derive(Clone, Copy, Debug, Default)]

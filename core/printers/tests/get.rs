@@ -44,7 +44,7 @@ impl Call<'_> {
             ..OutputFlags::default()
         };
         let sort_by = self.value("--sort-by").map(SortBy::parse).transpose()?;
-        match flags.for_get(&|path: &str| Err(path.to_owned()))? {
+        match flags.for_get(&|path: &str| Err(path.into()))? {
             GetOutput::Table { wide } => self.tables(self.table_options(wide), sort_by, out),
             GetOutput::Objects(printer) if self.has("--watch") => self.watch(printer, out),
             GetOutput::Objects(printer) => self.objects(printer, sort_by, out),

@@ -1,15 +1,16 @@
 //! Cases beyond the recorded calls of `get`: other commands, files, limits and helpers.
 
+use knarr_api_core::IoError;
 use knarr_json_core::{Value, json};
 use knarr_printers_core::{
     Error, GetOutput, MissingKeys, OutputFlags, Printer, SortBy, TabWriter, cells, terminal,
 };
 
-fn read(path: &str) -> Result<String, String> {
+fn read(path: &str) -> Result<String, IoError> {
     match path {
         "columns" => Ok("KIND  NAME\n.kind metadata.name\n".to_owned()),
         "path" => Ok("{.kind}".to_owned()),
-        _ => Err(format!("open {path}: no such file or directory")),
+        _ => Err(IoError(format!("open {path}: no such file or directory"))),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Properties of the encoders and the template parsers, on seeded random input.
 
+use knarr_api_core::IoError;
 use knarr_json_core::{Value, json};
 use knarr_printers_core::{OutputFlags, TabWriter};
 use proptest::collection::{btree_map, vec};
@@ -36,8 +37,8 @@ fn tree() -> impl Strategy<Value = Value> {
     })
 }
 
-fn no_files(path: &str) -> Result<String, String> {
-    Err(path.to_owned())
+fn no_files(path: &str) -> Result<String, IoError> {
+    Err(path.into())
 }
 
 fn flags(format: &str) -> OutputFlags<'_> {

@@ -11,6 +11,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::IoError;
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Value, json};
 use serde::Deserialize;
@@ -511,9 +512,10 @@ impl Scheduler {
     pub fn handle_extender(
         &mut self,
         call: &ExtenderCall,
-        answer: Result<Value, String>,
+        answer: Result<Value, IoError>,
         now: Timestamp,
     ) {
+        let answer = answer.map_err(String::from);
         if call.is_binding() {
             return self.handle_extender_binding(call, answer, now);
         }

@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 use core::time::Duration;
 
+use knarr_api_core::IoError;
 use knarr_apiserver_core::{Access, PodSecurity};
 use knarr_audit_core::Policy;
 use knarr_encryption_core::Provider;
@@ -14,7 +15,7 @@ use crate::cluster::Cluster;
 use crate::files::File;
 
 /// A fact, or the reason why it could not be read.
-pub type Readable<T> = Result<T, String>;
+pub type Readable<T> = Result<T, IoError>;
 
 /// The state of a machine and of its cluster.
 #[derive(Default)]

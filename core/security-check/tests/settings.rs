@@ -17,7 +17,7 @@ fn files_are_judged_by_kind_mode_and_owner() {
         (Kind::Key, Ok((0o400, 1000)), "file-keys=pass"),
         (Kind::Key, Ok((0o640, 0)), "file-keys=fail"),
         (Kind::Key, Ok((0o600, 1001)), "file-keys=fail"),
-        (Kind::Key, Err("denied".to_owned()), "file-keys=unknown"),
+        (Kind::Key, Err("denied".into()), "file-keys=unknown"),
         (Kind::State, Ok((0o711, 0)), "file-state=fail"),
         (Kind::Kubeconfig, Ok((0o604, 0)), "file-kubeconfigs=fail"),
         (Kind::Token, Ok((0o644, 0)), "file-tokens=fail"),

@@ -153,6 +153,6 @@ impl Server {
             }
             code
         });
-        Availability::of_answer(&target, answer.map_err(|status| status.message))
+        Availability::of_answer(&target, answer)
     }
 }

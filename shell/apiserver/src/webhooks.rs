@@ -8,11 +8,13 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use futures_util::future::join_all;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use http::{Request, Uri};
 use http_body_util::Full;
 use hyper::body::Incoming;
+use knarr_api_core::IoError;
 use knarr_apiserver_core::{WebhookRequest, WebhookResponse};
 use knarr_client::{Session, http_options};
 use knarr_http_client::{Connector, Options, Pool, read_body, root_cause};
@@ -39,8 +41,8 @@ impl Webhooks {
     pub(crate) async fn send(
         &self,
         requests: Vec<WebhookRequest>,
-    ) -> Vec<Result<WebhookResponse, String>> {
-        join_all(requests.into_iter().map(|request| self.post(request))).await
+    ) -> Vec<Result<WebhookResponse, IoError>> {
+        join_all(requests.into_iter().map(|request| self.post(request).map_err(IoError))).await
     }
 
     async fn post(&self, request: WebhookRequest) -> Result<WebhookResponse, String> {

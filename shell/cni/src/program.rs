@@ -20,7 +20,8 @@ pub(crate) async fn run(
     let mut command = Command::new(program);
     command.arg0(name);
     command.env_clear().env("PATH", PATH).envs(environment).current_dir("/");
-    let ended = knarr_os::exec::run(command, input, patience).await?;
+    let ended = knarr_os::exec::run(command, input, patience).await;
+    let ended = ended.map_err(|error| error.to_string())?;
     match ended.status.success() {
         true => Ok(ended.stdout),
         false => Err(failure(&ended.stdout, &ended.stderr, &ended.status.to_string())),

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use knarr_api_core::IoError;
 use knarr_api_core::{Reason, Resource};
 use knarr_client::{Client, ClientError, PatchType};
 use knarr_json_core::{Value, json};
@@ -45,7 +46,7 @@ enum Answer {
     Read(PodRef, Option<(Vec<u8>, u64)>),
     Status(PodRef, Result<(), ClientError>),
     Preemption(PodRef, Result<(), ClientError>),
-    Extender(ExtenderCall, Result<Value, String>),
+    Extender(ExtenderCall, Result<Value, IoError>),
 }
 
 /// Runs the scheduler until `drain` is signalled. Requests in flight are abandoned; the next leader
@@ -164,7 +165,7 @@ impl Pump {
             Action::Extend(call) => {
                 let extenders = self.extenders.clone();
                 self.requests.spawn(async move {
-                    let answer = extenders.ask(&client, &call).await;
+                    let answer = extenders.ask(&client, &call).await.map_err(IoError);
                     Answer::Extender(call, answer)
                 });
             }

@@ -13,7 +13,7 @@ type Output = BoxStream<'static, Bytes>;
 /// Opens the logs at a location. The failure of a single log is part of the output.
 pub(crate) async fn open(cluster: &Cluster, at: &Location) -> Result<Output, String> {
     let logs = cluster.ask(|known| knarr_dashboard_core::log_streams(at, known)).await;
-    let logs = logs.map_err(|error| error.to_string())??;
+    let logs = logs.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     let is_interleaved = logs.iter().all(LogStream::is_interleaved);
     let outputs = logs.into_iter().map(|log| read(cluster.clone(), log).flatten_stream().boxed());
     let outputs = Vec::from_iter(outputs);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use knarr_dashboard_core::{BREAKAGE, Location, REVISIONS, Time};
+use knarr_dashboard_core::{BREAKAGE, ErrorHtml, Location, REVISIONS, Time};
 use knarr_diagnosis::{Cluster, Connection, Error};
 
 /// The number of revisions per page, of which most may be status updates.
@@ -18,7 +18,7 @@ pub(crate) async fn render(cluster: &Cluster, path: &str, query: &str, flags: &s
             let mut at = Location::parse(path, query);
             at.flags = flags.into();
             let part = part(cluster, name, &at).await;
-            part.unwrap_or_else(|error| knarr_dashboard_core::error(&at, &error.to_string()))
+            part.unwrap_or_else(|error| knarr_dashboard_core::error(&at, &error.into()))
         }
         None => frame(cluster, Location::parse(path, query)).await,
     }
@@ -45,7 +45,7 @@ async fn frame(cluster: &Cluster, mut at: Location) -> String {
             // Each part reports its own errors, and the sites can be read without a leader.
             _ => Time::Now,
         },
-        Err(error) => Time::Failed(error.to_string()),
+        Err(error) => Time::Failed(error.into()),
     };
     knarr_dashboard_core::frame(&at, cluster.server(), &time, knarr_os::clock::now())
 }
@@ -58,7 +58,7 @@ async fn part(cluster: &Cluster, name: &str, at: &Location) -> Result<String, Er
                 let history = cluster.history(&path, REVISION_COUNT).await?;
                 knarr_dashboard_core::revisions(at, &history.revisions, history.older)
             }
-            Err(instead) => instead,
+            Err(ErrorHtml(html)) => html,
         },
         BREAKAGE => {
             let from = at.get("from");

@@ -10,6 +10,7 @@ use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use jiff::Timestamp;
 use knarr_api_core::json::text;
 use knarr_api_core::{Status, encoded};
+use knarr_diagnosis_core::DiagnosisError;
 use knarr_diagnosis_core::{Answer, FACTS, LOG, LOOKUP, Projection, TABLE};
 use knarr_json_core::Value;
 use tokio::time::error::Elapsed;
@@ -61,17 +62,17 @@ impl Cluster {
             Err(status) if status.code == 410 && moment.is_some() => {
                 return Err(Error::Gone(status.message));
             }
-            Err(status) => Answer::Refused(status.message),
+            Err(status) => Answer::Refused(status.into()),
         })
     }
 
     /// A response that comes from a node, which is untrusted.
     async fn node_response(&self, path: &str) -> Result<Bytes, Answer> {
-        let refused = |why: &dyn Display| Answer::Refused(why.to_string());
+        let refused = |why: &dyn Display| Answer::Refused(DiagnosisError::Request(why.to_string()));
         let response = match self.open(path, "*/*").await.map_err(|why| refused(&why))? {
             // The container has not started, or the node does not report facts.
             Err(status) if [400, 404].contains(&status.code) => return Err(Answer::Absent),
-            response => response.map_err(|status| Answer::Refused(status.message))?,
+            response => response.map_err(|status| Answer::Refused(status.into()))?,
         };
         let body = Limited::new(response.into_body(), MAX_LOG).collect().await;
         Ok(body.map_err(|why| refused(&why))?.to_bytes())
@@ -85,7 +86,9 @@ impl Cluster {
     async fn facts(&self, path: &str) -> Answer {
         match self.node_response(path).await.map(|body| serde_json::from_slice(&body)) {
             Ok(Ok(tree)) => Answer::Found(tree),
-            Ok(Err(why)) => Answer::Refused(format!("invalid JSON from the node: {why}")),
+            Ok(Err(why)) => Answer::Refused(DiagnosisError::Request(format!(
+                "invalid JSON from the node: {why}"
+            ))),
             Err(answer) => answer,
         }
     }
@@ -150,7 +153,7 @@ impl Cluster {
 }
 
 fn late(_: Elapsed) -> Answer {
-    Answer::Refused("the node did not answer in time".into())
+    Answer::Refused(DiagnosisError::Request("the node did not answer in time".into()))
 }
 
 /// Resolves a name on this machine. A node's resolver may give another result.

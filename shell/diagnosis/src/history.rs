@@ -3,6 +3,7 @@
 
 use knarr_api_core::json::text;
 use knarr_api_core::{Status, encoded};
+use knarr_diagnosis_core::DiagnosisError;
 use knarr_diagnosis_core::{
     Bisection, Breakage, Change, Outcome, Revision, Snapshot, Trace, changes, owner_revision,
     suspects, trace,
@@ -30,7 +31,7 @@ impl Connection<'_> {
     ///
     /// # Errors
     /// As [`trace`].
-    pub fn trace(&self, known: &Snapshot) -> Result<Trace, String> {
+    pub fn trace(&self, known: &Snapshot) -> Result<Trace, DiagnosisError> {
         trace(self.from, self.to, self.namespace, known)
     }
 }
@@ -47,7 +48,7 @@ pub struct History {
 pub(crate) fn refused(status: Status) -> Error {
     match status.code {
         410 => Error::Gone(status.message),
-        _ => Error::Refused(status.message),
+        _ => Error::Refused(status.into()),
     }
 }
 
@@ -84,8 +85,8 @@ impl Cluster {
     /// As [`Self::ask`].
     pub async fn ask_dated<T>(
         &self,
-        question: impl Fn(&Snapshot) -> Result<T, String>,
-    ) -> Result<Result<T, String>, Error> {
+        question: impl Fn(&Snapshot) -> Result<T, DiagnosisError>,
+    ) -> Result<Result<T, DiagnosisError>, Error> {
         let (why, moment) = match (self.ask(&question).await?, &self.moment) {
             (Err(why), Some(moment)) => (why, moment),
             (answer, _) => return Ok(answer),
@@ -96,7 +97,7 @@ impl Cluster {
         }
         let present = Self { moment: None, ..self.clone() }.ask(&question).await?;
         let remedy = present.map_or("", |_| "; that has changed since, so try a later --at");
-        Ok(Err(format!("at {moment}: {why}{remedy}")))
+        Ok(Err(why.with_message(format!("at {moment}: {why}{remedy}"))))
     }
 
     /// Checks that the server has a history. Other servers answer 404 under `/at/`, which would
@@ -182,7 +183,7 @@ impl Cluster {
         if let (Outcome::Invalid(why), None | Some(Outcome::Gone | Outcome::Invalid(_))) =
             (failure, &before)
         {
-            return Err(Error::Refused(why));
+            return Err(Error::Refused(why.into()));
         }
         // If the search begins within the failure, nothing is known about the time before it.
         let never_worked =
@@ -268,7 +269,7 @@ impl Cluster {
     ) -> Result<(Outcome, Snapshot, Option<jiff::Timestamp>), Error> {
         let past = self.at(&revision.to_string(), connection.namespace).await?;
         let (trace, known) = past.ask_keeping(|known| connection.trace(known)).await?;
-        if let Some(why) = trace.as_ref().err().filter(|why| known.is_refusal(why)) {
+        if let Err(why @ (DiagnosisError::Forbidden(_) | DiagnosisError::Request(_))) = &trace {
             return Err(Error::Refused(why.clone()));
         }
         Ok((Outcome::of(&trace), known, past.moment.and_then(|moment| moment.time)))

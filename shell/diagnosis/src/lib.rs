@@ -12,6 +12,7 @@ use hyper::body::Incoming;
 use jiff::Timestamp;
 use knarr_api_core::{ClientError, Status};
 use knarr_client::Client;
+use knarr_diagnosis_core::DiagnosisError;
 use knarr_diagnosis_core::Snapshot;
 
 pub use history::{Connection, History};
@@ -38,7 +39,16 @@ pub enum Error {
     Gone(String),
     /// The server refused a required request.
     #[error("{0}")]
-    Refused(String),
+    Refused(DiagnosisError),
+}
+
+impl From<Error> for DiagnosisError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Refused(error) => error,
+            other => Self::Request(other.to_string()),
+        }
+    }
 }
 
 /// A past point in time.
@@ -134,7 +144,7 @@ impl Cluster {
     /// [`Error::Unreachable`] or [`Error::Refused`].
     pub async fn stream(&self, target: &str) -> Result<Incoming, Error> {
         let response = self.open(target, "*/*").await?;
-        response.map(http::Response::into_body).map_err(|status| Error::Refused(status.message))
+        response.map(http::Response::into_body).map_err(|status| Error::Refused(status.into()))
     }
 
     /// A successful response, or the server's refusal.

@@ -65,12 +65,17 @@ pub async fn run(
     ended.map(|never| match never {})
 }
 
+/// The entries that are left on the host, each with its cause.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.join("; "))]
+pub struct RemoveError(Vec<String>);
+
 /// Removes all that an instance added to firewalls and network managers.
 ///
 /// # Errors
 /// Describes what could not be removed; everything else was.
-pub async fn remove(instance: &str) -> Result<(), String> {
+pub async fn remove(instance: &str) -> Result<(), RemoveError> {
     let mut failures = bus::remove(instance).await;
     failures.extend(HostFirewall::new(instance).remove_rules().err().map(|why| why.to_string()));
-    if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
+    if failures.is_empty() { Ok(()) } else { Err(RemoveError(failures)) }
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use knarr_api_core::IoError;
 use knarr_json_core::Value;
 use knarr_kubectl_core::cli::Invocation;
 use knarr_kubectl_core::{Error, Result};
@@ -19,7 +20,7 @@ use crate::context::Context;
 use crate::download::download;
 use crate::files::{self, failed};
 
-type Outcome<T> = std::result::Result<T, String>;
+type Outcome<T> = std::result::Result<T, IoError>;
 
 const PLUGIN_FLAGS: [&str; 6] =
     ["as-current-user", "enable-alpha-plugins", "env", "mount", "network", "network-name"];
@@ -101,7 +102,7 @@ struct Machine<'a> {
 impl Machine<'_> {
     fn new_dir(&self) -> Outcome<PathBuf> {
         let dir = files::temporary_dir("kustomize-").map_err(|error| error.text())?;
-        let path = dir.path().canonicalize().map_err(|error| error.to_string());
+        let path = dir.path().canonicalize().map_err(|error| IoError(error.to_string()));
         self.dirs.borrow_mut().push(dir);
         path
     }
@@ -120,7 +121,7 @@ impl Host for Machine<'_> {
     }
 
     fn read(&self, path: &str) -> Outcome<Vec<u8>> {
-        files::read(path).map_err(|error| error.text())
+        files::read(path).map_err(|error| IoError(error.text()))
     }
 
     fn warn(&self, warning: Warning) {
@@ -171,14 +172,17 @@ impl Host for Machine<'_> {
             command.output().map_err(|error| format!("{subject}: {}", files::cause(&error)))?;
         match output.status.success() {
             true => Ok(output.stdout),
-            false => Err(format!("{subject}: {}", String::from_utf8_lossy(&output.stderr).trim())),
+            false => {
+                Err(format!("{subject}: {}", String::from_utf8_lossy(&output.stderr).trim()).into())
+            }
         }
     }
 }
 
 fn git(dir: &Path, args: &[&str], timeout: Duration) -> Outcome<()> {
-    let failed =
-        |why: &dyn std::fmt::Display| format!("failed to run 'git {}': {why}", args.join(" "));
+    let failed = |why: &dyn std::fmt::Display| {
+        IoError(format!("failed to run 'git {}': {why}", args.join(" ")))
+    };
     let log = tempfile::NamedTempFile::new().map_err(|why| failed(&why))?;
     let mut command = Command::new("git");
     command.args(args).current_dir(dir).stdin(Stdio::null()).stdout(Stdio::null());

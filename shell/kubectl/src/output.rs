@@ -1,5 +1,6 @@
 //! Prints the objects that commands return, in the format of `-o`.
 
+use knarr_api_core::IoError;
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::{Host, System};
 use knarr_kubectl_core::Result;
@@ -27,7 +28,7 @@ pub(crate) fn is_disabled(gate: &str) -> bool {
     System.variable(gate).is_some_and(|value| value.eq_ignore_ascii_case("false"))
 }
 
-pub(crate) fn read_template(file: &str) -> std::result::Result<String, String> {
+pub(crate) fn read_template(file: &str) -> std::result::Result<String, IoError> {
     let bytes = files::read(file).map_err(|error| error.text())?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }

@@ -216,7 +216,8 @@ impl Plugin {
             command.env_remove(name);
         });
         command.envs(self.provider.env.iter().map(|own| (&own.name, &own.value)));
-        let ended = knarr_os::exec::run(command, request.as_bytes(), PATIENCE).await?;
+        let ended = knarr_os::exec::run(command, request.as_bytes(), PATIENCE).await;
+        let ended = ended.map_err(|error| error.to_string())?;
         if ended.status.success() {
             return Ok(ended.stdout.into());
         }

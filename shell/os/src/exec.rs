@@ -1,6 +1,8 @@
 //! Runs a third-party program, such as a plugin, without a shell and with limits on its run time
 //! and output size.
 
+use std::io;
+use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -10,6 +12,23 @@ use tokio::process::{Child, Command};
 
 /// The output limit, in bytes.
 const MAX_OUTPUT: u64 = 1 << 20;
+
+/// Why a program has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum ExecError {
+    /// It could not be started.
+    #[error("{}: {}", .0.display(), .1)]
+    Spawn(PathBuf, io::Error),
+    /// It was killed after this time.
+    #[error("timed out after {} s", .0.as_secs())]
+    TimedOut(Duration),
+    /// It was killed at the output limit.
+    #[error("output exceeds {MAX_OUTPUT} bytes")]
+    TooMuchOutput,
+    /// Its output or exit status could not be read.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
 
 /// A program's exit status and output.
 #[derive(Debug)]
@@ -38,21 +57,25 @@ impl Drop for Group {
 ///
 /// # Errors
 /// It cannot be started, exceeds the output limit, or times out.
-pub async fn run(mut command: Command, input: &[u8], patience: Duration) -> Result<Ended, String> {
+pub async fn run(
+    mut command: Command,
+    input: &[u8],
+    patience: Duration,
+) -> Result<Ended, ExecError> {
     command.process_group(0).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let program = command.as_std().get_program().to_owned();
     let child = command.spawn();
-    let mut child = child.map_err(|error| format!("{}: {error}", program.display()))?;
+    let mut child = child.map_err(|error| ExecError::Spawn(program.into(), error))?;
     let id = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
     let mut group = Group(id);
     let ended = tokio::time::timeout(patience, talk(&mut child, input)).await;
-    let ended = ended.map_err(|_| format!("timed out after {} s", patience.as_secs()))??;
+    let ended = ended.map_err(|_| ExecError::TimedOut(patience))??;
     group.0 = None;
     Ok(ended)
 }
 
-async fn talk(child: &mut Child, input: &[u8]) -> Result<Ended, String> {
+async fn talk(child: &mut Child, input: &[u8]) -> Result<Ended, ExecError> {
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
@@ -64,17 +87,17 @@ async fn talk(child: &mut Child, input: &[u8]) -> Result<Ended, String> {
         Ok(())
     };
     let ((), stdout, stderr) = tokio::try_join!(tell, read(stdout), read(stderr))?;
-    let status = child.wait().await.map_err(|error| error.to_string())?;
+    let status = child.wait().await?;
     Ok(Ended { stdout, stderr, status })
 }
 
-async fn read(from: Option<impl AsyncRead + Unpin>) -> Result<Vec<u8>, String> {
+async fn read(from: Option<impl AsyncRead + Unpin>) -> Result<Vec<u8>, ExecError> {
     let mut bytes = Vec::new();
     let Some(from) = from else { return Ok(bytes) };
     let read = from.take(MAX_OUTPUT + 1).read_to_end(&mut bytes).await;
-    read.map_err(|error| error.to_string())?;
+    read?;
     match bytes.len() as u64 > MAX_OUTPUT {
-        true => Err(format!("output exceeds {MAX_OUTPUT} bytes")),
+        true => Err(ExecError::TooMuchOutput),
         false => Ok(bytes),
     }
 }

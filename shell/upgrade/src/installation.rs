@@ -224,7 +224,8 @@ async fn refuse_package(prefix: &Path) -> Result<(), Error> {
         let Some(query) = dirs.map(|dir| dir.join(query)).find(|it| it.exists()) else { continue };
         let mut command = Command::new(&query);
         command.arg(flag).arg(&binary);
-        let ended = knarr_os::exec::run(command, &[], program::TIMEOUT).await.map_err(Error)?;
+        let ended = knarr_os::exec::run(command, &[], program::TIMEOUT).await;
+        let ended = ended.map_err(|error| Error(error.to_string()))?;
         match ended.status.code() {
             Some(0) => return refused(&format!("a package: install the new one with `{upgrade}`")),
             Some(1) => {}

@@ -28,7 +28,8 @@ pub async fn run_with<A: AsRef<OsStr>>(
 }
 
 pub(crate) async fn output(command: Command) -> Result<String, Error> {
-    let ended = knarr_os::exec::run(command, &[], TIMEOUT).await.map_err(Error)?;
+    let ended = knarr_os::exec::run(command, &[], TIMEOUT).await;
+    let ended = ended.map_err(|error| Error(error.to_string()))?;
     let [stdout, stderr] = [&ended.stdout, &ended.stderr].map(|it| String::from_utf8_lossy(it));
     match stderr.trim() {
         _ if ended.status.success() => Ok(stdout.into_owned()),

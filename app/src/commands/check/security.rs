@@ -263,7 +263,7 @@ fn inspect_server(
 async fn request<T>(what: &str, call: impl Future<Output = Result<T, ClientError>>) -> Readable<T> {
     let result = tokio::time::timeout(REQUEST_TIMEOUT, call).await;
     let result = result.map_or(Err("timed out".to_owned()), |it| it.map_err(|it| it.to_string()));
-    result.map_err(|why| format!("Failed to {what}: {why}"))
+    result.map_err(|why| format!("Failed to {what}: {why}").into())
 }
 
 async fn get(client: &Client, path: &str, what: &str) -> Readable<bytes::Bytes> {
@@ -295,7 +295,8 @@ async fn confirm_loaded(client: &Readable<Client>, files: &[HashedFile]) -> Read
             return Err(format!(
                 "The API server has not loaded the current {}; see its log, or restart knarr.",
                 file.display()
-            ));
+            )
+            .into());
         }
     }
     Ok(())

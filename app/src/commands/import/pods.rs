@@ -101,8 +101,6 @@ impl Cluster<'_> {
             self.volumes.iter().filter(|it| it["spec"]["claimRef"]["namespace"] == *namespace);
         let volumes = claimed.map(|it| (text(it, "/spec/claimRef/name").to_owned(), (*it).clone()));
         let sources = Sources { volumes: volumes.collect(), ..Sources::default() };
-        let contents = volumes::each_content(pod, &sources, &DownwardContext::default());
-        let mut errors = contents.into_iter().filter_map(Result::err).map(|error| error.message);
-        errors.find(|message| message.ends_with("not supported"))
+        volumes::unsupported_type(pod, &sources).map(|error| error.message)
     }
 }

@@ -6,6 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use knarr_api_core::IoError;
 use knarr_api_core::{Kind, Status};
 use knarr_apiserver_context_core::dynamic_admission::matching::FailurePolicy;
 use knarr_apiserver_context_core::dynamic_admission::webhooks::{Webhook, is_exempt};
@@ -75,7 +76,7 @@ impl Invocation {
     /// Parses the webhook's response, and forwards its warnings.
     fn answer(
         &self,
-        answer: Result<Value, String>,
+        answer: Result<Value, IoError>,
         mutating: bool,
         attributes: &Attributes<'_>,
     ) -> Result<AdmissionResponse, Failure> {

@@ -174,7 +174,7 @@ impl Activation for Variables<'_> {
                 let reason = self.ctx.views.rbac.grant(user, &wanted).unwrap_or_default();
                 Decision { allowed: true, reason, error: None }
             }
-            Err(reason) => Decision { allowed: false, reason, error: None },
+            Err(authz::Denied(reason)) => Decision { allowed: false, reason, error: None },
         }
     }
 }

@@ -451,9 +451,9 @@ impl Cluster {
             }
             Ask::Past { range, at, limit, .. } => Answer::Past(self.look_back(&range, at, limit)),
             Ask::ResourceMetrics(_) => Answer::ResourceMetrics(self.metrics().into()),
-            Ask::Webhooks(requests) => {
-                Answer::Webhooks(requests.iter().map(|request| self.ask_webhook(request)).collect())
-            }
+            Ask::Webhooks(requests) => Answer::Webhooks(
+                requests.iter().map(|request| Ok(self.ask_webhook(request)?)).collect(),
+            ),
             Ask::SignToken { .. } => Answer::Signed("a-signed-token".into()),
             Ask::VerifyToken { token, audiences } => {
                 let parts: Vec<&str> = token.split('/').collect();

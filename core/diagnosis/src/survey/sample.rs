@@ -8,6 +8,7 @@ use knarr_api_core::Resource;
 use knarr_api_core::json::{items, text};
 use knarr_json_core::Value;
 
+use crate::error::DiagnosisError;
 use crate::snapshot::or_nothing;
 use crate::{BRIEF, Snapshot, event_time};
 
@@ -25,7 +26,7 @@ pub struct Sample<'a> {
     pub warned: Vec<&'a str>,
 }
 
-fn page<'a>(path: &str, query: &str, cluster: &'a Snapshot) -> Result<Sample<'a>, String> {
+fn page<'a>(path: &str, query: &str, cluster: &'a Snapshot) -> Result<Sample<'a>, DiagnosisError> {
     let list = or_nothing(cluster.known(&format!("{BRIEF}{path}?{query}")).map(Some))?;
     let list = list.unwrap_or(&Value::Null);
     let objects = items(list, "/items").collect();
@@ -40,7 +41,7 @@ fn page<'a>(path: &str, query: &str, cluster: &'a Snapshot) -> Result<Sample<'a>
 ///
 /// # Errors
 /// The server refuses the list.
-pub fn warnings<'a>(namespace: &str, cluster: &'a Snapshot) -> Result<Sample<'a>, String> {
+pub fn warnings<'a>(namespace: &str, cluster: &'a Snapshot) -> Result<Sample<'a>, DiagnosisError> {
     let query = format!("limit={MAX_WARNINGS}&fieldSelector=type%3DWarning");
     let mut events = page(&Resource::new("v1", "events").path(namespace), &query, cluster)?;
     events.objects.sort_by_key(|it| core::cmp::Reverse(event_time(it)));
@@ -54,7 +55,7 @@ pub(super) fn of<'a>(
     namespace: &str,
     query: &str,
     cluster: &'a Snapshot,
-) -> Result<Sample<'a>, String> {
+) -> Result<Sample<'a>, DiagnosisError> {
     let mut sample = page(&resource.path(namespace), query, cluster)?;
     let is_namespaced = sample.objects.first().is_some_and(|it| !namespace_of(it).is_empty());
     if !(sample.is_partial && is_namespaced && namespace.is_empty()) {

@@ -9,6 +9,7 @@ use knarr_api_core::{Resource, encoded};
 use knarr_json_core::Value;
 
 use super::{Limits, Survey, sample};
+use crate::error::DiagnosisError;
 use crate::object::singular;
 use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS};
 use crate::{CLAIMS, NODES, Object, PODS, SERVICES, Snapshot, items, node_paths, pod, text};
@@ -119,7 +120,7 @@ pub(super) struct Scan<'a> {
 impl<'a> Scan<'a> {
     /// # Errors
     /// The Pods cannot be listed.
-    pub(super) fn run(mut self) -> Result<Survey, String> {
+    pub(super) fn run(mut self) -> Result<Survey, DiagnosisError> {
         let has_all_pods = self.add_pods()?;
         self.cluster.skips_healthy_pods.set(true);
         let kinds = KINDS
@@ -129,7 +130,8 @@ impl<'a> Scan<'a> {
             if suspect.is_none() && !has_all_pods {
                 self.survey.unchecked.insert(resource.plural.into());
             } else if let Err(why) = self.add_kind(resource, suspect) {
-                let why = if why.contains("forbidden") { "forbidden" } else { &why };
+                let is_forbidden = matches!(why, DiagnosisError::Forbidden(_));
+                let why = if is_forbidden { "forbidden" } else { why.message() };
                 self.survey.unchecked.insert(format!("{} ({why})", resource.plural));
             }
         }
@@ -143,7 +145,7 @@ impl<'a> Scan<'a> {
         resource: Resource,
         fields: &str,
         what: &str,
-    ) -> Result<(Vec<&'a Value>, bool), String> {
+    ) -> Result<(Vec<&'a Value>, bool), DiagnosisError> {
         let selectors = [("labelSelector", self.selector), ("fieldSelector", fields)];
         let selectors = selectors.iter().filter(|(_, it)| !it.is_empty());
         let query: String =
@@ -171,7 +173,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Returns whether all Pods were read.
-    fn add_pods(&mut self) -> Result<bool, String> {
+    fn add_pods(&mut self) -> Result<bool, DiagnosisError> {
         let lists = ["Pending", "Running", "Failed"].map(|phase| {
             self.list(PODS, &format!("status.phase={phase}"), &format!("{phase} Pods"))
         });
@@ -194,7 +196,11 @@ impl<'a> Scan<'a> {
         Ok(has_all)
     }
 
-    fn add_kind(&mut self, resource: Resource, suspect: Option<Suspect>) -> Result<(), String> {
+    fn add_kind(
+        &mut self,
+        resource: Resource,
+        suspect: Option<Suspect>,
+    ) -> Result<(), DiagnosisError> {
         let (objects, _) = self.list(resource, "", resource.plural)?;
         let (mut suspects, others): (Vec<_>, Vec<_>) =
             objects.into_iter().partition(|it| suspect.is_none_or(|test| test(it)));

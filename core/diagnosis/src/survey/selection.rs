@@ -9,6 +9,7 @@ use knarr_json_core::Value;
 
 use super::scan::Scan;
 use super::{Limits, Survey};
+use crate::error::DiagnosisError;
 use crate::references::field_or;
 use crate::snapshot::or_nothing;
 use crate::{Answer, Code, Finding, NAMESPACES, Snapshot, Target, TargetError, facts, items, text};
@@ -31,7 +32,7 @@ impl Selection<'_> {
     ///
     /// # Errors
     /// The selection is invalid, or its objects cannot be listed.
-    pub fn survey(&self, limits: Limits, cluster: &Snapshot) -> Result<Survey, String> {
+    pub fn survey(&self, limits: Limits, cluster: &Snapshot) -> Result<Survey, DiagnosisError> {
         let Self { namespace, selector, .. } = *self;
         let wanted =
             LabelSelector::parse(selector).map_err(|why| format!("invalid selector: {why}"))?;
@@ -42,7 +43,7 @@ impl Selection<'_> {
             && self.manifests.is_empty()
             && cluster.peek(&own) == Some(&Answer::Absent)
         {
-            return Err(format!("namespace {namespace} does not exist"));
+            return Err(format!("namespace {namespace} does not exist").into());
         }
         if self.words.is_empty() && self.manifests.is_empty() {
             survey = Scan { namespace, selector, limits, cluster, survey }.run()?;
@@ -54,7 +55,7 @@ impl Selection<'_> {
             }
         }
         if survey.checked == 0 && !selector.is_empty() {
-            return Err(format!("no object matches the selector {selector}"));
+            return Err(format!("no object matches the selector {selector}").into());
         }
         // A scan names the kinds that it may not read.
         let is_scan = self.words.is_empty() && self.manifests.is_empty();
@@ -64,7 +65,7 @@ impl Selection<'_> {
     }
 
     /// The kind and name of each argument. The name of a whole kind is empty.
-    fn names(&self) -> Result<Vec<(&str, &str)>, String> {
+    fn names(&self) -> Result<Vec<(&str, &str)>, DiagnosisError> {
         let form = "expected KIND/NAME…, or KIND[,KIND] [NAME…], such as deploy/web svc/web";
         let pairs: Vec<(&str, &str)> = match self.words {
             [] => Vec::new(),
@@ -93,7 +94,11 @@ impl Selection<'_> {
         }
     }
 
-    fn targets(&self, wanted: &LabelSelector, cluster: &Snapshot) -> Result<Vec<Target>, String> {
+    fn targets(
+        &self,
+        wanted: &LabelSelector,
+        cluster: &Snapshot,
+    ) -> Result<Vec<Target>, DiagnosisError> {
         let named =
             self.names()?.into_iter().map(|(kind, name)| (kind.to_string(), self.namespace, name));
         let manifests =
@@ -105,7 +110,7 @@ impl Selection<'_> {
         });
         let found = named.chain(listed).map(|(kind, namespace, name)| {
             Target::find(&kind, namespace, name, cluster)
-                .ok_or_else(|| TargetError::Kind(kind).to_string())
+                .ok_or_else(|| TargetError::Kind(kind).to_string().into())
         });
         found.collect()
     }
@@ -116,7 +121,7 @@ impl Selection<'_> {
         kind: &Target,
         limits: Limits,
         cluster: &Snapshot,
-    ) -> Result<(), String> {
+    ) -> Result<(), DiagnosisError> {
         let selector = Some(self.selector).filter(|it| !it.is_empty());
         let selector =
             selector.map(|it| format!("labelSelector={}&", encoded(it))).unwrap_or_default();
@@ -140,7 +145,7 @@ fn add_object(
     target: &Target,
     is_manifest: bool,
     cluster: &Snapshot,
-) -> Result<(), String> {
+) -> Result<(), DiagnosisError> {
     survey.checked += 1;
     match cluster.read(&target.path) {
         None => {}

@@ -8,6 +8,7 @@ use core::fmt;
 
 use knarr_json_core::{Value, json};
 
+use crate::error::DiagnosisError;
 use crate::{Answer, Change, Revision, Snapshot, Trace, items, text};
 
 /// The result of a trace, reduced to what is compared across revisions.
@@ -25,11 +26,11 @@ pub enum Outcome {
 
 impl Outcome {
     /// The outcome of [`trace`](crate::trace).
-    pub fn of(trace: &Result<Trace, String>) -> Self {
+    pub fn of(trace: &Result<Trace, DiagnosisError>) -> Self {
         match trace {
             Ok(trace) => trace.end().map_or(Self::Works, |step| Self::Fails(step.layer)),
             // Drop the hints after the semicolon, which change with unrelated objects.
-            Err(why) => Self::Invalid(why.split(';').next().unwrap_or_default().into()),
+            Err(why) => Self::Invalid(why.message().split(';').next().unwrap_or_default().into()),
         }
     }
 }

@@ -29,6 +29,7 @@ use knarr_kube_proxy_core::{Key, NodeTable, Protocol, Services};
 
 use self::destination::{Destination, Wanted};
 use self::gateway::Request;
+use crate::error::DiagnosisError;
 use crate::policies::{addresses, put};
 use crate::snapshot::{Unknown, or_nothing};
 use crate::{
@@ -127,7 +128,12 @@ pub const HOST: &str = "host";
 ///
 /// # Errors
 /// If an object does not exist or may not be read, or `to` is malformed.
-pub fn trace(from: &str, to: &str, namespace: &str, cluster: &Snapshot) -> Result<Trace, String> {
+pub fn trace(
+    from: &str,
+    to: &str,
+    namespace: &str,
+    cluster: &Snapshot,
+) -> Result<Trace, DiagnosisError> {
     or_nothing(start(from, to, namespace, cluster))
 }
 

@@ -5,13 +5,14 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 
+use knarr_api_core::IoError;
 use knarr_typed_core::Container;
 use knarr_typed_core::k8s_openapi::api::core::v1::FileKeySelector;
 
 use crate::error::SpecError;
 
 /// Env files by volume and path: their content, or the read error.
-pub type EnvFiles = BTreeMap<(String, String), Result<String, String>>;
+pub type EnvFiles = BTreeMap<(String, String), Result<String, IoError>>;
 
 /// The volume and path of each env file that a container refers to.
 pub fn files(container: &Container) -> impl Iterator<Item = (String, String)> {

@@ -304,9 +304,25 @@ pub fn each_content(
         let failed = |why| format!("MountVolume.SetUp failed for volume {:?} : {why}", volume.name);
         Ok((volume.name.clone(), made.map_err(failed)?))
     };
-    let is_ours =
-        |volume: &&Volume| volume.image.is_none() && csi_volume(pod, volume, sources).is_none();
-    used_volumes(pod).filter(is_ours).map(content).collect()
+    in_tree_volumes(pod, sources).map(content).collect()
+}
+
+/// The volumes that neither the runtime nor a CSI driver provides.
+fn in_tree_volumes<'a>(pod: &'a Pod, sources: &Sources) -> impl Iterator<Item = &'a Volume> {
+    used_volumes(pod)
+        .filter(move |volume| volume.image.is_none() && csi_volume(pod, volume, sources).is_none())
+}
+
+/// The error of the first volume whose type is not supported. `sources` needs only the
+/// PersistentVolumes.
+pub fn unsupported_type(pod: &Pod, sources: &Sources) -> Option<SpecError> {
+    let contents = each_content(pod, sources, &DownwardContext::default());
+
+    in_tree_volumes(pod, sources).zip(contents).find_map(|(volume, content)| {
+        // A PersistentVolume that is present can only fail for its type.
+        let is_bound = claim_name(pod, volume).is_some_and(|it| sources.volumes.contains_key(&it));
+        content.err().filter(|_| is_bound || unserved(volume).is_some())
+    })
 }
 
 /// The volumes to relabel with the Pod's SELinux context: all except host and remote ones.

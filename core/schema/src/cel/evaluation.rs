@@ -223,7 +223,9 @@ impl Findings {
                 );
                 (what, ControlFlow::Break(()))
             }
-            Err(Failure::Failed(why)) if why.to_string().starts_with("no such overload") => {
+            Err(Failure::Failed(
+                why @ (Error::NoSuchOverload | Error::NoSuchFunctionOverload(_)),
+            )) => {
                 let what = format!(
                     "'{why}': call arguments did not match a supported operator, function or \
                      macro signature for rule: {name}"

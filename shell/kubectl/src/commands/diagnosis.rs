@@ -1,5 +1,6 @@
 //! The Diagnosis section of `kubectl describe --why`, from the same analysis as `knarr why`.
 
+use knarr_diagnosis_core::DiagnosisError;
 use knarr_diagnosis_core::{Answer, Finding, Snapshot, Target, problem};
 use knarr_kubectl_core::Result;
 use knarr_kubectl_core::tree::qualified;
@@ -27,7 +28,7 @@ fn diagnose(cx: &Context<'_>, info: &Info<'_>) -> Result<Option<Finding>> {
     let mut known = Snapshot::new(knarr_os::clock::now());
     known.insert(target.path.clone(), Answer::Found(info.object.clone()));
     loop {
-        let finding = problem(&target, &known)?;
+        let finding = problem(&target, &known).map_err(|error| error.to_string())?;
         let missing = known.take_missing();
         if missing.is_empty() {
             return Ok(finding);
@@ -36,7 +37,7 @@ fn diagnose(cx: &Context<'_>, info: &Info<'_>) -> Result<Option<Finding>> {
             let answer = match cx.api()?.json(Request::get(&path)) {
                 Ok(tree) => Answer::Found(tree),
                 Err(error) if error.is_not_found() => Answer::Absent,
-                Err(error) => Answer::Refused(error.text()),
+                Err(error) => Answer::Refused(DiagnosisError::Request(error.text())),
             };
             known.insert(path, answer);
         }

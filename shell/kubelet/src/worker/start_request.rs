@@ -128,7 +128,7 @@ impl StartContext<'_> {
                 Some(at) => beneath::read(Path::new(at), &path, MAX_ENV_FILE),
                 None => Err(std::io::ErrorKind::NotFound.into()),
             };
-            ((volume, path), text.map_err(|error| error.to_string()))
+            ((volume, path), text.map_err(|error| error.to_string().into()))
         };
         blocking(move || files.into_iter().map(read).collect()).await
     }
