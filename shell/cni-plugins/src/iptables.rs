@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use knarr_api_core::ip::Family;
 use knarr_cni_plugins_core::{Chain, Failure, IpNet, Match, Place, Rule, Sense, Table, Target};
+use knarr_net::nf_attributes::*;
 use knarr_net::nfnetlink::{
     F_ACK, F_APPEND, F_CREATE, F_DUMP, Messages, NetfilterError, Socket, attributes,
 };
@@ -52,34 +53,8 @@ const NF_DROP: i32 = 0;
 const NF_ACCEPT: i32 = 1;
 const NFT_JUMP: i32 = -3;
 const NFT_RETURN: i32 = -5;
-const NFTA_CHAIN_NAME: u16 = 3;
-const NFTA_CHAIN_HOOK: u16 = 4;
-const NFTA_CHAIN_TYPE: u16 = 7;
-const NFTA_HOOK_HOOKNUM: u16 = 1;
-const NFTA_HOOK_PRIORITY: u16 = 2;
-const NFTA_RULE_TABLE: u16 = 1;
-const NFTA_RULE_CHAIN: u16 = 2;
-const NFTA_RULE_HANDLE: u16 = 3;
-const NFTA_RULE_EXPRESSIONS: u16 = 4;
-const NFTA_RULE_COMPAT: u16 = 5;
-const NFTA_LIST_ELEM: u16 = 1;
-const NFTA_EXPR_NAME: u16 = 1;
-const NFTA_EXPR_DATA: u16 = 2;
-const NFTA_META_DREG: u16 = 1;
-const NFTA_META_KEY: u16 = 2;
-const NFTA_PAYLOAD_DREG: u16 = 1;
-const NFTA_PAYLOAD_BASE: u16 = 2;
-const NFTA_PAYLOAD_OFFSET: u16 = 3;
-const NFTA_PAYLOAD_LEN: u16 = 4;
-const NFTA_CMP_SREG: u16 = 1;
-const NFTA_CMP_OP: u16 = 2;
-const NFTA_CMP_DATA: u16 = 3;
-const NFTA_DATA_VALUE: u16 = 1;
-const NFTA_DATA_VERDICT: u16 = 2;
-const NFTA_IMMEDIATE_DREG: u16 = 1;
-const NFTA_IMMEDIATE_DATA: u16 = 2;
-const NFTA_VERDICT_CODE: u16 = 1;
-const NFTA_VERDICT_CHAIN: u16 = 2;
+const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
+const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
 
 /// A base chain: name, hook and priority.
 type Base = (&'static str, u32, i32);
@@ -233,7 +208,7 @@ impl Iptables {
             let known = self.rules(family, table).map_err(during("list rules"))?;
             let mut batch = Batch { family, table, out: Messages::default(), count: 0 };
             batch.out.begin(BATCH_BEGIN, 0, 0, SUBSYSTEM);
-            batch.out.put(1, &generation);
+            batch.out.put(NFNL_BATCH_GENID, &generation);
             batch.out.end();
             fill(&known, &mut batch);
             if batch.count == 0 {
@@ -259,7 +234,7 @@ impl Iptables {
         ask.begin(SUBSYSTEM << 8 | GET_GENERATION, F_ACK, 0, 0);
         ask.end();
         self.socket.exchange(&ask, |bytes| {
-            let first = attributes(bytes).find(|(kind, _)| *kind == 1);
+            let first = attributes(bytes).find(|(kind, _)| *kind == NFTA_GEN_ID);
             found = first.map(|(_, value)| value.to_vec()).unwrap_or_default();
         })?;
         Ok(found)
@@ -323,16 +298,23 @@ impl KernelRule {
     }
 
     fn comment(&self) -> Option<String> {
-        let is_comment = |data: &&Vec<u8>| attribute(data, 1).is_some_and(|n| n == b"comment\0");
+        let is_comment =
+            |data: &&Vec<u8>| attribute(data, NFTA_MATCH_NAME).is_some_and(|n| n == b"comment\0");
         let all = self.expressions.iter().filter(|(name, _)| name == "match");
         let data = all.map(|(_, data)| data).find(is_comment)?;
-        Some(read_text(attribute(data, 3)?))
+        Some(read_text(attribute(data, NFTA_MATCH_INFO)?))
     }
 }
 
 /// Whether an attribute of an expression or a verdict is nested.
 fn nested(name: &str, kind: u16) -> bool {
-    matches!((name, kind), ("cmp", 3) | ("bitwise", 4 | 5) | ("immediate" | "verdict", 2))
+    matches!(
+        (name, kind),
+        ("cmp", NFTA_CMP_DATA)
+            | ("bitwise", NFTA_BITWISE_MASK | NFTA_BITWISE_XOR)
+            | ("immediate", NFTA_IMMEDIATE_DATA)
+            | ("verdict", NFTA_DATA_VERDICT)
+    )
 }
 
 /// Whether the kernel's rule matches the wanted one. The kernel reports extra attributes for some
@@ -365,7 +347,7 @@ impl Batch {
     fn begin(&mut self, kind: u16, flags: u16) {
         self.count += 1;
         self.out.begin(SUBSYSTEM << 8 | kind, flags, number(self.family), 0);
-        self.out.text(1, base(self.table).0);
+        self.out.text(NFTA_TABLE_NAME, base(self.table).0);
     }
 
     /// Creates the table, its base chains, and our missing chains.
@@ -409,8 +391,8 @@ impl Batch {
         if let Some(protocol) = protocol {
             // Some xtables matches need the protocol.
             self.out.nest(NFTA_RULE_COMPAT, |out| {
-                out.number(1, protocol.into());
-                out.number(2, 0);
+                out.number(NFTA_RULE_COMPAT_PROTO, protocol.into());
+                out.number(NFTA_RULE_COMPAT_FLAGS, 0);
             });
         }
         self.out.end();
@@ -479,11 +461,11 @@ impl Expressions {
 
     fn mask(&mut self, mask: &[u8]) {
         self.put("bitwise", |out| {
-            out.number(1, REGISTER);
-            out.number(2, REGISTER);
-            out.number(3, u32::try_from(mask.len()).expect("at most 16"));
-            out.nest(4, |out| out.put(1, mask));
-            out.nest(5, |out| out.put(1, &vec![0; mask.len()]));
+            out.number(NFTA_BITWISE_SREG, REGISTER);
+            out.number(NFTA_BITWISE_DREG, REGISTER);
+            out.number(NFTA_BITWISE_LEN, u32::try_from(mask.len()).expect("at most 16"));
+            out.nest(NFTA_BITWISE_MASK, |out| out.put(NFTA_DATA_VALUE, mask));
+            out.nest(NFTA_BITWISE_XOR, |out| out.put(NFTA_DATA_VALUE, &vec![0; mask.len()]));
         });
     }
 
@@ -494,12 +476,12 @@ impl Expressions {
         match (net.prefix, net.prefix % 8) {
             (0, _) => {}
             (_, 0) => {
-                self.payload(1, offset, length);
+                self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length);
                 self.compare(sense, &network[..length]);
             }
             _ => {
                 let all = IpNet { prefix: net.prefix, address: ones(net.address) };
-                self.payload(1, offset, network.len());
+                self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, network.len());
                 self.mask(&octets(all.network().network()));
                 self.compare(sense, &network);
             }
@@ -510,9 +492,9 @@ impl Expressions {
     fn extension(&mut self, (kind, name, revision): (&str, &str, u32), mut data: Vec<u8>) {
         data.resize(data.len().next_multiple_of(8), 0);
         self.put(kind, |out| {
-            out.text(1, name);
-            out.number(2, revision);
-            out.put(3, &data);
+            out.text(NFTA_MATCH_NAME, name);
+            out.number(NFTA_MATCH_REV, revision);
+            out.put(NFTA_MATCH_INFO, &data);
         });
     }
 
@@ -534,7 +516,7 @@ impl Expressions {
             Match::Source(sense, net) => self.address(*sense, sides.0, *net),
             Match::Destination(sense, net) => self.address(*sense, sides.1, *net),
             Match::Port(port) => {
-                self.payload(2, 2, 2);
+                self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2);
                 self.compare(Sense::Is, &port.to_be_bytes());
             }
             Match::Mark(bits) => {

@@ -3,6 +3,7 @@
 //! that each finds the other's rules.
 
 use knarr_cni_plugins_core::{Call, Failure, Sense};
+use knarr_net::nf_attributes::*;
 use knarr_net::nfnetlink::{
     F_APPEND, F_CREATE, F_DUMP, Messages, NetfilterError, Socket, attributes,
 };
@@ -21,6 +22,11 @@ const ENTRY: &str = "PREROUTING";
 const PRIORITY: i32 = -300;
 /// `IFNAMSIZ`.
 const NAME: usize = 16;
+
+// From the Linux netfilter headers.
+const NFT_META_IIFNAME: u32 = 6;
+const NFT_PAYLOAD_LL_HEADER: u32 = 0;
+const NF_BR_PRE_ROUTING: u32 = 0;
 
 /// A container's chains, and the comment of its rules.
 struct Names {
@@ -52,7 +58,7 @@ impl Batch {
 
     fn put(&mut self, kind: u16, flags: u16, fill: impl FnOnce(&mut Messages)) {
         self.0.begin(SUBSYSTEM << 8 | kind, flags, BRIDGE, 0);
-        self.0.text(1, TABLE);
+        self.0.text(NFTA_TABLE_NAME, TABLE);
         fill(&mut self.0);
         self.0.end();
     }
@@ -61,15 +67,15 @@ impl Batch {
         let mut expressions = Expressions::default();
         fill(&mut expressions);
         self.put(NEW_RULE, F_CREATE | F_APPEND, |out| {
-            out.text(2, chain);
-            out.nest(4, |out| expressions.write(out));
-            out.put(7, &names.comment);
+            out.text(NFTA_RULE_CHAIN, chain);
+            out.nest(NFTA_RULE_EXPRESSIONS, |out| expressions.write(out));
+            out.put(NFTA_RULE_USERDATA, &names.comment);
         });
     }
 
     fn flush(&mut self, names: &Names) {
         for chain in [&names.chain, &names.mac_chain] {
-            self.put(DELETE_RULE, 0, |out| out.text(2, chain));
+            self.put(DELETE_RULE, 0, |out| out.text(NFTA_RULE_CHAIN, chain));
         }
     }
 
@@ -91,27 +97,27 @@ pub(crate) fn set_up(call: &Call, port: &str, mac: &str) -> Result<(), Failure> 
     let mut batch = Batch::new();
     batch.put(NEW_TABLE, F_CREATE, |_| {});
     batch.put(NEW_CHAIN, F_CREATE, |out| {
-        out.text(3, ENTRY);
-        out.nest(4, |out| {
-            out.number(1, 0);
-            out.number(2, PRIORITY.cast_unsigned());
+        out.text(NFTA_CHAIN_NAME, ENTRY);
+        out.nest(NFTA_CHAIN_HOOK, |out| {
+            out.number(NFTA_HOOK_HOOKNUM, NF_BR_PRE_ROUTING);
+            out.number(NFTA_HOOK_PRIORITY, PRIORITY.cast_unsigned());
         });
-        out.text(7, "filter");
+        out.text(NFTA_CHAIN_TYPE, "filter");
     });
     for chain in [&names.chain, &names.mac_chain] {
-        batch.put(NEW_CHAIN, F_CREATE, |out| out.text(3, chain));
+        batch.put(NEW_CHAIN, F_CREATE, |out| out.text(NFTA_CHAIN_NAME, chain));
     }
     batch.flush(&names);
     let mut name = port.as_bytes().to_vec();
     name.resize(NAME, 0);
     batch.rule(ENTRY, &names, |rule| {
-        rule.meta(6);
+        rule.meta(NFT_META_IIFNAME);
         rule.compare(Sense::Is, &name);
         rule.verdict(JUMP, Some(&names.chain));
     });
     batch.rule(&names.chain, &names, |rule| rule.verdict(JUMP, Some(&names.mac_chain)));
     batch.rule(&names.mac_chain, &names, |rule| {
-        rule.payload(0, 6, mac.len());
+        rule.payload(NFT_PAYLOAD_LL_HEADER, 6, mac.len());
         rule.compare(Sense::Is, &mac);
         rule.verdict(RETURN, None);
     });
@@ -128,8 +134,8 @@ pub(crate) fn remove(call: &Call) -> Result<(), Failure> {
         is_there |= chain == names.chain;
         if chain == ENTRY {
             batch.put(DELETE_RULE, 0, |out| {
-                out.text(2, ENTRY);
-                out.put(3, &handle);
+                out.text(NFTA_RULE_CHAIN, ENTRY);
+                out.put(NFTA_RULE_HANDLE, &handle);
             });
         }
     }
@@ -138,7 +144,7 @@ pub(crate) fn remove(call: &Call) -> Result<(), Failure> {
     }
     batch.flush(&names);
     for chain in [&names.chain, &names.mac_chain] {
-        batch.put(DELETE_CHAIN, 0, |out| out.text(3, chain));
+        batch.put(DELETE_CHAIN, 0, |out| out.text(NFTA_CHAIN_NAME, chain));
     }
     batch.commit()
 }
@@ -148,12 +154,12 @@ fn rules(names: &Names) -> Result<Vec<(String, Vec<u8>)>, NetfilterError> {
     let mut ask = Messages::default();
     let mut found = Vec::new();
     ask.begin(SUBSYSTEM << 8 | GET_RULE, F_DUMP, BRIDGE, 0);
-    ask.text(1, TABLE);
+    ask.text(NFTA_RULE_TABLE, TABLE);
     ask.end();
     let each = |bytes: &[u8]| {
         let get = |kind| attributes(bytes).find(|(k, _)| *k == kind).map(|(_, value)| value);
-        if get(7) == Some(&names.comment)
-            && let Some((chain, handle)) = get(2).zip(get(3))
+        if get(NFTA_RULE_USERDATA) == Some(&names.comment)
+            && let Some((chain, handle)) = get(NFTA_RULE_CHAIN).zip(get(NFTA_RULE_HANDLE))
         {
             let chain = String::from_utf8_lossy(chain).trim_end_matches('\0').to_owned();
             found.push((chain, handle.to_vec()));

@@ -14,6 +14,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use knarr_net::NetfilterError;
+use knarr_net::nf_attributes::*;
 use knarr_net::nfnetlink::{F_APPEND, F_CREATE, Messages, Socket};
 
 use crate::server::Ports;
@@ -36,6 +37,7 @@ const DNAT: u32 = 1;
 const REGISTER: u32 = 1;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
+const NFT_CMP_EQ: u32 = 0;
 
 /// The hook priority after all filters. Only conntrack's confirmation comes later.
 const AFTER_FILTERS: i32 = i32::MAX - 1;
@@ -73,7 +75,7 @@ impl PortRewrite {
         // A table of this name without an owner was restored from a saved ruleset.
         table.message(NEW_TABLE, F_CREATE, |_| {});
         table.message(DELETE_TABLE, 0, |_| {});
-        table.message(NEW_TABLE, F_CREATE, |out| out.number(2, TABLE_OWNER));
+        table.message(NEW_TABLE, F_CREATE, |out| out.number(NFTA_TABLE_FLAGS, TABLE_OWNER));
         table.chain("queries", "filter", INPUT, AFTER_FILTERS);
         table.chain("replies", "filter", OUTPUT, BEFORE_FILTERS);
         table.chain("no-nat-prerouting", "nat", PREROUTING, BEFORE_NAT);
@@ -112,16 +114,21 @@ impl Table {
     fn message(&mut self, kind: u16, flags: u16, fill: impl FnOnce(&mut Messages)) {
         self.out.begin(SUBSYSTEM << 8 | kind, flags, family(self.address), 0);
         // Named by address, not by instance: two clusters with the same address must conflict.
-        self.out.text(1, format!("knarr-dns-{}", self.address).replace(':', "-"));
+        self.out.text(NFTA_TABLE_NAME, format!("knarr-dns-{}", self.address).replace(':', "-"));
         fill(&mut self.out);
         self.out.end();
     }
 
     fn chain(&mut self, name: &str, kind: &str, hook: u32, priority: i32) {
         self.message(NEW_CHAIN, F_CREATE, |out| {
-            out.text(3, name);
-            out.nest(4, |out| numbers(out, &[(1, hook), (2, priority.cast_unsigned())]));
-            out.text(7, kind);
+            out.text(NFTA_CHAIN_NAME, name);
+            out.nest(NFTA_CHAIN_HOOK, |out| {
+                numbers(
+                    out,
+                    &[(NFTA_HOOK_HOOKNUM, hook), (NFTA_HOOK_PRIORITY, priority.cast_unsigned())],
+                )
+            });
+            out.text(NFTA_CHAIN_TYPE, kind);
         });
     }
 
@@ -140,11 +147,13 @@ impl Table {
         };
         let address = octets(self.address);
         self.message(NEW_RULE, F_CREATE | F_APPEND, |out| {
-            out.text(2, chain);
-            out.nest(4, |out| {
+            out.text(NFTA_RULE_CHAIN, chain);
+            out.nest(NFTA_RULE_EXPRESSIONS, |out| {
                 load(out, NETWORK_HEADER, offset, length);
                 equals(out, &address);
-                expression(out, "meta", |out| numbers(out, &[(1, REGISTER), (2, META_L4PROTO)]));
+                expression(out, "meta", |out| {
+                    numbers(out, &[(NFTA_META_DREG, REGISTER), (NFTA_META_KEY, META_L4PROTO)])
+                });
                 equals(out, &[protocol]);
                 load(out, TRANSPORT_HEADER, port_offset(side), 2);
                 equals(out, &port.to_be_bytes());
@@ -177,42 +186,56 @@ fn numbers(out: &mut Messages, attributes: &[(u16, u32)]) {
 }
 
 fn expression(out: &mut Messages, name: &str, fill: impl FnOnce(&mut Messages)) {
-    out.nest(1, |out| {
-        out.text(1, name);
-        out.nest(2, fill);
+    out.nest(NFTA_LIST_ELEM, |out| {
+        out.text(NFTA_EXPR_NAME, name);
+        out.nest(NFTA_EXPR_DATA, fill);
     });
 }
 
 fn load(out: &mut Messages, header: u32, offset: u32, length: u32) {
-    let attributes = [(1, REGISTER), (2, header), (3, offset), (4, length)];
+    let attributes = [
+        (NFTA_PAYLOAD_DREG, REGISTER),
+        (NFTA_PAYLOAD_BASE, header),
+        (NFTA_PAYLOAD_OFFSET, offset),
+        (NFTA_PAYLOAD_LEN, length),
+    ];
     expression(out, "payload", |out| numbers(out, &attributes));
 }
 
 fn equals(out: &mut Messages, value: &[u8]) {
     expression(out, "cmp", |out| {
-        numbers(out, &[(1, REGISTER), (2, 0)]);
-        out.nest(3, |out| out.put(1, value));
+        numbers(out, &[(NFTA_CMP_SREG, REGISTER), (NFTA_CMP_OP, NFT_CMP_EQ)]);
+        out.nest(NFTA_CMP_DATA, |out| out.put(NFTA_DATA_VALUE, value));
     });
 }
 
 fn immediate(out: &mut Messages, value: &[u8]) {
     expression(out, "immediate", |out| {
-        out.number(1, REGISTER);
-        out.nest(2, |out| out.put(1, value));
+        out.number(NFTA_IMMEDIATE_DREG, REGISTER);
+        out.nest(NFTA_IMMEDIATE_DATA, |out| out.put(NFTA_DATA_VALUE, value));
     });
 }
 
 fn set_port(out: &mut Messages, side: Side, port: u16) {
     immediate(out, &port.to_be_bytes());
-    let place = [(5, REGISTER), (2, TRANSPORT_HEADER), (3, port_offset(side)), (4, 2)];
+    let place = [
+        (NFTA_PAYLOAD_SREG, REGISTER),
+        (NFTA_PAYLOAD_BASE, TRANSPORT_HEADER),
+        (NFTA_PAYLOAD_OFFSET, port_offset(side)),
+        (NFTA_PAYLOAD_LEN, 2),
+    ];
     expression(out, "payload", |out| {
         numbers(out, &place);
-        out.number(8, UPDATE_L4_CHECKSUM);
+        out.number(NFTA_PAYLOAD_CSUM_FLAGS, UPDATE_L4_CHECKSUM);
     });
 }
 
 fn dnat(out: &mut Messages, address: IpAddr) {
     immediate(out, &octets(address));
-    let attributes = [(1, DNAT), (2, family(address).into()), (3, REGISTER)];
+    let attributes = [
+        (NFTA_NAT_TYPE, DNAT),
+        (NFTA_NAT_FAMILY, family(address).into()),
+        (NFTA_NAT_REG_ADDR_MIN, REGISTER),
+    ];
     expression(out, "nat", |out| numbers(out, &attributes));
 }

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use knarr_kube_proxy_core::{Family, Flow};
 use rustix::io::Errno;
 
+use crate::nf_attributes::*;
 use crate::nfnetlink::{F_ACK, F_DUMP, Messages, NetfilterError, Socket, attributes};
 
 const GET: u16 = 1 << 8 | 1;
@@ -41,9 +42,9 @@ pub(crate) type Tuple = [(IpAddr, u16); 2];
 
 /// Parses a conntrack tuple, if it has the wanted protocol.
 fn tuple(bytes: &[u8], wanted: u8) -> Option<Tuple> {
-    let ip = find(bytes, 1)?;
-    let protocol = find(bytes, 2)?;
-    if find(protocol, 1)?.first() != Some(&wanted) {
+    let ip = find(bytes, CTA_TUPLE_IP)?;
+    let protocol = find(bytes, CTA_TUPLE_PROTO)?;
+    if find(protocol, CTA_PROTO_NUM)?.first() != Some(&wanted) {
         return None;
     }
     let side = |v4, v6, port| {
@@ -51,7 +52,10 @@ fn tuple(bytes: &[u8], wanted: u8) -> Option<Tuple> {
         let port = find(protocol, port)?.first_chunk().copied()?;
         Some((address, u16::from_be_bytes(port)))
     };
-    Some([side(1, 3, 2)?, side(2, 4, 3)?])
+    Some([
+        side(CTA_IP_V4_SRC, CTA_IP_V6_SRC, CTA_PROTO_SRC_PORT)?,
+        side(CTA_IP_V4_DST, CTA_IP_V6_DST, CTA_PROTO_DST_PORT)?,
+    ])
 }
 
 fn flow(bytes: &[u8]) -> Option<Flow> {
@@ -65,16 +69,20 @@ fn put_tuple(out: &mut Messages, direction: u16, protocol: u8, [from, to]: Tuple
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),
     };
-    let (source, destination) = if from.0.is_ipv4() { (1, 2) } else { (3, 4) };
+    let (source, destination) = if from.0.is_ipv4() {
+        (CTA_IP_V4_SRC, CTA_IP_V4_DST)
+    } else {
+        (CTA_IP_V6_SRC, CTA_IP_V6_DST)
+    };
     out.nest(direction, |out| {
-        out.nest(1, |out| {
+        out.nest(CTA_TUPLE_IP, |out| {
             out.put(source, &octets(&from.0));
             out.put(destination, &octets(&to.0));
         });
-        out.nest(2, |out| {
-            out.put(1, &[protocol]);
-            out.put(2, &from.1.to_be_bytes());
-            out.put(3, &to.1.to_be_bytes());
+        out.nest(CTA_TUPLE_PROTO, |out| {
+            out.put(CTA_PROTO_NUM, &[protocol]);
+            out.put(CTA_PROTO_SRC_PORT, &from.1.to_be_bytes());
+            out.put(CTA_PROTO_DST_PORT, &to.1.to_be_bytes());
         });
     });
 }

@@ -5,6 +5,7 @@ use knarr_kube_proxy_core::Family;
 use knarr_kube_proxy_core::host_firewall::{Accept, FilterChain, FilterEdit, FilterRule, Presence};
 use rustix::io::Errno;
 
+use crate::nf_attributes::*;
 use crate::nfnetlink::{F_APPEND, F_CREATE, Messages, NetfilterError, Socket, attributes};
 use crate::nft::{SUBSYSTEM, expression};
 use crate::ruleset::{self, DROP, attribute, number, text};
@@ -19,6 +20,10 @@ const REGISTER: u32 = 1;
 const ACCEPT: u32 = 1;
 /// The most attempts of an edit. Each failure means that another program's transaction succeeded.
 const ATTEMPTS: usize = 100;
+
+// From the Linux netfilter headers.
+const NFT_CMP_EQ: u32 = 0;
+const NFT_REG_VERDICT: u32 = 0;
 
 /// `NFPROTO_IPV4` or `NFPROTO_IPV6`.
 pub(crate) fn protocol(family: Family) -> u8 {
@@ -41,8 +46,8 @@ pub(crate) fn edit(
         let mut handles = Vec::new();
         let mut rules = Vec::new();
         ruleset::rules(socket, family, &[TABLE, chain.name()], |rule| {
-            handles.push(attribute(rule, 3).unwrap_or_default().to_vec());
-            rules.push(classify(attribute(rule, 4).unwrap_or_default(), links));
+            handles.push(attribute(rule, NFTA_RULE_HANDLE).unwrap_or_default().to_vec());
+            rules.push(classify(attribute(rule, NFTA_RULE_EXPRESSIONS).unwrap_or_default(), links));
         })?;
         let edits = chain.edits(&rules, drops, presence);
         if edits.is_empty() {
@@ -50,7 +55,7 @@ pub(crate) fn edit(
         }
         let mut batch = Messages::default();
         batch.begin(BATCH_BEGIN, 0, 0, SUBSYSTEM);
-        batch.number(1, generation);
+        batch.number(NFNL_BATCH_GENID, generation);
         batch.end();
         for edit in edits {
             put_edit(&mut batch, (family, chain), edit, &handles, links);
@@ -77,15 +82,15 @@ fn put_edit(
         FilterEdit::Insert(..) => (NEW_RULE, F_CREATE | F_APPEND),
     };
     out.begin(SUBSYSTEM << 8 | kind, flags, family, 0);
-    out.text(1, TABLE);
-    out.text(2, chain.name());
+    out.text(NFTA_RULE_TABLE, TABLE);
+    out.text(NFTA_RULE_CHAIN, chain.name());
     match edit {
-        FilterEdit::Delete(at) => out.put(3, &handles[at]),
+        FilterEdit::Delete(at) => out.put(NFTA_RULE_HANDLE, &handles[at]),
         FilterEdit::Insert(at, accept) => {
             if let Some(before) = handles.get(at) {
-                out.put(6, before);
+                out.put(NFTA_RULE_POSITION, before);
             }
-            out.nest(4, |out| put_accept(out, accept, links));
+            out.nest(NFTA_RULE_EXPRESSIONS, |out| put_accept(out, accept, links));
         }
     }
     out.end();
@@ -97,46 +102,55 @@ fn meta_key(accept: Accept) -> u32 {
 
 fn put_accept(out: &mut Messages, accept: Accept, links: &str) {
     expression(out, "meta", |out| {
-        out.number(2, meta_key(accept));
-        out.number(1, REGISTER);
+        out.number(NFTA_META_KEY, meta_key(accept));
+        out.number(NFTA_META_DREG, REGISTER);
     });
     expression(out, "cmp", |out| {
-        out.number(1, REGISTER);
-        out.number(2, 0);
+        out.number(NFTA_CMP_SREG, REGISTER);
+        out.number(NFTA_CMP_OP, NFT_CMP_EQ);
         // Without a terminating NUL, the interface name matches as a prefix.
-        out.nest(3, |out| out.put(1, links.as_bytes()));
+        out.nest(NFTA_CMP_DATA, |out| out.put(NFTA_DATA_VALUE, links.as_bytes()));
     });
     expression(out, "counter", |_| {});
     expression(out, "immediate", |out| {
-        out.number(1, 0);
-        out.nest(2, |out| out.nest(2, |out| out.number(1, ACCEPT)));
+        out.number(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
+        out.nest(NFTA_IMMEDIATE_DATA, |out| {
+            out.nest(NFTA_DATA_VERDICT, |out| out.number(NFTA_VERDICT_CODE, ACCEPT))
+        });
     });
 }
 
 /// The attributes of the verdict in an `immediate` expression.
 fn verdict(immediate: &[u8]) -> &[u8] {
-    attribute(immediate, 2).and_then(|data| attribute(data, 2)).unwrap_or_default()
+    attribute(immediate, NFTA_IMMEDIATE_DATA)
+        .and_then(|data| attribute(data, NFTA_DATA_VERDICT))
+        .unwrap_or_default()
 }
 
 fn classify(expressions: &[u8], links: &str) -> FilterRule {
     let all = attributes(expressions)
-        .map(|(_, one)| (text(one, 1), attribute(one, 2).unwrap_or_default()))
+        .map(|(_, one)| {
+            (text(one, NFTA_EXPR_NAME), attribute(one, NFTA_EXPR_DATA).unwrap_or_default())
+        })
         .filter(|(name, data)| {
-            *name != "counter" && (*name, text(data, 1)) != ("match", "comment")
+            *name != "counter" && (*name, text(data, NFTA_MATCH_NAME)) != ("match", "comment")
         });
     match all.collect::<Vec<_>>()[..] {
-        [("immediate", data)] if number(verdict(data), 1) == Some(DROP) => FilterRule::CatchAll,
-        [("immediate", data)] => FilterRule::unconditional(text(verdict(data), 2)),
-        [("target", data)] => FilterRule::unconditional(text(data, 1)),
+        [("immediate", data)] if number(verdict(data), NFTA_VERDICT_CODE) == Some(DROP) => {
+            FilterRule::CatchAll
+        }
+        [("immediate", data)] => FilterRule::unconditional(text(verdict(data), NFTA_VERDICT_CHAIN)),
+        [("target", data)] => FilterRule::unconditional(text(data, NFTA_TARGET_NAME)),
         [("reject", _)] => FilterRule::CatchAll,
         [("meta", meta), ("cmp", compare), ("immediate", data)]
-            if number(compare, 2) == Some(0)
-                && attribute(compare, 3).and_then(|v| attribute(v, 1))
+            if number(compare, NFTA_CMP_OP) == Some(NFT_CMP_EQ)
+                && attribute(compare, NFTA_CMP_DATA)
+                    .and_then(|v| attribute(v, NFTA_DATA_VALUE))
                     == Some(links.as_bytes())
-                && number(verdict(data), 1) == Some(ACCEPT) =>
+                && number(verdict(data), NFTA_VERDICT_CODE) == Some(ACCEPT) =>
         {
             let mut both = [Accept::FromPods, Accept::ToPods].into_iter();
-            let own = both.find(|accept| number(meta, 2) == Some(meta_key(*accept)));
+            let own = both.find(|accept| number(meta, NFTA_META_KEY) == Some(meta_key(*accept)));
             own.map_or(FilterRule::Other, FilterRule::Own)
         }
         _ => FilterRule::Other,

@@ -12,6 +12,7 @@ use tracing::info;
 
 use crate::host::HostNetwork;
 use crate::monitor::{KernelChange, Monitor, Subscription};
+use crate::nf_attributes::NFTA_TABLE_NAME;
 use crate::nfnetlink::{Message, Socket};
 use crate::nft::{INET, SUBSYSTEM};
 use crate::veth::{NetError, during};
@@ -20,6 +21,10 @@ use crate::{filter_legacy, filter_nft, ruleset};
 /// How often the tables of `iptables-legacy` are checked for changes.
 const LEGACY_POLL: Duration = Duration::from_secs(1);
 const NEW_CHAIN: u16 = SUBSYSTEM << 8 | 3;
+
+// From the Linux netfilter headers.
+const NFPROTO_IPV4: u8 = 2;
+const NFPROTO_IPV6: u8 = 10;
 
 /// The host's firewall, as far as it concerns one instance's links.
 #[derive(Clone, Debug)]
@@ -36,7 +41,7 @@ struct Pass {
 }
 
 fn firewall_change(message: &Message<'_>) -> Option<KernelChange> {
-    let table = ruleset::text(message.body.get(4..)?, 1);
+    let table = ruleset::text(message.body.get(4..)?, NFTA_TABLE_NAME);
     let is_foreign_chain = message.kind == NEW_CHAIN && !table.starts_with("knarr-");
     (table == filter_nft::TABLE || is_foreign_chain).then_some(KernelChange::Firewall)
 }
@@ -90,7 +95,7 @@ impl HostFirewall {
         let hooks = [Hook::Input, Hook::Forward].map(|hook| Some(hook.row().0));
         let Ok(mut socket) = Socket::open() else { return Vec::new() };
         let mut found = Vec::new();
-        for (word, family) in [("inet", INET), ("ip", 2), ("ip6", 10)] {
+        for (word, family) in [("inet", INET), ("ip", NFPROTO_IPV4), ("ip6", NFPROTO_IPV6)] {
             let chains = ruleset::chains(&mut socket, family).unwrap_or_default();
             for chain in chains.iter().filter(|chain| chain.drops && hooks.contains(&chain.hook)) {
                 let is_iptables = family != INET

@@ -23,6 +23,7 @@ mod leased_address;
 mod links;
 mod monitor;
 mod namespace;
+pub mod nf_attributes;
 pub mod nfnetlink;
 mod nft;
 mod nss;

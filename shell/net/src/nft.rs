@@ -14,6 +14,7 @@ use knarr_kube_proxy_core::{Cidr, Delta, Family};
 use rustix::io::Errno;
 
 use self::parts::Replacement;
+use crate::nf_attributes::*;
 use crate::nfnetlink::{F_APPEND, F_CREATE, Messages, NetfilterError, Socket};
 use crate::table_watch::{TableWatch, Transaction};
 
@@ -52,24 +53,36 @@ const R0: u32 = 8;
 const VERDICT_REGISTER: u32 = 0;
 
 // From the Linux netfilter headers.
-const NFTA_LOOKUP_SET: u16 = 1;
-const NFTA_LOOKUP_SREG: u16 = 2;
-const NFTA_LOOKUP_DREG: u16 = 3;
-const NFTA_LOOKUP_FLAGS: u16 = 5;
-const NFTA_NAT_TYPE: u16 = 1;
-const NFTA_NAT_FAMILY: u16 = 2;
-const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
-const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
-const NFTA_DYNSET_SET_NAME: u16 = 1;
-const NFTA_DYNSET_OP: u16 = 3;
-const NFTA_DYNSET_SREG_KEY: u16 = 4;
-const NFTA_DYNSET_SREG_DATA: u16 = 5;
-const NFTA_DYNSET_TIMEOUT: u16 = 6;
-const NFTA_DYNSET_EXPR: u16 = 7;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_NAT_DNAT: u32 = 1;
 const NFPROTO_IPV4: u32 = 2;
 const NFPROTO_IPV6: u32 = 10;
+const CT_STATE_NEW: u32 = 8;
+const CT_STATE_RELATED: u32 = 4;
+const IPPROTO_TCP: u8 = 6;
+const IPS_DST_NAT: u32 = 32;
+const IP_CT_DIR_REPLY: u8 = 1;
+const NFTA_FIB_F_DADDR: u32 = 2;
+const NFTA_FIB_F_IIF: u32 = 8;
+const NFTA_FIB_F_SADDR: u32 = 1;
+const NFT_CT_DIRECTION: u32 = 1;
+const NFT_CT_STATE: u32 = 0;
+const NFT_CT_STATUS: u32 = 2;
+const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
+const NFT_FIB_RESULT_OIF: u32 = 1;
+const NFT_GOTO: i32 = -4;
+const NFT_JUMP: i32 = -3;
+const NFT_NG_RANDOM: u32 = 1;
+const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
+const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
+const NFT_REJECT_ICMPX_PORT_UNREACH: u8 = 1;
+const NFT_REJECT_ICMPX_UNREACH: u8 = 2;
+const NFT_REJECT_TCP_RST: u8 = 1;
+const NFT_RETURN: i32 = -5;
+const NF_CT_STATE_UNTRACKED_BIT: u32 = 64;
+const NF_DROP: i32 = 0;
+const NF_IP_PRI_NAT_DST: i32 = -100;
+const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 16;
 
 /// A table of one instance.
 #[derive(Debug)]
@@ -223,7 +236,7 @@ impl<'a> Batch<'a> {
     fn remove_table(&mut self, name: &str) {
         for (kind, flags) in [(NEW_TABLE, F_CREATE), (DELETE_TABLE, 0)] {
             self.begin(kind, flags);
-            self.out.text(1, name);
+            self.out.text(NFTA_TABLE_NAME, name);
             self.out.end();
         }
     }
@@ -234,7 +247,7 @@ impl<'a> Batch<'a> {
 
     fn table(&mut self, kind: u16, flags: u16) {
         self.begin(kind, flags);
-        self.out.text(1, self.table);
+        self.out.text(NFTA_TABLE_NAME, self.table);
         self.out.end();
     }
 
@@ -251,33 +264,38 @@ impl<'a> Batch<'a> {
         self.sets += 1;
         self.begin(NEW_SET, F_CREATE);
         let out = &mut self.out;
-        out.text(1, self.table);
-        out.text(2, set);
-        out.number(3, flags);
-        out.number(4, type_number(&row.key));
-        out.number(5, size(&row.key));
+        out.text(NFTA_SET_TABLE, self.table);
+        out.text(NFTA_SET_NAME, set);
+        out.number(NFTA_SET_FLAGS, flags);
+        out.number(NFTA_SET_KEY_TYPE, type_number(&row.key));
+        out.number(NFTA_SET_KEY_LEN, size(&row.key));
         if matches!(row.shape, Shape::Verdicts | Shape::RangeVerdicts) {
-            out.number(6, VERDICT_TYPE);
-            out.number(7, 0);
+            out.number(NFTA_SET_DATA_TYPE, VERDICT_TYPE);
+            out.number(NFTA_SET_DATA_LEN, 0);
         } else if !row.data.is_empty() {
-            out.number(6, type_number(&row.data));
-            out.number(7, size(&row.data));
+            out.number(NFTA_SET_DATA_TYPE, type_number(&row.data));
+            out.number(NFTA_SET_DATA_LEN, size(&row.data));
         }
-        out.nest(9, |desc| {
+        out.nest(NFTA_SET_DESC, |desc| {
             if row.shape == Shape::Dynamic {
-                desc.number(1, if set.role == Role::Clients { MAX_CLIENTS } else { MAX_DROPS });
+                desc.number(
+                    NFTA_SET_DESC_SIZE,
+                    if set.role == Role::Clients { MAX_CLIENTS } else { MAX_DROPS },
+                );
             }
             if flags & SET_CONCAT != 0 {
-                desc.nest(2, |fields| {
+                desc.nest(NFTA_SET_DESC_CONCAT, |fields| {
                     for field in &row.key {
-                        fields.nest(1, |one| one.number(1, length(*field)));
+                        fields.nest(NFTA_LIST_ELEM, |one| {
+                            one.number(NFTA_SET_FIELD_LEN, length(*field))
+                        });
                     }
                 });
             }
         });
-        out.number(10, self.sets);
+        out.number(NFTA_SET_ID, self.sets);
         if row.data == [Field::Index] {
-            out.put(13, &DATA_IN_HOST_ORDER);
+            out.put(NFTA_SET_USERDATA, &DATA_IN_HOST_ORDER);
         }
         out.end();
     }
@@ -294,11 +312,11 @@ impl<'a> Batch<'a> {
         while let Some((first, _)) = rest.peek() {
             let set = first.set;
             self.begin(kind, flags);
-            self.out.text(1, self.table);
-            self.out.text(2, set);
-            let list = self.out.open_nest(3);
+            self.out.text(NFTA_SET_ELEM_LIST_TABLE, self.table);
+            self.out.text(NFTA_SET_ELEM_LIST_SET, set);
+            let list = self.out.open_nest(NFTA_SET_ELEM_LIST_ELEMENTS);
             while let Some(element) = rest.next_if(|(key, _)| key.set == set) {
-                self.out.nest(1, |out| put_element(out, element));
+                self.out.nest(NFTA_LIST_ELEM, |out| put_element(out, element));
                 if self.out.length() > MAX_LIST {
                     break;
                 }
@@ -311,14 +329,14 @@ impl<'a> Batch<'a> {
     fn chain(&mut self, chain: &Chain) {
         self.begin(NEW_CHAIN, F_CREATE);
         let out = &mut self.out;
-        out.text(1, self.table);
-        out.text(3, &chain.name);
+        out.text(NFTA_CHAIN_TABLE, self.table);
+        out.text(NFTA_CHAIN_NAME, &chain.name);
         if let Some((purpose, hook, priority)) = chain.base {
-            out.nest(4, |inner| {
-                inner.number(1, hook.row().0);
-                inner.number(2, priority.cast_unsigned());
+            out.nest(NFTA_CHAIN_HOOK, |inner| {
+                inner.number(NFTA_HOOK_HOOKNUM, hook.row().0);
+                inner.number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
             });
-            out.text(7, purpose.name());
+            out.text(NFTA_CHAIN_TYPE, purpose.name());
         }
         out.end();
         chain.rules.iter().for_each(|rule| self.rule(&chain.name, rule));
@@ -327,9 +345,11 @@ impl<'a> Batch<'a> {
     fn rule(&mut self, chain: &str, rule: &Rule) {
         self.begin(NEW_RULE, F_CREATE | F_APPEND);
         let out = &mut self.out;
-        out.text(1, self.table);
-        out.text(2, chain);
-        out.nest(4, |list| rule.iter().for_each(|statement| put_statement(list, statement)));
+        out.text(NFTA_RULE_TABLE, self.table);
+        out.text(NFTA_RULE_CHAIN, chain);
+        out.nest(NFTA_RULE_EXPRESSIONS, |list| {
+            rule.iter().for_each(|statement| put_statement(list, statement))
+        });
         out.end();
     }
 }
@@ -339,57 +359,59 @@ fn length(field: Field) -> u32 {
 }
 
 fn put_element(out: &mut Messages, (key, value): &Element) {
-    let data = |out: &mut Messages, kind, bytes: &[u8]| out.nest(kind, |out| out.put(1, bytes));
-    data(out, 1, &key.key);
+    let data = |out: &mut Messages, kind, bytes: &[u8]| {
+        out.nest(kind, |out| out.put(NFTA_DATA_VALUE, bytes))
+    };
+    data(out, NFTA_SET_ELEM_KEY, &key.key);
     match value {
         Value::Member => {}
-        Value::Data(bytes) => data(out, 2, bytes),
-        Value::Verdict(verdict) => out.nest(2, |out| put_verdict(out, verdict)),
-        Value::Until(last) => data(out, 10, last),
+        Value::Data(bytes) => data(out, NFTA_SET_ELEM_DATA, bytes),
+        Value::Verdict(verdict) => out.nest(NFTA_SET_ELEM_DATA, |out| put_verdict(out, verdict)),
+        Value::Until(last) => data(out, NFTA_SET_ELEM_KEY_END, last),
         Value::UntilIndex(last, index) => {
-            data(out, 2, &index.to_ne_bytes());
-            data(out, 10, last);
+            data(out, NFTA_SET_ELEM_DATA, &index.to_ne_bytes());
+            data(out, NFTA_SET_ELEM_KEY_END, last);
         }
         Value::UntilVerdict(last, verdict) => {
-            out.nest(2, |out| put_verdict(out, verdict));
-            data(out, 10, last);
+            out.nest(NFTA_SET_ELEM_DATA, |out| put_verdict(out, verdict));
+            data(out, NFTA_SET_ELEM_KEY_END, last);
         }
     }
 }
 
 fn put_verdict(out: &mut Messages, verdict: &Verdict) {
     let (code, chain) = match verdict {
-        Verdict::Drop => (0, None),
-        Verdict::Return => (-5, None),
-        Verdict::Jump(chain) => (-3_i32, Some(chain)),
-        Verdict::Goto(chain) => (-4, Some(chain)),
+        Verdict::Drop => (NF_DROP, None),
+        Verdict::Return => (NFT_RETURN, None),
+        Verdict::Jump(chain) => (NFT_JUMP, Some(chain)),
+        Verdict::Goto(chain) => (NFT_GOTO, Some(chain)),
     };
-    out.nest(2, |out| {
-        out.number(1, code.cast_unsigned());
-        chain.into_iter().for_each(|chain| out.text(2, chain));
+    out.nest(NFTA_DATA_VERDICT, |out| {
+        out.number(NFTA_VERDICT_CODE, code.cast_unsigned());
+        chain.into_iter().for_each(|chain| out.text(NFTA_VERDICT_CHAIN, chain));
     });
 }
 
 /// One expression of a rule.
 pub(crate) fn expression(out: &mut Messages, name: &str, attributes: impl FnOnce(&mut Messages)) {
-    out.nest(1, |out| {
-        out.text(1, name);
-        out.nest(2, attributes);
+    out.nest(NFTA_LIST_ELEM, |out| {
+        out.text(NFTA_EXPR_NAME, name);
+        out.nest(NFTA_EXPR_DATA, attributes);
     });
 }
 
 fn meta(out: &mut Messages, key: u32, to: u32) {
     expression(out, "meta", |out| {
-        out.number(2, key);
-        out.number(1, to);
+        out.number(NFTA_META_KEY, key);
+        out.number(NFTA_META_DREG, to);
     });
 }
 
 /// Sets a packet's meta key from the first register.
 fn set_meta(out: &mut Messages, key: u32) {
     expression(out, "meta", |out| {
-        out.number(2, key);
-        out.number(3, R0);
+        out.number(NFTA_META_KEY, key);
+        out.number(NFTA_META_SREG, R0);
     });
 }
 
@@ -401,19 +423,19 @@ const META_L4PROTO: u32 = 16;
 
 fn payload(out: &mut Messages, (base, offset, length): (u32, u32, u32), to: u32) {
     expression(out, "payload", |out| {
-        out.number(1, to);
-        out.number(2, base);
-        out.number(3, offset);
-        out.number(4, length);
+        out.number(NFTA_PAYLOAD_DREG, to);
+        out.number(NFTA_PAYLOAD_BASE, base);
+        out.number(NFTA_PAYLOAD_OFFSET, offset);
+        out.number(NFTA_PAYLOAD_LEN, length);
     });
 }
 
 fn address(family: Family, side: Side) -> (u32, u32, u32) {
     match (family, side) {
-        (Family::V4, Side::Source) => (1, 12, 4),
-        (Family::V4, Side::Destination) => (1, 16, 4),
-        (Family::V6, Side::Source) => (1, 8, 16),
-        (Family::V6, Side::Destination) => (1, 24, 16),
+        (Family::V4, Side::Source) => (NFT_PAYLOAD_NETWORK_HEADER, 12, 4),
+        (Family::V4, Side::Destination) => (NFT_PAYLOAD_NETWORK_HEADER, 16, 4),
+        (Family::V6, Side::Source) => (NFT_PAYLOAD_NETWORK_HEADER, 8, 16),
+        (Family::V6, Side::Destination) => (NFT_PAYLOAD_NETWORK_HEADER, 24, 16),
     }
 }
 
@@ -426,20 +448,20 @@ enum Compare {
 
 fn compare(out: &mut Messages, how: Compare, with: &[u8]) {
     expression(out, "cmp", |out| {
-        out.number(1, R0);
-        out.number(2, how as u32);
-        out.nest(3, |out| out.put(1, with));
+        out.number(NFTA_CMP_SREG, R0);
+        out.number(NFTA_CMP_OP, how as u32);
+        out.nest(NFTA_CMP_DATA, |out| out.put(NFTA_DATA_VALUE, with));
     });
 }
 
 /// `register = register & mask ^ xor`.
 fn bitwise(out: &mut Messages, at: u32, mask: &[u8], xor: &[u8]) {
     expression(out, "bitwise", |out| {
-        out.number(1, at);
-        out.number(2, at);
-        out.number(3, u32::try_from(mask.len()).expect("at most 16"));
-        out.nest(4, |out| out.put(1, mask));
-        out.nest(5, |out| out.put(1, xor));
+        out.number(NFTA_BITWISE_SREG, at);
+        out.number(NFTA_BITWISE_DREG, at);
+        out.number(NFTA_BITWISE_LEN, u32::try_from(mask.len()).expect("at most 16"));
+        out.nest(NFTA_BITWISE_MASK, |out| out.put(NFTA_DATA_VALUE, mask));
+        out.nest(NFTA_BITWISE_XOR, |out| out.put(NFTA_DATA_VALUE, xor));
     });
 }
 
@@ -455,12 +477,12 @@ fn load(out: &mut Messages, key: &[Load], mut at: u32) -> u32 {
                 bitwise(out, at, &nothing, &nothing);
             }
             Load::Protocol => meta(out, META_L4PROTO, at),
-            Load::Port => payload(out, (2, 2, 2), at),
+            Load::Port => payload(out, (NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2), at),
             Load::Random { count, base } => expression(out, "numgen", |out| {
-                out.number(1, at);
-                out.number(2, *count);
-                out.number(3, 1);
-                out.number(4, *base);
+                out.number(NFTA_NG_DREG, at);
+                out.number(NFTA_NG_MODULUS, *count);
+                out.number(NFTA_NG_TYPE, NFT_NG_RANDOM);
+                out.number(NFTA_NG_OFFSET, *base);
             }),
             Load::Noted => meta(out, META_PRIORITY, at),
         }
@@ -524,11 +546,11 @@ fn track(out: &mut Messages, key: &[Load], set: Set, seconds: u32, rate: Option<
         out.put(NFTA_DYNSET_TIMEOUT, &(u64::from(seconds) * 1000).to_be_bytes());
         let Some(Rate { per_minute, burst }) = rate else { return };
         out.nest(NFTA_DYNSET_EXPR, |out| {
-            out.text(1, "limit");
-            out.nest(2, |out| {
-                out.put(1, &u64::from(per_minute).to_be_bytes());
-                out.put(2, &60_u64.to_be_bytes());
-                out.number(3, burst);
+            out.text(NFTA_EXPR_NAME, "limit");
+            out.nest(NFTA_EXPR_DATA, |out| {
+                out.put(NFTA_LIMIT_RATE, &u64::from(per_minute).to_be_bytes());
+                out.put(NFTA_LIMIT_UNIT, &60_u64.to_be_bytes());
+                out.number(NFTA_LIMIT_BURST, burst);
             });
         });
     });
@@ -545,13 +567,15 @@ fn put_statement(out: &mut Messages, statement: &Statement) {
             meta(out, META_NFPROTO, R0);
             compare(out, Compare::Equal, &[if *family == Family::V4 { 2 } else { 10 }]);
         }
-        Statement::NewConnection => connection(out, 0, 8),
+        Statement::NewConnection => connection(out, NFT_CT_STATE, CT_STATE_NEW),
         Statement::Reply => {
-            connection_key(out, 1);
-            compare(out, Compare::Equal, &[1]);
+            connection_key(out, NFT_CT_DIRECTION);
+            compare(out, Compare::Equal, &[IP_CT_DIR_REPLY]);
         }
-        Statement::RelatedOrUntracked => connection(out, 0, 4 | 64),
-        Statement::Translated => connection(out, 2, 1 << 5),
+        Statement::RelatedOrUntracked => {
+            connection(out, NFT_CT_STATE, CT_STATE_RELATED | NF_CT_STATE_UNTRACKED_BIT)
+        }
+        Statement::Translated => connection(out, NFT_CT_STATUS, IPS_DST_NAT),
         Statement::FromLinks(name) => {
             meta(out, META_IIFNAME, R0);
             compare(out, Compare::Equal, name.as_bytes());
@@ -596,16 +620,18 @@ fn put_statement(out: &mut Messages, statement: &Statement) {
         Statement::Forget(key, set) => write(out, Write::Delete, key, *set, None),
         Statement::Track(key, set, seconds, rate) => track(out, key, *set, *seconds, *rate),
         Statement::NotProtocol(protocol) => not_protocol(out, protocol.number()),
-        Statement::Masquerade => expression(out, "masq", |out| out.number(1, 1 << 4)),
+        Statement::Masquerade => expression(out, "masq", |out| {
+            out.number(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY)
+        }),
         Statement::Reset => {
             meta(out, META_L4PROTO, R0);
-            compare(out, Compare::Equal, &[6]);
-            reject(out, [1, 0]);
+            compare(out, Compare::Equal, &[IPPROTO_TCP]);
+            reject(out, [NFT_REJECT_TCP_RST, 0]);
         }
-        Statement::Reject => reject(out, [2, 1]),
+        Statement::Reject => reject(out, [NFT_REJECT_ICMPX_UNREACH, NFT_REJECT_ICMPX_PORT_UNREACH]),
         Statement::Go(verdict) => expression(out, "immediate", |out| {
-            out.number(1, VERDICT_REGISTER);
-            out.nest(2, |out| put_verdict(out, verdict));
+            out.number(NFTA_IMMEDIATE_DREG, VERDICT_REGISTER);
+            out.nest(NFTA_IMMEDIATE_DATA, |out| put_verdict(out, verdict));
         }),
     }
 }
@@ -619,15 +645,15 @@ fn has_port(out: &mut Messages) {
 
 fn reject(out: &mut Messages, [kind, code]: [u8; 2]) {
     expression(out, "reject", |out| {
-        out.number(1, kind.into());
-        out.put(2, &[code]);
+        out.number(NFTA_REJECT_TYPE, kind.into());
+        out.put(NFTA_REJECT_ICMP_CODE, &[code]);
     });
 }
 
 fn immediate(out: &mut Messages, value: &[u8]) {
     expression(out, "immediate", |out| {
-        out.number(1, R0);
-        out.nest(2, |out| out.put(1, value));
+        out.number(NFTA_IMMEDIATE_DREG, R0);
+        out.nest(NFTA_IMMEDIATE_DATA, |out| out.put(NFTA_DATA_VALUE, value));
     });
 }
 
@@ -638,12 +664,12 @@ fn unnote(out: &mut Messages) {
 
 fn connection_key(out: &mut Messages, key: u32) {
     expression(out, "ct", |out| {
-        out.number(2, key);
-        out.number(1, R0);
+        out.number(NFTA_CT_KEY, key);
+        out.number(NFTA_CT_DREG, R0);
     });
 }
 
-/// Matches if any of these bits is set in the conntrack state (key 0) or status (key 2).
+/// Matches if any of these bits is set in the conntrack state or status.
 fn connection(out: &mut Messages, key: u32, bits: u32) {
     connection_key(out, key);
     bitwise(out, R0, &bits.to_ne_bytes(), &[0; 4]);
@@ -651,23 +677,27 @@ fn connection(out: &mut Messages, key: u32, bits: u32) {
 }
 
 fn local(out: &mut Messages, side: Side) {
-    route(out, 3, if side == Side::Source { 1 } else { 2 });
+    route(
+        out,
+        NFT_FIB_RESULT_ADDRTYPE,
+        if side == Side::Source { NFTA_FIB_F_SADDR } else { NFTA_FIB_F_DADDR },
+    );
     // RTN_LOCAL
     compare(out, Compare::Equal, &2_u32.to_ne_bytes());
 }
 
 /// Matches if the source is not routed through the input link (`fib saddr . iif oif 0`).
 fn no_way_back(out: &mut Messages) {
-    route(out, 1, 1 | 8);
+    route(out, NFT_FIB_RESULT_OIF, NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF);
     compare(out, Compare::Equal, &[0; 4]);
 }
 
 /// A `fib` lookup with these flags. `result` is the `NFTA_FIB_RESULT`.
 fn route(out: &mut Messages, result: u32, flags: u32) {
     expression(out, "fib", |out| {
-        out.number(1, R0);
-        out.number(2, result);
-        out.number(3, flags);
+        out.number(NFTA_FIB_DREG, R0);
+        out.number(NFTA_FIB_RESULT, result);
+        out.number(NFTA_FIB_FLAGS, flags);
     });
 }
 
@@ -702,13 +732,13 @@ pub(crate) fn load_uplink_table(
     let marked = marked.iter().map(|(mark, to)| (META_MARK, mark.to_ne_bytes().into(), *to));
     let out = Batch::of("knarr-uplink", |batch| {
         batch.table(NEW_TABLE, F_CREATE);
-        let base = Some((Purpose::Nat, Hook::Prerouting, -100));
+        let base = Some((Purpose::Nat, Hook::Prerouting, NF_IP_PRI_NAT_DST));
         batch.chain(&Chain { name: "relay".into(), base, rules: Vec::new() });
         for (key, value, to) in marked.chain([udp]) {
             batch.begin(NEW_RULE, F_CREATE | F_APPEND);
-            batch.out.text(1, batch.table);
-            batch.out.text(2, "relay");
-            batch.out.nest(4, |out| {
+            batch.out.text(NFTA_RULE_TABLE, batch.table);
+            batch.out.text(NFTA_RULE_CHAIN, "relay");
+            batch.out.nest(NFTA_RULE_EXPRESSIONS, |out| {
                 put_statement(out, &Statement::Family(Family::V4));
                 meta(out, key, R0);
                 compare(out, Compare::Equal, &value);

@@ -6,6 +6,7 @@ use knarr_kube_proxy_core::drift::TableSummary;
 use knarr_kube_proxy_core::sets::{Set, Shape, TableKind};
 use rustix::io::Errno;
 
+use crate::nf_attributes::*;
 use crate::nfnetlink::{F_ACK, F_DUMP, Messages, NetfilterError, Socket, attributes};
 use crate::nft::{INET, SUBSYSTEM};
 
@@ -63,7 +64,7 @@ fn get(
 /// The counter that every transaction in the namespace increments.
 pub(crate) fn generation(socket: &mut Socket) -> Result<u32, NetfilterError> {
     let mut found = None;
-    get(socket, (GET_GENERATION, F_ACK, 0), &[], |bytes| found = number(bytes, 1))?;
+    get(socket, (GET_GENERATION, F_ACK, 0), &[], |bytes| found = number(bytes, NFTA_GEN_ID))?;
     found.ok_or(NetfilterError::Unanswered)
 }
 
@@ -72,10 +73,11 @@ pub(crate) fn chains(socket: &mut Socket, family: u8) -> Result<Vec<ChainHeader>
     let mut found = Vec::new();
     get(socket, (GET_CHAIN, F_DUMP, family), &[], |bytes| {
         found.push(ChainHeader {
-            table: text(bytes, 1).to_owned(),
-            name: text(bytes, 3).to_owned(),
-            hook: attribute(bytes, 4).and_then(|hook| number(hook, 1)),
-            drops: number(bytes, 5) == Some(DROP),
+            table: text(bytes, NFTA_CHAIN_TABLE).to_owned(),
+            name: text(bytes, NFTA_CHAIN_NAME).to_owned(),
+            hook: attribute(bytes, NFTA_CHAIN_HOOK)
+                .and_then(|hook| number(hook, NFTA_HOOK_HOOKNUM)),
+            drops: number(bytes, NFTA_CHAIN_POLICY) == Some(DROP),
         });
     })?;
     Ok(found)
@@ -98,12 +100,19 @@ pub(crate) fn expiring_keys(
     set: Set,
 ) -> Result<Vec<(Vec<u8>, Duration)>, NetfilterError> {
     let parse = |(_, element): (u16, &[u8])| {
-        let left = u64::from_be_bytes(*attribute(element, 5)?.first_chunk()?);
-        Some((attribute(attribute(element, 1)?, 1)?.to_vec(), Duration::from_millis(left)))
+        let left =
+            u64::from_be_bytes(*attribute(element, NFTA_SET_ELEM_EXPIRATION)?.first_chunk()?);
+        Some((
+            attribute(attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?.to_vec(),
+            Duration::from_millis(left),
+        ))
     };
     let mut keys = Vec::new();
     get(socket, (GET_ELEMENTS, F_DUMP, INET), &[table, &set.to_string()], |list| {
-        keys.extend(attributes(attribute(list, 3).unwrap_or_default()).filter_map(parse));
+        keys.extend(
+            attributes(attribute(list, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default())
+                .filter_map(parse),
+        );
     })?;
     Ok(keys)
 }
@@ -115,7 +124,9 @@ pub(crate) fn summary(
     kind: TableKind,
 ) -> Result<Option<TableSummary>, NetfilterError> {
     let mut flags = None;
-    get(socket, (GET_TABLE, F_ACK, INET), &[table], |bytes| flags = number(bytes, 2))?;
+    get(socket, (GET_TABLE, F_ACK, INET), &[table], |bytes| {
+        flags = number(bytes, NFTA_TABLE_FLAGS)
+    })?;
     let Some(flags) = flags else { return Ok(None) };
     let mut summary = TableSummary::default();
     if flags != 0 {
@@ -126,11 +137,14 @@ pub(crate) fn summary(
         // A policy other than `accept` is a rule that knarr did not write.
         summary.add_rules(&chain.name, chain.drops.into());
     }
-    rules(socket, INET, &[table], |rule| summary.add_rules(text(rule, 2), 1))?;
+    rules(socket, INET, &[table], |rule| summary.add_rules(text(rule, NFTA_RULE_CHAIN), 1))?;
     for set in kind.sets().filter(|set| set.row().shape != Shape::Dynamic) {
         get(socket, (GET_ELEMENTS, F_DUMP, INET), &[table, &set.to_string()], |list| {
-            let elements = attributes(attribute(list, 3).unwrap_or_default());
-            let keys = elements.filter_map(|(_, element)| attribute(attribute(element, 1)?, 1));
+            let elements =
+                attributes(attribute(list, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default());
+            let keys = elements.filter_map(|(_, element)| {
+                attribute(attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)
+            });
             keys.for_each(|key| summary.add_key(set, key));
         })?;
     }

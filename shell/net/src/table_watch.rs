@@ -12,6 +12,7 @@ use tracing::warn;
 
 use crate::host::HostNetwork;
 use crate::monitor::{Backoff, Delivery, Subscription};
+use crate::nf_attributes::{NFTA_GEN_ID, NFTA_GEN_PROC_NAME, NFTA_TABLE_NAME};
 use crate::nfnetlink::{NetfilterError, Socket};
 use crate::nft::{INET, SUBSYSTEM};
 use crate::ruleset::{self, number, text};
@@ -175,13 +176,19 @@ impl Watch {
             let Some((header, body)) = message.body.split_first_chunk::<4>() else { return };
             let is_foreign = message.port != self.own_port;
             if message.kind == NEW_GENERATION {
-                if let (Some(generation), Delivery::Complete) = (number(body, 1), delivery) {
+                if let (Some(generation), Delivery::Complete) =
+                    (number(body, NFTA_GEN_ID), delivery)
+                {
                     state.verified.advance(generation);
                 }
                 if is_foreign && state.changed_by.as_deref() == Some("") {
-                    state.changed_by = Some(text(body, 3).to_owned());
+                    state.changed_by = Some(text(body, NFTA_GEN_PROC_NAME).to_owned());
                 }
-            } else if is_known && is_foreign && header[0] == INET && text(body, 1) == self.name {
+            } else if is_known
+                && is_foreign
+                && header[0] == INET
+                && text(body, NFTA_TABLE_NAME) == self.name
+            {
                 // Every kind of object has its table's name as attribute 1.
                 state.changed_by.get_or_insert_default();
             }
