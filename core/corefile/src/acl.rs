@@ -32,6 +32,7 @@ impl Policy {
             "filter" => Some(Rcode::NoError),
             other => return Err(format!("{other:?} is not an action")),
         };
+
         let mut policy = Self { zones: zones.into(), code, ..Self::default() };
         let mut section = "";
         for word in line.arguments() {

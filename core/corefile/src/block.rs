@@ -54,17 +54,19 @@ impl Block {
         let Ok(rewritten) = rewrite::apply(&self.rewrites, question.name) else {
             return Decision { rewritten: None, action: Action::empty(Rcode::ServFail) };
         };
+
         let name = rewritten.as_deref().unwrap_or(question.name);
         let question = Question { name, ..question };
-        let last =
+        let fallback =
             || if self.is_default { Action::Default } else { Action::empty(Rcode::ServFail) };
+
         let action = acl::denial(&self.policies, question)
             .or_else(|| self.templates.iter().find_map(|template| template.answer(question)))
             .or_else(|| self.hosts.iter().find_map(|hosts| hosts.answer(question)))
             .or_else(|| (self.has_cluster_zone && is_cluster_name(name)).then_some(Action::Default))
             .or_else(|| self.files.iter().find_map(|file| file.answer(question)))
             .or_else(|| self.forwards.iter().find_map(|forward| forward.action(name)))
-            .unwrap_or_else(last);
+            .unwrap_or_else(fallback);
         Decision { rewritten, action }
     }
 }
@@ -106,29 +108,29 @@ impl<'a> Reader<'a> {
     fn try_add(
         &mut self,
         block: &mut Block,
-        it: &Directive,
+        directive: &Directive,
         zones: &[String],
     ) -> Result<(), String> {
-        match it.name() {
-            "rewrite" => block.rewrites.push(Rewrite::parse(it, self)?),
-            "acl" => self.add_acl(block, it, zones),
-            "template" => block.templates.push(Template::parse(it, zones, self)?),
+        match directive.name() {
+            "rewrite" => block.rewrites.push(Rewrite::parse(directive, self)?),
+            "acl" => self.add_acl(block, directive, zones),
+            "template" => block.templates.push(Template::parse(directive, zones, self)?),
             "hosts" => {
-                let mut hosts = Hosts::parse(it, zones, self)?;
+                let mut hosts = Hosts::parse(directive, zones, self)?;
                 // Without it, one line would end the resolution of all other names.
                 hosts.fallthrough.extend(block.is_default.then(String::new));
                 block.hosts.push(hosts);
             }
             "kubernetes" => block.has_cluster_zone = true,
             "file" => {
-                let arguments = it.arguments();
-                let (path, own_zones) = arguments.split_first().ok_or("it names no file")?;
-                for zone in names::zones(own_zones, zones)? {
+                let arguments = directive.arguments();
+                let (path, file_zones) = arguments.split_first().ok_or("it names no file")?;
+                for zone in names::zones(file_zones, zones)? {
                     let zone = Some(zone).filter(|it| !it.is_empty()).ok_or("it names no zone")?;
                     block.files.push(ZoneFile::parse(self.file(path)?, &zone)?);
                 }
             }
-            "forward" => block.forwards.push(Forward::parse(it, self)?),
+            "forward" => block.forwards.push(Forward::parse(directive, self)?),
             name if BUILT_IN.split(' ').any(|known| known == name) => {}
             name if block.is_default && name.contains(['.', ':']) => {
                 return Err("a server block needs a key that ends in .server".into());
@@ -140,13 +142,13 @@ impl<'a> Reader<'a> {
 
     /// An `acl` that cannot be read refuses all queries for its zones.
     fn add_acl(&mut self, block: &mut Block, directive: &Directive, zones: &[String]) {
-        let own_zones = names::zones(&directive.arguments(), zones);
-        let parse = |own: Vec<String>| -> Result<Vec<Policy>, String> {
-            directive.body.iter().map(|line| Policy::parse(line, &own)).collect()
+        let acl_zones = names::zones(&directive.arguments(), zones);
+        let parse = |policy_zones: Vec<String>| -> Result<Vec<Policy>, String> {
+            directive.body.iter().map(|line| Policy::parse(line, &policy_zones)).collect()
         };
-        let policies = own_zones.clone().and_then(parse).unwrap_or_else(|why| {
-            self.problem(directive, &format!("`acl` refuses all queries: {why}"));
-            [Policy::refuse_all(own_zones.unwrap_or_else(|_| zones.into()))].into()
+        let policies = acl_zones.clone().and_then(parse).unwrap_or_else(|error| {
+            self.problem(directive, &format!("`acl` refuses all queries: {error}"));
+            [Policy::refuse_all(acl_zones.unwrap_or_else(|_| zones.into()))].into()
         });
         block.policies.extend(policies);
     }

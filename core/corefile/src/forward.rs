@@ -39,6 +39,7 @@ impl Forward {
         let Some((zone, servers)) = arguments.split_first().filter(|it| !it.1.is_empty()) else {
             return Err("it needs a zone and a server".into());
         };
+
         let mut except = Vec::new();
         let mut tls_name = None;
         for option in &directive.body {
@@ -50,16 +51,20 @@ impl Forward {
                 _ => reader.report(option, "it is not supported"),
             }
         }
+
         // In CoreDNS's Pod, these name its default server block and the node's resolvers.
         let is_default = |it: &&str| ["127.0.0.1", "127.0.0.1:53", "/etc/resolv.conf"].contains(it);
-        let others = servers.iter().copied().filter(|it| !is_default(it));
-        let others = others.map(|text| upstream(text, tls_name.as_deref()));
-        let action = match others.collect::<Result<Vec<_>, _>>()? {
-            others if others.len() > MAX_SERVERS => return Err("it has over 15 servers".into()),
-            others if others.is_empty() => Action::Default,
-            others if others.len() == servers.len() => Action::Forward(others.into()),
+        let upstreams = servers.iter().copied().filter(|it| !is_default(it));
+        let upstreams = upstreams.map(|text| upstream(text, tls_name.as_deref()));
+        let action = match upstreams.collect::<Result<Vec<_>, _>>()? {
+            upstreams if upstreams.len() > MAX_SERVERS => {
+                return Err("it has over 15 servers".into());
+            }
+            upstreams if upstreams.is_empty() => Action::Default,
+            upstreams if upstreams.len() == servers.len() => Action::Forward(upstreams.into()),
             _ => return Err("the node's resolvers cannot be combined with other servers".into()),
         };
+
         Ok(Self { zone: names::zone(zone)?, except, action })
     }
 

@@ -33,17 +33,21 @@ impl Hosts {
         let arguments = directive.arguments();
         let zones = names::zones(arguments.get(1..).unwrap_or_default(), zones)?;
         let mut hosts = Self { zones, ttl: DEFAULT_TTL, ..Self::default() };
+
         // CoreDNS accepts a missing file, and examples name one as a placeholder.
         let file = arguments.first().filter(|path| !BUILT_IN_FILES.contains(path));
-        let text = file.map_or(Ok(""), |path| reader.file(path));
-        for line in
-            text.or_else(|why| if directive.body.is_empty() { Err(why) } else { Ok("") })?.lines()
-        {
+        let text = match file.map(|path| reader.file(path)) {
+            Some(Ok(text)) => text,
+            Some(Err(error)) if directive.body.is_empty() => return Err(error),
+            _ => "",
+        };
+        for line in text.lines() {
             let words = Vec::from_iter(line.split('#').take(1).flat_map(str::split_whitespace));
             if let [address, names @ ..] = &words[..] {
                 hosts.add(address, names, directive, reader);
             }
         }
+
         for option in &directive.body {
             match (option.name(), &option.arguments()[..]) {
                 ("fallthrough", zones) => hosts.fallthrough = names::fallthrough(zones)?,
@@ -52,6 +56,7 @@ impl Hosts {
                 (address, names) => hosts.add(address, names, option, reader),
             }
         }
+
         if directive.body.iter().any(|option| option.name() == "no_reverse") {
             hosts.names.clear();
         }
@@ -63,6 +68,7 @@ impl Hosts {
         let Ok(address) = address.parse() else {
             return reader.problem(line, &format!("{address:?} is not an IP address"));
         };
+
         for name in names.iter().map(|name| names::name(name)) {
             match name {
                 Ok(name) if name.starts_with("*.") => {
@@ -73,7 +79,7 @@ impl Hosts {
                     self.addresses.entry(name).or_default().push(address);
                 }
                 Ok(_) => {}
-                Err(why) => reader.problem(line, &why),
+                Err(error) => reader.problem(line, &error),
             }
         }
     }

@@ -107,10 +107,12 @@ impl Custom {
         let data = &config_map["data"];
         let mut custom = Self::default();
         let mut reader = Reader::new(data);
+
         for (key, text) in data.as_object().into_iter().flatten() {
             if !key.ends_with(".override") && !key.ends_with(".server") {
                 continue;
             }
+
             reader.key = key;
             match syntax::parse(text.as_str().unwrap_or_default()) {
                 Ok(directives) if key.ends_with(".override") => {
@@ -118,9 +120,10 @@ impl Custom {
                     directives.iter().for_each(|it| reader.add(block, it, &[String::new()]));
                 }
                 Ok(blocks) => blocks.iter().for_each(|it| custom.add_server(it, &mut reader)),
-                Err(why) => reader.problems.push(format!("{key} is ignored: {why}")),
+                Err(error) => reader.problems.push(format!("{key} is ignored: {error}")),
             }
         }
+
         custom.problems = reader.finish();
         custom.problems.truncate(MAX_PROBLEMS);
         custom
@@ -130,6 +133,7 @@ impl Custom {
         let keys = server.words.iter().flat_map(|word| word.split_terminator(','));
         let zones = keys.map(|key| self.new_zone(key)).collect::<Result<Vec<_>, _>>();
         let has_view = server.body.iter().any(|directive| directive.name() == "view");
+
         match zones {
             Ok(_) if PLUGINS_WITH_BLOCKS.contains(&server.name()) => {
                 reader.report(server, "a plugin needs a key that ends in .override");
@@ -142,7 +146,7 @@ impl Custom {
                 self.servers.extend(zones.into_iter().map(|zone| (zone, block.clone())));
             }
             Ok(_) => reader.report(server, "a key that ends in .server needs server blocks"),
-            Err(why) => reader.report(server, &why),
+            Err(error) => reader.report(server, &error),
         }
     }
 

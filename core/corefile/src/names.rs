@@ -62,6 +62,7 @@ pub fn reverse_address(name: &str) -> Option<IpAddr> {
         octets.reverse();
         return octets.join(".").parse::<Ipv4Addr>().ok().map(IpAddr::V4);
     }
+
     let nibbles = name.strip_suffix(".ip6.arpa")?;
     let mut number = 0_u128;
     let mut count = 0;

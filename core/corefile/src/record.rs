@@ -79,10 +79,12 @@ impl Record {
             }
             words = rest;
         }
+
         let (name, values) = words.split_first().ok_or("a record has no type")?;
         let (_, kind, fields) = row(name)?;
         let data = data(kind, fields, values, origin).filter(|data| data.len() <= MAX_DATA);
         let data = data.ok_or_else(|| format!("invalid or unsupported {name} record"))?;
+
         let alias = (kind == CNAME).then(|| qualified(values[0], origin)).transpose()?;
         Ok(Self { kind, ttl, data, alias })
     }
@@ -107,12 +109,14 @@ fn data(kind: u16, fields: &str, values: &[&str], origin: &str) -> Option<Vec<u8
         '2' => value.parse::<u16>().ok().map(|number| number.to_be_bytes().into()),
         _ => seconds(value).map(|number| number.to_be_bytes().into()),
     };
-    let text = |value: &&str| Some([&[u8::try_from(value.len()).ok()?], value.as_bytes()].concat());
+    let encode_text =
+        |value: &&str| Some([&[u8::try_from(value.len()).ok()?], value.as_bytes()].concat());
+
     let parts: Option<Vec<Vec<u8>>> = match (kind, values) {
         (_, []) => None,
         (A, [address]) => return address.parse().ok().map(|it: Ipv4Addr| it.octets().into()),
         (AAAA, [address]) => return address.parse().ok().map(|it: Ipv6Addr| it.octets().into()),
-        (TXT, _) => values.iter().map(text).collect(),
+        (TXT, _) => values.iter().map(encode_text).collect(),
         _ if values.len() == fields.len() => fields.chars().zip(values).map(field).collect(),
         _ => None,
     };

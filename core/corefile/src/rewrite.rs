@@ -33,6 +33,7 @@ impl Rewrite {
     pub(crate) fn parse(directive: &Directive, reader: &mut Reader<'_>) -> Result<Self, String> {
         let in_block = directive.body.iter().flat_map(|line| line.words.iter().map(String::as_str));
         let words: Vec<&str> = directive.arguments().into_iter().chain(in_block).collect();
+
         let mode = words.first().filter(|word| ["stop", "continue"].contains(word));
         let rule = words[usize::from(mode.is_some())..].split(|word| *word == "answer").next();
         let (kind, from, to) = match rule.unwrap_or_default() {
@@ -40,6 +41,7 @@ impl Rewrite {
             ["name", kind, from, to] => (*kind, *from, *to),
             _ => return Err("only `name` rules are supported".into()),
         };
+
         let absolute = |text: &str| names::absolute(&text.trim_end_matches('.').to_lowercase());
         let pattern = match kind {
             "exact" => Pattern::Exact(absolute(from)),
@@ -61,8 +63,8 @@ impl Rewrite {
             Pattern::Substring(from) => name.contains(from).then(|| name.replace(from, to)),
             Pattern::Regex(regex) => {
                 let groups = regex.captures(name)?;
-                Some(groups.iter().enumerate().fold(to.clone(), |text, (at, group)| {
-                    text.replace(&format!("{{{at}}}"), group.map_or("", |it| it.as_str()))
+                Some(groups.iter().enumerate().fold(to.clone(), |text, (index, group)| {
+                    text.replace(&format!("{{{index}}}"), group.map_or("", |it| it.as_str()))
                 }))
             }
         }

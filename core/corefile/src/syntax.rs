@@ -39,6 +39,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive>, String> {
     // The open blocks, innermost last. The first stands for the file.
     let mut open = Vec::from([Directive::default()]);
     let mut current = Directive::default();
+
     for (line, token) in tokens(text) {
         let depth = open.len();
         let parent = open.last_mut().expect("the file is never closed");
@@ -54,6 +55,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive>, String> {
             Token::LineEnd | Token::Close => {
                 let finished = core::mem::take(&mut current);
                 parent.body.extend((!finished.words.is_empty()).then_some(finished));
+
                 if matches!(token, Token::Close) {
                     let block = open.pop().expect("it has a last element");
                     let unexpected = || format!("unexpected `}}` in line {line}");
@@ -62,6 +64,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive>, String> {
             }
         }
     }
+
     match open.pop() {
         Some(file) if open.is_empty() => Ok(file.body),
         block => Err(format!("the block in line {} has no `}}`", block.map_or(0, |it| it.line))),
@@ -73,6 +76,7 @@ fn tokens(text: &str) -> Vec<(usize, Token)> {
     let mut tokens = Vec::new();
     let mut chars = text.chars().peekable();
     let mut line = 1;
+
     while let Some(first) = chars.next() {
         let token = match first {
             '\n' => Token::LineEnd,
@@ -91,9 +95,11 @@ fn tokens(text: &str) -> Vec<(usize, Token)> {
                 }
             }
         };
+
         tokens.push((line, token));
         line += usize::from(first == '\n');
     }
+
     tokens.push((line, Token::LineEnd));
     tokens
 }

@@ -39,14 +39,16 @@ impl Template {
         zones: &[String],
         reader: &mut Reader<'_>,
     ) -> Result<Self, String> {
-        let ["IN" | "ANY", kind, own_zones @ ..] = &directive.arguments()[..] else {
+        let ["IN" | "ANY", kind, template_zones @ ..] = &directive.arguments()[..] else {
             return Err("it needs the class IN or ANY, and a type".into());
         };
+
         let kind = record::kind(kind)?;
-        let zones = names::zones(own_zones, zones)?;
+        let zones = names::zones(template_zones, zones)?;
         let (patterns, answers, fallthrough) = Default::default();
         let mut template =
             Self { kind, zones, patterns, answers, code: Rcode::NoError, fallthrough };
+
         for option in &directive.body {
             match (option.name(), &option.arguments()[..]) {
                 ("match", texts) => {
@@ -78,12 +80,14 @@ impl Template {
         if !has_type || !names::is_in(name, &self.zones) {
             return None;
         }
+
         let absolute = names::absolute(name);
         let groups = self.patterns.iter().find_map(|pattern| pattern.captures(&absolute));
         if groups.is_none() && !self.patterns.is_empty() {
             return (!names::is_in(name, &self.fallthrough))
                 .then(|| Action::empty(Rcode::ServFail));
         }
+
         let records = self.answers.iter().map(|parts| render(parts, &absolute, groups.as_ref()));
         Some(match records.collect::<Result<Vec<_>, _>>() {
             Ok(mut records) => {
@@ -99,17 +103,19 @@ impl Template {
 fn answer(text: &str) -> Result<Vec<Part>, String> {
     let mut pieces = text.split("{{");
     let mut parts = Vec::from_iter(pieces.next().map(|first| Part::Text(first.into())));
+
     for piece in pieces {
         let (action, after) = piece.split_once("}}").ok_or("an answer has no `}}`")?;
         let part = match Vec::from_iter(action.split_whitespace())[..] {
             [".Name"] => Some(Part::Name),
             [field] => field.strip_prefix(".Group.").map(|name| Part::Group(name.into())),
-            ["index", ".Match", at] => at.parse().ok().map(Part::Match),
+            ["index", ".Match", index] => index.parse().ok().map(Part::Match),
             _ => None,
         };
         parts.push(part.ok_or_else(|| format!("`{{{{{action}}}}}` is not supported"))?);
         parts.push(Part::Text(after.into()));
     }
+
     if parts.iter().all(|part| matches!(part, Part::Text(_) | Part::Name)) {
         render(&parts, "example.", None)?;
     }
@@ -120,8 +126,12 @@ fn render(parts: &[Part], name: &str, groups: Option<&Captures<'_>>) -> Result<R
     let texts = parts.iter().map(|part| match part {
         Part::Text(text) => text.as_str(),
         Part::Name => name,
-        Part::Group(group) => groups.and_then(|all| all.name(group)).map_or("", |it| it.as_str()),
-        Part::Match(at) => groups.and_then(|all| all.get(*at)).map_or("", |it| it.as_str()),
+        Part::Group(group) => {
+            groups.and_then(|captures| captures.name(group)).map_or("", |it| it.as_str())
+        }
+        Part::Match(index) => {
+            groups.and_then(|captures| captures.get(*index)).map_or("", |it| it.as_str())
+        }
     });
     let line: String = texts.collect();
     Record::parse(record::words(&line).get(1..).unwrap_or_default(), "", DEFAULT_TTL)

@@ -69,11 +69,11 @@ fn template_without_a_match_or_fallthrough_fails() {
 fn override_leaves_other_names_and_the_cluster_zone_alone() {
     let custom = custom("a.override", "hosts {\n192.0.2.1 nas\n}\nforward lan 192.0.2.53");
     assert_eq!(action(&custom, "example.com"), None);
-    let all =
+    let forward_all =
         self::custom("a.override", "forward . tls://9.9.9.9 {\ntls_servername dns.example\n}");
-    assert_eq!(action(&all, "web.a.svc.cluster.local"), None);
+    assert_eq!(action(&forward_all, "web.a.svc.cluster.local"), None);
     let server = Upstream { address: ([9; 4], 853).into(), tls_name: Some("dns.example".into()) };
-    assert_eq!(action(&all, "example.com"), Some(Action::Forward([server].into())));
+    assert_eq!(action(&forward_all, "example.com"), Some(Action::Forward([server].into())));
 }
 
 #[test]

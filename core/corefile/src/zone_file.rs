@@ -22,8 +22,9 @@ impl ZoneFile {
         let mut origin = String::from(zone);
         let mut owner = zone.into();
         let mut ttl = DEFAULT_TTL;
+
         for (has_owner, words) in entries(text) {
-            let failed = |why| format!("`{}`: {why}", words.join(" "));
+            let failed = |error| format!("`{}`: {error}", words.join(" "));
             match &words[..] {
                 ["$ORIGIN", name] => origin = record::qualified(name, &origin).map_err(failed)?,
                 ["$TTL", text] => ttl = record::seconds(text).ok_or("invalid $TTL")?,
@@ -69,6 +70,7 @@ fn ancestors(name: &str) -> impl Iterator<Item = &str> {
 fn entries(text: &str) -> Vec<(bool, Vec<&str>)> {
     let mut entries = Vec::<(bool, Vec<&str>)>::new();
     let mut is_open = false;
+
     for line in text.lines() {
         if !is_open {
             entries.push((!line.starts_with(char::is_whitespace), Vec::new()));

@@ -85,7 +85,7 @@ impl Query {
     /// # Errors
     /// [`Malformed`] says whether and how to answer.
     pub fn parse(message: &[u8]) -> Result<Self, Malformed> {
-        let header = |at| u16_at(message, at).filter(|_| message.len() >= HEADER);
+        let header = |offset| u16_at(message, offset).filter(|_| message.len() >= HEADER);
         let id = header(0).ok_or(Malformed::Silent)?;
         let flags = header(2).unwrap_or(0);
         if flags & FLAG_QR != 0 {
@@ -94,19 +94,23 @@ impl Query {
         if flags & OPCODE_MASK != 0 {
             return Err(Malformed::Refuse(Code::NotImp));
         }
-        let bad = Malformed::Refuse(Code::FormErr);
+
+        let format_error = Malformed::Refuse(Code::FormErr);
+        // QDCOUNT, ANCOUNT and NSCOUNT: one question and no records.
         if header(4) != Some(1) || header(6) != Some(0) || header(8) != Some(0) {
-            return Err(bad);
+            return Err(format_error);
         }
-        let (name, at) = read_question_name(message).ok_or(bad)?;
-        let kind = u16_at(message, at).ok_or(bad)?;
-        let class = u16_at(message, at + 2).ok_or(bad)?;
+
+        let (name, name_end) = read_question_name(message).ok_or(format_error)?;
+        let kind = u16_at(message, name_end).ok_or(format_error)?;
+        let class = u16_at(message, name_end + 2).ok_or(format_error)?;
         if !matches!(class, IN | ANY_CLASS) {
             return Err(Malformed::Refuse(Code::Refused));
         }
-        let question = message.get(HEADER..at + 4).ok_or(bad)?.to_vec();
-        let extra = header(10).unwrap_or(0) > 0;
-        let size = edns_size(message, at + 4).filter(|_| extra);
+
+        let question = message.get(HEADER..name_end + 4).ok_or(format_error)?.to_vec();
+        let has_additional = header(10).unwrap_or(0) > 0;
+        let size = edns_size(message, name_end + 4).filter(|_| has_additional);
         let limit = size.unwrap_or(PLAIN_UDP).clamp(PLAIN_UDP, MAX_UDP);
         let udp_limit = usize::from(limit);
         let edns = size.is_some();
@@ -173,17 +177,19 @@ fn edns_size(message: &[u8], at: usize) -> Option<u16> {
 /// A question's name in lower case, and its end offset. Questions are not compressed.
 fn read_question_name(message: &[u8]) -> Option<(String, usize)> {
     let mut name = String::new();
-    let mut at = HEADER;
+    let mut offset = HEADER;
     loop {
-        let length = usize::from(*message.get(at)?);
+        let length = usize::from(*message.get(offset)?);
         if length == 0 {
-            return Some((name, at + 1));
+            return Some((name, offset + 1));
         }
-        let label = message.get(at + 1..at + 1 + length)?;
-        at += 1 + length;
-        if length > MAX_LABEL || at - HEADER >= MAX_NAME {
+
+        let label = message.get(offset + 1..offset + 1 + length)?;
+        offset += 1 + length;
+        if length > MAX_LABEL || offset - HEADER >= MAX_NAME {
             return None;
         }
+
         if !name.is_empty() {
             name.push('.');
         }
@@ -272,7 +278,8 @@ impl<'q> Reply<'q> {
         if self.truncated {
             return;
         }
-        let before = self.out.len();
+
+        let record_start = self.out.len();
         match owner {
             None => self.out.extend(QUESTION),
             Some(owner) => put_name(&mut self.out, owner),
@@ -280,14 +287,16 @@ impl<'q> Reply<'q> {
         self.out.extend(record.kind().to_be_bytes());
         self.out.extend(IN.to_be_bytes());
         self.out.extend(ttl.to_be_bytes());
+
         let length_at = self.out.len();
         self.out.extend([0; 2]);
         put_data(&mut self.out, record);
         let length = (self.out.len() - length_at - 2) as u16;
         self.out[length_at..length_at + 2].copy_from_slice(&length.to_be_bytes());
+
         let room = self.limit - if self.query.edns { OPT_LENGTH } else { 0 };
         if self.out.len() > room {
-            self.out.truncate(before);
+            self.out.truncate(record_start);
             self.truncated = section == Section::Answer;
             return;
         }
@@ -336,6 +345,7 @@ fn put_data(out: &mut Vec<u8>, record: &Record) {
                 name.push_str(domain);
                 put_name(out, &name);
             }
+            // Serial, refresh, retry, expire and minimum TTL.
             for number in [*serial, 7200, 1800, 86_400, *least] {
                 out.extend(number.to_be_bytes());
             }
@@ -407,33 +417,35 @@ pub fn renamed(query: &Query, message: &[u8], limit: usize) -> Vec<u8> {
 
 /// A record's data with whole names. Only these types can have compressed ones (RFC 3597).
 fn uncompressed(message: &[u8], place: &Place) -> Option<Vec<u8>> {
-    let (before, names) = match place.kind {
+    let (fixed_bytes, name_count) = match place.kind {
         kind::NS | kind::CNAME | kind::PTR => (0, 1),
         kind::SOA => (0, 2),
         kind::MX => (2, 1),
         kind::SRV => (6, 1),
         _ => (0, 0),
     };
-    let mut at = place.data.start + before;
-    let mut data = message.get(place.data.start..at)?.to_vec();
-    for _ in 0..names {
-        data.extend(uncompressed_name(message, at)?);
-        at = skip_name(message, at)?;
+
+    let mut offset = place.data.start + fixed_bytes;
+    let mut data = message.get(place.data.start..offset)?.to_vec();
+    for _ in 0..name_count {
+        data.extend(uncompressed_name(message, offset)?);
+        offset = skip_name(message, offset)?;
     }
-    data.extend(message.get(at..place.data.end)?);
+
+    data.extend(message.get(offset..place.data.end)?);
     Some(data)
 }
 
-fn uncompressed_name(message: &[u8], mut at: usize) -> Option<Vec<u8>> {
+fn uncompressed_name(message: &[u8], mut offset: usize) -> Option<Vec<u8>> {
     let mut name = Vec::new();
     // Each step reads a label or a pointer, so a loop of pointers ends too.
     for _ in 0..MAX_NAME {
-        match usize::from(*message.get(at)?) {
+        match usize::from(*message.get(offset)?) {
             0 => return (name.len() < MAX_NAME).then(|| [name, [0].into()].concat()),
-            0xc0.. => at = usize::from(u16_at(message, at)? & 0x3fff),
+            0xc0.. => offset = usize::from(u16_at(message, offset)? & 0x3fff),
             length => {
-                name.extend(message.get(at..=at + length)?);
-                at += 1 + length;
+                name.extend(message.get(offset..=offset + length)?);
+                offset += 1 + length;
             }
         }
     }

@@ -94,6 +94,7 @@ impl Zone {
             true => self.listed.remove(&key),
             false => self.listed.insert(key.clone(), addresses.clone()),
         };
+
         match (&old, self.services.get(&key).is_some()) {
             (None, true) => *self.namespaces.entry(key.namespace.clone()).or_default() += 1,
             (Some(_), false) => {
@@ -106,6 +107,7 @@ impl Zone {
             }
             _ => {}
         }
+
         let key = Arc::new(key);
         for address in old.into_iter().flatten() {
             self.reverse.remove(&(address, key.clone()));
@@ -122,14 +124,15 @@ impl Zone {
     /// As CoreDNS: the Service with this cluster IP, or else all endpoints with this address,
     /// whether or not they have a hostname.
     fn reverse_names(&self, address: IpAddr) -> BTreeSet<String> {
-        let from = self.reverse.range((address, Arc::default())..);
+        let entries = self.reverse.range((address, Arc::default())..);
         let mut names = BTreeSet::new();
-        for (_, key) in from.take_while(|(other, _)| *other == address) {
+        for (_, key) in entries.take_while(|(other, _)| *other == address) {
             if self.services.get(key).is_some_and(|it| it.cluster_ips.contains(&address)) {
                 return [self.name_of(key)].into();
             }
-            let own = self.endpoints(key).filter(|endpoint| endpoint.address == address);
-            names.extend(own.map(|endpoint| self.host_name(key, &host_of(endpoint))));
+
+            let matching = self.endpoints(key).filter(|endpoint| endpoint.address == address);
+            names.extend(matching.map(|endpoint| self.host_name(key, &host_of(endpoint))));
         }
         names
     }
@@ -144,8 +147,8 @@ impl Zone {
 
     /// The endpoints that get DNS names: the ready ones.
     fn endpoints<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = &'a Endpoint> {
-        let all = self.services.slices(key).flat_map(|(_, slice)| &slice.endpoints);
-        all.filter(|endpoint| endpoint.ready)
+        let endpoints = self.services.slices(key).flat_map(|(_, slice)| &slice.endpoints);
+        endpoints.filter(|endpoint| endpoint.ready)
     }
 
     /// Looks up a name, given in lower case without the trailing dot.
@@ -153,13 +156,15 @@ impl Zone {
         if let Some(address) = reverse_address(name) {
             return self.pointer(address);
         }
-        let inner = match name.strip_suffix(self.domain.as_str()) {
+
+        let relative = match name.strip_suffix(self.domain.as_str()) {
             Some("") => return Found::of(self.apex()),
-            Some(inner) => inner.strip_suffix('.'),
+            Some(relative) => relative.strip_suffix('.'),
             None => None,
         };
-        let Some(inner) = inner else { return Found::Elsewhere };
-        let labels: Vec<&str> = inner.split('.').collect();
+        let Some(relative) = relative else { return Found::Elsewhere };
+
+        let labels: Vec<&str> = relative.split('.').collect();
         match labels[..] {
             ["dns-version"] => Found::of([Record::Text(SCHEMA.into())].into()),
             ["svc" | "pod"] => Found::place(),
@@ -213,12 +218,13 @@ impl Zone {
                 _ => Found::Nothing,
             };
         }
+
         match below {
             [] if service.headless => self.headless(key, service),
             [] => {
-                let own = service.cluster_ips.iter().copied().map(Record::Address);
-                let ports = self.ports(key, service, |_, _| true);
-                Found::of(own.chain(ports.0).collect())
+                let addresses = service.cluster_ips.iter().copied().map(Record::Address);
+                let (srv_records, _) = self.ports(key, service, |_, _| true);
+                Found::of(addresses.chain(srv_records).collect())
             }
             [port, protocol] => self.named_port(key, service, port, protocol),
             ["_tcp" | "_udp" | "_sctp"] => Found::place(),
@@ -267,33 +273,37 @@ impl Zone {
         service: &Service,
         wanted: impl Fn(&str, &str) -> bool,
     ) -> (Vec<Record>, Vec<(String, IpAddr)>) {
-        let named = |name: &str, protocol: &str| !name.is_empty() && wanted(name, protocol);
+        let is_selected = |name: &str, protocol: &str| !name.is_empty() && wanted(name, protocol);
         if !service.headless {
             let mut ports =
-                service.ports.iter().filter(|p| named(&p.name, p.protocol.name())).peekable();
+                service.ports.iter().filter(|p| is_selected(&p.name, p.protocol.name())).peekable();
             if ports.peek().is_none() {
                 return Default::default();
             }
+
             let name = self.name_of(key);
             let record = |port| Record::Service { weight: 100, port, target: name.clone() };
             let records: Vec<Record> = ports.map(|port| record(port.port)).collect();
             let hosts = service.cluster_ips.iter().map(|ip| (name.clone(), *ip));
             return (records, hosts.collect());
         }
-        let mut found = BTreeSet::new();
+
+        let mut targets = BTreeSet::new();
         let mut hosts = BTreeSet::new();
         let pairs = self.services.slices(key).flat_map(|(_, slice)| {
-            let ports = slice.ports.iter().filter(|p| named(&p.name, p.protocol.name()));
+            let ports = slice.ports.iter().filter(|p| is_selected(&p.name, p.protocol.name()));
             let ready = Vec::from_iter(slice.endpoints.iter().filter(|endpoint| endpoint.ready));
             ports.flat_map(move |port| ready.clone().into_iter().map(move |it| (it, port.port)))
         });
+
         for (endpoint, port) in pairs.take(MAX_SRV_RECORDS) {
             let target = self.host_name(key, &host_of(endpoint));
             hosts.insert((target.clone(), endpoint.address));
-            found.insert((target, port));
+            targets.insert((target, port));
         }
-        let weight = u16::try_from(100 / found.len().max(1)).unwrap_or(1).max(1);
-        let records = found.into_iter();
+
+        let weight = u16::try_from(100 / targets.len().max(1)).unwrap_or(1).max(1);
+        let records = targets.into_iter();
         let records = records.map(|(target, port)| Record::Service { weight, port, target });
         (records.collect(), hosts.into_iter().collect())
     }
@@ -304,17 +314,20 @@ impl Zone {
         let Found::Name { records, hosts } = found else {
             return self.negative(query, Code::NxDomain, limit);
         };
+
         let mut wanted: Vec<&Record> =
             records.iter().filter(|record| record.is_wanted(query.kind)).collect();
         if wanted.is_empty() {
             return self.negative(query, Code::NoError, limit);
         }
-        let places = wanted.len();
-        wanted.rotate_left(turn % places);
+        let count = wanted.len();
+        wanted.rotate_left(turn % count);
+
         let mut reply = Reply::new(query, Code::NoError, limit);
         for record in &wanted {
             reply.answer(None, record, TTL);
         }
+
         let targets = BTreeSet::from_iter(wanted.iter().filter_map(|record| match record {
             Record::Service { target, .. } => Some(target),
             _ => None,

@@ -276,10 +276,12 @@ impl Auth {
         if !self.enabled {
             return Ok(());
         }
+
         let name = user.ok_or(AuthError::UserEmpty)?;
         let user = self.users.get(name).ok_or(AuthError::PermissionDenied)?;
-        let all = self.has_role(name, ROOT);
-        let granted = needs.into_iter().all(|need| all || self.covers(user, need));
+
+        let is_root = self.has_role(name, ROOT);
+        let granted = needs.into_iter().all(|need| is_root || self.covers(user, need));
         granted.then_some(()).ok_or(AuthError::PermissionDenied)
     }
 
@@ -498,16 +500,17 @@ pub fn range(start: Bytes, end: Bytes) -> KeyRange {
 
 /// Whether ranges, sorted by their starts, cover a range without a gap.
 fn covered(ranges: &[KeyRange], wanted: &KeyRange) -> bool {
-    let mut from = wanted.start.to_vec();
+    let mut covered_to = wanted.start.to_vec();
     let end = end_of(wanted);
+
     for range in ranges {
-        if range.start[..] > from[..] {
+        if range.start[..] > covered_to[..] {
             return false;
         }
         match (end_of(range), &end) {
             (None, _) => return true,
             (Some(reached), Some(end)) if reached >= *end => return true,
-            (Some(reached), _) => from = from.max(reached),
+            (Some(reached), _) => covered_to = covered_to.max(reached),
         }
     }
     false

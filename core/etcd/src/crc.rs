@@ -15,6 +15,7 @@ const fn table() -> [u32; 256] {
             sum = if sum & 1 == 1 { (sum >> 1) ^ 0x82f6_3b78 } else { sum >> 1 };
             bit += 1;
         }
+
         table[byte] = sum;
         byte += 1;
     }

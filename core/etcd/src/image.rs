@@ -82,6 +82,7 @@ impl Image {
             versions: Versions::default(),
             buckets: names.collect(),
         };
+
         let mut base = BTreeMap::new();
         for item in items {
             match item {
@@ -106,6 +107,7 @@ impl Image {
                 }
             }
         }
+
         image.versions.begin_with(base.into_values());
         image
     }
@@ -130,25 +132,28 @@ impl Image {
     ///
     /// It equals etcd's value if the history is complete. For compacted history, the order of
     /// several changes within one revision is unknown.
-    pub fn hash_kv(&self, at: Revision) -> u32 {
+    pub fn hash_kv(&self, revision: Revision) -> u32 {
         let entries = &self.versions.0;
-        let seen = &entries[..entries.partition_point(|entry| entry.revision <= at)];
-        let recent = |entry: &&Entry| entry.revision > self.compacted;
+        let visible = &entries[..entries.partition_point(|entry| entry.revision <= revision)];
+
+        let is_recent = |entry: &&Entry| entry.revision > self.compacted;
         let changed: BTreeSet<&Bytes> =
-            seen.iter().filter(recent).map(|entry| &entry.version.key).collect();
-        let kept = |entry: &&Entry| recent(entry) || !changed.contains(&entry.version.key);
+            visible.iter().filter(is_recent).map(|entry| &entry.version.key).collect();
+        let is_retained =
+            |entry: &&Entry| is_recent(entry) || !changed.contains(&entry.version.key);
         // When no key is left, etcd's hash includes the old versions.
-        let emptied = !alive(seen);
-        let mut sum = Crc32c::new();
-        sum.update(KEY.as_bytes());
+        let is_emptied = !alive(visible);
+
+        let mut checksum = Crc32c::new();
+        checksum.update(KEY.as_bytes());
         let mut bytes = Vec::new();
-        for entry in seen.iter().filter(|entry| emptied || kept(entry)) {
+        for entry in visible.iter().filter(|entry| is_emptied || is_retained(entry)) {
             bytes.clear();
             entry.put_key(&mut bytes);
             entry.put_value(&mut bytes);
-            sum.update(&bytes);
+            checksum.update(&bytes);
         }
-        sum.finish()
+        checksum.finish()
     }
 
     fn put(&mut self, bucket: Bytes, key: Bytes, value: impl Into<Bytes>) {

@@ -130,16 +130,18 @@ impl Pick {
             Load::Protocol,
             Load::Port,
         ];
+
         let clients = set(Role::Clients);
-        let kept = set(if self.policy == Local::Yes { Role::KeptLocal } else { Role::Kept });
-        let go = Statement::Translate(self.family, self.numbered(Load::Noted), kept);
+        let eligible = set(if self.policy == Local::Yes { Role::KeptLocal } else { Role::Kept });
+        let dnat = Statement::Translate(self.family, self.numbered(Load::Noted), eligible);
         let remember = Statement::Remember(client.clone(), clients, seconds);
+
         vec![
-            vec![Statement::Note(client.clone(), clients), remember.clone(), go.clone()],
+            vec![Statement::Note(client.clone(), clients), remember.clone(), dnat.clone()],
             vec![Statement::Forget(client, clients)],
             vec![Statement::Note(choice, set(Role::Names)), remember],
             // If the affinity map is full, the client is served without affinity.
-            vec![go],
+            vec![dnat],
         ]
     }
 }
@@ -182,17 +184,19 @@ impl Shared {
 
 /// Policy Local does not apply to Pods and the node itself. Other clients keep their source address
 /// and stay on this node.
-fn outside_local(pick: Pick, here: u32, config: &Config) -> Vec<Rule> {
+fn outside_local(pick: Pick, local_endpoints: u32, config: &Config) -> Vec<Rule> {
     let cluster = goto(Shared::Pick(pick));
-    let inside = config
+    let from_pods = config
         .cidrs(pick.family)
         .map(|cidr| vec![Statement::Range(Side::Source, Sense::Is, cidr), cluster.clone()]);
-    let own = Statement::LocalAddress(pick.family, Side::Source);
-    let mut rules: Vec<Rule> = inside.collect();
-    rules.push(vec![own.clone(), Statement::Mark(MASQUERADE)]);
-    rules.push(vec![own, cluster]);
-    if here > 0 {
-        let local = Pick { policy: Local::Yes, count: here, ..pick };
+    let from_node = Statement::LocalAddress(pick.family, Side::Source);
+
+    let mut rules: Vec<Rule> = from_pods.collect();
+    rules.push(vec![from_node.clone(), Statement::Mark(MASQUERADE)]);
+    rules.push(vec![from_node, cluster]);
+
+    if local_endpoints > 0 {
+        let local = Pick { policy: Local::Yes, count: local_endpoints, ..pick };
         rules.push(vec![goto(Shared::Pick(local))]);
     }
     rules
@@ -264,9 +268,10 @@ fn chain(name: String, family: Family, rules: Vec<Rule>) -> Chain {
 pub(crate) fn frame(config: &Config) -> Vec<Chain> {
     let refuse = vec![vec![Statement::Reset], vec![Statement::Reject]];
     let mut chains = vec![Chain { name: REJECT.to_string(), base: None, rules: refuse }];
+
     for family in Family::ALL {
         let frame = Frame { config, family };
-        let rows: [(&str, Vec<Rule>); 7] = [
+        let family_chains: [(&str, Vec<Rule>); 7] = [
             ("loopback", frame.loopback()),
             ("firewall", frame.firewall()),
             ("services", frame.services()),
@@ -275,13 +280,13 @@ pub(crate) fn frame(config: &Config) -> Vec<Chain> {
             ("no-port", frame.no_port()),
             ("masquerade", frame.masquerade()),
         ];
-        let named = rows.map(|(name, rules)| chain(frame.name(name), family, rules));
+        let named = family_chains.map(|(name, rules)| chain(frame.name(name), family, rules));
         chains.extend(named);
     }
-    chains.extend(HOOKS.iter().map(|(name, purpose, hook, priority, new, to)| {
+    for (name, purpose, hook, priority, new, targets) in HOOKS.iter() {
         let base = Some((*purpose, *hook, *priority));
-        Chain { name: (*name).to_string(), base, rules: hook_rules(*new, to) }
-    }));
+        chains.push(Chain { name: (*name).to_string(), base, rules: hook_rules(*new, targets) });
+    }
     chains
 }
 
@@ -336,8 +341,8 @@ impl Frame<'_> {
     /// Drops external packets to loopback addresses, which CNI plugins with host ports let in
     /// through `route_localnet`.
     fn loopback(&self) -> Vec<Rule> {
-        let own = Statement::Range(Side::Destination, Sense::Is, loopback(self.family));
-        vec![vec![Statement::FromOutside, own, Statement::Go(Verdict::Drop)]]
+        let to_loopback = Statement::Range(Side::Destination, Sense::Is, loopback(self.family));
+        vec![vec![Statement::FromOutside, to_loopback, Statement::Go(Verdict::Drop)]]
     }
 
     fn firewall(&self) -> Vec<Rule> {
@@ -366,19 +371,20 @@ impl Frame<'_> {
     }
 
     /// Matches a node port on the node's addresses, or on the configured ones.
-    fn node_port(&self, then: Statement) -> Vec<Rule> {
+    fn node_port(&self, action: Statement) -> Vec<Rule> {
         let not_loopback = Statement::Range(Side::Destination, Sense::IsNot, loopback(self.family));
-        let own = [Statement::LocalAddress(self.family, Side::Destination), not_loopback];
-        let with = |range: Option<Cidr>| {
+        let to_node = [Statement::LocalAddress(self.family, Side::Destination), not_loopback];
+        let rule_for = |range: Option<Cidr>| {
             let range = range.map(|cidr| Statement::Range(Side::Destination, Sense::Is, cidr));
-            own.iter().cloned().chain(range).chain([then.clone()]).collect()
+            to_node.iter().cloned().chain(range).chain([action.clone()]).collect()
         };
+
         let ranges = &self.config.node_port_addresses;
         if ranges.is_empty() {
-            return vec![with(None)];
+            return vec![rule_for(None)];
         }
         let ranges = ranges.iter().filter(|cidr| cidr.family() == self.family);
-        ranges.map(|cidr| with(Some(*cidr))).collect()
+        ranges.map(|cidr| rule_for(Some(*cidr))).collect()
     }
 
     fn no_node_port(&self) -> Vec<Rule> {
@@ -397,7 +403,8 @@ impl Frame<'_> {
             Statement::Unmark(MASQUERADE),
             Statement::Masquerade,
         ];
-        let itself = vec![
+
+        let hairpin_key = vec![
             self.address(Side::Source),
             self.address(Side::Destination),
             Load::Protocol,
@@ -405,16 +412,18 @@ impl Frame<'_> {
         ];
         let hairpin = vec![
             Statement::Translated,
-            Statement::Member(itself, Sense::Is, self.set(Role::Hairpin)),
+            Statement::Member(hairpin_key, Sense::Is, self.set(Role::Hairpin)),
             Statement::Masquerade,
         ];
+
         let egress = self.config.cidrs(self.family).map(|cidr| self.egress(cidr));
         let nodes = self.config.local_node_cidrs.iter().filter(|it| it.family() == self.family);
-        let of_nodes = nodes.map(|nodes| {
+        let node_egress = nodes.map(|nodes| {
             let leaves = Statement::Range(Side::Destination, Sense::IsNot, *nodes);
             [leaves].into_iter().chain(self.egress(*nodes)).collect()
         });
-        [marked, hairpin].into_iter().chain(egress).chain(of_nodes).collect()
+
+        [marked, hairpin].into_iter().chain(egress).chain(node_egress).collect()
     }
 
     /// Masquerades traffic from a range that leaves the cluster.

@@ -58,18 +58,19 @@ pub fn stale<'a>(
             continue;
         };
         for port in service.ports.iter().filter(|port| port.protocol == Protocol::Udp) {
-            let to = serving(services, key, port);
-            if !to.is_empty() {
-                add(&mut frontends, service, port, &to);
+            let backends = serving(services, key, port);
+            if !backends.is_empty() {
+                add(&mut frontends, service, port, &backends);
             }
         }
     }
-    let wrong = |flow: &Flow| {
+
+    let is_stale = |flow: &Flow| {
         let (ip, port) = flow.destination;
-        let to = frontends.get(&(Some(ip), port)).or_else(|| frontends.get(&(None, port)));
-        to.is_some_and(|to| !to.contains(&flow.answers))
+        let backends = frontends.get(&(Some(ip), port)).or_else(|| frontends.get(&(None, port)));
+        backends.is_some_and(|backends| !backends.contains(&flow.answers))
     };
-    flows.into_iter().filter(wrong).collect()
+    flows.into_iter().filter(is_stale).collect()
 }
 
 /// The conntrack `flows` that a rule redirected away from a node's reserved port. They outlive the

@@ -206,10 +206,13 @@ impl RawSpec {
             [] => source_ranges::parse(annotation),
             field => field.iter().map(|text| text.trim().parse()).collect(),
         };
-        let nobody = |family: Family| Cidr::new(any_address(family), family.bits());
-        let all = parsed.unwrap_or_else(|_| Family::ALL.into_iter().filter_map(nobody).collect());
-        let open = |family: Family| all.iter().any(|c| c.family() == family && c.prefix() == 0);
-        all.iter().filter(|cidr| !open(cidr.family())).copied().collect()
+        let match_nothing = |family: Family| Cidr::new(any_address(family), family.bits());
+        let ranges =
+            parsed.unwrap_or_else(|_| Family::ALL.into_iter().filter_map(match_nothing).collect());
+
+        let is_unrestricted =
+            |family: Family| ranges.iter().any(|c| c.family() == family && c.prefix() == 0);
+        ranges.iter().filter(|cidr| !is_unrestricted(cidr.family())).copied().collect()
     }
 
     fn affinity(&self) -> Option<u32> {

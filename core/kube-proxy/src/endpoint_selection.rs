@@ -66,23 +66,31 @@ fn hinted(found: &EndpointsByBackend<'_>, place: &NodeTopology) -> Vec<Backend> 
 pub(crate) fn choose(
     service: &Service,
     port: &ServicePort,
-    found: &EndpointsByBackend<'_>,
-    place: &NodeTopology,
+    endpoints: &EndpointsByBackend<'_>,
+    topology: &NodeTopology,
 ) -> Choice {
-    let or_last_resort = |first: Vec<Backend>, here: &dyn Fn(&Endpoint) -> bool| {
-        if first.is_empty() { filter(found, |e| is_last_resort(e) && here(e)) } else { first }
+    let or_last_resort = |preferred: Vec<Backend>, is_in_scope: &dyn Fn(&Endpoint) -> bool| {
+        if preferred.is_empty() {
+            filter(endpoints, |e| is_last_resort(e) && is_in_scope(e))
+        } else {
+            preferred
+        }
     };
+
     let internal_local = service.internal_policy == Policy::Local;
     let external = is_external(service, port);
+
     let mut choice = Choice::default();
     if !internal_local || external {
-        choice.cluster = or_last_resort(hinted(found, place), &|_| true);
+        choice.cluster = or_last_resort(hinted(endpoints, topology), &|_| true);
     }
     if internal_local || (service.external_policy == Policy::Local && external) {
-        let here = |e: &Endpoint| !place.node.is_empty() && e.node_name == place.node;
-        choice.local = or_last_resort(filter(found, |e| e.ready && here(e)), &here);
-        choice.anybody = found.values().any(|e| e.ready || is_last_resort(e));
+        let is_in_scope = |e: &Endpoint| !topology.node.is_empty() && e.node_name == topology.node;
+        choice.local =
+            or_last_resort(filter(endpoints, |e| e.ready && is_in_scope(e)), &is_in_scope);
+        choice.anybody = endpoints.values().any(|e| e.ready || is_last_resort(e));
     }
+
     choice.anybody |= !choice.cluster.is_empty();
     choice
 }
@@ -95,11 +103,11 @@ impl Services {
         key: &Key,
         port: &ServicePort,
         family: Family,
-        place: &NodeTopology,
+        topology: &NodeTopology,
     ) -> Vec<(IpAddr, u16)> {
         let Some(service) = self.get(key) else { return Vec::new() };
-        let found = self.endpoints(key, (&port.name, port.protocol), family);
-        let choice = choose(service, port, &found, place);
+        let endpoints = self.endpoints(key, (&port.name, port.protocol), family);
+        let choice = choose(service, port, &endpoints, topology);
         match service.internal_policy {
             Policy::Cluster => choice.cluster,
             Policy::Local => choice.local,

@@ -92,8 +92,10 @@ impl FilterChain {
             Presence::Present => catch_all.unwrap_or(rules.len()),
             Presence::Absent => 0,
         };
-        let unwanted = (end..rules.len()).rev().filter(|at| rules[*at].own().is_some());
+
+        let unwanted = (end..rules.len()).rev().filter(|index| rules[*index].own().is_some());
         let mut edits: Vec<FilterEdit> = unwanted.map(FilterEdit::Delete).collect();
+
         if presence == Presence::Present && (drops || catch_all.is_some()) {
             let is_missing = |accept: &&Accept| !rules[..end].contains(&FilterRule::Own(**accept));
             let missing = self.wanted().iter().filter(is_missing);
@@ -108,6 +110,7 @@ impl FilterChain {
 pub fn parse_iptables_chain(listing: &str, links: &str) -> (bool, Vec<FilterRule>) {
     let mut drops = false;
     let mut rules = Vec::new();
+
     for line in listing.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {
@@ -123,5 +126,6 @@ pub fn parse_iptables_chain(listing: &str, links: &str) -> (bool, Vec<FilterRule
             _ => {}
         }
     }
+
     (drops, rules)
 }

@@ -52,20 +52,18 @@ struct PortMapping {
 /// Parses a JSON list of port mappings, skipping invalid ports and unknown protocols.
 pub fn host_ports(mappings: &str) -> Vec<HostPort> {
     let list: Vec<PortMapping> = serde_json::from_str(mappings).unwrap_or_default();
-    let port = |mapping: PortMapping| {
-        let known = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
-        let address = match mapping.host_ip.as_str() {
-            "" => None,
-            text => Some(text.parse().ok()?),
-        };
-        Some(HostPort {
-            protocol: known.into_iter().find(|known| known.name() == mapping.protocol)?,
-            address,
-            port: mapping.host_port,
-            to: mapping.container_port,
-        })
+    list.into_iter().filter_map(parse_mapping).collect()
+}
+
+fn parse_mapping(mapping: PortMapping) -> Option<HostPort> {
+    let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
+    let protocol = protocols.into_iter().find(|it| it.name() == mapping.protocol)?;
+    let address = match mapping.host_ip.as_str() {
+        "" => None,
+        text => Some(text.parse().ok()?),
     };
-    list.into_iter().filter_map(port).collect()
+
+    Some(HostPort { protocol, address, port: mapping.host_port, to: mapping.container_port })
 }
 
 impl HostPort {
@@ -123,12 +121,14 @@ impl HostPorts {
         let before = self.counting();
         change(&mut self.sandboxes);
         let after = self.counting();
-        let without = |all: &BTreeMap<ElementKey, Value>, other: &BTreeMap<ElementKey, Value>| {
-            let new = all.iter().filter(|(key, value)| other.get(key) != Some(value));
+
+        let difference = |elements: &BTreeMap<ElementKey, Value>,
+                          other: &BTreeMap<ElementKey, Value>| {
+            let new = elements.iter().filter(|(key, value)| other.get(key) != Some(value));
             new.map(|(key, value)| (*key, value.clone())).collect()
         };
-        let remove = without(&before, &after);
-        let add = without(&after, &before);
+        let remove = difference(&before, &after);
+        let add = difference(&after, &before);
         Delta { remove, chains: Vec::new(), add }
     }
 
@@ -145,16 +145,22 @@ pub fn outdated(
     addresses: &[IpAddr],
     flows: impl IntoIterator<Item = Flow>,
 ) -> Vec<Flow> {
-    let old = |flow: &Flow| {
-        ports.iter().filter(|port| port.protocol == Protocol::Udp).any(|port| {
-            let address = port.address.filter(|address| !address.is_unspecified());
-            let meant = flow.destination.1 == port.port
-                && port.has(Family::of(flow.destination.0))
-                && address.is_none_or(|address| address == flow.destination.0);
-            meant && !(addresses.contains(&flow.answers.0) && flow.answers.1 == port.to)
-        })
-    };
-    flows.into_iter().filter(old).collect()
+    let udp_ports = || ports.iter().filter(|port| port.protocol == Protocol::Udp);
+    let is_outdated = |flow: &Flow| udp_ports().any(|port| bypasses_pod(flow, port, addresses));
+    flows.into_iter().filter(is_outdated).collect()
+}
+
+/// Whether a flow is addressed to the host port, but not forwarded to one of `addresses`.
+fn bypasses_pod(flow: &Flow, port: &HostPort, addresses: &[IpAddr]) -> bool {
+    let (destination_ip, destination_port) = flow.destination;
+    let host_ip = port.address.filter(|address| !address.is_unspecified());
+    let is_for_port = destination_port == port.port
+        && port.has(Family::of(destination_ip))
+        && host_ip.is_none_or(|ip| ip == destination_ip);
+
+    let (reply_ip, reply_port) = flow.answers;
+    let is_forwarded = addresses.contains(&reply_ip) && reply_port == port.to;
+    is_for_port && !is_forwarded
 }
 
 fn lead(port: &HostPort, pod: IpAddr) -> [Element; 2] {
@@ -180,56 +186,63 @@ fn frame(links: &str) -> Vec<Chain> {
             rule.insert(0, Statement::Family(family));
             rule
         };
-        let rows = [("host-ports", lead_to_pods(family)), ("masquerade", masquerade(family))];
-        chains.extend(rows.map(|(what, rules)| Chain {
-            name: name(what, family),
+        let family_chains =
+            [("host-ports", lead_to_pods(family)), ("masquerade", masquerade(family))];
+        chains.extend(family_chains.map(|(prefix, rules)| Chain {
+            name: name(prefix, family),
             base: None,
             rules: rules.into_iter().map(with_family).collect(),
         }));
     }
+
     let hooks = [
         ("nat-prerouting", Hook::Prerouting, -100, "host-ports"),
         ("nat-output", Hook::Output, -100, "host-ports"),
         ("nat-postrouting", Hook::Postrouting, 100, "masquerade"),
     ];
-    chains.extend(hooks.map(|(own, hook, priority, to)| {
+    chains.extend(hooks.map(|(chain_name, hook, priority, target)| {
         let jump = |family| {
-            vec![Statement::Family(family), Statement::Go(Verdict::Jump(name(to, family)))]
+            vec![Statement::Family(family), Statement::Go(Verdict::Jump(name(target, family)))]
         };
         let rules = Family::ALL.into_iter().map(jump).collect();
-        Chain { name: own.to_string(), base: Some((Purpose::Nat, hook, priority)), rules }
+        Chain { name: chain_name.to_string(), base: Some((Purpose::Nat, hook, priority)), rules }
     }));
+
     chains.push(no_loopback_addresses(links));
     chains
 }
 
 /// DNAT for host ports: first those bound to the destination address, then the wildcard ones.
 fn lead_to_pods(family: Family) -> Vec<Rule> {
-    let own = Statement::LocalAddress(family, Side::Destination);
+    let to_node = Statement::LocalAddress(family, Side::Destination);
     let set = Set { role: Role::HostPorts, family };
-    let at = |address| Statement::Translate(family, vec![address, Load::Protocol, Load::Port], set);
-    let mut any = vec![own.clone()];
+    let dnat =
+        |address| Statement::Translate(family, vec![address, Load::Protocol, Load::Port], set);
+
+    let mut wildcard = vec![to_node.clone()];
     if family == Family::V6 {
         // The kernel never routes packets from the IPv6 loopback address out of the node.
-        any.push(Statement::Range(Side::Destination, Sense::IsNot, loopback(family)));
+        wildcard.push(Statement::Range(Side::Destination, Sense::IsNot, loopback(family)));
     }
-    any.push(at(Load::AnyAddress(family)));
-    vec![vec![own, at(Load::Address(family, Side::Destination))], any]
+    wildcard.push(dnat(Load::AnyAddress(family)));
+
+    vec![vec![to_node, dnat(Load::Address(family, Side::Destination))], wildcard]
 }
 
 /// Masquerades the clients that could not get a reply otherwise: loopback addresses, and hairpin
 /// traffic.
 fn masquerade(family: Family) -> Vec<Rule> {
     let address = |side| Load::Address(family, side);
-    let itself =
+    let hairpin_key =
         vec![address(Side::Source), address(Side::Destination), Load::Protocol, Load::Port];
     let hairpin = Set { role: Role::Hairpin, family };
-    let own = Statement::Range(Side::Source, Sense::Is, loopback(family));
+    let from_loopback = Statement::Range(Side::Source, Sense::Is, loopback(family));
+
     vec![
-        vec![Statement::Translated, own, Statement::Masquerade],
+        vec![Statement::Translated, from_loopback, Statement::Masquerade],
         vec![
             Statement::Translated,
-            Statement::Member(itself, Sense::Is, hairpin),
+            Statement::Member(hairpin_key, Sense::Is, hairpin),
             Statement::Masquerade,
         ],
     ]
@@ -243,6 +256,7 @@ fn no_loopback_addresses(links: &str) -> Chain {
         from_pod.into_iter().chain(matches).chain([drop]).collect::<Rule>()
     };
     let of_loopback = |side| Statement::Range(side, Sense::Is, loopback(Family::V4));
+
     Chain {
         name: "filter-prerouting".to_string(),
         base: Some((Purpose::Filter, Hook::Prerouting, -110)),

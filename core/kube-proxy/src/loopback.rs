@@ -98,28 +98,28 @@ impl Services {
     /// The ports that get a listener without `--publish`. `local` is the address of a gateway in
     /// this network namespace.
     pub fn automatic(&self, network: Network, local: Option<IpAddr>) -> Targets {
-        let mut all = self.targets();
-        all.retain(|port, _| !self.is_reserved(*port));
+        let mut targets = self.targets();
+        targets.retain(|port, _| !self.is_reserved(*port));
         if network == Network::Private {
             for (_, target) in self.gateway_targets(local) {
-                all.entry(target.port()).or_insert(target);
+                targets.entry(target.port()).or_insert(target);
             }
         }
-        all
+        targets
     }
 
     /// The ports that `--publish` can name: those of Services, and else those of the gateway. The
     /// gateway comes first for its host ports.
     pub fn published(&self, local: Option<IpAddr>) -> Targets {
         let by_host_port = self.gateway_targets(local).map(|(_, target)| (target.port(), target));
-        let mut all: Targets = by_host_port.chain(self.gateway_targets(local)).collect();
+        let mut targets: Targets = by_host_port.chain(self.gateway_targets(local)).collect();
 
         for (port, target) in self.targets() {
-            if !(all.contains_key(&port) && self.belongs_to_gateway(port)) {
-                all.insert(port, target);
+            if !(targets.contains_key(&port) && self.belongs_to_gateway(port)) {
+                targets.insert(port, target);
             }
         }
-        all
+        targets
     }
 
     /// The Event for a port that cannot be bound. A port of no other Service is the gateway's.
@@ -128,11 +128,13 @@ impl Services {
         let mut others = self.known.iter().filter(|(key, _)| **key != gateway);
         let owner = others.find(|(_, service)| service.targets.contains_key(&port));
         let key = owner.map_or(&gateway, |(key, _)| key);
+
         let mut regarding = json!({"apiVersion": "v1", "kind": "Service",
             "namespace": key.namespace, "name": key.name});
         if let Some(service) = self.known.get(key) {
             regarding["uid"] = service.uid.as_str().into();
         }
+
         let message = format!(
             "failed to listen on 127.0.0.1:{port}: {cause}; that address does not reach this \
              Service: use another port, or --publish PORT:{port}"
@@ -149,8 +151,8 @@ impl Services {
     /// If two Services use the same port, the first by name wins. The gateway's is left out.
     fn targets(&self) -> Targets {
         let others = self.known.iter().rev().filter(|(key, _)| **key != gateway());
-        let all = others.flat_map(|(_, service)| &service.targets);
-        all.map(|(port, target)| (*port, *target)).collect()
+        let targets = others.flat_map(|(_, service)| &service.targets);
+        targets.map(|(port, target)| (*port, *target)).collect()
     }
 
     /// Whether the cluster or the gateway needs a port. A listener on 127.0.0.1 would keep the
@@ -165,7 +167,9 @@ impl Services {
         if !self.gateway_host_ports.contains(&port) {
             return false;
         }
-        let Some((own_key, own)) = self.known.get_key_value(&gateway()) else { return false };
+        let Some((gateway_key, gateway_service)) = self.known.get_key_value(&gateway()) else {
+            return false;
+        };
 
         let holds_port = |service: &Service| {
             service.targets.get(&port).is_some_and(|target| {
@@ -174,7 +178,8 @@ impl Services {
             })
         };
         let mut holders = self.known.iter().filter(|(_, service)| holds_port(service));
-        !holders.any(|(key, service)| (&service.created, key) < (&own.created, own_key))
+        !holders
+            .any(|(key, service)| (&service.created, key) < (&gateway_service.created, gateway_key))
     }
 }
 
@@ -183,8 +188,8 @@ fn gateway() -> ObjectKey {
 }
 
 fn addresses(service: &Value) -> Vec<IpAddr> {
-    let all = items(service, "/status/loadBalancer/ingress");
-    all.filter_map(|it| text(it, "/ip").parse().ok()).collect()
+    let ingresses = items(service, "/status/loadBalancer/ingress");
+    ingresses.filter_map(|it| text(it, "/ip").parse().ok()).collect()
 }
 
 fn key(service: &Value) -> ObjectKey {
@@ -195,18 +200,26 @@ fn key(service: &Value) -> ObjectKey {
 fn targets(service: &Value) -> Targets {
     let spec = &service["spec"];
     let ip = spec["clusterIP"].as_str().and_then(|ip| ip.parse::<IpAddr>().ok());
-    let is_open = matches!(spec["type"].as_str(), Some("NodePort" | "LoadBalancer"));
-    let Some(ip) = ip.filter(|_| is_open) else { return Targets::new() };
+    let has_node_ports = matches!(spec["type"].as_str(), Some("NodePort" | "LoadBalancer"));
+    let Some(ip) = ip.filter(|_| has_node_ports) else { return Targets::new() };
+
     let is_balanced = spec["type"] == "LoadBalancer";
     let ports = spec["ports"].as_array().into_iter().flatten();
     let number = |port: &Value| port.as_u64().and_then(|port| u16::try_from(port).ok());
-    let open = ports.filter(|port| matches!(port["protocol"].as_str(), None | Some("TCP")));
-    open.flat_map(|port| {
-        let own = number(&port["port"]);
-        let at = [number(&port["nodePort"]), own.filter(|_| is_balanced)];
-        at.into_iter().flatten().filter_map(move |at| Some((at, SocketAddr::new(ip, own?))))
-    })
-    .collect()
+    let tcp_ports = ports.filter(|port| matches!(port["protocol"].as_str(), None | Some("TCP")));
+
+    let mut targets = Targets::new();
+    for port in tcp_ports {
+        let Some(service_port) = number(&port["port"]) else { continue };
+        let target = SocketAddr::new(ip, service_port);
+        if let Some(node_port) = number(&port["nodePort"]) {
+            targets.insert(node_port, target);
+        }
+        if is_balanced {
+            targets.insert(service_port, target);
+        }
+    }
+    targets
 }
 
 #[cfg(test)]
@@ -255,6 +268,7 @@ mod tests {
                 "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
             services.apply(Change::Put(service.to_string().into(), 1));
         }
+
         let reserved = [80, 81, 443, 444].map(|port| services.is_reserved(port));
         assert_eq!(reserved, [false, false, true, false]);
         for (port, name) in [(81, "older"), (444, "newer"), (8080, "gateway")] {
@@ -272,13 +286,15 @@ mod tests {
             "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
         let mut services = Services::default();
         services.apply(Change::Put(gateway.to_string().into(), 1));
+
         let local = "127.0.0.1".parse().ok();
-        let at = |text: &str| text.parse().unwrap();
-        let own = at("127.0.0.1:8080");
-        assert_eq!(services.published(local), [(80, own), (8080, own)].into());
-        assert_eq!(services.published(None)[&80], at("192.0.2.1:8080"));
+        let address = |text: &str| text.parse().unwrap();
+        let local_target = address("127.0.0.1:8080");
+        assert_eq!(services.published(local), [(80, local_target), (8080, local_target)].into());
+        assert_eq!(services.published(None)[&80], address("192.0.2.1:8080"));
         assert_eq!(services.automatic(Network::Host, local), Targets::new());
-        assert_eq!(services.automatic(Network::Private, local), [(8080, own)].into());
+        assert_eq!(services.automatic(Network::Private, local), [(8080, local_target)].into());
+
         services.apply(Change::Deleted(gateway.to_string().into(), 2));
         assert_eq!(services.published(local), Targets::new());
     }

@@ -280,6 +280,7 @@ impl Services {
             Self::SLICES => SLICE,
             _ => return Ok(BTreeSet::new()),
         };
+
         Ok(match change {
             Change::Restarted(_) => {
                 self.stale[table] = match table {
@@ -369,21 +370,23 @@ impl Services {
         (port, protocol): (&str, Protocol),
         family: Family,
     ) -> BTreeMap<(IpAddr, u16), &Endpoint> {
-        let mut found = BTreeMap::new();
+        let mut endpoints = BTreeMap::new();
         for slice in self.slices.get(key).into_iter().flat_map(BTreeMap::values) {
             let first = slice.ports.partition_point(|p| *p.name < *port);
             let named = slice.ports[first..].iter().take_while(|p| p.name == port);
-            for listens in named.filter(|p| p.protocol == protocol && p.port != 0) {
+
+            for slice_port in named.filter(|p| p.protocol == protocol && p.port != 0) {
                 for endpoint in &slice.endpoints {
-                    let at = (endpoint.address, listens.port);
-                    let known = found.contains_key(&at) && endpoint.terminating;
-                    if Family::of(endpoint.address) == family && !slice.unproxied && !known {
-                        found.insert(at, endpoint);
+                    let backend = (endpoint.address, slice_port.port);
+                    let is_duplicate = endpoints.contains_key(&backend) && endpoint.terminating;
+                    if Family::of(endpoint.address) == family && !slice.unproxied && !is_duplicate {
+                        endpoints.insert(backend, endpoint);
                     }
                 }
             }
         }
-        found
+
+        endpoints
     }
 
     fn put_service(&mut self, key: Key, service: Service) -> BTreeSet<Key> {

@@ -114,22 +114,22 @@ impl Bytes {
 }
 
 fn show_field(field: Field, bytes: &[u8]) -> String {
-    let array = |n: usize| bytes.get(n).copied().unwrap_or_default();
+    let byte = |n: usize| bytes.get(n).copied().unwrap_or_default();
     match field {
         Field::Address(Family::V4) => {
-            Ipv4Addr::from([array(0), array(1), array(2), array(3)]).to_string()
+            Ipv4Addr::from([byte(0), byte(1), byte(2), byte(3)]).to_string()
         }
         Field::Address(Family::V6) => {
-            Ipv6Addr::from(core::array::from_fn::<u8, 16, _>(array)).to_string()
+            Ipv6Addr::from(core::array::from_fn::<u8, 16, _>(byte)).to_string()
         }
-        Field::Protocol => match array(0) {
+        Field::Protocol => match byte(0) {
             6 => "tcp".to_string(),
             17 => "udp".to_string(),
             132 => "sctp".to_string(),
             other => other.to_string(),
         },
-        Field::Port => u16::from_be_bytes([array(0), array(1)]).to_string(),
-        Field::Index => u32::from_ne_bytes(core::array::from_fn(array)).to_string(),
+        Field::Port => u16::from_be_bytes([byte(0), byte(1)]).to_string(),
+        Field::Index => u32::from_ne_bytes(core::array::from_fn(byte)).to_string(),
     }
 }
 
@@ -485,16 +485,17 @@ pub type Element = (ElementKey, Value);
 
 /// An element as `nft` writes it.
 pub fn show_element((ElementKey { set, key }, value): &Element) -> String {
-    let row = set.row();
-    let key = show(&row.key, key);
+    let schema = set.row();
+    let key = show(&schema.key, key);
+
     let text = match value {
         Value::Member => key,
-        Value::Data(data) => format!("{key} : {}", show(&row.data, data)),
+        Value::Data(data) => format!("{key} : {}", show(&schema.data, data)),
         Value::Verdict(verdict) => format!("{key} : {verdict}"),
-        Value::Until(last) => format!("{key} - {}", show(&row.key, last)),
-        Value::UntilIndex(last, index) => format!("{key} - {} : {index}", show(&row.key, last)),
+        Value::Until(last) => format!("{key} - {}", show(&schema.key, last)),
+        Value::UntilIndex(last, index) => format!("{key} - {} : {index}", show(&schema.key, last)),
         Value::UntilVerdict(last, verdict) => {
-            format!("{key} - {} : {verdict}", show(&row.key, last))
+            format!("{key} - {} : {verdict}", show(&schema.key, last))
         }
     };
     format!("@{set} {{ {text} }}")

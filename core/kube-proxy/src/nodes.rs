@@ -206,11 +206,11 @@ impl NodeTable {
 
     /// The nodes as one of them sees them.
     pub fn seen_from(&self, name: &str) -> Nodes {
-        let own = self.nodes.get(name);
-        let zone = own.map(|node| node.zone.clone()).unwrap_or_default();
+        let local_node = self.nodes.get(name);
+        let zone = local_node.map(|node| node.zone.clone()).unwrap_or_default();
         Nodes {
             place: NodeTopology { node: name.to_string(), zone },
-            own: own.map(|node| node.addresses.clone()).unwrap_or_default(),
+            own: local_node.map(|node| node.addresses.clone()).unwrap_or_default(),
             all: self.nodes.values().flat_map(|node| node.addresses.iter().copied()).collect(),
             kubelet_ports: self.nodes.values().map(|node| node.kubelet_port).collect(),
         }

@@ -136,15 +136,20 @@ impl RoutePlan {
 }
 
 impl NodeTable {
-    /// The routes of the node called `own`, whose links lead to the ranges `links`.
-    pub fn routes(&self, own: &str, links: &[Cidr]) -> RoutePlan {
-        self.selected_routes(own, links, &Selection::default())
+    /// The routes of the node called `node_name`, whose links lead to the ranges `links`.
+    pub fn routes(&self, node_name: &str, links: &[Cidr]) -> RoutePlan {
+        self.selected_routes(node_name, links, &Selection::default())
     }
 
     /// Like [`Self::routes`], with the results of path probes.
-    pub fn selected_routes(&self, own: &str, links: &[Cidr], selection: &Selection) -> RoutePlan {
+    pub fn selected_routes(
+        &self,
+        node_name: &str,
+        links: &[Cidr],
+        selection: &Selection,
+    ) -> RoutePlan {
         let mut plan = RoutePlan::default();
-        if let Some((_, node)) = self.iter().find(|(name, _)| *name == own) {
+        if let Some((_, node)) = self.iter().find(|(name, _)| *name == node_name) {
             (plan.own_pods, plan.own) = (node.pod_cidrs.clone(), node.internal.clone());
             plan.peers = node.key.map(|_| Vec::new());
 
@@ -153,9 +158,10 @@ impl NodeTable {
                 plan.tunnel_destinations.extend(&node.addresses);
             }
         }
-        let routers = self.pod_routers(own).unwrap_or_default();
-        let external = self.wireguard_endpoints(own).unwrap_or_default();
-        let own_routing = self.pod_routing(own);
+
+        let routers = self.pod_routers(node_name).unwrap_or_default();
+        let external = self.wireguard_endpoints(node_name).unwrap_or_default();
+        let local_routing = self.pod_routing(node_name);
         let servers = self.iter().filter(|(_, node)| node.is_server);
         let server_routing = servers.filter_map(|(_, node)| node.routing).max();
 
@@ -163,9 +169,10 @@ impl NodeTable {
         let mut taken = BTreeSet::new();
         for (name, node) in self.iter() {
             for pods in &node.pod_cidrs {
-                if !taken.insert(*pods) || name == own {
+                if !taken.insert(*pods) || name == node_name {
                     continue;
                 }
+
                 let way = match &mut plan.peers {
                     Some(peers) => {
                         let site = Site { internal: &plan.own, external, links };
@@ -180,7 +187,8 @@ impl NodeTable {
 
                 if let Way::Gateway(next_hop) = way
                     && node.internal.contains(&next_hop)
-                    && let Some(routing) = pair_routing([own_routing, node.routing], server_routing)
+                    && let Some(routing) =
+                        pair_routing([local_routing, node.routing], server_routing)
                     && let Some(&own_pods) =
                         plan.own_pods.iter().find(|it| it.family() == pods.family())
                 {
@@ -212,12 +220,14 @@ fn pair_routing(ends: [Option<PodRouting>; 2], servers: Option<PodRouting>) -> O
 fn gateway(node: &Node, family: Family, links: &[Cidr], routers: &[IpAddr]) -> Option<IpAddr> {
     let of_family = |address: &IpAddr| Family::of(*address) == family;
     let routers = if node.routers.iter().any(of_family) { routers } else { &[] };
-    let mut all = node.internal.iter().chain(routers).copied().filter(of_family);
-    all.find(|address| links.iter().any(|link| link.contains(*address)))
+    let mut candidates = node.internal.iter().chain(routers).copied().filter(of_family);
+    candidates.find(|address| links.iter().any(|link| link.contains(*address)))
 }
 
 /// A node's tunnel endpoint: its first address of a family that both nodes have.
-pub(crate) fn endpoint(node: &Node, own: &[IpAddr]) -> Option<IpAddr> {
-    let has_family = |address: &&IpAddr| own.iter().any(|own| own.is_ipv4() == address.is_ipv4());
+pub(crate) fn endpoint(node: &Node, local_addresses: &[IpAddr]) -> Option<IpAddr> {
+    let has_family = |address: &&IpAddr| {
+        local_addresses.iter().any(|local| local.is_ipv4() == address.is_ipv4())
+    };
     node.internal.iter().find(has_family).or(node.internal.first()).copied()
 }

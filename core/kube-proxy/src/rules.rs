@@ -120,15 +120,17 @@ impl Rules {
         services: &Services,
         touch: &mut impl FnMut(ElementKey, Option<Value>),
     ) -> BTreeSet<Key> {
-        let replan = self.nodes.place != nodes.place || self.nodes.own != nodes.own;
+        let must_replan_all = self.nodes.place != nodes.place || self.nodes.own != nodes.own;
         let wanted: Vec<Element> = nodes.all.iter().map(node_ip).collect();
         let old: Vec<ElementKey> = self.nodes.all.iter().map(|ip| node_ip(ip).0).collect();
-        let have_moved = self.nodes.all != nodes.all;
+        let addresses_changed = self.nodes.all != nodes.all;
+
         self.nodes = nodes;
         self.claim(FRAME, &old, wanted, touch);
-        let all = self.claims.keys().chain(services.iter().map(|(key, _)| key));
-        let mut keys: BTreeSet<Key> = all.filter(|_| replan).cloned().collect();
-        if have_moved {
+
+        let service_keys = self.claims.keys().chain(services.iter().map(|(key, _)| key));
+        let mut keys: BTreeSet<Key> = service_keys.filter(|_| must_replan_all).cloned().collect();
+        if addresses_changed {
             keys.extend(using(services, &self.reserved).cloned());
         }
         keys
@@ -202,13 +204,16 @@ impl Rules {
             affected.remove(key);
             keys.push(key);
         }
+
         for key in keys.into_iter().chain(&affected) {
             let (id, old) = self.claims.remove(key).unwrap_or_else(|| {
                 self.next += 1;
                 (self.next, Vec::new())
             });
+
             let plan = ServicePlan::of(services, key, &self.nodes, &self.reserved);
             needed.extend(plan.chains);
+
             let keys: Vec<ElementKey> = plan.elements.iter().map(|(key, _)| *key).collect();
             self.claim(id, &old, plan.elements, touch);
             if !keys.is_empty() {
@@ -226,11 +231,12 @@ impl Rules {
         new: Vec<Element>,
         touch: &mut impl FnMut(ElementKey, Option<Value>),
     ) {
-        let kept: BTreeSet<ElementKey> = match old {
+        let new_keys: BTreeSet<ElementKey> = match old {
             [] => BTreeSet::new(),
             _ => new.iter().map(|(key, _)| *key).collect(),
         };
-        for key in old.iter().filter(|key| !kept.contains(key)) {
+
+        for key in old.iter().filter(|key| !new_keys.contains(key)) {
             let Some(claims) = self.elements.get_mut(key) else { continue };
             touch(*key, claims.first().map(|(_, value)| value.clone()));
             claims.retain(|(claimant, _)| *claimant != id);
@@ -238,17 +244,18 @@ impl Rules {
                 self.elements.remove(key);
             }
         }
+
         for (key, value) in new {
             let claims = self.elements.entry(key).or_default();
             let before = claims.first().map(|(_, value)| value.clone());
             match claims.iter_mut().find(|(claimant, _)| *claimant == id) {
-                Some((_, own)) if *own == value => continue,
-                Some((_, own)) => *own = value,
+                Some((_, claimed)) if *claimed == value => continue,
+                Some((_, claimed)) => *claimed = value,
                 None => {
                     // Ordered by the age of the Service, not of the claim, so that all elements of
                     // a port belong to one Service.
-                    let at = claims.partition_point(|(claimant, _)| *claimant < id);
-                    claims.insert(at, (id, value));
+                    let index = claims.partition_point(|(claimant, _)| *claimant < id);
+                    claims.insert(index, (id, value));
                 }
             }
             touch(key, before);
@@ -259,6 +266,7 @@ impl Rules {
     fn settle(&self, mut touched: Vec<(ElementKey, Option<Value>)>) -> Delta {
         touched.sort_by_key(|(key, _)| *key);
         touched.dedup_by(|(later, _), (first, _)| later == first);
+
         let mut delta = Delta::default();
         for (key, before) in touched {
             let claims = self.elements.get(&key);
@@ -266,6 +274,7 @@ impl Rules {
             if before == after {
                 continue;
             }
+
             delta.remove.extend(before.map(|value| (key, value)));
             delta.add.extend(after.map(|value| (key, value)));
         }
@@ -299,7 +308,8 @@ impl ServicePlan {
         let Some(service) = services.get(key).filter(|service| service.is_proxied()) else {
             return plan;
         };
-        let own = nodes.place.node.as_str();
+
+        let node_name = nodes.place.node.as_str();
         let ports = if services.is_too_large(key) { &[][..] } else { &service.ports };
         for family in Family::ALL {
             let Some(cluster_ip) = service.cluster_ip(family) else { continue };
@@ -309,18 +319,24 @@ impl ServicePlan {
                 Bytes::default().address(&cluster_ip),
                 Value::Member,
             );
+
             for port in ports {
-                let found = services.endpoints(key, (&port.name, port.protocol), family);
-                let choice = choose(service, port, &found, &nodes.place);
-                let here = found.iter().filter(|(at, endpoint)| {
-                    let chosen = [&choice.cluster, &choice.local]
-                        .iter()
-                        .any(|it| it.binary_search(at).is_ok());
-                    chosen && !endpoint.node_name.is_empty() && endpoint.node_name == own
+                let endpoints = services.endpoints(key, (&port.name, port.protocol), family);
+                let choice = choose(service, port, &endpoints, &nodes.place);
+                let is_chosen = |backend: &Backend| {
+                    choice.cluster.binary_search(backend).is_ok()
+                        || choice.local.binary_search(backend).is_ok()
+                };
+                let local = endpoints.iter().filter(|(backend, endpoint)| {
+                    is_chosen(backend)
+                        && !endpoint.node_name.is_empty()
+                        && endpoint.node_name == node_name
                 });
-                let here: Vec<Backend> = here.map(|(at, _)| *at).collect();
-                let want = PortPlan { service, port, family, choice: &choice, nodes, reserved };
-                want.plan(cluster_ip, &here, &mut plan);
+                let local_backends: Vec<Backend> = local.map(|(backend, _)| *backend).collect();
+
+                let port_plan =
+                    PortPlan { service, port, family, choice: &choice, nodes, reserved };
+                port_plan.plan(cluster_ip, &local_backends, &mut plan);
             }
         }
         plan
@@ -358,12 +374,13 @@ fn name(endpoint: &[u8]) -> u32 {
 }
 
 impl PortPlan<'_> {
-    fn plan(&self, cluster_ip: IpAddr, here: &[Backend], plan: &mut ServicePlan) {
-        for (address, port) in here {
+    fn plan(&self, cluster_ip: IpAddr, local_backends: &[Backend], plan: &mut ServicePlan) {
+        for (address, port) in local_backends {
             let key = Bytes::default().address(address).address(address);
             let key = key.protocol(self.port.protocol).port(*port);
             plan.put(self.family, Role::Hairpin, key, Value::Member);
         }
+
         self.internal(cluster_ip, plan);
         if is_external(self.service, self.port) {
             let protocol = self.port.protocol.name();
@@ -372,6 +389,7 @@ impl PortPlan<'_> {
             for ip in external.chain(&self.service.ingress_ips).filter(|ip| self.may_use(**ip)) {
                 self.external(Frontend::Address, *ip, self.port.port, plan);
             }
+
             if self.port.node_port != 0 && !self.reserved.contains(protocol, self.port.node_port) {
                 let any = chains::any_address(self.family);
                 self.external(Frontend::Node, any, self.port.node_port, plan);
@@ -431,7 +449,7 @@ impl PortPlan<'_> {
 
     /// Plans external traffic. With policy Local and no local endpoints, clients inside the cluster
     /// are still served.
-    fn external(&self, at: Frontend, address: IpAddr, port: u16, plan: &mut ServicePlan) {
+    fn external(&self, frontend: Frontend, address: IpAddr, port: u16, plan: &mut ServicePlan) {
         let policy = self.service.external_policy;
         if let Some(value) = self.no_endpoints_verdict(policy) {
             plan.put(self.family, Role::NoEndpoints, self.key(address, port), value);
@@ -439,13 +457,15 @@ impl PortPlan<'_> {
         if !self.choice.anybody {
             return;
         }
-        let everyone = self.pick(at, Policy::Cluster);
+
+        let cluster_pick = self.pick(frontend, Policy::Cluster);
         let shared = match policy {
-            Policy::Cluster => Shared::Outside(everyone),
-            Policy::Local => Shared::OutsideLocal(everyone, count(&self.choice.local)),
+            Policy::Cluster => Shared::Outside(cluster_pick),
+            Policy::Local => Shared::OutsideLocal(cluster_pick, count(&self.choice.local)),
         };
-        let to = plan.send(shared);
-        plan.put(self.family, Role::Services, self.key(address, port), to);
+        let verdict = plan.send(shared);
+        plan.put(self.family, Role::Services, self.key(address, port), verdict);
+
         self.numbers(address, port, Policy::Cluster, plan);
         if policy == Policy::Local {
             self.numbers(address, port, Policy::Local, plan);
@@ -454,38 +474,42 @@ impl PortPlan<'_> {
 
     /// Plans the endpoint map elements for an address and port, numbered for random selection.
     fn numbers(&self, address: IpAddr, port: u16, policy: Policy, plan: &mut ServicePlan) {
-        let (base, kept) = match policy {
+        let (base, eligible) = match policy {
             Policy::Cluster => (0, Role::Kept),
             Policy::Local => (LOCAL_BASE, Role::KeptLocal),
         };
-        for (number, (to, at)) in (base..).zip(self.backends(policy)) {
+
+        for (number, (backend_ip, backend_port)) in (base..).zip(self.backends(policy)) {
             let key = |number| self.key(address, port).index(number);
-            let endpoint = Bytes::default().address(to).port(*at);
+            let endpoint = Bytes::default().address(backend_ip).port(*backend_port);
             if self.service.affinity.is_none() {
                 plan.put(self.family, Role::Endpoints, key(number), Value::Data(endpoint));
                 continue;
             }
-            let name = name(&endpoint);
-            let named = Value::Data(Bytes::default().index(name));
-            plan.put(self.family, Role::Names, key(number), named);
-            plan.put(self.family, kept, key(name), Value::Data(endpoint));
+
+            let endpoint_id = name(&endpoint);
+            let id_value = Value::Data(Bytes::default().index(endpoint_id));
+            plan.put(self.family, Role::Names, key(number), id_value);
+            plan.put(self.family, eligible, key(endpoint_id), Value::Data(endpoint));
         }
     }
 
     /// Plans `loadBalancerSourceRanges`. If they allow this node, they also allow the load
     /// balancer's own addresses, which the node uses as the source when it connects to them.
     fn guard(&self, plan: &mut ServicePlan) {
-        let own = |cidr: &&Cidr| cidr.family() == self.family;
+        let is_same_family = |cidr: &&Cidr| cidr.family() == self.family;
         let mut sources: Vec<Cidr> =
-            self.service.source_ranges.iter().filter(own).copied().collect();
+            self.service.source_ranges.iter().filter(is_same_family).copied().collect();
         if sources.is_empty() {
             return;
         }
+
         let ips = self.service.ingress_ips.iter().filter(|ip| self.may_use(**ip));
         if sources.iter().any(|cidr| self.nodes.own.iter().any(|ip| cidr.contains(*ip))) {
             let prefix = self.family.bits();
             sources.extend(ips.clone().filter_map(|ip| Cidr::new(*ip, prefix)));
         }
+
         let sources = outermost(sources);
         for ip in ips {
             let key = self.key(*ip, self.port.port);

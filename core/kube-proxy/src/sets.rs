@@ -216,6 +216,7 @@ impl Set {
     pub fn row(self) -> Row {
         use Field::{Index, Port, Protocol};
         let address = Field::Address(self.family);
+
         let (key, data, shape): (&[Field], &[Field], Shape) = match self.role {
             Role::ClusterIps
             | Role::NodeIps

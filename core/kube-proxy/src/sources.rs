@@ -25,6 +25,7 @@ pub fn source_rules(links: &str) -> Delta {
     let skip = |suffix| {
         vec![Statement::FromLinks(format!("{links}{suffix}")), Statement::Go(Verdict::Return)]
     };
+
     // Duplicate address detection is sent from the unspecified address.
     let unspecified = Cidr::new(any_address(Family::V6), 128).expect("128 bits are an address");
     let forged = |family| {
@@ -35,8 +36,10 @@ pub fn source_rules(links: &str) -> Delta {
         rule.extend([Statement::NoWayBack, Statement::Go(Verdict::Drop)]);
         rule
     };
+
     let rules = NODE_LINKS.map(skip).into_iter().chain(Family::ALL.map(forged)).collect();
     let check = Chain { name: "check-source".to_string(), base: None, rules };
+
     let enter = Statement::Go(Verdict::Goto(check.name.clone()));
     let prerouting = Chain {
         name: "prerouting".to_string(),

@@ -55,25 +55,30 @@ pub fn tunnel_rules(plan: &RoutePlan, links: &str, wireguard: &str) -> Option<De
 fn chains(plan: &RoutePlan, links: &str, wireguard: &str) -> Vec<Chain> {
     let drop = || Statement::Go(Verdict::Drop);
     let peer = |family, side, sense| member(Role::TunnelPeers, family, side, sense);
-    let strangers = |family| {
+
+    let input_rules = |family| {
         let by_source = vec![to_tunnel(family), peer(family, Side::Source, Sense::IsNot), drop()];
         [by_source].into_iter().chain(unlisted_destinations(plan, family)).collect()
     };
-    let pods = |family| {
+
+    let forward_rules = |family| {
         let pod = Statement::FromLinks(links.to_string());
         vec![vec![pod, to_tunnel(family), peer(family, Side::Destination, Sense::Is), drop()]]
     };
-    let to_nodes = |family| {
-        let own = plan.own_pods.iter().filter(|pods| pods.family() == family);
-        let from = own.map(|pods| Statement::Range(Side::Source, Sense::Is, *pods));
+
+    let masquerade_rules = |family| {
+        let local_cidrs = plan.own_pods.iter().filter(|pods| pods.family() == family);
+        let from = local_cidrs.map(|pods| Statement::Range(Side::Source, Sense::Is, *pods));
         let node = || member(Role::FarNodes, family, Side::Destination, Sense::Is);
         from.map(|pods| vec![pods, node(), Statement::Masquerade]).collect()
     };
+
     let mut chains = vec![
-        chain("filter-input", (Purpose::Filter, Hook::Input, 0), strangers),
-        chain("filter-forward", (Purpose::Filter, Hook::Forward, 0), pods),
-        chain("nat-postrouting", (Purpose::Nat, Hook::Postrouting, 100), to_nodes),
+        chain("filter-input", (Purpose::Filter, Hook::Input, 0), input_rules),
+        chain("filter-forward", (Purpose::Filter, Hook::Forward, 0), forward_rules),
+        chain("nat-postrouting", (Purpose::Nat, Hook::Postrouting, 100), masquerade_rules),
     ];
+
     if !plan.encrypted.is_empty() {
         let base = (Purpose::Filter, Hook::Prerouting, BEFORE_ALL);
         chains.push(chain("filter-prerouting", base, |family| decrypted(plan, wireguard, family)));
@@ -106,10 +111,12 @@ fn unlisted_destinations(plan: &RoutePlan, family: Family) -> Option<Rule> {
 fn decrypted(plan: &RoutePlan, wireguard: &str, family: Family) -> Vec<Rule> {
     let from = |sense| move |pods: &Cidr| Statement::Range(Side::Source, sense, *pods);
     let of_family = |pods: &&Cidr| pods.family() == family;
-    let others = plan.own_pods.iter().filter(of_family).map(from(Sense::IsNot));
-    let others: Rule = others.chain([Statement::Go(Verdict::Drop)]).collect();
-    let all = plan.encrypted.iter().filter(of_family).map(from(Sense::Is));
-    let drops = all.map(|pods| [&[pods][..], &others].concat());
+
+    let drop_unless_local = plan.own_pods.iter().filter(of_family).map(from(Sense::IsNot));
+    let drop_unless_local: Rule = drop_unless_local.chain([Statement::Go(Verdict::Drop)]).collect();
+    let encrypted_sources = plan.encrypted.iter().filter(of_family).map(from(Sense::Is));
+    let drops = encrypted_sources.map(|pods| [&[pods][..], &drop_unless_local].concat());
+
     let decrypted =
         vec![Statement::FromLinks(wireguard.to_string()), Statement::Go(Verdict::Return)];
     [decrypted].into_iter().chain(drops).collect()

@@ -81,7 +81,7 @@ impl Site<'_> {
         match (self.external, &node.external[..]) {
             ([], []) => true,
             ([], _) | (_, []) => node.internal.iter().any(is_on_link),
-            (own, other) => own.iter().any(|address| other.contains(address)),
+            (local, remote) => local.iter().any(|address| remote.contains(address)),
         }
     }
 }
@@ -90,12 +90,14 @@ impl Site<'_> {
 /// key, the first wins.
 pub(crate) fn way(node: &Node, pods: Cidr, site: &Site<'_>, peers: &mut Vec<Peer>) -> Way {
     let is_across_nat = !site.includes(node);
-    let has_family = |ip: &&IpAddr| site.internal.iter().any(|own| own.is_ipv4() == ip.is_ipv4());
+    let has_family =
+        |ip: &&IpAddr| site.internal.iter().any(|local| local.is_ipv4() == ip.is_ipv4());
     let external = node.external.iter().find(has_family).filter(|_| is_across_nat);
     let endpoint = external.copied().or_else(|| endpoint(node, site.internal));
     let (Some(key), Some(endpoint)) = (node.key, endpoint) else {
         return Way::Unreachable;
     };
+
     match peers.iter_mut().find(|peer| peer.key == key) {
         Some(peer) if peer.endpoint == endpoint => peer.allowed.push(pods),
         Some(_) => return Way::Unreachable,

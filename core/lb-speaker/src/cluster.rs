@@ -82,10 +82,10 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// The empty state of the node `own`.
-    pub fn new(own: &str) -> Self {
+    /// The empty state of the node `node_name`.
+    pub fn new(node_name: &str) -> Self {
         Self {
-            own: own.to_owned(),
+            own: node_name.to_owned(),
             services: Services::default(),
             nodes: Table::default(),
             pools: Table::default(),
@@ -108,7 +108,7 @@ impl Cluster {
     /// # Errors
     /// If the object cannot be decoded. Nothing changes then.
     pub fn apply(&mut self, resource: Resource, change: &Change) -> Result<(), serde_json::Error> {
-        let everything = match resource {
+        let affects_all = match resource {
             NodeTable::NODES => self.nodes.apply(change)?,
             IP_POOLS => self.pools.apply(change)?,
             BGP_PEERS => self.routers.apply(change).map(|_| false)?,
@@ -119,7 +119,8 @@ impl Cluster {
                 false
             }
         };
-        if everything {
+
+        if affects_all {
             self.refresh(self.owners.keys().copied().collect());
         }
         Ok(())
@@ -144,7 +145,7 @@ impl Cluster {
     /// include nodes that have become NotReady: one that is only cut off from the API does not know
     /// that, and keeps answering (see [`Cluster::is_ready`]).
     pub fn layer2(&self) -> impl Iterator<Item = (IpAddr, &[String])> {
-        self.announced.iter().filter_map(|(address, how)| match how {
+        self.announced.iter().filter_map(|(address, announcement)| match announcement {
             Announced::Layer2(candidates) => Some((*address, &**candidates)),
             Announced::Bgp(_) => None,
         })
@@ -152,30 +153,31 @@ impl Cluster {
 
     /// The addresses that this node announces by BGP.
     pub fn routes(&self) -> Routes {
-        let routes = self.announced.iter().filter_map(|(address, how)| match how {
-            Announced::Layer2(_) => None,
-            Announced::Bgp(path) => {
-                Some((Cidr::new(*address, Family::of(*address).bits())?, path.clone()))
-            }
-        });
+        let routes =
+            self.announced.iter().filter_map(|(address, announcement)| match announcement {
+                Announced::Layer2(_) => None,
+                Announced::Bgp(path) => {
+                    Some((Cidr::new(*address, Family::of(*address).bits())?, path.clone()))
+                }
+            });
         routes.collect()
     }
 
     /// Additional routes for a router: this node's Pod CIDRs, if the BGPPeer enables that.
     pub fn pod_routes(&self, router: &BgpPeer) -> Routes {
-        let own = self.nodes.get(&self.own).filter(|_| router.advertise_pod_cidrs);
-        let pods = own.into_iter().flat_map(|own| &own.pod_cidrs);
+        let node = self.nodes.get(&self.own).filter(|_| router.advertise_pod_cidrs);
+        let pods = node.into_iter().flat_map(|node| &node.pod_cidrs);
         pods.map(|pods| (*pods, BgpPath::default())).collect()
     }
 
     /// This node's BGP peers, by name.
     pub fn routers(&self) -> impl Iterator<Item = (&str, &BgpPeer)> {
         let has_pools = self.pools.iter().any(|(_, pool)| pool.announcement == Announcement::Bgp);
-        let own = self.nodes.get(&self.own).into_iter();
-        own.flat_map(move |own| {
+        let node = self.nodes.get(&self.own).into_iter();
+        node.flat_map(move |node| {
             let selects = move |router: &BgpPeer| {
                 (has_pools || router.advertise_pod_cidrs)
-                    && router.nodes.as_ref().is_some_and(|nodes| nodes.matches_map(&own.labels))
+                    && router.nodes.as_ref().is_some_and(|nodes| nodes.matches_map(&node.labels))
             };
             self.routers.iter().filter(move |(_, router)| selects(router))
         })
@@ -209,6 +211,7 @@ impl Cluster {
             .filter(|service| service.kind == ServiceType::LoadBalancer && service.is_proxied());
         let new = balancer.map(|service| service.ingress_ips.clone()).unwrap_or_default();
         let old = self.addresses.remove(key).unwrap_or_default();
+
         for address in &old {
             if let Some(owners) = self.owners.get_mut(address) {
                 owners.remove(key);
@@ -217,6 +220,7 @@ impl Cluster {
         for address in &new {
             self.owners.entry(*address).or_default().insert(key.clone());
         }
+
         let touched = old.into_iter().chain(new.iter().copied()).collect();
         if !new.is_empty() {
             self.addresses.insert(key.clone(), new);
@@ -245,17 +249,21 @@ impl Cluster {
         if self.nodes.iter().any(|(_, node)| node.addresses.contains(&address)) {
             return None;
         }
+
         let entries: Vec<_> = owners.iter().map(|key| self.entries(key, pool)).collect();
-        let may = |(name, node): &(&str, &Node)| {
+        let may_announce = |(name, node): &(&str, &Node)| {
             node.is_entry
                 && pool.nodes.matches_map(&node.labels)
                 && entries.iter().any(|entries| entries.contain(name))
         };
+
         if pool.announcement == Announcement::Bgp {
-            let own = self.nodes.get(&self.own).map(|own| (self.own.as_str(), own));
-            return own.filter(may).map(|_| Announced::Bgp(pool.path.clone()));
+            let local_node =
+                self.nodes.get(&self.own).map(|local_node| (self.own.as_str(), local_node));
+            return local_node.filter(may_announce).map(|_| Announced::Bgp(pool.path.clone()));
         }
-        let entries = best(address, self.nodes.iter().filter(may).map(|(name, _)| name));
+
+        let entries = best(address, self.nodes.iter().filter(may_announce).map(|(name, _)| name));
         let given_up = best(address, self.given_up(address));
         let mut ranked: Vec<_> = entries.chain(given_up).collect();
         ranked.sort_unstable_by(|a, b| b.cmp(a));
@@ -375,12 +383,13 @@ struct RawEndpoint {
 
 impl From<RawNode> for Node {
     fn from(RawNode { metadata, spec, status }: RawNode) -> Self {
-        let is_ready =
+        let is_ready_condition =
             |condition: &RawCondition| condition.kind == "Ready" && condition.status == "True";
         let parse = |raw: &RawAddress| raw.address.parse().ok();
         let mut internal = status.addresses.iter().filter(|raw| raw.kind == "InternalIP");
         let port = status.daemon_endpoints.kubelet_endpoint.port;
-        let is_ready = status.conditions.iter().any(is_ready);
+        let is_ready = status.conditions.iter().any(is_ready_condition);
+
         Self {
             is_ready,
             is_entry: is_ready

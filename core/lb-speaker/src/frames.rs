@@ -73,11 +73,13 @@ impl Message {
         if take(&mut packet)? != ARP_KIND {
             return None;
         }
+
         let operation: [u8; 2] = take(&mut packet)?;
         let mac = take(&mut packet)?;
         let sender = Ipv4Addr::from(take::<4>(&mut packet)?);
         let _: Mac = take(&mut packet)?;
         let target = Ipv4Addr::from(take::<4>(&mut packet)?);
+
         match operation {
             REQUEST if sender != target => Some(Self::Question(Question {
                 target: target.into(),
@@ -89,34 +91,37 @@ impl Message {
         }
     }
 
-    fn decode_ndp(mut packet: &[u8], from: Mac) -> Option<Self> {
+    fn decode_ndp(mut packet: &[u8], source_mac: Mac) -> Option<Self> {
         let [version, ..] = take::<4>(&mut packet)?;
         let length = usize::from(u16::from_be_bytes(take(&mut packet)?));
-        let [next, hops] = take(&mut packet)?;
+        let [next_header, hop_limit] = take(&mut packet)?;
         let source = Ipv6Addr::from(take::<16>(&mut packet)?);
         let destination = Ipv6Addr::from(take::<16>(&mut packet)?);
         let message = packet.get(..length)?;
+
         if version >> 4 != 6
-            || (next, hops) != (ICMPV6, NDP_HOP_LIMIT)
+            || (next_header, hop_limit) != (ICMPV6, NDP_HOP_LIMIT)
             || checksum(source, destination, message) != 0
         {
             return None;
         }
+
         let mut rest = message;
         let [kind, code, ..] = take::<8>(&mut rest)?;
         let target = Ipv6Addr::from(take::<16>(&mut rest)?);
         if code != 0 || target.is_multicast() {
             return None;
         }
+
         let option = |kind| mac_option(rest, kind);
         match kind {
             SOLICITATION => Some(Self::Question(Question {
                 target: target.into(),
                 asker: source.into(),
-                asker_mac: option(SOURCE_MAC)?.unwrap_or(from),
+                asker_mac: option(SOURCE_MAC)?.unwrap_or(source_mac),
             })),
             ADVERTISEMENT => {
-                let mac = option(TARGET_MAC)?.unwrap_or(from);
+                let mac = option(TARGET_MAC)?.unwrap_or(source_mac);
                 Some(Self::Claim { address: target.into(), mac })
             }
             _ => None,
@@ -152,58 +157,77 @@ fn checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u16 {
 }
 
 impl Question {
-    /// The reply that maps the target to `own`.
-    pub(crate) fn answer(&self, own: Mac) -> Vec<u8> {
+    /// The reply that maps the target to `local_mac`.
+    pub(crate) fn answer(&self, local_mac: Mac) -> Vec<u8> {
         match (self.target, self.asker) {
             (IpAddr::V4(target), IpAddr::V4(asker)) => {
-                arp(REPLY, (own, target), (self.asker_mac, asker), self.asker_mac)
+                arp(REPLY, (local_mac, target), (self.asker_mac, asker), self.asker_mac)
             }
             (IpAddr::V6(target), IpAddr::V6(asker)) if !asker.is_unspecified() => {
                 let to = (self.asker_mac, asker);
-                advertisement(target, own, to, SOLICITED | OVERRIDE)
+                advertisement(target, local_mac, to, SOLICITED | OVERRIDE)
             }
             // Duplicate address detection has no source address to reply to, so reply to all.
-            (target, _) => announcements(target, own).swap_remove(0),
+            (target, _) => announcements(target, local_mac).swap_remove(0),
         }
     }
 }
 
-/// Gratuitous ARP or an unsolicited advertisement that maps an address to `own`. ARP is sent as
+/// Gratuitous ARP or an unsolicited advertisement that maps an address to `local_mac`. ARP is sent as
 /// both a request and a reply, because some machines learn from only one.
-pub(crate) fn announcements(address: IpAddr, own: Mac) -> Vec<Vec<u8>> {
+pub(crate) fn announcements(address: IpAddr, local_mac: Mac) -> Vec<Vec<u8>> {
     match address {
         IpAddr::V4(v4) => [REQUEST, REPLY]
             .into_iter()
-            .map(|operation| arp(operation, (own, v4), (BROADCAST, v4), BROADCAST))
+            .map(|operation| arp(operation, (local_mac, v4), (BROADCAST, v4), BROADCAST))
             .collect(),
         IpAddr::V6(v6) => {
-            let everybody = (group_mac(ALL_NODES), ALL_NODES);
-            [advertisement(v6, own, everybody, OVERRIDE)].into()
+            let all_nodes = (group_mac(ALL_NODES), ALL_NODES);
+            [advertisement(v6, local_mac, all_nodes, OVERRIDE)].into()
         }
     }
 }
 
 fn arp(
     operation: [u8; 2],
-    (own, sender): (Mac, Ipv4Addr),
-    (mac, target): (Mac, Ipv4Addr),
+    (sender_mac, sender): (Mac, Ipv4Addr),
+    (target_mac, target): (Mac, Ipv4Addr),
     to: Mac,
 ) -> Vec<u8> {
-    let parts: [&[u8]; 9] =
-        [&to, &own, &ARP, &ARP_KIND, &operation, &own, &sender.octets(), &mac, &target.octets()];
+    let parts: [&[u8]; 9] = [
+        &to,
+        &sender_mac,
+        &ARP,
+        &ARP_KIND,
+        &operation,
+        &sender_mac,
+        &sender.octets(),
+        &target_mac,
+        &target.octets(),
+    ];
     parts.concat()
 }
 
-fn advertisement(target: Ipv6Addr, own: Mac, (mac, to): (Mac, Ipv6Addr), flags: u8) -> Vec<u8> {
-    let mut message =
-        [&[ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0][..], &target.octets(), &[TARGET_MAC, 1], &own]
-            .concat();
+fn advertisement(
+    target: Ipv6Addr,
+    local_mac: Mac,
+    (mac, to): (Mac, Ipv6Addr),
+    flags: u8,
+) -> Vec<u8> {
+    let mut message = [
+        &[ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0][..],
+        &target.octets(),
+        &[TARGET_MAC, 1],
+        &local_mac,
+    ]
+    .concat();
     let sum = checksum(target, to, &message).to_be_bytes();
     message[2..4].copy_from_slice(&sum);
+
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX).to_be_bytes();
     let header: [&[u8]; 8] = [
         &mac,
-        &own,
+        &local_mac,
         &IPV6,
         &[0x60, 0, 0, 0],
         &length,

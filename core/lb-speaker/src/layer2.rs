@@ -41,26 +41,30 @@ impl Duties {
         if !cluster.is_ready(cluster.own()) {
             return duties;
         }
-        let answers = |name: &String| {
+
+        let is_answering = |name: &String| {
             let peer = cluster.peer(name);
             peer.is_some_and(|peer| match cluster.is_ready(name) {
                 true => peers.is_alive(peer.address, now),
                 false => peers.is_heard(peer.address, now),
             })
         };
+
         for (address, candidates) in cluster.layer2() {
-            let place = candidates.iter().position(|name| name == cluster.own());
-            let Some(place) = place else { continue };
-            let known = |names: &[String]| -> Vec<Peer> {
+            let rank = candidates.iter().position(|name| name == cluster.own());
+            let Some(rank) = rank else { continue };
+
+            let peers_of = |names: &[String]| -> Vec<Peer> {
                 names.iter().filter_map(|name| cluster.peer(name)).collect()
             };
-            let before = &candidates[..place];
-            let after = &candidates[place + 1..];
-            if !before.iter().any(answers) {
+            let before = &candidates[..rank];
+            let after = &candidates[rank + 1..];
+
+            if !before.iter().any(is_answering) {
                 duties.addresses.insert(address);
             }
-            duties.predecessors.extend(known(before));
-            duties.successors.extend(known(after));
+            duties.predecessors.extend(peers_of(before));
+            duties.successors.extend(peers_of(after));
         }
         duties
     }
@@ -105,18 +109,18 @@ impl Layer2 {
 
     /// Handles a frame about one of the addresses. An address that another machine claims is
     /// announced again, at most once a second.
-    pub fn handle(&mut self, frame: &[u8], own: Mac) -> Option<Reaction> {
+    pub fn handle(&mut self, frame: &[u8], local_mac: Mac) -> Option<Reaction> {
         match Message::decode(frame)? {
             Message::Question(question @ Question { target, .. }) => {
-                let is_own = self.addresses.contains_key(&target);
-                is_own.then(|| Reaction::Answer(question.answer(own)))
+                let is_local = self.addresses.contains_key(&target);
+                is_local.then(|| Reaction::Answer(question.answer(local_mac)))
             }
             Message::Claim { address, mac } => {
-                let telling = self.addresses.get_mut(&address).filter(|_| mac != own)?;
-                if telling.left > 0 {
+                let announcing = self.addresses.get_mut(&address).filter(|_| mac != local_mac)?;
+                if announcing.left > 0 {
                     return None;
                 }
-                telling.left = 1;
+                announcing.left = 1;
                 Some(Reaction::Claimed { address, mac })
             }
         }
@@ -140,8 +144,8 @@ impl Layer2 {
         waiting.map(|telling| telling.next).min()
     }
 
-    /// The frames that announce an address of the machine `own`.
-    pub fn announcements(address: IpAddr, own: Mac) -> Vec<Vec<u8>> {
-        frames::announcements(address, own)
+    /// The frames that announce an address of the machine `local_mac`.
+    pub fn announcements(address: IpAddr, local_mac: Mac) -> Vec<Vec<u8>> {
+        frames::announcements(address, local_mac)
     }
 }

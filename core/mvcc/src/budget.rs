@@ -29,16 +29,18 @@ impl Keyspace {
     /// but not yet applied. Adds the command's size to `pending`.
     pub fn admits(&self, command: &Command, budget: usize, pending: &mut usize) -> bool {
         // Fast path without key lookups: the command fits even if every key is new.
-        let most = growth(command, &fresh).map_or(0, |growth| growth.bytes);
-        let taken = self.held_bytes().saturating_add(*pending);
-        if taken.saturating_add(most) <= budget {
-            *pending += most;
+        let max_growth = growth(command, &fresh).map_or(0, |growth| growth.bytes);
+        let used = self.held_bytes().saturating_add(*pending);
+        if used.saturating_add(max_growth) <= budget {
+            *pending += max_growth;
             return true;
         }
+
         let grows = |key: &[u8], len| self.grows(key, len);
         let Some(growth) = growth(command, &grows) else { return true };
+
         let limit = if growth.fresh { budget } else { budget.saturating_add(budget / RESERVE) };
-        let fits = taken.saturating_add(growth.bytes) <= limit;
+        let fits = used.saturating_add(growth.bytes) <= limit;
         if fits {
             *pending += growth.bytes;
         }

@@ -72,6 +72,7 @@ fn check_branch(ops: &[Op]) -> Result<Writes<'_>, Refusal> {
         Op::Delete { range } => Some(range),
         _ => None,
     }));
+
     for op in ops {
         if let Op::Txn(nested) = op {
             writes.add_nested(nested)?;
@@ -82,6 +83,7 @@ fn check_branch(ops: &[Op]) -> Result<Writes<'_>, Refusal> {
             writes.add_put(key)?;
         }
     }
+
     Ok(writes)
 }
 

@@ -52,6 +52,7 @@ impl Command {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.room());
         out.push(VERSION);
+
         match self {
             Self::Txn(txn) => {
                 out.push(0);
@@ -88,6 +89,7 @@ impl Command {
                 put_number(&mut out, revision.0);
             }
         }
+
         out
     }
 
@@ -320,16 +322,18 @@ fn put_compare(out: &mut Vec<u8>, compare: &Compare) {
         CompareOp::Greater => 2,
         CompareOp::Less => 3,
     });
+
     let (tag, number) = match &compare.target {
         CompareTarget::Value(value) => {
             out.push(3);
             return put_bytes(out, value);
         }
         CompareTarget::Version(n) => (0, *n),
-        CompareTarget::Create(at) => (1, at.0),
-        CompareTarget::Mod(at) => (2, at.0),
+        CompareTarget::Create(revision) => (1, revision.0),
+        CompareTarget::Mod(revision) => (2, revision.0),
         CompareTarget::Lease(id) => (4, id.0 as u64),
     };
+
     out.push(tag);
     put_number(out, number);
 }
@@ -444,11 +448,13 @@ impl<'a> Reader<'a> {
             if shift == 63 && bits > 1 {
                 return Err(CodecError::Invalid);
             }
+
             number |= bits << shift;
             if byte < 0x80 {
                 return Ok(number);
             }
         }
+
         Err(CodecError::Invalid)
     }
 
@@ -571,6 +577,7 @@ impl<'a> Reader<'a> {
             3 => CompareOp::Less,
             _ => return Err(CodecError::Invalid),
         };
+
         let target = match self.byte()? {
             0 => CompareTarget::Version(self.number()?),
             1 => CompareTarget::Create(self.revision()?),
@@ -579,6 +586,7 @@ impl<'a> Reader<'a> {
             4 => CompareTarget::Lease(self.lease()?),
             _ => return Err(CodecError::Invalid),
         };
+
         Ok(Compare { range, op, target })
     }
 

@@ -127,10 +127,12 @@ impl Keyspace {
         if after < self.history.floor {
             return Err(self.gone());
         }
+
         let upto = upto.min(self.revision);
         if after >= upto {
             return Ok(EventBatch { events: Vec::new(), next: after });
         }
+
         Ok(self.history.collect(range, after, upto, budget))
     }
 
@@ -309,15 +311,19 @@ impl History {
         let first = changes.peek().map_or(newest, |(_, change)| change.revision);
         let mut piece = Piece { changes: Vec::new(), omitted: None, first, upto: after, weight: 0 };
         let mut len = 0;
+
         while let Some((scanned, change)) = changes.next() {
             let revision = change.revision;
-            let is_first = revision > piece.upto;
-            if is_first && (len >= bytes || scanned >= PIECE_CHANGES) {
+            let starts_revision = revision > piece.upto;
+            if starts_revision && (len >= bytes || scanned >= PIECE_CHANGES) {
                 return piece;
             }
+
             piece.upto = revision;
             piece.weight += change.weight();
-            let is_alone = is_first && changes.peek().is_none_or(|(_, it)| it.revision > revision);
+
+            let is_alone =
+                starts_revision && changes.peek().is_none_or(|(_, it)| it.revision > revision);
             let is_renewal = |prefix| is_alone && change.updates(prefix);
             match select {
                 Selection::WithoutRenewals(prefix) if is_renewal(prefix) => {
@@ -334,6 +340,7 @@ impl History {
                 }
             }
         }
+
         Piece { upto: newest, ..piece }
     }
 
@@ -365,22 +372,26 @@ impl History {
     ) -> EventBatch {
         let mut batch = EventBatch { events: Vec::new(), next: upto };
         let mut bytes = 0;
-        let mut last = after;
+        let mut last_revision = after;
+
         for (scanned, change) in self.after(after).enumerate() {
             if change.revision > upto {
                 break;
             }
-            let full = bytes >= budget || scanned >= SCAN_LIMIT;
-            if full && scanned > 0 && change.revision > last {
-                batch.next = last;
+
+            let is_full = bytes >= budget || scanned >= SCAN_LIMIT;
+            if is_full && scanned > 0 && change.revision > last_revision {
+                batch.next = last_revision;
                 break;
             }
-            last = change.revision;
+
+            last_revision = change.revision;
             if range.contains(change.new.key()) {
                 bytes += mem::size_of::<Event>() + change.weight() + change.new.value().len();
                 batch.events.push(change.event());
             }
         }
+
         batch
     }
 }

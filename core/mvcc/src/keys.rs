@@ -138,11 +138,12 @@ impl Keys {
             let blocks = self.blocks.get(outer).map_or(&[][..], |block| &block.items);
             let first = if outer == from.outer { from.inner } else { 0 };
             let last = if outer == to.outer { to.inner + 1 } else { blocks.len() };
+
             (first..last.min(blocks.len())).flat_map(move |inner| {
                 let keys = &blocks[inner].items;
-                let is = |place: Place| (outer, inner) == (place.outer, place.inner);
-                let start = if is(from) { from.at } else { 0 };
-                let end = if is(to) { to.at } else { keys.len() };
+                let is_block_of = |place: Place| (outer, inner) == (place.outer, place.inner);
+                let start = if is_block_of(from) { from.at } else { 0 };
+                let end = if is_block_of(to) { to.at } else { keys.len() };
                 keys.get(start..end).unwrap_or_default()
             })
         })
@@ -155,10 +156,12 @@ impl Keys {
             let inner = Block::of(Vec::new(), key.bytes());
             self.blocks.push(Block::of(Vec::from([inner]), key.bytes()));
         }
+
         if self.blocks[place.outer].items[place.inner].items.len() == FULL {
             self.split(place, key.bytes());
             place = self.from(key.bytes());
         }
+
         let outer = &mut self.blocks[place.outer];
         let inner = &mut outer.items[place.inner];
         let is_first = *key.bytes() < *inner.low;
@@ -205,18 +208,19 @@ fn kept(at: usize) -> usize {
 
 /// After a removal, drops an empty block or merges two small ones. Returns whether a block was
 /// removed.
-fn merge_blocks<T: Ordered>(blocks: &mut Vec<Block<T>>, at: usize) -> bool {
-    let len = blocks[at].items.len();
-    let next = at + 1;
+fn merge_blocks<T: Ordered>(blocks: &mut Vec<Block<T>>, index: usize) -> bool {
+    let len = blocks[index].items.len();
+    let next = index + 1;
     if len == 0 {
-        blocks.remove(at);
+        blocks.remove(index);
         return true;
     }
+
     let is_small = blocks.get(next).is_some_and(|next| len + next.items.len() <= FULL / 2);
     if is_small {
         let next = blocks.remove(next);
-        blocks[at].items.extend(next.items);
-        blocks[at].measure();
+        blocks[index].items.extend(next.items);
+        blocks[index].measure();
     }
     is_small
 }

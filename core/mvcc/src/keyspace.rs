@@ -83,6 +83,7 @@ impl Keyspace {
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
         self.index = index;
         command.check()?;
+
         match command {
             Command::Txn(txn) => self.run_txn(txn).map(Answer::Txn),
             Command::Compact { revision } => self.compact(*revision),
@@ -293,6 +294,7 @@ impl Keyspace {
                 (new, None)
             }
         };
+
         if let Some(old) = &old {
             self.live_bytes -= weight(old);
             self.leases.detach(old.lease(), key);
@@ -301,6 +303,7 @@ impl Keyspace {
             self.live_bytes += weight(&new);
             self.leases.attach(new.lease(), key);
         }
+
         old
     }
 
@@ -335,14 +338,15 @@ impl Keyspace {
     /// As [`Keyspace::forget`], with a history cache.
     pub fn forget_within(&mut self, limits: HistoryLimits, limit: usize) -> bool {
         // A watcher may still start at the compaction revision itself, as with etcd.
-        let wanted = Revision(self.compacted.0.saturating_sub(1));
+        let releasable = Revision(self.compacted.0.saturating_sub(1));
         for _ in 0..limit {
-            if !self.history.release(wanted, limits.budget) {
+            if !self.history.release(releasable, limits.budget) {
                 break;
             }
         }
+
         let (cache_bytes, expired) = self.cache_limits(limits);
-        let expired = expired.max(wanted);
+        let expired = expired.max(releasable);
         for _ in 0..limit {
             let Some(change) = self.history.evict(expired, cache_bytes) else { break };
             // Drop a tombstone once its deletion has left the history.
@@ -353,8 +357,10 @@ impl Keyspace {
                 self.keys.remove(place);
             }
         }
+
         self.marks.forget(self.history.floor());
-        self.history.due(wanted, limits.budget) || self.history.is_evictable(expired, cache_bytes)
+        self.history.due(releasable, limits.budget)
+            || self.history.is_evictable(expired, cache_bytes)
     }
 
     /// Runs [`Keyspace::forget`] until nothing is left to trim.

@@ -66,6 +66,7 @@ fn overlay(
 ) -> Vec<KeyValue> {
     let mut state = Vec::new();
     let mut before = before.into_iter().peekable();
+
     for kv in after {
         let mut is_changed = false;
         while let Some((key, old)) = before.next_if(|(key, _)| *key <= kv.key) {
@@ -74,6 +75,7 @@ fn overlay(
         }
         state.extend((!is_changed).then_some(kv));
     }
+
     state.extend(before.filter_map(|(_, old)| old));
     state
 }

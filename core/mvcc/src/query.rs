@@ -17,17 +17,19 @@ impl Query {
     /// As [`Self::answer`], converting each found item with `read`.
     pub(crate) fn answer_with<'a, V: 'a>(
         &self,
-        mut found: impl Iterator<Item = &'a V>,
+        mut matches: impl Iterator<Item = &'a V>,
         read: impl Fn(&V) -> KeyValue,
     ) -> RangeResult {
         if self.part == Part::Count {
-            return RangeResult { count: found.count(), ..RangeResult::default() };
+            return RangeResult { count: matches.count(), ..RangeResult::default() };
         }
+
         let limit = if self.limit == 0 { usize::MAX } else { self.limit };
-        let keep = if self.order.is_some() || self.bounded() { usize::MAX } else { limit };
-        let mut kvs: Vec<KeyValue> = found.by_ref().take(keep).map(read).collect();
-        let count = kvs.len() + found.count();
+        let read_limit = if self.order.is_some() || self.bounded() { usize::MAX } else { limit };
+        let mut kvs: Vec<KeyValue> = matches.by_ref().take(read_limit).map(read).collect();
+        let count = kvs.len() + matches.count();
         let mut more = count > kvs.len();
+
         kvs.retain(|kv| {
             within(self.modified, kv.mod_revision) && within(self.created, kv.create_revision)
         });
@@ -38,6 +40,7 @@ impl Query {
             kvs.truncate(limit);
             more = true;
         }
+
         if self.part == Part::Keys {
             kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
         }

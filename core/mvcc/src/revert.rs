@@ -36,34 +36,44 @@ struct Put {
 }
 
 impl Keyspace {
-    /// The transactions that revert this state to `then`. Each is at most `bytes` when encoded,
+    /// The transactions that revert this state to `then`. Each is at most `max_bytes` when encoded,
     /// unless a single value is larger. Keys whose lease has since expired are not restored.
-    pub fn revert(&self, then: &Self, meaning: &impl RevertPolicy, bytes: usize) -> Revert {
-        let all = KeyRange::prefix("");
+    pub fn revert(&self, then: &Self, policy: &impl RevertPolicy, max_bytes: usize) -> Revert {
+        let every_key = KeyRange::prefix("");
         let mut revert = Revert::default();
         let mut puts = Vec::new();
-        for version in then.live(&all).filter(|version| !meaning.stays(version.key())) {
-            let lives = version.lease() == LeaseId(0) || self.lease(version.lease()).is_some();
+
+        for version in then.live(&every_key).filter(|version| !policy.stays(version.key())) {
+            let has_valid_lease =
+                version.lease() == LeaseId(0) || self.lease(version.lease()).is_some();
             let replaces = match self.live_key(version.key()).map(Version::value) {
                 Some(value) if value == version.value() => continue,
-                Some(value) => !meaning.is_same(value, version.value()),
+                Some(value) => !policy.is_same(value, version.value()),
                 None => false,
             };
-            if lives {
-                let is_there = self.live_key(version.key()).is_some();
-                *(if is_there { &mut revert.changed } else { &mut revert.created }) += 1;
-                puts.push(Put { created: version.created(), kv: version.kv(), replaces });
+            if !has_valid_lease {
+                continue;
             }
+
+            if self.live_key(version.key()).is_some() {
+                revert.changed += 1;
+            } else {
+                revert.created += 1;
+            }
+            puts.push(Put { created: version.created(), kv: version.kv(), replaces });
         }
+
         puts.sort_by_key(|put| put.created);
-        revert.put(puts, bytes);
-        let gone = |version: &&Version| {
-            then.live_key(version.key()).is_none() && !meaning.stays(version.key())
+        revert.put(puts, max_bytes);
+
+        let is_added = |version: &&Version| {
+            then.live_key(version.key()).is_none() && !policy.stays(version.key())
         };
-        let mut gone: Vec<&Version> = self.live(&all).filter(gone).collect();
-        gone.sort_by_key(|version| core::cmp::Reverse(version.created()));
-        revert.deleted = gone.len();
-        revert.delete(gone.into_iter().map(Version::kv), bytes);
+        let mut added: Vec<&Version> = self.live(&every_key).filter(is_added).collect();
+        added.sort_by_key(|version| core::cmp::Reverse(version.created()));
+        revert.deleted = added.len();
+        revert.delete(added.into_iter().map(Version::kv), max_bytes);
+
         revert
     }
 }
@@ -97,21 +107,24 @@ impl Revert {
         self.run(deletions);
     }
 
-    fn put(&mut self, puts: Vec<Put>, bytes: usize) {
+    fn put(&mut self, puts: Vec<Put>, max_bytes: usize) {
         let mut deletions = Vec::new();
         let mut writes = Vec::new();
         let mut weight = 0;
+
         for Put { kv, replaces, .. } in puts {
-            let more = ROOM + kv.key.len() + kv.value.len();
-            if weight > 0 && weight + more > bytes {
+            let put_weight = ROOM + kv.key.len() + kv.value.len();
+            if weight > 0 && weight + put_weight > max_bytes {
                 self.run(core::mem::take(&mut deletions));
                 self.run(core::mem::take(&mut writes));
                 weight = 0;
             }
-            weight += more;
+
+            weight += put_weight;
             deletions.extend(replaces.then(|| deletion(&kv)));
             writes.push(Op::Put { key: kv.key, value: kv.value, lease: kv.lease });
         }
+
         self.run(deletions);
         self.run(writes);
     }
@@ -169,17 +182,20 @@ mod tests {
         }
         write(&mut now, vec![put("other", "x1"), put("same", "y1")]);
         let then = now.clone();
+
         write(&mut now, vec![delete("z-owner"), delete("a-owned")]);
         write(&mut now, vec![put("other", "w2"), put("same", "y2"), put("new", "n")]);
         write(&mut now, vec![put("~now", "2")]);
         let before = now.revision();
+
         let revert = now.revert(&then, &FirstByte, 1 << 20);
         assert_eq!((revert.created, revert.changed, revert.deleted), (2, 2, 1));
         // Replaced objects are deleted first, and owners are restored before their dependents.
         let keys: Vec<Vec<Op>> = revert.txns.iter().map(|txn| txn.success.clone()).collect();
-        let back =
+        let restores =
             vec![put("z-owner", "o1"), put("a-owned", "p1"), put("other", "x1"), put("same", "y1")];
-        assert_eq!(keys, [vec![delete("other")], back, vec![delete("new")]]);
+        assert_eq!(keys, [vec![delete("other")], restores, vec![delete("new")]]);
+
         revert.txns.into_iter().for_each(|txn| write(&mut now, txn.success));
         write(&mut now, vec![put("~now", "1")]);
         assert_eq!(values(&now), values(&then));
@@ -211,6 +227,7 @@ mod tests {
                 Op::Put { key: format!("{number}").into(), value: "".into(), lease: LeaseId(0) };
             write(&mut full, vec![op]);
         }
+
         let empty = Keyspace::new();
         for revert in
             [empty.revert(&full, &FirstByte, limit), full.revert(&empty, &FirstByte, limit)]

@@ -175,6 +175,7 @@ impl Keyspace {
     /// replaced.
     pub fn next_piece(&self, walk: &mut Walk) -> Option<Vec<Item>> {
         assert_eq!(walk.replaced, self.replaced, "the state that is read was replaced");
+
         match &mut walk.stage {
             Stage::Head(head) => {
                 let head = core::mem::take(head);
@@ -182,16 +183,17 @@ impl Keyspace {
                 Some(head)
             }
             Stage::Base(after) => {
-                let (found, last) = self.part(after.as_ref(), walk.meta.floor, PIECE_KEYS);
+                let (versions, last) = self.part(after.as_ref(), walk.meta.floor, PIECE_KEYS);
                 walk.stage = last.map_or(Stage::Changes(walk.meta.floor), |k| Stage::Base(Some(k)));
-                Some(found.into_iter().map(Item::Base).collect())
+                Some(versions.into_iter().map(Item::Base).collect())
             }
             Stage::Changes(after) if *after >= walk.meta.revision => None,
             Stage::Changes(after) => {
-                let all = KeyRange::prefix(Bytes::new());
-                let batch = self.held(&all, *after, walk.meta.revision, PIECE_BYTES);
+                let every_key = KeyRange::prefix(Bytes::new());
+                let batch = self.held(&every_key, *after, walk.meta.revision, PIECE_BYTES);
                 let batch = batch.expect("the history is held");
                 *after = batch.next;
+
                 let change =
                     |e: Event| Item::Change { revision: e.revision, key: e.key, new: e.new };
                 Some(batch.events.into_iter().map(change).collect())
@@ -237,6 +239,7 @@ impl Restore {
         if let Item::Meta(meta) = item {
             return self.begin(meta);
         }
+
         let (meta, state) = self.state.as_mut().ok_or(RestoreError::Meta)?;
         match item {
             Item::Meta(_) => return Err(RestoreError::Meta),
@@ -254,11 +257,12 @@ impl Restore {
             Item::Change { revision, key, new } => {
                 let newest = state.history.newest().max(Revision(meta.floor.0 + 1));
                 require(revision >= newest && revision <= meta.revision)?;
-                let fits =
+                let is_consistent =
                     |kv: &KeyValue| kv.key == key && kv.mod_revision == revision && kv.version > 0;
-                require(new.as_ref().is_none_or(fits))?;
-                let gone = || Version::gone(revision, &key);
-                let new = new.as_ref().map_or_else(gone, Version::of);
+                require(new.as_ref().is_none_or(is_consistent))?;
+
+                let tombstone = || Version::gone(revision, &key);
+                let new = new.as_ref().map_or_else(tombstone, Version::of);
                 state.write(&key, |_| new);
             }
         }
@@ -288,6 +292,7 @@ impl Restore {
             return Err(RestoreError::Meta);
         }
         require(meta.floor <= meta.revision && meta.compacted <= meta.revision)?;
+
         let state = Keyspace {
             index: meta.index,
             revision: meta.revision,

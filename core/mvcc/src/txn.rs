@@ -103,17 +103,18 @@ impl Keyspace {
     ) -> TxnResponse {
         let succeeded = path.next().expect("decide() walked the same transactions");
         let mut responses = Vec::new();
+
         for op in branch(txn, succeeded) {
             responses.push(match op {
                 Op::Put { key, value, lease } => {
                     OpResponse::Put(self.put(revision, key, value, *lease))
                 }
                 Op::Delete { range } => {
-                    let doomed: Vec<Version> = self.live(range).cloned().collect();
-                    for version in &doomed {
+                    let deleted: Vec<Version> = self.live(range).cloned().collect();
+                    for version in &deleted {
                         self.write(version.key(), |_| Version::gone(revision, version.key()));
                     }
-                    OpResponse::Delete(doomed)
+                    OpResponse::Delete(deleted)
                 }
                 Op::Amend { key, value, lease } => {
                     let old = self.live_key(key).cloned().expect("decide() found it");
@@ -124,6 +125,7 @@ impl Keyspace {
                 Op::Txn(nested) => OpResponse::Txn(self.run(nested, revision, path)),
             });
         }
+
         TxnResponse { revision, succeeded, responses }
     }
 
@@ -186,17 +188,22 @@ fn stamp(response: &mut TxnResponse, revision: Revision) {
 
 impl Compare {
     /// Evaluates the comparison for one key; `None` is a missing key.
-    fn holds_for(&self, found: Option<&Version>) -> bool {
-        let ordering = match (&self.target, found) {
+    fn holds_for(&self, version: Option<&Version>) -> bool {
+        let ordering = match (&self.target, version) {
             (CompareTarget::Value(_), None) => return false,
-            (CompareTarget::Value(value), Some(found)) => found.value().cmp(value),
-            (CompareTarget::Version(n), found) => found.map_or(0, Version::count).cmp(n),
-            (CompareTarget::Create(at), found) => {
-                found.map_or(Revision(0), Version::created).cmp(at)
+            (CompareTarget::Value(value), Some(version)) => version.value().cmp(value),
+            (CompareTarget::Version(n), version) => version.map_or(0, Version::count).cmp(n),
+            (CompareTarget::Create(revision), version) => {
+                version.map_or(Revision(0), Version::created).cmp(revision)
             }
-            (CompareTarget::Mod(at), found) => found.map_or(Revision(0), Version::revision).cmp(at),
-            (CompareTarget::Lease(id), found) => found.map_or(LeaseId(0), Version::lease).cmp(id),
+            (CompareTarget::Mod(revision), version) => {
+                version.map_or(Revision(0), Version::revision).cmp(revision)
+            }
+            (CompareTarget::Lease(id), version) => {
+                version.map_or(LeaseId(0), Version::lease).cmp(id)
+            }
         };
+
         match self.op {
             CompareOp::Equal => ordering == Ordering::Equal,
             CompareOp::NotEqual => ordering != Ordering::Equal,

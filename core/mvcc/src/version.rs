@@ -48,17 +48,19 @@ impl Version {
 
     fn new(numbers: [u64; 4], key: &[u8], value: &[u8]) -> Self {
         let len = HEAD + key.len() + value.len();
-        let mut all: Arc<[u8]> = core::iter::repeat_n(0, len).collect();
-        let out = Arc::get_mut(&mut all).expect("nobody else has it yet");
+        let mut buffer: Arc<[u8]> = core::iter::repeat_n(0, len).collect();
+        let out = Arc::get_mut(&mut buffer).expect("nobody else has it yet");
+
         let (head, rest) = out.split_at_mut(HEAD);
         for (place, number) in head.chunks_exact_mut(8).zip(numbers) {
             place.copy_from_slice(&number.to_le_bytes());
         }
         let key_len = u32::try_from(key.len()).expect("keys are far below 4 GiB");
         head[HEAD - 4..].copy_from_slice(&key_len.to_le_bytes());
+
         rest[..key.len()].copy_from_slice(key);
         rest[key.len()..].copy_from_slice(value);
-        Self(all)
+        Self(buffer)
     }
 
     fn number(&self, place: usize) -> u64 {

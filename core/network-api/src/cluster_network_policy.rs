@@ -121,7 +121,7 @@ impl Rule {
     /// The fail-closed form of an unsupported rule, as the API requires: it accepts nothing, or
     /// denies everything.
     pub fn closed(action: Action) -> Option<Self> {
-        let everybody = ["0.0.0.0/0", "::/0"].into_iter().filter_map(|all| all.parse().ok());
+        let everybody = ["0.0.0.0/0", "::/0"].into_iter().filter_map(|cidr| cidr.parse().ok());
         let peers = everybody.map(Peer::Network).collect();
         (action != Action::Accept).then_some(Self {
             action: Action::Deny,
@@ -164,45 +164,61 @@ impl From<Object> for ClusterNetworkPolicy {
             Some([Peer::Pods(pods)]) => Some(pods.clone()),
             _ => None,
         };
-        let mut not_kept = None;
+        let mut problem = None;
         if subject.is_none() {
-            not_kept = Some("its subject is invalid: the policy applies to no Pod".into());
+            problem = Some("its subject is invalid: the policy applies to no Pod".into());
         }
-        let mut rules = |direction: &str, raw: Vec<RawRule>| -> Vec<Rule> {
-            let read = |(at, raw): (usize, RawRule)| {
-                raw.read().or_else(|| {
-                    let number = at + 1;
-                    not_kept.get_or_insert_with(|| {
-                        format!(
-                            "{direction} rule {number} has an unknown peer or port: it accepts \
-                             nothing, or denies everything"
-                        )
-                    });
-                    Rule::closed(raw.action)
-                })
-            };
-            raw.into_iter().enumerate().filter_map(read).collect()
-        };
-        let ingress = rules("ingress", spec.ingress);
-        let egress = rules("egress", spec.egress);
-        Self { tier: spec.tier, priority: spec.priority, subject, ingress, egress, not_kept }
+        let ingress = read_rules("ingress", spec.ingress, &mut problem);
+        let egress = read_rules("egress", spec.egress, &mut problem);
+        Self {
+            tier: spec.tier,
+            priority: spec.priority,
+            subject,
+            ingress,
+            egress,
+            not_kept: problem,
+        }
     }
+}
+
+/// Converts the rules of one direction. An unsupported rule fails closed, and sets `problem` unless
+/// it is already set.
+fn read_rules(direction: &str, raw_rules: Vec<RawRule>, problem: &mut Option<String>) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for (index, raw) in raw_rules.into_iter().enumerate() {
+        if let Some(rule) = raw.read() {
+            rules.push(rule);
+            continue;
+        }
+
+        let number = index + 1;
+        problem.get_or_insert_with(|| {
+            format!(
+                "{direction} rule {number} has an unknown peer or port: it accepts \
+                 nothing, or denies everything"
+            )
+        });
+        rules.extend(Rule::closed(raw.action));
+    }
+    rules
 }
 
 impl RawRule {
     /// Converts the rule; `None` if it has an unsupported part.
     fn read(&self) -> Option<Rule> {
-        let mut all = Vec::new();
+        let mut rule_peers = Vec::new();
         for raw in &self.peers {
-            all.extend(peers(raw)?);
+            rule_peers.extend(peers(raw)?);
         }
+
         let ports: Option<Vec<Vec<Port>>> = self.protocols.iter().map(ports).collect();
         let ports: Vec<Port> = ports?.into_iter().flatten().collect();
+
         // Named ports exist only on Pods.
         let is_named = |port: &Port| matches!(port.numbers, Numbers::Named(_));
         let is_pods = |peer: &Peer| matches!(peer, Peer::Pods(_));
-        let fits = all.iter().all(is_pods) || !ports.iter().any(is_named);
-        fits.then_some(Rule { action: self.action, peers: all, ports })
+        let is_supported = rule_peers.iter().all(is_pods) || !ports.iter().any(is_named);
+        is_supported.then_some(Rule { action: self.action, peers: rule_peers, ports })
     }
 }
 
@@ -223,11 +239,13 @@ fn peers(raw: &Choice) -> Option<Vec<Peer>> {
             id: format!("{ID_PREFIX}{}", id(&json!([namespaces, pods]))),
         }))
     };
-    let one = match chosen(raw)? {
+
+    let peer = match chosen(raw)? {
         ("namespaces", namespaces) => pods(namespaces, &everything),
-        ("pods", both) => {
-            pods(both.get("namespaceSelector").unwrap_or(&everything), both.get("podSelector")?)
-        }
+        ("pods", selectors) => pods(
+            selectors.get("namespaceSelector").unwrap_or(&everything),
+            selectors.get("podSelector")?,
+        ),
         ("nodes", nodes) => Some(Peer::Nodes(NodePeers {
             nodes: LabelSelector::from_object(nodes)?,
             id: format!("{ID_PREFIX}{}", id(nodes)),
@@ -238,7 +256,7 @@ fn peers(raw: &Choice) -> Option<Vec<Peer>> {
         }
         _ => None,
     };
-    Some([one?].into())
+    Some([peer?].into())
 }
 
 /// Parses one port entry. A named port expands to every protocol.
@@ -256,6 +274,7 @@ fn ports(raw: &Choice) -> Option<Vec<Port>> {
         ("sctp", value) => ("SCTP", value),
         _ => return None,
     };
+
     let number = |value: &Value| u16::try_from(value.as_u64()?).ok();
     let numbers = match value.get("destinationPort").and_then(Value::as_object).map(chosen) {
         None => Numbers::Range(0, u16::MAX),
@@ -290,6 +309,7 @@ mod tests {
                 assert_eq!(closed, [Rule::closed(Action::Deny).expect("a rule")], "{to}");
             }
         }
+
         let port = json!([{"action": "Accept", "to": [{"networks": ["10.0.0.0/8"]}],
             "protocols": [{"destinationNamedPort": "http"}]}]);
         assert!(policy(&port).egress.is_empty(), "no network has ports with names");
@@ -304,12 +324,13 @@ mod tests {
             let ports = policy.egress[0].ports.iter();
             ports.map(|port| (port.protocol.clone(), port.numbers.clone())).collect::<Vec<_>>()
         };
-        let all = Numbers::Range(0, u16::MAX);
-        assert_eq!(rule(&json!({"tcp": {}})), [("TCP".into(), all)]);
+
+        let every_port = Numbers::Range(0, u16::MAX);
+        assert_eq!(rule(&json!({"tcp": {}})), [("TCP".into(), every_port)]);
         let range = json!({"udp": {"destinationPort": {"range": {"start": 1, "end": 9}}}});
         assert_eq!(rule(&range), [("UDP".into(), Numbers::Range(1, 9))]);
-        let one = json!({"sctp": {"destinationPort": {"number": 9003}}});
-        assert_eq!(rule(&one), [("SCTP".into(), Numbers::Range(9003, 9003))]);
+        let single = json!({"sctp": {"destinationPort": {"number": 9003}}});
+        assert_eq!(rule(&single), [("SCTP".into(), Numbers::Range(9003, 9003))]);
         assert_eq!(rule(&json!({"destinationNamedPort": "http"})).len(), 3);
     }
 }

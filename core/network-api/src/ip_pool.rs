@@ -41,21 +41,23 @@ impl FromStr for AddressRange {
 
     /// Reads `192.0.2.0/24` or `192.0.2.10-192.0.2.20`.
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = |why: &str| format!("{text:?} {why}");
+        let invalid = |reason: &str| format!("{text:?} {reason}");
         let Some((first, last)) = text.split_once('-') else {
             let cidr: Cidr = text.parse().map_err(|_| {
-                wrong("is neither a CIDR (192.0.2.0/24) nor a range (192.0.2.10-192.0.2.20)")
+                invalid("is neither a CIDR (192.0.2.0/24) nor a range (192.0.2.10-192.0.2.20)")
             })?;
             return Ok(Self { first: cidr.network(), last: cidr.last() });
         };
-        let read = |text: &str| ip::parse(text.trim()).map_err(|why| wrong(&why));
+
+        let read = |text: &str| ip::parse(text.trim()).map_err(|reason| invalid(&reason));
         let first = read(first)?;
         let last = read(last)?;
+
         if first.is_ipv4() != last.is_ipv4() {
-            return Err(wrong("mixes IPv4 and IPv6 addresses"));
+            return Err(invalid("mixes IPv4 and IPv6 addresses"));
         }
         if first > last {
-            return Err(wrong("ends before it begins"));
+            return Err(invalid("ends before it begins"));
         }
         Ok(Self { first, last })
     }
@@ -248,18 +250,22 @@ impl Default for Spec {
 
 impl From<Object> for IpPool {
     fn from(Object { metadata, spec, status }: Object) -> Self {
-        let mut judged = status.conditions.iter().filter(|condition| {
+        let mut ready_conditions = status.conditions.iter().filter(|condition| {
             *condition.kind == *Self::READY && condition.observed_generation == metadata.generation
         });
-        let ready = judged.next().map(|condition| &*condition.status == "True");
+        let ready = ready_conditions.next().map(|condition| &*condition.status == "True");
+
         let mut error = None;
-        let read = |text: &str| text.parse().map_err(|why| error = Some(why)).ok();
-        let ranges = spec.addresses.iter().map(|text| &**text).filter_map(read).collect();
-        let read = |text: &str| community(text).map_err(|why| error = Some(why)).ok();
+        let parse_range = |text: &str| text.parse().map_err(|reason| error = Some(reason)).ok();
+        let ranges = spec.addresses.iter().map(|text| &**text).filter_map(parse_range).collect();
+
+        let parse_community =
+            |text: &str| community(text).map_err(|reason| error = Some(reason)).ok();
         let communities = spec.bgp.communities.iter().map(|text| &**text);
-        let communities = communities.filter_map(read).collect();
+        let communities = communities.filter_map(parse_community).collect();
         let local_preference =
             spec.bgp.local_preference.unwrap_or(BgpPath::default().local_preference);
+
         // An invalid selector must not select everything.
         let mut selector = |name: &str, selector: &Value| match selector {
             Value::Null => LabelSelector::default(),
@@ -268,6 +274,7 @@ impl From<Object> for IpPool {
                 LabelSelector::default()
             }),
         };
+
         Self {
             ranges,
             services: selector("serviceSelector", &spec.service_selector),
@@ -298,14 +305,15 @@ mod tests {
         assert_eq!(range("192.0.2.9 - 192.0.2.9").count(), 1);
         assert_eq!(range("::/0").count(), u128::MAX);
         assert_eq!(range("2001:db8::/64").nth(1 << 64), None);
-        for (text, why) in [
+
+        for (text, reason) in [
             ("192.0.2.1", "neither"),
             ("192.0.2.9-192.0.2.1", "ends before"),
             ("192.0.2.1-2001:db8::1", "mixes IPv4 and IPv6"),
             ("192.0.2.1-", "valid IP"),
         ] {
             let error = text.parse::<AddressRange>().expect_err(text);
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(reason), "{error}");
         }
     }
 
@@ -343,19 +351,22 @@ mod tests {
         let pool = |spec: &str| -> IpPool {
             serde_json::from_str(&format!("{{\"spec\": {spec}}}")).expect("a pool")
         };
+
         let plain = pool(r#"{"addresses": ["192.0.2.0/24"]}"#);
         assert!(plain.auto_assign && plain.avoid_buggy_ips && plain.error.is_none());
         assert!(plain.contains("192.0.2.7".parse().expect("an address")));
         assert!(!plain.contains("2001:db8::7".parse().expect("an address")));
         assert!(pool(r#"{"addresses": ["x"]}"#).error.is_some());
-        let told = pool(r#"{"announcement": "BGP", "bgp": {"communities": ["65000:7"]}}"#);
+
+        let bgp_pool = pool(r#"{"announcement": "BGP", "bgp": {"communities": ["65000:7"]}}"#);
         assert_eq!(
-            told.path,
+            bgp_pool.path,
             BgpPath { communities: [65000 << 16 | 7].into(), ..BgpPath::default() }
         );
         assert!(pool(r#"{"bgp": {"communities": ["65536:7"]}}"#).error.is_some());
-        let odd =
+
+        let bad_selector =
             pool(r#"{"nodeSelector": {"matchExpressions": [{"key": "a", "operator": "?"}]}}"#);
-        assert_eq!(odd.error.as_deref(), Some("nodeSelector cannot be read"));
+        assert_eq!(bad_selector.error.as_deref(), Some("nodeSelector cannot be read"));
     }
 }

@@ -180,10 +180,12 @@ impl Peer {
                 None => Self::Block(nobody(), [nobody()].into()),
             };
         }
+
         let namespaces = &peer["namespaceSelector"];
         let pods = &peer["podSelector"];
         let everything = json!({});
         let pods = if pods.is_null() { &everything } else { pods };
+
         let id = id(&json!([namespaces, pods]));
         Self::Pods(PodPeers {
             namespaces: LabelSelector::from_object(namespaces),

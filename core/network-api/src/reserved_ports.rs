@@ -82,7 +82,9 @@ impl ReservedPorts {
 
     /// Every reserved port, as (protocol, port).
     pub fn iter(&self) -> impl Iterator<Item = (&str, u16)> {
-        self.0.iter().flat_map(|(port, all)| all.keys().map(|protocol| (&**protocol, *port)))
+        self.0
+            .iter()
+            .flat_map(|(port, protocols)| protocols.keys().map(|protocol| (&**protocol, *port)))
     }
 
     fn purpose(&self, protocol: &str, port: u16) -> Option<&str> {
@@ -128,14 +130,16 @@ impl ReservedPorts {
         let mut external = elements(&service["spec"]["externalIPs"]).filter_map(Value::as_str);
         let has_external = !service["spec"]["externalIPs"][0].is_null();
         let has_node = external.any(is_node);
+
         elements(&service["spec"]["ports"]).flat_map(move |port| {
             let protocol = protocol(port);
             let is_refused = |number: &u16| {
                 has_node || has_external && self.contains_everywhere(protocol, *number)
             };
             let external = number(&port["port"]).filter(is_refused);
-            let asked = [("externalIPs", external), ("nodePort", number(&port["nodePort"]))];
-            asked.into_iter().filter_map(move |(field, number)| {
+
+            let requested = [("externalIPs", external), ("nodePort", number(&port["nodePort"]))];
+            requested.into_iter().filter_map(move |(field, number)| {
                 Some(format!("{field}: not forwarded: {}", self.refusal(protocol, number?)?))
             })
         })

@@ -41,13 +41,13 @@ impl<A: Clone + PartialEq> AddressBook<A> {
 
     /// The addresses to try, in order.
     pub fn candidates(&self, member: MemberId, recorded: &[A]) -> Vec<A> {
-        let mut all = recorded.to_vec();
+        let mut candidates = recorded.to_vec();
         let hints = [&self.announced, &self.configured].map(|hints| hints.get(&member));
         for address in hints.into_iter().flatten().flatten() {
-            if !all.contains(address) {
-                all.push(address.clone());
+            if !candidates.contains(address) {
+                candidates.push(address.clone());
             }
         }
-        all
+        candidates
     }
 }

@@ -77,27 +77,30 @@ impl Ballot {
         request: &Message,
         last: Position,
     ) -> Option<Message> {
-        let Body::RequestVote { campaign, last: candidate, transfer } = request.body else {
+        let Body::RequestVote { campaign, last: candidate_last, transfer } = request.body else {
             return None;
         };
-        let is_late = request.term < self.term;
-        if !is_late && self.is_bound(now, request.term, transfer) {
+
+        let is_stale = request.term < self.term;
+        if !is_stale && self.is_bound(now, request.term, transfer) {
             return None;
         }
         if campaign == Campaign::Vote && request.term > self.term {
             self.adopt(request.term);
         }
-        let is_free = match campaign {
+
+        let can_vote = match campaign {
             Campaign::PreVote => request.term > self.term,
-            Campaign::Vote if is_late => false,
+            Campaign::Vote if is_stale => false,
             Campaign::Vote => {
                 self.vote.map_or(self.leader.is_none(), |voted| voted == request.from)
             }
         };
-        let granted = is_free && candidate >= last;
+        let granted = can_vote && candidate_last >= last;
         if granted && campaign == Campaign::Vote {
             self.vote = Some(request.from);
         }
+
         // A granted pre-vote echoes the hypothetical term; a rejection carries the current one.
         let term = if granted { request.term } else { self.term };
         Some(Message {

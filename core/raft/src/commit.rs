@@ -137,11 +137,13 @@ impl Raft {
             let bytes = committed.iter().map(|entry| entry.payload.len()).sum();
             self.lead.uncommitted_bytes = self.lead.uncommitted_bytes.saturating_sub(bytes);
             self.commit = index;
+
             self.leave_joint();
             for to in self.others() {
                 self.send_entries(to, true);
             }
         }
+
         self.advance_witnesses();
     }
 
@@ -164,23 +166,32 @@ impl Raft {
         let remaining = || membership.ids().filter(|id| !lost.contains(id));
         let holds_data = |id: &MemberId| membership.role(*id) != Some(Role::Witness);
         let after = remaining().filter(holds_data).map(|id| self.matched(id)).max().unwrap_or(0);
-        let answering = || remaining().filter(|id| self.answers(*id));
-        let candidates = answering().filter(|id| membership.may_lead(*id));
-        let best = candidates.map(|id| self.matched(id)).max().unwrap_or(0);
+
+        let responsive = || remaining().filter(|id| self.answers(*id));
+        let candidates = responsive().filter(|id| membership.may_lead(*id));
+        let best_index = candidates.map(|id| self.matched(id)).max().unwrap_or(0);
         // Only an entry of the current term beats every stale entry in an election.
-        let is_best = best >= self.commit && self.log.term(best) == Some(self.term());
-        let votes = |id: MemberId| match self.lead.progress.get(&id).map(|peer| &peer.state) {
-            Some(ProgressState::Witness { told, .. }) => self.matched(id) > 0 && *told <= best,
+        let is_electable =
+            best_index >= self.commit && self.log.term(best_index) == Some(self.term());
+
+        let would_vote = |id: MemberId| match self.lead.progress.get(&id).map(|peer| &peer.state) {
+            Some(ProgressState::Witness { sent_index, .. }) => {
+                self.matched(id) > 0 && *sent_index <= best_index
+            }
             _ => true,
         };
-        let agrees = |id| answering().any(|other| other == id) && votes(id);
+        let agrees = |id| responsive().any(|other| other == id) && would_vote(id);
         let mut open = self.log.open_memberships(self.commit);
-        let goes_on = is_best && open.all(|membership| membership.has_quorum(agrees));
-        (self.state == State::Leader).then_some(match goes_on {
-            _ if after < self.commit => Loss::Entries { after },
-            true => Loss::None,
-            false => Loss::Availability,
-        })
+        let stays_available = is_electable && open.all(|membership| membership.has_quorum(agrees));
+
+        let loss = if after < self.commit {
+            Loss::Entries { after }
+        } else if stays_available {
+            Loss::None
+        } else {
+            Loss::Availability
+        };
+        (self.state == State::Leader).then_some(loss)
     }
 
     /// The replication status of all members; empty unless this member is the leader.
@@ -188,11 +199,14 @@ impl Raft {
         let status = |id| {
             let role = self.membership().role(id)?;
             let progress = self.lead.progress.get(&id)?;
-            let is_whole = role == Role::Witness || progress.match_index == self.log.last().index;
-            let lag = match is_whole && self.is_heard(id) {
+
+            let is_caught_up =
+                role == Role::Witness || progress.match_index == self.log.last().index;
+            let lag = match is_caught_up && self.is_heard(id) {
                 true => Some(0),
                 false => progress.synced_at.map(|at| self.now.saturating_sub(at)),
             };
+
             let limit = match role {
                 Role::Learner => self.config.learner_lag,
                 Role::Voter | Role::Witness => self.config.election_timeout,
@@ -200,6 +214,7 @@ impl Raft {
             let is_late = lag.is_none_or(|lag| lag > limit);
             Some(MemberStatus { id, role, match_index: self.matched(id), lag, is_late })
         };
+
         self.lead.progress.keys().filter_map(|id| status(*id)).collect()
     }
 }

@@ -53,9 +53,9 @@ pub struct CorruptionCheck {
 
 impl CorruptionCheck {
     /// Starts without reports. `alarm` is this member's own alarm from before its restart.
-    pub fn new(own: MemberId, alarm: Option<Alarm>) -> Self {
-        let alarms = alarm.map(|alarm| (own, alarm)).into_iter().collect();
-        Self { own, rounds: BTreeMap::new(), alarms, members: Members::new() }
+    pub fn new(local_id: MemberId, alarm: Option<Alarm>) -> Self {
+        let alarms = alarm.map(|alarm| (local_id, alarm)).into_iter().collect();
+        Self { own: local_id, rounds: BTreeMap::new(), alarms, members: Members::new() }
     }
 
     /// Records a report; [`CorruptionCheck::evaluate`] draws the conclusions.
@@ -94,10 +94,11 @@ impl CorruptionCheck {
     /// This member's newest report, and how many members have the same hash, itself included.
     pub fn latest(&self) -> Option<(HashReport, usize)> {
         self.rounds.values().rev().find_map(|round| {
-            let own = *round.get(&self.own)?;
+            let local_report = *round.get(&self.own)?;
             let is_member = |id: &MemberId| *id == self.own || self.members.contains_key(id);
-            let agreeing = round.iter().filter(|(id, it)| is_member(id) && it.hash == own.hash);
-            Some((own, agreeing.count()))
+            let agreeing =
+                round.iter().filter(|(id, it)| is_member(id) && it.hash == local_report.hash);
+            Some((local_report, agreeing.count()))
         })
     }
 }
@@ -109,8 +110,9 @@ fn evaluate_round(
 ) {
     let reports = || round.iter().filter(|(id, _)| members.contains_key(id));
     let votes = || data_voters(members).filter_map(|id| Some(round.get(&id)?.hash));
-    let needed = data_voters(members).count() / 2 + 1;
-    let majority = votes().find(|hash| votes().filter(|other| other == hash).count() >= needed);
+    let quorum = data_voters(members).count() / 2 + 1;
+    let majority = votes().find(|hash| votes().filter(|other| other == hash).count() >= quorum);
+
     for (id, report) in reports() {
         let is_trusted = |id: &MemberId| alarms.get(id) != Some(&Alarm::Corrupt);
         let is_contradicted =
@@ -142,6 +144,7 @@ mod tests {
             _ => Member { role: Role::Learner, priority: 0 },
         };
         let members: Members = (1..).zip(roles.chars().map(member)).collect();
+
         let mut check = CorruptionCheck::new(1, None);
         for (index, round) in (1..).zip(rounds) {
             for (id, hash) in (1..).zip(round.bytes()).filter(|(_, hash)| *hash != b'-') {
@@ -150,6 +153,7 @@ mod tests {
                 check.evaluate(&members);
             }
         }
+
         let letter = |id| match check.alarms().get(id) {
             None => '.',
             Some(Alarm::Mismatch) => 'M',

@@ -21,7 +21,8 @@ impl Raft {
     pub(crate) fn campaign(&mut self, campaign: Campaign, transfer: Option<u64>) {
         self.reset_election_timer();
         self.votes.clear();
-        let next = self.term().next();
+
+        let next_term = self.term().next();
         match campaign {
             Campaign::PreVote => {
                 self.state = State::PreCandidate;
@@ -29,14 +30,15 @@ impl Raft {
             }
             Campaign::Vote => {
                 self.state = State::Candidate;
-                self.ballot.adopt(next);
+                self.ballot.adopt(next_term);
                 self.ballot.vote = Some(self.config.id);
             }
         }
+
         let request = Body::RequestVote { campaign, last: self.log.last(), transfer };
         let voters = self.others();
         for to in voters {
-            let request = Message { term: next, ..self.message(to, request.clone()) };
+            let request = Message { term: next_term, ..self.message(to, request.clone()) };
             // The term must be durable first, or after a crash the candidate could vote twice in
             // it.
             match campaign {
@@ -44,6 +46,7 @@ impl Raft {
                 Campaign::Vote => self.send_durable(request),
             }
         }
+
         match campaign {
             Campaign::PreVote => self.count(self.config.id, campaign, true),
             Campaign::Vote => self.reply(self.config.id, Body::Vote { campaign, granted: true }),
@@ -56,11 +59,13 @@ impl Raft {
             // A leader is bound by its own lease.
             self.ballot.record_leader(self.now, self.config.id, Some(self.lead.transfers));
         }
+
         let term = self.term();
         let answer = self.ballot.answer(self.now, request, self.log.last());
         if self.term() > term {
             self.step_down();
         }
+
         if let Some(answer) = answer {
             if matches!(answer.body, Body::Vote { campaign: Campaign::Vote, granted: true }) {
                 self.reset_election_timer();
@@ -70,19 +75,21 @@ impl Raft {
     }
 
     pub(crate) fn count(&mut self, from: MemberId, campaign: Campaign, granted: bool) {
-        let asked = match self.state {
+        let current_campaign = match self.state {
             State::PreCandidate => Campaign::PreVote,
             State::Candidate => Campaign::Vote,
             State::Follower | State::Leader => return,
         };
-        if asked != campaign {
+        if current_campaign != campaign {
             return;
         }
+
         self.votes.insert(from, granted);
         let votes = &self.votes;
         if !self.membership().has_quorum(|id| votes.get(&id) == Some(&true)) {
             return;
         }
+
         match campaign {
             Campaign::PreVote => self.campaign(Campaign::Vote, None),
             Campaign::Vote => self.become_leader(Payload::Command(Bytes::new())),

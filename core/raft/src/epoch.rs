@@ -64,11 +64,12 @@ impl Restored {
 
     /// The members that must be stopped before [`Restored::force`]; `None` if there is nothing to
     /// force. `former` lists those that left the membership without being removed.
-    pub fn rivals(&self, own: MemberId, former: Vec<MemberId>) -> Option<Vec<MemberId>> {
+    pub fn rivals(&self, local_id: MemberId, former: Vec<MemberId>) -> Option<Vec<MemberId>> {
         let membership = self.membership();
-        if !membership.is_only(own) {
-            return Some(membership.other_voters(own));
+        if !membership.is_only(local_id) {
+            return Some(membership.other_voters(local_id));
         }
+
         let epoch = membership.epochs.last().map_or(0, |start| start.term.epoch());
         let is_fenced = self.hard_state.term.epoch() != epoch;
         // Earlier releases forced a member without a new epoch.
@@ -77,14 +78,15 @@ impl Restored {
 
     /// The writes of [`Raft::promote`] for a member that is not running, to be persisted
     /// atomically. It never fails, even for a removed or fenced member.
-    pub fn force(self, own: MemberId) -> (HardState, Entry) {
-        let mut raft = Raft::new(Config::new(own, 0), self, 0);
+    pub fn force(self, local_id: MemberId) -> (HardState, Entry) {
+        let mut raft = Raft::new(Config::new(local_id, 0), self, 0);
         // After a forced start without a new epoch, equal positions may name different entries, so
         // the other members must discard their whole logs.
-        match raft.membership().is_only(own) && raft.membership().epochs.is_empty() {
+        match raft.membership().is_only(local_id) && raft.membership().epochs.is_empty() {
             true => raft.begin_epoch(0, Position::default()),
             false => raft.begin_epoch(raft.commit, raft.log.last()),
         }
+
         let mut ready = raft.ready();
         ready.hard_state.zip(ready.entries.pop()).expect("an epoch begins with a term and an entry")
     }
@@ -116,17 +118,22 @@ impl Raft {
 
     /// Finds the index at which the newer epoch diverged from this member's log.
     pub(crate) fn learn_fence(&mut self, epochs: &[EpochStart]) {
-        let own = &self.membership().epochs;
-        let theirs = epochs.iter().filter(|start| !own.contains(start));
-        let theirs = theirs.map(|start| match self.log.holds(start.last) {
+        let local_epochs = &self.membership().epochs;
+        let unknown_epochs = epochs.iter().filter(|start| !local_epochs.contains(start));
+        let remote_forks = unknown_epochs.map(|start| match self.log.holds(start.last) {
             true => start.last.index,
             false => start.committed.min(self.commit),
         });
+
         // After two concurrent promotions, this member's own epoch may have diverged earlier.
-        let ours = own.iter().filter(|start| !epochs.contains(start)).map(|start| start.committed);
-        let shared = theirs.chain(ours).min().unwrap_or(0).min(self.log.last().index);
-        let fork = shared.min(self.applied);
-        let fork = self.log.position(fork).unwrap_or_default();
+        let local_forks = local_epochs
+            .iter()
+            .filter(|start| !epochs.contains(start))
+            .map(|start| start.committed);
+        let shared = remote_forks.chain(local_forks).min().unwrap_or(0).min(self.log.last().index);
+
+        let fork_index = shared.min(self.applied);
+        let fork = self.log.position(fork_index).unwrap_or_default();
         let fence = Fence { fork, received: shared, term: self.term() };
         if self.fence.replace(fence) != Some(fence) {
             self.outbox.fence = Some(fence);

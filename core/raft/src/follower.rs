@@ -15,17 +15,20 @@ impl Raft {
             Body::Heartbeat { beat, .. } => Some(beat.transfers),
             _ => None,
         };
+
         debug_assert!(self.state != State::Leader, "a term has one leader");
         self.state = State::Follower;
         self.ballot.record_leader(self.now, from, transfers);
         self.reset_election_timer();
         self.join_epoch();
+
         if self.is_fenced() {
             if let Body::Heartbeat { epochs, .. } = message.body {
                 self.learn_fence(&epochs);
             }
             return;
         }
+
         match message.body {
             Body::Append { prev, entries, commit } => self.append(from, prev, entries, commit),
             Body::Heartbeat { commit, .. } if commit > self.log.last().index => {
@@ -44,6 +47,7 @@ impl Raft {
     fn append(&mut self, from: MemberId, prev: Position, entries: Vec<Entry>, commit: u64) {
         self.leader_commit = self.leader_commit.max(commit);
         let index = entries.last().map_or(prev.index, |entry| entry.position.index);
+
         if prev.index < self.commit {
             // A stale message: committed entries are never compared again.
             return self.reply(from, Body::Matched { index: self.commit });
@@ -52,6 +56,7 @@ impl Raft {
             let hint = self.log.last_up_to(prev);
             return self.reply(from, Body::Rejected { index: prev.index, hint });
         }
+
         self.log.merge(entries);
         self.commit_to(commit.min(index));
         self.reply(from, Body::Matched { index });
@@ -71,13 +76,17 @@ impl Raft {
             self.commit_to(position.index);
             return self.reply(from, Body::Matched { index: position.index });
         }
+
         let offset = match self.received {
-            Some(known) if (known.from, known.position) == (from, position) => known.offset,
+            Some(received) if (received.from, received.position) == (from, position) => {
+                received.offset
+            }
             _ => 0,
         };
         if piece.offset != offset || piece.data.is_empty() && !piece.is_last {
             return self.reply(from, Body::SnapshotReceived { position, offset });
         }
+
         let offset = offset + piece.data.len() as u64;
         self.received = Some(Received { from, position, offset });
         let is_last = piece.is_last;
@@ -85,13 +94,12 @@ impl Raft {
             self.install(&piece);
         }
         self.outbox.pieces.push(ReceivedPiece { from, piece });
-        self.reply(
-            from,
-            match is_last {
-                true => Body::Matched { index: position.index },
-                false => Body::SnapshotReceived { position, offset },
-            },
-        );
+        let response = if is_last {
+            Body::Matched { index: position.index }
+        } else {
+            Body::SnapshotReceived { position, offset }
+        };
+        self.reply(from, response);
     }
 
     /// Replaces the log with a completely received snapshot.

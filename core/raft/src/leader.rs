@@ -44,17 +44,20 @@ impl Raft {
         let now = self.now;
         let last = self.log.last().index;
         let membership = self.log.membership().1;
+
         self.lead.progress.retain(|id, _| membership.role(*id).is_some());
         for id in membership.ids() {
-            let heard_at = if before.0 == Some(id) { before.1 } else { now };
+            let (previous_leader, last_contact_at) = before;
+            let heard_at = if previous_leader == Some(id) { last_contact_at } else { now };
             let synced_at = membership.may_lead(id).then_some(heard_at);
             let state = match membership.role(id) {
-                Some(Role::Witness) => ProgressState::Witness { told: 0, is_lost: false },
+                Some(Role::Witness) => ProgressState::Witness { sent_index: 0, is_lost: false },
                 _ => ProgressState::Probe { is_sent: false },
             };
             let new = || Progress::new(state, (last, now), heard_at, synced_at);
             self.lead.progress.entry(id).or_insert_with(new);
         }
+
         self.lead.handover_at = now + HANDOVER_REST * self.config.election_timeout;
     }
 
@@ -78,6 +81,7 @@ impl Raft {
     pub(crate) fn send_entries(&mut self, to: MemberId, mut even_none: bool) {
         let window = self.config.window();
         let last = self.log.last().index;
+
         while to != self.config.id
             && let Some(progress) = self.lead.progress.get_mut(&to)
             && !progress.is_paused(window)
@@ -88,6 +92,7 @@ impl Raft {
             let Some(prev) = prev.filter(|prev| prev.index >= self.log.trimmed()) else {
                 return self.begin_snapshot(to);
             };
+
             let entries = self.log.slice(prev.index + 1, last, self.config.message_bytes);
             let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
             progress.sent(prev.index + entries.len() as u64, bytes);
@@ -104,12 +109,8 @@ impl Raft {
             return;
         }
         for to in self.others() {
-            if self
-                .lead
-                .progress
-                .get_mut(&to)
-                .is_some_and(|progress| progress.notify_witness(index))
-            {
+            let progress = self.lead.progress.get_mut(&to);
+            if progress.is_some_and(|progress| progress.notify_witness(index)) {
                 self.send(self.message(to, Body::Advance { last }));
             }
         }
@@ -131,6 +132,7 @@ impl Raft {
     fn send_piece(&mut self, to: MemberId) {
         let now = self.now;
         let timeout = self.config.election_timeout;
+
         if let Some(progress) = self.lead.progress.get_mut(&to)
             && let ProgressState::Snapshot { snapshot, offset, sent_at } = &mut progress.state
             && sent_at.is_none_or(|at| at + timeout <= now)
@@ -158,18 +160,21 @@ impl Raft {
     pub(crate) fn tick(&mut self) {
         let now = self.now;
         let last = self.log.last().index;
-        if let Some(own) = self.lead.progress.get_mut(&self.config.id) {
-            own.heard_at = now;
-            own.observe(last, now);
+        if let Some(local_progress) = self.lead.progress.get_mut(&self.config.id) {
+            local_progress.heard_at = now;
+            local_progress.observe(last, now);
         }
+
         if self.heard_by_majority() + self.config.election_timeout <= now {
             self.ballot.leader = None;
             return self.step_down();
         }
+
         if self.lead.transfer.is_some_and(|(_, until)| until <= now) {
             self.lead.transfer = None;
             self.lead.transfers += 1;
         }
+
         self.advance_commit();
         self.hand_over();
         self.beat();
@@ -179,6 +184,7 @@ impl Raft {
     pub(crate) fn beat(&mut self) {
         self.lead.heartbeat_at = self.now + self.config.heartbeat_interval;
         self.lead.round += 1;
+
         let Leadership { round, transfers, .. } = self.lead;
         let beat = Beat { round, sent_at: self.now, transfers };
         for to in self.others() {
@@ -191,6 +197,7 @@ impl Raft {
             };
             self.send(self.message(to, heartbeat));
         }
+
         self.begin_reads();
     }
 
@@ -200,15 +207,17 @@ impl Raft {
         let now = self.now;
         let last = self.log.last().index;
         let Some(progress) = self.lead.progress.get_mut(&from) else { return };
+
         // A member that cannot hear the leader may still send ReadIndex, so that proves no contact.
         if !matches!(message.body, Body::ReadIndex { .. }) {
             progress.heard_at = now;
         }
+
         match message.body {
             Body::Matched { index } => {
-                let is_news = progress.matched(index);
+                let has_advanced = progress.matched(index);
                 progress.observe(last, now);
-                if is_news {
+                if has_advanced {
                     self.advance_commit();
                 }
                 self.send_entries(from, false);
@@ -226,6 +235,7 @@ impl Raft {
                 }
                 progress.observe(last, now);
                 progress.resume();
+
                 let is_behind = progress.match_index < last;
                 self.send_entries(from, is_behind);
                 self.send_piece(from);
@@ -257,17 +267,21 @@ impl Raft {
         if membership.is_joint() || self.now < self.lead.handover_at && !has_left {
             return;
         }
-        let own = membership.members.get(&self.config.id).map_or(0, |member| member.priority);
+
+        let local_priority =
+            membership.members.get(&self.config.id).map_or(0, |member| member.priority);
         let is_avoided = |id: &MemberId| self.avoided.contains(id);
-        let must = has_left || !self.is_synced(self.config.id) || is_avoided(&self.config.id);
-        let better = membership.members.iter().filter(|(id, member)| {
+        let must_transfer =
+            has_left || !self.is_synced(self.config.id) || is_avoided(&self.config.id);
+
+        let candidates = membership.members.iter().filter(|(id, member)| {
             **id != self.config.id
                 && member.role == Role::Voter
-                && (must || member.priority > own)
+                && (must_transfer || member.priority > local_priority)
                 && (has_left || !is_avoided(id))
                 && self.is_synced(**id)
         });
-        if let Some((to, _)) = better.max_by_key(|(_, member)| member.priority) {
+        if let Some((to, _)) = candidates.max_by_key(|(_, member)| member.priority) {
             let _ = self.transfer_leader(self.now, *to);
         }
     }
@@ -282,18 +296,19 @@ impl Raft {
     /// refused until it completes or an election timeout passes.
     pub fn transfer_leader(&mut self, now: Millis, to: MemberId) -> bool {
         self.advance_time(now);
-        let may = self.state == State::Leader
+        let can_transfer = self.state == State::Leader
             && self.membership().may_lead(to)
             && to != self.config.id
             && self.lead.transfer.is_none();
-        if may {
+
+        if can_transfer {
             let timeout = self.config.election_timeout;
             self.lead.transfer = Some((to, self.now + timeout));
-            let rest = (HANDOVER_REST * timeout) << self.lead.transfers.min(6);
-            self.lead.handover_at = self.now + rest;
+            let backoff = (HANDOVER_REST * timeout) << self.lead.transfers.min(6);
+            self.lead.handover_at = self.now + backoff;
             self.continue_transfer();
         }
-        may
+        can_transfer
     }
 
     /// Sends `TimeoutNow` to the transfer target once it has the whole log.

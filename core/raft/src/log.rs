@@ -46,6 +46,7 @@ impl Log {
             truncations: 0,
             memberships: vec![(snapshot.position.index, snapshot.membership)],
         };
+
         entries.into_iter().for_each(|entry| log.push(entry));
         log.saved = log.last().index;
         log.durable = log.saved;

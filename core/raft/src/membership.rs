@@ -99,8 +99,8 @@ impl Membership {
 
     /// All voters, including witnesses, except one. They could form a quorum without it, so they
     /// must be stopped before it begins a new epoch.
-    pub fn other_voters(&self, own: MemberId) -> Vec<MemberId> {
-        self.ids().filter(|id| *id != own && self.role(*id) != Some(Role::Learner)).collect()
+    pub fn other_voters(&self, local_id: MemberId) -> Vec<MemberId> {
+        self.ids().filter(|id| *id != local_id && self.role(*id) != Some(Role::Learner)).collect()
     }
 
     /// Whether a member may lead.
@@ -124,6 +124,7 @@ impl Membership {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let mut put = |number: u64| out.extend_from_slice(&number.to_le_bytes());
+
         for members in [&self.members, &self.outgoing] {
             put(members.len() as u64);
             for (id, member) in members {
@@ -131,6 +132,7 @@ impl Membership {
                 put(u64::from(member.priority) << 8 | member.role as u64);
             }
         }
+
         put(self.epochs.len() as u64);
         for epoch in &self.epochs {
             let EpochStart { term, committed, last } = epoch;
@@ -147,20 +149,22 @@ impl Membership {
         let (numbers, rest) = bytes.as_chunks::<8>();
         let mut numbers = numbers.iter().map(|bytes| u64::from_le_bytes(*bytes));
         let mut next = || numbers.next().ok_or(Damaged);
+
         let mut halves = [Members::new(), Members::new()];
         for members in &mut halves {
             for _ in 0..next()? {
                 let id = next()?;
-                let facts = next()?;
-                let role = match facts & 0xff {
+                let role_and_priority = next()?;
+                let role = match role_and_priority & 0xff {
                     0 => Role::Voter,
                     1 => Role::Witness,
                     2 => Role::Learner,
                     _ => return Err(Damaged),
                 };
-                members.insert(id, Member { role, priority: (facts >> 8) as u8 });
+                members.insert(id, Member { role, priority: (role_and_priority >> 8) as u8 });
             }
         }
+
         let mut epochs = Vec::new();
         for _ in 0..next()? {
             let term = Term(next()?);
@@ -168,9 +172,10 @@ impl Membership {
             let last = Position { term: Term(next()?), index: next()? };
             epochs.push(EpochStart { term, committed, last });
         }
+
         let [members, outgoing] = halves;
-        let is_whole = rest.is_empty() && next().is_err();
-        if is_whole { Ok(Self { members, outgoing, epochs }) } else { Err(Damaged) }
+        let is_consumed = rest.is_empty() && next().is_err();
+        if is_consumed { Ok(Self { members, outgoing, epochs }) } else { Err(Damaged) }
     }
 }
 

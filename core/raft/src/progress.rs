@@ -27,7 +27,7 @@ pub(crate) enum ProgressState {
     /// A witness receives positions instead of entries.
     Witness {
         /// The last index sent. The witness may have stored it even without a response.
-        told: u64,
+        sent_index: u64,
         /// Whether the response is overdue.
         is_lost: bool,
     },
@@ -131,20 +131,22 @@ impl Progress {
 
     /// Records an acknowledged index. Returns whether the match index advanced.
     pub(crate) fn matched(&mut self, index: u64) -> bool {
-        let is_news = index > self.match_index;
+        let has_advanced = index > self.match_index;
         self.match_index = self.match_index.max(index);
         self.next_index = self.next_index.max(index + 1);
         self.free_to(index);
-        let is_done = match &self.state {
+
+        let can_replicate = match &self.state {
             ProgressState::Probe { .. } => true,
             ProgressState::Replicate | ProgressState::Witness { .. } => false,
             ProgressState::Snapshot { snapshot, .. } => index >= snapshot.position.index,
         };
-        if is_done {
+        if can_replicate {
             self.next_index = self.match_index + 1;
             self.state = ProgressState::Replicate;
         }
-        is_news
+
+        has_advanced
     }
 
     /// Records that the member lacks entry `rejected` but may have `hint`. Returns false if the
@@ -164,10 +166,12 @@ impl Progress {
 
     /// Whether this index must be sent to a witness. If so, records it as sent.
     pub(crate) fn notify_witness(&mut self, index: u64) -> bool {
-        let ProgressState::Witness { told, is_lost } = &mut self.state else { return false };
-        let is_due = index > *told || *is_lost && index > self.match_index;
+        let ProgressState::Witness { sent_index, is_lost } = &mut self.state else {
+            return false;
+        };
+        let is_due = index > *sent_index || *is_lost && index > self.match_index;
         if is_due {
-            (*told, *is_lost) = (index.max(*told), false);
+            (*sent_index, *is_lost) = (index.max(*sent_index), false);
         }
         is_due
     }

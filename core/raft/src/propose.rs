@@ -73,10 +73,12 @@ impl Raft {
         self.advance_time(now);
         self.check_leads()?;
         self.check_change(&members)?;
+
         let mut membership = self.membership().clone();
         let is_joint = membership.needs_joint(&members);
         let outgoing = mem::replace(&mut membership.members, members);
         membership.outgoing = if is_joint { outgoing } else { Members::new() };
+
         self.append_own(Payload::Membership(membership));
         self.sync_progress((None, 0));
         self.broadcast();
@@ -93,24 +95,28 @@ impl Raft {
     }
 
     fn check_change(&self, members: &Members) -> Result<(), ProposeError> {
-        let now = &self.membership().members;
+        let current = &self.membership().members;
         if !self.is_settled() {
             return Err(ProposeError::Changing);
         }
-        let leads = |(id, member): (&_, &Member)| member.role == Role::Voter && self.answers(*id);
-        if !members.iter().any(leads) {
+
+        let can_lead =
+            |(id, member): (&_, &Member)| member.role == Role::Voter && self.answers(*id);
+        if !members.iter().any(can_lead) {
             return Err(ProposeError::NoVoter);
         }
         if !Membership::new(members.clone()).has_quorum(|id| self.answers(id)) {
             return Err(ProposeError::Unhealthy);
         }
+
         for (id, member) in members {
-            let before = now.get(id).map(|member| member.role);
+            let old_role = current.get(id).map(|member| member.role);
             let is_witness = |role| role == Role::Witness;
-            if before.is_some_and(|role| is_witness(role) != is_witness(member.role)) {
+            if old_role.is_some_and(|role| is_witness(role) != is_witness(member.role)) {
                 return Err(ProposeError::OtherKind(*id));
             }
-            let is_new_voter = member.role == Role::Voter && before != Some(Role::Voter);
+
+            let is_new_voter = member.role == Role::Voter && old_role != Some(Role::Voter);
             if is_new_voter && !self.is_synced(*id) {
                 return Err(ProposeError::NotCaughtUp(*id));
             }

@@ -89,6 +89,7 @@ impl Raft {
         let HardState { term, vote, commit, epoch } = hard_state;
         let applied = snapshot.position.index;
         let log = Log::restore(snapshot.clone(), entries);
+
         let mut raft = Self {
             now,
             ballot: Ballot::new(config.id, (term, vote), now, config.election_timeout),
@@ -109,6 +110,7 @@ impl Raft {
             random: Random(config.seed),
             config,
         };
+
         // A sole voter campaigns at once.
         if !raft.is_alone() {
             raft.reset_election_timer();
@@ -156,6 +158,7 @@ impl Raft {
         if message.to != self.config.id {
             return;
         }
+
         if let Body::RequestVote { .. } = message.body {
             return self.answer_request(&message);
         }
@@ -165,11 +168,13 @@ impl Raft {
             }
             return;
         }
+
         if message.term > self.term() {
             self.follow(message.term);
         } else if message.term < self.term() {
             return self.answer_late(&message);
         }
+
         match &message.body {
             Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot(_) => {
                 self.handle_leader_message(message)

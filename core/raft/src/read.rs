@@ -50,20 +50,22 @@ impl Raft {
     }
 
     pub(crate) fn finish_reads(&mut self) {
-        let me = self.config.id;
+        let local_id = self.config.id;
         let has_lease = self.has_lease();
-        let is_answered = |read: &Read| {
+        let is_confirmed = |read: &Read| {
             let Some((round, _)) = read.round else { return false };
             let progress = &self.lead.progress;
             let answered = |id| progress.get(&id).is_some_and(|peer| peer.beat.round >= round);
-            has_lease || self.membership().has_quorum(|id| id == me || answered(id))
+            has_lease || self.membership().has_quorum(|id| id == local_id || answered(id))
         };
-        let (done, waiting) = self.lead.reads.iter().partition(|read| is_answered(read));
+
+        let (done, waiting) = self.lead.reads.iter().partition(|read| is_confirmed(read));
         let done: alloc::vec::Vec<Read> = done;
         self.lead.reads = waiting;
+
         for Read { from, context, round } in &done {
             let index = round.map_or(self.commit, |(_, commit)| commit);
-            if *from == me {
+            if *from == local_id {
                 self.outbox.reads.push(ReadState { context: *context, index });
             } else {
                 self.send(
@@ -71,6 +73,7 @@ impl Raft {
                 );
             }
         }
+
         if !done.is_empty() && !self.lead.reads.is_empty() {
             self.beat();
         }
@@ -80,18 +83,19 @@ impl Raft {
     /// and heartbeats from before an abandoned transfer do not count.
     fn has_lease(&self) -> bool {
         let Some(lease) = self.config.lease() else { return false };
-        let me = self.config.id;
+        let local_id = self.config.id;
         let transfers = self.lead.transfers;
-        let is_bound = |id| {
+        let grants_lease = |id| {
             self.lead.progress.get(&id).is_some_and(|peer| {
                 peer.beat.transfers == transfers
                     && peer.beat.round > 0
                     && peer.beat.sent_at + lease > self.now
             })
         };
+
         self.state == State::Leader
             && self.lead.transfer.is_none()
-            && self.membership().has_quorum(|id| id == me || is_bound(id))
+            && self.membership().has_quorum(|id| id == local_id || grants_lease(id))
     }
 
     pub(crate) fn read_from_leader(&mut self, context: u64, index: u64) {

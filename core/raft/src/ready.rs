@@ -147,6 +147,7 @@ impl Raft {
             self.outbox.number += 1;
             let write = (self.outbox.number, self.log.last(), self.log.truncations);
             self.outbox.writes.push_back(write);
+
             let hard_state = self.hard_state();
             if mem::replace(&mut self.outbox.saved, hard_state) != hard_state {
                 ready.hard_state = Some(hard_state);
@@ -154,12 +155,14 @@ impl Raft {
             ready.pieces = mem::take(&mut self.outbox.pieces);
             ready.entries = self.log.take_unsaved();
         }
+
         self.release();
         ready.number = self.outbox.number;
         ready.messages = mem::take(&mut self.outbox.messages);
         ready.reads = mem::take(&mut self.outbox.reads);
         ready.fence = self.outbox.fence.take();
         ready.amnesia = self.outbox.amnesia.take();
+
         self.trim();
         ready.committed = self.take_committed();
         ready

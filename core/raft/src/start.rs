@@ -63,6 +63,7 @@ impl StartOptions {
     pub fn decide(self, data: DataDir) -> Start {
         let Self { force, is_superseded, joins, was_added, has_site, named } = self;
         let force = force && !is_superseded;
+
         match data {
             DataDir::Member { was_forced: false } if force => Start::Force,
             DataDir::Member { .. } => Start::Resume,

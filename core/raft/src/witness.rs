@@ -53,6 +53,7 @@ impl Witness {
             Body::Advance { last } => (Body::Matched { index: last.index }, None),
             _ => return None,
         };
+
         if message.term > self.ballot.term {
             self.ballot.adopt(message.term);
         }
@@ -62,6 +63,7 @@ impl Witness {
                 self.last = self.last.max(last);
             }
         }
+
         // The term in the response makes a stale leader step down.
         Some(Message { from: self.ballot.id, to: message.from, term: self.ballot.term, body })
     }

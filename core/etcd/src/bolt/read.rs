@@ -166,16 +166,18 @@ impl<'a> Elements<'a> {
         if let Some(fault) = self.fault.take() {
             return Err(fault);
         }
+
         while let Some((page, next)) = self.path.last_mut() {
             let page = *page;
-            let at = *next;
+            let index = *next;
             *next += 1;
-            if at == page.count {
+
+            if index == page.count {
                 self.path.pop();
             } else if page.leaf {
-                return self.element(&page, at).map(Some);
+                return self.element(&page, index).map(Some);
             } else {
-                self.descend(&page, at)?;
+                self.descend(&page, index)?;
             }
         }
         Ok(None)
@@ -191,16 +193,18 @@ impl<'a> Elements<'a> {
         Ok(())
     }
 
-    fn element(&mut self, page: &Page<'a>, at: usize) -> Result<Element<'a>, Fault> {
+    fn element(&mut self, page: &Page<'a>, index: usize) -> Result<Element<'a>, Fault> {
         let (flags, key, value) =
-            page.pair(at).ok_or(page.fault("has an element out of bounds"))?;
+            page.pair(index).ok_or(page.fault("has an element out of bounds"))?;
         if self.last.is_some_and(|last| last >= key) {
             return Err(page.fault("has its keys out of order"));
         }
         self.last = Some(key);
+
         // Forged offsets could make elements overlap, so limit their total size.
         let rest = self.room.checked_sub(ELEMENT + key.len() + value.len());
         self.room = rest.ok_or(page.fault("holds more data than the file"))?;
+
         if flags & NESTED == 0 {
             return Ok(Element::Pair(key, value));
         }

@@ -96,16 +96,17 @@ impl Writer {
     /// Lays out a bucket, and returns its root page.
     fn plan(&mut self, source: Box<dyn Source>) -> u64 {
         let bucket = self.buckets.len();
-        let leaves = pack(source.count(), 1, |at| {
-            let (key, value) = source.sizes(at);
-            key + value
+        let leaves = pack(source.count(), 1, |index| {
+            let (key_len, value_len) = source.sizes(index);
+            key_len + value_len
         });
         self.buckets.push(source);
+
         let mut level = self.place(leaves, |pairs| Content::Leaf(bucket, pairs));
         while level.len() > 1 {
             let first = level.start;
-            let branches = pack(level.len(), 2, |at| {
-                let (bucket, pair) = self.first_pair(first + at);
+            let branches = pack(level.len(), 2, |index| {
+                let (bucket, pair) = self.first_pair(first + index);
                 self.buckets[bucket].sizes(pair).0
             });
             level = self.place(branches, |run| Content::Branch(first + run.start..first + run.end));
@@ -143,15 +144,18 @@ impl Writer {
             let start = out.len();
             let words = [MAGIC, VERSION, PAGE as u32, 0];
             out.extend(words.into_iter().flat_map(u32::to_le_bytes));
+
             let root = self.nodes.last().map_or(0, |node| node.page);
             // The root page, its sequence, the freelist page, the high-water mark and the
             // transaction id.
             let words = [root, 0, FRONT - 1, self.pages, page];
             out.extend(words.into_iter().flat_map(u64::to_le_bytes));
-            let sum = fnv64a(&out[start..]);
-            out.extend(sum.to_le_bytes());
+
+            let checksum = fnv64a(&out[start..]);
+            out.extend(checksum.to_le_bytes());
             out.resize(out.len().next_multiple_of(PAGE), 0);
         }
+
         put_header(&mut out, FRONT - 1, FREE, 0, 1);
         out.resize(out.len().next_multiple_of(PAGE), 0);
         out
@@ -160,32 +164,34 @@ impl Writer {
     fn node(&self, node: &Node) -> Vec<u8> {
         let mut out = Vec::with_capacity(node.pages as usize * PAGE);
         let mut data = Vec::with_capacity(out.capacity());
+
         match &node.content {
             Content::Leaf(bucket, pairs) => {
                 put_header(&mut out, node.page, LEAF, pairs.len(), node.pages);
                 let source = &self.buckets[*bucket];
                 let nested = if bucket + 1 == self.buckets.len() { NESTED } else { 0 };
-                for (left, pair) in (1..=pairs.len()).rev().zip(pairs.clone()) {
-                    let (key, value) = source.sizes(pair);
-                    let position = ELEMENT * left + data.len();
+                for (remaining, pair) in (1..=pairs.len()).rev().zip(pairs.clone()) {
+                    let (key_len, value_len) = source.sizes(pair);
+                    let position = ELEMENT * remaining + data.len();
                     out.extend(nested.to_le_bytes());
-                    put_numbers(&mut out, [position, key, value]);
+                    put_numbers(&mut out, [position, key_len, value_len]);
                     source.key(pair, &mut data);
                     source.value(pair, &mut data);
                 }
             }
             Content::Branch(nodes) => {
                 put_header(&mut out, node.page, BRANCH, nodes.len(), node.pages);
-                for (left, child) in (1..=nodes.len()).rev().zip(nodes.clone()) {
+                for (remaining, child) in (1..=nodes.len()).rev().zip(nodes.clone()) {
                     let (bucket, pair) = self.first_pair(child);
                     let source = &self.buckets[bucket];
-                    let position = ELEMENT * left + data.len();
+                    let position = ELEMENT * remaining + data.len();
                     put_numbers(&mut out, [position, source.sizes(pair).0]);
                     out.extend(self.nodes[child].page.to_le_bytes());
                     source.key(pair, &mut data);
                 }
             }
         }
+
         out.append(&mut data);
         out.resize(out.len().next_multiple_of(PAGE), 0);
         out
@@ -206,20 +212,26 @@ impl Iterator for Writer {
     }
 }
 
-/// Splits `count` items into page-sized groups of at least `least` items, and returns them with
+/// Splits `count` items into page-sized groups of at least `min_items` items, and returns them with
 /// their sizes. Zero items give one empty group.
-fn pack(count: usize, least: usize, size: impl Fn(usize) -> usize) -> Vec<(Range<usize>, usize)> {
+fn pack(
+    count: usize,
+    min_items: usize,
+    size: impl Fn(usize) -> usize,
+) -> Vec<(Range<usize>, usize)> {
     let mut runs = Vec::from([(0..0, HEADER)]);
-    for at in 0..count {
-        let more = ELEMENT + size(at);
+    for index in 0..count {
+        let item_size = ELEMENT + size(index);
         match runs.last_mut() {
             Some((run, filled))
-                if *filled + more <= PAGE || run.len() < least || count - at < least =>
+                if *filled + item_size <= PAGE
+                    || run.len() < min_items
+                    || count - index < min_items =>
             {
                 run.end += 1;
-                *filled += more;
+                *filled += item_size;
             }
-            _ => runs.push((at..at + 1, HEADER + more)),
+            _ => runs.push((index..index + 1, HEADER + item_size)),
         }
     }
     runs

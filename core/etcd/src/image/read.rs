@@ -42,11 +42,13 @@ struct VersionKey {
 pub fn read(file: &[u8]) -> Result<Vec<Item>, ReadError> {
     let root = Database::open(file)?.root();
     let bucket = |name: &'static str| root.bucket(name.as_bytes())?.ok_or(ReadError::Missing(name));
+
     let mut meta = numbers(bucket(META)?)?;
     let keys = bucket(KEY)?;
     let (base, changes) = versions(keys, meta.compacted)?;
     let newest = changes.last().map_or(Revision(1), |(revision, _)| *revision);
     meta.revision = newest.max(meta.compacted);
+
     let leases = root.bucket(LEASE.as_bytes())?.map(leases).transpose()?.unwrap_or_default();
     let mut items = Vec::from([Item::Meta(meta)]);
     items.extend(leases);
@@ -65,12 +67,14 @@ fn numbers(bucket: Bucket<'_>) -> Result<Meta, ReadError> {
             let index = value.first_chunk().ok_or(ReadError::Entry(META))?;
             meta.index = u64::from_be_bytes(*index);
         }
+
         // etcd would finish an interrupted compaction at its next start, so treat it as finished.
         if key == FINISHED.as_bytes() || key == SCHEDULED.as_bytes() {
             let key = VersionKey::parse(value).ok_or(ReadError::Entry(META))?;
             meta.compacted = meta.compacted.max(key.revision);
         }
     }
+
     meta.floor = meta.compacted;
     Ok(meta)
 }
@@ -82,17 +86,20 @@ fn versions(
 ) -> Result<(impl Iterator<Item = Item>, Vec<(Revision, Item)>), ReadError> {
     let mut base = BTreeMap::new();
     let mut changes = Vec::new();
+
     for pair in bucket.pairs() {
         let (key, value) = pair?;
-        let at = VersionKey::parse(key).ok_or(ReadError::Entry(KEY))?;
+        let version_key = VersionKey::parse(key).ok_or(ReadError::Entry(KEY))?;
         let version = Version::decode(value).map_err(|_| ReadError::Entry(KEY))?;
+
         let key = version.key.clone();
-        let new = (!at.deleted).then(|| KeyValue::from(version));
-        if new.as_ref().is_some_and(|kv| kv.mod_revision != at.revision) {
+        let new = (!version_key.deleted).then(|| KeyValue::from(version));
+        if new.as_ref().is_some_and(|kv| kv.mod_revision != version_key.revision) {
             return Err(ReadError::Entry(KEY));
         }
-        if at.revision > compacted {
-            let revision = at.revision;
+
+        if version_key.revision > compacted {
+            let revision = version_key.revision;
             changes.push((revision, Item::Change { revision, key, new }));
         } else if let Some(kv) = new {
             base.insert(key, Item::Base(knarr_mvcc_core::Version::of(&kv)));
@@ -100,6 +107,7 @@ fn versions(
             base.remove(&key);
         }
     }
+
     Ok((base.into_values(), changes))
 }
 
@@ -126,10 +134,12 @@ fn settings(root: Bucket<'_>, mut room: usize) -> Result<Vec<Item>, ReadError> {
             let (key, value) = pair?;
             let rest = room.checked_sub(key.len() + value.len());
             room = rest.ok_or(ReadError::Twice)?;
+
             let key = [name, b"/", key].concat().into();
             settings.push(Item::Setting { key, value: Bytes::copy_from_slice(value) });
         }
     }
+
     if !settings.is_empty() {
         settings.insert(0, Item::Settings { version: 1 });
     }

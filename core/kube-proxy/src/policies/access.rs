@@ -52,17 +52,19 @@ impl Policies {
         connection: &Connection,
     ) -> Option<Access> {
         let Connection { protocol, port, .. } = connection;
-        let (own, other) = direction.ends(connection);
-        let find = |role, key: Bytes| self.find(Set { role, family: Family::of(*own) }, &key);
-        let other = Bytes::default().address(other);
-        let class = match find(Role::PeerClasses, other) {
+        let (pod_ip, peer_ip) = direction.ends(connection);
+        let find = |role, key: Bytes| self.find(Set { role, family: Family::of(*pod_ip) }, &key);
+
+        let peer_key = Bytes::default().address(peer_ip);
+        let class = match find(Role::PeerClasses, peer_key) {
             Some(Value::Data(class)) => class,
-            _ => match find(Role::NetworkClasses, other.protocol(*protocol))? {
+            _ => match find(Role::NetworkClasses, peer_key.protocol(*protocol))? {
                 Value::UntilIndex(_, class) => Bytes::default().index(class),
                 _ => return None,
             },
         };
-        let table = find(cluster::tables(tier, direction), class.address(own))?;
+
+        let table = find(cluster::tables(tier, direction), class.address(pod_ip))?;
         let Value::Data(table) = table else { return None };
         match find(Role::Decisions, table.protocol(*protocol).port(*port))? {
             Value::UntilVerdict(_, Verdict::Goto(chain)) if chain == DENY => Some(Access::Denied),
@@ -73,27 +75,30 @@ impl Policies {
     /// The verdict of NetworkPolicies, if any isolates this end of the connection.
     fn of_namespaces(&self, direction: Direction, connection: &Connection) -> Option<Access> {
         let Connection { from, to, protocol, port } = connection;
-        let (own, other) = direction.ends(connection);
-        let find = |role, key: Bytes| self.find(Set { role, family: Family::of(*own) }, &key);
-        let address = Bytes::default().address(own);
+        let (pod_ip, peer_ip) = direction.ends(connection);
+        let find = |role, key: Bytes| self.find(Set { role, family: Family::of(*pod_ip) }, &key);
+        let address = Bytes::default().address(pod_ip);
         let [isolated, ports] = direction.roles();
+
         if find(Role::Itself, Bytes::default().address(from).address(to)).is_some() {
             return Some(Access::NotIsolated);
         }
         find(isolated, address)?;
+
         let denied = Some(Access::Denied);
         let Some(Value::Data(list)) = find(ports, address) else { return denied };
-        let at_port = list.protocol(*protocol).port(*port);
-        let peers = find(Role::AllowedPorts, at_port)
-            .or_else(|| find(Role::AllowedPortRanges, at_port))
+        let port_key = list.protocol(*protocol).port(*port);
+        let peers = find(Role::AllowedPorts, port_key)
+            .or_else(|| find(Role::AllowedPortRanges, port_key))
             .or_else(|| find(Role::AllowedOtherPorts, list));
         let peers = match peers {
             Some(Value::Data(peers)) => peers,
             Some(Value::UntilIndex(_, peers)) => Bytes::default().index(peers),
             _ => return denied,
         };
-        let peer = find(Role::AllowedPods, peers.address(other))
-            .or_else(|| find(Role::AllowedBlocks, peers.address(other)))
+
+        let peer = find(Role::AllowedPods, peers.address(peer_ip))
+            .or_else(|| find(Role::AllowedBlocks, peers.address(peer_ip)))
             .or_else(|| find(Role::AllowedEverybody, peers));
         peer.map(|_| Access::Allowed).or(denied)
     }

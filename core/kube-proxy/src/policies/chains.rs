@@ -24,13 +24,14 @@ pub(super) const LET_PASS: &str = "let-pass";
 
 /// The static chains, each after the chains that it jumps to.
 pub(super) fn frame() -> Vec<Chain> {
-    let let_pass = vec![
+    let pass_rule = vec![
         // Every packet passes here, so clear the priority, which queueing disciplines may read.
         Statement::Unnote,
         Statement::Go(Verdict::Return),
     ];
-    let mut chains = vec![Chain { name: LET_PASS.into(), base: None, rules: vec![let_pass] }];
-    let mut judge = vec![
+    let mut chains = vec![Chain { name: LET_PASS.into(), base: None, rules: vec![pass_rule] }];
+
+    let mut filter_rules = vec![
         vec![Statement::Reply, Statement::Go(Verdict::Return)],
         vec![Statement::RelatedOrUntracked, Statement::Go(Verdict::Return)],
     ];
@@ -41,12 +42,14 @@ pub(super) fn frame() -> Vec<Chain> {
             let name = format!("{name}-{}", digit(family));
             chains.extend(allowed(&name, direction, family));
             chains.extend(tiers(&name, direction, family));
+
             let pod = vec![Load::Address(family, direction.sides()[0])];
-            judge.push(vec![
+            filter_rules.push(vec![
                 Statement::Family(family),
                 Statement::Member(pod.clone(), Sense::Is, subjects),
                 Statement::Go(Verdict::Jump(format!("{name}-admin"))),
             ]);
+
             let isolated = Set { role: direction.roles()[0], family };
             by_namespaces.push(vec![
                 Statement::Family(family),
@@ -55,14 +58,16 @@ pub(super) fn frame() -> Vec<Chain> {
                 Statement::Go(Verdict::Jump(name)),
             ]);
         }
-        judge.extend(by_namespaces);
+        filter_rules.extend(by_namespaces);
     }
+
     for (name, hook) in [("forward", Hook::Forward), ("input", Hook::Input)] {
         let base = Some((Purpose::Filter, hook, PRIORITY));
-        chains.push(Chain { name: name.into(), base, rules: judge.clone() });
+        chains.push(Chain { name: name.into(), base, rules: filter_rules.clone() });
     }
+
     // The node reaches its own Pods, but the gateway is checked as it is on any other node.
-    chains.push(Chain { name: "gateway".into(), base: None, rules: judge });
+    chains.push(Chain { name: "gateway".into(), base: None, rules: filter_rules });
     let from_gateway =
         vec![Statement::Marked(GATEWAY_MARK), Statement::Go(Verdict::Jump("gateway".into()))];
     let base = Some((Purpose::Filter, Hook::Output, PRIORITY));
@@ -86,6 +91,7 @@ fn tiers(name: &str, direction: Direction, family: Family) -> Vec<Chain> {
     let goto = |chain: &str| Verdict::Goto(chain.to_string());
     let namespaces = format!("{name}-namespaces");
     let baseline = format!("{name}-baseline");
+
     let pod = vec![Load::Address(family, direction.sides()[0])];
     let isolated = vec![
         Statement::Family(family),
@@ -94,6 +100,7 @@ fn tiers(name: &str, direction: Direction, family: Family) -> Vec<Chain> {
     ];
     let rules =
         vec![itself(family, goto(LET_PASS)), isolated, vec![Statement::Go(goto(&baseline))]];
+
     let mut chains = tier(&baseline, (Tier::Baseline, direction, family), LET_PASS).to_vec();
     chains.push(Chain { name: namespaces.clone(), base: None, rules });
     chains.extend(tier(&format!("{name}-admin"), (Tier::Admin, direction, family), &namespaces));
@@ -107,10 +114,11 @@ fn tier(
     (tier, direction, family): (Tier, Direction, Family),
     next: &str,
 ) -> [Chain; 2] {
-    let [pod, other] = direction.sides().map(|side| Load::Address(family, side));
+    let [pod, peer] = direction.sides().map(|side| Load::Address(family, side));
     let ports = format!("{name}-ports");
     let tables = Set { role: cluster::tables(tier, direction), family };
-    let of_class = |key, role| {
+
+    let class_rule = |key, role| {
         vec![
             Statement::Family(family),
             Statement::Note(key, Set { role, family }),
@@ -120,10 +128,11 @@ fn tier(
     };
     let next = Statement::Go(Verdict::Goto(next.into()));
     let by_class = vec![
-        of_class(vec![other], Role::PeerClasses),
-        of_class(vec![other, Load::Protocol], Role::NetworkClasses),
+        class_rule(vec![peer], Role::PeerClasses),
+        class_rule(vec![peer, Load::Protocol], Role::NetworkClasses),
         vec![next.clone()],
     ];
+
     let key = vec![Load::Noted, Load::Protocol, Load::Port];
     let by_port = vec![
         vec![Statement::Dispatch(key, Set { role: Role::Decisions, family })],
@@ -131,6 +140,7 @@ fn tier(
         vec![Statement::HasPort, next],
         vec![Statement::Go(Verdict::Drop)],
     ];
+
     [
         Chain { name: ports, base: None, rules: by_port },
         Chain { name: name.into(), base: None, rules: by_class },
@@ -140,11 +150,12 @@ fn tier(
 /// The two chains that filter an isolated Pod's traffic: by port, then by the port's peers.
 fn allowed(name: &str, direction: Direction, family: Family) -> [Chain; 2] {
     let [_, ports] = direction.roles().map(|role| Set { role, family });
-    let [pod, other] = direction.sides().map(|side| Load::Address(family, side));
+    let [pod, peer] = direction.sides().map(|side| Load::Address(family, side));
     let peers = format!("{name}-peers");
     // Some sets are keyed by the list number alone, so truncate the key to the set's length.
-    let key = |set: Set, all: &[Load]| all[..set.row().key.len()].to_vec();
-    let at_port = |role| {
+    let key = |set: Set, loads: &[Load]| loads[..set.row().key.len()].to_vec();
+
+    let port_rule = |role| {
         let set = Set { role, family };
         vec![
             Statement::Family(family),
@@ -153,19 +164,22 @@ fn allowed(name: &str, direction: Direction, family: Family) -> [Chain; 2] {
             Statement::Go(Verdict::Goto(peers.clone())),
         ]
     };
-    let from = |role| {
+
+    let peer_rule = |role| {
         let set = Set { role, family };
         vec![
             Statement::Family(family),
-            Statement::Member(key(set, &[Load::Noted, other]), Sense::Is, set),
+            Statement::Member(key(set, &[Load::Noted, peer]), Sense::Is, set),
             Statement::Go(Verdict::Goto(LET_PASS.into())),
         ]
     };
+
     let drop = || [drops::record(direction, family), vec![Statement::Go(Verdict::Drop)]];
     let by_port = [Role::AllowedPorts, Role::AllowedPortRanges, Role::AllowedOtherPorts];
     let by_peer = [Role::AllowedPods, Role::AllowedBlocks, Role::AllowedEverybody];
-    let by_port = by_port.into_iter().map(at_port).chain(drop()).collect();
-    let by_peer = by_peer.into_iter().map(from).chain(drop()).collect();
+    let by_port = by_port.into_iter().map(port_rule).chain(drop()).collect();
+    let by_peer = by_peer.into_iter().map(peer_rule).chain(drop()).collect();
+
     [
         Chain { name: peers.clone(), base: None, rules: by_peer },
         Chain { name: name.into(), base: None, rules: by_port },

@@ -75,11 +75,13 @@ pub(super) fn record(direction: Direction, family: Family) -> Rule {
 pub(super) fn chains(recording: DropRecording) -> Vec<Chain> {
     let mut chains = Vec::new();
     let mut deny = Vec::new();
+
     for family in Family::ALL {
         for direction in [Direction::Egress, Direction::Ingress] {
             let rules = (recording == DropRecording::On).then(|| rules(direction, family));
             let name = chain_name(direction, family);
             chains.push(Chain { name, base: None, rules: rules.unwrap_or_default() });
+
             // Both directions share the port tables, so a denial counts for each local end.
             let pod = vec![Load::Address(family, direction.sides()[0])];
             let is_subject =
@@ -89,29 +91,35 @@ pub(super) fn chains(recording: DropRecording) -> Vec<Chain> {
             );
         }
     }
+
     deny.push(vec![Statement::Go(Verdict::Drop)]);
     chains.push(Chain { name: DENY.into(), base: None, rules: deny });
     chains
 }
 
 fn rules(direction: Direction, family: Family) -> Vec<Rule> {
-    let [source, destination] =
-        [Side::Source, Side::Destination].map(|it| Load::Address(family, it));
+    let source = Load::Address(family, Side::Source);
+    let destination = Load::Address(family, Side::Destination);
     let key = vec![source, destination, Load::Protocol, Load::Port];
     let set = direction.dropped(family);
-    let within = |address, role, rate| {
+
+    let rate_limit = |address, role, rate| {
         Statement::Track(vec![address], Set { role, family }, DROP_RETENTION, Some(rate))
     };
     let update = Statement::Track(key.clone(), set, DROP_RETENTION, None);
     let done = Statement::Go(Verdict::Return);
+
     let without_ports = PROTOCOLS.map(Statement::NotProtocol).into_iter().chain([done.clone()]);
     let is_known = Statement::Member(key, Sense::Is, set);
-    let mut new = vec![Statement::Family(family), within(source, Role::DropsBySource, PER_SOURCE)];
+
+    let mut add_new =
+        vec![Statement::Family(family), rate_limit(source, Role::DropsBySource, PER_SOURCE)];
     if direction == Direction::Ingress {
-        new.push(within(destination, Role::DropsByDestination, PER_DESTINATION));
+        add_new.push(rate_limit(destination, Role::DropsByDestination, PER_DESTINATION));
     }
-    new.push(update.clone());
-    vec![without_ports.collect(), vec![Statement::Family(family), is_known, update, done], new]
+    add_new.push(update.clone());
+
+    vec![without_ports.collect(), vec![Statement::Family(family), is_known, update, done], add_new]
 }
 
 #[cfg(test)]

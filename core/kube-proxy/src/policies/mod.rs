@@ -207,26 +207,29 @@ impl Policies {
         self.plan_within(MAX_NODE_SIZE)
     }
 
-    fn plan_within(&mut self, node: Size) -> Delta {
+    fn plan_within(&mut self, node_limit: Size) -> Delta {
         let mut before = BTreeMap::new();
         for namespace in core::mem::take(&mut self.changed) {
             let size = self.plan_namespace(&namespace, MAX_SIZE, &mut before);
             self.wanted.remove(&namespace);
             self.wanted.extend((size != Size::default()).then_some((namespace, size)));
         }
-        let ranges = fair_share(&self.wanted, node, |size| size.ranges);
-        let single = fair_share(&self.wanted, node, |size| size.single);
+
+        let ranges = fair_share(&self.wanted, node_limit, |size| size.ranges);
+        let single = fair_share(&self.wanted, node_limit, |size| size.single);
         let limit = |size: &Size| match size.ranges > ranges || size.single > single {
             true => Size { ranges: size.ranges.min(ranges), single: size.single.min(single) },
             false => MAX_SIZE,
         };
+
         let wanted = self.wanted.iter().map(|(namespace, size)| (namespace, limit(size)));
-        let unfair = wanted
+        let outdated = wanted
             .filter(|(name, limit)| self.told.get(*name).is_some_and(|plan| plan.limit != *limit));
-        let unfair: Vec<_> = unfair.map(|(name, limit)| (name.clone(), limit)).collect();
-        for (namespace, limit) in unfair {
+        let outdated: Vec<_> = outdated.map(|(name, limit)| (name.clone(), limit)).collect();
+        for (namespace, limit) in outdated {
             self.plan_namespace(&namespace, limit, &mut before);
         }
+
         let mut delta = self.changes(before);
         self.cluster.plan(&self.pods, &mut self.numbers, &mut delta);
         delta.remove.sort_unstable();
@@ -295,10 +298,12 @@ impl Policies {
         let policies = within(&self.policies, namespace);
         let policies = policies.map(|(key, policy)| (&*key.name, policy)).collect();
         let slices = within(&self.slices, namespace).map(|(_, slice)| slice);
+
         let mut planner = Planner::new(policies, slices, old, &mut self.numbers, limit);
-        for (pod, own) in self.pods.iter().filter(|(pod, _)| pod.namespace == namespace) {
-            planner.pod(pod, &own);
+        for (pod, addresses) in self.pods.iter().filter(|(pod, _)| pod.namespace == namespace) {
+            planner.pod(pod, &addresses);
         }
+
         let plan = planner.finish();
         old.release(&plan, &mut self.numbers);
         plan
@@ -307,13 +312,13 @@ impl Policies {
 
 /// The per-namespace size limit that applies when the total exceeds the node's. Smaller namespaces
 /// are unaffected. It moves by halving, so that it seldom changes.
-fn fair_share(wanted: &BTreeMap<String, Size>, node: Size, of: fn(&Size) -> usize) -> usize {
+fn fair_share(wanted: &BTreeMap<String, Size>, node: Size, dimension: fn(&Size) -> usize) -> usize {
     let fits = |share: &usize| {
-        let all = wanted.values().map(|size| of(size).min(*share));
-        all.sum::<usize>() <= of(&node)
+        let sizes = wanted.values().map(|size| dimension(size).min(*share));
+        sizes.sum::<usize>() <= dimension(&node)
     };
-    let shares = core::iter::successors(Some(of(&MAX_SIZE)), |share| Some(share / 2));
-    { shares }.find(fits).unwrap_or_default()
+    let mut shares = core::iter::successors(Some(dimension(&MAX_SIZE)), |share| Some(share / 2));
+    shares.find(fits).unwrap_or_default()
 }
 
 /// The elements of `these` that `others` lacks. Both must be sorted.
@@ -323,10 +328,10 @@ fn difference<'a>(these: &'a [Element], others: &'a [Element]) -> impl Iterator<
 
 /// The objects of a namespace.
 fn within<'a, T>(
-    all: &'a BTreeMap<Key, T>,
+    objects: &'a BTreeMap<Key, T>,
     namespace: &'a str,
 ) -> impl Iterator<Item = (&'a Key, &'a T)> {
-    let from = all.range(Key::new(namespace, "")..);
+    let from = objects.range(Key::new(namespace, "")..);
     from.take_while(move |(key, _)| key.namespace == namespace)
 }
 
@@ -382,7 +387,7 @@ mod tests {
     fn largest_namespaces_are_dropped_over_the_node_port_limit() {
         let mut policies = Policies::default();
         for (name, count) in [("small", 10_u8), ("large", 90)] {
-            let ports: Value = (1..=count).map(|at| json!({"port": 2 * at})).collect();
+            let ports: Value = (1..=count).map(|index| json!({"port": 2 * index})).collect();
             let policy = json!({"metadata": {"namespace": name, "name": "p"},
                 "spec": {"podSelector": {}, "ingress": [{"ports": ports}]}});
             policies.apply(NETWORK_POLICIES, &Change::Put(policy.to_string().into(), 1)).unwrap();
@@ -390,10 +395,12 @@ mod tests {
             let pod = LocalPod { namespace: name.into(), addresses, ..LocalPod::default() };
             policies.set_pod(name, Some(pod));
         }
+
         // Each namespace needs one extra element, for its peers.
         let added = policies.plan_within(Size { single: 101, ..MAX_NODE_SIZE }).add;
         assert_eq!(added.iter().filter(|(key, _)| key.set.role == Role::AllowedPorts).count(), 10);
         assert!(policies.too_large().eq([(Key::new("large", "p"), TooLarge::Node)]));
+
         policies.plan_within(Size { single: 102, ..MAX_NODE_SIZE });
         assert_eq!(policies.too_large().count(), 0);
     }

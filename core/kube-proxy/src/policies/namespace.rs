@@ -221,12 +221,13 @@ impl<'a> Planner<'a> {
         let mut pods: BTreeMap<_, BTreeMap<IpAddr, BTreeSet<_>>> = BTreeMap::new();
         let mut named = PortNumbers::new();
         for slice in slices {
-            let of_peers = pods.entry(&*slice.id).or_default();
+            let peer_pods = pods.entry(&*slice.id).or_default();
             for address in &slice.addresses {
-                of_peers.entry(*address).or_default().extend(&slice.ports);
+                peer_pods.entry(*address).or_default().extend(&slice.ports);
             }
             add_numbers(&mut named, &slice.ports);
         }
+
         let (peers, ports) = Default::default();
         let plan = NamespacePlan { limit, ..NamespacePlan::default() };
         let left = Limits { ranges: limit.ranges, single: limit.single, steps: MAX_STEPS };
@@ -250,20 +251,22 @@ impl<'a> Planner<'a> {
                 direction.rules(policy).is_some()
                     && selector.is_some_and(|selector| selector.matches_map(&pod.labels))
             };
-            let all = self.policies.iter().enumerate();
+            let policies = self.policies.iter().enumerate();
             let selected: Vec<usize> =
-                all.filter(|(_, policy)| selects(policy)).map(|(at, _)| at).collect();
+                policies.filter(|(_, policy)| selects(policy)).map(|(index, _)| index).collect();
             if selected.is_empty() {
                 continue;
             }
+
             for address in addresses {
                 let family = Family::of(*address);
                 let [isolated, rules] = direction.roles();
                 let key = Bytes::default().address(address);
                 self.put(family, isolated, key, Value::Member);
                 self.put(family, Role::Itself, key.address(address), Value::Member);
-                let about = (direction, family, selected.clone(), &*pod.ports);
-                if let Some(list) = self.ports(about) {
+
+                let selection = (direction, family, selected.clone(), &*pod.ports);
+                if let Some(list) = self.ports(selection) {
                     let list = Bytes::default().index(list);
                     self.put(family, rules, key, Value::Data(list));
                 }
@@ -278,21 +281,27 @@ impl<'a> Planner<'a> {
     /// The number of the port list for Pods that the same policies select; `None` if they allow
     /// nothing.
     fn ports(&mut self, selected: Selected<'a>) -> Option<u32> {
-        if let Some(known) = self.ports.get(&selected) {
-            return *known;
+        if let Some(cached) = self.ports.get(&selected) {
+            return *cached;
         }
         let list = self.port_list(&selected).unwrap_or_else(|| {
-            let size = |at: &&usize| {
-                let rules = selected.0.rules(self.policies[**at].1).into_iter().flatten();
-                rules.map(|rule| rule.ports.len() + rule.peers.len()).sum::<usize>()
-            };
-            let largest = selected.2.iter().max_by_key(size).copied().unwrap_or_default();
-            let is_whole = self.plan.limit == MAX_SIZE;
-            self.refuse(largest, if is_whole { TooLarge::Together } else { TooLarge::Node });
+            self.refuse_largest_policy(&selected);
             None
         });
         self.ports.insert(selected, list);
         list
+    }
+
+    fn refuse_largest_policy(&mut self, (direction, _, policies, _): &Selected<'a>) {
+        let size = |index: &usize| {
+            let (_, policy) = self.policies[*index];
+            let rules = direction.rules(policy).into_iter().flatten();
+            rules.map(|rule| rule.ports.len() + rule.peers.len()).sum::<usize>()
+        };
+        let largest = policies.iter().copied().max_by_key(size).unwrap_or_default();
+
+        let has_full_budget = self.plan.limit == MAX_SIZE;
+        self.refuse(largest, if has_full_budget { TooLarge::Together } else { TooLarge::Node });
     }
 
     fn refuse(&mut self, policy: usize, why: TooLarge) {
@@ -304,63 +313,84 @@ impl<'a> Planner<'a> {
         let family = selected.1;
         let (sources, lists): (Vec<u32>, Vec<Vec<Range>>) =
             self.sources(selected)?.into_iter().unzip();
-        let anywhere = sources.iter().zip(&lists).filter(|(_, ports)| **ports == [ALL_PORTS]);
-        let anywhere = anywhere.map(|(source, _)| *source).collect();
-        let others = self.peer_list(family, anywhere)?;
-        let boxes = |ports, peers| boxes(ports).map(move |(a, b)| (a, b, peers));
+
+        let any_port_sources =
+            sources.iter().zip(&lists).filter(|(_, ports)| **ports == [ALL_PORTS]);
+        let any_port_sources = any_port_sources.map(|(source, _)| *source).collect();
+        let any_port_peers = self.peer_list(family, any_port_sources)?;
+
+        let boxes = |ports, peers| {
+            boxes(ports).map(move |(protocols, numbers)| (protocols, numbers, peers))
+        };
         let mut allowed: Vec<AllowedPorts> = Vec::new();
-        allowed.extend(others.into_iter().flat_map(|peers| boxes(ALL_PORTS, peers)));
+        allowed.extend(any_port_peers.into_iter().flat_map(|peers| boxes(ALL_PORTS, peers)));
         for (ports, inside) in pieces(&lists, &mut self.left.steps)? {
-            let inside = inside.into_iter().map(|at| sources[at]).collect();
-            let peers = self.peer_list(family, inside)?.filter(|peers| Some(*peers) != others);
+            let inside = inside.into_iter().map(|index| sources[index]).collect();
+            let peers =
+                self.peer_list(family, inside)?.filter(|peers| Some(*peers) != any_port_peers);
             allowed.extend(peers.into_iter().flat_map(|peers| boxes(ports, peers)));
         }
+
         if allowed.is_empty() {
             return Some(None);
         }
-        if let Some(known) = self.plan.lists.ports.get(&(family, allowed.clone())) {
-            return Some(Some(*known));
+        if let Some(existing) = self.plan.lists.ports.get(&(family, allowed.clone())) {
+            return Some(Some(*existing));
         }
+
         let is_range = |ports: &&AllowedPorts| role(ports) == Role::AllowedPortRanges;
         let ranges = allowed.iter().filter(is_range).count();
         self.left.ranges = self.left.ranges.checked_sub(ranges)?;
         self.left.single = self.left.single.checked_sub(allowed.len() - ranges)?;
-        let known = (&self.before.ports, &mut self.plan.lists.ports);
-        let list = number((family, allowed.clone()), known, self.numbers);
-        let of_list = Bytes::default().index(list);
+
+        let numbered = (&self.before.ports, &mut self.plan.lists.ports);
+        let list = number((family, allowed.clone()), numbered, self.numbers);
         for ports in allowed {
-            let role = role(&ports);
-            let (protocols, numbers, peers) = ports;
-            let key = |protocol, port| of_list.protocol_number(protocol).port(port);
-            let first = key(protocols.0, numbers.0);
-            let last = key(protocols.1, numbers.1);
-            let data = Value::Data(Bytes::default().index(peers));
-            let (key, value) = match role {
-                Role::AllowedOtherPorts => (of_list, data),
-                Role::AllowedPorts => (first, data),
-                _ => (first, Value::UntilIndex(last, peers)),
-            };
-            self.put(family, role, key, value);
+            self.put_allowed_ports(family, list, ports);
         }
         Some(Some(list))
     }
 
+    /// Adds one element to the port list with the number `list`.
+    fn put_allowed_ports(&mut self, family: Family, list: u32, ports: AllowedPorts) {
+        let role = role(&ports);
+        let ((first_protocol, last_protocol), (first_port, last_port), peers) = ports;
+
+        let list_key = Bytes::default().index(list);
+        let first = list_key.protocol_number(first_protocol).port(first_port);
+        let last = list_key.protocol_number(last_protocol).port(last_port);
+        let data = Value::Data(Bytes::default().index(peers));
+
+        let (key, value) = match role {
+            Role::AllowedOtherPorts => (list_key, data),
+            Role::AllowedPorts => (first, data),
+            _ => (first, Value::UntilIndex(last, peers)),
+        };
+        self.put(family, role, key, value);
+    }
+
     /// The peer source of each rule, with its port ranges (see [`line`]).
     fn sources(&mut self, selected: &Selected<'a>) -> Option<Vec<(u32, Vec<Range>)>> {
-        let (direction, family, policies, own) = selected;
+        let (direction, family, policies, pod_ports) = selected;
         let mut numbers = PortNumbers::new();
-        add_numbers(&mut numbers, *own);
+        add_numbers(&mut numbers, *pod_ports);
+
         let mut sources = Vec::new();
         for policy in policies {
             let (name, object) = self.policies[*policy];
-            for (at, rule) in direction.rules(object).into_iter().flatten().enumerate() {
+            for (index, rule) in direction.rules(object).into_iter().flatten().enumerate() {
                 if size(rule) > MAX_RANGES {
                     self.refuse(*policy, TooLarge::Rule);
                     continue;
                 }
-                for (with, ports) in self.rule_ports(*direction, rule, &numbers) {
-                    let source =
-                        Source { policy: name.to_string(), direction: *direction, rule: at, with };
+
+                for (named_port, ports) in self.rule_ports(*direction, rule, &numbers) {
+                    let source = Source {
+                        policy: name.to_string(),
+                        direction: *direction,
+                        rule: index,
+                        with: named_port,
+                    };
                     sources.push((self.source(source, rule, *family)?, union(ports)));
                 }
             }
@@ -373,18 +403,20 @@ impl<'a> Planner<'a> {
         &self,
         direction: Direction,
         rule: &Rule,
-        own: &PortNumbers<'_>,
+        pod_ports: &PortNumbers<'_>,
     ) -> BTreeMap<Option<NamedPort>, Vec<Range>> {
         if rule.ports.is_empty() {
             return [(None, vec![ALL_PORTS])].into();
         }
-        let mut all: BTreeMap<Option<NamedPort>, Vec<Range>> = BTreeMap::new();
+
+        let mut groups: BTreeMap<Option<NamedPort>, Vec<Range>> = BTreeMap::new();
         for Port { protocol, numbers } in &rule.ports {
             let Some(protocol) = Protocol::parse(protocol) else { continue };
-            let mut add = |with, first, last| {
+            let mut add = |named_port, first, last| {
                 let ports = (line(protocol.number(), first), line(protocol.number(), last));
-                all.entry(with).or_default().extend((first <= last).then_some(ports));
+                groups.entry(named_port).or_default().extend((first <= last).then_some(ports));
             };
+
             let name = match numbers {
                 Numbers::Range(first, last) => {
                     add(None, *first, *last);
@@ -392,15 +424,16 @@ impl<'a> Planner<'a> {
                 }
                 Numbers::Named(name) => name,
             };
+
             // In egress rules, each peer Pod may resolve the name to a different number.
-            let of_peers = direction == Direction::Egress;
-            let numbers = if of_peers { &self.named } else { own };
+            let is_egress = direction == Direction::Egress;
+            let numbers = if is_egress { &self.named } else { pod_ports };
             for number in numbers.get(&(protocol, &**name)).into_iter().flatten().copied() {
                 let port = NamedPort { name: name.to_string(), protocol, number };
-                add(of_peers.then_some(port), number, number);
+                add(is_egress.then_some(port), number, number);
             }
         }
-        all
+        groups
     }
 
     /// The number of a rule's peer source. Its addresses are computed only once.
@@ -421,18 +454,19 @@ impl<'a> Planner<'a> {
         &mut self,
         direction: Direction,
         rule: &Rule,
-        with: Option<&NamedPort>,
+        named_port: Option<&NamedPort>,
         family: Family,
     ) -> Option<Peers> {
-        if rule.peers.is_empty() && with.is_none() {
+        if rule.peers.is_empty() && named_port.is_none() {
             return Some(Peers { blocks: vec![everybody(family)], ..Peers::default() });
         }
+
         let range = |cidr: &ip::Cidr| (ip::number(cidr.network()), ip::number(cidr.last()));
         let mut blocks = Vec::new();
         let mut ids = BTreeSet::new();
         for peer in &rule.peers {
             match peer {
-                Peer::Block(cidr, except) if cidr.family() == family && with.is_none() => {
+                Peer::Block(cidr, except) if cidr.family() == family && named_port.is_none() => {
                     blocks.extend(without(range(cidr), except.iter().map(range).collect()));
                 }
                 Peer::Block(..) => {}
@@ -442,10 +476,13 @@ impl<'a> Planner<'a> {
                 }
             }
         }
+
         let pods = || ids.iter().filter_map(|id| self.pods.get(id));
         let count = pods().map(BTreeMap::len).sum::<usize>();
         self.left.steps = self.left.steps.checked_sub(rule.peers.len() + count)?;
-        let has_port = |ports: &BTreeSet<&NamedPort>| with.is_none_or(|port| ports.contains(port));
+
+        let has_port =
+            |ports: &BTreeSet<&NamedPort>| named_port.is_none_or(|port| ports.contains(port));
         let pods =
             pods().flatten().filter(|(ip, ports)| Family::of(**ip) == family && has_port(ports));
         let pods: BTreeSet<IpAddr> = pods.map(|(address, _)| *address).collect();
@@ -455,33 +492,39 @@ impl<'a> Planner<'a> {
     /// The number of the peer list made of these sources. `Some(None)` if it is empty, and `None`
     /// if it exceeds the budget.
     fn peer_list(&mut self, family: Family, sources: Vec<u32>) -> Option<Option<u32>> {
-        let about = (family, sources);
-        if let Some(known) = self.plan.lists.peers.get(&about) {
-            return Some(Some(*known));
+        let list_key = (family, sources);
+        if let Some(existing) = self.plan.lists.peers.get(&list_key) {
+            return Some(Some(*existing));
         }
-        let known = (&self.before.peers, &mut self.plan.lists.peers);
-        let all = || about.1.iter().map(|source| &self.peers[&(family, *source)]);
-        if all().any(|peers| peers.blocks == [everybody(family)]) {
+
+        let numbered = (&self.before.peers, &mut self.plan.lists.peers);
+        let source_peers = || list_key.1.iter().map(|source| &self.peers[&(family, *source)]);
+        if source_peers().any(|peers| peers.blocks == [everybody(family)]) {
             self.left.single = self.left.single.checked_sub(1)?;
-            let list = number(about, known, self.numbers);
+            let list = number(list_key, numbered, self.numbers);
             let key = Bytes::default().index(list);
             self.put(family, Role::AllowedEverybody, key, Value::Member);
             return Some(Some(list));
         }
-        let count = |of: fn(&Peers) -> usize| all().map(of).sum::<usize>();
-        let [pods, blocks] = [count(|peers| peers.pods.len()), count(|peers| peers.blocks.len())];
-        if pods + blocks == 0 {
+
+        let pod_count: usize = source_peers().map(|peers| peers.pods.len()).sum();
+        let block_count: usize = source_peers().map(|peers| peers.blocks.len()).sum();
+        if pod_count + block_count == 0 {
             return Some(None);
         }
-        self.left.single = self.left.single.checked_sub(pods)?;
-        self.left.ranges = self.left.ranges.checked_sub(blocks)?;
-        let pods: Vec<IpAddr> = all().flat_map(|peers| peers.pods.iter().copied()).collect();
-        let blocks = union(all().flat_map(|peers| peers.blocks.iter().copied()).collect());
-        let list = number(about, known, self.numbers);
+        self.left.single = self.left.single.checked_sub(pod_count)?;
+        self.left.ranges = self.left.ranges.checked_sub(block_count)?;
+
+        let pods: Vec<IpAddr> =
+            source_peers().flat_map(|peers| peers.pods.iter().copied()).collect();
+        let blocks = union(source_peers().flat_map(|peers| peers.blocks.iter().copied()).collect());
+        let list = number(list_key, numbered, self.numbers);
+
         let key = |address: &IpAddr| Bytes::default().index(list).address(address);
         pods.iter().for_each(|ip| self.put(family, Role::AllowedPods, key(ip), Value::Member));
         for (first, last) in blocks {
-            let [first, last] = [first, last].map(|number| key(&ip::address(family, number)));
+            let first = key(&ip::address(family, first));
+            let last = key(&ip::address(family, last));
             self.put(family, Role::AllowedBlocks, first, Value::Until(last));
         }
         Some(Some(list))
@@ -521,21 +564,25 @@ const ALL_PORTS: Range = (0, line(u8::MAX, u16::MAX));
 
 /// Splits a range of packed numbers (see [`line`]) into protocol ranges with port ranges.
 pub(super) fn boxes((first, last): Range) -> impl Iterator<Item = ((u8, u8), (u16, u16))> {
-    let at = |place: u128| {
-        let [.., protocol, high, low] = place.to_be_bytes();
+    let unpack = |packed: u128| {
+        let [.., protocol, high, low] = packed.to_be_bytes();
         (protocol, u16::from_be_bytes([high, low]))
     };
-    let (from, first) = at(first);
-    let (until, last) = at(last);
-    let boxes = if from == until {
-        [Some(((from, from), (first, last))), None, None]
+    let (first_protocol, first_port) = unpack(first);
+    let (last_protocol, last_port) = unpack(last);
+
+    let boxes = if first_protocol == last_protocol {
+        [Some(((first_protocol, first_protocol), (first_port, last_port))), None, None]
     } else {
         // The first and the last protocol may be only partly covered.
-        let whole = (from + u8::from(first > 0), until - u8::from(last < u16::MAX));
+        let whole = (
+            first_protocol + u8::from(first_port > 0),
+            last_protocol - u8::from(last_port < u16::MAX),
+        );
         [
-            (first > 0).then_some(((from, from), (first, u16::MAX))),
+            (first_port > 0).then_some(((first_protocol, first_protocol), (first_port, u16::MAX))),
             (whole.0 <= whole.1).then_some((whole, (0, u16::MAX))),
-            (last < u16::MAX).then_some(((until, until), (0, last))),
+            (last_port < u16::MAX).then_some(((last_protocol, last_protocol), (0, last_port))),
         ]
     };
     boxes.into_iter().flatten()

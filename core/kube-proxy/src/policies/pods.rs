@@ -41,6 +41,7 @@ impl LocalPod {
         let host_network = spec.is_some_and(|spec| spec.host_network == Some(true));
         let addresses = status.and_then(|status| status.pod_ips.as_ref()).into_iter().flatten();
         let addresses = addresses.filter_map(|address| address.ip.parse().ok());
+
         let containers = spec
             .into_iter()
             .flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
@@ -52,6 +53,7 @@ impl LocalPod {
                 number: u16::try_from(port.container_port).ok()?,
             })
         });
+
         Self {
             namespace: pod.metadata.namespace.clone().unwrap_or_default(),
             labels: pod.metadata.labels.clone().unwrap_or_default(),
@@ -76,19 +78,22 @@ impl OwnPods {
         if self.pods.get(uid) == pod.as_ref() {
             return Vec::new();
         }
+
         let old = self.pods.remove(uid).unwrap_or_default();
         let new = pod.clone().unwrap_or_default();
         let mut changed = Vec::new();
+
         for address in new.addresses.difference(&old.addresses) {
-            let before = self.owners.insert(*address, uid.to_string());
-            let before = before.and_then(|uid| self.pods.get(&uid));
-            changed.extend(before.cloned());
+            let previous_owner = self.owners.insert(*address, uid.to_string());
+            let previous_owner = previous_owner.and_then(|uid| self.pods.get(&uid));
+            changed.extend(previous_owner.cloned());
         }
         for address in old.addresses.difference(&new.addresses) {
             if self.owners.get(address).is_some_and(|owner| owner == uid) {
                 self.owners.remove(address);
             }
         }
+
         self.pods.extend(pod.map(|pod| (uid.to_string(), pod)));
         changed.extend([old, new]);
         changed

@@ -13,29 +13,33 @@ pub(crate) type Piece = (Range, Vec<usize>);
 /// The ranges within one list must not overlap.
 pub(crate) fn pieces(lists: &[Vec<Range>], steps: &mut usize) -> Option<Vec<Piece>> {
     // The end of a range that reaches the maximum overflows to 0, so a flag makes it sort last.
-    let ends = |(list, ranges): (usize, &Vec<Range>)| {
-        let ends = ranges.iter().flat_map(|(first, last)| {
-            let (behind, is_beyond) = last.overflowing_add(1);
-            [((false, *first), true), ((is_beyond, behind), false)]
-        });
-        ends.map(|(at, begins)| (at, list, begins)).collect::<Vec<_>>()
-    };
-    let mut ends: Vec<((bool, u128), usize, bool)> =
-        lists.iter().enumerate().flat_map(ends).collect();
-    ends.sort_unstable();
-    let mut inside = BTreeSet::new();
-    let mut pieces = Vec::new();
-    let mut from = (false, 0);
-    for (at, list, begins) in ends {
-        if at > from && !inside.is_empty() {
-            *steps = steps.checked_sub(inside.len())?;
-            pieces.push(((from.1, at.1.wrapping_sub(1)), inside.iter().copied().collect()));
+    let mut boundaries: Vec<((bool, u128), usize, bool)> = Vec::new();
+    for (list, ranges) in lists.iter().enumerate() {
+        for (first, last) in ranges {
+            let (end, has_overflowed) = last.overflowing_add(1);
+            boundaries.push(((false, *first), list, true));
+            boundaries.push(((has_overflowed, end), list, false));
         }
-        from = at;
-        match begins {
-            true => inside.insert(list),
-            false => inside.remove(&list),
-        };
+    }
+    boundaries.sort_unstable();
+
+    let mut open_lists = BTreeSet::new();
+    let mut pieces = Vec::new();
+    let mut previous = (false, 0);
+    for (position, list, is_start) in boundaries {
+        if position > previous && !open_lists.is_empty() {
+            *steps = steps.checked_sub(open_lists.len())?;
+            let (_, first) = previous;
+            let (_, end) = position;
+            pieces.push(((first, end.wrapping_sub(1)), open_lists.iter().copied().collect()));
+        }
+
+        previous = position;
+        if is_start {
+            open_lists.insert(list);
+        } else {
+            open_lists.remove(&list);
+        }
     }
     Some(pieces)
 }
@@ -56,18 +60,20 @@ pub(crate) fn union(mut ranges: Vec<Range>) -> Vec<Range> {
 /// Subtracts `holes` from a range.
 pub(crate) fn without(whole: Range, holes: Vec<Range>) -> Vec<Range> {
     let mut out = Vec::new();
-    let mut at = Some(whole.0);
+    let mut next_start = Some(whole.0);
+
     for (first, last) in union(holes) {
-        let Some(start) = at.filter(|start| *start <= whole.1) else { return out };
+        let Some(start) = next_start.filter(|start| *start <= whole.1) else { return out };
         if last < start {
             continue;
         }
         if first > start {
             out.push((start, (first - 1).min(whole.1)));
         }
-        at = last.checked_add(1);
+        next_start = last.checked_add(1);
     }
-    out.extend(at.filter(|start| *start <= whole.1).map(|start| (start, whole.1)));
+
+    out.extend(next_start.filter(|start| *start <= whole.1).map(|start| (start, whole.1)));
     out
 }
 

@@ -81,10 +81,12 @@ pub(super) fn next(received: &mut Vec<u8>) -> Result<Option<Message>, Problem> {
     if header[..16] != [0xFF; 16] {
         return Err(Problem::NOT_SYNCHRONIZED);
     }
+
     let length = usize::from(u16::from_be_bytes([header[16], header[17]]));
     if !(HEADER..=MAX_MESSAGE).contains(&length) {
         return Err(Problem::BAD_LENGTH);
     }
+
     let Some(body) = received.get(HEADER..length) else { return Ok(None) };
     let message = match (header[18], body) {
         (OPEN, body) => Message::Open(Open::decode(body)?),
@@ -95,14 +97,17 @@ pub(super) fn next(received: &mut Vec<u8>) -> Result<Option<Message>, Problem> {
         (NOTIFICATION | KEEPALIVE | ROUTE_REFRESH, _) => return Err(Problem::BAD_LENGTH),
         _ => return Err(Problem::BAD_TYPE),
     };
+
     received.drain(..length);
     Ok(Some(message))
 }
 
 impl Open {
     fn decode(body: &[u8]) -> Result<Self, Problem> {
-        let Some(([version, a, b, hold, time, _, _, _, _, length], parameters)) =
-            body.split_first_chunk()
+        let Some((
+            [version, asn_high, asn_low, hold_high, hold_low, _, _, _, _, length],
+            parameters,
+        )) = body.split_first_chunk()
         else {
             return Err(Problem::BAD_OPEN);
         };
@@ -110,24 +115,27 @@ impl Open {
             return Err(Problem::BAD_VERSION);
         }
         let parameters = parameters.get(..usize::from(*length)).ok_or(Problem::BAD_OPEN)?;
+
         let mut open = Self {
-            asn: u16::from_be_bytes([*a, *b]).into(),
-            hold_seconds: u16::from_be_bytes([*hold, *time]),
+            asn: u16::from_be_bytes([*asn_high, *asn_low]).into(),
+            hold_seconds: u16::from_be_bytes([*hold_high, *hold_low]),
             four_octets: false,
             takes: [false; 2],
             keeps_routes: false,
         };
-        let mut says_families = false;
+        let mut has_multiprotocol = false;
         each(parameters, |kind, capabilities| {
             if kind != CAPABILITIES {
                 return Ok(());
             }
             each(capabilities, |capability, value| {
                 match (capability, value) {
+                    // The address family (1 is IPv4, 2 is IPv6), for unicast.
                     (MULTIPROTOCOL, [0, afi, _, 1]) => {
-                        says_families = true;
-                        open.takes[0] |= *afi == 1;
-                        open.takes[1] |= *afi == 2;
+                        has_multiprotocol = true;
+                        let [ipv4, ipv6] = &mut open.takes;
+                        *ipv4 |= *afi == 1;
+                        *ipv6 |= *afi == 2;
                     }
                     (FOUR_OCTETS, [a, b, c, d]) => {
                         open.four_octets = true;
@@ -139,8 +147,9 @@ impl Open {
                 Ok(())
             })
         })?;
+
         // Without a multiprotocol capability, the peer supports IPv4.
-        open.takes[0] |= !says_families;
+        open.takes[0] |= !has_multiprotocol;
         Ok(open)
     }
 }
@@ -175,6 +184,7 @@ pub(super) fn end_of_routes() -> Vec<u8> {
 }
 
 pub(super) fn open(speaker: &Speaker) -> Vec<u8> {
+    // Each capability is a code, a length and a value. The first two are IPv4 and IPv6 unicast.
     let mut capabilities = [
         &[MULTIPROTOCOL, 4, 0, 1, 0, 1][..],
         &[MULTIPROTOCOL, 4, 0, 2, 0, 1],
@@ -183,11 +193,13 @@ pub(super) fn open(speaker: &Speaker) -> Vec<u8> {
         &speaker.asn.to_be_bytes(),
     ]
     .concat();
+
     if let Some(seconds) = speaker.restart_seconds {
         let [high, low] = (RESTARTED | seconds.min(MAX_RESTART)).to_be_bytes();
         capabilities.extend([GRACEFUL_RESTART, 10, high, low]);
         capabilities.extend([0, 1, 1, FORWARDED, 0, 2, 1, FORWARDED]);
     }
+
     let length = capabilities.len() as u8;
     let asn = u16::try_from(speaker.asn).unwrap_or(AS_TRANS);
     let body = [
@@ -304,38 +316,45 @@ impl PathEncoding<'_> {
         v6: Option<(Ipv6Addr, &[Cidr])>,
     ) -> Attributes {
         let asn = self.speaker.asn;
-        let short = u16::try_from(asn).unwrap_or(AS_TRANS).to_be_bytes();
+        let short_asn = u16::try_from(asn).unwrap_or(AS_TRANS).to_be_bytes();
         // An AS_SEQUENCE with our AS number. For iBGP the path is empty.
         let as_path = match (self.internal, self.four_octets) {
             (true, _) => Vec::new(),
             (false, true) => [&[AS_SEQUENCE, 1][..], &asn.to_be_bytes()].concat(),
-            (false, false) => [&[AS_SEQUENCE, 1][..], &short].concat(),
+            (false, false) => [&[AS_SEQUENCE, 1][..], &short_asn].concat(),
         };
-        let mut all =
+
+        let mut attributes =
             Attributes::default().put(WELL_KNOWN, ORIGIN, &[0]).put(WELL_KNOWN, AS_PATH, &as_path);
         if let Some(next_hop) = v4 {
-            all = all.put(WELL_KNOWN, NEXT_HOP, &next_hop.octets());
+            attributes = attributes.put(WELL_KNOWN, NEXT_HOP, &next_hop.octets());
         }
         if self.internal {
-            all = all.put(WELL_KNOWN, LOCAL_PREF, &path.local_preference.to_be_bytes());
+            attributes =
+                attributes.put(WELL_KNOWN, LOCAL_PREF, &path.local_preference.to_be_bytes());
         }
+
         if !path.communities.is_empty() {
             let value: Vec<u8> =
                 path.communities.iter().flat_map(|community| community.to_be_bytes()).collect();
-            all = all.put(OPTIONAL | TRANSITIVE, COMMUNITIES, &value);
+            attributes = attributes.put(OPTIONAL | TRANSITIVE, COMMUNITIES, &value);
         }
+
         if let Some((next_hop, prefixes)) = v6 {
+            // IPv6 unicast, the next hop with its length, and a reserved byte.
             let head = [&[0, 2, 1, 16][..], &next_hop.octets(), &[0]].concat();
-            all = all.put(OPTIONAL, MP_REACH_NLRI, &[head, routes(prefixes)].concat());
+            attributes =
+                attributes.put(OPTIONAL, MP_REACH_NLRI, &[head, routes(prefixes)].concat());
         }
+
         if !self.internal && !self.four_octets && asn > u32::from(u16::MAX) {
-            all = all.put(
+            attributes = attributes.put(
                 OPTIONAL | TRANSITIVE,
                 AS4_PATH,
                 &[&[AS_SEQUENCE, 1][..], &asn.to_be_bytes()].concat(),
             );
         }
-        all
+        attributes
     }
 }
 

@@ -31,11 +31,12 @@ pub enum Ended {
 
 impl fmt::Display for Ended {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (who, problem) = match self {
+        let (summary, problem) = match self {
             Self::ByPeer(problem) => ("the router ended the session", problem),
             Self::ByUs(problem) => ("the session was ended", problem),
         };
-        let why = match *problem {
+
+        let reason = match *problem {
             Problem::BAD_PEER_AS => "AS number mismatch",
             Problem::BAD_HOLD_TIME => "unacceptable hold time",
             Problem::HOLD_TIMER_EXPIRED => "the hold timer expired",
@@ -43,7 +44,7 @@ impl fmt::Display for Ended {
             Problem(6, _) => "shutdown or configuration change",
             _ => "protocol error",
         };
-        write!(f, "{who}: {why} (code {}, subcode {})", problem.0, problem.1)
+        write!(f, "{summary}: {reason} (code {}, subcode {})", problem.0, problem.1)
     }
 }
 
@@ -78,19 +79,19 @@ impl Session {
     /// Starts a session on a new connection.
     pub fn new(speaker: Speaker, now: Time) -> Self {
         let output = message::open(&speaker);
-        let (wanted, told, received) = Default::default();
+        let (wanted, advertised, received) = Default::default();
         let hold = Some(OPENING);
-        let heard = now;
+        let last_received_at = now;
         Self {
             speaker,
             state: State::OpenSent,
             received,
             output,
             hold,
-            heard,
+            heard: last_received_at,
             spoken: now,
             wanted,
-            told,
+            told: advertised,
             has_ended: false,
         }
     }
@@ -133,6 +134,7 @@ impl Session {
     /// When the session has ended: there may still be something to send.
     pub fn receive(&mut self, bytes: &[u8], now: Time) -> Result<(), Ended> {
         self.received.extend_from_slice(bytes);
+
         let mut is_refreshed = false;
         loop {
             match message::next(&mut self.received) {
@@ -215,7 +217,8 @@ impl Session {
     fn update(&mut self) {
         let State::Established(open) = self.state else { return };
         let Some(mut wanted) = self.wanted.clone() else { return };
-        let telling = PathEncoding {
+
+        let encoding = PathEncoding {
             speaker: &self.speaker,
             internal: open.asn == self.speaker.asn,
             four_octets: open.four_octets,
@@ -225,11 +228,13 @@ impl Session {
             message::takes(&open, prefix.family())
                 && hops.iter().any(|hop| Family::of(*hop) == prefix.family())
         });
+
         for family in Family::ALL {
             let of_family = |prefix: &&Cidr| prefix.family() == family;
-            let gone = self.told.keys().filter(|prefix| !wanted.contains_key(prefix));
-            let gone: Vec<Cidr> = gone.filter(of_family).copied().collect();
-            self.output.extend(message::withdraw(&gone).concat());
+            let withdrawn = self.told.keys().filter(|prefix| !wanted.contains_key(prefix));
+            let withdrawn: Vec<Cidr> = withdrawn.filter(of_family).copied().collect();
+            self.output.extend(message::withdraw(&withdrawn).concat());
+
             let mut new = BTreeMap::<&BgpPath, Vec<Cidr>>::new();
             for (prefix, path) in wanted.iter().filter(|(prefix, _)| of_family(prefix)) {
                 if self.told.get(prefix) != Some(path) {
@@ -237,9 +242,10 @@ impl Session {
                 }
             }
             for (path, prefixes) in new {
-                self.output.extend(telling.announce(&prefixes, path).concat());
+                self.output.extend(encoding.announce(&prefixes, path).concat());
             }
         }
+
         self.told = wanted;
         if !self.has_ended && self.speaker.restart_seconds.is_some() && open.keeps_routes {
             self.output.extend(message::end_of_routes());

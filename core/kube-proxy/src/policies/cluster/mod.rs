@@ -150,18 +150,20 @@ impl ClusterPolicies {
             self.moved.clear();
             return;
         }
+
         self.adopt();
-        let mut is_other = mem::take(&mut self.changed);
-        if is_other {
+        let mut needs_replan = mem::take(&mut self.changed);
+        if needs_replan {
             self.select(pods, numbers);
         }
+
         if self.classes.contains_key(&Class::default()) {
             // Addresses that exceeded the class limit may fit now.
             self.moved.extend(self.addresses.keys());
         }
         for address in mem::take(&mut self.moved) {
             let class = self.class_at(&address, pods);
-            let class = class.map(|class| self.number_class(class, numbers, &mut is_other));
+            let class = class.map(|class| self.number_class(class, numbers, &mut needs_replan));
             let old = match class {
                 Some(class) => self.addresses.insert(address, class),
                 None => self.addresses.remove(&address),
@@ -171,7 +173,8 @@ impl ClusterPolicies {
                 delta.add.extend(class.map(|class| of_class(&address, class)));
             }
         }
-        if is_other {
+
+        if needs_replan {
             let new = self.plan_elements(numbers);
             let old = mem::replace(&mut self.elements, new);
             delta.remove.extend(difference(&old, &self.elements));
@@ -184,15 +187,17 @@ impl ClusterPolicies {
         if self.pending.is_empty() {
             return;
         }
-        let told: BTreeSet<&str> = self.slices.values().map(|slice| &*slice.id).collect();
-        let is_known = |(_, policy): &(String, ClusterNetworkPolicy)| {
-            policy.peers().all(|(id, _)| told.contains(id))
+
+        let received_peers: BTreeSet<&str> = self.slices.values().map(|slice| &*slice.id).collect();
+        let is_complete = |(_, policy): &(String, ClusterNetworkPolicy)| {
+            policy.peers().all(|(id, _)| received_peers.contains(id))
         };
-        let (known, pending): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            mem::take(&mut self.pending).into_iter().partition(is_known);
+        let (complete, pending): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            mem::take(&mut self.pending).into_iter().partition(is_complete);
+
         self.pending = pending;
-        self.changed |= !known.is_empty();
-        self.policies.extend(known);
+        self.changed |= !complete.is_empty();
+        self.policies.extend(complete);
     }
 
     /// Recomputes which policies select local Pods.
@@ -200,17 +205,20 @@ impl ClusterPolicies {
         let selects = |peers: &PodPeers, pod: &LocalPod| self.selects(peers, pod);
         let (scope, too_large) =
             Scope::new(&self.policies, pods, selects, &self.scope.lists, numbers);
+
         if scope.lists != self.scope.lists || scope.names != self.scope.names {
             self.moved.extend(self.places.iter().map(|(address, _)| *address));
         }
-        self.moved.extend(pods.iter().flat_map(|(_, own)| own));
+        self.moved.extend(pods.iter().flat_map(|(_, addresses)| addresses));
+
         numbers.release(self.scope.lists.values(), scope.lists.values());
         (self.scope, self.too_large) = (scope, too_large);
     }
 
     /// Whether a Pod selector matches a local Pod.
     fn selects(&self, peers: &PodPeers, pod: &LocalPod) -> bool {
-        let selects = |labels| peers.namespaces.as_ref().is_some_and(|all| all.matches_map(labels));
+        let selects =
+            |labels| peers.namespaces.as_ref().is_some_and(|selector| selector.matches_map(labels));
         let in_namespace = match self.namespaces.get(&pod.namespace) {
             Some(labels) => selects(labels),
             // The namespace is gone while its Pod still runs, so only its name label is known.
@@ -223,6 +231,7 @@ impl ClusterPolicies {
     fn class_at(&self, address: &IpAddr, pods: &OwnPods) -> Option<Class> {
         let scope = &self.scope;
         let mut class = Class::default();
+
         if let Some(pod) = pods.at(address) {
             // Local Pods are matched directly, without the controller's slices.
             for (peer, lists) in scope.peers.values() {
@@ -233,7 +242,7 @@ impl ClusterPolicies {
             class.ports.extend(pod.ports.iter().cloned());
         } else {
             let places = self.places.range((*address, Arc::default())..);
-            for (_, key) in places.take_while(|(at, _)| at == address) {
+            for (_, key) in places.take_while(|(other, _)| other == address) {
                 let slice = &self.slices[key];
                 if let Some((_, lists)) = scope.peers.get(&slice.id) {
                     class.lists.extend(lists);
@@ -241,6 +250,7 @@ impl ClusterPolicies {
                 }
             }
         }
+
         if class.lists.is_empty() {
             return None;
         }
@@ -263,31 +273,36 @@ impl ClusterPolicies {
         let mut elements = self.plan_networks(numbers);
         let mut tables = Tables { left: MAX_RANGES, ..Tables::default() };
         mem::swap(&mut tables.before, &mut self.tables);
+
         // If not all classes fit, the newest get no table.
         let by_age: BTreeMap<u32, &Class> =
             self.classes.iter().map(|(class, number)| (*number, class)).collect();
-        for ((policies, ports), own) in &self.scope.subjects {
-            for address in own {
+        for ((policies, ports), addresses) in &self.scope.subjects {
+            for address in addresses {
                 let key = Bytes::default().address(address);
                 elements.push(element(Family::of(*address), Role::Subjects, key, Value::Member));
             }
+
             for (number, class) in &by_age {
                 for (tier, direction) in TIERS {
                     let rules = self.scope.rules(policies, tier, direction);
                     let Some(table) = port_table(rules, ports, class) else { continue };
                     let role = self::tables(tier, direction);
-                    for own in own {
-                        if !tables.put(role, (*number, own), &table, numbers) {
-                            self.too_large.insert(self.scope.policies[policies[0]].0.clone());
+                    for address in addresses {
+                        if !tables.put(role, (*number, address), &table, numbers) {
+                            let (first_policy, _) = &self.scope.policies[policies[0]];
+                            self.too_large.insert(first_policy.clone());
                         }
                     }
                 }
             }
         }
+
         for (before, now) in tables.before.iter().zip(&tables.now) {
             numbers.release(before.values(), now.values());
         }
         self.tables = tables.now;
+
         elements.extend(tables.elements);
         elements.sort_unstable();
         elements
@@ -297,16 +312,19 @@ impl ClusterPolicies {
     fn plan_networks(&mut self, numbers: &mut ListNumbers) -> Vec<Element> {
         let mut used: BTreeSet<u32> = self.addresses.values().copied().collect();
         let mut elements = Vec::new();
+
         for ((family, first), (last, lists)) in self.scope.networks.clone() {
             let class = Class { lists, ports: BTreeSet::new() };
             let class = self.number_class(class, numbers, &mut false);
             used.insert(class);
-            let key = |at, protocol| {
-                Bytes::default().address(&ip::address(family, at)).protocol_number(protocol)
+
+            let key = |address, protocol| {
+                Bytes::default().address(&ip::address(family, address)).protocol_number(protocol)
             };
             let value = Value::UntilIndex(key(last, u8::MAX), class);
             elements.push(element(family, Role::NetworkClasses, key(first, 0), value));
         }
+
         numbers.release(self.classes.values(), &used);
         self.classes.retain(|_, class| used.contains(class));
         elements
@@ -339,17 +357,18 @@ impl Tables {
     fn put(
         &mut self,
         role: Role,
-        (class, own): (u32, &IpAddr),
+        (class, pod_ip): (u32, &IpAddr),
         table: &PortTable,
         numbers: &mut ListNumbers,
     ) -> bool {
-        let family = Family::of(*own);
-        let found = self.number(family, table, numbers);
-        let number = found.or_else(|| self.number(family, &closed(), numbers));
+        let family = Family::of(*pod_ip);
+        let fitting = self.number(family, table, numbers);
+        let number = fitting.or_else(|| self.number(family, &closed(), numbers));
         let number = Bytes::default().index(number.expect("there is always room for that"));
-        let key = Bytes::default().index(class).address(own);
+
+        let key = Bytes::default().index(class).address(pod_ip);
         self.elements.push(element(family, role, key, Value::Data(number)));
-        found.is_some()
+        fitting.is_some()
     }
 
     /// The number of a table; `None` if it exceeds the budget.
@@ -361,9 +380,10 @@ impl Tables {
     ) -> Option<u32> {
         let before = &self.before[family as usize];
         let now = &mut self.now[family as usize];
-        if let Some(known) = now.get(table) {
-            return Some(*known);
+        if let Some(existing) = now.get(table) {
+            return Some(*existing);
         }
+
         let parts = table.iter().flat_map(|(range, action)| {
             boxes(*range).map(move |(protocols, ports)| (protocols, ports, *action))
         });
@@ -371,17 +391,24 @@ impl Tables {
         if *table != closed() {
             self.left = self.left.checked_sub(parts.len())?;
         }
+
         let number = number(table.clone(), (before, now), numbers);
         let key =
             |protocol, port| Bytes::default().index(number).protocol_number(protocol).port(port);
-        self.elements.extend(parts.into_iter().map(|(protocols, ports, action)| {
-            let verdict = match action {
-                Action::Accept => Verdict::Goto(LET_PASS.to_string()),
-                _ => Verdict::Goto(DENY.to_string()),
-            };
-            let until = Value::UntilVerdict(key(protocols.1, ports.1), verdict);
-            element(family, Role::Decisions, key(protocols.0, ports.0), until)
-        }));
+        for ((first_protocol, last_protocol), (first_port, last_port), action) in parts {
+            let chain = if action == Action::Accept { LET_PASS } else { DENY };
+            let until = Value::UntilVerdict(
+                key(last_protocol, last_port),
+                Verdict::Goto(chain.to_string()),
+            );
+            self.elements.push(element(
+                family,
+                Role::Decisions,
+                key(first_protocol, first_port),
+                until,
+            ));
+        }
+
         Some(number)
     }
 }

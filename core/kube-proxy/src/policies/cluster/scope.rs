@@ -81,30 +81,35 @@ impl Scope {
     ) -> (Self, BTreeSet<String>) {
         let mut order: Vec<_> = policies.iter().collect();
         order.sort_by_key(|(name, policy)| (policy.tier, policy.priority, *name));
+
         let mut scope = Self { names: port_names(policies.values()), ..Self::default() };
-        for (pod, own) in pods.iter().filter(|(_, own)| !own.is_empty()) {
-            let is_about = |policy: &ClusterNetworkPolicy| {
+        for (pod, addresses) in pods.iter().filter(|(_, addresses)| !addresses.is_empty()) {
+            let selects_pod = |policy: &ClusterNetworkPolicy| {
                 policy.subject.as_ref().is_some_and(|subject| selects(subject, pod))
             };
-            let about: Vec<usize> = (0..order.len()).filter(|at| is_about(order[*at].1)).collect();
-            if !about.is_empty() {
+            let selecting: Vec<usize> =
+                (0..order.len()).filter(|index| selects_pod(order[*index].1)).collect();
+            if !selecting.is_empty() {
                 let ports = pod.ports.iter().filter(|port| scope.names.contains(&*port.name));
-                let subject = (about, ports.cloned().collect());
-                scope.subjects.entry(subject).or_default().extend(own);
+                let subject = (selecting, ports.cloned().collect());
+                scope.subjects.entry(subject).or_default().extend(addresses);
             }
         }
+
         let used: BTreeSet<usize> =
-            scope.subjects.keys().flat_map(|(about, _)| about.iter().copied()).collect();
-        let mut left = MAX_RANGES;
+            scope.subjects.keys().flat_map(|(selecting, _)| selecting.iter().copied()).collect();
+        let mut budget = MAX_RANGES;
         let mut too_large = BTreeSet::new();
-        for (at, (name, policy)) in order.into_iter().enumerate() {
+        for (index, (name, policy)) in order.into_iter().enumerate() {
             let mut rules = Vec::new();
-            for (direction, rule) in in_order(policy).filter(|_| used.contains(&at)) {
-                let rest = left.checked_sub(size(rule));
-                let rule =
-                    if rest.is_some() { Some(rule.clone()) } else { Rule::closed(rule.action) };
-                too_large.extend(rest.is_none().then(|| name.clone()));
-                left = rest.unwrap_or(left);
+            for (direction, rule) in in_order(policy).filter(|_| used.contains(&index)) {
+                let rule = if let Some(remaining) = budget.checked_sub(size(rule)) {
+                    budget = remaining;
+                    Some(rule.clone())
+                } else {
+                    too_large.insert(name.clone());
+                    Rule::closed(rule.action)
+                };
                 if let Some(Rule { action, peers, ports }) = rule {
                     let peers = scope.number(&peers, before, numbers);
                     rules.push(OwnRule { tier: policy.tier, direction, action, peers, ports });
@@ -112,6 +117,7 @@ impl Scope {
             }
             scope.policies.push((name.clone(), rules));
         }
+
         scope.cut_networks();
         (scope, too_large)
     }
@@ -126,10 +132,12 @@ impl Scope {
         let ids = peers.iter().filter_map(Peer::id).map(ToString::to_string).collect();
         let networks = peers.iter().filter_map(network).collect();
         let list = number((ids, networks), (before, &mut self.lists), numbers);
+
         for peer in peers {
             let Some(id) = peer.id() else { continue };
-            let known = self.peers.entry(id.to_string());
-            known.or_insert_with(|| (peer.clone(), BTreeSet::new())).1.insert(list);
+            let entry = self.peers.entry(id.to_string());
+            let (_, lists) = entry.or_insert_with(|| (peer.clone(), BTreeSet::new()));
+            lists.insert(list);
         }
         list
     }
@@ -137,15 +145,18 @@ impl Scope {
     fn cut_networks(&mut self) {
         for family in Family::ALL {
             let range = |cidr: &Cidr| (ip::number(cidr.network()), ip::number(cidr.last()));
-            let of_list = |(_, networks): &PeerList| {
+            let ranges_of = |(_, networks): &PeerList| {
                 union(networks.iter().filter(|it| it.family() == family).map(range).collect())
             };
-            let lists: Vec<Vec<Range>> = self.lists.keys().map(of_list).collect();
+            let lists: Vec<Vec<Range>> = self.lists.keys().map(ranges_of).collect();
             let numbers: Vec<u32> = self.lists.values().copied().collect();
-            for ((first, last), inside) in pieces(&lists, &mut { usize::MAX }).into_iter().flatten()
+
+            for ((first, last), covering_lists) in
+                pieces(&lists, &mut { usize::MAX }).into_iter().flatten()
             {
-                let inside = inside.into_iter().map(|at| numbers[at]).collect();
-                self.networks.insert((family, first), (last, inside));
+                let covering_lists =
+                    covering_lists.into_iter().map(|index| numbers[index]).collect();
+                self.networks.insert((family, first), (last, covering_lists));
             }
         }
     }
@@ -201,16 +212,17 @@ fn size(rule: &Rule) -> usize {
 /// no rule matches.
 pub(super) fn port_table<'a>(
     mut rules: impl Iterator<Item = &'a OwnRule>,
-    own: &[NamedPort],
+    pod_ports: &[NamedPort],
     class: &Class,
 ) -> Option<PortTable> {
     if class.lists.is_empty() {
         return rules.next().map(|_| closed());
     }
+
     let mut lists = Vec::new();
     let mut actions = Vec::new();
     for rule in rules.filter(|rule| class.lists.contains(&rule.peers)) {
-        lists.push(rule.ranges(own, class));
+        lists.push(rule.ranges(pod_ports, class));
         actions.push(rule.action);
         if rule.ports.is_empty() {
             break;
@@ -219,12 +231,14 @@ pub(super) fn port_table<'a>(
     if lists.is_empty() {
         return None;
     }
+
     let mut decided: BTreeMap<Action, Vec<Range>> = BTreeMap::new();
-    for (ports, inside) in pieces(&lists, &mut { usize::MAX }).into_iter().flatten() {
-        decided.entry(actions[inside[0]]).or_default().push(ports);
+    for (ports, matching_rules) in pieces(&lists, &mut { usize::MAX }).into_iter().flatten() {
+        decided.entry(actions[matching_rules[0]]).or_default().push(ports);
     }
     // Ports with the action Pass get no entry, so they fall through to the next tier.
     decided.remove(&Action::Pass);
+
     let decided = decided
         .into_iter()
         .flat_map(|(action, ports)| union(ports).into_iter().map(move |ports| (ports, action)));
@@ -233,24 +247,26 @@ pub(super) fn port_table<'a>(
 
 impl OwnRule {
     /// Its port ranges, with named ports resolved.
-    fn ranges(&self, own: &[NamedPort], class: &Class) -> Vec<Range> {
+    fn ranges(&self, pod_ports: &[NamedPort], class: &Class) -> Vec<Range> {
         if self.ports.is_empty() {
             return vec![(0, line(u8::MAX, u16::MAX))];
         }
+
         let named: Vec<&NamedPort> = match self.direction {
-            Direction::Ingress => own.iter().collect(),
+            Direction::Ingress => pod_ports.iter().collect(),
             Direction::Egress => class.ports.iter().collect(),
         };
+
         let mut ranges = Vec::new();
         for Port { protocol, numbers } in &self.ports {
             let Some(protocol) = Protocol::parse(protocol) else { continue };
-            let at = |port| line(protocol.number(), port);
+            let point = |port| line(protocol.number(), port);
             match numbers {
-                Numbers::Range(first, last) => ranges.push((at(*first), at(*last))),
+                Numbers::Range(first, last) => ranges.push((point(*first), point(*last))),
                 Numbers::Named(name) => {
-                    let same = named.iter().filter(|port| port.protocol == protocol);
-                    let same = same.filter(|port| *port.name == **name);
-                    ranges.extend(same.map(|port| (at(port.number), at(port.number))));
+                    let matching = named.iter().filter(|port| port.protocol == protocol);
+                    let matching = matching.filter(|port| *port.name == **name);
+                    ranges.extend(matching.map(|port| (point(port.number), point(port.number))));
                 }
             }
         }
