@@ -53,7 +53,7 @@ struct Runtime {
 #[derive(Debug, Deserialize)]
 struct Config {
     #[serde(flatten)]
-    own: Rates,
+    configured: Rates,
     #[serde(rename = "runtimeConfig", default, deserialize_with = "nullable")]
     runtime: Runtime,
 }
@@ -71,15 +71,17 @@ fn limit(rate: u64, burst: u64) -> Result<Option<Limit>, Failure> {
         (0, _) => return Err("if burst is set, rate must also be set".into()),
         _ => {}
     }
+
     let Ok(burst) = u32::try_from(burst / 8) else {
         return Err("burst cannot be more than 4GB".into());
     };
     let rate = (rate / 8).max(1);
+
     // Whole microseconds first, as upstream rounds.
     let micros = (f64::from(burst) * SECOND / rate as f64) as u32;
     let buffer = (f64::from(micros) * TICKS) as u32;
-    let waiting = (rate as f64 * LATENCY / SECOND) as u32;
-    Ok(Some(Limit { rate, buffer, limit: waiting.saturating_add(burst) }))
+    let queued_bytes = (rate as f64 * LATENCY / SECOND) as u32;
+    Ok(Some(Limit { rate, buffer, limit: queued_bytes.saturating_add(burst) }))
 }
 
 impl Limits {
@@ -89,8 +91,8 @@ impl Limits {
     /// A rate has no burst, or a burst no rate.
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let config: Config = call.decode()?;
-        let own = Some(config.own).filter(|own| *own != Rates::default());
-        let rates = own.or(config.runtime.bandwidth).unwrap_or_default();
+        let configured = Some(config.configured).filter(|configured| *configured != Rates::default());
+        let rates = configured.or(config.runtime.bandwidth).unwrap_or_default();
         Ok(Self {
             ingress: limit(rates.ingress_rate, rates.ingress_burst)?,
             egress: limit(rates.egress_rate, rates.egress_burst)?,

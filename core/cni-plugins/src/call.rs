@@ -160,23 +160,26 @@ impl Call {
         stdin: &[u8],
         since: &str,
     ) -> Result<Self, Failure> {
-        let word = variable("CNI_COMMAND");
-        let known = Command::ALL.iter().find(|(name, _)| *name == word);
-        let needs = known.map_or(&[][..], |(_, command)| command.needs());
+        let command_name = variable("CNI_COMMAND");
+        let entry = Command::ALL.iter().find(|(name, _)| *name == command_name);
+        let needs = entry.map_or(&[][..], |(_, command)| command.needs());
+
         let mut missing: Vec<&str> =
             needs.iter().copied().filter(|name| variable(name).is_empty()).collect();
-        if word.is_empty() {
+        if command_name.is_empty() {
             missing.insert(0, "CNI_COMMAND");
         }
         if !missing.is_empty() {
             let missing = missing.join(",");
-            let why = format!("required env variables [{missing}] missing");
-            return Err(Failure::new(Failure::ENVIRONMENT, why));
+            let message = format!("required env variables [{missing}] missing");
+            return Err(Failure::new(Failure::ENVIRONMENT, message));
         }
-        let Some((_, command)) = known else {
-            let why = format!("unknown CNI_COMMAND: {word}");
-            return Err(Failure::new(Failure::ENVIRONMENT, why));
+
+        let Some((_, command)) = entry else {
+            let message = format!("unknown CNI_COMMAND: {command_name}");
+            return Err(Failure::new(Failure::ENVIRONMENT, message));
         };
+
         let mut call = Self {
             command: *command,
             container: variable("CNI_CONTAINERID"),
@@ -198,31 +201,33 @@ impl Call {
     }
 
     fn look_at_names(&self) -> Result<(), Failure> {
-        let wrong = |msg: &str, details: &str| {
+        let invalid = |msg: &str, details: &str| {
             Err(Failure { details: details.into(), ..Failure::new(Failure::ENVIRONMENT, msg) })
         };
         if !is_name(&self.container) {
-            return wrong("invalid characters in containerID", &self.container);
+            return invalid("invalid characters in containerID", &self.container);
         }
+
         let name = &*self.interface;
         if name.len() > 15 {
             let details = "interface name should be less than 16 characters";
-            return wrong("interface name is too long", details);
+            return invalid("interface name is too long", details);
         }
         if name == "." || name == ".." {
-            return wrong("interface name is . or ..", "");
+            return invalid("interface name is . or ..", "");
         }
         if name.contains(|c: char| c == '/' || c == ':' || c.is_whitespace()) {
-            return wrong("interface name contains / or : or whitespace characters", "");
+            return invalid("interface name contains / or : or whitespace characters", "");
         }
         Ok(())
     }
 
     fn read_config(&mut self, stdin: &[u8], since: &str) -> Result<(), Failure> {
         let config: Map = serde_json::from_slice(stdin).map_err(|error| {
-            let why = format!("error unmarshall network config: {error}");
-            Failure::new(Failure::DECODING, why)
+            let message = format!("error unmarshall network config: {error}");
+            Failure::new(Failure::DECODING, message)
         })?;
+
         let text = |key: &str| config.get(key).and_then(Value::as_str).unwrap_or_default();
         let network = text("name").to_owned();
         let version = text("cniVersion").to_owned();
@@ -230,24 +235,27 @@ impl Call {
             return Err(Failure::new(Failure::CONFIG, "missing network name"));
         }
         if !is_name(&network) {
-            let why = Failure::new(Failure::CONFIG, "invalid characters found in network name");
-            return Err(Failure { details: network, ..why });
+            let failure = Failure::new(Failure::CONFIG, "invalid characters found in network name");
+            return Err(Failure { details: network, ..failure });
         }
+
         // An empty version means the first one.
         let version = if version.is_empty() { "0.1.0".to_owned() } else { version };
-        let spoken = supported(since);
+        let supported_versions = supported(since);
         // Allow DEL after an ADD was refused for its version, so that the earlier plugins of the
         // chain are still undone.
-        if self.command != Command::Del && !spoken.contains(&&*version) {
-            let why = Failure::new(Failure::VERSION, "incompatible CNI versions");
-            let details = format!("config is {version:?}, plugin supports {spoken:?}");
-            return Err(Failure { details: details.replace(", \"", " \""), ..why });
+        if self.command != Command::Del && !supported_versions.contains(&&*version) {
+            let failure = Failure::new(Failure::VERSION, "incompatible CNI versions");
+            let details = format!("config is {version:?}, plugin supports {supported_versions:?}");
+            return Err(Failure { details: details.replace(", \"", " \""), ..failure });
         }
+
         // These versions compare correctly as strings.
         if *version < *self.command.since() {
-            let why = format!("config version does not allow {}", self.command.word());
-            return Err(Failure::new(Failure::VERSION, why));
+            let message = format!("config version does not allow {}", self.command.word());
+            return Err(Failure::new(Failure::VERSION, message));
         }
+
         (self.network, self.version, self.config) = (network, version, config);
         Ok(())
     }
@@ -288,21 +296,23 @@ impl Call {
     /// # Errors
     /// If an argument is not a pair, or is unknown.
     pub fn arguments(&self, known: &[&str]) -> Result<BTreeMap<String, String>, Failure> {
-        let mut found = BTreeMap::new();
+        let mut arguments = BTreeMap::new();
         let mut unknown = Vec::new();
-        let mut ignore = false;
+        let mut ignores_unknown = false;
+
         for pair in self.args.split(';').filter(|_| !self.args.is_empty()) {
             let Some((key, value)) = pair.split_once('=').filter(|(_, v)| !v.contains('=')) else {
                 return Err(format!("ARGS: invalid pair {pair:?}").into());
             };
             match key {
-                "IgnoreUnknown" => ignore = matches!(&*value.to_lowercase(), "1" | "true"),
-                key if known.contains(&key) => drop(found.insert(key.into(), value.into())),
+                "IgnoreUnknown" => ignores_unknown = matches!(&*value.to_lowercase(), "1" | "true"),
+                key if known.contains(&key) => drop(arguments.insert(key.into(), value.into())),
                 _ => unknown.push(pair),
             }
         }
-        match unknown.is_empty() || ignore {
-            true => Ok(found),
+
+        match unknown.is_empty() || ignores_unknown {
+            true => Ok(arguments),
             false => Err(format!("ARGS: unknown args {unknown:?}").into()),
         }
     }
@@ -312,9 +322,10 @@ impl Call {
     /// # Errors
     /// If the list is malformed or missing. Nothing may be released then.
     pub fn valid(&self) -> Result<Vec<Valid>, Failure> {
-        let told = self.config.get("cni.dev/valid-attachments");
-        let told = told.ok_or_else(|| Failure::from("cni.dev/valid-attachments is missing"))?;
-        parse(told.clone()).map_err(Failure::from)
+        let attachments = self.config.get("cni.dev/valid-attachments");
+        let attachments =
+            attachments.ok_or_else(|| Failure::from("cni.dev/valid-attachments is missing"))?;
+        parse(attachments.clone()).map_err(Failure::from)
     }
 }
 

@@ -39,18 +39,20 @@ fn jump(to: &str) -> Target {
 pub fn firewall(call: &Call, previous: &Success) -> Result<[Vec<Chain>; 2], Failure> {
     let config: Config = call.decode()?;
     if config.backend == "firewalld" {
-        let why = "backend \"firewalld\" is not supported: only iptables is";
-        return Err(Failure::new(Failure::UNSUPPORTED, why));
+        let message = "backend \"firewalld\" is not supported: only iptables is";
+        return Err(Failure::new(Failure::UNSUPPORTED, message));
     }
+
     let admin = match &*config.iptables_admin_chain_name {
         "" => "CNI-ADMIN",
         name => name,
     };
     let ips = |family| {
-        let all = previous.ips.iter().map(|ip| ip.address.address);
-        all.filter(move |ip| Family::of(*ip) == family).map(IpNet::host)
+        let addresses = previous.ips.iter().map(|ip| ip.address.address);
+        addresses.filter(move |ip| Family::of(*ip) == family).map(IpNet::host)
     };
-    let mut own = Vec::new();
+
+    let mut container_chains = Vec::new();
     let mut shared = Vec::new();
     for family in Family::ALL {
         let chain = |name: &str, place, rules: Vec<Rule>| Chain {
@@ -63,20 +65,22 @@ pub fn firewall(call: &Call, previous: &Success) -> Result<[Vec<Chain>; 2], Fail
         if ips(family).next().is_none() {
             continue;
         }
+
         let entry = Rule::new([comment("CNI firewall plugin rules")], jump(FORWARD));
         let overrides = Rule::new([comment("CNI firewall plugin admin overrides")], jump(admin));
         shared.push(chain(admin, Place::Last, Vec::new()));
         shared.push(chain("FORWARD", Place::First, Vec::from([entry])));
         shared.push(chain(FORWARD, Place::First, Vec::from([overrides])));
+
         let rules = ips(family).flat_map(|ip| {
             let to = Match::Destination(Sense::Is, ip);
             let from = Match::Source(Sense::Is, ip);
             [Rule::new([to, Match::Established], Target::Accept), Rule::new([from], Target::Accept)]
         });
-        own.push(chain(FORWARD, Place::Last, rules.collect()));
+        container_chains.push(chain(FORWARD, Place::Last, rules.collect()));
         shared.extend(isolation(family, &config.ingress_policy, previous)?);
     }
-    Ok([own, shared])
+    Ok([container_chains, shared])
 }
 
 /// The chains for `ingressPolicy`, which isolates bridges from each other, or also the containers
@@ -88,15 +92,17 @@ fn isolation(family: Family, policy: &str, previous: &Success) -> Result<Vec<Cha
         "isolated" => true,
         other => return Err(format!("unknown ingress policy: {other:?}").into()),
     };
-    let bridge = previous.interfaces.first().map(|link| link.name.clone()).ok_or_else(|| {
-        format!(
-            "interface needs to be set for ingress policy {policy:?}, make sure to chain \
+    let bridge =
+        previous.interfaces.first().map(|out_link| out_link.name.clone()).ok_or_else(|| {
+            format!(
+                "interface needs to be set for ingress policy {policy:?}, make sure to chain \
              \"firewall\" plugin with \"bridge\""
-        )
-    })?;
-    let said = || comment("CNI firewall plugin rules (ingressPolicy: same-bridge)");
-    let link = |sense, name: &String| Match::Out(sense, String::clone(name));
-    let into = || Match::In(Sense::Is, bridge.clone());
+            )
+        })?;
+
+    let rule_comment = || comment("CNI firewall plugin rules (ingressPolicy: same-bridge)");
+    let out_link = |sense, name: &String| Match::Out(sense, String::clone(name));
+    let from_bridge = || Match::In(Sense::Is, bridge.clone());
     let chain = |name: &str, place, rules: Vec<Rule>| Chain {
         family,
         table: Table::Filter,
@@ -104,19 +110,25 @@ fn isolation(family: Family, policy: &str, previous: &Success) -> Result<Vec<Cha
         place,
         rules,
     };
-    let last = || Vec::from([Rule::new([said()], Target::Return)]);
-    let out = Rule::new([into(), link(Sense::IsNot, &bridge), said()], jump(STAGE_2));
-    let mut first = Vec::from([out]);
+    let return_rule = || Vec::from([Rule::new([rule_comment()], Target::Return)]);
+
+    let to_other_link =
+        Rule::new([from_bridge(), out_link(Sense::IsNot, &bridge), rule_comment()], jump(STAGE_2));
+    let mut stage_1 = Vec::from([to_other_link]);
     if isolated {
-        let said = comment("CNI firewall plugin rules (ingressPolicy: isolated)");
-        first.push(Rule::new([into(), link(Sense::Is, &bridge), said], Target::Drop));
+        let isolated_comment = comment("CNI firewall plugin rules (ingressPolicy: isolated)");
+        stage_1.push(Rule::new(
+            [from_bridge(), out_link(Sense::Is, &bridge), isolated_comment],
+            Target::Drop,
+        ));
     }
-    let drop = Rule::new([link(Sense::Is, &bridge), said()], Target::Drop);
+    let drop = Rule::new([out_link(Sense::Is, &bridge), rule_comment()], Target::Drop);
+
     Ok(Vec::from([
-        chain("FORWARD", Place::First, Vec::from([Rule::new([said()], jump(STAGE_1))])),
-        chain(STAGE_1, Place::First, first),
-        chain(STAGE_1, Place::Last, last()),
+        chain("FORWARD", Place::First, Vec::from([Rule::new([rule_comment()], jump(STAGE_1))])),
+        chain(STAGE_1, Place::First, stage_1),
+        chain(STAGE_1, Place::Last, return_rule()),
         chain(STAGE_2, Place::First, Vec::from([drop])),
-        chain(STAGE_2, Place::Last, last()),
+        chain(STAGE_2, Place::Last, return_rule()),
     ]))
 }

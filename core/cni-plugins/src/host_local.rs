@@ -106,18 +106,21 @@ impl RangeConfig {
                 cidr.network()
             ));
         }
-        let inside = |what: &str, ip: IpAddr| match cidr.contains(ip) {
+
+        let check_inside = |what: &str, ip: IpAddr| match cidr.contains(ip) {
             true => Ok(ip),
             false => Err(format!("{what} {ip} not in network {subnet}")),
         };
         // Exclude the IPv4 broadcast address.
         let end = number(cidr.last()) - u128::from(cidr.last().is_ipv4());
-        let first = self.range_start.map_or(Ok(subnet.first()), |ip| inside("RangeStart", ip))?;
+        let first =
+            self.range_start.map_or(Ok(subnet.first()), |ip| check_inside("RangeStart", ip))?;
         let end = address(cidr.family(), end);
-        let last = self.range_end.map_or(Ok(end), |ip| inside("RangeEnd", ip))?;
+        let last = self.range_end.map_or(Ok(end), |ip| check_inside("RangeEnd", ip))?;
         if number(last) < number(first) {
             return Err(format!("RangeEnd {last} not in network {subnet}"));
         }
+
         let gateway = self.gateway.unwrap_or_else(|| subnet.first());
         Ok(Range { subnet: cidr, first, last, gateway })
     }
@@ -139,21 +142,23 @@ impl Range {
     }
 }
 
-fn set(at: usize, set: &[RangeConfig]) -> Result<Vec<Range>, String> {
-    let wrong = |why: String| format!("invalid range set {at}: {why}");
-    let read = set.iter().map(RangeConfig::read).collect::<Result<Vec<_>, _>>().map_err(wrong)?;
-    let first = read.first().ok_or_else(|| wrong("empty range set".into()))?;
-    if read.iter().any(|range| range.subnet.family() != first.subnet.family()) {
-        return Err(wrong("mixed address families".into()));
+fn set(set_index: usize, set: &[RangeConfig]) -> Result<Vec<Range>, String> {
+    let invalid = |reason: String| format!("invalid range set {set_index}: {reason}");
+    let ranges =
+        set.iter().map(RangeConfig::read).collect::<Result<Vec<_>, _>>().map_err(invalid)?;
+    let first = ranges.first().ok_or_else(|| invalid("empty range set".into()))?;
+    if ranges.iter().any(|range| range.subnet.family() != first.subnet.family()) {
+        return Err(invalid("mixed address families".into()));
     }
-    for (at, range) in read.iter().enumerate() {
-        if let Some(other) = read[at + 1..].iter().find(|other| other.overlaps(range)) {
+
+    for (index, range) in ranges.iter().enumerate() {
+        if let Some(other) = ranges[index + 1..].iter().find(|other| other.overlaps(range)) {
             let text = |range: &Range| format!("{}-{}", range.first, range.last);
-            let why = format!("subnets {} and {} overlap", text(range), text(other));
-            return Err(wrong(why));
+            let reason = format!("subnets {} and {} overlap", text(range), text(other));
+            return Err(invalid(reason));
         }
     }
-    Ok(read)
+    Ok(ranges)
 }
 
 impl Addresses {
@@ -164,6 +169,7 @@ impl Addresses {
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let config: Config = call.decode()?;
         let ipam = config.ipam.ok_or("IPAM config missing 'ipam' key")?;
+
         let argument = call.arguments(&["IP"])?.remove("IP").filter(|ip| !ip.is_empty());
         let wanted = argument.into_iter().chain(config.args.cni.ips).chain(config.runtime.ips);
         let wanted = wanted.map(|text| {
@@ -171,20 +177,23 @@ impl Addresses {
             knarr_api_core::ip::parse(ip).map_err(|_| format!("invalid IP address {text}"))
         });
         let requested = wanted.collect::<Result<Vec<_>, _>>()?;
-        let own = ipam.range.subnet.is_some().then(|| Vec::from([ipam.range]));
-        let sets = config.runtime.ranges.into_iter().chain(own).chain(ipam.ranges);
-        let sets = sets.enumerate().map(|(at, ranges)| set(at, &ranges));
+
+        let top_level_range = ipam.range.subnet.is_some().then(|| Vec::from([ipam.range]));
+        let sets = config.runtime.ranges.into_iter().chain(top_level_range).chain(ipam.ranges);
+        let sets = sets.enumerate().map(|(index, ranges)| set(index, &ranges));
         let sets = sets.collect::<Result<Vec<_>, _>>()?;
         if sets.is_empty() {
             return Err("no IP ranges specified".into());
         }
-        for (at, set) in sets.iter().enumerate() {
+
+        for (index, set) in sets.iter().enumerate() {
             let overlaps =
                 |other: &Vec<Range>| set.iter().any(|a| other.iter().any(|b| a.overlaps(b)));
-            if let Some(other) = sets[at + 1..].iter().position(overlaps) {
-                return Err(format!("range set {at} overlaps with {}", at + 1 + other).into());
+            if let Some(other) = sets[index + 1..].iter().position(overlaps) {
+                return Err(format!("range set {index} overlaps with {}", index + 1 + other).into());
             }
         }
+
         let Ipam { data_dir, resolv_conf, routes, .. } = ipam;
         Ok(Self { data_dir, resolv_conf, routes, sets, requested })
     }
@@ -212,21 +221,27 @@ impl Addresses {
     pub fn offers(&self, set: usize, last: Option<IpAddr>) -> impl Iterator<Item = Offer> {
         let ranges = &self.sets[set];
         let start = last.and_then(|last| {
-            let at = ranges.iter().position(|range| range.contains(last))?;
-            Some((at, number(last)))
+            let index = ranges.iter().position(|range| range.contains(last))?;
+            Some((index, number(last)))
         });
-        let (at, behind) = start.map_or((0, None), |(at, last)| (at, Some(last)));
-        let from = |range: &Range, first: u128, last: u128| {
+        let (index, last_allocated) = start.map_or((0, None), |(index, last)| (index, Some(last)));
+
+        let offers_between = |range: &Range, first: u128, last: u128| {
             let range = *range;
             let ips = (first..=last).map(move |n| address(range.subnet.family(), n));
             ips.filter(move |ip| *ip != range.gateway).map(move |ip| range.offer(ip))
         };
-        let whole = move |range: &Range| from(range, number(range.first), number(range.last));
-        let rest = behind.map(|last| from(&ranges[at], last + 1, number(ranges[at].last)));
-        let begun = behind.map(|last| from(&ranges[at], number(ranges[at].first), last));
-        let skip = usize::from(behind.is_some());
-        let others = ranges[at + skip..].iter().chain(&ranges[..at]).flat_map(whole);
-        rest.into_iter().flatten().chain(others).chain(begun.into_iter().flatten())
+        let whole =
+            move |range: &Range| offers_between(range, number(range.first), number(range.last));
+
+        let after_last = last_allocated
+            .map(|last| offers_between(&ranges[index], last + 1, number(ranges[index].last)));
+        let up_to_last = last_allocated
+            .map(|last| offers_between(&ranges[index], number(ranges[index].first), last));
+        let skip = usize::from(last_allocated.is_some());
+        let others = ranges[index + skip..].iter().chain(&ranges[..index]).flat_map(whole);
+
+        after_last.into_iter().flatten().chain(others).chain(up_to_last.into_iter().flatten())
     }
 
     /// Formats a range set for error messages.

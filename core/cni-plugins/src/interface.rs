@@ -140,25 +140,27 @@ struct TrunkItem {
 
 impl TrunkItem {
     fn vlans(&self) -> Result<impl Iterator<Item = u16>, Failure> {
-        let read = |id: i64, name: &str| {
+        let parse_id = |id: i64, name: &str| {
             let id = u16::try_from(id).ok().filter(|id| (1..=MAX_VLAN).contains(id));
             id.ok_or_else(|| Failure::from(alloc::format!("incorrect trunk {name} parameter")))
         };
         let missing = |name: &str| {
-            let why = "minID and maxID should be configured simultaneously";
-            Err(Failure::from(alloc::format!("{why}, {name} is missing")))
+            let reason = "minID and maxID should be configured simultaneously";
+            Err(Failure::from(alloc::format!("{reason}, {name} is missing")))
         };
+
         let range = match (self.min, self.max) {
             (None, None) => None,
             (None, Some(_)) => return missing("minID"),
             (Some(_), None) => return missing("maxID"),
-            (Some(min), Some(max)) => Some(read(min, "minID")?..=read(max, "maxID")?),
+            (Some(min), Some(max)) => Some(parse_id(min, "minID")?..=parse_id(max, "maxID")?),
         };
         if range.as_ref().is_some_and(|range| range.is_empty()) {
             return Err("minID is greater than maxID in trunk parameter".into());
         }
-        let one = self.id.map(|id| read(id, "id")).transpose()?;
-        Ok(range.into_iter().flatten().chain(one))
+
+        let single = self.id.map(|id| parse_id(id, "id")).transpose()?;
+        Ok(range.into_iter().flatten().chain(single))
     }
 }
 
@@ -184,15 +186,17 @@ impl BridgeConfig {
             config.bridge = "cni0".into();
         }
         config.is_gateway |= config.is_default_gateway;
+
         if config.hairpin_mode && config.promisc_mode {
-            let why = "cannot set hairpin mode and promiscuous mode at the same time";
-            return Err(why.into());
+            let message = "cannot set hairpin mode and promiscuous mode at the same time";
+            return Err(message.into());
         }
         if config.vlan > MAX_VLAN {
             let id = config.vlan;
-            let why = alloc::format!("invalid VLAN ID {id} (must be between 0 and {MAX_VLAN})");
-            return Err(why.into());
+            let message = alloc::format!("invalid VLAN ID {id} (must be between 0 and {MAX_VLAN})");
+            return Err(message.into());
         }
+
         for item in config.vlan_trunk.iter().flatten() {
             config.trunk.extend(item.vlans()?);
         }
@@ -282,20 +286,22 @@ impl DeviceConfig {
     /// It names no device, or one whose name is a path.
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let mut config: Self = call.decode()?;
-        let id = call.config.get("runtimeConfig").and_then(|told| told.get("deviceID"));
+        let id = call.config.get("runtimeConfig").and_then(|runtime| runtime.get("deviceID"));
         if let Some(id) = id.and_then(knarr_json_core::Value::as_str).filter(|id| !id.is_empty()) {
             config.pci = id.into();
         }
-        let known = [&config.device, &config.hwaddr, &config.kernel_path, &config.pci];
-        if known.iter().all(|text| text.is_empty()) {
-            let why = r#"specify either "device", "hwaddr", "kernelpath" or "pciBusID""#;
-            return Err(why.into());
+
+        let identifiers = [&config.device, &config.hwaddr, &config.kernel_path, &config.pci];
+        if identifiers.iter().all(|text| text.is_empty()) {
+            let message = r#"specify either "device", "hwaddr", "kernelpath" or "pciBusID""#;
+            return Err(message.into());
         }
+
         let path = &config.kernel_path;
-        let strays = path.split('/').any(|part| part == "..");
-        if !path.is_empty() && (strays || !path.starts_with("/sys/devices/")) {
-            let why = "must be absolute and begin with /sys/devices/";
-            return Err(alloc::format!("kernel device path {path:?} {why}").into());
+        let has_parent_dir = path.split('/').any(|part| part == "..");
+        if !path.is_empty() && (has_parent_dir || !path.starts_with("/sys/devices/")) {
+            let message = "must be absolute and begin with /sys/devices/";
+            return Err(alloc::format!("kernel device path {path:?} {message}").into());
         }
         if config.pci.contains('/') || config.pci.starts_with('.') {
             return Err(alloc::format!("no net directory under pci device {}", config.pci).into());
@@ -333,13 +339,16 @@ pub struct SourceRoutingConfig {
 pub fn default_gateways(result: &mut Success, config: &BridgeConfig) -> Vec<IpNet> {
     let mut gateways = Vec::new();
     let mut routed = Vec::new();
+
     for ip in &mut result.ips {
         ip.interface = Some(2);
         if !config.is_gateway {
             continue;
         }
+
         let gateway = *ip.gateway.get_or_insert(ip.address.first());
         gateways.push(IpNet { address: gateway, prefix: ip.address.prefix });
+
         let family = Family::of(ip.address.address);
         let dst = IpNet::everything(family);
         let is_default = |route: &Route| route.dst == dst && route.gw.is_some();

@@ -18,23 +18,31 @@ pub fn masquerade_chain(network: &str, container: &str) -> String {
 pub fn masquerade(ips: &[IpNet], network: &str, container: &str) -> Vec<Chain> {
     let name = masquerade_chain(network, container);
     let comment = Match::Comment(format!("name: {network:?} id: {container:?}"));
-    let rules = |ip: &IpNet| {
-        let family = Family::of(ip.address);
-        let groups = if family == Family::V4 { "224.0.0.0/4" } else { "ff00::/8" };
-        let groups = groups.parse().expect("it is written so");
-        let near = Match::Destination(Sense::Is, *ip);
-        let far = Match::Destination(Sense::IsNot, groups);
-        let chain = |name: &str, rules: Vec<Rule>| {
-            let place = Place::Last;
-            Chain { family, table: Table::Nat, name: name.into(), place, rules }
-        };
-        let own = Vec::from([
-            Rule::new([near, comment.clone()], Target::Accept),
-            Rule::new([far, comment.clone()], Target::Masquerade),
-        ]);
-        let from = Match::Source(Sense::Is, IpNet::host(ip.address));
-        let entry = Rule::new([from, comment.clone()], Target::Jump(name.clone()));
-        [chain(&name, own), chain("POSTROUTING", Vec::from([entry]))]
+    ips.iter().flat_map(|ip| address_chains(*ip, &name, &comment)).collect()
+}
+
+/// The container's chain `name` for one address, and the rule that jumps to it.
+fn address_chains(ip: IpNet, name: &str, comment: &Match) -> [Chain; 2] {
+    let family = Family::of(ip.address);
+    let multicast = if family == Family::V4 { "224.0.0.0/4" } else { "ff00::/8" };
+    let multicast = multicast.parse().expect("it is written so");
+
+    let to_subnet = Match::Destination(Sense::Is, ip);
+    let to_unicast = Match::Destination(Sense::IsNot, multicast);
+    let rules = Vec::from([
+        Rule::new([to_subnet, comment.clone()], Target::Accept),
+        Rule::new([to_unicast, comment.clone()], Target::Masquerade),
+    ]);
+
+    let from_container = Match::Source(Sense::Is, IpNet::host(ip.address));
+    let entry = Rule::new([from_container, comment.clone()], Target::Jump(name.into()));
+
+    let chain = |name: &str, rules: Vec<Rule>| Chain {
+        family,
+        table: Table::Nat,
+        name: name.into(),
+        place: Place::Last,
+        rules,
     };
-    ips.iter().flat_map(rules).collect()
+    [chain(name, rules), chain("POSTROUTING", Vec::from([entry]))]
 }

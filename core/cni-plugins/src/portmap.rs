@@ -85,14 +85,16 @@ pub fn port_map(call: &Call, previous: &Success) -> Result<Option<PortMap>, Fail
     if config.mark_masq_bit.is_some_and(|bit| bit > 31) {
         return Err("MasqMarkBit must be between 0 and 31".into());
     }
+
     match config.backend.as_deref() {
         None | Some("iptables") => {}
         Some("nftables") => {
-            let why = "backend \"nftables\" is not supported: only iptables is";
-            return Err(Failure::new(Failure::UNSUPPORTED, why));
+            let message = "backend \"nftables\" is not supported: only iptables is";
+            return Err(Failure::new(Failure::UNSUPPORTED, message));
         }
         Some(other) => return Err(format!("unrecognized backend {other:?}").into()),
     }
+
     let port = |port: i32| u16::try_from(port).ok().filter(|port| *port > 0);
     for Mapping { host_port, container_port, .. } in mappings {
         port(*container_port)
@@ -102,6 +104,7 @@ pub fn port_map(call: &Call, previous: &Success) -> Result<Option<PortMap>, Fail
     if mappings.is_empty() {
         return Ok(None);
     }
+
     let mut planned = PortMap { chains: Vec::new(), local: None, udp: Vec::new() };
     for family in Family::ALL {
         if let Some(ip) = address(call, previous, family) {
@@ -111,6 +114,7 @@ pub fn port_map(call: &Call, previous: &Success) -> Result<Option<PortMap>, Fail
             }
         }
     }
+
     let udp = mappings.iter().filter(|mapping| mapping.protocol.eq_ignore_ascii_case("udp"));
     planned.udp = udp.filter_map(|mapping| port(mapping.host_port)).collect();
     Ok(Some(planned))
@@ -137,26 +141,28 @@ fn protocol(name: &str) -> Result<u8, Failure> {
 
 /// Parses `iptables` match arguments for addresses and links.
 fn conditions(arguments: &[String]) -> Result<Vec<Match>, Failure> {
-    let mut found = Vec::new();
+    let mut matches = Vec::new();
     let mut words = arguments.iter().map(|word| &**word);
+
     while let Some(word) = words.next() {
         let (sense, option) = match word {
             "!" => (Sense::IsNot, words.next().unwrap_or_default()),
             option => (Sense::Is, option),
         };
         let value = words.next().unwrap_or_default();
+
         let net = || value.parse().or_else(|_| knarr_api_core::ip::parse(value).map(IpNet::host));
-        let known = match option {
+        let condition = match option {
             "-i" | "--in-interface" => Some(Match::In(sense, value.into())),
             "-o" | "--out-interface" => Some(Match::Out(sense, value.into())),
             "-s" | "--source" => net().ok().map(|net| Match::Source(sense, net)),
             "-d" | "--destination" => net().ok().map(|net| Match::Destination(sense, net)),
             _ => None,
         };
-        let why = || format!("unsupported condition: {option} {value}");
-        found.push(known.ok_or_else(|| Failure::new(Failure::UNSUPPORTED, why()))?);
+        let message = || format!("unsupported condition: {option} {value}");
+        matches.push(condition.ok_or_else(|| Failure::new(Failure::UNSUPPORTED, message()))?);
     }
-    Ok(found)
+    Ok(matches)
 }
 
 /// The rules of one family.
@@ -169,8 +175,9 @@ fn chains(call: &Call, config: &Config, ip: IpNet) -> Result<Vec<Chain>, Failure
         place,
         rules,
     };
-    let own = chain_name("DN-", &call.network, &call.container);
+    let dnat_chain = chain_name("DN-", &call.network, &call.container);
     let jump = |to: &str| Target::Jump(to.into());
+
     let mut chains = Vec::new();
     if config.snat != Some(false) && config.external_set_mark_chain.is_none() {
         let bits = 1 << config.mark_masq_bit.unwrap_or(DEFAULT_MARK_BIT);
@@ -182,40 +189,51 @@ fn chains(call: &Call, config: &Config, ip: IpNet) -> Result<Vec<Chain>, Failure
         chains.push(chain(MASQUERADE, Place::Last, Vec::from([masquerade])));
         chains.push(chain("POSTROUTING", Place::First, Vec::from([entry])));
     }
+
     for hook in ["PREROUTING", "OUTPUT"] {
         let entry = Rule::new([Match::ToLocal], jump(ENTRY));
         chains.push(chain(hook, Place::Last, Vec::from([entry])));
     }
+
     let mut rules = Vec::new();
     for mapping in &config.runtime_config.port_mappings {
         rules.extend(translations(config, mapping, ip)?);
     }
-    chains.push(chain(&own, Place::Last, rules));
-    chains.push(chain(ENTRY, Place::Last, entries(call, config, family, &own)?));
+    chains.push(chain(&dnat_chain, Place::Last, rules));
+    chains.push(chain(ENTRY, Place::Last, entries(call, config, family, &dnat_chain)?));
     Ok(chains)
 }
 
 /// The rules that jump to a container's own chain.
-fn entries(call: &Call, config: &Config, family: Family, own: &str) -> Result<Vec<Rule>, Failure> {
+fn entries(
+    call: &Call,
+    config: &Config,
+    family: Family,
+    dnat_chain: &str,
+) -> Result<Vec<Rule>, Failure> {
     let comment = format!("dnat name: {:?} id: {:?}", call.network, call.container);
     let comment = match comment.len() {
         ..=255 => comment,
         _ => format!("{}...", &comment[..253]),
     };
-    let more = if family == Family::V4 { &config.conditions_v4 } else { &config.conditions_v6 };
-    let more = conditions(more)?;
+
+    let extra_conditions =
+        if family == Family::V4 { &config.conditions_v4 } else { &config.conditions_v6 };
+    let extra_conditions = conditions(extra_conditions)?;
+
     let mut ports: BTreeMap<&str, Vec<u16>> = BTreeMap::new();
     for mapping in &config.runtime_config.port_mappings {
         let port = u16::try_from(mapping.host_port).unwrap_or_default();
         ports.entry(&mapping.protocol).or_default().push(port);
     }
+
     let mut rules = Vec::new();
     for (name, ports) in ports {
         for ports in ports.chunks(MAX_PORTS) {
             let mut matches = Vec::from([Match::Protocol(protocol(name)?)]);
-            matches.extend(more.iter().cloned());
+            matches.extend(extra_conditions.iter().cloned());
             matches.extend([Match::Comment(comment.clone()), Match::Ports(ports.to_vec())]);
-            rules.push(Rule { matches, target: Target::Jump(own.into()) });
+            rules.push(Rule { matches, target: Target::Jump(dnat_chain.into()) });
         }
     }
     Ok(rules)
@@ -227,13 +245,14 @@ fn translations(config: &Config, mapping: &Mapping, ip: IpNet) -> Result<Vec<Rul
     let host = match &*mapping.host_ip {
         "" => None,
         text => {
-            let wrong = |_| format!("invalid host IP {text:?}");
-            Some(knarr_api_core::ip::parse(text).map_err(wrong)?)
+            let invalid = |_| format!("invalid host IP {text:?}");
+            Some(knarr_api_core::ip::parse(text).map_err(invalid)?)
         }
     };
     if host.is_some_and(|host| Family::of(host) != family) {
         return Ok(Vec::new());
     }
+
     let protocol = protocol(&mapping.protocol)?;
     let port = |port: i32| u16::try_from(port).unwrap_or_default();
     let rule = |from: Option<IpNet>, target: Target| {
@@ -244,6 +263,7 @@ fn translations(config: &Config, mapping: &Mapping, ip: IpNet) -> Result<Vec<Rul
         matches.push(Match::Port(port(mapping.host_port)));
         Rule { matches, target }
     };
+
     let mut rules = Vec::new();
     if config.snat != Some(false) {
         let chain = config.external_set_mark_chain.as_deref().unwrap_or(SET_MARK);
@@ -255,6 +275,7 @@ fn translations(config: &Config, mapping: &Mapping, ip: IpNet) -> Result<Vec<Rul
             rules.push(rule(Some(local), mark()));
         }
     }
+
     rules.push(rule(None, Target::Translate(ip.address, port(mapping.container_port))));
     Ok(rules)
 }

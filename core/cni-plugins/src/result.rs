@@ -133,22 +133,29 @@ impl Dns {
 impl Success {
     /// Encodes the result for a CNI version.
     pub fn encode(&self, version: &str) -> Value {
-        let mut all = knarr_json_core::to_value(self).expect("keys are strings");
-        all["cniVersion"] = version.into();
+        let mut result = knarr_json_core::to_value(self).expect("keys are strings");
+        result["cniVersion"] = version.into();
+
         if version.starts_with("0.") {
-            for ip in all["ips"].as_array_mut().into_iter().flatten() {
-                let v6 = ip["address"].as_str().is_some_and(|address| address.contains(':'));
-                ip["version"] = json!(if v6 { "6" } else { "4" });
+            for ip in result["ips"].as_array_mut().into_iter().flatten() {
+                let is_ipv6 = ip["address"].as_str().is_some_and(|address| address.contains(':'));
+                ip["version"] = json!(if is_ipv6 { "6" } else { "4" });
             }
             // Indexing inserted a null `ips`.
-            if all["ips"].is_null() {
-                all.as_object_mut().into_iter().for_each(|all| drop(all.remove("ips")));
+            if result["ips"].is_null()
+                && let Some(fields) = result.as_object_mut()
+            {
+                fields.remove("ips");
             }
         }
-        if version >= "1.1.0" && self.dns == Dns::default() {
-            all.as_object_mut().into_iter().for_each(|all| drop(all.remove("dns")));
+
+        if version >= "1.1.0"
+            && self.dns == Dns::default()
+            && let Some(fields) = result.as_object_mut()
+        {
+            fields.remove("dns");
         }
-        all
+        result
     }
 
     /// The link of a name in a namespace.

@@ -65,23 +65,26 @@ pub fn static_addresses(call: &Call) -> Result<Success, Failure> {
         let text = arguments.get(key).map_or("", |text| &**text);
         text.split(',').map(str::trim).filter(|item| !item.is_empty())
     };
+
     let configured = ipam
         .addresses
         .iter()
-        .map(|one| ip("the 'address' field is expected to be", &one.address, one.gateway));
-    let named = items("IP").map(|text| ip("the 'ip' field is expected to be", text, None));
-    let mut ips = configured.chain(named).collect::<Result<Vec<_>, _>>()?;
+        .map(|entry| ip("the 'address' field is expected to be", &entry.address, entry.gateway));
+    let from_arguments = items("IP").map(|text| ip("the 'ip' field is expected to be", text, None));
+    let mut ips = configured.chain(from_arguments).collect::<Result<Vec<_>, _>>()?;
+
     for text in items("GATEWAY") {
         let gateway = knarr_api_core::ip::parse(text);
         let gateway = gateway.map_err(|_| format!("invalid gateway address: {text}"))?;
-        let near = ips.iter_mut().filter(|ip| ip.address.network().contains(gateway));
-        near.for_each(|ip| ip.gateway = Some(gateway));
+        let in_subnet = ips.iter_mut().filter(|ip| ip.address.network().contains(gateway));
+        in_subnet.for_each(|ip| ip.gateway = Some(gateway));
     }
-    for wanted in [config.args.cni.ips, config.runtime.ips] {
-        if !wanted.is_empty() {
-            let read =
-                wanted.iter().map(|text| ip("an entry in the 'ips' field is NOT", text, None));
-            ips = read.collect::<Result<_, _>>()?;
+
+    for overrides in [config.args.cni.ips, config.runtime.ips] {
+        if !overrides.is_empty() {
+            let parsed =
+                overrides.iter().map(|text| ip("an entry in the 'ips' field is NOT", text, None));
+            ips = parsed.collect::<Result<_, _>>()?;
         }
     }
     Ok(Success { ips, routes: ipam.routes, dns: ipam.dns, ..Success::default() })

@@ -82,7 +82,7 @@ struct Config {
     #[serde(default)]
     data_dir: String,
     #[serde(flatten)]
-    own: Settings,
+    configured: Settings,
     #[serde(default)]
     runtime_config: Wanted,
     #[serde(default, deserialize_with = "nullable")]
@@ -98,9 +98,10 @@ impl Tuning {
         let config: Config = call.decode()?;
         let argument = Wanted { mac: call.arguments(&["MAC"])?.remove("MAC"), ..Wanted::default() };
         let runtime = Wanted { mac: config.runtime_config.mac, ..Wanted::default() };
-        let own = config.own;
+        let configured = config.configured;
         let args = config.args.cni;
-        let mut wanted = own
+
+        let mut wanted = configured
             .wanted
             .plain()
             .overridden_by(argument)
@@ -108,7 +109,8 @@ impl Tuning {
             .overridden_by(args.wanted);
         // `promisc: false` means unchanged.
         wanted.promisc = wanted.promisc.filter(|on| *on);
-        let sysctl = own.sysctl.into_iter().chain(args.sysctl).collect();
+
+        let sysctl = configured.sysctl.into_iter().chain(args.sysctl).collect();
         Ok(Self { data_dir: config.data_dir, sysctl, wanted })
     }
 }

@@ -26,17 +26,18 @@ pub fn result(version: &str, stdout: &[u8]) -> Result<Value, Refused> {
 pub(crate) fn in_version(version: &str, mut result: Value) -> Value {
     result["cniVersion"] = version.into();
     for ip in result["ips"].as_array_mut().into_iter().flatten() {
-        let v6 = ip["address"].as_str().is_some_and(|address| address.contains(':'));
+        let is_ipv6 = ip["address"].as_str().is_some_and(|address| address.contains(':'));
         let Value::Object(ip) = ip else { continue };
         // Only versions before 1.0 have a `version` field in each address.
         if version.starts_with("0.") {
-            ip.insert("version", json!(if v6 { "6" } else { "4" }));
+            ip.insert("version", json!(if is_ipv6 { "6" } else { "4" }));
         } else {
             ip.remove("version");
         }
     }
+
     if result["ips"].is_null() {
-        result.as_object_mut().into_iter().for_each(|all| drop(all.remove("ips")));
+        result.as_object_mut().into_iter().for_each(|fields| drop(fields.remove("ips")));
     }
     result
 }
@@ -77,17 +78,19 @@ pub fn failure(stdout: &[u8], stderr: &[u8], exit: &str) -> String {
     if stdout.is_empty() {
         return format!("netplugin failed: {:?}", String::from_utf8_lossy(stderr));
     }
+
     let error: Value = match serde_json::from_slice(stdout) {
         Ok(error) => error,
         Err(error) => {
-            let said = String::from_utf8_lossy(stdout);
+            let output = String::from_utf8_lossy(stdout);
             return format!(
-                "netplugin failed but error parsing its diagnostic message {said:?}: {error}"
+                "netplugin failed but error parsing its diagnostic message {output:?}: {error}"
             );
         }
     };
-    let word = |key: &str| error[key].as_str().unwrap_or_default();
-    match (word("msg"), word("details")) {
+
+    let field = |key: &str| error[key].as_str().unwrap_or_default();
+    match (field("msg"), field("details")) {
         (message, "") => message.to_string(),
         (message, details) => format!("{message}; {details}"),
     }

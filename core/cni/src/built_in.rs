@@ -91,13 +91,16 @@ impl BuiltInLink<'_> {
         let mac = |mac: [u8; 6]| mac.map(|byte| format!("{byte:02x}")).join(":");
         let mut ips = Vec::new();
         let mut routes = Vec::new();
+
         for (address, gateway) in &self.addresses {
-            let (prefix, all) = if address.is_ipv4() { (32, "0.0.0.0/0") } else { (128, "::/0") };
+            let (prefix, default_route) =
+                if address.is_ipv4() { (32, "0.0.0.0/0") } else { (128, "::/0") };
             let address = format!("{address}/{prefix}");
             let gateway = gateway.to_string();
             ips.push(json!({"address": address, "gateway": gateway, "interface": 1}));
-            routes.push(json!({"dst": all, "gw": gateway}));
+            routes.push(json!({"dst": default_route, "gw": gateway}));
         }
+
         let interfaces = json!([
             {"name": self.host_name, "mac": mac(self.host_mac)},
             {"name": wanted.interface, "mac": mac(self.pod_mac), "sandbox": wanted.netns},

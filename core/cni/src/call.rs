@@ -141,6 +141,7 @@ impl Wanted {
              K8S_POD_UID={}",
             self.namespace, self.name, self.sandbox, self.uid
         );
+
         Vec::from([
             ("CNI_COMMAND", verb.command().into()),
             ("CNI_CONTAINERID", self.sandbox.clone()),
@@ -162,7 +163,8 @@ impl Wanted {
         let dns = self.dns.as_ref().map(
             |dns| json!({"Servers": dns.servers, "Searches": dns.searches, "Options": dns.options}),
         );
-        let known = [
+
+        let values = [
             ("portMappings", mappings),
             ("bandwidth", bandwidth),
             ("ips", ips),
@@ -171,8 +173,8 @@ impl Wanted {
             ("cgroupPath", cgroup),
             ("dns", dns),
         ];
-        let told = known.into_iter().filter(|(capability, _)| plugin.is_capable(capability));
-        told.filter_map(|(capability, value)| Some((capability, value?))).collect()
+        let declared = values.into_iter().filter(|(capability, _)| plugin.is_capable(capability));
+        declared.filter_map(|(capability, value)| Some((capability, value?))).collect()
     }
 }
 
@@ -197,9 +199,12 @@ impl List {
         &self,
         known: impl Iterator<Item = &'a Attachment>,
     ) -> Vec<(&Plugin, Value)> {
-        let own = known.filter(|known| known.list.name == self.name).map(|known| &known.wanted);
-        let valid: Value =
-            own.map(|own| json!({"containerID": own.sandbox, "ifname": own.interface})).collect();
+        let requests =
+            known.filter(|known| known.list.name == self.name).map(|known| &known.wanted);
+        let valid: Value = requests
+            .map(|request| json!({"containerID": request.sandbox, "ifname": request.interface}))
+            .collect();
+
         let mut calls = if self.wants_gc { self.status_calls() } else { Vec::new() };
         for (_, input) in &mut calls {
             input["cni.dev/valid-attachments"] = valid.clone();
@@ -214,18 +219,20 @@ impl Attachment {
     /// The standard input of one of the plugins.
     pub fn input(&self, plugin: &Plugin, verb: Verb) -> Vec<u8> {
         let mut config = self.list.request(plugin);
-        let told = self.wanted.runtime_config(plugin);
-        if !told.is_empty() {
-            config.insert("runtimeConfig", told.into());
+        let runtime_config = self.wanted.runtime_config(plugin);
+        if !runtime_config.is_empty() {
+            config.insert("runtimeConfig", runtime_config.into());
         }
-        let previous = match verb {
+
+        let needs_previous_result = match verb {
             Verb::Add => true,
             Verb::Del => self.list.undoes_with_result(),
             Verb::Status | Verb::Gc => false,
         };
-        if let Some(result) = self.result.as_ref().filter(|_| previous) {
+        if let Some(result) = self.result.as_ref().filter(|_| needs_previous_result) {
             config.insert("prevResult", result.clone());
         }
+
         serde_json::to_vec(&config).expect("keys are strings")
     }
 }

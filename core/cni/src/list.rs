@@ -67,8 +67,9 @@ impl Plugin {
 
     /// Whether the plugin declares a capability.
     pub(crate) fn is_capable(&self, capability: &str) -> bool {
-        let all = self.config.get("capabilities");
-        all.and_then(|all| all.get(capability)).and_then(Value::as_bool) == Some(true)
+        let capabilities = self.config.get("capabilities");
+        capabilities.and_then(|capabilities| capabilities.get(capability)).and_then(Value::as_bool)
+            == Some(true)
     }
 
     /// The executables that it needs: its own and its IPAM plugin.
@@ -99,6 +100,7 @@ impl List {
         if !is_name(name) {
             return refuse(format!("invalid network name {name:?}"));
         }
+
         let name = name.to_owned();
         let version = version(&config)?;
         let wants_gc = config.get("disableGC").is_some_and(|it| it == false || it == "false");

@@ -55,43 +55,49 @@ pub fn attachments(annotation: &str, namespace: &str) -> Result<Vec<NetworkAttac
     if text.len() > MAX_ANNOTATION {
         return refuse(format!("more than {MAX_ANNOTATION} bytes"));
     }
-    let mut all: Vec<NetworkAttachment> = match text.starts_with('[') {
+
+    let mut networks: Vec<NetworkAttachment> = match text.starts_with('[') {
         true => serde_json::from_str(text).or_else(|error| refuse(error.to_string()))?,
         false => text.split(',').map(str::trim).filter(|t| !t.is_empty()).map(short).collect(),
     };
-    if all.len() > MAX_NETWORKS {
+    if networks.len() > MAX_NETWORKS {
         return refuse(format!("more than {MAX_NETWORKS} networks"));
     }
+
     let mut taken = BTreeSet::from([PRIMARY_INTERFACE.to_owned(), "lo".to_owned()]);
-    for (at, one) in all.iter_mut().enumerate() {
-        if one.namespace.is_empty() {
-            one.namespace = namespace.to_owned();
+    for (index, network) in networks.iter_mut().enumerate() {
+        if network.namespace.is_empty() {
+            network.namespace = namespace.to_owned();
         }
-        if one.interface.is_empty() {
-            one.interface = format!("net{}", at + 1);
+        if network.interface.is_empty() {
+            network.interface = format!("net{}", index + 1);
         }
-        validate(one, namespace)?;
-        if !taken.insert(one.interface.clone()) {
-            return refuse(format!("duplicate interface name {}", one.interface));
+
+        validate(network, namespace)?;
+        if !taken.insert(network.interface.clone()) {
+            return refuse(format!("duplicate interface name {}", network.interface));
         }
     }
-    Ok(all)
+    Ok(networks)
 }
 
 /// Checks that a Pod in a namespace may use this attachment.
-fn validate(one: &NetworkAttachment, of: &str) -> Result<(), Refused> {
-    let NetworkAttachment { name, namespace, interface, .. } = one;
+fn validate(network: &NetworkAttachment, pod_namespace: &str) -> Result<(), Refused> {
+    let NetworkAttachment { name, namespace, interface, .. } = network;
     // The name and namespace become segments of an API path.
     if [name, namespace].iter().any(|name| knarr_api_core::names::dns1123_subdomain(name).is_err())
     {
         return refuse(format!("{namespace}/{name} is not a valid name"));
     }
-    if namespace != of && namespace != SHARED {
-        return refuse(format!("{namespace}/{name} must be in namespace {of} or {SHARED}"));
+    if namespace != pod_namespace && namespace != SHARED {
+        return refuse(format!(
+            "{namespace}/{name} must be in namespace {pod_namespace} or {SHARED}"
+        ));
     }
-    let plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
-    let begins = interface.starts_with(|c: char| c.is_ascii_alphanumeric());
-    match begins && interface.len() <= 15 && interface.chars().all(plain) {
+
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
+    let has_valid_start = interface.starts_with(|c: char| c.is_ascii_alphanumeric());
+    match has_valid_start && interface.len() <= 15 && interface.chars().all(is_allowed) {
         true => Ok(()),
         false => refuse(format!("{interface:?} cannot be the name of a link")),
     }
@@ -104,26 +110,30 @@ impl List {
     /// If the configuration is invalid, or lacks a capability that the Pod's request needs.
     pub fn further(network: &NetworkAttachment) -> Result<Self, Refused> {
         let NetworkAttachment { name, namespace, config, ips, mac, .. } = network;
-        let wrong = |why: &str| {
-            Refused::from(format!("NetworkAttachmentDefinition {namespace}/{name}: {why}"))
+        let invalid = |reason: &str| {
+            Refused::from(format!("NetworkAttachmentDefinition {namespace}/{name}: {reason}"))
         };
+
         if config.trim().is_empty() {
-            return Err(wrong("it has no spec.config"));
+            return Err(invalid("it has no spec.config"));
         }
         if config.len() > MAX_CONFIG {
-            return Err(wrong(&format!("its spec.config has more than {MAX_CONFIG} bytes")));
+            return Err(invalid(&format!("its spec.config has more than {MAX_CONFIG} bytes")));
         }
-        let read: Result<Map, _> = serde_json::from_str(config);
-        let mut config = read.map_err(|error| wrong(&error.to_string()))?;
+
+        let parsed: Result<Map, _> = serde_json::from_str(config);
+        let mut config = parsed.map_err(|error| invalid(&error.to_string()))?;
         if config.get("name").and_then(Value::as_str).is_none_or(str::is_empty) {
             config.insert("name", name.clone().into());
         }
+
         let file = if config.contains_key("plugins") { "x.conflist" } else { "x.conf" };
         let text = serde_json::to_vec(&config).expect("keys are strings");
-        let list = Self::decode(file, &text).map_err(|refused| wrong(&refused.to_string()))?;
+        let list = Self::decode(file, &text).map_err(|refused| invalid(&refused.to_string()))?;
+
         for (capability, is_wanted) in [("ips", !ips.is_empty()), ("mac", !mac.is_empty())] {
             if is_wanted && !list.plugins.iter().any(|plugin| plugin.is_capable(capability)) {
-                return Err(wrong(&format!("no plugin has the capability {capability:?}")));
+                return Err(invalid(&format!("no plugin has the capability {capability:?}")));
             }
         }
         Ok(list)
@@ -154,19 +164,21 @@ impl Wanted {
 /// One network's entry in the status annotation: its name, interface and plugin result.
 pub fn status(name: &str, interface: &str, result: &Value) -> Value {
     let links = result["interfaces"].as_array().into_iter().flatten();
-    let own = |link: &&Value| link["name"] == interface && link["sandbox"].is_string();
-    let mac = links.clone().find(own).map(|link| link["mac"].clone());
+    let is_pod_interface = |link: &&Value| link["name"] == interface && link["sandbox"].is_string();
+    let mac = links.clone().find(is_pod_interface).map(|link| link["mac"].clone());
     let ips: Vec<String> = addresses(result, interface).iter().map(ToString::to_string).collect();
     let dns = if result["dns"].is_object() { result["dns"].clone() } else { json!({}) };
-    let mut all = json!({"name": name, "interface": interface, "dns": dns});
+
+    let mut entry = json!({"name": name, "interface": interface, "dns": dns});
     let gateways = default_gateways(result);
     let parts = [("ips", json!(ips)), ("mac", json!(mac)), ("gateway", json!(gateways))];
-    let said = |value: &Value| !value.is_null() && value.as_array().is_none_or(|a| !a.is_empty());
-    for (key, value) in parts.into_iter().filter(|(_, value)| said(value)) {
-        all[key] = value;
+    let is_set = |value: &Value| !value.is_null() && value.as_array().is_none_or(|a| !a.is_empty());
+    for (key, value) in parts.into_iter().filter(|(_, value)| is_set(value)) {
+        entry[key] = value;
     }
+
     if interface == PRIMARY_INTERFACE {
-        all["default"] = true.into();
+        entry["default"] = true.into();
     }
-    all
+    entry
 }

@@ -61,6 +61,7 @@ fn bandwidth(config: &PodSandboxConfig) -> Result<Option<Bandwidth>, Refused> {
     };
     let ingress = rate("ingress")?;
     let egress = rate("egress")?;
+
     let burst = |rate: Option<u64>| rate.map_or(0, |_| BURST);
     Ok((ingress.is_some() || egress.is_some()).then(|| Bandwidth {
         ingress_rate: ingress.unwrap_or(0),

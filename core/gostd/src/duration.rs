@@ -30,6 +30,7 @@ pub fn parse_wide(text: &str, max_term: SignedDuration) -> Option<SignedDuration
     if rest.is_empty() || rest == "0" {
         return (!rest.is_empty()).then_some(SignedDuration::ZERO);
     }
+
     let is_number = |c: char| c.is_ascii_digit() || c == '.';
     let mut total: i128 = 0;
     while !rest.is_empty() {
@@ -40,6 +41,7 @@ pub fn parse_wide(text: &str, max_term: SignedDuration) -> Option<SignedDuration
         total = total.checked_add(nanos)?;
         rest = after;
     }
+
     let total = if text.starts_with('-') { -total } else { total };
     Some(SignedDuration::new((total / SECOND).try_into().ok()?, (total % SECOND) as i32))
 }
@@ -108,6 +110,7 @@ mod tests {
         ] {
             assert_eq!(parse_nanos(text), Some(nanos), "{text}");
         }
+
         let malformed = "7 00 - + h . .m -.m 1.2.3s 1d 1H 1e3s 1_0s 1m30 1m-30s --1s";
         let too_long = "2562048h 9223372036854775808ns -9223372036854775809ns 2562047h48m";
         for text in malformed.split(' ').chain(too_long.split(' ')).chain(["", " 1s", "1m 30s"]) {

@@ -21,14 +21,16 @@ pub fn sorted<T>(
 fn merge_sort<T>(mut items: Vec<T>, is_less: &mut impl FnMut(&T, &T) -> bool) -> Vec<T> {
     if items.len() <= SHORT {
         for end in 1..items.len() {
-            let predecessor = (0..end).rfind(|at| !is_less(&items[end], &items[*at]));
-            items[predecessor.map_or(0, |at| at + 1)..=end].rotate_right(1);
+            let predecessor = (0..end).rfind(|index| !is_less(&items[end], &items[*index]));
+            items[predecessor.map_or(0, |index| index + 1)..=end].rotate_right(1);
         }
         return items;
     }
+
     let mut merged = Vec::with_capacity(items.len());
     let second_half = items.split_off(items.len() / 2);
     let mut second_half = merge_sort(second_half, is_less).into_iter().peekable();
+
     for item in merge_sort(items, is_less) {
         while let Some(smaller) = second_half.next_if(|other| is_less(other, &item)) {
             merged.push(smaller);

@@ -8,6 +8,7 @@ pub fn resolve(base: &str, reference: &str) -> String {
     let (scheme, rest) = base.split_once("://").unwrap_or_default();
     let rest = rest.split(['?', '#']).next().unwrap_or_default();
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+
     if reference.starts_with("http://") || reference.starts_with("https://") {
         reference.into()
     } else if reference.starts_with("//") {

@@ -66,10 +66,12 @@ impl AuthorityRewriter {
             };
             let (piece, rest) = input.split_at(wanted.min(input.len()));
             input = rest;
+
             match self.state {
                 State::FrameHeader(_) | State::Fragment { .. } => self.buffer.extend(piece),
                 _ => output.extend(piece),
             }
+
             let is_complete = piece.len() == wanted;
             self.state = match self.state {
                 State::Preface(seen) if !PREFACE[seen..].starts_with(piece) => State::Transparent,
@@ -88,6 +90,7 @@ impl AuthorityRewriter {
         let length = payload_length(header);
         let kind = header[3];
         let end = self.buffer.len() + length;
+
         let is_fragment = match start {
             0 => kind == HEADERS,
             _ => kind == CONTINUATION && header[5..] == self.buffer[5..FRAME_HEADER],
@@ -98,6 +101,7 @@ impl AuthorityRewriter {
                 _ => State::Fragment { start, end },
             };
         }
+
         output.append(&mut self.buffer);
         match length {
             _ if is_fragment || start > 0 => State::Transparent,
@@ -137,14 +141,16 @@ fn rewrite(frames: &[u8], field: Field, output: &mut Vec<u8>) -> Option<()> {
         let (padding, padded) = first.split_first()?;
         first = &padded[..padded.len().checked_sub(usize::from(*padding))?];
     }
-    let priority = if flags & PRIORITY == 0 { 0 } else { PRIORITY_LENGTH };
-    let (priority, first) = first.split_at_checked(priority)?;
+
+    let priority_len = if flags & PRIORITY == 0 { 0 } else { PRIORITY_LENGTH };
+    let (priority, first) = first.split_at_checked(priority_len)?;
     let mut block = first.to_vec();
     while !rest.is_empty() {
         let (fragment, later) = split_frame(rest);
         block.extend(fragment);
         rest = later;
     }
+
     let payload = [priority, &hpack::replace(&block, field)?].concat();
     let last = payload.len().div_ceil(MAX_PAYLOAD) - 1;
     for (number, piece) in payload.chunks(MAX_PAYLOAD).enumerate() {
@@ -152,6 +158,7 @@ fn rewrite(frames: &[u8], field: Field, output: &mut Vec<u8>) -> Option<()> {
             0 => (HEADERS, flags & !(PADDED | END_HEADERS)),
             _ => (CONTINUATION, 0),
         };
+
         let [.., high, middle, low] = piece.len().to_be_bytes();
         let end = if number == last { END_HEADERS } else { 0 };
         output.extend([high, middle, low, kind, flags | end]);

@@ -63,6 +63,7 @@ pub(crate) fn replace(block: &[u8], field: Field) -> Option<Vec<u8>> {
     let mut rest = block;
     let mut copied = 0;
     let mut output = Vec::new();
+
     while let Some(first) = rest.first() {
         let (prefix_bits, has_value) = match first {
             0x80.. => (7, false), // indexed field
@@ -74,6 +75,7 @@ pub(crate) fn replace(block: &[u8], field: Field) -> Option<Vec<u8>> {
         if !has_value {
             continue;
         }
+
         let is_authority = match index {
             0 => matches!(
                 read_literal(&mut rest)?,
@@ -83,6 +85,7 @@ pub(crate) fn replace(block: &[u8], field: Field) -> Option<Vec<u8>> {
         };
         let start = block.len() - rest.len();
         let value = read_literal(&mut rest)?;
+
         let replacement = match field {
             Field::Authority if is_authority => Some(b"x".repeat(value.decode()?.len())),
             Field::Path(escape) if PATH.contains(&index) => {
@@ -92,6 +95,7 @@ pub(crate) fn replace(block: &[u8], field: Field) -> Option<Vec<u8>> {
             }
             _ => None,
         };
+
         if let Some(replacement) = replacement {
             output.extend(&block[copied..start]);
             write_length(replacement.len(), &mut output);
@@ -99,6 +103,7 @@ pub(crate) fn replace(block: &[u8], field: Field) -> Option<Vec<u8>> {
             copied = block.len() - rest.len();
         }
     }
+
     (copied > 0).then(|| {
         output.extend(&block[copied..]);
         output
@@ -113,6 +118,7 @@ fn read_integer(rest: &mut &[u8], prefix_bits: u32) -> Option<usize> {
     if value < mask {
         return Some(value);
     }
+
     for shift in [0, 7, 14, 21] {
         let byte = next()?;
         value += (byte & 0x7f) << shift;
@@ -150,6 +156,7 @@ fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut bits = 0;
     let mut shorter_codes = 0;
     let mut symbols = Vec::with_capacity(bytes.len() * 8 / 5);
+
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1)) {
         code = code << 1 | u32::from(bit);
         let count = CODES_BY_LENGTH.get(bits)?;
@@ -163,5 +170,7 @@ fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
             shorter_codes += count;
         }
     }
+
+    // The padding is fewer than eight bits, all set.
     (bits < 8 && code == (1 << bits) - 1).then_some(symbols)
 }

@@ -307,11 +307,14 @@ impl From<Vec<Member>> for Map {
         if members.is_empty() {
             return Self::new();
         }
+
         if !members.is_sorted_by(|(one, _), (next, _)| one < next) {
+            // The last of equal keys wins: the sort is stable, and `dedup_by` keeps the first.
             members.reverse();
             members.sort_by(|(one, _), (other, _)| one.cmp(other));
             members.dedup_by(|(one, _), (other, _)| one == other);
         }
+
         let members = match members.len() {
             ..=MAX_VECTOR => Members::Vector(members),
             _ => Members::Tree(members.into_iter().collect()),

@@ -35,17 +35,17 @@ impl Value {
 
 #[inline]
 fn write_all<T>(
-    all: impl IntoIterator<Item = T>,
+    items: impl IntoIterator<Item = T>,
     [open, close]: [char; 2],
     out: &mut String,
     write: impl Fn(T, &mut String),
 ) {
     out.push(open);
-    for (at, one) in all.into_iter().enumerate() {
-        if at > 0 {
+    for (index, item) in items.into_iter().enumerate() {
+        if index > 0 {
             out.push(',');
         }
-        write(one, out);
+        write(item, out);
     }
     out.push(close);
 }
@@ -53,16 +53,17 @@ fn write_all<T>(
 /// Appends a quoted JSON string.
 pub fn write_string(text: &str, out: &mut String) {
     let needs_escape = |byte: u8| (byte < b' ') | (byte == b'"') | (byte == b'\\');
+
     out.push('"');
     // Without an early exit, the compiler vectorises this check.
     if !text.bytes().fold(false, |found, byte| found | needs_escape(byte)) {
         out.push_str(text);
     } else {
         let mut rest = text;
-        while let Some(at) = rest.bytes().position(needs_escape) {
-            out.push_str(&rest[..at]);
-            write_escape(rest.as_bytes()[at], out);
-            rest = &rest[at + 1..];
+        while let Some(index) = rest.bytes().position(needs_escape) {
+            out.push_str(&rest[..index]);
+            write_escape(rest.as_bytes()[index], out);
+            rest = &rest[index + 1..];
         }
         out.push_str(rest);
     }

@@ -31,6 +31,7 @@ impl<T: DeserializeOwned + PartialEq> Table<T> {
     /// Applies a watch event, and returns whether anything relevant changed.
     pub(crate) fn apply(&mut self, change: &Change) -> Result<bool, serde_json::Error> {
         let name = |bytes: &[u8]| Ok(serde_json::from_slice::<Object>(bytes)?.metadata.name);
+
         Ok(match change {
             Change::Restarted(_) => {
                 self.stale = self.rows.keys().cloned().collect();
@@ -46,9 +47,11 @@ impl<T: DeserializeOwned + PartialEq> Table<T> {
             }
             Change::Deleted(bytes, _) => self.rows.remove(&name(bytes)?).is_some(),
             Change::Synced(_) => {
-                let first = !core::mem::replace(&mut self.synced, true);
+                let is_first_sync = !core::mem::replace(&mut self.synced, true);
                 let stale = core::mem::take(&mut self.stale);
-                stale.iter().fold(first, |any, name| self.rows.remove(name).is_some() | any)
+                stale.iter().fold(is_first_sync, |has_changed, name| {
+                    self.rows.remove(name).is_some() | has_changed
+                })
             }
         })
     }
@@ -64,6 +67,6 @@ impl<T> Table<T> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &T)> {
-        self.rows.iter().map(|(name, row)| (name.as_str(), row))
+        self.rows.iter().map(|(name, object)| (name.as_str(), object))
     }
 }

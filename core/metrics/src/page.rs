@@ -42,6 +42,7 @@ impl Page {
             };
             self.line(metric, "_bucket", labels, Some(&bound), &count);
         }
+
         // Read after the buckets, so that concurrent observations cannot make one exceed `+Inf`.
         let (sum, count) = totals();
         self.line(metric, "_bucket", labels, Some("+Inf"), &count);
@@ -65,10 +66,12 @@ impl Page {
     ) {
         let Metric { name, kind, help, .. } = metric;
         debug_assert_eq!(metric.labels.len(), labels.len(), "labels of {name}");
+
         // Writing to a string cannot fail.
         if core::mem::replace(&mut self.current, name) != *name {
             let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {}", kind.as_str());
         }
+
         let _ = write!(self.text, "{name}{suffix}");
         let pairs = metric.labels.iter().copied().zip(labels.iter().copied());
         let mut separator = '{';
@@ -91,10 +94,12 @@ mod tests {
             Metric { name: "a_total", kind: Kind::Counter, labels: &[], buckets: &[], help: "A." };
         let labelled =
             Metric { name: "b", kind: Kind::Gauge, labels: &["x", "y"], buckets: &[], help: "B." };
+
         let mut page = Page::default();
         page.sample(&plain, &[], 1);
         page.sample(&labelled, &["1", ""], 2.0);
         page.sample(&labelled, &["\"\\", "\n"], 0.5);
+
         let expected = r#"# HELP a_total A.
 # TYPE a_total counter
 a_total 1
@@ -113,6 +118,7 @@ b{x="\"\\",y="\n"} 0.5
         let mut page = Page::default();
         let buckets = [(0.002, 1)];
         page.histogram(&metric, &["1"], buckets, || (1.5, 3));
+
         let expected = r#"# HELP h H.
 # TYPE h histogram
 h_bucket{x="1",le="0.002"} 1

@@ -92,22 +92,34 @@ enum Format<'a> {
 impl Process {
     /// The response to a request with the header `accept`; `None` if `path` is not an enabled page.
     #[must_use]
-    pub fn page(&self, of: Component, path: &str, accept: &str, now: Timestamp) -> Option<ZPage> {
+    pub fn page(
+        &self,
+        component: Component,
+        path: &str,
+        accept: &str,
+        now: Timestamp,
+    ) -> Option<ZPage> {
         self.enabled().find(|page| *page == path)?;
         let (kind, (text, mut object)) = match path {
-            "/flagz" => ("Flagz", self.flagz(of)),
-            _ => ("Statusz", self.statusz(of, now)),
+            "/flagz" => ("Flagz", self.flagz(component)),
+            _ => ("Statusz", self.statusz(component, now)),
         };
+
         let mut typed = |version: &str| {
             object["kind"] = kind.into();
             object["apiVersion"] = format!("{GROUP}/{version}").into();
-            object["metadata"] = json!({"name": of.name});
+            object["metadata"] = json!({"name": component.name});
             object.take()
         };
+
         let (code, content_type, body) = match negotiate(accept, kind) {
             Some(Format::Text) => {
                 let warning = "This page is for debugging, and its format may change.";
-                (200, TEXT, format!("\n{} {}\nWarning: {warning}\n{text}", of.name, &path[1..]))
+                (
+                    200,
+                    TEXT,
+                    format!("\n{} {}\nWarning: {warning}\n{text}", component.name, &path[1..]),
+                )
             }
             Some(Format::Json(version)) => (200, "application/json", typed(version).to_string()),
             Some(Format::Yaml(version)) => {
@@ -131,23 +143,25 @@ impl Process {
         (lines.concat(), json!({"flags": flags}))
     }
 
-    fn statusz(&self, of: Component, now: Timestamp) -> (String, Value) {
+    fn statusz(&self, component: Component, now: Timestamp) -> (String, Value) {
         let started = self.started.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-        let up = now.duration_since(self.started).as_secs().max(0);
+        let uptime = now.duration_since(self.started).as_secs().max(0);
         let binary = &kubernetes_version!()[1..];
         let emulated = kubernetes_version!(short);
+
         let flagz = self.enabled().filter(|path| *path == "/flagz");
-        let mut paths: Vec<&str> = of.paths.split(' ').chain(flagz).collect();
+        let mut paths: Vec<&str> = component.paths.split(' ').chain(flagz).collect();
         paths.sort_unstable();
+
         let text = format!(
             "\nStarted: {started}\nUp: {} hr {:02} min {:02} sec\nBinary version: {binary}\n\
              Emulation version: {emulated}\nPaths: {}\n",
-            up / 3600,
-            up / 60 % 60,
-            up % 60,
+            uptime / 3600,
+            uptime / 60 % 60,
+            uptime % 60,
             paths.join(" ")
         );
-        let object = json!({"startTime": started, "uptimeSeconds": up, "goVersion": "",
+        let object = json!({"startTime": started, "uptimeSeconds": uptime, "goVersion": "",
             "binaryVersion": binary, "emulationVersion": emulated, "paths": paths});
         (text, object)
     }
@@ -161,6 +175,7 @@ fn negotiate<'a>(accept: &'a str, kind: &str) -> Option<Format<'a>> {
         let parameter = |name| parts.clone().find_map(|part| part.strip_prefix(name));
         let is_kind = parameter("g=") == Some(GROUP) && parameter("as=") == Some(kind);
         let version = parameter("v=").filter(|it| is_kind && ["v1alpha1", "v1beta1"].contains(it));
+
         match media {
             "" | "*/*" | "text/*" | "text/plain" => Some(Format::Text),
             "application/json" => version.map(Format::Json),

@@ -44,16 +44,17 @@ pub enum Wake {
 
 impl Wake {
     /// The keys that a change enqueues.
-    pub fn keys(&self, view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    pub fn keys(&self, cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
         match self {
             Self::Nobody => Vec::new(),
             Self::Itself => [Key::new(delta.resource, delta.latest().key.clone())].into(),
             Self::Controller(resource, kind) => {
                 let mut keys = Vec::new();
-                for row in delta.rows() {
-                    if let Some(owner) = row.meta.controller().filter(|owner| *owner.kind == **kind)
+                for cached in delta.rows() {
+                    if let Some(owner) =
+                        cached.meta.controller().filter(|owner| *owner.kind == **kind)
                     {
-                        let object = ObjectKey::new(&*row.key.namespace, &*owner.name);
+                        let object = ObjectKey::new(&*cached.key.namespace, &*owner.name);
                         keys.push(Key::new(*resource, object));
                     }
                 }
@@ -61,7 +62,7 @@ impl Wake {
                 keys
             }
             Self::Everything(resource) => [Key::new(*resource, ObjectKey::default())].into(),
-            Self::With(function) => function(view, delta),
+            Self::With(function) => function(cache, delta),
         }
     }
 }
@@ -175,9 +176,9 @@ impl Config {
     /// The resource of a kind. The version in `api_version` is ignored.
     pub fn resource(&self, api_version: &str, kind: &str) -> Option<Resource> {
         let group = api_version.split_once('/').map_or("", |(group, _)| group);
-        let mut rows = self.kinds.iter();
-        let row = rows.find(|row| row.kind == kind && row.resource.group() == group);
-        row.map(|row| row.resource)
+        let mut kinds = self.kinds.iter();
+        let entry = kinds.find(|entry| entry.kind == kind && entry.resource.group() == group);
+        entry.map(|entry| entry.resource)
     }
 }
 

@@ -91,6 +91,7 @@ impl<V> Cache<V> {
                 self.entries.insert(key.to_string(), (self.uses, new()));
             }
         }
+
         self.by_use.insert(self.uses, key.to_string());
         &mut self.entries.get_mut(key).expect("it was put there").1
     }
@@ -148,26 +149,24 @@ impl EventCorrelator {
         event: &Event,
         now: Timestamp,
     ) -> Option<Recording> {
-        let about = &event.regarding;
-        let word = |field: &str| about[field].as_str().unwrap_or_default();
-        let object = ["kind", "namespace", "name", "uid", "apiVersion"].map(word).join(" ");
-        let who = format!("{} {} {object} {:?}", source.component, source.host, event.kind);
-        let similar = format!("{who} {}", event.reason);
-        let (key, message) = match self.is_one_of_many(&similar, &event.message, now) {
-            true => {
-                let text = format!("(combined from similar events): {}", event.message);
-                (similar, text)
-            }
-            false => {
-                let same = format!("{similar} {} {}", word("fieldPath"), event.message);
-                (same, event.message.clone())
-            }
+        let regarding = &event.regarding;
+        let text_of = |field: &str| regarding[field].as_str().unwrap_or_default();
+        let object = ["kind", "namespace", "name", "uid", "apiVersion"].map(text_of).join(" ");
+        let spam_key = format!("{} {} {object} {:?}", source.component, source.host, event.kind);
+        let aggregate_key = format!("{spam_key} {}", event.reason);
+
+        let (key, message) = if self.is_one_of_many(&aggregate_key, &event.message, now) {
+            (aggregate_key, format!("(combined from similar events): {}", event.message))
+        } else {
+            let event_key = format!("{aggregate_key} {} {}", text_of("fieldPath"), event.message);
+            (event_key, event.message.clone())
         };
+
         let log = self.count(&key, event, now);
         // Events that are not written count, too.
         let allowance = || Allowance { left: BURST, since: now };
         self.allowances
-            .get(&who, allowance)
+            .get(&spam_key, allowance)
             .try_spend(now)
             .then(|| record(source, event, message, log, now))
     }
@@ -200,21 +199,23 @@ impl EventCorrelator {
 
     /// Whether to aggregate an event: it is at least the tenth of a series that differs only in its
     /// message.
-    fn is_one_of_many(&mut self, similar: &str, message: &str, now: Timestamp) -> bool {
+    fn is_one_of_many(&mut self, aggregate_key: &str, message: &str, now: Timestamp) -> bool {
         let new = || Aggregate { messages: Vec::new(), last: now };
-        let aggregate = self.aggregates.get(similar, new);
+        let aggregate = self.aggregates.get(aggregate_key, new);
         if now.duration_since(aggregate.last) > AGGREGATE_WITHIN {
             aggregate.messages.clear();
         }
+
         aggregate.last = now;
         if !aggregate.messages.iter().any(|known| known == message) {
             aggregate.messages.push(message.to_string());
         }
-        let many = aggregate.messages.len() >= AGGREGATE_FROM;
-        if many {
+
+        let is_full = aggregate.messages.len() >= AGGREGATE_FROM;
+        if is_full {
             aggregate.messages.remove(0);
         }
-        many
+        is_full
     }
 }
 
@@ -239,6 +240,7 @@ fn record(
     let stamp = |time: Timestamp| time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
     let EventLog { count, first, object } = log;
     let patch = json!({"count": count, "lastTimestamp": stamp(now), "message": message});
+
     let mut reporter = json!({"component": source.component});
     if !source.host.is_empty() {
         reporter["host"] = (*source.host).into();

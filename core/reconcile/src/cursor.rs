@@ -61,6 +61,7 @@ impl Cursor {
                 (revision, initial_end.then_some(Change::Synced(revision)))
             }
         };
+
         self.revision = self.revision.max(revision);
         change
     }

@@ -38,7 +38,7 @@ impl Definitions {
         object: &ObjectKey,
         definition: Option<&CachedObject>,
     ) -> (Option<KindRow>, Option<KindRow>) {
-        let new = definition.and_then(|row| self.kind(&row.tree()));
+        let new = definition.and_then(|crd| self.kind(&crd.tree()));
         let old = match &new {
             Some(kind) => self.kinds.insert(object.clone(), kind.clone()),
             None => self.kinds.remove(object),
@@ -50,14 +50,16 @@ impl Definitions {
     /// established.
     fn kind(&mut self, definition: &Value) -> Option<KindRow> {
         let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-        let is =
+        let is_established =
             |condition: &Value| condition["type"] == "Established" && condition["status"] == "True";
-        let established = list(&definition["status"]["conditions"]).iter().any(is);
+        let established = list(&definition["status"]["conditions"]).iter().any(is_established);
+
         let spec = &definition["spec"];
         let versions = list(&spec["versions"]);
         let mut served = versions.iter().filter(|version| version["served"] == true);
         let version = served.clone().find(|version| version["storage"] == true);
         let version = version.or_else(|| served.next()).filter(|_| established)?;
+
         let group = spec["group"].as_str()?;
         let version = version["name"].as_str()?;
         let api_version = self.name(alloc::format!("{group}/{version}"));
@@ -71,7 +73,7 @@ impl Definitions {
 
     /// The kinds in the APIResourceList of a `group/version` that can be watched and deleted.
     pub(crate) fn discovered(&mut self, version: &str, list: &Value) -> Vec<KindRow> {
-        let row = |resource: &Value| KindRow {
+        let to_kind = |resource: &Value| KindRow {
             kind: text(resource, "/kind").to_owned(),
             resource: Resource {
                 api_version: self.name(version.to_owned()),
@@ -79,7 +81,7 @@ impl Definitions {
             },
             namespaced: resource["namespaced"] == true,
         };
-        resources_with(list, &["list", "watch", "delete"]).map(row).collect()
+        resources_with(list, &["list", "watch", "delete"]).map(to_kind).collect()
     }
 
     fn name(&mut self, name: String) -> &'static str {

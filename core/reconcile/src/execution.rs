@@ -38,6 +38,7 @@ pub enum Verdict {
 /// Judges a failed write.
 pub fn judge(write: &Write, error: &ClientError) -> Verdict {
     let ClientError::Refused(status) = error else { return Verdict::Unknown };
+
     if let Write::Delete { options, .. } = write {
         // A conflict means that the object was replaced, unless the precondition was a
         // resourceVersion.
@@ -46,12 +47,13 @@ pub fn judge(write: &Write, error: &ClientError) -> Verdict {
             return Verdict::Done;
         }
     }
+
     let causes = status.details.as_ref().and_then(|details| details["causes"].as_array());
     let mut causes = causes.into_iter().flatten();
-    let late = error.is(Reason::NotFound)
+    let is_stale = error.is(Reason::NotFound)
         || error.is(Reason::Conflict)
         || causes.any(|cause| cause["reason"] == "NamespaceTerminating");
-    if late { Verdict::Late } else { Verdict::Refused }
+    if is_stale { Verdict::Late } else { Verdict::Refused }
 }
 
 /// The execution state of a work item.
@@ -117,9 +119,9 @@ impl Execution {
     }
 
     fn handle_asks(&self, answers: Vec<Result<Value, ClientError>>) -> Outcome {
-        let mut read = Vec::new();
+        let mut results = Vec::new();
         for (ask, answer) in self.job.plan.asks.iter().zip(answers) {
-            read.push(match answer {
+            results.push(match answer {
                 Ok(answer) => ask.read(answer),
                 Err(ClientError::Refused(status)) if ask.expects_errors() => status.to_json(),
                 Err(error) if error.is(Reason::NotFound) => Value::Null,
@@ -131,7 +133,7 @@ impl Execution {
                 Err(error) => return Outcome::Failed(Vec::new(), Some(error.to_string())),
             });
         }
-        Outcome::Answered(read)
+        Outcome::Answered(results)
     }
 
     fn handle_writes(&mut self, answers: Vec<Result<Value, ClientError>>) {

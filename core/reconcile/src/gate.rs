@@ -26,19 +26,20 @@ pub(crate) struct Pending {
 }
 
 impl Written {
-    fn pending(&self, view: &InformerCache) -> Option<Pending> {
-        let (pending, seen) = match self {
+    fn pending(&self, cache: &InformerCache) -> Option<Pending> {
+        let (pending, is_observed) = match self {
             Self::At(resource, revision) => (
                 Pending { resource: *resource, revision: *revision },
-                view.revision(*resource) >= *revision,
+                cache.revision(*resource) >= *revision,
             ),
             Self::Gone(resource, object, uid) => (
                 Pending { resource: *resource, revision: 0 },
-                view.get(*resource, object).is_none_or(|row| *row.meta.uid != **uid),
+                cache.get(*resource, object).is_none_or(|cached| *cached.meta.uid != **uid),
             ),
         };
+
         // Unwatched resources are not awaited; one that is being relisted is.
-        (view.watches(pending.resource) && !seen).then_some(pending)
+        (cache.watches(pending.resource) && !is_observed).then_some(pending)
     }
 }
 
@@ -52,9 +53,9 @@ impl Gate {
     }
 
     /// A write that the cache does not show yet, if any.
-    pub(crate) fn pending(&mut self, view: &InformerCache) -> Option<Pending> {
+    pub(crate) fn pending(&mut self, cache: &InformerCache) -> Option<Pending> {
         while let Some(written) = self.0.last() {
-            let pending = written.pending(view);
+            let pending = written.pending(cache);
             if pending.is_some() {
                 return pending;
             }

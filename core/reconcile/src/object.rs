@@ -220,6 +220,7 @@ impl Reader {
             creation_timestamp: metadata.creation_timestamp,
             deletion_timestamp: metadata.deletion_timestamp,
         };
+
         let key = known(&key).unwrap_or_else(|| Arc::new(key));
         Some(CachedObject { key, bytes: bytes.clone(), revision, meta, facts: Once::new() })
     }

@@ -107,6 +107,7 @@ impl Ask {
     /// The API request for this query; `None` if the API server does not answer it.
     pub fn request(&self) -> Option<ApiRequest> {
         let get = |target| ApiRequest::new(Method::Get, target, None);
+
         Some(match self {
             Self::Get { resource, object, subresource } => {
                 get(resource.object_path(object, subresource))
@@ -234,8 +235,8 @@ impl Write {
     }
 
     /// Deletes the object with the cached UID, with background propagation.
-    pub fn delete(resource: Resource, row: &CachedObject) -> Self {
-        Self::delete_with(resource, row, json!({"propagationPolicy": "Background"}))
+    pub fn delete(resource: Resource, cached: &CachedObject) -> Self {
+        Self::delete_with(resource, cached, json!({"propagationPolicy": "Background"}))
     }
 
     /// Deletes the object with the cached UID, with these DeleteOptions.
@@ -261,42 +262,42 @@ impl Write {
 
     /// Updates the status of the cached version with `change` (RFC 7396); `None` if nothing
     /// changes. It is a PUT because most controllers may not patch a status.
-    pub fn status(resource: Resource, row: &CachedObject, change: &Value) -> Option<Self> {
-        let mut tree = row.tree();
+    pub fn status(resource: Resource, cached: &CachedObject, change: &Value) -> Option<Self> {
+        let mut tree = cached.tree();
         let before = tree["status"].take();
         tree["status"] = before.clone();
         merge(&mut tree["status"], change);
-        (tree["status"] != before).then(|| Self::put_exact(resource, row, "status", tree))
+        (tree["status"] != before).then(|| Self::put_exact(resource, cached, "status", tree))
     }
 
     /// Updates an object, on condition that it is still at the cached version.
     pub fn put_exact(
         resource: Resource,
-        row: &CachedObject,
+        cached: &CachedObject,
         subresource: &'static str,
         mut body: Value,
     ) -> Self {
-        body["metadata"]["resourceVersion"] = alloc::format!("{}", row.revision).into();
-        Self::Put { resource, object: (*row.key).clone(), subresource, body }
+        body["metadata"]["resourceVersion"] = alloc::format!("{}", cached.revision).into();
+        Self::Put { resource, object: (*cached.key).clone(), subresource, body }
     }
 
     /// A merge patch that is conditional on the cached version.
-    pub fn patch_exact(resource: Resource, row: &CachedObject, mut body: Value) -> Self {
-        body["metadata"]["uid"] = (*row.meta.uid).into();
-        body["metadata"]["resourceVersion"] = alloc::format!("{}", row.revision).into();
-        let object = (*row.key).clone();
+    pub fn patch_exact(resource: Resource, cached: &CachedObject, mut body: Value) -> Self {
+        body["metadata"]["uid"] = (*cached.meta.uid).into();
+        body["metadata"]["resourceVersion"] = alloc::format!("{}", cached.revision).into();
+        let object = (*cached.key).clone();
         Self::Patch { resource, object, subresource: "", form: PatchType::Merge, body }
     }
 
     /// A strategic merge patch of the cached object, regardless of its current version.
     pub fn patch(
         resource: Resource,
-        row: &CachedObject,
+        cached: &CachedObject,
         subresource: &'static str,
         mut body: Value,
     ) -> Self {
-        body["metadata"]["uid"] = (*row.meta.uid).into();
-        let object = (*row.key).clone();
+        body["metadata"]["uid"] = (*cached.meta.uid).into();
+        let object = (*cached.key).clone();
         Self::Patch { resource, object, subresource, form: PatchType::Strategic, body }
     }
 
@@ -334,23 +335,24 @@ impl Write {
 
     /// The request that carries it out.
     pub fn request(&self) -> ApiRequest {
-        let with =
+        let request =
             |method, target, body: &Value| ApiRequest::new(method, target, Some(body.clone()));
+
         match self {
             Self::Create { resource, namespace, object } => {
-                with(Method::Post, resource.path(namespace), object)
+                request(Method::Post, resource.path(namespace), object)
             }
             Self::Patch { resource, object, subresource, form, body } => {
                 ApiRequest::patch(*resource, object, subresource, *form, body.clone())
             }
             Self::Post { resource, object, subresource, body } => {
-                with(Method::Post, resource.object_path(object, subresource), body)
+                request(Method::Post, resource.object_path(object, subresource), body)
             }
             Self::Put { resource, object, subresource, body } => {
-                with(Method::Put, resource.object_path(object, subresource), body)
+                request(Method::Put, resource.object_path(object, subresource), body)
             }
             Self::Delete { resource, object, options } => {
-                with(Method::Delete, resource.object_path(object, ""), options)
+                request(Method::Delete, resource.object_path(object, ""), options)
             }
         }
     }
@@ -362,6 +364,7 @@ fn merge(target: &mut Value, change: &Value) {
         *target = change.clone();
         return;
     };
+
     if !target.is_object() {
         *target = json!({});
     }
@@ -395,19 +398,19 @@ pub struct Event {
 }
 
 impl Event {
-    /// An event about the object in `row`.
+    /// An event about the object in `object`.
     pub fn about(
-        row: &CachedObject,
+        object: &CachedObject,
         api_version: &str,
         kind: &str,
         event: EventKind,
         reason: &'static str,
         message: impl Into<String>,
     ) -> Self {
-        let mut regarding = json!({"apiVersion": api_version, "kind": kind, "name": row.key.name,
-            "uid": row.meta.uid, "resourceVersion": alloc::format!("{}", row.revision)});
-        if !row.key.namespace.is_empty() {
-            regarding["namespace"] = row.key.namespace.to_owned().into();
+        let mut regarding = json!({"apiVersion": api_version, "kind": kind, "name": object.key.name,
+            "uid": object.meta.uid, "resourceVersion": alloc::format!("{}", object.revision)});
+        if !object.key.namespace.is_empty() {
+            regarding["namespace"] = object.key.namespace.to_owned().into();
         }
         Self { kind: event, reason: reason.into(), message: message.into(), regarding }
     }

@@ -108,6 +108,7 @@ impl SharedCache {
                 self.store(&key(&object)?, None, &object, revision);
             }
         }
+
         Ok(self.listing.is_none())
     }
 
@@ -122,6 +123,7 @@ impl SharedCache {
         if is_listing {
             return;
         }
+
         self.revision = revision;
         let limit = objects.len().max(MIN_BACKLOG);
         for Subscriber { subset, backlog, .. } in self.subscribers.values_mut() {

@@ -16,6 +16,7 @@ impl<'a> Der<'a> {
     pub(crate) fn next(&mut self) -> Option<(u8, &'a [u8])> {
         let (tag, rest) = self.0.split_first().filter(|(tag, _)| *tag & 0x1F != 0x1F)?;
         let (first, rest) = rest.split_first()?;
+
         let (length, rest) = match first {
             0..=0x7F => (usize::from(*first), rest),
             0x81..=0x84 => {
@@ -24,6 +25,7 @@ impl<'a> Der<'a> {
             }
             _ => return None,
         };
+
         let (content, rest) = rest.split_at_checked(length)?;
         self.0 = rest;
         Some((*tag, content))

@@ -87,6 +87,7 @@ impl Request {
                 let mut pair = Der(set.take(SEQUENCE)?);
                 let oid = pair.take(OID).filter(|oid| is_minimal(oid))?;
                 let (tag, value) = pair.next()?;
+
                 let text = || text(tag, value);
                 match oid {
                     COMMON_NAME => self.common_name = text()?,

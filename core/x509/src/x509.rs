@@ -105,6 +105,7 @@ impl<'a> PublicKey<'a> {
         let mut info = Der(Der(der).take_last(SEQUENCE)?);
         let mut algorithm = Der(info.take(SEQUENCE)?);
         let bits = info.bits().filter(|_| info.0.is_empty())?;
+
         match algorithm.take(OID)? {
             ED25519 => (bits.len() == 32).then_some(Self::Ed25519(bits)),
             ECDSA => {
@@ -144,9 +145,12 @@ impl<'a> Certificate<'a> {
         // Skip the version, serial number, signature algorithm and issuer.
         fields.optional(VERSION);
         [INTEGER, SEQUENCE, SEQUENCE].into_iter().try_for_each(|tag| fields.take(tag).map(drop))?;
+
         let mut validity = Der(fields.take(SEQUENCE)?);
         let not_before = time(validity.next()?)?;
         let not_after = time(validity.next()?)?;
+
+        // Skip the subject.
         fields.take(SEQUENCE)?;
         let key = PublicKey::from_der(fields.element(SEQUENCE)?)?;
         let mut certificate = Self {
@@ -157,6 +161,7 @@ impl<'a> Certificate<'a> {
             dns_names: Vec::new(),
             emails: Vec::new(),
         };
+
         // Skip the unique identifiers of issuer and subject.
         fields.optional(ISSUER_UNIQUE_ID);
         fields.optional(SUBJECT_UNIQUE_ID);
@@ -169,11 +174,13 @@ impl<'a> Certificate<'a> {
     fn read_extensions(&mut self, extensions: &'a [u8]) -> Option<()> {
         let mut extensions = Der(extensions);
         let mut seen = alloc::collections::BTreeSet::new();
+
         while !extensions.0.is_empty() {
             let mut extension = Der(extensions.take(SEQUENCE)?);
             let oid = extension.take(OID).filter(|oid| seen.insert(*oid))?;
             extension.flag()?;
             let mut value = Der(extension.take(OCTETS)?);
+
             match oid {
                 BASIC_CONSTRAINTS => {
                     let mut constraints = Der(value.take(SEQUENCE)?);

@@ -19,6 +19,7 @@ pub fn issue<'a>(
     hosts: impl IntoIterator<Item = &'a str>,
 ) -> Result<TlsFiles, Error> {
     let authority = Authority::load_or_create(dir)?;
+
     let mut addresses =
         vec![IpAddr::from([127, 0, 0, 1]), IpAddr::from(std::net::Ipv6Addr::LOCALHOST)];
     let mut dns = vec!["localhost".to_owned()];
@@ -30,6 +31,7 @@ pub fn issue<'a>(
     }
     let server = Identity { name: "etcd".to_owned(), dns, addresses, ..Identity::default() };
     let client = Identity { name: "root".to_owned(), ..Identity::default() };
+
     let folder = dir.to_owned();
     let stem = name.to_owned();
     let issue = move || {
@@ -37,6 +39,7 @@ pub fn issue<'a>(
         authority.issue_to(&folder, "client", &client, Usage::Client)
     };
     issue()?;
+
     tokio::spawn(async move {
         loop {
             sleep_until(now() + Duration::from_hours(1)).await;
@@ -45,6 +48,7 @@ pub fn issue<'a>(
             }
         }
     });
+
     let file = |kind: &str| dir.join(format!("{name}.{kind}"));
     Ok(TlsFiles { certificate: file("crt"), key: file("key"), client_ca: None })
 }

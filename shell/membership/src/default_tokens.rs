@@ -40,11 +40,13 @@ pub async fn claim(client: &Client, data: &Path, address: &str) -> Result<(), Er
     if address.is_empty() {
         return Ok(());
     }
+
     let node = token::load_default(&knarr_os::paths::token(data), JoinToken::parse)?;
     let server = token::load_default(&knarr_os::paths::server_token(data), ServerToken::parse)?;
-    let own: Vec<_> = node.into_iter().chain(server.map(|it| it.join)).collect();
-    for (id, at) in list(client).await? {
-        match (own.iter().any(|token| token.id() == id), at == address) {
+    let local_tokens: Vec<_> = node.into_iter().chain(server.map(|it| it.join)).collect();
+
+    for (id, owner) in list(client).await? {
+        match (local_tokens.iter().any(|token| token.id() == id), owner == address) {
             (true, false) => {
                 let patch = json!({"metadata": {"annotations": {MEMBER: address}}});
                 client.patch(SECRETS, &secret_key(&id), "", PatchType::Merge, &patch).await?;

@@ -108,6 +108,7 @@ impl OpenStore {
         let peer_urls = self.urls.clone();
         let config = EtcdConfig { name, site, peer_urls, members, ..EtcdConfig::default() };
         let server = EtcdServer::new(self.store.clone(), config)?;
+
         if let Some(peers) = self.peers.clone() {
             self.spawn_tasks(&server, peers, data, Some(target));
         }
@@ -140,18 +141,21 @@ impl OpenStore {
             peers.clone(),
             self.configured.clone(),
         ));
+
         self.warn_if_moved();
         self.served.spawn(priority::run(self.store.clone(), self.priority));
         if self.is_follower {
             self.served.spawn(priority::warn_if_voter(self.store.clone()));
         }
+
         self.served.spawn(quota_alarm::run(server.clone()));
         let store = self.store.clone();
-        let known = self.versions;
-        self.served.spawn(version::run(server.clone(), store, peers.clone(), known));
-        let watched =
+        let supported = self.versions;
+        self.served.spawn(version::run(server.clone(), store, peers.clone(), supported));
+        let watch_epochs =
             superseded::watch(server.clone(), self.store.clone(), peers.clone(), data.to_owned());
-        self.served.spawn(watched);
+        self.served.spawn(watch_epochs);
+
         let store = self.store.clone();
         self.answer(
             LocalStore { server: server.clone(), store, versions, peers: Some(peers), target },
@@ -160,15 +164,15 @@ impl OpenStore {
     }
 
     fn warn_if_moved(&self) {
-        let own = self.store.identity().member;
-        let recorded = self.store.read(|state, _| Named::recorded(state, own));
+        let local_id = self.store.identity().member;
+        let recorded = self.store.read(|state, _| Named::recorded(state, local_id));
         if let Some(Named { peer_urls, .. }) = recorded.filter(|it| it.peer_urls != self.urls) {
             let old = peer_urls.join(",");
             let new = self.urls.join(",");
             warn!(
                 "the peer address of this member has changed from {old} to {new}. The other \
                  members are updated when it connects to them; if they run an older knarr, use \
-                 `etcdctl member update {own:x} --peer-urls={new}`"
+                 `etcdctl member update {local_id:x} --peer-urls={new}`"
             );
         }
     }
@@ -244,15 +248,19 @@ impl MemberConfig {
         if members.len() < 2 {
             return Ok(());
         }
-        let own = &members[name];
+
+        let member_urls = &members[name];
         let advertised = &self.initial_advertise_peer_urls;
-        if own.iter().any(|url| !advertised.contains(url)) || own.len() != advertised.len() {
+        if member_urls.iter().any(|url| !advertised.contains(url))
+            || member_urls.len() != advertised.len()
+        {
             return Err(Error::Config(format!(
                 "--initial-cluster has {name}={}, but --initial-advertise-peer-urls is {}",
-                own.join(","),
+                member_urls.join(","),
                 advertised.join(",")
             )));
         }
+
         if self.peer_auto_tls {
             return Err(Error::Config(
                 "--peer-auto-tls is not supported in a group, because self-signed certificates do \
@@ -280,6 +288,7 @@ impl MemberConfig {
         let is_own = |(_, urls): &(&String, &Vec<String>)| {
             urls.iter().all(|url| self.initial_advertise_peer_urls.contains(url))
         };
+
         match names.iter().find(is_own) {
             Some((name, _)) => Ok(name.clone()),
             None if names.is_empty() || self.joins_by_itself() => Ok(match &*self.site {

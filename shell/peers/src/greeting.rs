@@ -117,12 +117,14 @@ impl Greeting {
                 "peer protocol mismatch: got {theirs}, expected {ours}"
             )));
         }
+
         let cluster = stream.read_u64_le().await?;
         let member = stream.read_u64_le().await?;
         let to = stream.read_u64_le().await?;
         let oldest = stream.read_u32_le().await?;
         let newest = stream.read_u32_le().await?;
         let urls = read_text(stream).await?.lines().map(str::to_owned).collect();
+
         let caller = Caller { versions: Versions { oldest, newest }, urls };
         Ok(Self { from: LocalMember { cluster, member }, to, caller })
     }
@@ -179,7 +181,7 @@ impl Newcomer {
 
     /// Reads the rest of a join request after its greeting.
     pub(crate) async fn read_from(
-        Greeting { from: own, caller, .. }: Greeting,
+        Greeting { from: identity, caller, .. }: Greeting,
         stream: &mut (impl AsyncRead + Unpin),
     ) -> io::Result<Self> {
         let role = match stream.read_u8().await? {
@@ -188,10 +190,11 @@ impl Newcomer {
             // A data voter must join as a learner and catch up first.
             _ => return Err(io::Error::other("invalid role for a joining member")),
         };
+
         let member = Member { role, priority: stream.read_u8().await? };
         let name = read_text(stream).await?;
         let site = read_text(stream).await?;
-        Ok(Self { own, caller, member, name, site })
+        Ok(Self { own: identity, caller, member, name, site })
     }
 }
 

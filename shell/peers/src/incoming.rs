@@ -67,6 +67,7 @@ pub async fn serve(peers: Arc<Peers>, inbox: impl Inbox, listener: TcpListener, 
                 sleep(ACCEPT_PAUSE).await;
             }
         }
+
         while connections.try_join_next().is_some() {}
     }
 }
@@ -94,17 +95,19 @@ async fn serve_handshake(
     let mut stream = BufReader::new(stream);
     let greeting = timeout(GREETING_TIMEOUT, Greeting::read_from(&mut stream)).await;
     let greeting = greeting.map_err(|_| io::ErrorKind::TimedOut)??;
-    let fit = peers.fit(greeting.caller.versions);
+    let version_check = peers.fit(greeting.caller.versions);
+
     if greeting.is_join_request() {
         // Read the whole request first: closing with unread data could lose the reply.
         let newcomer = timeout(GREETING_TIMEOUT, Newcomer::read_from(greeting, &mut stream)).await;
         let newcomer = newcomer.map_err(|_| io::ErrorKind::TimedOut)??;
-        return match fit {
+        return match version_check {
             Ok(()) => admit(peers, newcomer, &mut stream).await,
             Err(error) => refuse(&mut stream, error).await,
         };
     }
-    if let Err(error) = fit {
+
+    if let Err(error) = version_check {
         return refuse(&mut stream, error).await;
     }
     if greeting.is_identity_request() {
@@ -112,30 +115,31 @@ async fn serve_handshake(
             timeout(GREETING_TIMEOUT, introduce(peers, &greeting.caller, &mut stream)).await;
         return introduced.map_err(|_| io::ErrorKind::TimedOut)?;
     }
+
     let Greeting { from, to, caller } = greeting;
-    let is_meant = (LocalMember { member: to, ..from }) == peers.own;
-    let refused = match is_meant {
-        false => Reply::WrongNumber,
-        true => match peers.accept_caller(from.member, &caller) {
-            Some(AcceptedCaller { from, number, ended }) => {
-                return tokio::select! {
-                    biased;
-                    _ = ended => Err(io::Error::other("the peer was removed or has reconnected")),
-                    result = welcome(inbox, from, stream) => {
-                        peers.release_caller(from, number);
-                        result
-                    }
-                };
+    let is_for_this_member = (LocalMember { member: to, ..from }) == peers.own;
+    if is_for_this_member
+        && let Some(AcceptedCaller { from, number, ended }) =
+            peers.accept_caller(from.member, &caller)
+    {
+        return tokio::select! {
+            biased;
+            _ = ended => Err(io::Error::other("the peer was removed or has reconnected")),
+            result = welcome(inbox, from, stream) => {
+                peers.release_caller(from, number);
+                result
             }
-            None => Reply::Stranger,
-        },
-    };
+        };
+    }
+    let refused = if is_for_this_member { Reply::Stranger } else { Reply::WrongNumber };
+
     // A known member that dialled the wrong address is not an outsider. That includes this member,
     // which dials itself if it has taken the address of a removed one.
     let is_foreign = from.cluster != peers.own.cluster;
     if is_foreign || from != peers.own && !peers.lock().links.contains_key(&from.member) {
         peers.note_outsider(Outsider { urls: caller.urls, is_foreign });
     }
+
     refused.write_to(&mut stream).await?;
     let LocalMember { cluster, member } = from;
     Err(io::Error::other(format!(
@@ -176,9 +180,9 @@ async fn admit(
             admitted.write_to(stream).await?;
         }
         Err(Refusal::Superseded) => Reply::Superseded.write_to(stream).await?,
-        Err(Refusal::Because(why)) => {
+        Err(Refusal::Because(reason)) => {
             Reply::Refused.write_to(stream).await?;
-            write_text(&why, stream).await?;
+            write_text(&reason, stream).await?;
         }
     }
     stream.flush().await
@@ -192,10 +196,13 @@ async fn introduce(
 ) -> io::Result<()> {
     let urls: Option<Vec<Address>> = caller.urls.iter().map(|url| url.parse().ok()).collect();
     let urls = urls.map(|urls| lines(&urls));
-    let all = peers.all();
-    let Some((member, _)) = all.iter().find(|(_, known)| Some(known) == urls.as_ref()) else {
+    let members = peers.all();
+    let Some((member, _)) =
+        members.iter().find(|(_, member_urls)| Some(member_urls) == urls.as_ref())
+    else {
         return Reply::Stranger.write_to(stream).await;
     };
+
     Reply::Welcome.write_to(stream).await?;
     send_addresses(peers, *member, stream).await
 }
@@ -206,13 +213,14 @@ async fn send_addresses(
     member: MemberId,
     stream: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    let all = peers.all();
+    let members = peers.all();
     stream.write_u64_le(peers.own.cluster).await?;
     stream.write_u64_le(member).await?;
     stream.write_u8(peers.has_begun(member).into()).await?;
     stream.write_u64_le(peers.own.member).await?;
-    stream.write_u32_le(all.len() as u32).await?;
-    for (id, urls) in &all {
+
+    stream.write_u32_le(members.len() as u32).await?;
+    for (id, urls) in &members {
         stream.write_u64_le(*id).await?;
         write_text(urls, stream).await?;
     }
@@ -229,12 +237,14 @@ async fn receive_frames(
         if len > MAX_FRAME {
             return Err(io::Error::other(format!("a frame of {len} bytes is too large")));
         }
+
         // Grow the buffer as bytes arrive, because the length is untrusted.
         let mut frame = Vec::with_capacity((len as usize).min(MAX_PREALLOCATION));
         (&mut stream).take(len.into()).read_to_end(&mut frame).await?;
         if frame.len() < len as usize {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         inbox.deliver(from, Bytes::from(frame)).await;
     }
 }

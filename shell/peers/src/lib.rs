@@ -197,10 +197,10 @@ struct AcceptedCaller {
 
 impl Peers {
     /// A transport without peers.
-    pub fn new(own: LocalMember, caller: Caller, tls: Arc<dyn Tls>) -> Arc<Self> {
-        let versions = watch::Sender::new(BTreeMap::from([(own.member, caller.versions)]));
+    pub fn new(identity: LocalMember, caller: Caller, tls: Arc<dyn Tls>) -> Arc<Self> {
+        let versions = watch::Sender::new(BTreeMap::from([(identity.member, caller.versions)]));
         Arc::new(Self {
-            own,
+            own: identity,
             caller,
             tls,
             known: Mutex::default(),
@@ -236,11 +236,12 @@ impl Peers {
 
     fn note_outsider(&self, outsider: Outsider) {
         let outsiders = &mut self.lock().outsiders;
-        outsiders.retain(|_, at| at.elapsed() < OUTSIDER_SILENCE);
+        outsiders.retain(|_, seen_at| seen_at.elapsed() < OUTSIDER_SILENCE);
         let is_new = !outsiders.contains_key(&outsider);
         if is_new && outsiders.len() >= MAX_OUTSIDERS {
             return;
         }
+
         if is_new && outsider.is_foreign {
             tracing::error!(
                 "rejected peer {}: cluster ID mismatch. If this cluster was restored from a \
@@ -286,11 +287,11 @@ impl Peers {
     /// Asks `other`, which may belong to a newer epoch, whether the cluster has continued without
     /// this member. `name` and `site` describe this member.
     pub async fn is_superseded_by(&self, other: &Address, name: String, site: String) -> bool {
-        let own = self.own;
+        let identity = self.own;
         let caller = self.caller.clone();
         // The role does not matter: the group knows it if this is already a member.
         let member = Member { role: Role::Learner, priority: 0 };
-        let newcomer = Newcomer { own, caller, member, name, site };
+        let newcomer = Newcomer { own: identity, caller, member, name, site };
         let reply = join(other, &newcomer, &*self.tls).await;
         reply.is_err_and(|error| is_superseded(&error))
     }
@@ -320,29 +321,32 @@ impl Peers {
         members: BTreeMap<MemberId, Vec<Address>>,
         begun: impl IntoIterator<Item = MemberId>,
     ) {
-        let mut known = self.lock();
-        let PeerTable { links, gone, guests, .. } = &mut *known;
+        let mut table = self.lock();
+        let PeerTable { links, gone: removed, guests, .. } = &mut *table;
         links.retain(|id, link| {
             members.get(id).is_none_or(|addresses| addresses == link.addresses())
         });
         guests.retain(|id| !members.contains_key(id));
+
         for id in links.keys().filter(|id| !members.contains_key(id) && !guests.contains(id)) {
-            gone.entry(*id).or_insert_with(Instant::now);
+            removed.entry(*id).or_insert_with(Instant::now);
         }
-        gone.retain(|id, _| !members.contains_key(id));
-        if !gone.is_empty() {
+        removed.retain(|id, _| !members.contains_key(id));
+
+        if !removed.is_empty() {
             let peers = Arc::downgrade(self);
             tokio::spawn(async move {
                 sleep(REMOVAL_GRACE).await;
                 peers.upgrade().inspect(|peers| peers.lock().drop_removed());
             });
         }
+
         for (id, addresses) in members {
             if id != self.own.member {
                 links.entry(id).or_insert_with(|| self.open(id, addresses));
             }
         }
-        known.begun = begun.into_iter().collect();
+        table.begun = begun.into_iter().collect();
     }
 
     fn open(&self, to: MemberId, addresses: Vec<Address>) -> Link {
@@ -357,23 +361,26 @@ impl Peers {
     /// Accepts a caller. Returns `None` for an unknown caller, unless it may be a member that
     /// joined without this one's knowledge.
     fn accept_caller(&self, from: MemberId, caller: &Caller) -> Option<AcceptedCaller> {
-        let mut known = self.lock();
+        let mut table = self.lock();
         let announced: Option<Vec<Address>> =
             caller.urls.iter().map(|url| url.parse().ok()).collect();
-        if !known.links.contains_key(&from) {
-            known.stranger.clone_from(&caller.urls);
+
+        if !table.links.contains_key(&from) {
+            table.stranger.clone_from(&caller.urls);
             self.met.notify_one();
             let addresses =
-                announced.clone().filter(|_| known.admits_strangers || known.may_lead(from))?;
-            known.links.insert(from, self.open(from, addresses));
-            known.guests.insert(from);
+                announced.clone().filter(|_| table.admits_strangers || table.may_lead(from))?;
+            table.links.insert(from, self.open(from, addresses));
+            table.guests.insert(from);
         }
+
         self.hints.lock().announce(from, announced.unwrap_or_default());
-        known.outsiders.retain(|outsider, _| outsider.urls != caller.urls);
+        table.outsiders.retain(|outsider, _| outsider.urls != caller.urls);
+
         let (end, ended) = oneshot::channel();
-        known.accepted += 1;
-        let number = known.accepted;
-        known.calls.insert(from, Call { number, end });
+        table.accepted += 1;
+        let number = table.accepted;
+        table.calls.insert(from, Call { number, end });
         self.versions.send_modify(|versions| _ = versions.insert(from, caller.versions));
         Some(AcceptedCaller { from, number, ended })
     }
@@ -476,6 +483,7 @@ impl FromStr for Address {
             "https" => true,
             _ => return Err(BadAddress),
         };
+
         let (host, port) = rest.trim_end_matches('/').rsplit_once(':').ok_or(BadAddress)?;
         let port = port.parse().map_err(|_| BadAddress)?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();

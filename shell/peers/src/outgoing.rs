@@ -94,22 +94,24 @@ impl Dialer {
         let mut logged = BTreeMap::new();
         loop {
             let candidates = self.hints.lock().candidates(self.greeting.to, &self.addresses);
-            logged.retain(|at, _| *at < candidates.len());
-            for (at, address) in candidates.iter().enumerate() {
+            logged.retain(|index, _| *index < candidates.len());
+            for (index, address) in candidates.iter().enumerate() {
                 let error = match self.call(address, &mut frames, &is_connected).await {
                     Ok(()) => return,
                     Err(error) => error.to_string(),
                 };
+
                 let was_connected = is_connected.swap(false, Ordering::AcqRel);
                 // Discard the frames that were queued for the broken connection.
                 while frames.try_recv().is_ok() {}
-                if was_connected || logged.get(&at) != Some(&error) {
+                if was_connected || logged.get(&index) != Some(&error) {
                     let member = self.greeting.to;
                     let member = format!("{member:x}");
                     tracing::warn!(member, %address, error, "failed to connect to a member");
-                    logged.insert(at, error);
+                    logged.insert(index, error);
                 }
             }
+
             sleep(RECONNECT_DELAY).await;
         }
     }
@@ -122,9 +124,11 @@ impl Dialer {
     ) -> io::Result<()> {
         let connected = timeout(CONNECT_TIMEOUT, self.connect(address)).await;
         let mut stream = BufWriter::new(connected.map_err(|_| io::ErrorKind::TimedOut)??);
+
         is_connected.store(true, Ordering::Release);
         let member = format!("{:x}", self.greeting.to);
         tracing::info!(member, %address, "connected to a member");
+
         loop {
             let mut next = tokio::select! {
                 frame = frames.recv() => frame,
@@ -135,6 +139,7 @@ impl Dialer {
             if next.is_none() {
                 return Ok(());
             }
+
             while let Some(frame) = next {
                 let len = u32::try_from(frame.len()).map_err(io::Error::other)?;
                 stream.write_u32_le(len).await?;

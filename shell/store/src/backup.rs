@@ -117,6 +117,7 @@ pub fn restore(
     if names.iter().any(|name| name != crate::disk::LOCK) {
         return Err(RestoreError::NotEmpty);
     }
+
     let mut state = Restore::new();
     let is_kept =
         |item: &Item| !matches!(item, Item::Setting { key, .. } if is_promotion_record(key));
@@ -125,13 +126,15 @@ pub fn restore(
     }
     let mut state = state.finish().map_err(RestoreError::Items)?;
     state.trim(config.history_bytes);
+
     let state = Arc::new(RwLock::new(state));
     write(&disk, config, &state).map_err(RestoreError::Io)?;
-    let read = recover(disk, config).map_err(RestoreError::Open)?;
-    if !read.keyspace.snapshot().eq(read_lock(&state).snapshot()) {
+
+    let recovered = recover(disk, config).map_err(RestoreError::Open)?;
+    if !recovered.keyspace.snapshot().eq(read_lock(&state).snapshot()) {
         return Err(RestoreError::Differs);
     }
-    Ok(read.keyspace)
+    Ok(recovered.keyspace)
 }
 
 /// Sets the index to at least 1, so that a store that lost its checkpoint never looks new.

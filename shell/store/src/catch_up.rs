@@ -97,6 +97,7 @@ impl Store {
                 return Ok(batch);
             }
         }
+
         self.check_compacted(after)?;
         self.archived_events(range.clone(), after, upto).await
     }
@@ -118,12 +119,14 @@ impl Store {
     ) -> Result<EventBatch, WatchError> {
         let store = self.clone();
         let (reply, result) = oneshot::channel();
+
         // In its own task: a watch that its client stalls must not hold a permit.
         tokio::spawn(async move {
             let _permit = store.hub().catch_up.readers.acquire().await;
             if !reply.is_closed() {
-                let own = store.clone();
-                let read = move |past: &Past| Read::new(&own, past, &range, upto).events(after);
+                let reader_store = store.clone();
+                let read =
+                    move |past: &Past| Read::new(&reader_store, past, &range, upto).events(after);
                 let _ = reply.send(store.aside(read).await);
             }
         });
@@ -162,11 +165,13 @@ impl<'a> Read<'a> {
     fn events(&self, after: Revision) -> Result<EventBatch, PastError> {
         let Some(hash) = KeyHash::of_range(self.range) else { return self.scan(after, self.upto) };
         self.caches().expires_at = None;
+
         let mut batch = EventBatch { events: Vec::new(), next: after };
         let mut bytes = 0;
         // Held across steps, because a full index may evict a segment as soon as it is built.
         let mut segment: Option<Arc<Segment>> = None;
         let mut segment_end = after;
+
         for _ in 0..STEPS {
             if batch.next >= self.upto || bytes > self.store.config().watch_batch_bytes {
                 break;
@@ -175,6 +180,7 @@ impl<'a> Read<'a> {
                 segment = self.segment(batch.next);
                 segment_end = Segment::bounds(batch.next).1;
             }
+
             let step = match self.step(segment.as_deref(), hash, batch.next) {
                 // Return the progress so far; the next call reports the error.
                 Err(_) if batch.next > after => break,
@@ -198,6 +204,7 @@ impl<'a> Read<'a> {
         let Some(segment) = segment.filter(|segment| segment.covers(self.range)) else {
             return self.scan(cursor, upto);
         };
+
         match segment.find(hash, cursor, upto) {
             None => Ok(EventBatch { events: Vec::new(), next: upto }),
             Some((first, _)) if first > self.floor => self.scan(first.previous(), first),
@@ -211,12 +218,15 @@ impl<'a> Read<'a> {
         if upto > self.newest {
             return None;
         }
+
         let key = (self.generation, after);
         if let Some(segment) = self.caches().segments.get(&key) {
             return Some(segment.clone());
         }
+
         let segment = Arc::new(self.past.segment(cursor).ok()?);
         self.store.measures().watch_scans.add(Segment::LEN);
+
         let mut caches = self.caches();
         if caches.segments.insert(key, segment.clone()).is_none() {
             caches.index_bytes += segment.weight();
@@ -249,6 +259,7 @@ impl<'a> Read<'a> {
                 next: batch.next.min(last),
             });
         }
+
         let batch = self.scan(first.previous(), last)?;
         let mut caches = self.caches();
         if caches.batch_bytes > self.limit(BATCH_BYTES) {

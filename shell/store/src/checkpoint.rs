@@ -97,6 +97,7 @@ impl CheckpointJob {
         let index = self.items.meta().index;
         let header = FileHeader { magic: Magic::Checkpoint, identity, index };
         out.file.put().extend_from_slice(&header.encode());
+
         let mut start = Record::begin(out.file.put());
         let mut number = 1;
         for item in &mut self.items {
@@ -109,13 +110,16 @@ impl CheckpointJob {
                 start = Record::begin(out.file.put());
             }
         }
+
         let bytes = out.file.put();
         if bytes.len() > start + RECORD_HEADER {
             Record::seal(bytes, start, number, self.term, 0);
             number += 1;
             start = Record::begin(bytes);
         }
+        // An empty record marks the end.
         Record::seal(bytes, start, number, self.term, 0);
+
         out.file.write()?;
         out.file.sync()
     }
@@ -172,9 +176,11 @@ pub(crate) fn load(disk: &dyn Disk, index: u64, config: &StoreConfig) -> Result<
     let budget = config.memory_bytes;
     // Allow for everything that this budget admits, and for history that awaits archiving.
     let limit = budget.saturating_add(budget / 8).saturating_add(8 * config.history_bytes);
+
     let name = checkpoint_name(index);
     let failed = |source| OpenError::Io { file: name.clone(), source };
-    let damaged = |offset: u64, what: &str| OpenError::corrupt(&name, offset, what);
+    let damaged = |offset: u64, reason: &str| OpenError::corrupt(&name, offset, reason);
+
     let file = disk.open(&name).map_err(failed)?;
     let mut input = Input::open(file).map_err(failed)?;
     let header = input.take(FILE_HEADER).map_err(failed)?;
@@ -183,19 +189,22 @@ pub(crate) fn load(disk: &dyn Disk, index: u64, config: &StoreConfig) -> Result<
     if header.index != index {
         return Err(damaged(32, "the index does not match the file name"));
     }
+
     let mut restore = Restore::new();
     for number in 1.. {
         let offset = input.offset;
         let record = input.record().map_err(failed)?.filter(|record| record.index == number);
         let record = record.ok_or_else(|| damaged(offset, "the record's checksum is wrong"))?;
+
         if !record.payload.is_empty() {
             let push = |item| restore.push(item).map_err(|error| error.to_string());
-            read_items(record.payload, push).map_err(|what| damaged(offset, &what))?;
+            read_items(record.payload, push).map_err(|reason| damaged(offset, &reason))?;
             if restore.held_bytes() > limit {
                 return Err(OpenError::TooLarge { file: name, budget });
             }
             continue;
         }
+
         let term = record.term;
         let keyspace = restore.finish().map_err(|error| damaged(offset, &error.to_string()))?;
         if keyspace.index() != index {

@@ -86,6 +86,7 @@ impl RealDisk {
         let dir = dir.into();
         let failed = |source| OpenError::Io { file: dir.display().to_string(), source };
         create_durably(&dir).map_err(failed)?;
+
         let mut lock = OpenOptions::new()
             .read(true)
             .write(true)
@@ -105,6 +106,7 @@ impl RealDisk {
             }
             Err(error) => return Err(failed(error.into())),
         }
+
         let pid = std::process::id();
         lock.set_len(0).and_then(|()| writeln!(lock, "{pid}")).map_err(failed)?;
         Ok(Self { dir, _lock: lock })

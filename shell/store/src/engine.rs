@@ -142,6 +142,7 @@ impl Engine {
             checkpoint_index: None,
             hashing: Hashing::default(),
         };
+
         engine.pin_history();
         engine
     }
@@ -235,9 +236,10 @@ impl Engine {
         &mut self,
         payloads: impl Iterator<Item = &'a [u8]> + Clone,
     ) -> Result<(), StoreError> {
-        if let Some(why) = self.failed.get() {
-            return Err(StoreError::Failed(why.clone()));
+        if let Some(cause) = self.failed.get() {
+            return Err(StoreError::Failed(cause.clone()));
         }
+
         match self.log.reserve(payloads.clone().map(<[u8]>::len)) {
             Ok(()) => (self.refused, self.shed_at) = (0, None),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
@@ -251,6 +253,7 @@ impl Engine {
             }
             Err(error) => return Err(self.fail(&error)),
         }
+
         self.log_bytes += self.log.append(payloads).map_err(|error| self.fail(&error))?;
         Ok(())
     }
@@ -322,17 +325,19 @@ impl Engine {
     pub(crate) fn awaits(&self) -> Option<JobKind> {
         let keyspace = read_lock(&self.keyspace);
         let limit = HISTORY_LIMIT * self.config.history_bytes;
-        let over = |limit| keyspace.history_bytes() > limit;
+        let exceeds = |limit| keyspace.history_bytes() > limit;
+
         // Ask the keyspace, not `archiving`: a finished job's result may be queued behind many
         // writes.
-        if over(limit) && keyspace.is_at_hold() {
+        if exceeds(limit) && keyspace.is_at_hold() {
             return Some(JobKind::Archive);
         }
+
         // A checkpoint may pin half the state's size, or a quarter for a large state. A restart
         // replays as much log.
         let live = keyspace.live_bytes();
         let held = (live / 4).max(self.config.checkpoint_bytes.min(live / 2));
-        over(limit + held).then_some(JobKind::Checkpoint)
+        exceeds(limit + held).then_some(JobKind::Checkpoint)
     }
 
     /// Whether writes must wait for a running background job.
@@ -385,10 +390,11 @@ impl Engine {
     pub fn begin_checkpoint(&mut self) -> Option<CheckpointJob> {
         let starved = std::mem::take(&mut self.starved) && self.log.segments.len() > 1;
         let is_requested = std::mem::take(&mut self.is_checkpoint_requested);
-        let due = starved || is_requested || self.log_is_long();
-        if !due || self.checkpoint != Checkpoint::Idle || self.failed.get().is_some() {
+        let is_due = starved || is_requested || self.log_is_long();
+        if !is_due || self.checkpoint != Checkpoint::Idle || self.failed.get().is_some() {
             return None;
         }
+
         let disk = self.log.disk.clone();
         let items = Items::new(self.keyspace.clone(), self.config.history_bytes);
         let log = &self.log;
@@ -419,13 +425,15 @@ impl Engine {
         let Archiving::Idle(not_before) = self.archiving else { return None };
         let archive = self.archive.clone().filter(|_| self.failed.get().is_none())?;
         let budget = self.config.history_bytes;
+
         let keyspace = read_lock(&self.keyspace);
         let bytes = keyspace.history_bytes();
         let end = archive.end();
-        let compacted = keyspace.compacted().0 > end.0 + 1 && keyspace.floor() <= end;
-        let over = bytes > budget + budget / 4 && end < keyspace.revision();
+        let is_behind_compaction = keyspace.compacted().0 > end.0 + 1 && keyspace.floor() <= end;
+        let is_over_budget = bytes > budget + budget / 4 && end < keyspace.revision();
         drop(keyspace);
-        if bytes < not_before || !(compacted || over) {
+
+        if bytes < not_before || !(is_behind_compaction || is_over_budget) {
             return None;
         }
         self.archiving = Archiving::Running;
@@ -445,19 +453,23 @@ impl Engine {
             return self.pin_history();
         };
         tracing::warn!(%error, "failed to archive history");
+
         let (bytes, newest) = {
             let keyspace = read_lock(&self.keyspace);
             (keyspace.history_bytes(), keyspace.revision())
         };
         let budget = self.config.history_bytes;
-        let shed = error.kind() == io::ErrorKind::StorageFull && archive.shed().unwrap_or(false);
-        if !shed && bytes > HISTORY_OVERHANG * budget {
+
+        let has_freed_space =
+            error.kind() == io::ErrorKind::StorageFull && archive.shed().unwrap_or(false);
+        if !has_freed_space && bytes > HISTORY_OVERHANG * budget {
             tracing::warn!(revision = newest.0, "discarding older history");
             if let Err(error) = archive.reset(newest) {
                 tracing::warn!(%error, "failed to remove old history");
             }
         }
-        self.archiving = Archiving::Idle(if shed { 0 } else { bytes + budget / 4 });
+
+        self.archiving = Archiving::Idle(if has_freed_space { 0 } else { bytes + budget / 4 });
         self.pin_history();
     }
 
@@ -468,6 +480,7 @@ impl Engine {
             self.log_bytes -= covered;
         }
         self.checkpoint = Checkpoint::Idle;
+
         if let Ok(index) = result {
             self.set_checkpoint_index(index);
         }

@@ -211,7 +211,7 @@ impl fmt::Display for OpenError {
             Self::TooNew { file, oldest_reader } => {
                 write!(f, "{file} needs a knarr that reads format {oldest_reader} or newer")
             }
-            Self::Unusable(why) => f.write_str(why),
+            Self::Unusable(reason) => f.write_str(reason),
             Self::TooLarge { file, budget } => write!(
                 f,
                 "{file} needs more than the memory budget of {budget} bytes for state and \
@@ -234,7 +234,7 @@ impl fmt::Display for PastError {
             Self::RenewalsExpired { oldest } => {
                 write!(f, "the history of Lease renewals begins at revision {}", oldest.0)
             }
-            Self::Compacted(at) => Refusal::Compacted(*at).fmt(f),
+            Self::Compacted(revision) => Refusal::Compacted(*revision).fmt(f),
             Self::Future(now) => Refusal::FutureRevision(*now).fmt(f),
             Self::ClockWasAhead { after, dated } => write!(
                 f,

@@ -116,11 +116,13 @@ impl Segment {
                 let committed = header.index - 1;
                 Record { index, term: 1, committed, payload }.encode(self.file.put());
             }
+
             self.file.write()?;
             self.file.sync()?;
             disk.rename(temporary, &segment_name(header.index))?;
             disk.sync_dir()
         };
+
         begin().inspect_err(|_| discard(disk, temporary))?;
         Ok(self)
     }
@@ -144,6 +146,7 @@ impl Log {
         let size: usize = payloads.iter().map(|payload| Record::size(payload.len())).sum();
         let bytes = segment_bytes.max((FILE_HEADER + size) as u64);
         let segment = Segment::make(&*disk, MADE, bytes)?.begin(&*disk, MADE, header, payloads)?;
+
         Ok(Self {
             disk,
             magic,
@@ -166,9 +169,11 @@ impl Log {
         if self.segment.file.end() + size as u64 <= self.segment.size {
             return Ok(());
         }
+
         let bytes = self.segment_bytes.max((FILE_HEADER + size) as u64);
         let Self { magic, identity, next: index, .. } = *self;
         let header = FileHeader { magic, identity, index };
+
         let (segment, temporary) = match std::mem::replace(&mut self.spare, Spare::Due) {
             Spare::Ready(segment) if segment.size >= bytes => (segment, SPARE),
             other => {
@@ -178,6 +183,7 @@ impl Log {
                 (Segment::make(&*self.disk, MADE, bytes)?, MADE)
             }
         };
+
         self.segment = segment.begin(&*self.disk, temporary, header, &[])?;
         if self.segments.last() != Some(&self.next) {
             self.segments.push(self.next);
@@ -197,11 +203,13 @@ impl Log {
         let mut index = self.next;
         let term = self.term;
         let committed = self.next - 1;
+
         let file = &mut self.segment.file;
         for payload in payloads {
             Record { index, term, committed, payload }.encode(file.put());
             index += 1;
         }
+
         let written = file.write()?;
         file.sync()?;
         self.next = index;

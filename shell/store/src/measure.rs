@@ -159,8 +159,8 @@ pub(crate) struct MeasuredDisk {
 impl MeasuredDisk {
     fn file(&self, name: &str, file: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
         // Segments under a temporary name count as the log, because writes wait for them too.
-        let made = [MADE, SPARE].contains(&name);
-        let is_log = made || parse_segment(name).is_some();
+        let is_temporary = [MADE, SPARE].contains(&name);
+        let is_log = is_temporary || parse_segment(name).is_some();
         Box::new(MeasuredFile { file, is_log, measures: self.measures.clone() })
     }
 }

@@ -21,8 +21,8 @@ fn total(meminfo: &str) -> Option<u64> {
 
 /// The `memory.max` of this process's cgroup and of its ancestors.
 fn cgroup_limits() -> Vec<u64> {
-    let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let path = own.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or_default();
+    let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let path = cgroups.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or_default();
     let groups = std::path::Path::new(path).ancestors().map(|group| {
         let group = group.strip_prefix("/").unwrap_or(group);
         fs::read_to_string(std::path::Path::new("/sys/fs/cgroup").join(group).join("memory.max"))

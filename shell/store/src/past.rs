@@ -68,16 +68,17 @@ impl Past {
     }
 
     fn open_once(disk: Arc<dyn Disk>) -> Result<Self, OpenError> {
-        let all = StoreConfig {
+        let unlimited = StoreConfig {
             history_bytes: usize::MAX / 16,
             memory_bytes: usize::MAX,
             archive: ArchiveConfig { bytes: u64::MAX, ..ArchiveConfig::default() },
             ..StoreConfig::default()
         };
+
         let (keyspace, archive) = match group::owner(&*disk)? {
-            Owner::Member(_) => group::read(&disk, &all)?,
+            Owner::Member(_) => group::read(&disk, &unlimited)?,
             _ => {
-                let Opened { keyspace, archive, .. } = read(&disk, &all, Access::Reader)?;
+                let Opened { keyspace, archive, .. } = read(&disk, &unlimited, Access::Reader)?;
                 (keyspace, archive)
             }
         };
@@ -95,6 +96,7 @@ impl Past {
         let mut state = Restore::new();
         items.into_iter().try_for_each(|item| state.push(item)).map_err(RestoreError::Items)?;
         let keyspace = state.finish().map_err(RestoreError::Items)?;
+
         let disk = SimDisk::default();
         let mut identity = None;
         for (name, bytes) in files {
@@ -102,6 +104,7 @@ impl Past {
             let file = disk.create(&name).and_then(|mut file| file.write_at(0, &bytes));
             file.map_err(RestoreError::Io)?;
         }
+
         let open = |identity| {
             let config = ArchiveConfig { bytes: u64::MAX, ..ArchiveConfig::default() };
             let floor = keyspace.floor();
@@ -187,28 +190,32 @@ impl Past {
         let mut undo = Undo::new(range.clone());
         let mut cursor = at;
         let mut window = limit.max(1);
+
         let mut kvs = loop {
             let keyspace = read_lock(&self.keyspace);
             if at > keyspace.revision() {
                 return Err(PastError::Future(keyspace.revision()));
             }
             let base = keyspace.floor().max(cursor);
-            let held = keyspace.held_at(range, base, window);
+            let base_kvs = keyspace.held_at(range, base, window);
             drop(keyspace);
+
             if base == at {
-                break held;
+                break base_kvs;
             }
+
             self.collect_undo(&mut undo, range, cursor, base)?;
-            if held.len() < window {
-                break undo.finish(held);
+            if base_kvs.len() < window {
+                break undo.finish(base_kvs);
             }
-            let kvs = undo.page(held);
+            let kvs = undo.page(base_kvs);
             if kvs.len() >= limit {
                 break kvs;
             }
             // Some keys of the window were created later.
             (cursor, window) = (base, window.saturating_mul(2));
         };
+
         kvs.truncate(limit);
         if expired == ExpiredRenewals::Refuse && kvs.iter().any(|kv| kv.mod_revision > at) {
             return Err(self.archive()?.renewals_expired(at.next()));
@@ -257,15 +264,17 @@ impl Past {
     pub(crate) fn segment(&self, cursor: Revision) -> Result<Segment, PastError> {
         let (after, upto) = Segment::bounds(cursor);
         let mut segment = Segment::new(cursor);
+
         let keyspace = read_lock(&self.keyspace);
         let floor = keyspace.floor();
         if after < floor && self.archive.is_none() {
             return Err(PastError::Gone { oldest: floor, since: None });
         }
-        let held = keyspace.touched(after.max(floor)).expect("it is not below the floor");
-        let held = held.take_while(|(revision, _)| *revision <= upto);
-        held.for_each(|(revision, key)| segment.push(revision, key));
+        let changes = keyspace.touched(after.max(floor)).expect("it is not below the floor");
+        let changes = changes.take_while(|(revision, _)| *revision <= upto);
+        changes.for_each(|(revision, key)| segment.push(revision, key));
         drop(keyspace);
+
         if after < floor {
             self.archive()?.index(&mut segment, after, upto.min(floor))?;
         }
@@ -304,11 +313,12 @@ impl Past {
         budget: usize,
         expired: ExpiredRenewals,
     ) -> Result<EventBatch, PastError> {
-        let (held, floor) = {
+        let (in_memory, floor) = {
             let keyspace = read_lock(&self.keyspace);
             (keyspace.held(range, after, upto, budget), keyspace.floor())
         };
-        match held {
+
+        match in_memory {
             Ok(batch) => Ok(batch),
             Err(_) => self.archive()?.events(range, after, upto.min(floor), budget, expired),
         }
@@ -323,22 +333,25 @@ impl Past {
             let keyspace = read_lock(&self.keyspace);
             (keyspace.marks().clone(), keyspace.revision(), keyspace.floor())
         };
+
         let first = marks.iter().next();
         let since = first.map(|first| first.wall_ms);
         let gone = |oldest| Err(PastError::Gone { oldest, since });
-        let mut found = None;
+
+        let mut archived = None;
         if since.is_none_or(|since| since > wall_ms) {
             let archive = self.archive.as_ref().filter(|archive| archive.oldest().is_some());
             match archive {
-                Some(archive) => found = archive.before(wall_ms)?,
+                Some(archive) => archived = archive.before(wall_ms)?,
                 // Revisions before the first mark have no known time, unless the store began there.
                 None if since.is_none() || floor > BEGINNING => return gone(floor),
                 None => {}
             }
         }
-        let found = found.or_else(|| marks.before(wall_ms)).unwrap_or(newest);
+
+        let revision = archived.or_else(|| marks.before(wall_ms)).unwrap_or(newest);
         let oldest = self.oldest();
-        if found >= oldest { Ok(found) } else { gone(oldest) }
+        if revision >= oldest { Ok(revision) } else { gone(oldest) }
     }
 
     /// As [`Past::before`], for a time that a user asks for at `now_ms`.

@@ -42,6 +42,7 @@ pub fn purge_history(
             (recovered, index, Vec::new())
         }
     };
+
     let Recovered { keyspace, archive, log, .. } = recovered;
     let state = without_history(keyspace, index);
     replace(&log, &state, &records).map_err(io_error("the data directory"))?;
@@ -70,14 +71,17 @@ fn replace(log: &Log, state: &Keyspace, records: &[Vec<u8>]) -> io::Result<()> {
     let pace = Pace::default();
     pace.set(Tempo::Hurried);
     let index = CheckpointJob::new(disk.clone(), *identity, log.term, items, pace).run()?;
+
     let header = FileHeader { magic: *magic, identity: *identity, index: log.next };
     Log::create(disk.clone(), header, log.segment_bytes, records)?;
+
     let files = survey(&**disk)?;
     for first in files.segments.into_iter().filter(|first| *first != log.next) {
         // One at a time and oldest first: what is left of the log never has a gap.
         disk.remove(&segment_name(first))?;
         disk.sync_dir()?;
     }
+
     let checkpoints = files.checkpoints.into_iter().filter(|other| *other != index);
     checkpoints.map(checkpoint_name).chain(files.leftovers).try_for_each(|it| disk.remove(&it))?;
     disk.sync_dir()

@@ -74,23 +74,24 @@ impl Queue {
     }
 
     /// Takes the only queued command for the sender to commit, together with the result of
-    /// `at_hand`, unless the sender is busy. `did` says whether the caller did any work in this
+    /// `try_acquire`, unless the sender is busy. `did_work` says whether the caller did any work in this
     /// turn.
     pub(crate) fn lone<T>(
         &self,
-        did: bool,
-        at_hand: impl FnOnce() -> Option<T>,
+        did_work: bool,
+        try_acquire: impl FnOnce() -> Option<T>,
     ) -> Option<(Box<Job>, T)> {
         let mut waiting = self.lock();
         if waiting.messages.is_empty() {
-            waiting.turns = waiting.turns.saturating_add(did.into());
+            waiting.turns = waiting.turns.saturating_add(did_work.into());
             return None;
         }
-        let quiet = mem::take(&mut waiting.turns) <= FEW;
+
+        let is_quiet = mem::take(&mut waiting.turns) <= FEW;
         let [Message::Write(_)] = waiting.messages.make_contiguous() else { return None };
-        let tool = quiet.then(at_hand)??;
+        let acquired = is_quiet.then(try_acquire)??;
         match waiting.messages.pop_front() {
-            Some(Message::Write(job)) => Some((job, tool)),
+            Some(Message::Write(job)) => Some((job, acquired)),
             _ => None,
         }
     }

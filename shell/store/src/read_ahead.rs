@@ -22,19 +22,21 @@ impl Ahead {
     pub(crate) fn begin(
         mut read: impl FnMut(&mut Aligned) -> Option<io::Result<()>> + Send + 'static,
     ) -> io::Result<Self> {
-        let (tell, pieces) = mpsc::channel();
-        let (taken, free) = mpsc::channel();
+        let (sender, pieces) = mpsc::channel();
+        let (recycle, free) = mpsc::channel();
+
         let work = move || {
             for mut piece in [Aligned::default(), Aligned::default()].into_iter().chain(free) {
-                let Some(done) = read(&mut piece) else { return };
+                let Some(result) = read(&mut piece) else { return };
                 // The consumer may stop early.
-                if tell.send(done.map(|()| piece)).is_err() {
+                if sender.send(result.map(|()| piece)).is_err() {
                     return;
                 }
             }
         };
+
         let thread = thread::Builder::new().name("knarr-read".into()).spawn(work)?;
-        Ok(Self { ends: Some((pieces, taken)), piece: None, thread: Some(thread) })
+        Ok(Self { ends: Some((pieces, recycle)), piece: None, thread: Some(thread) })
     }
 
     /// The next buffer, if any. The previous one is recycled.

@@ -39,8 +39,8 @@ pub(crate) enum Magic {
 impl Magic {
     /// The kind of file that begins with these bytes.
     pub(crate) fn of(header: &[u8]) -> Option<Self> {
-        let all = [Self::Log, Self::GroupLog, Self::Witness, Self::Checkpoint, Self::History];
-        all.into_iter().find(|magic| header.starts_with(magic.bytes()))
+        let kinds = [Self::Log, Self::GroupLog, Self::Witness, Self::Checkpoint, Self::History];
+        kinds.into_iter().find(|magic| header.starts_with(magic.bytes()))
     }
 
     fn bytes(self) -> &'static [u8; 8] {
@@ -87,13 +87,13 @@ impl FileHeader {
         let bytes =
             bytes.get(..FILE_HEADER).ok_or(HeaderError::Damaged("the header is truncated"))?;
         if &bytes[..8] != magic.bytes() {
-            let is_of = |magic: Magic| &bytes[..8] == magic.bytes();
-            return Err(HeaderError::Damaged(match () {
-                () if is_of(Magic::GroupLog) => "it was written by a member of a replicated store",
-                () if is_of(Magic::Witness) => "it was written by a witness",
-                () => "the magic number is wrong",
+            return Err(HeaderError::Damaged(match Magic::of(bytes) {
+                Some(Magic::GroupLog) => "it was written by a member of a replicated store",
+                Some(Magic::Witness) => "it was written by a witness",
+                _ => "the magic number is wrong",
             }));
         }
+
         if u32_at(bytes, 60) != crc32fast::hash(&bytes[..60]) {
             return Err(HeaderError::Damaged("the header's checksum is wrong"));
         }
@@ -101,6 +101,7 @@ impl FileHeader {
         if oldest_reader > FORMAT {
             return Err(HeaderError::TooNew(oldest_reader));
         }
+
         let identity = Identity { cluster: u64_at(bytes, 16), member: u64_at(bytes, 24) };
         Ok(Self { magic, identity, index: u64_at(bytes, 32) })
     }

@@ -57,6 +57,7 @@ pub(crate) struct Files {
 pub(crate) fn recover(disk: Arc<dyn Disk>, config: &StoreConfig) -> Result<Recovered, OpenError> {
     let opened = read(&disk, config, Access::Owner)?;
     let segment_bytes = config.segment_bytes as u64;
+
     let (log, log_bytes) = match opened.end {
         None => {
             let header = FileHeader { magic: Magic::Log, identity: config.identity, index: 1 };
@@ -68,6 +69,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, config: &StoreConfig) -> Result<Recov
             (end.open(disk, segment_bytes)?, log_bytes)
         }
     };
+
     clean(&log, &opened.leftovers);
     Ok(Recovered { keyspace: opened.keyspace, archive: opened.archive, log, log_bytes })
 }
@@ -85,14 +87,16 @@ pub(crate) fn read(
         let archive = open_archive(disk, config.identity, config, keyspace.floor(), access)?;
         return Ok(Opened { keyspace, archive, end: None, leftovers: files.leftovers });
     }
+
     let mut replay = Replay::begin(&**disk, &files, config)?;
     let needed = files.segments.partition_point(|&first| first <= replay.records.next());
     let segments = &files.segments[needed.saturating_sub(1)..];
+
     let identity = replay.records.identify(&**disk, segments[0])?;
     let archive = open_archive(disk, identity, config, replay.keyspace.floor(), access)?;
-    replay
-        .keyspace
-        .retain_history_above(archive.as_ref().map_or(Revision(u64::MAX), |archive| archive.end()));
+    let archived_until = archive.as_ref().map_or(Revision(u64::MAX), |archive| archive.end());
+    replay.keyspace.retain_history_above(archived_until);
+
     let Replay { mut records, mut keyspace } = replay;
     let end = records.read(disk, segments, |record| {
         // An empty record is only a marker.
@@ -104,12 +108,14 @@ pub(crate) fn read(
         }
         Ok(())
     })?;
+
     let newest = keyspace.revision();
     let floor = keyspace.floor();
     if let Some(archive) = archive.as_ref().filter(|archive| archive.is_ahead_of(newest)) {
         tracing::warn!("history archive is ahead of the log; discarding it");
         archive.reset(floor).map_err(io_error("the archive"))?;
     }
+
     let end = Some(LogEnd { records, segments: files.segments, end });
     Ok(Opened { keyspace, archive, end, leftovers: files.leftovers })
 }
@@ -222,21 +228,23 @@ impl Replay {
         let Some(&log_starts) = files.segments.first() else {
             return Err(OpenError::corrupt("the log", 0, "all segments are missing"));
         };
-        let mut refused = None;
+
+        let mut first_error = None;
         for &index in files.checkpoints.iter().rev().filter(|&&index| log_starts <= index + 1) {
             match load(disk, index, config) {
                 Ok(loaded) => return Ok(Self::at(Some(loaded))),
                 Err(error @ OpenError::TooLarge { .. }) => return Err(error),
                 Err(error) => {
                     tracing::warn!(%error, "skipping an unusable checkpoint");
-                    refused.get_or_insert(error);
+                    first_error.get_or_insert(error);
                 }
             }
         }
+
         if log_starts == 1 {
             return Ok(Self::at(None));
         }
-        Err(refused.unwrap_or_else(|| {
+        Err(first_error.unwrap_or_else(|| {
             OpenError::corrupt(&segment_name(log_starts), 0, "the log before this is missing")
         }))
     }
@@ -267,8 +275,9 @@ impl Records {
     ) -> Result<End, OpenError> {
         let mut end = End { offset: 0, torn: Torn::No };
         let mut contents = read_ahead(disk.clone(), segments).map_err(io_error("the log"))?;
-        for (at, &first) in segments.iter().enumerate() {
-            let place = if at + 1 == segments.len() { Place::Last } else { Place::Inner };
+
+        for (index, &first) in segments.iter().enumerate() {
+            let place = if index + 1 == segments.len() { Place::Last } else { Place::Inner };
             let bytes = contents.next().map_err(io_error(&segment_name(first)))?;
             end = self.segment(bytes.unwrap_or_default(), first, place, &mut take)?;
         }
@@ -303,6 +312,7 @@ impl Records {
         if first > self.next() {
             return Err(OpenError::corrupt(&name, 0, "the log has a gap before this segment"));
         }
+
         let mut expected = first;
         let mut offset = FILE_HEADER;
         while let Some(record) = Record::decode(&bytes[offset..]) {
@@ -313,20 +323,22 @@ impl Records {
                     "the record's index is wrong",
                 ));
             }
+
             let size = Record::size(record.payload.len());
             if record.index > self.last {
                 (self.last, self.term) = (record.index, record.term);
                 self.log_bytes += size as u64;
-                take(record).map_err(|what| OpenError::corrupt(&name, offset as u64, &what))?;
+                take(record).map_err(|reason| OpenError::corrupt(&name, offset as u64, &reason))?;
             }
             offset += size;
             expected += 1;
         }
+
         if let Some(oldest_reader) = Record::newer_format(&bytes[offset..]) {
             return Err(OpenError::TooNew { file: name, oldest_reader });
         }
         let torn = judge_tail(&bytes[offset..], expected, place)
-            .map_err(|what| OpenError::corrupt(&name, offset as u64, what))?;
+            .map_err(|reason| OpenError::corrupt(&name, offset as u64, reason))?;
         if self.last >= expected {
             return Err(OpenError::corrupt(
                 &name,
@@ -355,6 +367,7 @@ impl LogEnd {
     pub(crate) fn open(self, disk: Arc<dyn Disk>, segment_bytes: u64) -> Result<Log, OpenError> {
         let Self { records, segments, end } = self;
         let name = segment_name(segments[segments.len() - 1]);
+
         let open = || {
             let mut file = disk.open(&name)?;
             if end.torn == Torn::Yes {
@@ -366,6 +379,7 @@ impl LogEnd {
             Segment::open(file, end.offset as u64)
         };
         let segment = open().map_err(io_error(&name))?;
+
         Ok(Log {
             disk,
             magic: records.magic,

@@ -146,23 +146,26 @@ impl SimDisk {
     /// are cleared.
     pub fn crash(&self, seed: u64) {
         let mut rng = Random(seed);
-        let mut platter = self.lock();
-        platter.note("crash", &[seed], &[]);
+        let mut disk = self.lock();
+        disk.note("crash", &[seed], &[]);
+
         // The share of unsynced data that survives: none, about half, or nearly all.
         let odds = [1, 2, 8][rng.below(3) as usize];
-        platter.boots += 1;
-        platter.fuse = None;
-        platter.fault = Fault::None;
-        for inode in platter.inodes.values_mut() {
+        disk.boots += 1;
+        disk.fuse = None;
+        disk.fault = Fault::None;
+
+        for inode in disk.inodes.values_mut() {
             inode.crash(&mut rng, odds);
         }
-        for change in std::mem::take(&mut platter.dir_changes) {
+        for change in std::mem::take(&mut disk.dir_changes) {
             if survives(&mut rng, odds) {
-                change.apply(&mut platter.durable_names);
+                change.apply(&mut disk.durable_names);
             }
         }
-        platter.names = platter.durable_names.clone();
-        platter.forget_unnamed();
+
+        disk.names = disk.durable_names.clone();
+        disk.forget_unnamed();
     }
 
     /// Cuts the power at the `changes`-th change from now: it and all later calls fail.
@@ -326,14 +329,15 @@ impl Inode {
                     }
                 }
                 Pending::Write(offset, data) => {
-                    for (at, sector) in sectors(offset, &data) {
+                    for (sector_offset, sector) in sectors(offset, &data) {
                         if survives(rng, odds) {
-                            Pending::Write(at, sector.to_vec()).apply(&mut self.durable);
+                            Pending::Write(sector_offset, sector.to_vec()).apply(&mut self.durable);
                         }
                     }
                 }
             }
         }
+
         self.live = self.durable.clone();
     }
 }
@@ -429,15 +433,16 @@ impl SimFile {
         f(&mut platter, self.inode)
     }
 
-    fn change(&self, what: &str, pending: Pending) -> io::Result<()> {
-        self.with(|platter, id| {
+    fn change(&self, operation: &str, pending: Pending) -> io::Result<()> {
+        self.with(|disk, id| {
             match &pending {
-                Pending::Write(offset, data) => platter.note(what, &[id, *offset as u64], data),
-                Pending::Grow(len) => platter.note(what, &[id, *len as u64], &[]),
+                Pending::Write(offset, data) => disk.note(operation, &[id, *offset as u64], data),
+                Pending::Grow(len) => disk.note(operation, &[id, *len as u64], &[]),
             }
-            let spent = platter.spend();
-            let free = platter.capacity.saturating_sub(platter.used());
-            let inode = platter.inodes.get_mut(&id).expect("checked above");
+            let spent = disk.spend();
+
+            let free = disk.capacity.saturating_sub(disk.used());
+            let inode = disk.inodes.get_mut(&id).expect("checked above");
             let end = match &pending {
                 Pending::Write(offset, data) => offset + data.len(),
                 Pending::Grow(len) => *len,
@@ -445,6 +450,7 @@ impl SimFile {
             if end.saturating_sub(inode.live.len()) as u64 > free {
                 return Err(io::ErrorKind::StorageFull.into());
             }
+
             inode.push(pending);
             spent
         })
@@ -485,17 +491,18 @@ impl DiskFile for SimFile {
     }
 
     fn sync_data(&mut self) -> io::Result<()> {
-        self.with(|platter, id| {
-            platter.note("sync", &[id], &[]);
-            platter.syncs += 1;
-            if let Some((clock, millis)) = &platter.slow {
+        self.with(|disk, id| {
+            disk.note("sync", &[id], &[]);
+            disk.syncs += 1;
+            if let Some((clock, millis)) = &disk.slow {
                 clock.advance(*millis);
             }
-            platter.spend()?;
-            match platter.fault {
+
+            disk.spend()?;
+            match disk.fault {
                 Fault::SyncLies => {}
                 Fault::SyncFails => return Err(io::Error::other("the disk is broken")),
-                Fault::None => platter.inodes.get_mut(&id).expect("checked above").sync(),
+                Fault::None => disk.inodes.get_mut(&id).expect("checked above").sync(),
             }
             Ok(())
         })
@@ -586,6 +593,7 @@ impl Store {
     ) -> Result<(Self, Pump), OpenError> {
         let disk = Arc::new(disk.clone());
         let clock = clock.clone();
+
         let mut pump = Pump { writer: None, aside: Arc::default() };
         let store = Self::begin(disk, clock, config, group, pump.aside.clone(), |writer| {
             pump.writer = Some(writer);

@@ -131,12 +131,14 @@ impl Store {
         };
         let (member, group) = member.unzip();
         let checks = member.as_ref().map(group::Member::watch_checks);
+
         let keyspace = engine.keyspace();
         write_lock(&keyspace).renew_all(clock.now());
         let identity = engine.identity();
         let revision = engine.revision();
         let index = read_lock(&keyspace).index();
         tracing::info!(revision = revision.0, index, "opened the store");
+
         let archive = engine.archive();
         let usage = Arc::<Usage>::default();
         let failure = engine.failure();
@@ -149,6 +151,7 @@ impl Store {
         let term = engine.term();
         let room = Arc::new(Semaphore::new(kib(config.queue_bytes) as usize));
         let frames = Arc::new(Semaphore::new(kib(config.queue_bytes) as usize));
+
         let writer = Writer {
             engine,
             queue: queue.clone(),
@@ -174,6 +177,7 @@ impl Store {
         let (desk, writer) = run(writer).unzip();
         let desk = desk.filter(|_| config.senders_commit && group.is_none());
         let writer = Mutex::new(writer);
+
         let log = Log { group, checks, frames, room, queue, desk, archive, usage, failure, writer };
         let backend = Backend::Log(log);
         let shared =
@@ -197,6 +201,7 @@ impl Store {
         let identity = Identity { cluster: mirror.cluster, ..config.identity };
         let clock = Arc::new(SystemClock::default());
         let backend = Backend::External(backend);
+
         let shared = Shared {
             keyspace,
             durable,
@@ -252,8 +257,9 @@ impl Store {
     /// the two is newer. It must not take a caller's word that it is superseded: it lets every
     /// caller in, and their terms decide.
     pub fn began_epoch(&self) -> bool {
-        let own = self.shared.identity.member;
-        let began = |status: &GroupStatus| status.epochs.last().is_some_and(|it| it.is_by(own));
+        let local_id = self.shared.identity.member;
+        let began =
+            |status: &GroupStatus| status.epochs.last().is_some_and(|it| it.is_by(local_id));
         self.group().is_some_and(|group| began(&group.borrow()))
     }
 
@@ -285,11 +291,13 @@ impl Store {
         if self.checks().is_none() {
             return Vec::new();
         }
+
         let CheckStatus { alarms, last_check } = self.check_status();
         let alarms = alarms.len() as u64;
         let checked = last_check.map_or(0, |last| last.0);
         let is_corrupt = self.is_corrupt().into();
         let log_bytes = self.group().map_or(0, |group| group.borrow().log_bytes);
+
         vec![
             (replication::knarr_group_log_bytes, log_bytes as u64),
             (replication::knarr_group_corrupt_alarms, alarms),
@@ -581,11 +589,12 @@ impl Store {
     /// [`PastError`]: the revision was compacted away, is no longer kept, or not there yet.
     pub async fn query(&self, query: Query) -> Result<RangeResult, PastError> {
         self.shared.measures.ranges.add(1);
-        let (held, compacted) =
+        let (in_memory, compacted) =
             self.read(|keyspace, _| (keyspace.query(&query), keyspace.compacted()));
-        match held {
-            Ok(found) => Ok(found),
-            Err(ReadError::FutureRevision(now)) => Err(PastError::Future(now)),
+
+        match in_memory {
+            Ok(result) => Ok(result),
+            Err(ReadError::FutureRevision(current)) => Err(PastError::Future(current)),
             Err(ReadError::Compacted(_)) if query.at < compacted => {
                 Err(PastError::Compacted(compacted))
             }
@@ -713,13 +722,16 @@ impl Log {
         if bytes.len() > limit {
             return Err(StoreError::TooLarge(bytes.len(), limit));
         }
+
         let weight = kib(bytes.len()).min(kib(config.queue_bytes));
         let room = self.room.acquire_many(weight).await.map_err(|_| StoreError::Closed)?;
         // The writer returns the permits.
         room.forget();
+
         let (reply, answer) = oneshot::channel();
         let job = Job { command, bytes, reply, room: weight };
         self.queue.send(Message::Write(Box::new(job)))?;
+
         let outcome = answer.await.map_err(|_| StoreError::Closed)??;
         outcome.map_err(StoreError::Refused)
     }

@@ -181,6 +181,7 @@ impl Watched {
             change(listeners);
             listeners.is_empty()
         };
+
         let by_start = match &range.end {
             RangeEnd::Single => &mut self.keys,
             _ if is_directory(range) => &mut self.directories,
@@ -193,24 +194,27 @@ impl Watched {
                 return;
             }
         };
+
         if is_emptied(by_start.entry(start.clone()).or_default()) {
             by_start.remove(&start);
         }
     }
 
     fn all(&self) -> impl Iterator<Item = &Listener> {
-        let all = self.keys.values().chain(self.directories.values()).chain(self.ranges.values());
-        all.flat_map(Listeners::values)
+        let groups =
+            self.keys.values().chain(self.directories.values()).chain(self.ranges.values());
+        groups.flat_map(Listeners::values)
     }
 
     fn ring(&self, revision: Revision, key: &[u8]) {
-        let slashes = (0..key.len()).filter(|at| key[*at] == b'/').take(MAX_DEPTH);
-        let directories = slashes.filter_map(|at| self.directories.get(&key[..=at]));
+        let slashes = (0..key.len()).filter(|index| key[*index] == b'/').take(MAX_DEPTH);
+        let directories = slashes.filter_map(|index| self.directories.get(&key[..=index]));
         let ranges = self.ranges.iter().take_while(|((start, _), _)| &start[..] <= key);
         let ranges = ranges.filter(|((_, end), _)| end.as_ref().is_none_or(|end| key < end));
         let ranges = ranges.map(|(_, listeners)| listeners);
-        let all = self.keys.get(key).into_iter().chain(directories).chain(ranges);
-        all.flat_map(Listeners::values).for_each(|listener| listener.ring(revision));
+
+        let matching = self.keys.get(key).into_iter().chain(directories).chain(ranges);
+        matching.flat_map(Listeners::values).for_each(|listener| listener.ring(revision));
     }
 }
 
@@ -269,13 +273,13 @@ impl Watch {
         // signalled.
         let published = self.store.hub().published();
         {
-            let mut rung = lock(&self.bell.rung);
+            let mut signals = lock(&self.bell.rung);
             self.level &= !self.store.hub().has_skipped(self.cursor);
-            match rung.first.remove(&self.token) {
+            match signals.first.remove(&self.token) {
                 // No earlier change matches the range, so skip ahead.
                 Some(first) if self.level => self.cursor = self.cursor.max(first.previous()),
                 Some(_) => {}
-                None if rung.closed => return Err(WatchError::Closed),
+                None if signals.closed => return Err(WatchError::Closed),
                 None if self.level => {
                     self.cursor = self.cursor.max(published);
                     return Ok(None);
@@ -283,6 +287,7 @@ impl Watch {
                 None => {}
             }
         }
+
         self.level = false;
         // A change that is applied but not yet published is signalled later.
         let newest = self.store.durable();
@@ -298,6 +303,7 @@ impl Watch {
                 return Ok(Some(batch));
             }
         }
+
         self.level = true;
         Ok(None)
     }

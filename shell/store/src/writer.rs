@@ -120,12 +120,13 @@ impl Desk {
 
     fn run(&self, queue: &Queue) {
         loop {
-            let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            let Some(writer) = held.as_mut() else { return };
+            let mut guard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let Some(writer) = guard.as_mut() else { return };
+
             match writer.poll() {
                 Some(message) => {
                     if let Some(done) = writer.run_once(message)
-                        && let Some(writer) = held.take()
+                        && let Some(writer) = guard.take()
                     {
                         return writer.close(done);
                     }
@@ -133,9 +134,10 @@ impl Desk {
                 None if writer.untidy => {}
                 None => {
                     let wake_at = writer.wake_at();
-                    let left = wake_at.map(|at| at.saturating_sub(writer.clock.now()));
-                    drop(held);
-                    queue.wait(left.map(Duration::from_millis));
+                    let timeout_ms =
+                        wake_at.map(|deadline| deadline.saturating_sub(writer.clock.now()));
+                    drop(guard);
+                    queue.wait(timeout_ms.map(Duration::from_millis));
                 }
             }
         }
@@ -186,21 +188,24 @@ impl Writer {
             Message::Write(job) if self.group.is_some() => self.submit(*job),
             Message::Write(job) => self.commit(*job),
             Message::Wake => {}
-            Message::Done(what, number) => self.end_of(what, number),
+            Message::Done(kind, number) => self.end_of(kind, number),
             Message::Group(input) => self.handle_input(input),
             Message::Close(done) if self.resigns() => {
                 self.leaving = Some((done, self.clock.now() + HANDOVER));
             }
             Message::Close(done) => return Some(done),
         }
+
         self.untidy = true;
         self.probe();
         self.hub.catch_up.expire(self.clock.now());
+
         if self.group.is_some() {
             self.step_raft();
             self.begin();
             return self.leave();
         }
+
         self.expire();
         self.compact();
         self.begin();
@@ -231,27 +236,29 @@ impl Writer {
     /// Runs a background job; `end` handles its result on the writer.
     fn aside<T: Send + 'static>(
         &mut self,
-        what: JobKind,
+        kind: JobKind,
         job: impl FnOnce() -> io::Result<T> + Send + 'static,
         end: fn(&mut Engine, io::Result<T>),
     ) {
         self.begun += 1;
         let queue = self.queue.clone();
-        let (tell, result) = mpsc::channel();
+        let (sender, result) = mpsc::channel();
         let number = self.begun;
+
         let work = move || {
             // A closing writer waits for the result directly, and a stopped one needs none.
-            let _ = tell.send(job());
-            let _ = queue.send(Message::Done(what, number));
+            let _ = sender.send(job());
+            let _ = queue.send(Message::Done(kind, number));
         };
-        if let Err(error) = self.workers.spawn(what, Box::new(work)) {
+        if let Err(error) = self.workers.spawn(kind, Box::new(work)) {
             return end(&mut self.engine, Err(error));
         }
+
         let end = move |engine: &mut Engine| {
             let panicked = || Err(io::Error::other("the thread panicked"));
             end(engine, result.recv().unwrap_or_else(|_| panicked()));
         };
-        self.aside.insert(what, (number, Box::new(end)));
+        self.aside.insert(kind, (number, Box::new(end)));
     }
 
     /// Handles a finished job, unless the writer has already waited for it.
@@ -315,7 +322,8 @@ impl Writer {
     /// Commits a job together with the queued ones that fit into its batch.
     fn commit(&mut self, first: Job) {
         let jobs = self.batch(first);
-        let taken = jobs.iter().map(|job| job.room as usize).sum();
+        let permits = jobs.iter().map(|job| job.room as usize).sum();
+
         let mut entries = Vec::with_capacity(jobs.len());
         let mut replies = Vec::new();
         for job in jobs {
@@ -327,14 +335,17 @@ impl Writer {
                 entries.push(Entry { command: job.command, bytes: job.bytes });
             }
         }
+
         if !entries.is_empty() {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let results = self.log(entries);
-            self.prompt = if begun.elapsed() <= PROMPT { self.prompt.saturating_add(1) } else { 0 };
+            self.prompt =
+                if started_at.elapsed() <= PROMPT { self.prompt.saturating_add(1) } else { 0 };
             self.publish();
             answer(replies, results);
         }
-        self.room.add_permits(taken);
+
+        self.room.add_permits(permits);
     }
 
     /// Collects a batch that starts with `first`. A job that exceeds the memory budget only with
@@ -382,14 +393,15 @@ impl Writer {
         result
     }
 
-    pub(crate) fn note_room(&mut self, found: bool) {
-        let was_full = self.usage.set_disk_full(!found);
-        if !found {
+    pub(crate) fn note_room(&mut self, has_space: bool) {
+        let was_full = self.usage.set_disk_full(!has_space);
+        if !has_space {
             self.probe_at = self.clock.now() + PROBE_EVERY;
         }
+
         let dir = self.engine.disk().path().display();
         let is_member = self.group.is_some();
-        match (was_full, found) {
+        match (was_full, has_space) {
             (false, false) if is_member => tracing::error!(
                 "no space left on {dir}: this member pauses until space is freed, and the \
                  others continue without it"
@@ -448,12 +460,13 @@ impl Writer {
     /// Revokes the expired leases.
     fn expire(&mut self) {
         let now = self.clock.now();
-        let ended = read_lock(&self.engine.keyspace()).expired(now);
-        if ended.is_empty() || now < self.retry_at {
+        let expired = read_lock(&self.engine.keyspace()).expired(now);
+        if expired.is_empty() || now < self.retry_at {
             return;
         }
+
         let revoke = |id| Entry::new(Command::LeaseRevoke { id });
-        for chunk in ended.chunks(EXPIRY_BATCH) {
+        for chunk in expired.chunks(EXPIRY_BATCH) {
             let entries: Vec<Entry> = chunk.iter().copied().map(revoke).collect();
             if let Err(error) = self.log(entries) {
                 tracing::error!(%error, "failed to revoke expired leases");
@@ -461,6 +474,7 @@ impl Writer {
                 return;
             }
         }
+
         self.publish();
     }
 

@@ -70,8 +70,9 @@ impl DhcpConfig {
     /// If an option is unknown or a value is too long.
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let ipam = call.config.get("ipam").cloned().unwrap_or_default();
-        let raw: Raw = parse(ipam).map_err(|why| format!("error parsing netconf: {why}"))?;
+        let raw: Raw = parse(ipam).map_err(|error| format!("error parsing netconf: {error}"))?;
         let mut config = Self { socket: raw.socket, ..Self::default() };
+
         let pairs = call.args.split(';').filter_map(|pair| pair.split_once('='));
         for RawProvide { option, value, from_arg } in raw.provide {
             let number = number(&option)?;
@@ -84,10 +85,11 @@ impl DhcpConfig {
                 config.provide.push((number, value.into()));
             }
         }
+
         let skips_default = raw.request.iter().any(|request| request.skip_default);
-        let wanted = WANTED.into_iter().filter(|_| !skips_default).map(Ok);
+        let defaults = WANTED.into_iter().filter(|_| !skips_default).map(Ok);
         let named = raw.request.iter().map(|request| number(&request.option));
-        config.request = wanted.chain(named).collect::<Result<_, _>>()?;
+        config.request = defaults.chain(named).collect::<Result<_, _>>()?;
         config.request.sort_unstable();
         config.request.dedup();
         Ok(config)

@@ -50,6 +50,7 @@ pub(super) struct ClientMessage<'a> {
 impl ClientMessage<'_> {
     pub(super) fn encode(&self) -> Vec<u8> {
         let flags = if self.to_all { ANSWERS_TO_ALL } else { 0 };
+        // The fixed fields of RFC 2131, section 2, in order.
         let head = [
             &[REQUEST, 1, 6, 0][..],
             &self.transaction.to_be_bytes(),
@@ -61,12 +62,14 @@ impl ClientMessage<'_> {
             &[0; NAMES],
             &MAGIC,
         ];
+
         let mut message = head.concat();
         for (number, value) in self.options {
             message.extend([*number, value.len() as u8]);
             message.extend(value);
         }
         message.push(END);
+
         message.resize(message.len().max(SHORTEST), 0);
         self.wrap(&message)
     }
@@ -102,12 +105,15 @@ impl Answer {
     /// Parses a frame; `None` unless it is a reply to this transaction and link.
     pub(super) fn decode(frame: &[u8], mac: [u8; 6], transaction: u32) -> Option<Self> {
         let packet = frame.get(14..).filter(|_| frame[12..14] == IPV4)?;
-        let header = usize::from(packet.first()? & 0x0F) * 4;
-        let (udp, message) = packet.get(header..)?.split_first_chunk::<8>()?;
-        let to = u16::from_be_bytes([udp[2], udp[3]]);
-        if packet.get(9) != Some(&UDP) || to != CLIENT_PORT || message.len() < OPTIONS {
+        let ip_header_len = usize::from(packet.first()? & 0x0F) * 4;
+        let (udp, message) = packet.get(ip_header_len..)?.split_first_chunk::<8>()?;
+        let destination_port = u16::from_be_bytes([udp[2], udp[3]]);
+        if packet.get(9) != Some(&UDP) || destination_port != CLIENT_PORT || message.len() < OPTIONS
+        {
             return None;
         }
+
+        // `op`, `xid`, `chaddr` and the magic cookie, then `yiaddr` (RFC 2131, section 2).
         let is_ours = message[0] == REPLY
             && message[4..8] == transaction.to_be_bytes()
             && message[28..34] == mac

@@ -49,18 +49,20 @@ impl Lease {
             let word = answer.word(number).map(u32::from_be_bytes);
             word.map(|seconds| Duration::from_secs(seconds.into()))
         };
+
         let mask = u32::from_be_bytes(answer.word(option::MASK)?);
         let address = IpNet { address: answer.address?.into(), prefix: mask.leading_ones() as u8 };
-        let lasts = seconds(option::LEASE_TIME)?;
-        let renew_after = seconds(option::RENEW_TIME).filter(|renew| *renew < lasts);
-        let gateway = answer.get(option::ROUTER).and_then(|all| ip(all.first_chunk()?));
+        let lease_time = seconds(option::LEASE_TIME)?;
+        let renew_after = seconds(option::RENEW_TIME).filter(|renew| *renew < lease_time);
+        let gateway = answer.get(option::ROUTER).and_then(|routers| ip(routers.first_chunk()?));
+
         Some(Self {
             address,
             gateway,
             routes: routes(answer, gateway),
             server: answer.word(option::SERVER)?.into(),
-            lasts,
-            renew_after: renew_after.unwrap_or(lasts / 2),
+            lasts: lease_time,
+            renew_after: renew_after.unwrap_or(lease_time / 2),
         })
     }
 
@@ -85,25 +87,27 @@ fn ip(octets: &[u8; 4]) -> Option<Ipv4Addr> {
 
 /// Classless static routes, if present, replace all others (RFC 3442).
 fn routes(answer: &Answer, gateway: Option<Ipv4Addr>) -> Vec<Route> {
-    let exact = answer.get(option::ROUTES).and_then(|list| exact_routes(&list));
-    if let Some(exact) = exact.filter(|exact| !exact.is_empty()) {
-        return exact;
+    let classless = answer.get(option::ROUTES).and_then(|list| exact_routes(&list));
+    if let Some(classless) = classless.filter(|classless| !classless.is_empty()) {
+        return classless;
     }
-    let old = answer.get(option::STATIC_ROUTES).unwrap_or_default();
-    let old = old.chunks_exact(8).filter_map(|pair| {
-        let (to, by) = pair.split_first_chunk::<4>()?;
-        let prefix = match to[0] {
+
+    let classful = answer.get(option::STATIC_ROUTES).unwrap_or_default();
+    let classful = classful.chunks_exact(8).filter_map(|pair| {
+        let (destination, router) = pair.split_first_chunk::<4>()?;
+        let prefix = match destination[0] {
             0..128 => 8,
             128..192 => 16,
             _ => 24,
         };
-        Some(route(Ipv4Addr::from(*to), prefix, ip(by.first_chunk()?)))
+        Some(route(Ipv4Addr::from(*destination), prefix, ip(router.first_chunk()?)))
     });
+
     let default = gateway.map(|gateway| {
         let everything = IpNet::everything(Family::V4);
         Route { gw: Some(gateway.into()), ..Route::to(everything) }
     });
-    old.chain(default).collect()
+    classful.chain(default).collect()
 }
 
 fn route(to: Ipv4Addr, prefix: u8, by: Option<Ipv4Addr>) -> Route {
@@ -180,7 +184,7 @@ impl Asking {
     /// The frame to send. Retransmissions allow a broadcast reply.
     pub fn say(&mut self) -> Vec<u8> {
         let mut options = vec![(option::CLIENT, self.client.clone())];
-        let (kind, own) = match &self.wants {
+        let (kind, client_address) = match &self.wants {
             ClientState::Any => (DISCOVER, Ipv4Addr::UNSPECIFIED),
             ClientState::Offered { address, server } => {
                 options.push((option::ADDRESS, address.octets().to_vec()));
@@ -193,18 +197,20 @@ impl Asking {
                 (RELEASE, lease.own())
             }
         };
+
         options.insert(0, (option::MESSAGE, vec![kind]));
         if kind != RELEASE {
             options.extend(self.config.provide.iter().cloned());
             options.push((option::WANTED, self.config.request.clone()));
         }
-        let to_all = self.said > 0;
+
+        let wants_broadcast = self.said > 0;
         self.said += 1;
         ClientMessage {
             mac: self.mac,
             transaction: self.transaction,
-            own,
-            to_all,
+            own: client_address,
+            to_all: wants_broadcast,
             options: &options,
         }
         .encode()
@@ -215,6 +221,7 @@ impl Asking {
         let Some(answer) = Answer::decode(frame, self.mac, self.transaction) else {
             return Heard::Nothing;
         };
+
         let kind = answer.get(option::MESSAGE).and_then(|kind| kind.first().copied());
         match (&self.wants, kind) {
             (ClientState::Any, Some(OFFER)) => {

@@ -33,6 +33,7 @@ impl ArchiveJob {
         let Some(prefix) = config.renewals.map(|renewals| renewals.prefix.as_bytes()) else {
             return self.append(changes, Selection::All);
         };
+
         // Archive the series that lags, since eviction waits for it. After a crash it may be
         // either.
         if changes.end() <= renewals.end() {
@@ -41,6 +42,7 @@ impl ArchiveJob {
         if renewals.end() < changes.end() {
             self.append(renewals, Selection::Renewals(prefix))?;
         }
+
         if self.archive.bytes() > config.bytes.saturating_add(config.file_bytes()) {
             changes.retire(None, config.bytes.saturating_sub(renewals.bytes()))?;
         }
@@ -48,17 +50,19 @@ impl ArchiveJob {
     }
 
     fn append(&self, series: &Series, select: Selection<'_>) -> io::Result<()> {
-        let mut left = read_lock(&self.keyspace).history_bytes();
+        let mut unarchived_bytes = read_lock(&self.keyspace).history_bytes();
         let mut start = Instant::now();
+
         series.append(|after, out| {
             self.pace.throttle(start);
             let keyspace = read_lock(&self.keyspace);
-            if left <= self.budget && after.0 + 1 >= keyspace.compacted().0 {
+            if unarchived_bytes <= self.budget && after.0 + 1 >= keyspace.compacted().0 {
                 return None;
             }
+
             let piece = keyspace.piece(after, self.pace.piece(), select)?;
             let began = write_piece(&keyspace, after, &piece, out);
-            left = left.saturating_sub(piece.weight);
+            unarchived_bytes = unarchived_bytes.saturating_sub(piece.weight);
             start = Instant::now();
             Some(Added { upto: piece.upto, began })
         })
@@ -73,17 +77,21 @@ fn write_piece(
     out: &mut Vec<u8>,
 ) -> Option<u64> {
     let marks = keyspace.marks();
-    let mut mark = |mark: Mark| write_item(out, |out| Item::Mark(mark).encode_to(out));
-    let mut first = None::<Mark>;
+    let mut write_mark =
+        |write_mark: Mark| write_item(out, |out| Item::Mark(write_mark).encode_to(out));
+
+    // Of the marks before the piece, only the latest is written.
+    let mut preceding = None::<Mark>;
     for next in marks.iter().take_while(|mark| mark.revision < piece.upto) {
         if next.revision < after {
-            first = Some(next);
+            preceding = Some(next);
         } else {
-            first.take().into_iter().for_each(&mut mark);
-            mark(next);
+            preceding.take().into_iter().for_each(&mut write_mark);
+            write_mark(next);
         }
     }
-    first.into_iter().for_each(mark);
+    preceding.into_iter().for_each(write_mark);
+
     if let Some(omitted) = piece.omitted.clone() {
         write_item(out, |out| Item::Omitted(omitted).encode_to(out));
     }

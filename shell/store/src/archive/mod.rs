@@ -73,6 +73,7 @@ impl Archive {
         let open = |kind| Series::open(disk.clone(), identity, kind, floor, access);
         let changes = open((CHANGES, config))?;
         let renewals = open((RENEWALS, config.of_renewals()))?;
+
         if config.renewals.is_some() && renewals.oldest().is_none() {
             // Otherwise all history after `floor` stays in memory until this series catches up.
             renewals.skip_to(complete_until(&changes, floor));
@@ -149,14 +150,17 @@ impl Archive {
         let mut batch = EventBatch { events: Vec::new(), next: after };
         let mut chunks = self.changes.chunks(after)?;
         let mut bytes = 0;
+
         for scanned in 0..SCAN_LIMIT {
             if batch.next >= upto || scanned > 0 && bytes >= budget {
                 break;
             }
+
             let chunk = chunks.read(&mut within(range, after, upto))?;
             let mut chunk = chunk.ok_or_else(|| ends_before(upto))?;
             let from = batch.next;
             let to = chunk.upto.min(upto);
+
             if let Some(omitted) = chunk.omitted.filter(|it| it.affects(range, from, to)) {
                 let from = from.max(omitted.first.previous());
                 let to = to.min(omitted.last);
@@ -169,6 +173,7 @@ impl Archive {
                 // A renewal is alone in its revision, so a stable sort restores the order.
                 chunk.events.sort_by_key(|event| event.revision);
             }
+
             bytes += chunk.events.iter().map(Event::weight).sum::<usize>();
             batch.events.extend(chunk.events);
             batch.next = to;
@@ -185,6 +190,7 @@ impl Archive {
     ) -> Result<Vec<Event>, PastError> {
         let mut chunks = self.renewals.chunks(after)?;
         let mut events = Vec::new();
+
         while let Some(chunk) = chunks.read(&mut within(range, after, upto))? {
             events.extend(chunk.events);
             if chunk.upto >= upto {
@@ -224,6 +230,7 @@ impl Archive {
                 false
             })?;
             let chunk = chunk.ok_or_else(|| ends_before(upto))?;
+
             if let Some(omitted) = chunk.omitted {
                 segment.mark_incomplete(omitted.prefix);
             }

@@ -86,11 +86,13 @@ impl Series {
     ) -> io::Result<Self> {
         let files = Mutex::new(Files { entries: Vec::new(), end: floor });
         let archive = Self { disk, identity, prefix, config, files };
-        let mut names: Vec<Revision> =
+
+        let mut first_revisions: Vec<Revision> =
             archive.disk.list()?.iter().filter_map(|name| archive.parse(name)).collect();
-        names.sort_unstable();
-        let last = names.last().copied();
-        for first in names {
+        first_revisions.sort_unstable();
+        let last = first_revisions.last().copied();
+
+        for first in first_revisions {
             let tail = if Some(first) == last { Some(access) } else { None };
             match archive.scan(first, tail) {
                 Ok((entry, end, torn)) => {
@@ -108,6 +110,7 @@ impl Series {
                 }
             }
         }
+
         let mut files = archive.lock();
         if files.entries.is_empty() || files.end < floor {
             if let Some(last) = files.entries.last() {
@@ -129,26 +132,29 @@ impl Series {
     fn scan(
         &self,
         first: Revision,
-        last: Option<Access>,
+        tail_access: Option<Access>,
     ) -> Result<(HistoryFile, Revision, u64), PastError> {
         let after = first.previous();
         let mut entry = HistoryFile::new(self.prefix, after, None, 0);
         let len = self.disk.open(&entry.name()).and_then(|file| file.len());
         let len = len.map_err(|error| PastError::io(&entry.name(), &error))?;
+
         let mut reader = self.reader(HistoryFile { len, ..entry.clone() })?;
         reader.check_header(self.identity)?;
         let chunk = reader.chunk(&mut |_, _| false).ok().flatten();
         let begins = chunk.and_then(|chunk| chunk.began(after));
+
         reader.offset = FILE_HEADER as u64;
         let mut end = after;
-        while let Some((covers, size)) = reader.peek_header()? {
-            if covers.0 != end || last.is_some() && reader.record()?.is_none() {
+        while let Some(((record_after, record_upto), size)) = reader.peek_header()? {
+            if record_after != end || tail_access.is_some() && reader.record()?.is_none() {
                 break;
             }
             entry.note_record(end, reader.offset);
-            end = covers.1;
+            end = record_upto;
             reader.offset += size;
         }
+
         let offset = reader.offset;
         let torn = if reader.is_zero_from(offset)? { 0 } else { len - offset };
         Ok((HistoryFile { begins, len: offset, ..entry }, end, torn))
@@ -217,11 +223,13 @@ impl Series {
         let mut bytes = Vec::new();
         let mut written = 0;
         let mut tail: Option<(HistoryFile, Appender)> = None;
+
         while written < SYNC_EVERY && tail.as_ref().is_none_or(|(entry, _)| !self.is_long(entry)) {
             bytes.clear();
             let start = Record::begin(&mut bytes);
             let Some(added) = next(after, &mut bytes) else { break };
             Record::seal(&mut bytes, start, added.upto.0, after.0, after.0);
+
             let (entry, file) = match &mut tail {
                 Some(tail) => tail,
                 None => {
@@ -230,13 +238,16 @@ impl Series {
                     tail.insert((entry, file))
                 }
             };
+
             entry.note_record(after, entry.len);
             file.put().extend_from_slice(&bytes);
             written += file.write()?;
             (entry.len, after) = (file.end(), added.upto);
         }
+
         let Some((entry, mut file)) = tail else { return Ok(()) };
         file.sync()?;
+
         let mut files = self.lock();
         if let Some(last) = files.entries.last_mut() {
             *last = entry;
@@ -252,14 +263,16 @@ impl Series {
     /// The file to append to: a new one if the last has reached its size or age limit.
     fn current(&self, begins: Option<u64>, after: Revision) -> io::Result<HistoryFile> {
         let last = self.lock().entries.last().cloned();
-        let age = |v: &HistoryFile| begins.unwrap_or(0).saturating_sub(v.begins.unwrap_or(0));
-        let full = |v: &HistoryFile| self.is_long(v) || age(v) > self.config.file_age_ms();
-        if let Some(mut last) = last.filter(|last| !full(last)) {
+        let age = |file: &HistoryFile| begins.unwrap_or(0).saturating_sub(file.begins.unwrap_or(0));
+        let is_full =
+            |file: &HistoryFile| self.is_long(file) || age(file) > self.config.file_age_ms();
+        if let Some(mut last) = last.filter(|last| !is_full(last)) {
             if last.len == FILE_HEADER as u64 {
                 last.begins = begins;
             }
             return Ok(last);
         }
+
         let entry = HistoryFile::new(self.prefix, after, begins, FILE_HEADER as u64);
         self.create(&entry)?;
         self.lock().entries.push(entry.clone());
@@ -362,22 +375,24 @@ impl Series {
     /// The latest archived revision before a time.
     pub(super) fn before(&self, wall_ms: u64) -> Result<Option<Revision>, PastError> {
         let entries = self.lock().entries.clone();
-        let begun = |v: &HistoryFile| v.begins.is_some_and(|begins| begins <= wall_ms);
+        let has_begun = |file: &HistoryFile| file.begins.is_some_and(|begins| begins <= wall_ms);
         let Some(first) = entries.first() else { return Ok(None) };
-        let entry = entries.iter().rfind(|v| begun(v)).unwrap_or(first);
+        let entry = entries.iter().rfind(|file| has_begun(file)).unwrap_or(first);
+
         // Revisions before the first mark have no known time, unless the store began there.
-        let mut known = entry.after <= BEGINNING;
-        let mut found = None;
+        let mut is_time_known = entry.after <= BEGINNING;
+        let mut revision = None;
         let mut chunks = self.chunks(entry.after)?;
         while let Some(chunk) = chunks.read(&mut |_, _| false)? {
-            known |= chunk.marks.iter().next().is_some_and(|mark| mark.wall_ms <= wall_ms);
-            found = chunk.marks.before(wall_ms);
-            if found.is_some() {
+            is_time_known |= chunk.marks.iter().next().is_some_and(|mark| mark.wall_ms <= wall_ms);
+            revision = chunk.marks.before(wall_ms);
+            if revision.is_some() {
                 break;
             }
         }
+
         let gone = PastError::Gone { oldest: first.after, since: first.begins };
-        if known { Ok(found) } else { Err(gone) }
+        if is_time_known { Ok(revision) } else { Err(gone) }
     }
 }
 
@@ -446,13 +461,15 @@ impl Chunks<'_> {
                 self.reader = Some(Reader { offset, ..self.series.reader(entry)? });
             }
             let Some(reader) = &mut self.reader else { return Ok(None) };
+
             // Skip the records that end before the cursor, without reading their payload.
-            while let Some((covers, size)) =
-                reader.peek_header()?.filter(|(c, _)| c.1 <= self.after)
+            while let Some(((after, upto), size)) = reader.peek_header()?
+                && upto <= self.after
             {
-                debug_assert!(covers.0 < covers.1, "a chunk covers something");
+                debug_assert!(after < upto, "a chunk covers something");
                 reader.offset += size;
             }
+
             match reader.chunk(wanted)? {
                 Some(chunk) => return Ok(Some(chunk)),
                 None => self.reader = None,
@@ -520,18 +537,21 @@ impl Reader {
         if self.offset >= self.entry.len {
             return Ok(None);
         }
+
         let offset = self.offset;
         let damaged = self.damaged(offset);
         let Some(record) = self.record()? else { return Err(damaged) };
         let size = Record::size(record.payload.len());
+
         let mut chunk = Chunk { upto: Revision(record.index), ..Chunk::default() };
-        let read = split_items(record.payload, |bytes| {
+        let decoded = split_items(record.payload, |bytes| {
             if let Some((revision, key)) = Item::peek_past(bytes) {
                 chunk.first.get_or_insert(revision);
                 if !wanted(revision, key) {
                     return Ok(());
                 }
             }
+
             match Item::decode(bytes).map_err(|error| error.to_string())? {
                 Item::Omitted(omitted) => chunk.omitted = Some(omitted),
                 Item::Mark(mark) => chunk.marks.push(mark),
@@ -540,7 +560,8 @@ impl Reader {
             }
             Ok(())
         });
-        read.map_err(|_| damaged)?;
+        decoded.map_err(|_| damaged)?;
+
         self.offset += size as u64;
         Ok(Some(chunk))
     }

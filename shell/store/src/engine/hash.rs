@@ -45,18 +45,18 @@ impl HashJob {
     }
 }
 
-fn add_item(sum: &mut Sha256, item: Item) {
+fn add_item(hasher: &mut Sha256, item: Item) {
     match item {
         Item::Meta(Meta { revision, compacted, .. }) => {
-            add(sum, 1, &[], &[revision.0, compacted.0])
+            add(hasher, 1, &[], &[revision.0, compacted.0])
         }
-        Item::Lease { id, ttl_secs } => add(sum, 2, &[], &[id.0 as u64, ttl_secs as u64]),
-        Item::Settings { version } => add(sum, 3, &[], &[version]),
-        Item::Setting { key, value } => add(sum, 4, &[&key, &value], &[]),
+        Item::Lease { id, ttl_secs } => add(hasher, 2, &[], &[id.0 as u64, ttl_secs as u64]),
+        Item::Settings { version } => add(hasher, 3, &[], &[version]),
+        Item::Setting { key, value } => add(hasher, 4, &[&key, &value], &[]),
         Item::Base(version) => {
             let kv = version.kv();
             let numbers = [kv.create_revision.0, kv.mod_revision.0, kv.version, kv.lease.0 as u64];
-            add(sum, 5, &[&kv.key, &kv.value], &numbers);
+            add(hasher, 5, &[&kv.key, &kv.value], &numbers);
         }
         Item::Change { .. } | Item::Mark(_) | Item::Past(_) | Item::Omitted(_) => {}
     }
@@ -95,6 +95,7 @@ mod tests {
             Command::Compact { revision: Revision(2) },
             Command::Settings(Change { expect: 0, entries }),
         ];
+
         let mut state = Keyspace::new();
         for (index, command) in (1..).zip(&commands) {
             state.apply(index, command).unwrap();

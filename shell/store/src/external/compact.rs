@@ -88,22 +88,24 @@ mod tests {
     /// round's compaction.
     fn play(servers: usize, turns: &[usize]) -> Vec<Option<u64>> {
         let mut etcd = Keyspace::new();
-        let mut known = vec![CompactorState::default(); servers];
+        let mut states = vec![CompactorState::default(); servers];
         let mut apply = |txn: Txn| match etcd.apply(0, &Command::Txn(txn)) {
             Ok(Answer::Txn(answer)) => answer,
             other => panic!("{other:?}"),
         };
-        let mut done = Vec::new();
+
+        let mut compactions = Vec::new();
         for turn in turns {
-            let (next, compact) = known[*turn].after_round(&apply(known[*turn].bid()));
-            known[*turn] = next;
-            done.push(compact.map(|revision| revision.0));
+            let (next, compact) = states[*turn].after_round(&apply(states[*turn].bid()));
+            states[*turn] = next;
+            compactions.push(compact.map(|revision| revision.0));
+
             // A client writes between two rounds.
             let key = Bytes::from_static(b"a");
             let success = vec![Op::Put { key, value: Bytes::new(), lease: LeaseId(0) }];
             apply(Txn { success, ..Txn::default() });
         }
-        done
+        compactions
     }
 
     #[test]

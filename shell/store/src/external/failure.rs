@@ -46,6 +46,7 @@ impl Failure {
         if BEFORE.contains(&status.message()) || never_sent(status) {
             return Self::Undone;
         }
+
         match status.code() {
             Code::Unavailable
             | Code::Cancelled

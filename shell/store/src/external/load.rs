@@ -41,11 +41,13 @@ async fn load_once(link: &Link) -> Result<Loaded, StoreError> {
     let scope = &link.scope;
     let (key, range_end) = named(&scope.range());
     let mut page = pb::RangeRequest { key, range_end, ..Default::default() };
+
     let mut restore = Restore::new();
-    let mut first = None;
+    let mut first_header = None;
     let mut anchor = None;
     let mut size = MIN_PAGE;
     let mut max_size = MAX_PAGE;
+
     loop {
         page.limit = wire::signed(size as u64);
         let answer = match link.range(page.clone()).await {
@@ -56,29 +58,34 @@ async fn load_once(link: &Link) -> Result<Loaded, StoreError> {
             }
             answer => answer?,
         };
+
+        // Size the next page by the values seen in this one.
         let bytes: usize = answer.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
         size = (PAGE_BYTES.saturating_mul(size) / bytes.max(1))
             .min(size * 4)
             .clamp(MIN_PAGE, max_size);
+
         anchor = answer.kvs.iter().chain(&anchor).max_by_key(|kv| kv.mod_revision).cloned();
         let header = answer.header.unwrap_or_default();
-        if first.is_none() {
+        if first_header.is_none() {
             let revision = wire::revision(header.revision);
             page.revision = header.revision;
-            first = Some(header);
+            first_header = Some(header);
             push(&mut restore, Item::Meta(Meta { revision, floor: revision, ..Meta::default() }))?;
         }
-        let last = answer.kvs.last().map(|kv| kv.key.clone());
+
+        let last_key = answer.kvs.last().map(|kv| kv.key.clone());
         for kv in answer.kvs.into_iter().filter_map(|kv| scope.key_value(kv)) {
             push(&mut restore, Item::Base(Version::of(&kv)))?;
         }
-        match last.filter(|_| answer.more) {
-            Some(last) => page.key = [&last[..], b"\0"].concat().into(),
+        match last_key.filter(|_| answer.more) {
+            Some(last_key) => page.key = [&last_key[..], b"\0"].concat().into(),
             None => break,
         }
     }
+
     let keyspace = restore.finish().map_err(|error| StoreError::Etcd(error.to_string().into()))?;
-    Ok(Loaded { keyspace, header: first.unwrap_or_default(), anchor })
+    Ok(Loaded { keyspace, header: first_header.unwrap_or_default(), anchor })
 }
 
 fn push(restore: &mut Restore, item: Item) -> Result<(), StoreError> {

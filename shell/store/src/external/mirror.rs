@@ -78,20 +78,22 @@ impl Mirror {
     /// Follows etcd until it is restored from a snapshot.
     pub(crate) async fn run(mut self) {
         let peers = self.link.peers.clone();
-        let mut failed = 0;
-        let mut foreign = 0;
+        let mut failures = 0;
+        let mut foreign_members = 0;
+
         loop {
             let (turn, name, channel) = peers.current();
-            let before = *self.announce.borrow();
+            let start_revision = *self.announce.borrow();
             let end = self.follow(turn, channel).await;
-            foreign = if matches!(end, End::Foreign(_)) { foreign + 1 } else { 0 };
-            let why = match end {
+            foreign_members = if matches!(end, End::Foreign(_)) { foreign_members + 1 } else { 0 };
+
+            let reason = match end {
                 End::Compacted => {
                     self.reload().await;
                     continue;
                 }
-                End::Broken(why) => why,
-                End::Foreign(theirs) if foreign < peers.count() => {
+                End::Broken(reason) => reason,
+                End::Foreign(theirs) if foreign_members < peers.count() => {
                     format!("the member belongs to cluster {theirs:x}, not {:x}", self.cluster)
                 }
                 End::Foreign(_) | End::RolledBack if self.has_state().await => return,
@@ -101,11 +103,13 @@ impl Mirror {
                     "etcd has lost the cluster's state: restore it from a snapshot".to_owned()
                 }
             };
-            tracing::warn!(member = %name, %why, "etcd watch ended; trying another member");
+
+            tracing::warn!(member = %name, why = %reason, "etcd watch ended; trying another member");
             peers.leave(turn);
-            failed = if *self.announce.borrow() == before { failed + 1 } else { 1 };
-            if failed >= peers.count() {
-                failed = 0;
+
+            failures = if *self.announce.borrow() == start_revision { failures + 1 } else { 1 };
+            if failures >= peers.count() {
+                failures = 0;
                 sleep(ANSWER / 10).await;
             }
         }
@@ -124,35 +128,38 @@ impl Mirror {
     /// over.
     async fn follow(&mut self, turn: usize, channel: Channel) -> End {
         let peers = self.link.peers.clone();
-        let left = peers.left(turn);
-        tokio::pin!(left);
+        let failed_over = peers.left(turn);
+        tokio::pin!(failed_over);
+
         let checked = async {
-            let answers = self.open(channel.clone()).await;
-            let answers = answers.map_err(|status| End::Broken(chain(&status)))?;
+            let responses = self.open(channel.clone()).await;
+            let responses = responses.map_err(|status| End::Broken(chain(&status)))?;
             // A serializable read needs no leader, but only a linearizable read can tell a lagging
             // member from a restored one.
             if self.check_history(&channel, true).await.is_err() {
                 self.check_history(&channel, false).await?;
             }
-            Ok(answers)
+            Ok(responses)
         };
+
         let opened = tokio::select! {
             opened = timeout(peers.answer_within() * 5, checked) => opened,
-            () = &mut left => return End::Broken("a request went unanswered".to_owned()),
+            () = &mut failed_over => return End::Broken("a request went unanswered".to_owned()),
         };
-        let mut answers = match opened {
-            Ok(Ok(answers)) => answers,
+        let mut responses = match opened {
+            Ok(Ok(responses)) => responses,
             Ok(Err(end)) => return end,
             Err(_) => return End::Broken("request timed out".to_owned()),
         };
-        let mut pieces = Vec::new();
+
+        let mut fragments = Vec::new();
         loop {
-            let answer = tokio::select! {
-                answer = answers.message() => answer,
-                () = &mut left => return End::Broken("a request went unanswered".to_owned()),
+            let response = tokio::select! {
+                answer = responses.message() => answer,
+                () = &mut failed_over => return End::Broken("a request went unanswered".to_owned()),
             };
-            let end = match answer {
-                Ok(Some(answer)) => self.handle_response(answer, &mut pieces),
+            let end = match response {
+                Ok(Some(response)) => self.handle_response(response, &mut fragments),
                 Ok(None) => Some(End::Broken("it ended".to_owned())),
                 Err(status) => Some(End::Broken(chain(&status))),
             };
@@ -166,21 +173,24 @@ impl Mirror {
     /// would not do: after a restore others may have written past it.
     async fn check_history(&self, channel: &Channel, serializable: bool) -> Result<(), End> {
         let get = async |key: Bytes, revision: i64| {
-            let client = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+            let mut client = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
             let request = pb::RangeRequest { key, revision, serializable, ..Default::default() };
-            { client }.range(request).await.map(tonic::Response::into_inner)
+            client.range(request).await.map(tonic::Response::into_inner)
         };
-        let now = get(self.link.scope.sync_key(), 0).await;
-        let header = now.map_err(|status| End::Broken(chain(&status)))?.header.unwrap_or_default();
+
+        let latest = get(self.link.scope.sync_key(), 0).await;
+        let header =
+            latest.map_err(|status| End::Broken(chain(&status)))?.header.unwrap_or_default();
         if header.cluster_id != self.cluster {
             return Err(End::Foreign(header.cluster_id));
         }
         if wire::revision(header.revision) < *self.announce.borrow() {
             return Err(End::RolledBack);
         }
+
         let Some(anchor) = &self.anchor else { return Ok(()) };
         match get(anchor.key.clone(), anchor.mod_revision).await {
-            Ok(found) if found.kvs.first() == Some(anchor) => Ok(()),
+            Ok(response) if response.kvs.first() == Some(anchor) => Ok(()),
             Ok(_) => Err(End::RolledBack),
             Err(status) => match refusal(&status) {
                 StoreError::Refused(Refusal::Compacted(_)) => Ok(()),
@@ -204,44 +214,49 @@ impl Mirror {
             ..pb::WatchCreateRequest::default()
         };
         let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+
         let mut request = Request::new(stream::iter([create]).chain(stream::pending()));
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let client = WatchClient::new(channel);
-        Ok({ client }.max_decoding_message_size(usize::MAX).watch(request).await?.into_inner())
+        let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
+        Ok(client.watch(request).await?.into_inner())
     }
 
     /// Handles a watch response. A fragmented one is applied when its last fragment arrives.
     fn handle_response(
         &mut self,
-        answer: pb::WatchResponse,
-        pieces: &mut Vec<mvccpb::Event>,
+        response: pb::WatchResponse,
+        fragments: &mut Vec<mvccpb::Event>,
     ) -> Option<End> {
-        if answer.compact_revision > 0 {
+        if response.compact_revision > 0 {
             return Some(End::Compacted);
         }
-        if answer.canceled {
-            return Some(End::Broken(answer.cancel_reason));
+        if response.canceled {
+            return Some(End::Broken(response.cancel_reason));
         }
-        pieces.extend(answer.events);
-        if !answer.fragment {
-            self.apply(std::mem::take(pieces));
+
+        fragments.extend(response.events);
+        if !response.fragment {
+            self.apply(std::mem::take(fragments));
         }
         None
     }
 
     fn apply(&mut self, events: Vec<mvccpb::Event>) {
-        let put = events.iter().rfind(|event| event.r#type() == mvccpb::event::EventType::Put);
-        self.anchor = put.and_then(|event| event.kv.clone()).or(self.anchor.take());
+        let last_put = events.iter().rfind(|event| event.r#type() == mvccpb::event::EventType::Put);
+        self.anchor = last_put.and_then(|event| event.kv.clone()).or(self.anchor.take());
+
         let steps = steps(&self.link.scope, events);
         if steps.is_empty() {
             return;
         }
+
         let mut keyspace = write_lock(&self.keyspace);
         for (revision, changes) in steps {
             keyspace.mirror(revision, changes);
         }
         keyspace.forget_within(self.history, usize::MAX);
         drop(keyspace);
+
         self.publish();
         self.hub.catch_up.expire(self.clock.now());
     }
@@ -261,6 +276,7 @@ impl Mirror {
             }
             sleep(ANSWER / 10).await;
         };
+
         self.anchor = fresh.anchor;
         let old = std::mem::replace(&mut *write_lock(&self.keyspace), fresh.keyspace);
         self.publish();
@@ -273,14 +289,15 @@ impl Mirror {
 fn steps(scope: &Scope, events: Vec<mvccpb::Event>) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for event in events {
-        let deleted = event.r#type() == mvccpb::event::EventType::Delete;
+        let is_delete = event.r#type() == mvccpb::event::EventType::Delete;
         let Some(kv) = event.kv else { continue };
-        let at = wire::revision(kv.mod_revision);
-        if steps.last().is_none_or(|(last, _)| *last != at) {
-            steps.push((at, Vec::new()));
+        let revision = wire::revision(kv.mod_revision);
+        if steps.last().is_none_or(|(last, _)| *last != revision) {
+            steps.push((revision, Vec::new()));
         }
+
         let Some((_, changes)) = steps.last_mut() else { continue };
-        if deleted {
+        if is_delete {
             changes.extend(scope.key(&kv.key).map(|key| (key, None)));
         } else {
             changes.extend(scope.key_value(kv).map(|kv| (kv.key.clone(), Some(kv))));

@@ -98,13 +98,15 @@ impl External {
         history: HistoryLimits,
     ) -> Result<(Self, Connected), StoreError> {
         let peers = Peers::new(&config.endpoints, &config.tls);
-        let peers = Arc::new(peers.map_err(|why| StoreError::Etcd(why.into()))?);
+        let peers = Arc::new(peers.map_err(|reason| StoreError::Etcd(reason.into()))?);
         let link = Link { peers, scope: config.scope };
+
         let load::Loaded { keyspace, header, anchor } = load::load(&link).await?;
         let is_limited = link.is_limited().await?;
         let revision = keyspace.revision();
         let keys = keyspace.held_keys();
         tracing::info!(revision = revision.0, keys, "loaded keys from etcd");
+
         let (announce, durable) = watch::channel(revision);
         let keyspace = Arc::new(RwLock::new(keyspace));
         let hub = Arc::<Hub>::default();
@@ -122,6 +124,7 @@ impl External {
             clock: SystemClock::default(),
         };
         mirror.publish();
+
         let (fresh, inbox) = fresh::queue();
         let mut tasks = JoinSet::new();
         let (rollback, rolled_back) = watch::channel(false);
@@ -129,6 +132,7 @@ impl External {
             mirror.run().await;
             rollback.send_replace(true);
         });
+
         let freshness = fresh::Freshness {
             link: link.clone(),
             keyspace: keyspace.clone(),
@@ -138,6 +142,7 @@ impl External {
         if !config.compact_every.is_zero() {
             tasks.spawn(compact::run(link.clone(), config.compact_every));
         }
+
         let connected = Connected { keyspace, durable: durable.clone(), hub, cluster, term };
         let tasks = Mutex::new(tasks);
         let keyspace = connected.keyspace.clone();
@@ -162,16 +167,17 @@ impl External {
     async fn reached(&self, revision: Revision) -> Result<(), StoreError> {
         let mut durable = self.durable.clone();
         self.advance_limited_watch(revision).await?;
+
         let deadline = Instant::now() + PATIENCE;
         loop {
             let (turn, ..) = self.link.peers.current();
-            let soon = deadline.min(Instant::now() + self.link.peers.answer_within());
-            match timeout_at(soon, durable.wait_for(|seen| *seen >= revision)).await {
+            let failover_at = deadline.min(Instant::now() + self.link.peers.answer_within());
+            match timeout_at(failover_at, durable.wait_for(|seen| *seen >= revision)).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(_)) => return Err(StoreError::Closed),
                 Err(_) if Instant::now() >= deadline => {
-                    let why = format!("the etcd watch has not reached revision {}", revision.0);
-                    return Err(StoreError::Unreachable(why.into()));
+                    let message = format!("the etcd watch has not reached revision {}", revision.0);
+                    return Err(StoreError::Unreachable(message.into()));
                 }
                 Err(_) => self.link.peers.leave(turn),
             }
@@ -197,40 +203,43 @@ impl External {
 
     /// Sends a command to etcd, and returns once the mirror reflects it.
     pub(crate) async fn submit(&self, command: Command) -> Result<Answer, StoreError> {
-        let (answer, at) = match command {
+        let (answer, etcd_revision) = match command {
             Command::Txn(txn) => {
                 let seen = *self.durable.borrow();
                 let response = self.link.txn(&txn).await?;
-                let at = response.revision;
-                if at < seen {
+                let etcd_revision = response.revision;
+                if etcd_revision < seen {
                     return Err(StoreError::Unknown(fresh::RESTORED.into()));
                 }
-                (Answer::Txn(response), at)
+                (Answer::Txn(response), etcd_revision)
             }
             Command::Compact { revision } => {
-                let at = self.link.compact(revision).await?;
-                self.reached(at).await?;
+                let etcd_revision = self.link.compact(revision).await?;
+                self.reached(etcd_revision).await?;
                 // Apply the compaction to the mirror too.
                 let _ = write_lock(&self.keyspace).apply(0, &Command::Compact { revision });
-                (Answer::Compact(at), at)
+                (Answer::Compact(etcd_revision), etcd_revision)
             }
             Command::LeaseGrant { id, ttl_secs, .. } => {
                 (self.link.lease_grant(id, ttl_secs).await?, Revision(0))
             }
             Command::LeaseRevoke { id } => {
-                let at = self.link.lease_revoke(id).await?;
-                (Answer::LeaseRevoke(at), at)
+                let etcd_revision = self.link.lease_revoke(id).await?;
+                (Answer::LeaseRevoke(etcd_revision), etcd_revision)
             }
             Command::Settings(_)
             | Command::Under { .. }
             | Command::Time { .. }
             | Command::Advance { .. } => {
-                let why = "this command is not supported with an external etcd";
-                return Err(StoreError::Etcd(why.into()));
+                let message = "this command is not supported with an external etcd";
+                return Err(StoreError::Etcd(message.into()));
             }
         };
+
         // The write succeeded, but the caller could not read it back.
-        self.reached(at).await.map_err(|error| StoreError::Unknown(error.to_string().into()))?;
+        self.reached(etcd_revision)
+            .await
+            .map_err(|error| StoreError::Unknown(error.to_string().into()))?;
         Ok(answer)
     }
 
@@ -272,9 +281,9 @@ impl Link {
     /// Whether etcd's user may not read all keys.
     async fn is_limited(&self) -> Result<bool, StoreError> {
         let (key, range_end) = wire::named(&Scope::everything().range());
-        let all = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
-        match self.range(all).await {
-            Err(StoreError::Etcd(why)) if why.contains("permission denied") => Ok(true),
+        let count_all = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
+        match self.range(count_all).await {
+            Err(StoreError::Etcd(message)) if message.contains("permission denied") => Ok(true),
             other => other.map(|_| false),
         }
     }

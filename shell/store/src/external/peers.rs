@@ -105,11 +105,12 @@ impl Peers {
         if !name.starts_with(SECURE) && timeout == ANSWER {
             return;
         }
+
         match channel(name, &self.tls, timeout) {
             Ok(new) => *lock(old) = new,
-            Err(why) => {
+            Err(error) => {
                 tracing::warn!(
-                    %why,
+                    why = %error,
                     "failed to reload the etcd client certificates; keeping the previous ones"
                 )
             }
@@ -137,7 +138,8 @@ impl Peers {
     {
         let deadline = Instant::now() + PATIENCE;
         let mut was_slow = false;
-        for asked in 1.. {
+
+        for attempt in 1.. {
             let (turn, name, channel) = self.current();
             let start = Instant::now();
             let timeout = self.answer_within();
@@ -146,8 +148,9 @@ impl Peers {
                 Repeat::Large => deadline.min(start + LARGE),
                 Repeat::Undone => deadline,
             };
-            let late = |_| Err(Status::new(Code::DeadlineExceeded, "request timed out"));
-            let answer = timeout_at(limit, call(channel)).await.unwrap_or_else(late);
+
+            let timed_out = |_| Err(Status::new(Code::DeadlineExceeded, "request timed out"));
+            let answer = timeout_at(limit, call(channel)).await.unwrap_or_else(timed_out);
             let status = match answer {
                 Ok(response) => {
                     if repeat == Repeat::Always {
@@ -157,25 +160,29 @@ impl Peers {
                 }
                 Err(status) => status,
             };
+
             let failure = Failure::of(&status);
             if failure == Failure::Refused {
                 return Err(refusal(&status));
             }
+
             was_slow |= status.code() == Code::DeadlineExceeded;
-            if asked % self.count() == 0 && std::mem::take(&mut was_slow) {
-                self.adapt(|now| now.max(timeout * 2));
+            if attempt % self.count() == 0 && std::mem::take(&mut was_slow) {
+                self.adapt(|current| current.max(timeout * 2));
             }
             self.leave(turn);
-            let why: Arc<str> = format!("{name}: {}", chain(&status)).into();
-            tracing::debug!(%why, "etcd request failed");
+
+            let cause: Arc<str> = format!("{name}: {}", chain(&status)).into();
+            tracing::debug!(why = %cause, "etcd request failed");
             if failure == Failure::Unknown && repeat == Repeat::Undone {
-                return Err(StoreError::Unknown(why));
+                return Err(StoreError::Unknown(cause));
             }
-            if asked % self.count() == 0 {
+
+            if attempt % self.count() == 0 {
                 sleep(PAUSE).await;
             }
             if Instant::now() >= deadline {
-                return Err(StoreError::Unreachable(why));
+                return Err(StoreError::Unreachable(cause));
             }
         }
         unreachable!("the loop ends by its deadline")

@@ -39,10 +39,11 @@ impl Tls {
         connect_timeout: Duration,
         configure: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<Channel, String> {
-        let invalid = |why: String| format!("etcd server {name}: {why}");
+        let invalid = |reason: String| format!("etcd server {name}: {reason}");
         let endpoint = |url: String| {
             Endpoint::from_shared(url).map(configure).map_err(|error| invalid(chain(&error)))
         };
+
         let Some(address) = name.strip_prefix(SECURE) else {
             if !name.starts_with("http://") {
                 return Err(invalid("must begin with https:// or http://".to_owned()));
@@ -50,6 +51,7 @@ impl Tls {
             let endpoint = endpoint(name.to_owned())?.tcp_nodelay(true);
             return Ok(endpoint.connect_timeout(connect_timeout).connect_lazy());
         };
+
         let target: Uri = name.parse().map_err(|error| invalid(format!("{error}")))?;
         let https = self.connector(connect_timeout).map_err(invalid)?;
         // For an https:// endpoint tonic would add TLS of its own.
@@ -66,6 +68,7 @@ impl Tls {
         let trust = authority.as_deref().map_or(Trust::System, Trust::Authority);
         let config = knarr_pki::client_config(trust, client.as_ref())
             .map_err(|error| format!("cannot use {}: {error}", self.file_names()))?;
+
         let alpn = &["h2"];
         let options = Options {
             connect_timeout: Some(timeout),

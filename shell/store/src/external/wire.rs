@@ -84,13 +84,14 @@ impl Scope {
 
     /// A range as etcd's `key` and `range_end`. An unbounded range is limited to our prefix.
     fn bounds(&self, range: &KeyRange) -> (Bytes, Bytes) {
-        let all = KeyRange::prefix(self.ours.clone()).end;
+        let prefix_end = KeyRange::prefix(self.ours.clone()).end;
         let end = match &range.end {
             RangeEnd::Single => return (self.out(&range.start), Bytes::new()),
-            end if *end == RangeEnd::Unbounded || *end == all => self.range().end,
+            end if *end == RangeEnd::Unbounded || *end == prefix_end => self.range().end,
             RangeEnd::Before(end) => RangeEnd::Before(self.out(end)),
             RangeEnd::Unbounded => unreachable!("matched above"),
         };
+
         let start = match range.start.is_empty() {
             true => self.theirs.clone(),
             false => self.out(&range.start),
@@ -112,6 +113,7 @@ impl Scope {
             OrderBy::Mod => SortTarget::Mod,
             OrderBy::Value => SortTarget::Value,
         });
+
         pb::RangeRequest {
             key,
             range_end,
@@ -175,15 +177,19 @@ impl Scope {
             CompareOp::Greater => CompareResult::Greater,
             CompareOp::Less => CompareResult::Less,
         };
+
         let (target, value) = match &compare.target {
             CompareTarget::Version(n) => (Target::Version, TargetUnion::Version(signed(*n))),
-            CompareTarget::Create(at) => {
-                (Target::Create, TargetUnion::CreateRevision(signed(at.0)))
+            CompareTarget::Create(revision) => {
+                (Target::Create, TargetUnion::CreateRevision(signed(revision.0)))
             }
-            CompareTarget::Mod(at) => (Target::Mod, TargetUnion::ModRevision(signed(at.0))),
+            CompareTarget::Mod(revision) => {
+                (Target::Mod, TargetUnion::ModRevision(signed(revision.0)))
+            }
             CompareTarget::Value(value) => (Target::Value, TargetUnion::Value(value.clone())),
             CompareTarget::Lease(id) => (Target::Lease, TargetUnion::Lease(id.0)),
         };
+
         pb::Compare {
             result: result.into(),
             target: target.into(),
@@ -209,21 +215,21 @@ impl Scope {
     }
 
     /// etcd omits the revision in nested responses, so they get the outer one.
-    fn done_at(&self, answer: pb::TxnResponse, at: Revision) -> TxnResponse {
+    fn done_at(&self, answer: pb::TxnResponse, revision: Revision) -> TxnResponse {
         let responses = answer.responses.into_iter().filter_map(|op| op.response);
         let responses = responses.map(|response| match response {
             Response::ResponsePut(put) => {
                 let old = put.prev_kv.and_then(|kv| self.key_value(kv));
                 OpResponse::Put(old.as_ref().map(Version::of))
             }
-            Response::ResponseDeleteRange(gone) => {
-                let gone = self.key_values(gone.prev_kvs);
-                OpResponse::Delete(gone.iter().map(Version::of).collect())
+            Response::ResponseDeleteRange(deleted) => {
+                let deleted = self.key_values(deleted.prev_kvs);
+                OpResponse::Delete(deleted.iter().map(Version::of).collect())
             }
-            Response::ResponseRange(found) => OpResponse::Range(self.found(found)),
-            Response::ResponseTxn(nested) => OpResponse::Txn(self.done_at(nested, at)),
+            Response::ResponseRange(range) => OpResponse::Range(self.found(range)),
+            Response::ResponseTxn(nested) => OpResponse::Txn(self.done_at(nested, revision)),
         });
-        TxnResponse { revision: at, succeeded: answer.succeeded, responses: responses.collect() }
+        TxnResponse { revision, succeeded: answer.succeeded, responses: responses.collect() }
     }
 }
 

@@ -96,23 +96,31 @@ pub(super) fn first_commands(
     shared: Revision,
     wall_ms: u64,
 ) -> Vec<Command> {
-    let keys = [EPOCHS, ADVANCES].map(|it| Bytes::from(format!("{it}{:016x}", start.term.0)));
-    let [noted, target] =
-        keys.each_ref().map(|key| state.settings().get(key).and_then(number::<u64>));
-    if target.or(noted.map(|shared| shared + BUMP)).is_some_and(|it| state.revision().0 >= it) {
+    let epoch = Bytes::from(format!("{EPOCHS}{:016x}", start.term.0));
+    let advance = Bytes::from(format!("{ADVANCES}{:016x}", start.term.0));
+    let setting = |key: &Bytes| state.settings().get(key).and_then(number::<u64>);
+    let noted = setting(&epoch);
+
+    let target = setting(&advance).or(noted.map(|shared| shared + BUMP));
+    if target.is_some_and(|target| state.revision().0 >= target) {
         return Vec::new();
     }
+
     let revision = state.revision().after_recovery(wall_ms);
     let version = agreed(state).unwrap_or(0).max(KNOWS_ADVANCE);
-    let [epoch, advance] = keys;
     let mut entries = vec![
         (epoch, Some(noted.unwrap_or(shared.0).to_string().into())),
         (advance, Some(revision.0.to_string().into())),
         (VERSION, Some(version.to_string().into())),
     ];
+
     // A member whose removal has not taken effect must be fenced like the others.
-    let marks = previous.into_iter().flat_map(Membership::ids).map(|id| setting_key(LEAVING, id));
-    entries.extend(marks.filter(|key| state.settings().get(key).is_some()).map(|key| (key, None)));
+    let leaving_keys =
+        previous.into_iter().flat_map(Membership::ids).map(|id| setting_key(LEAVING, id));
+    entries.extend(
+        leaving_keys.filter(|key| state.settings().get(key).is_some()).map(|key| (key, None)),
+    );
+
     let settings = Command::Settings(Change { expect: state.settings().version(), entries });
     vec![settings, Command::Advance { revision }]
 }

@@ -44,7 +44,7 @@ impl Frame {
                 out.numbers(&[2, term.0]).list(tickets, |out, ticket| _ = out.numbers(&[*ticket]));
             }
             Self::Ask(ticket, question) => put_question(out.numbers(&[3, *ticket]), question),
-            Self::Tell(ticket, told) => put_response(out.numbers(&[4, *ticket]), told),
+            Self::Tell(ticket, response) => put_response(out.numbers(&[4, *ticket]), response),
             Self::Hash(HashReport { position, revision, hash }) => {
                 out.numbers(&[5]).position(*position).numbers(&[*revision]).string(hash);
             }
@@ -117,14 +117,14 @@ fn take_question(input: &mut Input) -> Option<Question> {
     })
 }
 
-fn put_response(out: &mut Output, told: &LeaderResponse) {
-    match told {
+fn put_response(out: &mut Output, response: &LeaderResponse) {
+    match response {
         LeaderResponse::Lease(None) => out.numbers(&[0]),
         LeaderResponse::Lease(Some((millis, granted))) => {
             out.numbers(&[1, *millis, *granted as u64])
         }
         LeaderResponse::Done => out.numbers(&[2]),
-        LeaderResponse::Refused(why) => out.numbers(&[3]).string(why.as_bytes()),
+        LeaderResponse::Refused(reason) => out.numbers(&[3]).string(reason.as_bytes()),
         LeaderResponse::ClusterStatus(ClusterStatus { leader, commit, members, losses }) => out
             .numbers(&[4, *leader, *commit])
             .list(members, |out, member| {
@@ -319,6 +319,7 @@ mod tests {
     fn body(rng: &mut Random) -> Body {
         let beat = Beat { round: rng.draw(), sent_at: rng.draw(), transfers: rng.draw() };
         let campaign = [Campaign::PreVote, Campaign::Vote][rng.below(2) as usize];
+
         match rng.below(13) {
             0 => {
                 let transfer = rng.one_in(2).then(|| rng.draw());
@@ -422,6 +423,7 @@ mod tests {
             frame.encode().as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes)).collect()
         };
         let raft = |body| numbers(Frame::Raft(Message { from: 1, to: 2, term: Term(3), body }));
+
         let roles = [Role::Voter, Role::Witness, Role::Learner];
         let members = (7..).zip(roles.map(|role| Member { role, priority: 1 })).collect();
         let position = Position { term: Term(3), index: 5 };
@@ -429,8 +431,10 @@ mod tests {
         let append = raft(Body::Append { prev: position, entries: vec![entry], commit: 4 });
         let membership = [3, 7, 256, 8, 257, 9, 258, 0, 0];
         assert_eq!(append, [&[0, 1, 2, 3, 2, 3, 5, 4, 1, 3, 5, 1, 72][..], &membership].concat());
+
         let vote = raft(Body::Vote { campaign: Campaign::Vote, granted: false });
         assert_eq!(vote, [0, 1, 2, 3, 1, 1, 0]);
+
         let report = HashReport { position, revision: 6, hash: [0; 32] };
         assert_eq!(numbers(Frame::Hash(report)), [5, 3, 5, 6, 32, 0, 0, 0, 0]);
     }

@@ -57,9 +57,10 @@ pub(crate) struct Member {
     /// No commands are sent before this time.
     pub(super) rests_until: u64,
     /// The commands that this leader has appended for other members in a term, for deduplication.
-    taken: (Term, Taken),
+    forwarded: Taken,
+    forwarded_term: Term,
     /// The term and the index of the last applied entry.
-    applied: (Term, u64),
+    applied: Position,
     /// Expired leases whose revocation has been proposed.
     revoking: BTreeSet<LeaseId>,
     /// When a leader last reported its commit index.
@@ -130,9 +131,10 @@ impl Member {
         now: u64,
     ) -> Result<(Engine, (Self, watch::Receiver<GroupStatus>)), OpenError> {
         let config = config.fitted();
-        let first = Membership::new(group.members.clone());
+        let initial_membership = Membership::new(group.members.clone());
         let is_corrupt = Marker::Corrupt.is_set(&*disk).map_err(io_error("the data directory"))?;
-        let (recovered, restored) = recover(disk, &config, &first, group.versions)?;
+        let (recovered, restored) = recover(disk, &config, &initial_membership, group.versions)?;
+
         let mut engine = Engine::new(recovered, config);
         engine.set_checkpoint_index(restored.snapshot.position.index);
         let member = Self::new(group, restored, is_corrupt.then_some(Alarm::Corrupt), &engine, now);
@@ -156,19 +158,23 @@ impl Member {
             log_bytes: engine.config().raft_log_bytes,
             ..Config::new(id, seed)
         };
+
         let position = restored.snapshot.position;
-        let last = restored.entries.last().map_or(position.index, |entry| entry.position.index);
-        let written = VecDeque::from([(last, engine.first_record())]);
+        let last_index =
+            restored.entries.last().map_or(position.index, |entry| entry.position.index);
+        let written = VecDeque::from([(last_index, engine.first_record())]);
         let disk = Writes {
             hard_state: restored.hard_state,
             written,
             checkpoint: position.index,
             ..Writes::default()
         };
+
         let raft = Raft::new(config, restored, now);
         let mut check = CorruptionCheck::new(id, alarm);
         check.evaluate(&raft.membership().members);
-        let (status, watched) = watch::channel(GroupStatus::default());
+
+        let (status, status_receiver) = watch::channel(GroupStatus::default());
         let member = Self {
             raft,
             network,
@@ -180,8 +186,9 @@ impl Member {
             questions: Questions::new(seed),
             change: None,
             rests_until: 0,
-            taken: Default::default(),
-            applied: (position.term, position.index),
+            forwarded: Taken::default(),
+            forwarded_term: Term::default(),
+            applied: position,
             revoking: BTreeSet::new(),
             heard_at: None,
             election_timeout,
@@ -191,13 +198,14 @@ impl Member {
             fence_at: 0,
             checker: Checker::new(check, engine.config().corrupt_check_interval, election_timeout),
         };
+
         member.publish_status(now, engine);
-        (member, watched)
+        (member, status_receiver)
     }
 
     /// Whether this member is the leader and has applied everything that earlier leaders committed.
     pub(super) fn leads(&self) -> bool {
-        self.raft.state() == State::Leader && self.applied.0 == self.raft.term()
+        self.raft.state() == State::Leader && self.applied.term == self.raft.term()
     }
 
     /// The next timer deadline. Retries and timeouts of requests run on Raft's timer.
@@ -212,11 +220,12 @@ impl Member {
         if frame.sender().is_some_and(|sender| sender != from) {
             return tracing::warn!("ignoring a message from member {from:x}: sender ID mismatch");
         }
+
         match frame {
             Frame::Raft(message) => {
-                let is_beat = matches!(message.body, Body::Heartbeat { .. });
+                let is_heartbeat = matches!(message.body, Body::Heartbeat { .. });
                 self.raft.step(now, message);
-                if is_beat && self.raft.leader() == Some(from) {
+                if is_heartbeat && self.raft.leader() == Some(from) {
                     self.heard_at = Some(now);
                 }
             }
@@ -229,7 +238,7 @@ impl Member {
             Frame::Ask(ticket, question) => {
                 self.take_request(now, engine, Request { from, ticket, question });
             }
-            Frame::Tell(ticket, told) => self.questions.answer(ticket, told),
+            Frame::Tell(ticket, response) => self.questions.answer(ticket, response),
             Frame::Hash(report) => self.take_report(from, report),
         }
     }
@@ -237,42 +246,47 @@ impl Member {
     /// Appends commands that another member forwarded, skipping duplicates.
     fn append_for(&mut self, now: u64, from: MemberId, proposal: Proposal, engine: &Engine) {
         let Proposal { term, session, .. } = proposal;
-        if mem::replace(&mut self.taken.0, self.raft.term()) != self.raft.term() {
-            self.taken.1.clear();
+        if mem::replace(&mut self.forwarded_term, self.raft.term()) != self.raft.term() {
+            self.forwarded.clear();
         }
-        let tickets = |commands: &[Bytes]| -> Vec<u64> {
+
+        let tickets_of = |commands: &[Bytes]| -> Vec<u64> {
             let parts = commands.iter().filter_map(|command| waiting::parts(command));
             parts.map(|(_, ticket, _)| ticket).collect()
         };
         if self.raft.term() != term {
-            let tickets = tickets(&proposal.commands);
+            let tickets = tickets_of(&proposal.commands);
             self.network.send(from, Frame::Declined(term, tickets).encode());
             return;
         }
-        let new = self.taken.1.deduplicate(from, proposal);
-        let tickets = tickets(&new);
+
+        let new = self.forwarded.deduplicate(from, proposal);
+        let tickets = tickets_of(&new);
         if new.is_empty() || self.takes_commands(engine) && self.raft.propose(now, new).is_ok() {
             return;
         }
-        self.taken.1.forget_tickets(from, session, &tickets);
+
+        self.forwarded.forget_tickets(from, session, &tickets);
         self.network.send(from, Frame::Declined(term, tickets).encode());
     }
 
     /// Runs all work that is ready.
     pub(super) fn run_once(&mut self, now: u64, engine: &mut Engine, can_write: bool) -> Done {
-        let mut done = Done { is_full: !can_write, ..Done::default() };
+        let mut turn = Done { is_full: !can_write, ..Done::default() };
         self.raft.handle_timeout(now);
         self.fence_former(now, engine);
-        if self.advance(now, engine, &mut done).is_err() || !done.is_partial {
+
+        if self.advance(now, engine, &mut turn).is_err() || !turn.is_partial {
             self.save(now, engine);
             self.request_checkpoint(now, engine);
-            self.fail_waiters(now, engine, &mut done);
+            self.fail_waiters(now, engine, &mut turn);
             self.promote(now);
         }
+
         self.compare_hashes(now, engine);
         self.publish_status(now, engine);
         self.questions.pass_on();
-        done
+        turn
     }
 
     /// Processes Raft's [`Ready`] batches until none is left, or until waiters can be answered
@@ -281,30 +295,33 @@ impl Member {
         &mut self,
         now: u64,
         engine: &mut Engine,
-        done: &mut Done,
+        turn: &mut Done,
     ) -> Result<(), StoreError> {
         loop {
             // The engine records any other failure.
-            if !done.is_full
-                && let Err(StoreError::Full(_)) = self.write(now, engine, done)
+            if !turn.is_full
+                && let Err(StoreError::Full(_)) = self.write(now, engine, turn)
             {
-                done.is_full = true;
+                turn.is_full = true;
             }
+
             // Applying entries may have shown a command to be lost, or completed this member's
             // election.
             self.finish_promotion(now, engine);
             self.ask(now, engine);
             self.send_commands(now, engine);
+
             let ready = self.raft.ready();
             if ready.is_empty() {
                 return Ok(());
             }
-            let syncs = ready.must_persist() && !done.is_full;
-            self.handle_ready(now, engine, ready, done)?;
-            self.answer_waiting(now, engine, done);
-            let has_news = done.has_applied || !done.readers.is_empty();
-            if syncs && has_news && self.first_commands(engine).is_empty() {
-                done.is_partial = true;
+            let needs_sync = ready.must_persist() && !turn.is_full;
+            self.handle_ready(now, engine, ready, turn)?;
+            self.answer_waiting(now, engine, turn);
+
+            let has_results = turn.has_applied || !turn.readers.is_empty();
+            if needs_sync && has_results && self.first_commands(engine).is_empty() {
+                turn.is_partial = true;
                 return Ok(());
             }
         }
@@ -317,15 +334,16 @@ impl Member {
         now: u64,
         engine: &mut Engine,
         ready: Ready,
-        done: &mut Done,
+        turn: &mut Done,
     ) -> Result<(), StoreError> {
-        if let Some(why) = stopped(&ready) {
-            return Err(engine.fail_permanently(why));
+        if let Some(reason) = stopped(&ready) {
+            return Err(engine.fail_permanently(reason));
         }
+
         ready.messages.into_iter().for_each(|message| self.send(now, engine, message));
         self.disk.add(ready.number, ready.hard_state, ready.pieces, ready.entries);
         ready.reads.into_iter().for_each(|read| self.reads.answered(read));
-        self.apply(now, engine, ready.committed, done)
+        self.apply(now, engine, ready.committed, turn)
     }
 
     fn send(&mut self, now: u64, engine: &Engine, mut message: Message) {
@@ -360,16 +378,16 @@ impl Member {
         now: u64,
         engine: &mut Engine,
         writes: &mut VecDeque<Write>,
-        done: &mut Done,
+        turn: &mut Done,
     ) -> Result<(), StoreError> {
         while let Some(write) = writes.front() {
-            let taken = match write {
+            let completed = match write {
                 Write::Record(..) => {
                     let batch = batch(writes, engine.batch_bytes());
-                    let first = engine.next_record();
+                    let first_record = engine.next_record();
                     engine.write(batch.iter().map(|(_, record)| *record))?;
                     let highest = batch.iter().map(|(index, _)| *index).max().unwrap_or(0);
-                    self.disk.written.push_back((highest, first));
+                    self.disk.written.push_back((highest, first_record));
                     batch.len()
                 }
                 // The snapshot replaces the state, so wait until no job reads it. The job's end
@@ -379,12 +397,13 @@ impl Member {
                     let written = self.snapshots.write(engine.disk(), piece);
                     written.map_err(|error| engine.failure_of(&error))?;
                     if piece.piece.is_last {
-                        self.install(now, engine, piece.piece.snapshot.clone(), done)?;
+                        self.install(now, engine, piece.piece.snapshot.clone(), turn)?;
                     }
                     1
                 }
             };
-            writes.drain(..taken);
+
+            writes.drain(..completed);
         }
         Ok(())
     }
@@ -395,23 +414,25 @@ impl Member {
         now: u64,
         engine: &mut Engine,
         snapshot: Snapshot,
-        done: &mut Done,
+        turn: &mut Done,
     ) -> Result<(), StoreError> {
         let Position { term, index } = snapshot.position;
         let loaded = load(engine.disk(), index, engine.config());
         let mut state =
             loaded.map_err(|error| engine.fail_permanently(error.to_string()))?.keyspace;
         state.renew_all(now);
+
         engine.replace(state)?;
         engine.set_checkpoint_index(index);
-        self.applied = (term, index);
+        self.applied = Position { term, index };
         self.disk.checkpoint = index;
         self.disk.written = VecDeque::from([(0, engine.next_record())]);
         engine.write([&Record::Received(snapshot).encode()[..]].into_iter())?;
-        done.has_applied = true;
+
+        turn.has_applied = true;
         for waiting in self.commands.take_sent() {
-            let why = "this member installed a snapshot that may include the write".into();
-            done.answer(waiting, Err(StoreError::Unknown(why)));
+            let reason = "this member installed a snapshot that may include the write".into();
+            turn.answer(waiting, Err(StoreError::Unknown(reason)));
         }
         Ok(())
     }
@@ -422,60 +443,75 @@ impl Member {
         now: u64,
         engine: &mut Engine,
         entries: Vec<Entry>,
-        done: &mut Done,
+        turn: &mut Done,
     ) -> Result<(), StoreError> {
         let fork = self.raft.membership().epochs.last().map(|start| start.committed);
-        let together = |a: &Entry, b: &Entry| {
+        let is_same_batch = |a: &Entry, b: &Entry| {
             a.position.term == b.position.term && Some(a.position.index) != fork && !is_marker(a)
         };
-        for entries in entries.chunk_by(together) {
-            if Some(self.applied.1) == fork {
+
+        for entries in entries.chunk_by(is_same_batch) {
+            if Some(self.applied.index) == fork {
                 self.shared = engine.revision();
             }
-            let mut commands = Vec::with_capacity(entries.len());
-            for Entry { position, payload } in entries {
-                if self.applied.0 != position.term {
-                    self.applied.0 = position.term;
-                    self.begin_term(now, engine);
-                }
-                self.applied.1 = position.index;
-                if let Payload::Command(payload) = payload
-                    && !payload.is_empty()
-                {
-                    let (command, waiting) = self.command(now, payload).ok_or_else(|| {
-                        engine.fail_permanently(format!(
-                            "entry {position} is of a newer version: start a newer knarr"
-                        ))
-                    })?;
-                    if let Command::Advance { revision } = command
-                        && revision > engine.revision()
-                    {
-                        done.skipped_to = Some(revision);
-                    }
-                    commands.push((position.index, command, waiting));
-                }
+            self.apply_batch(now, engine, entries, turn)?;
+        }
+        Ok(())
+    }
+
+    /// Applies entries of one term together. Only the last may be a hash marker.
+    fn apply_batch(
+        &mut self,
+        now: u64,
+        engine: &mut Engine,
+        entries: &[Entry],
+        turn: &mut Done,
+    ) -> Result<(), StoreError> {
+        let mut commands = Vec::with_capacity(entries.len());
+        for Entry { position, payload } in entries {
+            if self.applied.term != position.term {
+                self.applied.term = position.term;
+                self.begin_term(now, engine);
             }
-            if commands.is_empty() {
+            self.applied.index = position.index;
+
+            let Payload::Command(payload) = payload else { continue };
+            if payload.is_empty() {
                 continue;
             }
-            done.has_applied = true;
-            // The history that a command reads may have been trimmed since it was proposed.
-            let told: Vec<bool> = commands
-                .iter()
-                .map(|(_, command, _)| engine.check_in_memory(command).is_ok())
-                .collect();
-            let outcomes =
-                engine.apply(commands.iter().map(|(index, command, _)| (*index, command)));
-            if let Some(marker) = entries.last().filter(|entry| is_marker(entry)) {
-                engine.request_hash(marker.position);
+            let Some((command, waiting)) = self.command(now, payload) else {
+                let reason = format!("entry {position} is of a newer version: start a newer knarr");
+                return Err(engine.fail_permanently(reason));
+            };
+
+            if let Command::Advance { revision } = command
+                && revision > engine.revision()
+            {
+                turn.skipped_to = Some(revision);
             }
-            for (((_, _, waiting), outcome), told) in commands.into_iter().zip(outcomes).zip(told) {
-                let Some(waiting) = waiting else { continue };
-                let forgotten = || {
-                    StoreError::Unknown("the revision that it reads is no longer available".into())
-                };
-                done.answer(waiting, if told { Ok(outcome) } else { Err(forgotten()) });
-            }
+            commands.push((position.index, command, waiting));
+        }
+        if commands.is_empty() {
+            return Ok(());
+        }
+
+        turn.has_applied = true;
+        // The history that a command reads may have been trimmed since it was proposed.
+        let has_history: Vec<bool> = commands
+            .iter()
+            .map(|(_, command, _)| engine.check_in_memory(command).is_ok())
+            .collect();
+        let outcomes = engine.apply(commands.iter().map(|(index, command, _)| (*index, command)));
+        if let Some(marker) = entries.last().filter(|entry| is_marker(entry)) {
+            engine.request_hash(marker.position);
+        }
+
+        let trimmed =
+            || StoreError::Unknown("the revision that it reads is no longer available".into());
+        let waiters = commands.into_iter().map(|(_, _, waiting)| waiting);
+        for ((waiting, outcome), has_history) in waiters.zip(outcomes).zip(has_history) {
+            let Some(waiting) = waiting else { continue };
+            turn.answer(waiting, if has_history { Ok(outcome) } else { Err(trimmed()) });
         }
         Ok(())
     }
@@ -492,6 +528,7 @@ impl Member {
             Some(waiting) => mem::replace(&mut waiting.command, Command::Time { wall_ms: 0 }),
             None => Command::decode(bytes).ok()?,
         };
+
         match &mut command {
             // Deadlines are on each member's own clock.
             Command::LeaseGrant { now: granted, .. } => *granted = now,
@@ -503,11 +540,11 @@ impl Member {
 
     /// Runs when the first entry of a term is applied, which implies all entries of earlier terms.
     fn begin_term(&mut self, now: u64, engine: &Engine) {
-        self.commands.begin_term(self.applied.0);
+        self.commands.begin_term(self.applied.term);
         self.revoking.clear();
         self.change = None;
         if self.leads() {
-            tracing::info!(term = %self.applied.0, "this member became the leader");
+            tracing::info!(term = %self.applied.term, "this member became the leader");
             // Only the previous leader knew when leases were renewed.
             write_lock(&engine.keyspace()).renew_all(now);
             let first = self.first_commands(engine);
@@ -528,27 +565,29 @@ impl Member {
         if now < self.rests_until {
             return;
         }
+
         let term = self.raft.term();
-        let own = self.raft.id();
-        if let Some(leader) = self.raft.leader().filter(|leader| *leader != own) {
+        let local_id = self.raft.id();
+        if let Some(leader) = self.raft.leader().filter(|leader| *leader != local_id) {
             let overdue = self.commands.overdue(now, term);
             if !overdue.is_empty() {
-                let again = self.commands.proposal(term, overdue);
-                self.network.send(leader, Frame::Propose(again).encode());
+                let retry = self.commands.proposal(term, overdue);
+                self.network.send(leader, Frame::Propose(retry).encode());
             }
         }
+
         while let Some(leader) = self.raft.leader() {
             let commands = self.commands.unsent(TOGETHER);
             let count = commands.len();
             if count == 0 {
                 return;
             }
-            let is_sent = match leader == own {
-                true => self.takes_commands(engine) && self.raft.propose(now, commands).is_ok(),
-                false => {
-                    let proposal = self.commands.proposal(term, commands);
-                    self.network.send(leader, Frame::Propose(proposal).encode())
-                }
+
+            let is_sent = if leader == local_id {
+                self.takes_commands(engine) && self.raft.propose(now, commands).is_ok()
+            } else {
+                let proposal = self.commands.proposal(term, commands);
+                self.network.send(leader, Frame::Propose(proposal).encode())
             };
             if !is_sent {
                 self.rests_until = now + REST;
@@ -585,6 +624,7 @@ impl Member {
     fn save(&mut self, now: u64, engine: &mut Engine) {
         let Some(index) = engine.take_saved() else { return };
         let Some(snapshot) = self.raft.snapshot(index) else { return };
+
         let records = [
             Record::HardState(self.disk.hard_state).encode(),
             Record::Checkpoint(snapshot.clone()).encode(),
@@ -592,15 +632,19 @@ impl Member {
         if let Err(error) = engine.write(records.iter().map(|record| &record[..])) {
             return tracing::warn!(%error, "failed to record the checkpoint in the log");
         }
+
         // The entries since the previous checkpoint stay in memory as far as they fit, for
         // followers that lag slightly.
         self.raft.compact(snapshot, mem::replace(&mut self.disk.checkpoint, index));
-        let first = engine.next_record() - records.len() as u64;
+
+        let first_new_record = engine.next_record() - records.len() as u64;
         while self.disk.written.front().is_some_and(|(highest, _)| *highest <= index) {
             self.disk.written.pop_front();
         }
-        let needed = self.disk.written.front().map_or(first, |(_, record)| *record);
-        engine.retire(needed - 1, index, |checkpoint| self.snapshots.is_sent(now, checkpoint));
+        let oldest_needed =
+            self.disk.written.front().map_or(first_new_record, |(_, record)| *record);
+        engine
+            .retire(oldest_needed - 1, index, |checkpoint| self.snapshots.is_sent(now, checkpoint));
     }
 
     /// Requests a checkpoint for a follower that the log in memory cannot serve.
@@ -615,23 +659,24 @@ impl Member {
 
     /// Fails the waiters that have timed out, or all of them if the store has failed or its disk is
     /// full.
-    fn fail_waiters(&mut self, now: u64, engine: &Engine, done: &mut Done) {
-        if let Some(why) = engine.failure().get() {
-            let why = StoreError::Failed(why.clone());
-            self.commands.drain().for_each(|waiting| done.answer(waiting, Err(why.clone())));
-            self.reads.fail_waiters(u64::MAX, &why);
-            self.questions.fail_waiters(u64::MAX, &why);
-        } else if done.is_full {
+    fn fail_waiters(&mut self, now: u64, engine: &Engine, turn: &mut Done) {
+        if let Some(cause) = engine.failure().get() {
+            let failure = StoreError::Failed(cause.clone());
+            self.commands.drain().for_each(|waiting| turn.answer(waiting, Err(failure.clone())));
+            self.reads.fail_waiters(u64::MAX, &failure);
+            self.questions.fail_waiters(u64::MAX, &failure);
+        } else if turn.is_full {
             // The other members may still commit a forwarded command, but this one cannot apply it.
-            let why = || StoreError::Unknown("this member's disk is full".into());
+            let unknown_outcome = || StoreError::Unknown("this member's disk is full".into());
             for waiting in self.commands.drain() {
-                let error = if waiting.is_sent() { why() } else { engine.full() };
-                done.answer(waiting, Err(error));
+                let error = if waiting.is_sent() { unknown_outcome() } else { engine.full() };
+                turn.answer(waiting, Err(error));
             }
             self.reads.give_up_applying(&engine.full());
         }
+
         for (waiting, error) in self.commands.late(now) {
-            done.answer(waiting, Err(error));
+            turn.answer(waiting, Err(error));
         }
         self.reads.fail_waiters(now, &StoreError::NoLeader);
         self.questions.fail_waiters(now, &StoreError::NoLeader);
@@ -641,32 +686,39 @@ impl Member {
     fn publish_status(&self, now: u64, engine: &Engine) {
         let settings = read_lock(&engine.keyspace()).settings().version();
         let raft = &self.raft;
-        let applied = self.applied.1;
+        let applied = self.applied.index;
         let term = raft.term().0;
         let leader = raft.leader();
         let commit = raft.commit();
-        let heard = raft.leader_commit();
+
+        let leader_commit = raft.leader_commit();
         let synced_at = if self.is_leader() { Some(now) } else { self.heard_at };
-        let synced_at = synced_at.filter(|_| applied >= heard);
-        self.status.send_if_modified(|known| {
+        let synced_at = synced_at.filter(|_| applied >= leader_commit);
+
+        self.status.send_if_modified(|status| {
             let Membership { members, epochs, .. } = raft.membership();
             let is_superseded = raft.is_fenced();
-            let is_news = (known.term, known.leader, known.settings) != (term, leader, settings)
-                || (known.is_superseded, &known.members) != (is_superseded, members);
-            if is_news {
-                let told = GroupStatus {
+            let has_changed = (status.term, status.leader, status.settings)
+                != (term, leader, settings)
+                || (status.is_superseded, &status.members) != (is_superseded, members);
+            if has_changed {
+                *status = GroupStatus {
+                    term,
+                    leader,
+                    settings,
+                    is_superseded,
                     members: members.clone(),
                     epochs: epochs.clone(),
+                    synced_at: status.synced_at,
                     ..GroupStatus::default()
                 };
-                *known = GroupStatus { term, leader, settings, synced_at: known.synced_at, ..told };
-                known.is_superseded = is_superseded;
             }
-            (known.commit, known.applied, known.heard) = (commit, applied, heard);
-            known.log_bytes = raft.log_bytes();
-            known.leads_until = self.is_leader().then_some(now + 2 * self.election_timeout);
-            known.synced_at = synced_at.or(known.synced_at);
-            is_news
+
+            (status.commit, status.applied, status.heard) = (commit, applied, leader_commit);
+            status.log_bytes = raft.log_bytes();
+            status.leads_until = self.is_leader().then_some(now + 2 * self.election_timeout);
+            status.synced_at = synced_at.or(status.synced_at);
+            has_changed
         });
     }
 
@@ -675,6 +727,7 @@ impl Member {
         if !self.leads() {
             return;
         }
+
         let members = self.raft.membership().members.iter();
         let waiting =
             members.filter(|(_, member)| member.role == Role::Learner && member.priority > 0);
@@ -717,12 +770,14 @@ impl Writes {
         if let Some(hard_state) = hard_state {
             self.hard_state = hard_state;
         }
+
         let hard_state =
             hard_state.map(|state| Write::Record(0, Record::HardState(state).encode()));
         let pieces = pieces.into_iter().map(Write::Piece);
         let entries = entries
             .into_iter()
             .map(|entry| Write::Record(entry.position.index, Record::Entry(entry).encode()));
+
         let writes: VecDeque<Write> = hard_state.into_iter().chain(pieces).chain(entries).collect();
         if !writes.is_empty() {
             self.waiting.push_back((number, writes));

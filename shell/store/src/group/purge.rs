@@ -22,12 +22,14 @@ pub(crate) fn committed(
     let hard_state = restored.hard_state;
     let count = restored.entries.partition_point(|it| it.position.index <= hard_state.commit);
     let uncommitted = restored.entries.split_off(count);
+
     for (index, command) in restored.entries.iter().filter_map(waiting::command) {
         // Replay is deterministic: a refused command is refused again.
         let _ = recovered.keyspace.apply(index, &command);
     }
     let position = restored.entries.last().map_or(restored.snapshot.position, |it| it.position);
     let membership = Raft::new(Config::new(0, 0), restored, 0).membership().clone();
+
     let head =
         [Record::HardState(hard_state), Record::Checkpoint(Snapshot { position, membership })];
     let records = head.into_iter().chain(uncommitted.into_iter().map(Record::Entry));

@@ -42,6 +42,7 @@ impl Writer {
                 }
             }
         }
+
         let now = self.clock.now();
         self.lead(now);
         while self.take_turn(now) {}
@@ -52,25 +53,28 @@ impl Writer {
         let can_write = !self.usage.disk_full();
         let Some(member) = &mut self.group else { return false };
         member.wall_ms = self.clock.wall();
-        let done = member.run_once(now, &mut self.engine, can_write);
+
+        let turn = member.run_once(now, &mut self.engine, can_write);
         if can_write {
-            self.note_room(!done.is_full);
+            self.note_room(!turn.is_full);
         }
-        match done.skipped_to {
+
+        match turn.skipped_to {
             Some(revision) => self.hub.skip(revision, || self.publish()),
-            None if done.has_applied => self.publish(),
+            None if turn.has_applied => self.publish(),
             None => {}
         }
-        for reader in done.readers {
+
+        for reader in turn.readers {
             // The reader may have been cancelled.
             let _ = reader.send(Ok(()));
         }
-        for (reply, result) in done.answers {
+        for (reply, result) in turn.answers {
             // A caller that no longer waits is no error.
             let _ = reply.send(result);
         }
-        self.room.add_permits(done.room);
-        done.is_partial
+        self.room.add_permits(turn.room);
+        turn.is_partial
     }
 
     /// Admits a command and queues it for the leader.
@@ -78,9 +82,10 @@ impl Writer {
         let Some(job) = self.admitted(job, &mut 0) else { return };
         let now = self.clock.now();
         let has_room = self.has_room();
-        let refused = match (self.engine.failure().get(), self.engine.check_in_memory(&job.command))
+
+        let refusal = match (self.engine.failure().get(), self.engine.check_in_memory(&job.command))
         {
-            (Some(why), _) => Err(StoreError::Failed(why.clone())),
+            (Some(cause), _) => Err(StoreError::Failed(cause.clone())),
             (None, Err(refusal)) => Ok(Err(refusal)),
             (None, Ok(())) if !has_room => Err(self.engine.full()),
             (None, Ok(())) if self.is_crowded(&job.command) => Err(StoreError::NoSpace),
@@ -91,7 +96,8 @@ impl Writer {
                 return;
             }
         };
-        let _ = job.reply.send(refused);
+
+        let _ = job.reply.send(refusal);
         self.room.add_permits(job.room as usize);
     }
 
@@ -105,6 +111,7 @@ impl Writer {
     pub(crate) fn handle_input(&mut self, input: Input) {
         let now = self.clock.now();
         let Some(member) = &mut self.group else { return };
+
         match input {
             Input::Frame(from, bytes, room) => {
                 match Frame::decode(bytes) {
@@ -129,14 +136,17 @@ impl Writer {
                 self.mark_at = now + MARK_EVERY;
             }
         }
+
         member.start_check(now, self.clock.wall(), &self.engine);
-        let ended = read_lock(&self.engine.keyspace()).expired(now);
-        let ended = member.to_revoke(ended);
+
+        let expired = read_lock(&self.engine.keyspace()).expired(now);
+        let expired = member.to_revoke(expired);
         let revoke: Vec<Command> =
-            ended.iter().map(|id| Command::LeaseRevoke { id: *id }).collect();
+            expired.iter().map(|id| Command::LeaseRevoke { id: *id }).collect();
         if !revoke.is_empty() && member.propose(now, &revoke) {
-            member.revoking(ended);
+            member.revoking(expired);
         }
+
         if let Some(revision) = self.compactor.tick(now, self.engine.revision())
             && member.propose(now, &[Command::Compact { revision }])
         {
@@ -161,15 +171,21 @@ impl Writer {
     pub(crate) fn wakes_member_at(&self) -> Option<u64> {
         let member = self.group.as_ref()?;
         let now = self.clock.now();
+
         let expiry = read_lock(&self.engine.keyspace()).next_expiry();
         // The revocation of leases that have already expired is in progress.
-        let is_due = |at: &u64| member.leads() && (*at > now || !member.is_revoking());
+        let is_due = |deadline: &u64| member.leads() && (*deadline > now || !member.is_revoking());
         let expiry = expiry.filter(is_due);
         let compaction = self.compactor.deadline().filter(|_| member.leads());
         // A leader appends nothing during a transfer.
-        let due = expiry.into_iter().chain(compaction).min().map(|at| at.max(member.rests_until));
+        let due = expiry
+            .into_iter()
+            .chain(compaction)
+            .min()
+            .map(|deadline| deadline.max(member.rests_until));
+
         let probe = self.usage.disk_full().then_some(self.probe_at);
-        let own = Some(member.wake_at());
-        [due, probe, own].into_iter().flatten().min()
+        let raft_timer = Some(member.wake_at());
+        [due, probe, raft_timer].into_iter().flatten().min()
     }
 }

@@ -72,8 +72,10 @@ fn copy_shared(
     if Marker::Corrupt.is_set(&**old).map_err(io_error("the old data directory"))? {
         return Ok(None);
     }
+
     let restored = journal(old)?.1;
     let Some(fence) = fence(restored.clone(), epochs) else { return Ok(None) };
+
     let config = config.clone().fitted();
     let mut keyspace = state(&**old, &restored, &config)?;
     let mut fork = restored.snapshot.position;
@@ -91,16 +93,19 @@ fn copy_shared(
             None => {}
         }
     }
+
     if fork == Position::default() {
         return Ok(None);
     }
     let revision = keyspace.revision();
+
     let items = Items::new(Arc::new(RwLock::new(keyspace)), config.history_bytes);
     let pace = Pace::default();
     pace.set(Tempo::Hurried);
     let job = CheckpointJob::new(new.clone(), config.identity, 1, items, pace);
     let index = job.run().map_err(io_error("a checkpoint"))?;
     debug_assert_eq!(index, fork.index, "a state is of its last command");
+
     begin(new, &config, Fence { fork, ..fence }).map_err(io_error("the log"))?;
     Ok(Some(Kept { index, revision }))
 }
@@ -111,20 +116,22 @@ fn has_command(entry: &Entry) -> bool {
 
 /// Asks the Raft core where the newer epoch diverged from this log; `None` if the log begins later.
 fn fence(mut restored: Restored, epochs: &[EpochStart]) -> Option<Fence> {
-    let own = 1;
-    let newer = 2;
+    let local_id = 1;
+    let leader_id = 2;
     let term = epochs.iter().map(|epoch| epoch.term).max()?;
+
     // The member may have seen later terms, which say nothing about its log.
     let last = restored.entries.last().map_or(restored.snapshot.position, |entry| entry.position);
     restored.hard_state.term = last.term;
-    let mut raft = Raft::new(Config::new(own, 0), restored, 0);
+    let mut raft = Raft::new(Config::new(local_id, 0), restored, 0);
+
     let body = Body::Heartbeat {
         beat: Beat::default(),
         commit: 0,
         leader_commit: 0,
         epochs: epochs.to_vec(),
     };
-    raft.step(0, Message { from: newer, to: own, term, body });
+    raft.step(0, Message { from: leader_id, to: local_id, term, body });
     let fence = raft.ready().fence?;
     raft.position(fence.received).map(|_| fence)
 }

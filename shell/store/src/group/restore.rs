@@ -34,8 +34,9 @@ impl Journal {
             Record::HardState(hard_state) => self.hard_state = hard_state,
             Record::Entry(entry) => {
                 let index = entry.position.index;
-                let kept = self.entries.partition_point(|known| known.position.index < index);
-                self.entries.truncate(kept);
+                let retained =
+                    self.entries.partition_point(|existing| existing.position.index < index);
+                self.entries.truncate(retained);
                 self.entries.push(entry);
             }
             Record::Checkpoint(snapshot) => {
@@ -69,14 +70,11 @@ impl Journal {
     fn restored(self) -> Result<Restored, OpenError> {
         let snapshot = self.snapshot.unwrap_or_default();
         let expected = snapshot.position.index + 1..;
-        if !self
-            .entries
-            .iter()
-            .map(|entry| entry.position.index)
-            .eq(expected.take(self.entries.len()))
-        {
+        let indexes = self.entries.iter().map(|entry| entry.position.index);
+        if !indexes.eq(expected.take(self.entries.len())) {
             return Err(OpenError::corrupt("the log", 0, "entries are missing"));
         }
+
         Ok(Restored {
             hard_state: self.hard_state,
             snapshot,
@@ -206,30 +204,33 @@ pub(super) fn state(
     }
 }
 
-/// Recovers or initializes a member's directory. `first` holds a new group's members. Nothing is
+/// Recovers or initializes a member's directory. `initial_members` holds a new group's members. Nothing is
 /// changed until the whole directory is known to be readable with these `versions`.
 pub(crate) fn recover(
     disk: Arc<dyn Disk>,
     config: &StoreConfig,
-    first: &Membership,
+    initial_members: &Membership,
     versions: Versions,
 ) -> Result<(Recovered, Restored), OpenError> {
     refuse_newer(&*disk)?;
     let mut files = survey(&*disk).map_err(io_error("the data directory"))?;
     let obsolete = take_obsolete(&*disk, &mut files.segments)?;
+
     let mut journal = Journal::default();
     let end = if !files.segments.is_empty() {
         Some(journal.read(&disk, files.segments)?)
     } else if files.checkpoints.is_empty() {
-        let snapshot = Snapshot { membership: first.clone(), ..Snapshot::default() };
+        let snapshot = Snapshot { membership: initial_members.clone(), ..Snapshot::default() };
         journal.apply_record(Record::Checkpoint(snapshot));
         None
     } else {
         return Err(OpenError::corrupt("the log", 0, "all segments are missing"));
     };
+
     let restored = journal.restored()?;
     let keyspace = state(&*disk, &restored, config)?;
     refuse_version(&keyspace, &restored, versions)?;
+
     for first in obsolete {
         disk.remove(&segment_name(first)).map_err(io_error("the log"))?;
     }
@@ -244,6 +245,7 @@ pub(crate) fn recover(
             log.map_err(io_error(&segment_name(1)))?
         }
     };
+
     clean(&log, &files.leftovers);
     let archive = open_archive(&disk, log.identity, config, keyspace.floor(), Access::Owner)?;
     Ok((Recovered { keyspace, archive, log, log_bytes }, restored))

@@ -35,12 +35,15 @@ impl Snapshots {
         piece: &mut SnapshotPiece,
     ) -> io::Result<()> {
         let index = piece.snapshot.position.index;
-        let most = engine.batch_bytes() as u64;
+        let max_bytes = engine.batch_bytes() as u64;
         let file = engine.disk().open(&checkpoint_name(index))?;
-        let left = file.len()?.checked_sub(piece.offset).ok_or(io::ErrorKind::UnexpectedEof)?;
-        let mut bytes = vec![0; left.min(most) as usize];
+        let remaining =
+            file.len()?.checked_sub(piece.offset).ok_or(io::ErrorKind::UnexpectedEof)?;
+
+        let mut bytes = vec![0; remaining.min(max_bytes) as usize];
         file.read_at(piece.offset, &mut bytes)?;
-        piece.is_last = left <= most;
+
+        piece.is_last = remaining <= max_bytes;
         piece.data = bytes.into();
         self.outgoing.insert(to, (index, now));
         Ok(())
@@ -59,6 +62,7 @@ impl Snapshots {
         if *is_last && self.whole == Some(index) {
             return Ok(());
         }
+
         let temporary = format!("{TEMPORARY}received");
         let file = match &mut self.incoming {
             Some(file) if *offset > 0 => file,
@@ -66,6 +70,7 @@ impl Snapshots {
         };
         file.write_at(*offset, data)?;
         file.sync_data()?;
+
         if *is_last {
             self.incoming = None;
             disk.rename(&temporary, &checkpoint_name(index))?;

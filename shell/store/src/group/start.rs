@@ -71,8 +71,10 @@ pub fn preview_force(
                 .to_owned(),
         ));
     }
+
     let mut state = restore::state(&**disk, &restored, &config.clone().fitted())?;
     restore::replay(&mut state, &restored.entries)?;
+
     let rivals = restored.rivals(identity.member, former_members(&state, &membership.members));
     let is_corrupt = Marker::Corrupt.is_set(&**disk).map_err(io_error("the data directory"))?;
     let last = restored.entries.last().map_or(restored.snapshot.position, |entry| entry.position);
@@ -111,14 +113,17 @@ fn found(disk: &Arc<dyn Disk>, config: &StoreConfig) -> Result<(), OpenError> {
     let Recovered { keyspace, log, .. } = recovery::recover(disk.clone(), config)?;
     let items = Items::new(Arc::new(RwLock::new(keyspace)), config.history_bytes);
     let term = Term(1);
+
     let pace = Pace::default();
     pace.set(Tempo::Hurried);
     let job = CheckpointJob::new(disk.clone(), log.identity, 1, items, pace);
     let index = job.run().map_err(io_error("a checkpoint"))?;
-    let own = (log.identity.member, Member { role: Role::Voter, priority: 0 });
+
+    let local_member = (log.identity.member, Member { role: Role::Voter, priority: 0 });
     // Index 0 has no term.
     let position = if index == 0 { Position::default() } else { Position { term, index } };
-    let snapshot = Snapshot { position, membership: Membership::new(Members::from([own])) };
+    let snapshot =
+        Snapshot { position, membership: Membership::new(Members::from([local_member])) };
     let hard_state = HardState { term, ..HardState::default() };
     begin_segment(&log, config, [Record::Received(snapshot), Record::HardState(hard_state)])
 }

@@ -185,6 +185,7 @@ impl Commands {
             return Vec::new();
         }
         self.look_at = now + ASK_AGAIN / 4;
+
         let is_due = |waiting: &Waiting| {
             waiting.sent.is_some_and(|sent| sent.term == term && sent.at + ASK_AGAIN <= now)
         };
@@ -237,22 +238,21 @@ impl Commands {
 
     /// Takes the commands that have timed out.
     pub(super) fn late(&mut self, now: u64) -> Vec<(Waiting, StoreError)> {
-        let late = self.waiting.extract_if(.., |_, waiting| waiting.until <= now);
-        let error = |waiting: &Waiting| match waiting.sent {
-            None => StoreError::NoLeader,
-            Some(_) => StoreError::Unknown(
-                "request timed out, possibly due to previous leader failure".into(),
-            ),
-        };
-        let late = late.map(|(_, waiting)| {
-            let error = error(&waiting);
-            (waiting, error)
-        });
-        let late: Vec<_> = late.collect();
-        if !late.is_empty() {
+        let mut timed_out = Vec::new();
+        for (_, waiting) in self.waiting.extract_if(.., |_, waiting| waiting.until <= now) {
+            let error = match waiting.sent {
+                None => StoreError::NoLeader,
+                Some(_) => StoreError::Unknown(
+                    "request timed out, possibly due to previous leader failure".into(),
+                ),
+            };
+            timed_out.push((waiting, error));
+        }
+
+        if !timed_out.is_empty() {
             self.unsent.retain(|ticket| self.waiting.contains_key(ticket));
         }
-        late
+        timed_out
     }
 
     /// Takes the sent commands after a snapshot was installed. Their outcome is unknown.
@@ -437,17 +437,17 @@ impl Questions {
         .collect()
     }
 
-    pub(super) fn answer(&mut self, ticket: u64, told: LeaderResponse) {
+    pub(super) fn answer(&mut self, ticket: u64, response: LeaderResponse) {
         if let Some(asked) = self.waiting.remove(&ticket) {
-            self.answered.push((asked.asker, told));
+            self.answered.push((asked.asker, response));
         }
     }
 
     /// Delivers the responses. Call it after publishing the group's status, which must reflect
     /// them.
     pub(super) fn pass_on(&mut self) {
-        for (asker, told) in self.answered.drain(..) {
-            let _ = asker.send(Ok(told));
+        for (asker, response) in self.answered.drain(..) {
+            let _ = asker.send(Ok(response));
         }
     }
 
@@ -520,15 +520,18 @@ mod tests {
             let command = payload(7, 100, b"x");
             Proposal { commands: vec![command], ..commands.proposal(FIRST, Vec::new()) }
         };
-        let mut taken = Taken::default();
-        assert_eq!(taken.deduplicate(7, copy()).len(), 1);
-        assert_eq!(taken.deduplicate(7, copy()).len(), 0);
+
+        let mut forwarded = Taken::default();
+        assert_eq!(forwarded.deduplicate(7, copy()).len(), 1);
+        assert_eq!(forwarded.deduplicate(7, copy()).len(), 0);
+
         let answered = Proposal { done: 1, commands: Vec::new(), ..copy() };
-        taken.deduplicate(7, answered);
-        assert_eq!(taken.deduplicate(7, copy()).len(), 0, "its ticket is no longer held");
+        forwarded.deduplicate(7, answered);
+        assert_eq!(forwarded.deduplicate(7, copy()).len(), 0, "its ticket is no longer held");
+
         let restarted = Proposal { session: 50, ..copy() };
-        assert_eq!(taken.deduplicate(7, restarted).len(), 1);
-        taken.forget_tickets(7, 50, &[100]);
-        assert_eq!(taken.deduplicate(7, Proposal { session: 50, ..copy() }).len(), 1);
+        assert_eq!(forwarded.deduplicate(7, restarted).len(), 1);
+        forwarded.forget_tickets(7, 50, &[100]);
+        assert_eq!(forwarded.deduplicate(7, Proposal { session: 50, ..copy() }).len(), 1);
     }
 }

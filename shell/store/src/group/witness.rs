@@ -61,6 +61,7 @@ impl WitnessStore {
     ) -> Result<Self, OpenError> {
         refuse_newer(&*disk)?;
         let files = survey(&*disk).map_err(io_error("the data directory"))?;
+
         let mut durable = WitnessState::default();
         let log = match files.segments.first() {
             None => {
@@ -80,6 +81,7 @@ impl WitnessStore {
                 LogEnd { records, segments: files.segments, end }.open(disk, SEGMENT)?
             }
         };
+
         clean(&log, &files.leftovers);
         let identity = log.identity;
         let witness = Witness::new(identity.member, election_timeout, durable, now);
@@ -111,11 +113,12 @@ impl WitnessStore {
             // Only data members handle the other frames.
             _ => None,
         });
-        let answers = messages.filter_map(|message| self.witness.step(now, &message));
-        let answers: Vec<_> =
-            answers.map(|answer| (answer.to, Frame::Raft(answer).encode())).collect();
+        let replies = messages.filter_map(|message| self.witness.step(now, &message));
+        let replies: Vec<_> =
+            replies.map(|reply| (reply.to, Frame::Raft(reply).encode())).collect();
+
         match self.save() {
-            Ok(()) => Ok(answers),
+            Ok(()) => Ok(replies),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                 tracing::warn!(%error, "disk is full; this witness cannot vote");
                 Ok(Vec::new())
@@ -129,10 +132,12 @@ impl WitnessStore {
         if state == self.durable {
             return Ok(());
         }
+
         let record = encode(&state);
         self.log.reserve(iter::once(record.len()))?;
         self.log.append(iter::once(&record[..]))?;
         self.durable = state;
+
         if self.log.segments.len() > 1
             && let Err(error) = self.log.retire(self.log.next - 2)
         {
@@ -152,7 +157,8 @@ impl WitnessStore {
         network: Arc<dyn Network>,
     ) -> io::Result<(WitnessInbox, oneshot::Receiver<io::Error>)> {
         let (inbox, frames) = mpsc::sync_channel(WAITING);
-        let (tell, failed) = oneshot::channel();
+        let (report_failure, failed) = oneshot::channel();
+
         let work = move || {
             while let Ok(first) = frames.recv() {
                 let waiting = frames.try_iter().take(TOGETHER);
@@ -164,12 +170,13 @@ impl WitnessStore {
                     }
                     Err(error) => {
                         // The receiver is gone only during shutdown.
-                        let _ = tell.send(error);
+                        let _ = report_failure.send(error);
                         return;
                     }
                 }
             }
         };
+
         thread::Builder::new().name("knarr-witness".into()).spawn(work)?;
         Ok((WitnessInbox(inbox), failed))
     }
@@ -254,6 +261,7 @@ mod tests {
     fn witness_with_a_full_disk_neither_votes_nor_acknowledges() {
         let disk = SimDisk::default();
         let mut witness = open(&disk);
+
         // Fill the space that the log has preallocated.
         let mut index = 0;
         disk.set_capacity(disk.used());
@@ -261,11 +269,13 @@ mod tests {
             index += 1;
             answer(witness, 1, 1, Body::Advance { last: position(1, index) })
         };
+
         let is_refused = (0..20_000).any(|_| advance(&mut witness).is_none());
         assert!(is_refused, "it promises without room");
         let promised = witness.state();
         assert_eq!(answer(&mut witness, 2, 2, candidate(position(1, u64::MAX))), None);
         assert_eq!(open(&disk).state(), promised);
+
         disk.set_capacity(u64::MAX);
         assert!(advance(&mut witness).is_some(), "it goes on once there is room");
     }

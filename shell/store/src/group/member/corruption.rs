@@ -104,6 +104,7 @@ impl Member {
             self.checker.record(self.raft.id(), report);
             self.checker.resend_at = now;
         }
+
         if now >= self.checker.resend_at {
             self.checker.resend_at = now + self.checker.resend_interval;
             if let Some((report, _)) = self.checker.check.latest() {
@@ -111,16 +112,18 @@ impl Member {
                 self.others_with_data().for_each(|to| _ = self.network.send(to, frame.clone()));
             }
         }
+
         let members = &self.raft.membership().members;
-        let is_news = self.checker.evaluated_for.as_ref() != Some(members);
-        if is_news {
+        let needs_evaluation = self.checker.evaluated_for.as_ref() != Some(members);
+        if needs_evaluation {
             self.checker.check.evaluate(members);
             self.checker.evaluated_for = Some(members.clone());
         }
+
         if Some(self.checker.check.alarms()) != self.checker.handled.as_ref() {
             self.handle_alarms(engine);
         }
-        if is_news {
+        if needs_evaluation {
             self.checker.status.send_replace(self.checker.check.status());
         }
     }
@@ -139,9 +142,11 @@ impl Member {
         for id in before.keys().filter(|id| !alarms.contains_key(id)) {
             tracing::info!("the CORRUPT alarm of member {id:x} was cleared");
         }
+
         if let Err(error) = Marker::Corrupt.set(engine.disk(), self.is_corrupt(self.raft.id())) {
             tracing::error!(%error, "failed to record the result of the corruption check on disk");
         }
+
         // A mismatch counts too: after a restart, it may be all that is known of a corrupt member.
         self.raft.avoid_as_leaders(alarms.keys().copied().collect());
         self.checker.handled = Some(alarms);
@@ -154,9 +159,9 @@ impl Member {
     }
 }
 
-fn log_alarm(id: MemberId, alarm: Alarm, own: MemberId) {
+fn log_alarm(id: MemberId, alarm: Alarm, local_id: MemberId) {
     match alarm {
-        Alarm::Corrupt if id == own => tracing::error!(
+        Alarm::Corrupt if id == local_id => tracing::error!(
             "alarm CORRUPT: the state of this member differs from the majority's, so it serves no \
              clients; replace it (see `knarr sites`)"
         ),

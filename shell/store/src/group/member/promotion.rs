@@ -21,15 +21,17 @@ impl Member {
         engine: &Engine,
     ) -> Result<Revision, StoreError> {
         if self.versions.newest < KNOWS_ADVANCE {
-            let why = format!(
+            let message = format!(
                 "lost revisions are skipped from version {KNOWS_ADVANCE} on: start this member \
                  without --group-version"
             );
-            return Err(StoreError::Group(why.into()));
+            return Err(StoreError::Group(message.into()));
         }
+
         let revision = engine.revision();
-        let begun = self.raft.promote(now);
-        begun.map_err(|error| StoreError::Group(error.to_string().into()))?;
+        let promoted = self.raft.promote(now);
+        promoted.map_err(|error| StoreError::Group(error.to_string().into()))?;
+
         // The pending requests were meant for the old group.
         self.questions.fail_waiters(u64::MAX, &StoreError::NoLeader);
         tracing::warn!(
@@ -43,6 +45,7 @@ impl Member {
     pub(super) fn first_commands(&self, engine: &Engine) -> Vec<Command> {
         let membership = self.raft.membership();
         let is_alone = || membership.is_only(self.raft.id());
+
         match membership.epochs.last() {
             Some(start) if is_alone() && self.versions.newest >= KNOWS_ADVANCE => {
                 epoch::first_commands(
@@ -60,7 +63,7 @@ impl Member {
     /// Proposes the epoch's first commands if they are still due and nothing is in flight. This
     /// happens mid-term when a group promoted by an older build shrinks to one member.
     pub(super) fn finish_promotion(&mut self, now: u64, engine: &Engine) {
-        if self.leads() && self.applied.1 == self.raft.last().index {
+        if self.leads() && self.applied.index == self.raft.last().index {
             let first = self.first_commands(engine);
             if !first.is_empty() {
                 self.propose(now, &first);

@@ -28,6 +28,7 @@ impl Member {
                 }
             }
         }
+
         if let Some(context) = self.reads.question(now) {
             // Without a leader, it is retried later.
             self.raft.read_index(now, context);
@@ -65,16 +66,18 @@ impl Member {
     }
 
     /// Answers the waiters of reads and of a membership change.
-    pub(super) fn answer_waiting(&mut self, now: u64, engine: &Engine, done: &mut Done) {
+    pub(super) fn answer_waiting(&mut self, now: u64, engine: &Engine, turn: &mut Done) {
         if !self.first_commands(engine).is_empty() {
             return;
         }
-        for reader in self.reads.applied(self.applied.1) {
+
+        for reader in self.reads.applied(self.applied.index) {
             match reader {
-                Reader::Caller(asker) => done.readers.push(asker),
+                Reader::Caller(asker) => turn.readers.push(asker),
                 Reader::Request(request) => self.answer(now, engine, request),
             }
         }
+
         // Answer at once: a member that has removed itself could not retry.
         if let Some(request) = self.change.take_if(|_| self.raft.is_settled()) {
             self.answer(now, engine, request);
@@ -84,8 +87,8 @@ impl Member {
     fn answer(&mut self, now: u64, engine: &Engine, request: Request) {
         let Request { from, ticket, .. } = request;
         match self.handle_as_leader(now, engine, request) {
-            Some(told) if from == self.raft.id() => self.questions.answer(ticket, told),
-            Some(told) => _ = self.network.send(from, Frame::Tell(ticket, told).encode()),
+            Some(response) if from == self.raft.id() => self.questions.answer(ticket, response),
+            Some(response) => _ = self.network.send(from, Frame::Tell(ticket, response).encode()),
             None => {}
         }
     }
@@ -117,6 +120,7 @@ impl Member {
         if !self.leads() {
             return None;
         }
+
         match request.question {
             Question::Lease { id, renew } => {
                 Some(LeaderResponse::Lease(lease_time_to_live(now, engine, id, renew)))
@@ -145,7 +149,7 @@ impl Member {
             }
             Question::Member(id, Some(_)) if self.is_removed(id, engine) => {
                 // The member's record may be among the entries that are not applied yet.
-                let is_current = self.applied.1 >= self.raft.commit();
+                let is_current = self.applied.index >= self.raft.commit();
                 is_current.then(|| LeaderResponse::Refused(MEMBER_NOT_FOUND.into()))
             }
             Question::Member(id, member) => {
@@ -158,6 +162,7 @@ impl Member {
                 if membership.members == members && self.raft.is_settled() {
                     return Some(LeaderResponse::Done);
                 }
+
                 match self.raft.change_membership(now, members) {
                     Err(
                         error @ (ProposeError::NotCaughtUp(_)
