@@ -36,14 +36,17 @@ pub fn encryptor(
     let mut recipients: Vec<Box<dyn age::Recipient>> = Vec::new();
     for key in public_keys {
         // The value is not echoed, because it may be a private key.
-        let bad = |why| Error::Key(format!("--recipient takes an X25519 public key, age1…: {why}"));
-        recipients.push(Box::new(key.parse::<x25519::Recipient>().map_err(bad)?));
+        let invalid =
+            |reason| Error::Key(format!("--recipient takes an X25519 public key, age1…: {reason}"));
+        recipients.push(Box::new(key.parse::<x25519::Recipient>().map_err(invalid)?));
     }
+
     if let Some(file) = passphrase_file {
         let mut recipient = scrypt::Recipient::new(passphrase(file)?);
         recipient.set_work_factor(WORK_FACTOR);
         recipients.push(Box::new(recipient));
     }
+
     let encryptor = || Encryptor::with_recipients(recipients.iter().map(|it| &**it));
     Ok((!recipients.is_empty()).then(encryptor).transpose()?)
 }
@@ -71,10 +74,11 @@ pub fn read_keys(
 ) -> Result<Keys, Error> {
     let mut keys = Vec::new();
     if let Some(file) = identity_file {
-        let bad = || Error::Key(format!("{} holds no age X25519 private key", file.display()));
-        let parsed = IdentityFile::from_buffer(read(file)?.as_bytes()).map_err(|_| bad())?;
-        keys = parsed.into_identities().ok().filter(|keys| !keys.is_empty()).ok_or_else(bad)?;
+        let invalid = || Error::Key(format!("{} holds no age X25519 private key", file.display()));
+        let parsed = IdentityFile::from_buffer(read(file)?.as_bytes()).map_err(|_| invalid())?;
+        keys = parsed.into_identities().ok().filter(|keys| !keys.is_empty()).ok_or_else(invalid)?;
     }
+
     if let Some(file) = passphrase_file {
         let mut identity = scrypt::Identity::new(passphrase(file)?);
         identity.set_max_work_factor(MAX_WORK_FACTOR);
@@ -91,7 +95,8 @@ impl Keys {
         file.by_ref().take(MAGIC.len() as u64).read_to_end(&mut start)?;
         let is_encrypted = start == MAGIC;
         let file = Cursor::new(start).chain(file);
-        let why = match (is_encrypted, self.0.is_empty()) {
+
+        let reason = match (is_encrypted, self.0.is_empty()) {
             (false, true) => return Ok(Box::new(file)),
             (false, false) => {
                 "it is not encrypted: leave out --passphrase-file and --identity-file"
@@ -108,7 +113,7 @@ impl Keys {
                 }
             }
         };
-        Err(io::Error::other(why))
+        Err(io::Error::other(reason))
     }
 }
 
@@ -123,17 +128,18 @@ mod tests {
 
     #[test]
     fn decryption_needs_a_recipient_key_and_a_complete_backup() {
-        let [own, other] = [(); 2].map(|()| x25519::Identity::generate());
-        let recipients = [own.to_public().to_string()];
+        let [recipient, other] = [(); 2].map(|()| x25519::Identity::generate());
+        let recipients = [recipient.to_public().to_string()];
         let mut file = Vec::new();
         encrypted(encryptor(&recipients, None).unwrap(), &mut file, |out| out.write_all(b"state"))
             .unwrap();
-        let [own, other] = [own, other].map(|key| Keys(vec![Box::new(key)]));
-        assert_eq!(opened(&own, &file).unwrap(), "state");
-        assert!(opened(&own, &file[..file.len() - 1]).is_err());
+
+        let [recipient, other] = [recipient, other].map(|key| Keys(vec![Box::new(key)]));
+        assert_eq!(opened(&recipient, &file).unwrap(), "state");
+        assert!(opened(&recipient, &file[..file.len() - 1]).is_err());
         assert!(opened(&other, &file).unwrap_err().contains("wrong passphrase or private key"));
         assert!(opened(&Keys(Vec::new()), &file).unwrap_err().contains("it is encrypted"));
-        assert!(opened(&own, b"state").unwrap_err().contains("it is not encrypted"));
+        assert!(opened(&recipient, b"state").unwrap_err().contains("it is not encrypted"));
     }
 
     #[test]

@@ -145,6 +145,7 @@ impl<'a> Writer<'a> {
             long.set_size(target.len() as u64 + 1);
             self.tar.append_data(&mut long, "@LongLink", target.chain(&[0][..]))?;
         }
+
         self.add_to_volume(header, path, io::empty())
     }
 
@@ -181,17 +182,18 @@ pub(crate) fn visit(
     file: impl Read,
     mut visit: impl FnMut(&mut ReadEntry<'_, '_>) -> io::Result<()>,
 ) -> io::Result<String> {
-    let mut sum = Sha256::new();
-    let mut unzipped = GzDecoder::new(HashingReader(file, &mut sum));
+    let mut hasher = Sha256::new();
+    let mut unzipped = GzDecoder::new(HashingReader(file, &mut hasher));
     let mut tar: Archive<&mut dyn Read> = Archive::new(&mut unzipped);
     tar.set_preserve_permissions(true);
     tar.set_preserve_ownerships(!knarr_mount::has_one_user());
     tar.set_overwrite(false);
+
     tar.entries()?.try_for_each(|entry| visit(&mut entry?))?;
     // Gzip's checksum and age's last chunk are verified only at the end.
     io::copy(&mut unzipped, &mut io::sink())?;
     io::copy(&mut unzipped.into_inner(), &mut io::sink())?;
-    Ok(hex::encode(&sum.finalize()))
+    Ok(hex::encode(&hasher.finalize()))
 }
 
 /// Reads and verifies a backup.
@@ -215,18 +217,21 @@ pub fn read(file: impl Read) -> io::Result<Content> {
         }
         Ok(())
     })?;
+
     let manifest = entries.remove(MANIFEST);
-    let manifest = parse(
-        &manifest.ok_or_else(|| io::Error::other("the file is truncated or is not a backup"))?,
-    )?;
+    let manifest =
+        manifest.ok_or_else(|| io::Error::other("the file is truncated or is not a backup"))?;
+    let manifest = parse(&manifest)?;
     if let Some(path) = foreign {
         return Err(io::Error::other(format!("unexpected entry {} in the backup", path.display())));
     }
+
     let sum_of = |(name, bytes): (&String, _)| (name.clone(), hex(Sha256::new_with_prefix(bytes)));
     let sums: BTreeMap<_, _> = entries.iter().map(sum_of).collect();
     if manifest.sums != sums || manifest.volumes_sum != volumes_sum.map(hex) {
         return Err(io::Error::other("checksum mismatch: the backup is damaged"));
     }
+
     let prefix = format!("{HISTORY}/");
     let history = entries.extract_if(.., |name, _| name.starts_with(&prefix));
     let history = history.map(|(name, bytes)| (name[prefix.len()..].to_owned(), bytes)).collect();
@@ -241,6 +246,7 @@ fn parse(manifest: &[u8]) -> io::Result<Manifest> {
              with the release that made it, or a later one"
         )));
     }
+
     let manifest: Manifest = serde_json::from_slice(manifest)?;
     for name in manifest.volumes.iter().flat_map(|it| it.further_node.iter().chain([&it.name])) {
         if name.contains('/') || ["", ".", ".."].contains(&name.as_str()) {

@@ -55,21 +55,25 @@ impl Selection {
 
 /// Selects the state at a point in time.
 pub fn select(past: &Past, at: &str) -> Result<Selection, Error> {
-    let (revision, wanted) = resolve_moment(past, at)?;
+    let (revision, requested_ms) = resolve_moment(past, at)?;
     // The revision of a store before its first write.
     if revision <= Revision(1) {
         let start = past.time_of(Revision(2)).ok().flatten();
         let start = start.map_or(String::new(), |ms| format!(", {}", format_time(Some(ms))));
-        let why = format!("--at {at} is before the first start{start}: nothing existed then");
-        return Err(Error::History(why));
+        let message = format!("--at {at} is before the first start{start}: nothing existed then");
+        return Err(Error::History(message));
     }
+
     let items = past.items(revision)?;
     let time = past.time_of(revision)?;
     let written =
         time.map_or(String::new(), |ms| format!(", written at {}", format_time(Some(ms))));
     let mut description = format!("--at {at} selects revision {}{written}.\n", revision.0);
+
     let is_in_gap = revision < past.newest()
-        && wanted.zip(time).is_some_and(|(wanted, time)| wanted > time.saturating_add(GAP_MS));
+        && requested_ms
+            .zip(time)
+            .is_some_and(|(requested_ms, time)| requested_ms > time.saturating_add(GAP_MS));
     if is_in_gap {
         description += "WARNING: no write is dated between that time and the requested one. If the \
                         server was running then, its clock was ahead, and the writes of that \
@@ -145,15 +149,17 @@ pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Resu
     let past = past(data)?;
     let (from, to) = resolve_range(&past, at)?;
     let ranges = ranges(keys);
-    let all = KeyRange::prefix("");
+    let every_key = KeyRange::prefix("");
+
     // Without `at`, the range is whatever is retained.
     let is_exact = !at.is_empty() && ranges.iter().any(is_of_leases);
     let has_leases = ranges.iter().any(|range| range.overlaps_prefix(LEASES.as_bytes()));
     let mut expired = if has_leases { ExpiredRenewals::Refuse } else { ExpiredRenewals::Skip };
+
     let mut cursor = from;
     let mut matched = vec![false; ranges.len()];
     while cursor < to {
-        let batch = match past.events_with(&all, cursor, to, BATCH, expired) {
+        let batch = match past.events_with(&every_key, cursor, to, BATCH, expired) {
             Err(error @ PastError::RenewalsExpired { .. }) if !is_exact => {
                 tracing::warn!(%error, "skipping Lease renewals that have expired");
                 expired = ExpiredRenewals::Skip;
@@ -161,6 +167,7 @@ pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Resu
             }
             batch => batch?,
         };
+
         for event in
             batch.events.iter().filter(|event| mark_matches(&mut matched, &ranges, &event.key))
         {
@@ -222,6 +229,7 @@ fn state(
         let kvs = past.page(range, at, usize::MAX, expired)?.kvs;
         state.extend(kvs.into_iter().map(|kv| (kv.key.clone(), kv)));
     }
+
     let leases = state.values().filter(|kv| kv.mod_revision > at).count();
     if leases > 0 {
         tracing::warn!(revision = at.0, leases, "skipping Leases whose renewals have expired");
@@ -240,9 +248,10 @@ pub fn show(
     let past = past(data)?;
     let at = at.map_or(Ok(past.newest()), |at| resolve(&past, at))?;
     let ranges = ranges(keys);
-    let found = state(&past, &ranges, at)?;
+    let kvs = state(&past, &ranges, at)?;
+
     let mut matched = vec![false; ranges.len()];
-    for kv in found.values().filter(|kv| kv.mod_revision <= at) {
+    for kv in kvs.values().filter(|kv| kv.mod_revision <= at) {
         mark_matches(&mut matched, &ranges, &kv.key);
         let text = match (object(kv), form) {
             (Some(tree), Encoding::Json) => tree.to_string() + "\n",
@@ -278,6 +287,7 @@ pub fn diff(
     let ranges = ranges(keys);
     let mut before = state(&past, &ranges, from)?;
     let after = state(&past, &ranges, to)?;
+
     let mut matched = vec![false; ranges.len()];
     for (key, new) in &after {
         match before.remove(key) {
@@ -291,6 +301,7 @@ pub fn diff(
         }
         mark_matches(&mut matched, &ranges, key);
     }
+
     for key in before.keys() {
         writeln!(out, "- {}", lossy(key))?;
         mark_matches(&mut matched, &ranges, key);
@@ -307,6 +318,7 @@ fn changes(
     let (Some(old_tree), Some(new_tree)) = (object(old), object(new)) else {
         return writeln!(out, "    {} bytes -> {} bytes", old.value.len(), new.value.len());
     };
+
     let is_shown = |line: &&String| {
         managed == ManagedFields::Show || !line.starts_with("metadata.managedFields")
     };
@@ -345,6 +357,7 @@ mod tests {
         let meta = Item::Meta(Meta { index: 1, revision, compacted: floor, floor });
         let mark = |revision, wall_ms| Item::Mark(Mark { revision: Revision(revision), wall_ms });
         let past = Past::restored([meta, mark(1, 0), mark(2, 86_400_000)], []).unwrap();
+
         for (at, is_in_gap) in [
             ("1970-01-01T00:00:30Z", false),
             ("1970-01-01T12:00:00Z", true),
@@ -357,6 +370,7 @@ mod tests {
                 "{at}"
             );
         }
+
         let line = "--at 2 selects revision 2, written at 1970-01-01T00:00:00Z.\n";
         assert_eq!(select(&past, "2").unwrap().description, line);
     }

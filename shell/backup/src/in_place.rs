@@ -135,8 +135,10 @@ async fn revert(
         decrypted_state(read_etcd_snapshot(state, HashCheck::Required)?, keys.as_deref())
     };
     let then = Arc::new(spawn_blocking(read).await??);
+
     store.fresh().await?;
     refuse_too_new(server, store, then.revision())?;
+
     let mut rollback = Rollback { store, then, encryption, has_written: false };
     let (before, txns);
     (before, txns, *effect) = rollback.plan().await?;
@@ -146,7 +148,8 @@ async fn revert(
     if is_preview {
         return Ok(());
     }
-    let gone = rollback.write_with_retries(txns).await;
+
+    let written = rollback.write_with_retries(txns).await;
     if rollback.has_written {
         effect.undo = Some(before.0);
         if let Some(target) = target {
@@ -161,7 +164,8 @@ async fn revert(
             "rolled back the state"
         );
     }
-    gone.map_err(|error| match rollback.has_written {
+
+    written.map_err(|error| match rollback.has_written {
         true => {
             Error::Restore(format!("the rollback is incomplete ({error}): run it again to finish"))
         }
@@ -200,13 +204,14 @@ impl Rollback<'_> {
         let items = self.store.items();
         let then = self.then.clone();
         let keys = self.encryption.clone();
-        let bytes = MAX_TXN_BYTES.min(self.store.command_bytes());
+        let max_bytes = MAX_TXN_BYTES.min(self.store.command_bytes());
+
         let compare = move || {
             let now =
                 decrypted_state(items, keys.as_deref()).expect("a state is made of its own items");
-            let revert = now.revert(&then, &Objects, bytes);
+            let revert = now.revert(&then, &Objects, max_bytes);
             let effect = Effect::of(&revert, &now, &then);
-            let mut txns = removed_pods::annotate(&revert.txns, &now, bytes);
+            let mut txns = removed_pods::annotate(&revert.txns, &now, max_bytes);
             txns.extend(revert.txns);
             (now.revision(), txns, effect)
         };
@@ -312,6 +317,7 @@ mod tests {
         ] {
             assert!(Objects.stays(format!("/registry/{key}").as_bytes()), "{key}");
         }
+
         for key in ["pods/default/a", "secrets/default/knarr-server", "clusterroles/view"] {
             assert!(!Objects.stays(format!("/registry/{key}").as_bytes()), "{key}");
         }

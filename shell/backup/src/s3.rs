@@ -85,11 +85,12 @@ impl Object {
     ///
     /// Fails if the URL is invalid or the environment has no credentials.
     pub fn named(url: &str, endpoint: Option<&str>) -> Result<Option<Self>, Error> {
-        let Some(place) = url.strip_prefix("s3://") else { return Ok(None) };
-        let named =
-            place.split_once('/').filter(|(bucket, key)| !bucket.is_empty() && !key.is_empty());
+        let Some(location) = url.strip_prefix("s3://") else { return Ok(None) };
+        let parts =
+            location.split_once('/').filter(|(bucket, key)| !bucket.is_empty() && !key.is_empty());
         let (bucket, key) =
-            named.ok_or_else(|| Error::S3(format!("{url} is not s3://BUCKET/KEY")))?;
+            parts.ok_or_else(|| Error::S3(format!("{url} is not s3://BUCKET/KEY")))?;
+
         let credentials = Credentials::of_environment()?;
         let (server, bucket_path) = locate(endpoint, &credentials.region, bucket);
         let path = format!("{bucket_path}/{key}");
@@ -100,6 +101,7 @@ impl Object {
                 "invalid --endpoint-url {server}: expected https://HOST:PORT"
             )));
         }
+
         let runtime = Builder::new_current_thread().enable_all().build()?;
         Ok(Some(Self {
             server,
@@ -137,14 +139,17 @@ impl Object {
         self.path = if self.bucket_path.is_empty() { "/".into() } else { self.bucket_path.clone() };
         let mut suffixes = Vec::new();
         let mut token = None::<String>;
+
         loop {
             let mut query = vec![("list-type", "2"), ("max-keys", "200"), ("prefix", &*self.key)];
             query.extend(token.as_deref().map(|token| ("continuation-token", token)));
             let page = self.fetch_text(&Call::new(Method::GET, &query))?;
             check_complete(&page)?;
+
             let keys = page.split("<Contents>").skip(1).filter_map(|it| element(it, "Key"));
             let keys = keys.map(unescape);
             suffixes.extend(keys.filter_map(|key| Some(key.strip_prefix(&self.key)?.to_owned())));
+
             let next = element(&page, "NextContinuationToken").map(unescape);
             if next.is_none() || next == token {
                 return Ok(suffixes);
@@ -193,15 +198,17 @@ impl Object {
 
     async fn attempt(&self, call: &Call<'_>) -> Result<Response<Incoming>, Failure> {
         let request = self.request(call).map_err(Failure::Permanent)?;
-        let answer = timeout(TIMEOUT, self.client.request(request)).await;
-        let answer = answer.map_err(|elapsed| Failure::Permanent(elapsed.into()))?;
-        let answer = answer.map_err(|error| Failure::Transient(io::Error::other(error)))?;
-        let status = answer.status();
+        let response = timeout(TIMEOUT, self.client.request(request)).await;
+        let response = response.map_err(|elapsed| Failure::Permanent(elapsed.into()))?;
+        let response = response.map_err(|error| Failure::Transient(io::Error::other(error)))?;
+
+        let status = response.status();
         if status.is_success() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let region = header(&answer, "x-amz-bucket-region").map(str::to_owned);
-        let body = text(answer).await.unwrap_or_default();
+
+        let region = header(&response, "x-amz-bucket-region").map(str::to_owned);
+        let body = text(response).await.unwrap_or_default();
         let region = region.as_deref().or(element(&body, "Region"));
         let region = region.filter(|it| !it.is_empty() && *it != self.credentials.region);
         match region.filter(|_| status.is_redirection() || status == StatusCode::BAD_REQUEST) {
@@ -215,7 +222,7 @@ impl Object {
     fn request(&self, call: &Call<'_>) -> io::Result<Request<Full<Bytes>>> {
         let Call { method, query, headers, body } = call;
         let authority = self.server.authority().map(|authority| authority.as_str());
-        let asked = CanonicalRequest {
+        let canonical = CanonicalRequest {
             method: method.as_str(),
             host: authority.unwrap_or_default(),
             path: &self.path,
@@ -223,15 +230,20 @@ impl Object {
             body: &hex::encode(&Sha256::digest(body)),
             time: &now().strftime("%Y%m%dT%H%M%SZ").to_string(),
         };
+
         let scheme = self.server.scheme_str().unwrap_or("https");
-        let sign = if asked.query.is_empty() { "" } else { "?" };
+        let separator = if canonical.query.is_empty() { "" } else { "?" };
         let mut request = Request::builder()
             .method(method)
-            .uri(format!("{scheme}://{}{}{sign}{}", asked.host, asked.path, asked.query))
-            .header("authorization", self.credentials.sign(&asked));
-        for (name, value) in [&self.credentials.headers(&asked)[..], headers].concat() {
+            .uri(format!(
+                "{scheme}://{}{}{separator}{}",
+                canonical.host, canonical.path, canonical.query
+            ))
+            .header("authorization", self.credentials.sign(&canonical));
+        for (name, value) in [&self.credentials.headers(&canonical)[..], headers].concat() {
             request = request.header(name, value);
         }
+
         if [Method::POST, Method::PUT].contains(method) {
             // Google Cloud Storage requires it even without a body.
             request = request.header("content-length", body.len());
@@ -240,6 +252,7 @@ impl Object {
             // Buckets with Object Lock refuse a part without a checksum.
             request = request.header("content-md5", STANDARD.encode(md5::Md5::digest(body)));
         }
+
         request.body(Full::new(body.clone())).map_err(io::Error::other)
     }
 }
@@ -318,23 +331,26 @@ impl Credentials {
     }
 
     /// The value of `Authorization`.
-    fn sign(&self, asked: &CanonicalRequest<'_>) -> String {
-        let headers = self.headers(asked);
+    fn sign(&self, request: &CanonicalRequest<'_>) -> String {
+        let headers = self.headers(request);
         let names: Vec<&str> = headers.iter().map(|(name, _)| *name).collect();
         let names = names.join(";");
         let lines: String =
             headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
-        let CanonicalRequest { method, path, query, body, time, .. } = asked;
+        let CanonicalRequest { method, path, query, body, time, .. } = request;
         let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{body}");
+
         let day = &time[..8];
         let scope = format!("{day}/{}/s3/aws4_request", self.region);
         let sum = hex::encode(&Sha256::digest(canonical));
-        let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{sum}");
+        let string_to_sign = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{sum}");
+
         let key = format!("AWS4{}", self.secret).into_bytes();
         let key = [day, &self.region, "s3", "aws4_request"]
             .iter()
             .fold(key, |key, part| mac(&key, part).as_ref().to_vec());
-        let signature = hex::encode(mac(&key, &text).as_ref());
+        let signature = hex::encode(mac(&key, &string_to_sign).as_ref());
+
         let id = &self.id;
         format!(
             "AWS4-HMAC-SHA256 Credential={id}/{scope},SignedHeaders={names},Signature={signature}"
@@ -379,18 +395,21 @@ impl Upload {
     /// Uploads the last part and completes the object.
     pub fn finish(&mut self) -> io::Result<()> {
         self.send()?;
-        let part = |(at, tag): (usize, &String)| {
+
+        let part = |(index, tag): (usize, &String)| {
             let tag = tag.replace('&', "&amp;").replace('<', "&lt;");
-            format!("<Part><PartNumber>{}</PartNumber><ETag>{tag}</ETag></Part>", at + 1)
+            format!("<Part><PartNumber>{}</PartNumber><ETag>{tag}</ETag></Part>", index + 1)
         };
         let parts: String = self.tags.iter().enumerate().map(part).collect();
         let body = format!(
             "<CompleteMultipartUpload xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">{parts}\
              </CompleteMultipartUpload>"
         );
+
         let query = [("uploadId", &*self.id)];
         let call = Call { body: body.into(), ..Call::new(Method::POST, &query) };
         let response = self.object.fetch_text(&call)?;
+
         // Servers differ in how the element's name ends: `Result` or `Response`.
         if !response.contains("<CompleteMultipartUpload") {
             return Err(io::Error::other("the server did not confirm that the upload is complete"));
@@ -466,6 +485,7 @@ impl Read for Download {
                 None => return Ok(0),
             }
         }
+
         let count = buf.len().min(self.piece.len());
         buf[..count].copy_from_slice(&self.piece.split_to(count));
         Ok(count)
@@ -488,6 +508,7 @@ fn refused(status: StatusCode, response: &str) -> Failure {
         _ => io::ErrorKind::Other,
     };
     let error = io::Error::new(kind, format!("S3 error {code}: {}", unescape(message)));
+
     let is_busy = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
     match is_busy || TRANSIENT.contains(&code) {
         true => Failure::Transient(error),
@@ -530,7 +551,7 @@ fn entity(name: &str) -> Option<char> {
     match (name.strip_prefix("#x"), name.strip_prefix('#')) {
         (Some(digits), _) => char::from_u32(u32::from_str_radix(digits, 16).ok()?),
         (_, Some(digits)) => char::from_u32(digits.parse().ok()?),
-        _ => predefined.iter().find(|(own, _)| *own == name).map(|(_, character)| *character),
+        _ => predefined.iter().find(|(entity, _)| *entity == name).map(|(_, character)| *character),
     }
 }
 
@@ -569,6 +590,7 @@ mod tests {
             token: None,
             region: "us-east-1".to_owned(),
         };
+
         for (query, signature) in [
             (
                 &[("lifecycle", "")][..],
@@ -608,6 +630,7 @@ mod tests {
     fn scripted(responses: &[(&str, &str)]) -> (Object, std::thread::JoinHandle<Vec<String>>) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let server = format!("http://{}", listener.local_addr().unwrap());
+
         let encode = |(head, body): &(&str, &str)| match head.contains("content-length") {
             true => format!("HTTP/1.1 {head}\r\nconnection: close\r\n\r\n{body}"),
             false => {
@@ -616,6 +639,7 @@ mod tests {
             }
         };
         let responses: Vec<_> = responses.iter().map(encode).collect();
+
         let serve = move |response: String| {
             let mut stream = io::BufReader::new(listener.accept().unwrap().0);
             let lines = io::BufRead::lines(&mut stream).map(Result::unwrap);
@@ -626,13 +650,19 @@ mod tests {
             stream.get_mut().write_all(response.as_bytes()).unwrap();
             head.join("\n") + "\n"
         };
-        let word = || "x".to_owned();
+
+        let placeholder = || "x".to_owned();
         let object = Object {
             server: server.parse().unwrap(),
             path: "/b/k".to_owned(),
             bucket_path: "/b".to_owned(),
             key: "k".to_owned(),
-            credentials: Credentials { id: word(), secret: word(), token: None, region: word() },
+            credentials: Credentials {
+                id: placeholder(),
+                secret: placeholder(),
+                token: None,
+                region: placeholder(),
+            },
             client: client().unwrap(),
             runtime: Builder::new_current_thread().enable_all().build().unwrap(),
         };
@@ -699,9 +729,11 @@ mod tests {
             let (object, requests) = scripted(&[cut, rest]);
             (io::read_to_string(object.read().unwrap()).ok(), requests.join().unwrap().remove(1))
         };
+
         let (text, request) = download(("206 Partial Content", "cde"));
         assert_eq!(text.as_deref(), Some("abcde"));
         assert!(request.contains("range: bytes=2-\n") && request.contains("if-match: e\n"));
+
         for rest in [
             ("200 OK", "abcde"),
             ("412 Precondition Failed", ""),

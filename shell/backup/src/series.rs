@@ -80,6 +80,7 @@ impl Series {
         if self.stem.starts_with("s3://") {
             return write(&self.location(time));
         }
+
         fs::DirBuilder::new().recursive(true).mode(0o700).create(self.dir())?;
         let partial = format!("{}partial", self.stem);
         // Left by a server that was stopped during a backup.
@@ -87,6 +88,7 @@ impl Series {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => write(&partial)?,
         }
+
         fs::rename(partial, self.location(time))?;
         fs::File::open(self.dir())?.sync_all()
     }
@@ -122,12 +124,14 @@ mod tests {
         let series = Series::new(dir.path().to_str().unwrap(), "a", None);
         let foreign = ["a-b-19700101T000001Z.knarr", "a-notes.knarr", "a-19700101T000001Z.knarr~"];
         foreign.iter().for_each(|name| fs::write(dir.path().join(name), "").unwrap());
+
         let at = |second| Timestamp::from_second(second).unwrap();
         for second in [20, 30, 40, 10] {
             series.add(at(second), |path| fs::write(path, "")).unwrap();
         }
         let interrupted = |path: &str| fs::write(path, "").and(Err(io::Error::other("full")));
         series.add(at(50), interrupted).unwrap_err();
+
         series.prune(at(10), 2).unwrap();
         assert_eq!(series.list().unwrap(), [at(10), at(40)]);
         assert!(dir.path().join("a-19700101T000040Z.knarr").exists());

@@ -29,10 +29,11 @@ const STAGING: &str = ".restore";
 
 /// Lists the volumes of the node below `root` and of its child nodes.
 pub fn find(root: &Path) -> io::Result<Vec<Volume>> {
-    let own = NodePaths::new(root);
-    let further = own.child_nodes().into_iter().map(|(name, paths)| (Some(name), paths));
+    let main_node = NodePaths::new(root);
+    let child_nodes = main_node.child_nodes().into_iter().map(|(name, paths)| (Some(name), paths));
     let mut volumes = Vec::new();
-    for (further_node, paths) in [(None, own)].into_iter().chain(further) {
+
+    for (further_node, paths) in [(None, main_node)].into_iter().chain(child_nodes) {
         let entries = match fs::read_dir(paths.state.join(VOLUMES)) {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             entries => entries?,
@@ -75,7 +76,7 @@ struct Saver<'a, 'b> {
 }
 
 /// Adds a volume. Files that are deleted meanwhile are left out.
-pub fn save(writer: &mut Writer<'_>, volume: &Volume, flaws: &mut Warnings) -> io::Result<()> {
+pub fn save(writer: &mut Writer<'_>, volume: &Volume, warnings: &mut Warnings) -> io::Result<()> {
     let top = File::open(&volume.path).map_err(|error| match error.kind() {
         ErrorKind::NotFound => io::Error::other(format!(
             "{:?} is missing: mount its disk, or remove its link in the node's volume directory",
@@ -83,8 +84,9 @@ pub fn save(writer: &mut Writer<'_>, volume: &Volume, flaws: &mut Warnings) -> i
         )),
         _ => at(&volume.path, &error),
     })?;
+
     let pending = vec![PathBuf::from(".")];
-    let mut saver = Saver { writer, volume, top, pending, links: BTreeMap::new(), flaws };
+    let mut saver = Saver { writer, volume, top, pending, links: BTreeMap::new(), flaws: warnings };
     while let Some(path) = saver.pending.pop() {
         saver.add(&path).map_err(|error| at(&below(&volume.path, &path), &error))?;
     }
@@ -103,41 +105,45 @@ fn below(dir: &Path, path: &Path) -> PathBuf {
 impl Saver<'_, '_> {
     fn add(&mut self, path: &Path) -> io::Result<()> {
         let Some(handle) = self.open(path)? else { return Ok(()) };
-        let found = handle.metadata()?;
+        let metadata = handle.metadata()?;
+
         let mut header = Header::new_gnu();
-        header.set_mode(found.mode() & 0o7777);
-        header.set_uid(found.uid().into());
-        header.set_gid(found.gid().into());
-        header.set_mtime(found.mtime().try_into().unwrap_or(0));
+        header.set_mode(metadata.mode() & 0o7777);
+        header.set_uid(metadata.uid().into());
+        header.set_gid(metadata.gid().into());
+        header.set_mtime(metadata.mtime().try_into().unwrap_or(0));
         header.set_size(0);
+
         let name = below(&Path::new(VOLUMES).join(&self.volume.name), path);
         let reopened = format!("/proc/self/fd/{}", handle.as_raw_fd());
-        let inode = (found.ino(), found.ctime(), found.ctime_nsec());
-        if found.is_dir() {
+        let inode = (metadata.ino(), metadata.ctime(), metadata.ctime_nsec());
+
+        if metadata.is_dir() {
             for entry in fs::read_dir(reopened)? {
                 self.pending.push(path.join(entry?.file_name()));
             }
             header.set_entry_type(EntryType::Directory);
             self.writer.add_to_volume(header, &name, io::empty())
-        } else if found.is_symlink() {
+        } else if metadata.is_symlink() {
             let target = rustix::fs::readlinkat(&handle, "", Vec::new())?;
             header.set_entry_type(EntryType::Symlink);
             self.writer.add_link(header, &name, Path::new(OsStr::from_bytes(target.as_bytes())))
-        } else if !found.is_file() {
+        } else if !metadata.is_file() {
             self.skip(path, "a socket, FIFO or device");
             Ok(())
         } else if let Some(first) = self.links.get(&inode) {
             header.set_entry_type(EntryType::Link);
             self.writer.add_link(header, &name, first)
         } else {
-            self.links.extend((found.nlink() > 1).then(|| (inode, name.clone())));
+            self.links.extend((metadata.nlink() > 1).then(|| (inode, name.clone())));
             let file = File::open(reopened)?;
             // The size is already in the header, even if the file shrinks.
-            header.set_size(found.len());
-            let content = (&file).chain(io::repeat(0)).take(found.len());
+            header.set_size(metadata.len());
+            let content = (&file).chain(io::repeat(0)).take(metadata.len());
             self.writer.add_to_volume(header, &name, content)?;
+
             let version = |it: &Metadata| (it.len(), it.mtime(), it.mtime_nsec());
-            if version(&file.metadata()?) != version(&found) {
+            if version(&file.metadata()?) != version(&metadata) {
                 self.flaws.changed.push(below(&self.volume.path, path));
             }
             Ok(())
@@ -150,6 +156,7 @@ impl Saver<'_, '_> {
             self.skip(path, "its path is too long");
             return Ok(None);
         }
+
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let limits = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
         match rustix::fs::openat2(&self.top, path, flags, Mode::empty(), limits) {
@@ -169,9 +176,10 @@ impl Saver<'_, '_> {
 
 /// Where a volume belongs below a root.
 pub fn destination(volume: &Volume, root: &Path) -> PathBuf {
-    let own = NodePaths::new(root);
-    let further = volume.further_node.as_ref().map(|name| NodePaths::new(&own.nodes.join(name)));
-    directory(further.unwrap_or(own).state.join(VOLUMES).join(&volume.name))
+    let main_node = NodePaths::new(root);
+    let child_node =
+        volume.further_node.as_ref().map(|name| NodePaths::new(&main_node.nodes.join(name)));
+    directory(child_node.unwrap_or(main_node).state.join(VOLUMES).join(&volume.name))
 }
 
 /// The directory for an entry in `volumes`, which is a link if the volume is on another disk.
@@ -189,6 +197,7 @@ pub fn restore(
 ) -> io::Result<()> {
     let state = NodePaths::new(root).state;
     fs::create_dir_all(state.parent().unwrap_or(root))?;
+
     let mut staging = BTreeMap::new();
     for volume in volumes {
         let dir = destination(volume, root).with_file_name(format!("{STAGING}-{}", volume.name));
@@ -197,6 +206,7 @@ pub fn restore(
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
         staging.insert(OsStr::new(&volume.name), dir);
     }
+
     let unpacked = unpack(file, &staging).and_then(|sum| match sum == content.sum {
         true => Ok(()),
         false => Err(io::Error::other("the backup changed while it was read")),
@@ -208,6 +218,7 @@ pub fn restore(
             move_durably(dir, &dir.join(VOLUMES).join(&volume.name), &to).map_err(|it| at(&to, &it))
         })
     });
+
     moved.and(staging.values().try_for_each(|dir| remove(dir)))
 }
 
@@ -298,14 +309,17 @@ mod tests {
         fs::write(volumes.join(".incomplete-pvc-b"), "").unwrap();
         fs::write(linked.join("data"), "rows").unwrap();
         symlink(&linked, volumes.join("pvc-a")).unwrap();
+
         let file = backup(root.path()).0;
         let content = format::read(&file[..]).unwrap();
         assert_eq!(content.manifest.volumes.len(), 1);
+
         fs::remove_dir_all(&linked).unwrap();
         let missing = &find(root.path()).unwrap()[0];
         let mut sink = Vec::new();
         let saved = save(&mut Writer::new(&mut sink, 0), missing, &mut Warnings::default());
         assert!(saved.unwrap_err().to_string().contains("mount its disk"));
+
         restore(&file[..], &content, &content.manifest.volumes, root.path()).unwrap();
         assert_eq!(fs::read_to_string(linked.join("data")).unwrap(), "rows");
     }

@@ -40,17 +40,23 @@ impl EtcdServer {
         if !auth.enabled() {
             return Err(AuthError::AuthNotEnabled);
         }
-        let known = auth.user(name).ok();
-        let known = known.filter(|user| !user.options.is_some_and(|options| options.no_password));
-        let hash = known.and_then(|user| String::from_utf8(user.password.to_vec()).ok());
+
+        let account = auth.user(name).ok();
+        let account =
+            account.filter(|user| !user.options.is_some_and(|options| options.no_password));
+        let hash = account.and_then(|user| String::from_utf8(user.password.to_vec()).ok());
+
         let cost = self.config.bcrypt_cost;
-        let judge = move || {
-            is_right(hash, cost, |hash| bcrypt::verify(password, hash).is_ok_and(|right| right))
+        let verify = move || {
+            is_right(hash, cost, |hash| {
+                bcrypt::verify(password, hash).is_ok_and(|is_valid| is_valid)
+            })
         };
-        let right = tokio::task::spawn_blocking(judge).await;
-        if !matches!(right, Ok(true)) {
+        let is_valid = tokio::task::spawn_blocking(verify).await;
+        if !matches!(is_valid, Ok(true)) {
             return Err(AuthError::AuthFailed);
         }
+
         self.tokens.issue(name, auth.revision())
     }
 
@@ -124,6 +130,7 @@ impl Auth for EtcdServer {
     ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
         let caller = self.caller(&request)?;
         self.administrates(&self.auth(), &caller)?;
+
         let new = request.into_inner();
         let no_password = new.options.is_some_and(|options| options.no_password);
         let password = match no_password {
@@ -132,6 +139,7 @@ impl Auth for EtcdServer {
         };
         let options = Some(auth::UserOptions { no_password });
         let user = auth::User { name: new.name, password, roles: Vec::new(), options };
+
         self.edit(&caller, Edit::UserAdd(user)).await?;
         Ok(Response::new(pb::AuthUserAddResponse { header: self.header_now() }))
     }
@@ -216,6 +224,7 @@ impl Auth for EtcdServer {
         let auth = self.auth();
         let name = &request.get_ref().role;
         self.may_see(&caller, caller.has_role(&auth, name))?;
+
         let role = auth.role(name).map_err(denied)?;
         let everything = (name == ROOT).then(|| authpb::Permission {
             perm_type: authpb::permission::Type::Readwrite.into(),

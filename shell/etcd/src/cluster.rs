@@ -67,17 +67,18 @@ pub struct Placed {
 }
 
 /// The settings that record a member and its site, or that delete them for `None`.
-fn facts(id: u64, told: Option<(&pb::Member, &str)>) -> Vec<Fact> {
-    let member = told.map(|(member, _)| member.encode_to_vec().into());
-    let site = told.map(|(_, site)| Bytes::copy_from_slice(site.as_bytes()));
+fn facts(id: u64, record: Option<(&pb::Member, &str)>) -> Vec<Fact> {
+    let member = record.map(|(member, _)| member.encode_to_vec().into());
+    let site = record.map(|(_, site)| Bytes::copy_from_slice(site.as_bytes()));
     let site = site.filter(|site| !site.is_empty());
+
     let mut facts = vec![
         (setting_key(MEMBERS, id), member),
         (setting_key(SITES, id), site),
         (setting_key(FULL, id), None),
     ];
     // A member may start while it is being removed, so the mark is deleted only with the record.
-    facts.extend(told.is_none().then(|| (setting_key(LEAVING, id), None)));
+    facts.extend(record.is_none().then(|| (setting_key(LEAVING, id), None)));
     facts
 }
 
@@ -99,7 +100,7 @@ impl EtcdServer {
     /// has lost its disk.
     pub fn begun(&self) -> Vec<u64> {
         let has_begun = |member: &pb::Member| {
-            published_member(&self.store, member.id).is_some_and(|told| !told.name.is_empty())
+            published_member(&self.store, member.id).is_some_and(|record| !record.name.is_empty())
         };
         self.members().iter().filter(|member| has_begun(member)).map(|member| member.id).collect()
     }
@@ -111,18 +112,19 @@ impl EtcdServer {
 
     /// The group's status. A standalone store is its own leader.
     pub(crate) fn group_now(&self) -> GroupNow {
-        let own = self.store.identity().member;
+        let local_id = self.store.identity().member;
         let Some(group) = self.store.group() else {
             let index = self.store.read(|keyspace, _| keyspace.index());
             return GroupNow {
-                leader: Some(own),
+                leader: Some(local_id),
                 commit: index,
                 applied: index,
                 is_learner: false,
             };
         };
+
         let GroupStatus { leader, commit, applied, members, .. } = group.borrow().clone();
-        let is_learner = members.get(&own).is_some_and(|own| own.role == Role::Learner);
+        let is_learner = members.get(&local_id).is_some_and(|member| member.role == Role::Learner);
         GroupNow { leader, commit, applied, is_learner }
     }
 
@@ -135,19 +137,21 @@ impl EtcdServer {
     pub fn members(&self) -> Vec<pb::Member> {
         let Some(group) = self.store.group() else { return vec![self.own()] };
         let members = group.borrow().members.clone();
+
         let member = |(id, member): (u64, Member)| {
-            let told = published_member(&self.store, id).unwrap_or_else(|| {
-                let known = self.config.members.get(&id).cloned().unwrap_or_default();
+            let record = published_member(&self.store, id).unwrap_or_else(|| {
+                let configured = self.config.members.get(&id).cloned().unwrap_or_default();
                 pb::Member {
                     id,
-                    name: known.name,
-                    peer_ur_ls: known.peer_urls,
+                    name: configured.name,
+                    peer_ur_ls: configured.peer_urls,
                     ..pb::Member::default()
                 }
             });
             let is_learner = member.role == Role::Learner && member.priority == 0;
-            pb::Member { is_learner, ..told }
+            pb::Member { is_learner, ..record }
         };
+
         members.into_iter().map(member).collect()
     }
 
@@ -167,18 +171,20 @@ impl EtcdServer {
     /// [`StoreError`].
     pub async fn publish(&self) -> Result<(), StoreError> {
         self.store.fresh().await?;
-        let own = self.own();
+        let local = self.own();
         let epoch = self.promoted_after();
-        let mut left = self.store.read(|keyspace, _| recorded_ids(keyspace, LEAVING));
-        left.retain(|id| *id != own.id && !self.is_member(*id));
-        for id in left {
+
+        let mut departed = self.store.read(|keyspace, _| recorded_ids(keyspace, LEAVING));
+        departed.retain(|id| *id != local.id && !self.is_member(*id));
+        for id in departed {
             if self.store.group().is_some() {
                 // The membership may be uncommitted, so this waits for the removal or repeats it.
                 self.store.change_member(id, None).await?;
             }
             self.write_settings_in(epoch, facts(id, None)).await?;
         }
-        self.update_member(own.id, facts(own.id, Some((&own, &self.config.site)))).await
+
+        self.update_member(local.id, facts(local.id, Some((&local, &self.config.site)))).await
     }
 
     fn is_member(&self, id: u64) -> bool {
@@ -209,23 +215,25 @@ impl EtcdServer {
     /// The same; fails with `refusal` unless the condition holds, also after each conflict.
     async fn write_settings_if(
         &self,
-        facts: Vec<Fact>,
+        updates: Vec<Fact>,
         condition: impl Fn() -> bool,
         refusal: &str,
     ) -> Result<(), StoreError> {
         loop {
             let (expect, entries) = self.store.read(|keyspace, _| {
                 let settings = keyspace.settings();
-                let is_news = |(key, value): &&Fact| settings.get(key) != value.as_ref();
-                let news: Vec<Fact> = facts.iter().filter(is_news).cloned().collect();
-                (settings.version(), news)
+                let is_changed = |(key, value): &&Fact| settings.get(key) != value.as_ref();
+                let changed: Vec<Fact> = updates.iter().filter(is_changed).cloned().collect();
+                (settings.version(), changed)
             });
+
             if entries.is_empty() {
                 return Ok(());
             }
             if !condition() {
                 return Err(StoreError::Group(refusal.into()));
             }
+
             match self.store.command(Command::Settings(Change { expect, entries })).await {
                 Err(StoreError::Refused(Refusal::SettingsChanged(_))) => {}
                 result => return result.map(drop),
@@ -249,11 +257,11 @@ impl EtcdServer {
     /// # Errors
     /// [`StoreError`].
     pub async fn share_room(&self) -> Result<(), StoreError> {
-        let own = self.store.identity().member;
-        let others = self.full_members().into_iter().filter(|id| *id != own);
+        let local_id = self.store.identity().member;
+        let others = self.full_members().into_iter().filter(|id| *id != local_id);
         self.store.set_alarms(others.map(|id| setting_key(FULL, id)).collect());
         let is_full = self.store.weights().is_full();
-        self.write_settings(vec![(setting_key(FULL, own), is_full.then(Bytes::new))]).await
+        self.write_settings(vec![(setting_key(FULL, local_id), is_full.then(Bytes::new))]).await
     }
 
     /// The agreed cluster version, if any.
@@ -303,6 +311,7 @@ impl EtcdServer {
         let members = group.borrow().members.clone();
         let names = self.members().into_iter().map(|member| (member.id, member.name));
         let mut names: BTreeMap<u64, String> = names.collect();
+
         let placed = |(id, member)| {
             let site = self.store.read(|keyspace, _| {
                 keyspace.settings().get(&setting_key(SITES, id)).cloned().unwrap_or_default()
@@ -322,17 +331,18 @@ impl EtcdServer {
     /// The reason for the refusal.
     pub async fn admit(&self, joiner: Joiner) -> Result<(), String> {
         let Joiner { id, has_joined, member, named, site } = joiner;
-        let known = published_member(&self.store, id).unwrap_or_default();
-        let own = pb::Member { id, name: named.name, peer_ur_ls: named.peer_urls, ..known };
+        let published = published_member(&self.store, id).unwrap_or_default();
+        let record = pb::Member { id, name: named.name, peer_ur_ls: named.peer_urls, ..published };
+
         if !self.is_member(id) {
             self.store.fresh().await.map_err(|error| error.to_string())?;
         }
         match self.is_member(id) {
             // A member that has not replayed its log yet asks without knowing its name and site.
-            true if has_joined && own.name.is_empty() => return Ok(()),
+            true if has_joined && record.name.is_empty() => return Ok(()),
             // Record changes once there is a leader. Until then, the peers get them directly.
             true if has_joined => {
-                let facts = facts(id, Some((&own, &site)));
+                let facts = facts(id, Some((&record, &site)));
                 if self.group_now().leader.is_some() {
                     self.update_member(id, facts).await.map_err(|error| error.to_string())?;
                 }
@@ -343,12 +353,13 @@ impl EtcdServer {
             }
             _ => {}
         }
-        self.make_room(&own).await?;
-        self.write_settings(facts(id, Some((&own, &site))))
+
+        self.make_room(&record).await?;
+        self.write_settings(facts(id, Some((&record, &site))))
             .await
             .map_err(|error| error.to_string())?;
         self.store.change_member(id, Some(member)).await.map_err(|error| error.to_string())?;
-        tracing::info!(name = own.name, site, role = ?member.role, "member {id:x} has joined");
+        tracing::info!(name = record.name, site, role = ?member.role, "member {id:x} has joined");
         Ok(())
     }
 
@@ -365,11 +376,13 @@ impl EtcdServer {
                 "this store is not replicated: start it once with --force-new-cluster".into()
             );
         };
+
         let members = group.borrow().members.clone();
         for old in self.members_and_former().into_iter().filter(|old| old.id != new.id) {
             if !old.peer_ur_ls.iter().any(|url| new.peer_ur_ls.contains(url)) {
                 continue;
             }
+
             let is_voter = members.get(&old.id).is_some_and(|member| member.role == Role::Voter);
             if is_voter && self.answers(old.id).await? {
                 return Err(format!(
@@ -470,18 +483,22 @@ impl Cluster for EtcdServer {
                  --force-new-cluster, which makes it the first member of a cluster",
             ));
         }
+
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         self.fresh().await?;
         self.check_free(&peer_ur_ls, None)?;
+
         let mut id = [0; 8];
         getrandom::fill(&mut id).map_err(|error| Status::internal(error.to_string()))?;
         let id = u64::from_le_bytes(id);
         let member = pb::Member { id, peer_ur_ls, is_learner, ..pb::Member::default() };
         self.write_settings(facts(id, Some((&member, "")))).await.map_err(failed)?;
+
         // The member joins as a learner, and is promoted once it has caught up. As a voter it would
         // only weaken the quorum until then.
         let learner = Member { role: Role::Learner, priority: u8::from(!is_learner) };
         self.store.change_member(id, Some(learner)).await.map_err(failed)?;
+
         let header = self.header_now();
         let members = self.members();
         Ok(Response::new(pb::MemberAddResponse { header, member: Some(member), members }))
@@ -499,6 +516,7 @@ impl Cluster for EtcdServer {
                 "etcdserver: re-configuration failed due to not enough started members",
             ));
         }
+
         self.remove(id).await.map_err(failed)?;
         let header = self.header_now();
         let members = self.members();
@@ -511,19 +529,22 @@ impl Cluster for EtcdServer {
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         self.administrator(&request)?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let known = self.known(id)?;
-        if peer_ur_ls != known.peer_ur_ls {
+        let member = self.known(id)?;
+
+        if peer_ur_ls != member.peer_ur_ls {
             self.check_free(&peer_ur_ls, Some(id))?;
             if self.store.group().is_none() {
                 return Err(Status::unimplemented(
                     "etcdserver: this store is not replicated, so its peer URLs cannot be changed",
                 ));
             }
-            let moved = pb::Member { peer_ur_ls, ..known };
-            let fact = (setting_key(MEMBERS, id), Some(moved.encode_to_vec().into()));
-            let updated = self.update_member(id, vec![fact]).await;
+
+            let moved = pb::Member { peer_ur_ls, ..member };
+            let setting = (setting_key(MEMBERS, id), Some(moved.encode_to_vec().into()));
+            let updated = self.update_member(id, vec![setting]).await;
             updated.map_err(|error| self.known(id).err().unwrap_or_else(|| failed(error)))?;
         }
+
         let header = self.header_now();
         let members = self.members();
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
@@ -552,8 +573,10 @@ impl Cluster for EtcdServer {
         if !self.known(id)?.is_learner {
             return Err(Status::failed_precondition(not_learner));
         }
+
         let voter = Member { role: Role::Voter, priority: 0 };
         self.store.change_member(id, Some(voter)).await.map_err(failed)?;
+
         let header = self.header_now();
         let members = self.members();
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))

@@ -42,6 +42,7 @@ impl EtcdServer {
                     ));
                 }
             };
+
             let change = Change { expect, entries: vec![(TARGET, target)] };
             match self.store.command(Command::Settings(change)).await {
                 Err(StoreError::Refused(Refusal::SettingsChanged(_))) => {}
@@ -58,6 +59,7 @@ impl EtcdServer {
                 "etcdserver: wrong downgrade target version format",
             ));
         };
+
         if (Some(major), minor) != (self.agreed(), 0) {
             return Err(Status::invalid_argument("etcdserver: invalid downgrade target version"));
         }

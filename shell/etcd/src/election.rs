@@ -45,11 +45,13 @@ impl EtcdServer {
     ) -> Result<bool, Status> {
         let leader =
             leader.ok_or_else(|| Status::invalid_argument("\"leader\" field must be provided"))?;
+
         let range = KeyRange::single(leader.key.clone());
         let needs = vec![Need { right: Right::Write, range: range.clone() }];
         let target = CompareTarget::Create(revision(leader.rev));
         let compare = vec![Compare { range, op: CompareOp::Equal, target }];
         let txn = Txn { compare, success: vec![op(&leader)], failure: Vec::new() };
+
         let leases = vec![LeaseId(leader.lease)];
         Ok(self.run(caller, Asked { txn, needs, leases }).await?.succeeded)
     }
@@ -72,20 +74,23 @@ impl Election for Elections {
         let server = &self.0;
         let caller = server.caller(&request)?;
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
-        let (place, new) = server.queue_up(&caller, &name, lease, value.clone()).await?;
+
+        let (position, is_new) = server.queue_up(&caller, &name, lease, value.clone()).await?;
         let leader = pb::LeaderKey {
             name,
-            key: place.key.clone(),
-            rev: signed(place.created.0),
-            lease: place.lease.0,
+            key: position.key.clone(),
+            rev: signed(position.created.0),
+            lease: position.lease.0,
         };
-        let mut waiting = Waiting::new(server.clone(), caller.clone(), place);
-        if !new {
+
+        let mut waiting = Waiting::new(server.clone(), caller.clone(), position);
+        if !is_new {
             // A repeated campaign keeps its key and proclaims the new value.
             server
                 .as_leader(&caller, Some(leader.clone()), |leader| proclaimed(leader, value))
                 .await?;
         }
+
         let revision = server.first_in_line(waiting.place()).await?;
         waiting.done();
         let header = Some(server.header(revision));
@@ -168,14 +173,15 @@ impl Observer {
         loop {
             match self.server.leader(&self.name) {
                 Err(status) => return Some((Err(status), self)),
-                Ok((now, Some(kv))) if self.told != Some(kv.mod_revision) => {
+                Ok((revision, Some(kv))) if self.told != Some(kv.mod_revision) => {
                     self.told = Some(kv.mod_revision);
-                    let header = Some(self.server.header(now));
+                    let header = Some(self.server.header(revision));
                     let response = pb::LeaderResponse { header, kv: Some(key_value(kv)) };
                     return Some((Ok(response), self));
                 }
                 Ok(_) => {}
             }
+
             // The store is closed or the watch was compacted. The stream ends, and the client
             // reopens it.
             self.watch.next().await.ok()?;

@@ -73,16 +73,18 @@ pub(crate) fn failed(error: StoreError) -> Status {
             Status::resource_exhausted("etcdserver: mvcc: database space exceeded")
         }
         StoreError::Full(_) => Status::resource_exhausted("etcdserver: no space left on the disk"),
-        StoreError::Failed(why) => Status::data_loss(format!("etcdserver: the disk failed: {why}")),
+        StoreError::Failed(reason) => {
+            Status::data_loss(format!("etcdserver: the disk failed: {reason}"))
+        }
         StoreError::Closed => Status::unavailable("etcdserver: server stopped"),
         StoreError::NoLeader => Status::unavailable("etcdserver: no leader"),
         StoreError::Corrupt => Status::data_loss("etcdserver: corrupt cluster"),
-        StoreError::Group(why) => Status::failed_precondition(format!("etcdserver: {why}")),
+        StoreError::Group(reason) => Status::failed_precondition(format!("etcdserver: {reason}")),
         // A group returns `Unknown` for a write whose outcome is not known.
-        StoreError::Encryption(why)
-        | StoreError::Etcd(why)
-        | StoreError::Unreachable(why)
-        | StoreError::Unknown(why) => Status::unavailable(format!("etcdserver: {why}")),
+        StoreError::Encryption(reason)
+        | StoreError::Etcd(reason)
+        | StoreError::Unreachable(reason)
+        | StoreError::Unknown(reason) => Status::unavailable(format!("etcdserver: {reason}")),
     }
 }
 

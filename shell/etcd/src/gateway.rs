@@ -134,12 +134,14 @@ pub(crate) async fn answer(services: &Services, request: Request<Body>) -> Respo
     if request.method() != Method::POST {
         return refusal(405, &Status::unimplemented("Method Not Allowed"));
     }
+
     let limit = services.server.config.max_request_bytes * 2;
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     // As with etcd's gateway, count the gRPC bytes between the gateway and the server.
-    let came = services.server.metrics.calls(&path).cloned().unwrap_or_default();
-    let went = came.clone();
-    let count = move |frame: &Bytes| came.received(frame.len() - PREFIX);
+    let request_metrics = services.server.metrics.calls(&path).cloned().unwrap_or_default();
+    let response_metrics = request_metrics.clone();
+    let count = move |frame: &Bytes| request_metrics.received(frame.len() - PREFIX);
+
     let (head, body) = request.into_parts();
     let framed = if method.is_client_streaming() {
         let frames = frames(method.input(), body, limit).inspect_ok(count);
@@ -150,14 +152,16 @@ pub(crate) async fn answer(services: &Services, request: Request<Body>) -> Respo
             Err(status) => return failure(&status),
         }
     };
+
     let mut call = Request::post(path).body(framed).expect("a path of ours");
     *call.extensions_mut() = head.extensions;
     pass_on(&head.headers, call.headers_mut());
-    let answers = messages(services.call(call).await);
-    let answers = answers.inspect_ok(move |message| went.sent(message.len()));
+
+    let responses = messages(services.call(call).await);
+    let responses = responses.inspect_ok(move |message| response_metrics.sent(message.len()));
     match method.is_server_streaming() {
-        true => streamed(answers, method.output()),
-        false => single(answers, &method.output()).await,
+        true => streamed(responses, method.output()),
+        false => single(responses, &method.output()).await,
     }
 }
 
@@ -198,31 +202,35 @@ fn frames(
     limit: usize,
 ) -> impl Stream<Item = Result<Bytes, Status>> {
     let state = (body, BytesMut::new(), input);
-    stream::unfold(state, move |(mut body, mut read, input)| async move {
-        let wrong = loop {
-            match first(&input, &mut read) {
+    stream::unfold(state, move |(mut body, mut buffer, input)| async move {
+        let error = loop {
+            match first(&input, &mut buffer) {
                 Err(status) => break status,
                 Ok(Some(message)) => {
-                    return Some((framed(&message), (body, read, input)));
+                    return Some((framed(&message), (body, buffer, input)));
                 }
-                Ok(None) if read.len() > limit => break too_large(),
+                Ok(None) if buffer.len() > limit => break too_large(),
                 Ok(None) => {}
             }
+
             match body.frame().await {
-                Some(Ok(piece)) => read.extend_from_slice(&piece.into_data().unwrap_or_default()),
+                Some(Ok(piece)) => buffer.extend_from_slice(&piece.into_data().unwrap_or_default()),
                 Some(Err(status)) => break status,
-                None if read.trim_ascii().is_empty() => return None,
+                None if buffer.trim_ascii().is_empty() => return None,
                 None => break malformed("the last message is truncated"),
             }
         };
-        Some((Err(wrong), (Body::empty(), BytesMut::new(), input)))
+        Some((Err(error), (Body::empty(), BytesMut::new(), input)))
     })
 }
 
 /// Takes the first complete JSON message from the buffer, if there is one.
-fn first(input: &MessageDescriptor, read: &mut BytesMut) -> Result<Option<DynamicMessage>, Status> {
+fn first(
+    input: &MessageDescriptor,
+    buffer: &mut BytesMut,
+) -> Result<Option<DynamicMessage>, Status> {
     let mut values =
-        serde_json::Deserializer::from_slice(read).into_iter::<&serde_json::value::RawValue>();
+        serde_json::Deserializer::from_slice(buffer).into_iter::<&serde_json::value::RawValue>();
     let message = match values.next() {
         None => return Ok(None),
         Some(Err(error)) if error.is_eof() => return Ok(None),
@@ -232,8 +240,9 @@ fn first(input: &MessageDescriptor, read: &mut BytesMut) -> Result<Option<Dynami
             DynamicMessage::deserialize(input.clone(), &mut reader).map_err(malformed)?
         }
     };
+
     let used = values.byte_offset();
-    read.advance(used);
+    buffer.advance(used);
     Ok(Some(message))
 }
 
@@ -279,16 +288,17 @@ async fn single(
 
 /// Streams each message as a `{"result":…}` line. An error ends the stream.
 fn streamed(
-    answers: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
+    responses: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
     output: MessageDescriptor,
 ) -> Response<Body> {
-    let lines = answers.map(move |message| {
+    let lines = responses.map(move |message| {
         let line = match message.and_then(|message| json(&output, message)) {
             Ok(text) => format!("{{\"result\":{text}}}\n"),
             Err(status) => format!("{{\"error\":{}}}\n", problem(&status)),
         };
         Ok::<_, Status>(Frame::data(Bytes::from(line)))
     });
+
     let mut response = Response::new(Body::new(StreamBody::new(lines)));
     let content_type = http::HeaderValue::from_static("application/json");
     response.headers_mut().insert(CONTENT_TYPE, content_type);
@@ -299,21 +309,23 @@ fn streamed(
 fn messages(response: Response<Body>) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     let (head, body) = response.into_parts();
     let state = (status(&head.headers), Some(body), BytesMut::new());
-    stream::unfold(state, |(failed, mut body, mut read)| async move {
+    stream::unfold(state, |(failed, mut body, mut buffer)| async move {
         if let Some(status) = failed {
-            return Some((Err(status), (None, None, read)));
+            return Some((Err(status), (None, None, buffer)));
         }
+
         loop {
-            if let Some(message) = unframe(&mut read) {
-                return Some((Ok(message), (None, body, read)));
+            if let Some(message) = unframe(&mut buffer) {
+                return Some((Ok(message), (None, body, buffer)));
             }
+
             match body.as_mut()?.frame().await? {
-                Err(status) => return Some((Err(status), (None, None, read))),
+                Err(status) => return Some((Err(status), (None, None, buffer))),
                 Ok(frame) => match frame.into_data() {
-                    Ok(data) => read.extend_from_slice(&data),
+                    Ok(data) => buffer.extend_from_slice(&data),
                     Err(frame) => {
                         let status = frame.trailers_ref().and_then(status)?;
-                        return Some((Err(status), (None, None, read)));
+                        return Some((Err(status), (None, None, buffer)));
                     }
                 },
             }

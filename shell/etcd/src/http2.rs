@@ -58,21 +58,23 @@ pub(crate) async fn serve(
         .handshake(tokio::io::join(PulseReader(read, pulse.clone()), outbox.clone()))
         .await?;
     let pings = connection.ping_pong().expect("nobody else takes it");
+
     let mut calls = FuturesUnordered::new();
     let mut drained = pin!(drained);
     let mut draining = false;
-    let ear = Arc::<TaskWaker>::default();
+    let task_waker = Arc::<TaskWaker>::default();
     let served = unconstrained(poll_fn(|cx| {
-        ear.task.register(cx.waker());
-        let waker = Waker::from(ear.clone());
+        task_waker.task.register(cx.waker());
+        let waker = Waker::from(task_waker.clone());
         let inner = &mut Context::from_waker(&waker);
         for _ in 0..ROUNDS {
-            ear.attend();
+            task_waker.attend();
             let cx = &mut *inner;
             if !draining && drained.as_mut().poll(cx).is_ready() {
                 draining = true;
                 connection.graceful_shutdown();
             }
+
             while let Poll::Ready(next) = connection.poll_accept(cx) {
                 let Some(next) = next else { return Poll::Ready(Ok(())) };
                 let (mut request, respond) = next?;
@@ -81,17 +83,18 @@ pub(crate) async fn serve(
                 }
                 calls.push(call(services.clone(), request, respond));
             }
+
             // Poll all calls before writing, so that their responses share one write.
-            let (mut again, committed) = services.server.store.together(|| {
-                let mut again = false;
+            let (mut has_progress, committed) = services.server.store.together(|| {
+                let mut has_progress = false;
                 while let Poll::Ready(Some(_)) = calls.poll_next_unpin(cx) {
-                    again = true;
+                    has_progress = true;
                 }
-                again
+                has_progress
             });
-            again |= committed;
-            again |= outbox.poll_send(&mut write, cx)?;
-            if !again && ear.mark_idle() {
+            has_progress |= committed;
+            has_progress |= outbox.poll_send(&mut write, cx)?;
+            if !has_progress && task_waker.mark_idle() {
                 return Poll::Pending;
             }
         }
@@ -99,11 +102,12 @@ pub(crate) async fn serve(
         cx.waker().wake_by_ref();
         Poll::Pending
     }));
+
     let served = tokio::select! {
         biased;
         served = served => served,
         // The peer is dead, so skip the final flush.
-        nobody = services.server.config.keepalive.silence(&pulse, pings) => return Err(nobody),
+        error = services.server.config.keepalive.silence(&pulse, pings) => return Err(error),
     };
     // Flush the remaining output; the client may be gone.
     let rest = mem::take(&mut *outbox.held());
@@ -166,15 +170,16 @@ impl Outbox {
         write: &mut (impl AsyncWrite + Unpin),
         cx: &mut Context<'_>,
     ) -> io::Result<bool> {
-        let mut held = self.held();
-        let was_full = held.len() >= OUTBOX;
-        while !held.is_empty() {
-            match Pin::new(&mut *write).poll_write(cx, &held) {
+        let mut buffer = self.held();
+        let was_full = buffer.len() >= OUTBOX;
+        while !buffer.is_empty() {
+            match Pin::new(&mut *write).poll_write(cx, &buffer) {
                 Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
-                Poll::Ready(sent) => held.advance(sent?),
+                Poll::Ready(sent) => buffer.advance(sent?),
                 Poll::Pending => return Ok(false),
             }
         }
+
         // A pending flush completes before the next write.
         if let Poll::Ready(flushed) = Pin::new(write).poll_flush(cx) {
             flushed?;
@@ -229,6 +234,7 @@ async fn call(
             Err(status) => respond.send_response(status.into_http(), true).map(drop),
         };
     }
+
     // Boxed, so that this large future does not enlarge that of every call.
     Box::pin(call_slowly(services, request, respond)).await
 }
@@ -271,6 +277,7 @@ async fn send(
                 return out.send_trailers(frame.into_trailers().unwrap_or_default());
             }
         }
+
         if body.is_end_stream() {
             return Ok(());
         }
@@ -290,6 +297,7 @@ fn poll_next(
             None => return Poll::Ready(Err(h2::Reason::CANCEL.into())),
         }
     }
+
     Pin::new(body).poll_frame(cx).map(|frame| match frame {
         Some(Err(_)) => Err(h2::Reason::INTERNAL_ERROR.into()),
         other => Ok(other.and_then(Result::ok)),
@@ -329,6 +337,7 @@ impl http_body::Body for Received {
             });
             return Poll::Ready(Some(data.map_err(broken)));
         }
+
         let trailers = ready!(self.0.poll_trailers(cx)).map_err(broken);
         Poll::Ready(trailers.transpose().map(|trailers| trailers.map(Frame::trailers)))
     }
@@ -352,18 +361,22 @@ mod tests {
                 self.0.fetch_add(1, Ordering::SeqCst);
             }
         }
-        let ear = Arc::<TaskWaker>::default();
+
+        let waker = Arc::<TaskWaker>::default();
         let woken = Arc::<Woken>::default();
         let times = || woken.0.load(Ordering::SeqCst);
-        ear.task.register(&woken.clone().into());
-        ear.attend();
-        ear.wake_by_ref();
-        assert!(!ear.mark_idle(), "there is more to do");
-        ear.attend();
-        assert!(ear.mark_idle());
+        waker.task.register(&woken.clone().into());
+
+        waker.attend();
+        waker.wake_by_ref();
+        assert!(!waker.mark_idle(), "there is more to do");
+
+        waker.attend();
+        assert!(waker.mark_idle());
         assert_eq!(times(), 0, "who is at work need not be woken");
-        ear.wake_by_ref();
-        ear.wake_by_ref();
+
+        waker.wake_by_ref();
+        waker.wake_by_ref();
         assert_eq!(times(), 1);
     }
 

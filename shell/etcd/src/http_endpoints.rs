@@ -43,6 +43,7 @@ impl EtcdServer {
         let json = |text: String| (200, "application/json", text);
         let path = path.trim_matches('/');
         let (root, check) = path.split_once('/').unwrap_or((path, ""));
+
         Some(match (root, check) {
             ("version", "") => {
                 let versions = knarr_json_core::json!({
@@ -76,44 +77,52 @@ impl EtcdServer {
     /// Serves `/health`. Alarms can be excluded, but a disk failure cannot. `CORRUPT` counts only
     /// on the member that has stopped serving, so that probes do not take the healthy ones down.
     fn health(&self, query: &str) -> Page {
-        let counts = |alarm: &AlarmType| *alarm != AlarmType::Corrupt || self.store.is_corrupt();
-        let alarms = self.alarms().into_iter().map(|alarm| alarm.alarm()).filter(counts);
+        let is_relevant =
+            |alarm: &AlarmType| *alarm != AlarmType::Corrupt || self.store.is_corrupt();
+        let alarms = self.alarms().into_iter().map(|alarm| alarm.alarm()).filter(is_relevant);
         let alarms = alarms.map(|alarm| alarm.as_str_name());
-        let mut alarms = alarms.filter(|name| !values(query, "exclude").any(|word| word == *name));
+        let mut alarms =
+            alarms.filter(|name| !values(query, "exclude").any(|value| value == *name));
+
         let reason = self.failed().or_else(|| alarms.next().map(|name| format!("ALARM {name}")));
         // A serializable check needs no leader.
-        let needs_leader = values(query, "serializable").all(|word| word != "true");
+        let needs_leader = values(query, "serializable").all(|value| value != "true");
         let reason = reason.or_else(|| self.without_leader().filter(|_| needs_leader));
-        let ill = usize::from(reason.is_some());
-        self.metrics.healthy[ill].fetch_add(1, Ordering::Relaxed);
-        let health = if reason.is_none() { "true" } else { "false" };
+
+        let is_healthy = reason.is_none();
+        self.metrics.healthy[usize::from(!is_healthy)].fetch_add(1, Ordering::Relaxed);
+
+        let (code, health) = if is_healthy { (200, "true") } else { (503, "false") };
         let body =
             knarr_json_core::json!({ "health": health, "reason": reason.unwrap_or_default() });
-        ([200, 503][ill], "application/json", body.to_string())
+        (code, "application/json", body.to_string())
     }
 
     /// Runs all checks but the excluded ones, or only the named one. Failures are always listed.
     fn checked(&self, checks: &[Check], named: &str, query: &str) -> Option<Page> {
-        let excluded = |name: &str| match named {
-            "" => values(query, "exclude").any(|word| word == name),
+        let is_excluded = |name: &str| match named {
+            "" => values(query, "exclude").any(|value| value == name),
             named => named != name,
         };
         if !named.is_empty() && checks.iter().all(|(name, _)| *name != named) {
             return None;
         }
-        let checks = checks.iter().filter(|(name, _)| !excluded(name));
-        let said = checks.map(|(name, check)| match check(self) {
-            None => (true, format!("[+]{name} ok\n")),
-            Some(why) => (false, format!("[-]{name} failed: {why}\n")),
-        });
-        let (well, lines): (Vec<bool>, Vec<String>) = said.unzip();
-        let well = well.into_iter().all(|well| well);
-        let mut text = lines.concat();
-        if well {
-            let verbose = values(query, "verbose").next().is_some();
-            text = if verbose { text + "ok\n" } else { "ok\n".to_owned() };
+        let mut is_healthy = true;
+        let mut text = String::new();
+        for (name, check) in checks.iter().filter(|(name, _)| !is_excluded(name)) {
+            let failure = check(self);
+            is_healthy &= failure.is_none();
+            text.push_str(&match failure {
+                None => format!("[+]{name} ok\n"),
+                Some(reason) => format!("[-]{name} failed: {reason}\n"),
+            });
         }
-        Some((if well { 200 } else { 503 }, "text/plain; charset=utf-8", text))
+
+        if is_healthy {
+            let is_verbose = values(query, "verbose").next().is_some();
+            text = if is_verbose { text + "ok\n" } else { "ok\n".to_owned() };
+        }
+        Some((if is_healthy { 200 } else { 503 }, "text/plain; charset=utf-8", text))
     }
 }
 
@@ -149,38 +158,40 @@ mod tests {
         );
         let store = store.expect("a new disk is empty");
         let server = EtcdServer::new(store.clone(), EtcdConfig::default()).expect("simple tokens");
-        let ask = |path: &str, query: &str| {
+        let get = |path: &str, query: &str| {
             let (code, _, text) = server.page(path, query).expect("there is such a page");
             (code, text)
         };
+
         store.txn(put()).await.expect("the disk works");
-        assert_eq!(ask("/health", ""), (200, r#"{"health":"true","reason":""}"#.to_owned()));
-        assert_eq!(ask("/livez", ""), (200, "ok\n".to_owned()));
+        assert_eq!(get("/health", ""), (200, r#"{"health":"true","reason":""}"#.to_owned()));
+        assert_eq!(get("/livez", ""), (200, "ok\n".to_owned()));
         let livez = "[+]disk_writes ok\n[+]serializable_read ok\nok\n";
-        assert_eq!(ask("/livez", "verbose"), (200, livez.to_owned()));
+        assert_eq!(get("/livez", "verbose"), (200, livez.to_owned()));
         assert_eq!(server.page("/livez/nothing", ""), None);
 
         disk.set_fault(Fault::SyncFails);
         assert!(matches!(store.txn(put()).await, Err(StoreError::Failed(_))));
-        let (code, text) = ask("/health", "exclude=NOSPACE&serializable=true");
+        let (code, text) = get("/health", "exclude=NOSPACE&serializable=true");
         assert_eq!(code, 503);
         assert!(text.contains(r#""health":"false","reason":"the disk failed: "#), "{text}");
         for page in ["/livez", "/readyz", "/livez/disk_writes"] {
-            let (code, text) = ask(page, "");
+            let (code, text) = get(page, "");
             assert_eq!(code, 503);
             assert!(text.contains("[-]disk_writes failed: the disk failed: "), "{page}: {text}");
         }
-        assert_eq!(ask("/readyz", "exclude=disk_writes"), (200, "ok\n".to_owned()));
-        assert_eq!(ask("/livez/serializable_read", ""), (200, "ok\n".to_owned()));
-        let metrics = ask("/metrics", "").1;
-        for row in [
+        assert_eq!(get("/readyz", "exclude=disk_writes"), (200, "ok\n".to_owned()));
+        assert_eq!(get("/livez/serializable_read", ""), (200, "ok\n".to_owned()));
+
+        let metrics = get("/metrics", "").1;
+        for sample in [
             "etcd_server_health_success 1",
             "etcd_server_health_failures 1",
             "etcd_server_proposals_failed_total 1",
             "etcd_server_proposals_pending 0",
             "etcd_mvcc_put_total 1",
         ] {
-            assert!(metrics.contains(&format!("\n{row}\n")), "{row}: {metrics}");
+            assert!(metrics.contains(&format!("\n{sample}\n")), "{sample}: {metrics}");
         }
     }
 }

@@ -56,21 +56,22 @@ impl Keepalive {
 
     /// Completes when the peer has missed a keep-alive ping.
     pub(crate) async fn silence(self, pulse: &Pulse, mut pings: PingPong) -> Broken {
-        let mut asked = None;
+        let mut pinged_at = None;
         loop {
-            let (at, due) = self.due(pulse.last(), asked);
-            let early = pulse.now() < at;
+            let (deadline, due) = self.due(pulse.last(), pinged_at);
+            let is_early = pulse.now() < deadline;
+
             match due {
-                Due::Ask if early => sleep_until(pulse.began + at).await,
+                Due::Ask if is_early => sleep_until(pulse.began + deadline).await,
                 Due::Ask => {
-                    asked = Some(pulse.now());
+                    pinged_at = Some(pulse.now());
                     // This fails if a ping is still in flight, whose pong serves the same purpose.
                     let _ = pings.send_ping(Ping::opaque());
                 }
-                Due::End if early => {
+                Due::End if is_early => {
                     let pong = poll_fn(|cx| pings.poll_pong(cx));
                     // A pong counts as received data.
-                    let _ = timeout_at(pulse.began + at, pong).await;
+                    let _ = timeout_at(pulse.began + deadline, pong).await;
                 }
                 Due::End => return "keepalive ping timed out".into(),
             }
@@ -135,16 +136,17 @@ mod tests {
     fn idle_connection_is_pinged_and_then_closed() {
         let second = Duration::from_secs;
         let keepalive = Keepalive { interval: second(60), timeout: second(20) };
-        for (last, asked, at, due) in [
+
+        for (last, pinged_at, deadline, due) in [
             (0, None, 60, Due::Ask),
-            (50, None, 110, Due::Ask), // what says something need not be asked
+            (50, None, 110, Due::Ask), // Received data delays the ping.
             (50, Some(110), 130, Due::End),
-            (111, Some(110), 171, Due::Ask), // whatever comes is an answer
+            (111, Some(110), 171, Due::Ask), // Any data counts as a pong.
         ] {
             let last = second(last);
-            let asked = asked.map(second);
-            let at = second(at);
-            assert_eq!(keepalive.due(last, asked), (at, due), "{last:?} {asked:?}");
+            let pinged_at = pinged_at.map(second);
+            let deadline = second(deadline);
+            assert_eq!(keepalive.due(last, pinged_at), (deadline, due), "{last:?} {pinged_at:?}");
         }
     }
 }

@@ -14,21 +14,22 @@ use crate::wire::{Asked, op_response, query, range_response, revision, txn_respo
 
 impl EtcdServer {
     /// Authorizes and runs a transaction. A read-only one bypasses the log.
-    pub(crate) async fn run(&self, caller: &Caller, asked: Asked) -> Result<TxnResponse, Status> {
-        let Asked { txn, needs, leases } = asked;
+    pub(crate) async fn run(&self, caller: &Caller, request: Asked) -> Result<TxnResponse, Status> {
+        let Asked { txn, needs, leases } = request;
         if txn.only_reads() {
             self.authorize(&self.auth(), caller, &needs)?;
             txn.check().map_err(refused)?;
             self.fresh().await?;
             return self.store.read(|keyspace, _| keyspace.read_txn(&txn)).map_err(refused);
         }
-        let judge = |auth: &_| {
+
+        let authorize = |auth: &_| {
             // Attaching a key to a lease needs write permission on the lease's other keys.
-            let held = leases.iter().flat_map(|id| self.lease_needs(*id, Right::Write));
-            let all: Vec<Need> = needs.iter().cloned().chain(held).collect();
-            self.authorize(auth, caller, &all)
+            let lease_needs = leases.iter().flat_map(|id| self.lease_needs(*id, Right::Write));
+            let all_needs: Vec<Need> = needs.iter().cloned().chain(lease_needs).collect();
+            self.authorize(auth, caller, &all_needs)
         };
-        match self.commit(caller, Command::Txn(txn), judge).await? {
+        match self.commit(caller, Command::Txn(txn), authorize).await? {
             Answer::Txn(response) => Ok(response),
             other => unreachable!("a transaction answered {other:?}"),
         }
@@ -51,20 +52,22 @@ impl Kv for EtcdServer {
         let caller = self.caller(&request)?;
         let query = query(request.get_ref())?;
         let need = Need { right: Right::Read, range: query.range.clone() };
+
         if !request.get_ref().serializable {
             self.fresh().await?;
         }
         self.authorize(&self.auth(), &caller, &[need])?;
-        let (revision, found) =
+
+        let (revision, result) =
             self.store.read(|keyspace, revision| (revision, keyspace.query(&query)));
-        let found = match found {
+        let result = match result {
             // The revision is no longer in memory, but may be on disk.
             Err(ReadError::Compacted(_)) => {
                 self.store.query(query).await.map_err(past_read_failed)?
             }
-            found => found.map_err(unreadable)?,
+            result => result.map_err(unreadable)?,
         };
-        Ok(Response::new(range_response(self.header(revision), found)))
+        Ok(Response::new(range_response(self.header(revision), result)))
     }
 
     async fn put(

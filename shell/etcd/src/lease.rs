@@ -38,8 +38,9 @@ impl Lease for Leases {
         let id = LeaseId(id);
         let ttl_secs = ttl.max(MIN_TTL);
         let command = Command::LeaseGrant { id, ttl_secs, now: self.0.store.now() };
-        let judge = |auth: &_| self.0.authorize(auth, &caller, &[]);
-        match self.0.commit(&caller, command, judge).await? {
+
+        let authorize = |auth: &_| self.0.authorize(auth, &caller, &[]);
+        match self.0.commit(&caller, command, authorize).await? {
             Answer::LeaseGrant { id, ttl_secs } => Ok(Response::new(pb::LeaseGrantResponse {
                 header: self.0.header_now(),
                 id: id.0,
@@ -56,11 +57,12 @@ impl Lease for Leases {
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let caller = self.0.caller(&request)?;
         let id = LeaseId(request.get_ref().id);
-        let judge = |auth: &_| {
+        let authorize = |auth: &_| {
             let needs = self.0.lease_needs(id, Right::Write);
             self.0.authorize(auth, &caller, &needs)
         };
-        match self.0.commit(&caller, Command::LeaseRevoke { id }, judge).await? {
+
+        match self.0.commit(&caller, Command::LeaseRevoke { id }, authorize).await? {
             Answer::LeaseRevoke(revision) => {
                 let header = Some(self.0.header(revision));
                 Ok(Response::new(pb::LeaseRevokeResponse { header }))
@@ -88,19 +90,22 @@ impl Lease for Leases {
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let caller = self.0.caller(&request)?;
-        let pb::LeaseTimeToLiveRequest { id, keys: wanted } = *request.get_ref();
+        let pb::LeaseTimeToLiveRequest { id, keys: wants_keys } = *request.get_ref();
         let needs: Vec<Need> =
-            if wanted { self.0.lease_needs(LeaseId(id), Right::Read) } else { Vec::new() };
+            if wants_keys { self.0.lease_needs(LeaseId(id), Right::Read) } else { Vec::new() };
         self.0.authorize(&self.0.auth(), &caller, &needs)?;
+
         let header = self.0.header_now();
-        let gone = pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
-        let left = self.0.store.lease_left(LeaseId(id)).await.map_err(failed)?;
-        Ok(Response::new(left.map_or(gone, |(millis, granted_ttl)| pb::LeaseTimeToLiveResponse {
-            header,
-            id,
-            ttl: signed(millis / 1000),
-            granted_ttl,
-            keys: needs.into_iter().map(|need| need.range.start).collect(),
+        let not_found = pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
+        let remaining = self.0.store.lease_left(LeaseId(id)).await.map_err(failed)?;
+        Ok(Response::new(remaining.map_or(not_found, |(millis, granted_ttl)| {
+            pb::LeaseTimeToLiveResponse {
+                header,
+                id,
+                ttl: signed(millis / 1000),
+                granted_ttl,
+                keys: needs.into_iter().map(|need| need.range.start).collect(),
+            }
         })))
     }
 

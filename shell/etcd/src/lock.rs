@@ -51,6 +51,7 @@ impl EtcdServer {
         };
         let prefix = Bytes::from([&name[..], b"/"].concat());
         let key = Bytes::from([&prefix[..], format!("{:x}", lease.0).as_bytes()].concat());
+
         let absent = Compare {
             range: KeyRange::single(key.clone()),
             op: CompareOp::Equal,
@@ -63,15 +64,16 @@ impl EtcdServer {
         };
         let needs = [Right::Read, Right::Write]
             .map(|right| Need { right, range: KeyRange::prefix(prefix.clone()) });
-        let asked = Asked { txn, needs: needs.into(), leases: vec![lease] };
-        let answer = self.run(caller, asked).await?;
-        let created = match answer.responses.into_iter().next() {
-            Some(OpResponse::Range(found)) => {
-                found.kvs.first().map_or(answer.revision, |kv| kv.create_revision)
+        let request = Asked { txn, needs: needs.into(), leases: vec![lease] };
+
+        let response = self.run(caller, request).await?;
+        let created = match response.responses.into_iter().next() {
+            Some(OpResponse::Range(existing)) => {
+                existing.kvs.first().map_or(response.revision, |kv| kv.create_revision)
             }
-            _ => answer.revision,
+            _ => response.revision,
         };
-        Ok((Place { prefix, key, created, lease }, answer.succeeded))
+        Ok((Place { prefix, key, created, lease }, response.succeeded))
     }
 
     /// Grants a lease for a caller without one.
@@ -89,22 +91,23 @@ impl EtcdServer {
     ///
     /// # Errors
     /// If the caller's own key is deleted meanwhile, because its lease has expired.
-    pub(crate) async fn first_in_line(&self, place: &Place) -> Result<Revision, Status> {
+    pub(crate) async fn first_in_line(&self, position: &Place) -> Result<Revision, Status> {
         loop {
-            let (now, own, older) = self.store.read(|keyspace, now| {
-                let own = keyspace.get(&place.key, now).ok().flatten();
-                (now, own, keyspace.query(&older_than(place)))
+            let (revision, entry, older) = self.store.read(|keyspace, revision| {
+                let entry = keyspace.get(&position.key, revision).ok().flatten();
+                (revision, entry, keyspace.query(&older_than(position)))
             });
-            if own.is_none_or(|own| own.create_revision != place.created) {
+            if entry.is_none_or(|entry| entry.create_revision != position.created) {
                 return Err(Status::unavailable("etcdserver: session expired"));
             }
-            let Some(ahead) = older.map_err(unreadable)?.kvs.pop() else { return Ok(now) };
-            self.gone(&ahead, place, now).await?;
+
+            let Some(ahead) = older.map_err(unreadable)?.kvs.pop() else { return Ok(revision) };
+            self.gone(&ahead, position, revision).await?;
         }
     }
 
     /// Waits until the key ahead, or the caller's own key, is deleted.
-    async fn gone(&self, ahead: &KeyValue, place: &Place, now: Revision) -> Result<(), Status> {
+    async fn gone(&self, ahead: &KeyValue, position: &Place, now: Revision) -> Result<(), Status> {
         let deleted = async |key: Bytes| {
             let mut watch = self.store.watch(KeyRange::single(key), now);
             loop {
@@ -117,9 +120,10 @@ impl EtcdServer {
                 }
             }
         };
+
         tokio::select! {
             done = deleted(ahead.key.clone()) => done,
-            done = deleted(place.key.clone()) => done,
+            done = deleted(position.key.clone()) => done,
         }
     }
 }
@@ -143,10 +147,11 @@ impl Lock for Locks {
         let server = &self.0;
         let caller = server.caller(&request)?;
         let pb::LockRequest { name, lease } = request.into_inner();
-        let (place, _) = server.queue_up(&caller, &name, lease, Bytes::new()).await?;
-        let key = place.key.clone();
+        let (position, _) = server.queue_up(&caller, &name, lease, Bytes::new()).await?;
+        let key = position.key.clone();
+
         // A cancelled call deletes its key.
-        let mut waiting = Waiting::new(server.clone(), caller, place);
+        let mut waiting = Waiting::new(server.clone(), caller, position);
         let revision = server.first_in_line(waiting.place()).await?;
         waiting.done();
         Ok(Response::new(pb::LockResponse { header: Some(server.header(revision)), key }))

@@ -47,10 +47,14 @@ impl Maintenance for Keeper {
         self.administrator(&request)?;
         let pb::AlarmRequest { action, member_id, alarm } = request.into_inner();
         let is_none = alarm == i32::from(pb::AlarmType::None);
+
         let alarms = match AlarmAction::try_from(action) {
-            Ok(AlarmAction::Get) => {
-                self.0.alarms().into_iter().filter(|on| is_none || on.alarm == alarm).collect()
-            }
+            Ok(AlarmAction::Get) => self
+                .0
+                .alarms()
+                .into_iter()
+                .filter(|active| is_none || active.alarm == alarm)
+                .collect(),
             Ok(AlarmAction::Deactivate) => {
                 self.0.disarm(pb::AlarmMember { member_id, alarm }).await?
             }
@@ -115,6 +119,7 @@ impl Maintenance for Keeper {
         self.administrator(&request)?;
         let target = request.get_ref().target_id;
         let store = &self.0.store;
+
         match store.group() {
             Some(_) => store.move_leader(target).await.map_err(failed)?,
             None if target == store.identity().member => {}
@@ -139,10 +144,11 @@ impl EtcdServer {
     /// The active alarms of all members. They clear by themselves.
     pub(crate) fn alarms(&self) -> Vec<pb::AlarmMember> {
         let weights = self.store.weights();
-        let own = self.store.identity().member;
+        let local_id = self.store.identity().member;
         let is_full = weights.is_full() || weights.disk_full;
-        let others = self.full_members().into_iter().filter(|id| *id != own);
-        let full = is_full.then_some(own).into_iter().chain(others);
+        let others = self.full_members().into_iter().filter(|id| *id != local_id);
+        let full = is_full.then_some(local_id).into_iter().chain(others);
+
         let differing = self.store.check_status().alarms.into_keys();
         let alarms = full.map(|id| (id, pb::AlarmType::Nospace));
         let alarms = alarms.chain(differing.map(|id| (id, pb::AlarmType::Corrupt)));
@@ -163,6 +169,7 @@ impl EtcdServer {
                 alarm.member_id
             )));
         }
+
         if alarm.member_id == self.store.identity().member {
             self.store.disarm();
         }
@@ -172,6 +179,7 @@ impl EtcdServer {
             }
             tokio::time::sleep(PAUSE).await;
         }
+
         Err(Status::failed_precondition(format!(
             "etcdserver: member {:x} still has no space: its alarm ends by itself once it has",
             alarm.member_id
@@ -186,6 +194,7 @@ impl EtcdServer {
             format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name())
         });
         let no_leader = group.leader.is_none().then(|| "etcdserver: no leader".to_owned());
+
         pb::StatusResponse {
             header: self.header_now(),
             version: ETCD_VERSION.to_owned(),
@@ -209,12 +218,14 @@ impl EtcdServer {
     async fn hash(&self, at: i64) -> Result<pb::HashKvResponse, Status> {
         let items = self.store.items();
         let at = items.meta().resolve(revision(at)).map_err(unreadable)?;
-        let sum = move || {
+
+        let compute = move || {
             let image = Image::new(items);
             (image.hash_kv(at), image.compacted())
         };
-        let summed = tokio::task::spawn_blocking(sum).await;
-        let (hash, compacted) = summed.map_err(|error| Status::internal(error.to_string()))?;
+        let computed = tokio::task::spawn_blocking(compute).await;
+        let (hash, compacted) = computed.map_err(|error| Status::internal(error.to_string()))?;
+
         Ok(pb::HashKvResponse {
             header: self.header_now(),
             hash,
@@ -232,16 +243,18 @@ impl EtcdServer {
         tokio::task::spawn_blocking(move || {
             let snapshot = self.store.etcd_snapshot();
             let mut remaining_bytes = snapshot.size();
+
             for blob in snapshot {
                 remaining_bytes -= blob.len() as u64;
                 let header = self.header_now();
                 let version = ETCD_VERSION.to_owned();
                 let piece = pb::SnapshotResponse { header, remaining_bytes, blob, version };
                 if send.blocking_send(Ok(piece)).is_err() {
-                    return; // nobody reads on
+                    return; // The client has disconnected.
                 }
             }
         });
+
         ReceiverStream::new(pieces)
     }
 }

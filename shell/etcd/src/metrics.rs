@@ -109,21 +109,24 @@ impl Metrics {
         for (path, calls) in &self.calls {
             page.sample(etcd::grpc_server_started_total, &labels(path), read(&calls.started));
         }
-        for (metric, of) in [
+
+        for (metric, counters) in [
             (etcd::grpc_server_msg_received_total, Calls::came as CounterSelector),
             (etcd::grpc_server_msg_sent_total, Calls::went as CounterSelector),
         ] {
             for (path, calls) in &self.calls {
-                page.sample(metric, &labels(path), read(&of(calls)[0]));
+                page.sample(metric, &labels(path), read(&counters(calls)[0]));
             }
         }
-        for (metric, of) in [
+
+        for (metric, counters) in [
             (etcd::etcd_network_client_grpc_received_bytes_total, Calls::came as CounterSelector),
             (etcd::etcd_network_client_grpc_sent_bytes_total, Calls::went as CounterSelector),
         ] {
-            let sum: u64 = self.calls.values().map(|calls| read(&of(calls)[1])).sum();
+            let sum: u64 = self.calls.values().map(|calls| read(&counters(calls)[1])).sum();
             page.sample(metric, &[], sum);
         }
+
         for (path, calls) in &self.calls {
             let [service, method, kind] = labels(path);
             for (code, count) in (0..CODES).zip(&calls.handled) {
@@ -140,9 +143,10 @@ impl Metrics {
                 }
             }
         }
+
         for (path, calls) in &self.calls {
-            if let Some(took) = &calls.took {
-                histogram(page, etcd::grpc_server_handling_seconds, &labels(path), took);
+            if let Some(durations) = &calls.took {
+                histogram(page, etcd::grpc_server_handling_seconds, &labels(path), durations);
             }
         }
     }
@@ -208,13 +212,15 @@ impl EtcdServer {
     /// All metrics. Those of the store are read from it at each scrape.
     pub(crate) fn metrics_text(&self) -> String {
         let mut page = Page::default();
-        let alone = if self.store.group().is_none() { ALONE } else { &[] };
-        for (metric, value) in alone.iter().copied().chain(self.counted()) {
+        let standalone = if self.store.group().is_none() { ALONE } else { &[] };
+        for (metric, value) in standalone.iter().copied().chain(self.counted()) {
             page.sample(metric, &[], value);
         }
+
         page.sample(etcd::etcd_cluster_version, &[ETCD_CLUSTER_VERSION], 1);
         page.sample(etcd::etcd_server_version, &[ETCD_VERSION], 1);
         page.sample(etcd::etcd_server_id, &[&format!("{:x}", self.store.identity().member)], 1);
+
         if let Some(group) = self.store.group() {
             let group = group.borrow();
             let seconds = |millis| Duration::from_millis(millis).as_secs_f64();
@@ -226,6 +232,7 @@ impl EtcdServer {
                 page.sample(replication::knarr_group_lag_seconds, &[], seconds(millis));
             }
         }
+
         for (metric, value) in self.store.group_gauges() {
             page.sample(metric, &[], value);
         }
@@ -236,6 +243,7 @@ impl EtcdServer {
         ] {
             histogram(&mut page, metric, &[], syncs);
         }
+
         self.metrics.write(&mut page);
         for (metric, value) in [etcd::os_fd_used, etcd::os_fd_limit].into_iter().zip(open_files()) {
             value.into_iter().for_each(|value| page.sample(metric, &[], value));
@@ -256,26 +264,29 @@ impl EtcdServer {
                     count(keyspace.leases().count()),
                 )
             });
-        let did = self.store.measures();
+
+        let counters = self.store.measures();
         let held = live + history;
         let quota = count(self.store.weights().budget);
         let watchers = count(self.store.watchers());
-        let ranges = did.ranges.get();
-        let puts = did.puts.get();
-        let deletes = did.deletes.get();
-        let [healthy, ill] = [0, 1].map(|at| read(&self.metrics.healthy[at]));
+        let ranges = counters.ranges.get();
+        let puts = counters.puts.get();
+        let deletes = counters.deletes.get();
+        let [healthy, unhealthy] = [0, 1].map(|index| read(&self.metrics.healthy[index]));
+
         let group = self.group_now();
-        let leads = group.leader == Some(self.store.identity().member);
+        let is_leader = group.leader == Some(self.store.identity().member);
         let has_leader = group.leader.is_some().into();
+
         vec![
             (etcd::etcd_disk_defrag_inflight, 0),
             (etcd::etcd_server_has_leader, has_leader),
-            (etcd::etcd_server_is_leader, leads.into()),
+            (etcd::etcd_server_is_leader, is_leader.into()),
             (etcd::etcd_server_is_learner, group.is_learner.into()),
             (etcd::etcd_debugging_auth_revision, self.auth().revision()),
-            (etcd::etcd_debugging_lease_granted_total, did.granted.get()),
+            (etcd::etcd_debugging_lease_granted_total, counters.granted.get()),
             (etcd::etcd_debugging_lease_held, leases),
-            (etcd::etcd_debugging_lease_renewed_total, did.renewed.get()),
+            (etcd::etcd_debugging_lease_renewed_total, counters.renewed.get()),
             (etcd::etcd_debugging_mvcc_compact_revision, compacted),
             (etcd::etcd_debugging_mvcc_current_revision, revision),
             (etcd::etcd_debugging_mvcc_db_total_size_in_bytes, held),
@@ -283,21 +294,21 @@ impl EtcdServer {
             (etcd::etcd_debugging_mvcc_keys_total, keys),
             (etcd::etcd_debugging_mvcc_put_total, puts),
             (etcd::etcd_debugging_mvcc_range_total, ranges),
-            (etcd::etcd_debugging_mvcc_txn_total, did.txns.get()),
+            (etcd::etcd_debugging_mvcc_txn_total, counters.txns.get()),
             (etcd::etcd_debugging_mvcc_watcher_total, watchers),
-            (etcd::etcd_disk_wal_write_bytes_total, did.log_bytes.get()),
+            (etcd::etcd_disk_wal_write_bytes_total, counters.log_bytes.get()),
             (etcd::etcd_mvcc_db_total_size_in_bytes, held),
             (etcd::etcd_mvcc_db_total_size_in_use_in_bytes, live),
             (etcd::etcd_mvcc_delete_total, deletes),
             (etcd::etcd_mvcc_put_total, puts),
             (etcd::etcd_mvcc_range_total, ranges),
-            (etcd::etcd_mvcc_txn_total, did.txns.get()),
-            (etcd::etcd_server_health_failures, ill),
+            (etcd::etcd_mvcc_txn_total, counters.txns.get()),
+            (etcd::etcd_server_health_failures, unhealthy),
             (etcd::etcd_server_health_success, healthy),
             (etcd::etcd_server_proposals_applied_total, group.applied),
             (etcd::etcd_server_proposals_committed_total, group.commit),
-            (etcd::etcd_server_proposals_failed_total, did.failed.get()),
-            (etcd::etcd_server_proposals_pending, did.pending()),
+            (etcd::etcd_server_proposals_failed_total, counters.failed.get()),
+            (etcd::etcd_server_proposals_pending, counters.pending()),
             (etcd::etcd_server_quota_backend_bytes, quota),
         ]
     }
@@ -314,9 +325,9 @@ mod tests {
         let stream = [message(3), message(0), message(200)].concat();
         for size in [1, 4, 6, 1000] {
             let mut meter = Meter::default();
-            let mut told = Vec::new();
-            stream.chunks(size).for_each(|chunk| meter.take(chunk, |length| told.push(length)));
-            assert_eq!(told, [3, 0, 200], "in pieces of {size}");
+            let mut lengths = Vec::new();
+            stream.chunks(size).for_each(|chunk| meter.take(chunk, |length| lengths.push(length)));
+            assert_eq!(lengths, [3, 0, 200], "in pieces of {size}");
         }
     }
 }

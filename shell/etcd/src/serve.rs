@@ -91,6 +91,7 @@ async fn accept_all(services: Services, listener: Listener, mut drain: watch::Re
             accepted = accept(&listener) => accepted,
             () = drained(&mut drain) => return,
         };
+
         match accepted {
             Ok(Accepted::Plain(stream)) => {
                 tokio::spawn(connection(services.clone(), stream, None, drain.clone()));
@@ -162,22 +163,25 @@ async fn connection<S>(
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let begun = match timeout(HANDSHAKE, begun(&mut stream)).await {
-        Ok(Ok(begun)) => begun,
+    let first_bytes = match timeout(HANDSHAKE, begun(&mut stream)).await {
+        Ok(Ok(first_bytes)) => first_bytes,
         Ok(Err(error)) => return debug!(%error, "connection ended"),
         Err(_) => return debug!("timed out waiting for a connection's first bytes"),
     };
-    let is_http2 = begun == PREFACE;
+
+    let is_http2 = first_bytes == PREFACE;
     let (read, write) = tokio::io::split(stream);
-    let begun = Cursor::new(begun);
+    let first_bytes = Cursor::new(first_bytes);
     let drained = drained(&mut drain);
+
     let result = if is_http2 {
-        let read = knarr_grpc::AnyAuthority::new(begun.chain(read));
+        let read = knarr_grpc::AnyAuthority::new(first_bytes.chain(read));
         http2::serve(&services, read, write, peer, drained).await
     } else {
-        let stream = TokioIo::new(tokio::io::join(begun.chain(read), write));
+        let stream = TokioIo::new(tokio::io::join(first_bytes.chain(read), write));
         http1(services, stream, peer, drained).await.map_err(Broken::from)
     };
+
     if let Err(error) = result {
         debug!(%error, "connection ended");
     }
@@ -208,9 +212,11 @@ async fn http1(
         let services = services.clone();
         async move { Ok::<_, Infallible>(services.answer(request.map(Body::new)).await) }
     });
+
     let mut builder = hyper::server::conn::http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HANDSHAKE);
     let mut connection = pin!(builder.serve_connection(stream, service));
+
     tokio::select! {
         result = connection.as_mut() => result,
         () = drained => {
@@ -241,9 +247,9 @@ pub(crate) struct Services {
 
 impl Services {
     fn new(server: Arc<EtcdServer>, pages_only: bool) -> Self {
-        let largest = largest(&server);
+        let max_message_bytes = largest(&server);
         Self {
-            kv: KvServer::from_arc(server.clone()).max_decoding_message_size(largest),
+            kv: KvServer::from_arc(server.clone()).max_decoding_message_size(max_message_bytes),
             watch: WatchServer::new(Watches(server.clone())),
             lease: LeaseServer::new(Leases(server.clone())),
             cluster: ClusterServer::from_arc(server.clone()),
@@ -258,10 +264,12 @@ impl Services {
 
     pub(crate) async fn answer(&self, request: Request<Body>) -> Response<Body> {
         let content = request.headers().get(CONTENT_TYPE);
-        let is_call = content.is_some_and(|word| word.as_bytes().starts_with(b"application/grpc"));
-        if is_call && !self.pages_only {
+        let is_grpc =
+            content.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+        if is_grpc && !self.pages_only {
             return self.call(request).await;
         }
+
         let path = request.uri().path();
         let query = request.uri().query().unwrap_or_default();
         match self.server.page(path, query) {
@@ -291,6 +299,7 @@ impl Services {
             calls.begun();
         }
         let _timed = calls.and_then(Calls::timed);
+
         let answer = method.answer(&self.server, request, largest(&self.server)).await;
         if let Some(calls) = calls {
             calls.ended(answer.as_ref().map_or_else(Status::code, |_| Code::Ok));
@@ -308,6 +317,7 @@ impl Services {
             calls.begun();
         }
         let timed = calls.and_then(Calls::timed);
+
         let service = path.trim_start_matches('/').split('/').next().unwrap_or_default();
         let response = match service {
             "etcdserverpb.KV" => self.kv.clone().call(request).await,
@@ -324,12 +334,14 @@ impl Services {
             }
         };
         let Ok(response) = response;
+
         // A failed call has its status in the headers. Without one, it has succeeded so far.
         let code = response.headers().get("grpc-status");
         let code = code.map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()));
         if let Some(calls) = calls {
             calls.ended(code);
         }
+
         match timed {
             None => response,
             // The call ends when its response body does.

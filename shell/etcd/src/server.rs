@@ -200,6 +200,7 @@ impl EtcdServer {
             if !auth.enabled() {
                 return self.store.command(command).await.map_err(failed);
             }
+
             let settings = auth.settings();
             let command = Box::new(command.clone());
             match self.store.command(Command::Under { settings, command }).await {
@@ -289,8 +290,8 @@ mod tests {
 
     #[test]
     fn ranges_overlap_only_if_they_share_a_key() {
-        let parse = |word: &'static str| match word.split_once("..") {
-            None => range(word.into(), Bytes::new()),
+        let parse = |text: &'static str| match text.split_once("..") {
+            None => range(text.into(), Bytes::new()),
             Some((start, "")) => range(start.into(), "\0".into()),
             Some((start, end)) => range(start.into(), end.into()),
         };
@@ -306,6 +307,7 @@ mod tests {
             ("b..", "a", false),
             ("a..", "b..c", true),
         ];
+
         for (a, b, expected) in cases {
             assert_eq!(meet(&parse(a), &parse(b)), expected, "{a} {b}");
             assert_eq!(meet(&parse(b), &parse(a)), expected, "{b} {a}");

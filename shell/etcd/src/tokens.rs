@@ -92,6 +92,7 @@ impl Tokens {
                 let mut random = [0; 16];
                 getrandom::fill(&mut random).expect("the kernel gives randomness");
                 let token = hex::encode(&random);
+
                 let now = Instant::now();
                 let mut sessions = lock(sessions);
                 sessions.retain(|_, session| session.ends > now);
@@ -113,6 +114,7 @@ impl Tokens {
                 let mut sessions = lock(sessions);
                 let session = sessions.get_mut(&digest).filter(|session| session.ends > now);
                 let session = session.ok_or(AuthError::InvalidAuthToken)?;
+
                 session.ends = now + *ttl;
                 Ok((session.user.clone(), None))
             }
@@ -231,18 +233,20 @@ mod tests {
 
     #[test]
     fn simple_token_expires_unless_it_is_used() {
-        let ends = |token: &str, tokens: &Tokens| {
+        let expiry = |token: &str, tokens: &Tokens| {
             let Tokens::Simple { sessions, .. } = tokens else { unreachable!("made simple") };
             let digest: [u8; 32] = Sha256::digest(token).into();
             sessions.lock().expect("nobody panicked")[&digest].ends
         };
         let simple = |ttl| Tokens::new(&TokenKind::Simple { ttl }).expect("nothing to read");
+
         let tokens = simple(Duration::from_secs(60));
         let token = tokens.issue("eva", 7).expect("it always gives some");
-        let first = ends(&token, &tokens);
+        let first = expiry(&token, &tokens);
         assert_eq!(tokens.user(&token), Ok(("eva".to_owned(), None)));
-        assert!(ends(&token, &tokens) > first, "its life begins anew");
+        assert!(expiry(&token, &tokens) > first, "its life begins anew");
         assert_eq!(tokens.user("other"), Err(AuthError::InvalidAuthToken));
+
         let tokens = simple(Duration::ZERO);
         let token = tokens.issue("eva", 7).expect("it always gives some");
         assert_eq!(tokens.user(&token), Err(AuthError::InvalidAuthToken));

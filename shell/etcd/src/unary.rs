@@ -53,6 +53,7 @@ impl Quick {
         if let Some(calls) = server.metrics.calls(head.uri.path()) {
             calls.received(message.len());
         }
+
         let metadata = MetadataMap::from_headers(head.headers);
         let request = tonic::Request::from_parts(metadata, head.extensions, message);
         match self {
@@ -66,30 +67,33 @@ impl Quick {
 
 /// Reads the one message of a call.
 async fn whole(body: &mut RecvStream, limit: usize) -> Result<Bytes, Status> {
-    let mut read = BytesMut::new();
+    let mut buffer = BytesMut::new();
     while let Some(data) = body.data().await {
         let data = data.map_err(|error| Status::from_error(Box::new(error)))?;
         let released = body.flow_control().release_capacity(data.len());
         released.map_err(|error| Status::from_error(Box::new(error)))?;
-        if read.is_empty()
+
+        if buffer.is_empty()
             && let Some(end) = end(&data, limit)?
         {
             // Fast path: the message almost always arrives in one frame.
             return Ok(data.slice(PREFIX..end));
         }
-        read.extend_from_slice(&data);
-        if let Some(end) = end(&read, limit)? {
-            return Ok(read.split_to(end).freeze().slice(PREFIX..));
+
+        buffer.extend_from_slice(&data);
+        if let Some(end) = end(&buffer, limit)? {
+            return Ok(buffer.split_to(end).freeze().slice(PREFIX..));
         }
     }
     Err(Status::internal("Missing request message."))
 }
 
 /// The end offset of the first message, once it is complete.
-fn end(read: &[u8], limit: usize) -> Result<Option<usize>, Status> {
-    let Some((prefix, rest)) = read.split_first_chunk::<PREFIX>() else { return Ok(None) };
+fn end(buffer: &[u8], limit: usize) -> Result<Option<usize>, Status> {
+    let Some((prefix, rest)) = buffer.split_first_chunk::<PREFIX>() else { return Ok(None) };
     let [compressed, len @ ..] = *prefix;
     let len = u32::from_be_bytes(len) as usize;
+
     if compressed != 0 {
         return Err(Status::unimplemented("compressed messages are not supported"));
     }

@@ -45,7 +45,7 @@ impl Service for Watches {
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let caller = self.0.caller(&request)?;
-        let (out, answers) = mpsc::channel(ROOM);
+        let (out, responses) = mpsc::channel(ROOM);
         let session = Session {
             server: self.0.clone(),
             caller,
@@ -54,7 +54,7 @@ impl Service for Watches {
             watches: BTreeMap::new(),
             next_id: 0,
         };
-        Ok(Response::new(driven(session.run(request.into_inner()), answers).boxed()))
+        Ok(Response::new(driven(session.run(request.into_inner()), responses).boxed()))
     }
 }
 
@@ -95,15 +95,15 @@ struct Gone;
 
 impl Session {
     async fn run(mut self, mut requests: Streaming<pb::WatchRequest>) {
-        let mut open = true;
+        let mut is_open = true;
         loop {
             let progress_at = self.watches.values().filter_map(|watched| watched.progress_at).min();
-            let done = tokio::select! {
-                request = requests.next(), if open => match request {
+            let result = tokio::select! {
+                request = requests.next(), if is_open => match request {
                     Some(Ok(request)) => self.handle(request).await,
                     // A client that has closed its side may keep receiving.
                     None => {
-                        open = false;
+                        is_open = false;
                         Ok(())
                     }
                     Some(Err(status)) => {
@@ -116,7 +116,8 @@ impl Session {
                 () = sleep_until(progress_at.unwrap_or_else(Instant::now)),
                     if progress_at.is_some() => self.notify_progress().await,
             };
-            if done.is_err() {
+
+            if result.is_err() {
                 return;
             }
         }
@@ -132,22 +133,24 @@ impl Session {
     }
 
     async fn create(&mut self, request: pb::WatchCreateRequest) -> Result<(), Gone> {
-        let (id, refused) = match self.admit(&request) {
+        let (id, refusal) = match self.admit(&request) {
             Ok(id) => (id, None),
-            Err(why) => (NO_WATCH, Some(why)),
+            Err(reason) => (NO_WATCH, Some(reason)),
         };
         let now = self.server.store.durable();
-        let made = refused.is_none().then(|| self.open(id, &request, now));
+        let opened = refusal.is_none().then(|| self.open(id, &request, now));
+
         self.send(pb::WatchResponse {
             header: Some(self.server.header(now)),
             watch_id: id,
             created: true,
-            canceled: refused.is_some(),
-            cancel_reason: refused.unwrap_or_default(),
+            canceled: refusal.is_some(),
+            cancel_reason: refusal.unwrap_or_default(),
             ..Default::default()
         })
         .await?;
-        match made {
+
+        match opened {
             Some(token) => self.deliver(vec![token]).await,
             None => Ok(()),
         }
@@ -157,8 +160,9 @@ impl Session {
     fn admit(&mut self, request: &pb::WatchCreateRequest) -> Result<i64, String> {
         let range = watched_range(request);
         let need = Need { right: Right::Read, range };
-        let judged = self.server.authorize(&self.server.auth(), &self.caller, &[need]);
-        judged.map_err(|status| status.message().to_owned())?;
+        let authorized = self.server.authorize(&self.server.auth(), &self.caller, &[need]);
+        authorized.map_err(|status| status.message().to_owned())?;
+
         match u64::try_from(request.watch_id) {
             Err(_) => Err("etcdserver: the watch ID is negative".to_owned()),
             Ok(0) => {
@@ -181,6 +185,7 @@ impl Session {
         let after = if from == Revision(0) { now } else { from.previous() };
         let interval = self.server.config.progress_interval;
         let filtered = |filter: FilterType| request.filters.contains(&filter.into());
+
         let watched = Watched {
             watch: self.server.store.watch_with(watched_range(request), after, &self.bell, token),
             from,
@@ -233,6 +238,7 @@ impl Session {
                     return self.compacted(token, gone.oldest).await;
                 }
             };
+
             for response in watched.responses(token, batch, &self.server) {
                 self.send(response).await?;
             }
@@ -269,14 +275,21 @@ impl Session {
     /// Sends progress notifications to the idle watches that want them.
     async fn notify_progress(&mut self) -> Result<(), Gone> {
         let now = Instant::now();
-        let due = |watched: &Watched| watched.progress_at.is_some_and(|at| at <= now);
-        let due: Vec<u64> = self.watches.iter().filter(|(_, w)| due(w)).map(|(t, _)| *t).collect();
+        let is_due = |watched: &Watched| watched.progress_at.is_some_and(|at| at <= now);
+        let due: Vec<u64> = self
+            .watches
+            .iter()
+            .filter(|(_, watched)| is_due(watched))
+            .map(|(token, _)| *token)
+            .collect();
+
         for token in due {
             self.drain(token).await?;
             let Some(watched) = self.watches.get_mut(&token) else { continue };
-            let told = watched.progress_at.is_some_and(|at| at > now);
+
+            let has_sent_events = watched.progress_at.is_some_and(|at| at > now);
             watched.progress_at = Some(now + self.server.config.progress_interval);
-            if let Some(reached) = watched.progress().filter(|_| !told) {
+            if let Some(reached) = watched.progress().filter(|_| !has_sent_events) {
                 let header = Some(self.server.header(reached));
                 let watch_id = signed(token);
                 self.send(pb::WatchResponse { header, watch_id, ..Default::default() }).await?;
@@ -309,27 +322,29 @@ impl Watched {
         if events.is_empty() {
             return Vec::new();
         }
-        if let Some(at) = &mut self.progress_at {
-            *at = Instant::now() + server.config.progress_interval;
+        if let Some(progress_at) = &mut self.progress_at {
+            *progress_at = Instant::now() + server.config.progress_interval;
         }
+
         let limit = if self.fragment { server.config.max_request_bytes } else { usize::MAX };
-        let pieces = pieces(events, limit);
-        let last = pieces.len() - 1;
-        let response = |(at, events)| pb::WatchResponse {
+        let fragments = pieces(events, limit);
+        let last = fragments.len() - 1;
+        let response = |(index, events)| pb::WatchResponse {
             header: Some(server.header(batch.next)),
             watch_id: signed(token),
-            fragment: at < last,
+            fragment: index < last,
             events,
             ..Default::default()
         };
-        pieces.into_iter().enumerate().map(response).collect()
+        fragments.into_iter().enumerate().map(response).collect()
     }
 
     fn event(&self, event: Event) -> Option<mvccpb::Event> {
-        let dropped = if event.new.is_some() { self.no_put } else { self.no_delete };
-        if dropped {
+        let is_filtered = if event.new.is_some() { self.no_put } else { self.no_delete };
+        if is_filtered {
             return None;
         }
+
         let prev_kv = event.old.filter(|_| self.prev_kv).map(key_value);
         Some(match event.new {
             Some(kv) => {
@@ -350,20 +365,21 @@ impl Watched {
 
 /// Splits events into fragments of about `limit` bytes. A larger event gets its own.
 fn pieces(events: Vec<mvccpb::Event>, limit: usize) -> Vec<Vec<mvccpb::Event>> {
-    let mut pieces = vec![Vec::new()];
+    let mut fragments = vec![Vec::new()];
     let mut size = 0;
+
     for event in events {
         let len = event.encoded_len();
-        let piece = pieces.last_mut().expect("there is always one");
-        if size + len > limit && !piece.is_empty() {
+        let fragment = fragments.last_mut().expect("there is always one");
+        if size + len > limit && !fragment.is_empty() {
             size = 0;
-            pieces.push(vec![event]);
+            fragments.push(vec![event]);
         } else {
-            piece.push(event);
+            fragment.push(event);
         }
         size += len;
     }
-    pieces
+    fragments
 }
 
 /// The range of a watch request. An empty key is treated as `\0`.

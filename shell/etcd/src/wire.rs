@@ -74,6 +74,7 @@ impl Asked {
                 if key.is_empty() {
                     return Err(Malformed::EmptyKey);
                 }
+
                 self.need(Right::Write, key, end);
                 if request.prev_kv {
                     self.need(Right::Read, key, end);
@@ -86,25 +87,27 @@ impl Asked {
 
     fn put(&mut self, request: &pb::PutRequest) -> Result<Op, Malformed> {
         let key = request.key.clone();
-        match request {
-            _ if key.is_empty() => return Err(Malformed::EmptyKey),
-            _ if request.ignore_value && !request.value.is_empty() => {
-                return Err(Malformed::ValueProvided);
-            }
-            _ if request.ignore_lease && request.lease != 0 => {
-                return Err(Malformed::LeaseProvided);
-            }
-            _ => {}
+        if key.is_empty() {
+            return Err(Malformed::EmptyKey);
         }
+        if request.ignore_value && !request.value.is_empty() {
+            return Err(Malformed::ValueProvided);
+        }
+        if request.ignore_lease && request.lease != 0 {
+            return Err(Malformed::LeaseProvided);
+        }
+
         self.need(Right::Write, &key, &Bytes::new());
         if request.prev_kv {
             self.need(Right::Read, &key, &Bytes::new());
         }
+
         let value = request.value.clone();
         let lease = LeaseId(request.lease);
         if lease != LeaseId(0) {
             self.leases.push(lease);
         }
+
         Ok(match (request.ignore_value, request.ignore_lease) {
             (false, false) => Op::Put { key, value, lease },
             (keep_value, keep_lease) => Op::Amend {
@@ -133,30 +136,24 @@ impl Asked {
 
 /// The comparison's operand. One that does not match the target counts as zero.
 fn target(compare: &pb::Compare) -> CompareTarget {
-    use pb::compare::{CompareTarget as Named, TargetUnion as Given};
-    let given = compare.target_union.as_ref();
-    let number = |pick: fn(&Given) -> Option<i64>| given.and_then(pick).unwrap_or_default();
-    match compare.target() {
-        Named::Version => CompareTarget::Version(unsigned(number(|given| match given {
-            Given::Version(n) => Some(*n),
-            _ => None,
-        }))),
-        Named::Create => CompareTarget::Create(revision(number(|given| match given {
-            Given::CreateRevision(n) => Some(*n),
-            _ => None,
-        }))),
-        Named::Mod => CompareTarget::Mod(revision(number(|given| match given {
-            Given::ModRevision(n) => Some(*n),
-            _ => None,
-        }))),
-        Named::Lease => CompareTarget::Lease(LeaseId(number(|given| match given {
-            Given::Lease(n) => Some(*n),
-            _ => None,
-        }))),
-        Named::Value => CompareTarget::Value(match given {
-            Some(Given::Value(value)) => value.clone(),
-            _ => Bytes::new(),
-        }),
+    use pb::compare::{CompareTarget as Target, TargetUnion as Operand};
+
+    let operand = compare.target_union.as_ref();
+    let number = match (compare.target(), operand) {
+        (Target::Version, Some(Operand::Version(number)))
+        | (Target::Create, Some(Operand::CreateRevision(number)))
+        | (Target::Mod, Some(Operand::ModRevision(number)))
+        | (Target::Lease, Some(Operand::Lease(number))) => *number,
+        _ => 0,
+    };
+
+    match (compare.target(), operand) {
+        (Target::Version, _) => CompareTarget::Version(unsigned(number)),
+        (Target::Create, _) => CompareTarget::Create(revision(number)),
+        (Target::Mod, _) => CompareTarget::Mod(revision(number)),
+        (Target::Lease, _) => CompareTarget::Lease(LeaseId(number)),
+        (Target::Value, Some(Operand::Value(value))) => CompareTarget::Value(value.clone()),
+        (Target::Value, _) => CompareTarget::Value(Bytes::new()),
     }
 }
 
@@ -165,6 +162,7 @@ pub(crate) fn query(request: &pb::RangeRequest) -> Result<Query, Malformed> {
     if request.key.is_empty() {
         return Err(Malformed::EmptyKey);
     }
+
     let part = match (request.count_only, request.keys_only) {
         (true, _) => Part::Count,
         (false, true) => Part::Keys,
@@ -237,14 +235,15 @@ pub(crate) fn txn_response(
     request: &pb::TxnRequest,
     answer: TxnResponse,
 ) -> pb::TxnResponse {
-    let asked = if answer.succeeded { &request.success } else { &request.failure };
+    let ops = if answer.succeeded { &request.success } else { &request.failure };
     // Nested headers carry only the revision.
     let inner = pb::ResponseHeader { revision: header.revision, ..Default::default() };
-    let answers = asked.iter().zip(answer.responses);
-    let responses = answers.filter_map(|(asked, answer)| {
-        let response = op_response(inner, asked.request.as_ref()?, answer);
+    let answers = ops.iter().zip(answer.responses);
+    let responses = answers.filter_map(|(op, answer)| {
+        let response = op_response(inner, op.request.as_ref()?, answer);
         Some(pb::ResponseOp { response: Some(response) })
     });
+
     pb::TxnResponse {
         header: Some(header),
         succeeded: answer.succeeded,
@@ -259,24 +258,24 @@ pub(crate) fn op_response(
     answer: OpResponse,
 ) -> Response {
     match (request, answer) {
-        (Request::RequestPut(asked), OpResponse::Put(old)) => {
-            let prev_kv = old.filter(|_| asked.prev_kv).map(|old| key_value(old.kv()));
+        (Request::RequestPut(op), OpResponse::Put(old)) => {
+            let prev_kv = old.filter(|_| op.prev_kv).map(|old| key_value(old.kv()));
             Response::ResponsePut(pb::PutResponse { header: Some(header), prev_kv })
         }
-        (Request::RequestDeleteRange(asked), OpResponse::Delete(gone)) => {
-            let deleted = i64::try_from(gone.len()).unwrap_or(i64::MAX);
-            let kept = if asked.prev_kv { gone } else { Vec::new() };
-            let prev_kvs = kept.iter().map(|gone| key_value(gone.kv())).collect();
+        (Request::RequestDeleteRange(op), OpResponse::Delete(removed)) => {
+            let deleted = i64::try_from(removed.len()).unwrap_or(i64::MAX);
+            let returned = if op.prev_kv { removed } else { Vec::new() };
+            let prev_kvs = returned.iter().map(|removed| key_value(removed.kv())).collect();
             let header = Some(header);
             Response::ResponseDeleteRange(pb::DeleteRangeResponse { header, deleted, prev_kvs })
         }
-        (Request::RequestTxn(asked), OpResponse::Txn(answer)) => {
-            let answer = txn_response(header, asked, answer);
+        (Request::RequestTxn(op), OpResponse::Txn(answer)) => {
+            let answer = txn_response(header, op, answer);
             // A nested transaction has an empty header; only its operations have one with a
             // revision.
             Response::ResponseTxn(pb::TxnResponse { header: Some(Default::default()), ..answer })
         }
-        (_, OpResponse::Range(found)) => Response::ResponseRange(range_response(header, found)),
-        (asked, answer) => unreachable!("{asked:?} was answered by {answer:?}"),
+        (_, OpResponse::Range(result)) => Response::ResponseRange(range_response(header, result)),
+        (op, answer) => unreachable!("{op:?} was answered by {answer:?}"),
     }
 }

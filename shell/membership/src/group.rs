@@ -317,12 +317,12 @@ impl MemberConfig {
     }
 
     /// Opens the store as a member if the configuration or the data directory calls for a group.
-    /// With `made`, peer certificates are issued from the shared CA in that directory. A
+    /// With `ca_dir`, peer certificates are issued from the shared CA in that directory. A
     /// `superseded` member joins the newer epoch.
     pub async fn open(
         &self,
         name: &str,
-        made: Option<&Path>,
+        ca_dir: Option<&Path>,
         disk: RealDisk,
         config: StoreConfig,
         superseded: Option<Superseded>,
@@ -331,27 +331,31 @@ impl MemberConfig {
         let dir = disk.clone() as _;
         let options = self.start_options(superseded.as_ref());
         refuse_witness(&disk)?;
+
         let start = match plan_start(&*disk, options).map_err(unusable)? {
             Start::Standalone => return self.alone(disk, config),
             Start::Refuse => return Err(has_no_group()),
             start => start,
         };
         self.confirm_force(start, &dir, &config).await?;
-        let tls = Arc::new(self.tls(made)?);
+        let tls = Arc::new(self.tls(ca_dir)?);
         prepare_start(&dir, &config, options).map_err(unusable)?;
-        let known = match (owner(&*disk).map_err(unusable)?, &superseded) {
+
+        let bootstrap = match (owner(&*disk).map_err(unusable)?, &superseded) {
             (Owner::Member(identity), _) => Known::new(identity, self.named()),
             (_, Some(superseded)) => self.rejoined(name, superseded, &tls).await?,
             _ => self.identify(name, start, &tls).await?,
         };
-        let Known { identity, mut others, first, admitted } = known;
+        let Known { identity, mut others, first: initial_members, admitted } = bootstrap;
         others.retain(|id, member| *id != identity.member && member.name != name);
-        let own = LocalMember { cluster: identity.cluster, member: identity.member };
-        let peers = Peers::new(own, self.caller(), tls.clone());
+
+        let local_member = LocalMember { cluster: identity.cluster, member: identity.member };
+        let peers = Peers::new(local_member, self.caller(), tls.clone());
         let listeners = self.listen(&tls).await?;
-        let group = self.group_config(first, peers.clone())?;
+        let group = self.group_config(initial_members, peers.clone())?;
         let corrupt_check_interval = self.corrupt_check_interval();
         let config = StoreConfig { identity, corrupt_check_interval, ..config };
+
         if let Some(superseded) = superseded.as_ref().filter(|_| start == Start::Rejoin) {
             // Salvage before the new member exists: a later start would not know where the epochs
             // diverged.
@@ -360,32 +364,29 @@ impl MemberConfig {
         let store =
             Store::join(disk, Arc::new(SystemClock::default()), config, group).map_err(unusable)?;
         superseded.map_or(Ok(()), |superseded| superseded.finish())?;
-        let known = others.iter().map(|(id, member)| Ok((*id, addresses(&member.peer_urls)?)));
-        peers.set(known.collect::<Result<_, Error>>()?, []);
+        let peer_addresses =
+            others.iter().map(|(id, member)| Ok((*id, addresses(&member.peer_urls)?)));
+        peers.set(peer_addresses.collect::<Result<_, Error>>()?, []);
+
         let mut served = JoinSet::new();
         for (listener, is_secure) in listeners {
             let peers = peers.clone();
             let store = store.clone();
             served.spawn(knarr_peers::serve(peers, store, listener, is_secure));
         }
-        let urls = self.initial_advertise_peer_urls.clone();
-        let site = self.site.clone();
-        let priority = self.leader_priority;
-        let versions = self.versions();
-        let alone = OpenStore::alone(store);
-        let joined = OpenStore {
+
+        Ok(Opened::Member(OpenStore {
             others,
             configured: self.initial_cluster.clone(),
-            urls,
-            site,
-            priority,
+            urls: self.initial_advertise_peer_urls.clone(),
+            site: self.site.clone(),
+            priority: self.leader_priority,
             is_follower: self.follower,
-            versions,
+            versions: self.versions(),
             peers: Some(peers),
             served,
-            ..alone
-        };
-        Ok(Opened::Member(joined))
+            ..OpenStore::alone(store)
+        }))
     }
 
     fn group_config(&self, members: Members, network: Arc<Peers>) -> Result<GroupConfig, Error> {
@@ -425,19 +426,21 @@ impl MemberConfig {
         Caller { versions: self.versions(), urls: self.initial_advertise_peer_urls.clone() }
     }
 
-    /// Peer TLS from the configured files, or else issued from the CA in `made`.
-    fn tls(&self, made: Option<&Path>) -> Result<PeerTls, Error> {
-        let Some(dir) = made else { return PeerTls::of(self) };
-        let is_open = |url: &&ListenUrl| match url {
+    /// Peer TLS from the configured files, or else issued from the CA in `ca_dir`.
+    fn tls(&self, ca_dir: Option<&Path>) -> Result<PeerTls, Error> {
+        let Some(dir) = ca_dir else { return PeerTls::of(self) };
+
+        let is_plaintext = |url: &&ListenUrl| match url {
             ListenUrl::Tcp { secure, .. } => !secure,
             ListenUrl::Unix(_) => false,
         };
-        if let Some(url) = self.listen_peer_urls.iter().find(is_open) {
+        if let Some(url) = self.listen_peer_urls.iter().find(is_plaintext) {
             return Err(Error::Config(format!(
                 "--listen-peer-urls {url} would give unauthenticated clients full access to the \
                  cluster; use https://"
             )));
         }
+
         match self.peer_cert_file {
             Some(_) => PeerTls::of(self),
             None => {
@@ -455,6 +458,7 @@ impl MemberConfig {
     async fn identify(&self, name: &str, start: Start, tls: &PeerTls) -> Result<Known, Error> {
         let members = self.named();
         let voter = Member { role: Role::Voter, priority: 0 };
+
         match start {
             Start::Join => {
                 let urls: Vec<_> = members.into_values().map(|member| member.peer_urls).collect();
@@ -465,19 +469,23 @@ impl MemberConfig {
             // others must not mistake it for its former self.
             _ if members.len() < 2 => {
                 let identity = Identity { cluster: seed()?, member: seed()?.max(1) };
-                let first = Members::from([(identity.member, voter)]);
-                Ok(Known { first, ..Known::new(identity, members) })
+                let initial_members = Members::from([(identity.member, voter)]);
+                Ok(Known { first: initial_members, ..Known::new(identity, members) })
             }
             _ => {
-                let own = members.iter().find(|(_, member)| member.name == name);
-                let member = *own.expect("it was checked").0;
+                let local_entry = members.iter().find(|(_, member)| member.name == name);
+                let member = *local_entry.expect("it was checked").0;
                 // A member that lost its votes and log could contradict its earlier Raft promises.
                 if self.ask(name, &members, tls).await.is_ok_and(|reply| reply.has_begun) {
                     return Err(has_lost_its_data(member));
                 }
+
                 let cluster = knarr_peers::cluster_id(members.keys());
-                let first = members.keys().map(|id| (*id, voter)).collect();
-                Ok(Known { first, ..Known::new(Identity { cluster, member }, members) })
+                let initial_members = members.keys().map(|id| (*id, voter)).collect();
+                Ok(Known {
+                    first: initial_members,
+                    ..Known::new(Identity { cluster, member }, members)
+                })
             }
         }
     }
@@ -498,17 +506,17 @@ impl MemberConfig {
         members: &BTreeMap<MemberId, Named>,
         tls: &PeerTls,
     ) -> Result<Introduction, String> {
-        let own = self.caller();
-        let mut reply = "--initial-cluster names no other member".to_owned();
+        let caller = self.caller();
+        let mut last_error = "--initial-cluster names no other member".to_owned();
         for other in members.values().filter(|member| member.name != name) {
             for address in addresses(&other.peer_urls).map_err(|error| error.to_string())? {
-                match knarr_peers::introduce(&address, &own, tls).await {
+                match knarr_peers::introduce(&address, &caller, tls).await {
                     Ok(introduction) => return Ok(introduction),
-                    Err(error) => reply = format!("{address}: {error}"),
+                    Err(error) => last_error = format!("{address}: {error}"),
                 }
             }
         }
-        Err(reply)
+        Err(last_error)
     }
 
     /// Fetches the identity and peers of a member that was added with `etcdctl member add`.
@@ -518,7 +526,7 @@ impl MemberConfig {
         members: &BTreeMap<MemberId, Named>,
         tls: &PeerTls,
     ) -> Result<Known, Error> {
-        let Introduction { own, has_begun, others, .. } =
+        let Introduction { own: identity, has_begun, others, .. } =
             self.ask(name, members, tls).await.map_err(|reply| {
                 Error::Join(format!(
                     "--initial-cluster-state=existing: no member recognizes this one ({reply}); \
@@ -527,11 +535,12 @@ impl MemberConfig {
                 ))
             })?;
         if has_begun {
-            return Err(has_lost_its_data(own.member));
+            return Err(has_lost_its_data(identity.member));
         }
+
         let named = |peer_urls| Named { name: String::new(), peer_urls };
         let others = others.into_iter().map(|(id, urls)| (id, named(urls))).collect();
-        Ok(Known::new(Identity { cluster: own.cluster, member: own.member }, others))
+        Ok(Known::new(Identity { cluster: identity.cluster, member: identity.member }, others))
     }
 
     async fn listen(&self, tls: &PeerTls) -> Result<Vec<(TcpListener, bool)>, Error> {
@@ -543,6 +552,7 @@ impl MemberConfig {
                     "--listen-peer-urls {url}: peer URLs must be http:// or https://"
                 )));
             };
+
             if *secure && !tls.authenticates() {
                 return Err(Error::Config(format!(
                     "{url} needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file to \
@@ -555,6 +565,7 @@ impl MemberConfig {
                      https://"
                 );
             }
+
             let listener = TcpListener::bind((&host[..], *port)).await.map_err(failed)?;
             info!(%url, "listening for peers");
             listeners.push((listener, *secure));
@@ -622,20 +633,24 @@ async fn follow(
     loop {
         peers.follow(group.borrow_and_update().leader);
         peers.admit_strangers(store.began_epoch());
+
         // Include the members from before a promotion, which must learn of it when they return.
         let members = server.members_and_former();
-        let named = members
+        let configured_addresses = members
             .iter()
             .filter_map(|member| Some((member.id, addresses(configured.get(&member.name)?).ok()?)));
-        peers.configure(named.collect());
-        let known = members.iter().filter_map(|member| match addresses(&member.peer_ur_ls) {
-            Ok(addresses) => Some((member.id, addresses)).filter(|(_, known)| !known.is_empty()),
+        peers.configure(configured_addresses.collect());
+
+        let recorded = members.iter().filter_map(|member| match addresses(&member.peer_ur_ls) {
+            Ok(addresses) if addresses.is_empty() => None,
+            Ok(addresses) => Some((member.id, addresses)),
             Err(error) => {
                 warn!(%error, "member {:x} has an invalid peer URL", member.id);
                 None
             }
         });
-        peers.set(known.collect(), server.begun());
+        peers.set(recorded.collect(), server.begun());
+
         if group.changed().await.is_err() {
             return;
         }

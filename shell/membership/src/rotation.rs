@@ -51,12 +51,14 @@ pub fn key_name(value: &[u8]) -> Option<String> {
 pub fn catch_up_ca(pki: &Path, published: &str) -> Result<CatchUp, PkiError> {
     let cas = split_certificates(published);
     let Some(signer) = cas.first() else { return Ok(CatchUp::NotBehind) };
+
     // Every CA before the oldest published one is retired, also if another rotation has begun.
     let oldest = cas.iter().find(|old| rotation::succeeds(signer, old)).unwrap_or(signer);
     let result = rotation::catch_up(pki, oldest)?;
+
     let file = pki.join("ca.crt");
-    let own = std::fs::read_to_string(&file).map_err(|error| PkiError::Io(file, error))?;
-    let is_left_out = rotation::phase(pki) == Phase::Idle && rotation::succeeds(signer, &own);
+    let local_ca = std::fs::read_to_string(&file).map_err(|error| PkiError::Io(file, error))?;
+    let is_left_out = rotation::phase(pki) == Phase::Idle && rotation::succeeds(signer, &local_ca);
     Ok(if is_left_out { CatchUp::LacksKey } else { result })
 }
 
@@ -101,13 +103,17 @@ mod tests {
             std::fs::copy(cluster.join(name), dir.join(name)).unwrap();
         }
         let results = || [idle, prepared].map(|dir| catch_up_ca(dir, &bundle(cluster)).unwrap());
+
         rotation::prepare(&[prepared, cluster]).unwrap();
         assert_eq!(results(), [CatchUp::NotBehind; 2]);
+
         rotation::switch(cluster).unwrap();
         assert_eq!(results(), [CatchUp::LacksKey, CatchUp::NotBehind]);
+
         rotation::finish(cluster).unwrap();
         rotation::prepare(&[cluster]).unwrap();
         assert_eq!(results(), [CatchUp::LacksKey, CatchUp::Finished]);
+
         rotation::switch(cluster).unwrap();
         assert_eq!(results(), [CatchUp::LacksKey; 2]);
     }

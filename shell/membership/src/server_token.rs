@@ -96,6 +96,7 @@ impl ServerToken {
         let mut key = [0; 32];
         getrandom::fill(&mut key)
             .map_err(|error| Error::System(format!("failed to get random bytes: {error}")))?;
+
         let annotations =
             json!({CA_STATE: ca_state(ca, rotation::phase(&knarr_os::paths::pki(data)))?});
         let join = JoinToken::create(client, ca, Role::Server, details, annotations).await?;
@@ -108,19 +109,24 @@ impl ServerToken {
     async fn store_keys(&self, client: &Client, data: &Path) -> Result<(), Error> {
         let mut files = Files::new();
         read_all(&knarr_os::paths::pki(data), "", &mut files)?;
+
         let name = object_name(self.join.id());
         let meta = json!({"name": name, "namespace": NAMESPACE});
         let keys = json!({"apiVersion": "v1", "kind": "Secret", "metadata": meta, "type": "Opaque",
             "data": {"pki": self.seal(&serde_json::to_vec(&files)?)?}});
+
         let rule = json!({"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"],
             "resourceNames": [name, MEMBERS]});
         let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role",
             "metadata": meta, "rules": [rule]});
+
         let group =
             json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "Group", "name": SERVER_GROUP});
-        let to = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": name});
+        let role_ref =
+            json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": name});
         let binding = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding",
-            "metadata": meta, "subjects": [group], "roleRef": to});
+            "metadata": meta, "subjects": [group], "roleRef": role_ref});
+
         for (resource, object) in [(SECRETS, keys), (ROLES, role), (BINDINGS, binding)] {
             put(client, resource, &object).await?;
         }
@@ -168,10 +174,11 @@ pub async fn offer(
     details: &TokenDetails,
     members: Vec<Vec<String>>,
 ) -> Result<(), Error> {
-    let known = json!({"apiVersion": "v1", "kind": "Secret", "type": "Opaque",
+    let members_secret = json!({"apiVersion": "v1", "kind": "Secret", "type": "Opaque",
         "metadata": {"name": MEMBERS, "namespace": NAMESPACE},
         "stringData": {"members": serde_json::to_string(&members)?}});
-    put(client, SECRETS, &known).await?;
+    put(client, SECRETS, &members_secret).await?;
+
     let file = knarr_os::paths::server_token(data);
     if let Some(token) = token::load_default(&file, ServerToken::parse)? {
         if !token.join.is_revoked(client, &file).await {
@@ -179,6 +186,7 @@ pub async fn offer(
         }
         delete_keys(client, token.join.id()).await?;
     }
+
     let token = ServerToken::create(client, data, ca, details).await?;
     Ok(knarr_pki::write_private(&file, format!("{token}\n").as_bytes())?)
 }
@@ -219,6 +227,7 @@ pub async fn join(
                    group to a file and pass --token-file";
     let token = token.read()?.ok_or_else(|| Error::Token(missing.to_owned()))?;
     let token = ServerToken::parse(&token)?;
+
     let mut errors = Vec::new();
     for server in servers {
         match fetch(server, &token).await {
@@ -237,6 +246,7 @@ async fn fetch(server: &str, token: &ServerToken) -> Result<(Files, Vec<Vec<Stri
     let ca = knarr_client::fetch_ca(server, &token.join.ca_hash).await?;
     let config = Kubeconfig::new(server, ca).with_token(token.join.bootstrap.clone());
     let client = Client::connect(&config)?;
+
     let read = async |name: &str, entry: &str| {
         let secret = client.get(SECRETS, &ObjectKey::new(NAMESPACE, name)).await;
         let secret = secret.map_err(|error| match error.is(Reason::Unauthorized) {
@@ -245,6 +255,7 @@ async fn fetch(server: &str, token: &ServerToken) -> Result<(Files, Vec<Vec<Stri
         })?;
         Ok::<_, Error>(secret["data"][entry].as_str().unwrap_or_default().to_owned())
     };
+
     let files = token.open(&read(&object_name(token.join.id()), "pki").await?);
     let files = files.ok_or_else(|| {
         Error::Token("failed to decrypt the cluster's keys with this token".to_owned())

@@ -107,6 +107,7 @@ pub async fn serve(local_store: LocalStore, data: PathBuf) {
             return warn!(%error, %path, "failed to listen on the admin socket of `knarr sites`");
         }
     };
+
     while let Ok((stream, _)) = listener.accept().await {
         let local_store = local_store.clone();
         tokio::spawn(async move {
@@ -118,10 +119,11 @@ pub async fn serve(local_store: LocalStore, data: PathBuf) {
 
 async fn answer(local_store: &LocalStore, stream: UnixStream) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
-    let mut word = String::new();
-    (&mut stream).take(LONGEST).read_line(&mut word).await?;
-    let known = Request::ALL.iter().find(|(known, _)| *known == word.trim_end());
-    let tree = match known {
+    let mut line = String::new();
+    (&mut stream).take(LONGEST).read_line(&mut line).await?;
+
+    let known = Request::ALL.iter().find(|(known, _)| *known == line.trim_end());
+    let response = match known {
         None => json!({"refused": "the running server does not support this request"}),
         Some((_, Request::Revert)) => {
             let mut state = Vec::new();
@@ -144,7 +146,8 @@ async fn answer(local_store: &LocalStore, stream: UnixStream) -> io::Result<()> 
         }
         Some((_, request)) => answer_status(*request, local_store).await,
     };
-    stream.write_all(tree.to_string().as_bytes()).await
+
+    stream.write_all(response.to_string().as_bytes()).await
 }
 
 /// Replaces any existing socket. It is stale, as a data directory has only one owner.

@@ -29,29 +29,32 @@ pub(crate) async fn collect(
     LocalStore { server, store, versions, peers, .. }: &LocalStore,
 ) -> Report {
     let mut placed = server.placed();
-    let own = store.identity().member;
+    let local_id = store.identity().member;
     placed.sort_by_key(|member| (site(member), member.name.clone()));
     let sites = members_by_site(&placed);
+
     let status = store.group().map(|group| group.borrow().clone()).unwrap_or_default();
-    let standing = match status.leader {
+    let cluster_status = match status.leader {
         Some(_) => {
             let sets = sites.values().map(|members| members.iter().copied().collect()).collect();
             timeout(STATUS_TIMEOUT, store.standing(sets)).await.ok().and_then(Result::ok)
         }
         None => None,
     };
+
     let behind = status.behind_since(store.now());
     let entries_behind = status.entries_behind();
     let version = server.agreed();
     let versions = versions.borrow().iter().map(|(id, known)| (*id, known.newest)).collect();
-    let unreachable = unreachable(server, own, standing.as_ref()).await;
+    let unreachable = unreachable(server, local_id, cluster_status.as_ref()).await;
     let outsiders = peers.iter().flat_map(|peers| peers.outsiders()).collect();
     let CheckStatus { alarms, last_check } = store.check_status();
+
     Report {
         placed,
         peer_urls: server.members().into_iter().map(|it| (it.id, it.peer_ur_ls)).collect(),
-        own,
-        standing,
+        own: local_id,
+        standing: cluster_status,
         behind,
         entries_behind,
         version,
@@ -66,20 +69,21 @@ pub(crate) async fn collect(
 /// The members that refuse connections from here. Those in sync with the leader are not probed.
 async fn unreachable(
     server: &EtcdServer,
-    own: u64,
-    standing: Option<&ClusterStatus>,
+    local_id: u64,
+    cluster_status: Option<&ClusterStatus>,
 ) -> BTreeSet<u64> {
-    let statuses = standing.iter().flat_map(|standing| &standing.members);
+    let statuses = cluster_status.iter().flat_map(|cluster_status| &cluster_status.members);
     let in_sync: Vec<u64> = statuses.filter(|it| it.lag == Some(0)).map(|it| it.id).collect();
-    let mut asked = JoinSet::new();
+
+    let mut probes = JoinSet::new();
     for member in server.members() {
-        if member.id != own && !in_sync.contains(&member.id) {
+        if member.id != local_id && !in_sync.contains(&member.id) {
             let named = Named { name: member.name, peer_urls: member.peer_ur_ls };
             let probe = reachable(std::iter::once(named));
-            asked.spawn(async move { probe.await.is_empty().then_some(member.id) });
+            probes.spawn(async move { probe.await.is_empty().then_some(member.id) });
         }
     }
-    asked.join_all().await.into_iter().flatten().collect()
+    probes.join_all().await.into_iter().flatten().collect()
 }
 
 /// Groups member IDs by [`site`].

@@ -161,6 +161,7 @@ impl JoinToken {
                 false
             }
         };
+
         if is_revoked {
             warn!(id, file = %file.display(), "the join token is revoked; writing a new one");
         }
@@ -180,6 +181,7 @@ impl JoinToken {
             ("expiration", expiration.as_deref()),
             ("auth-extra-groups", (role == Role::Server).then_some(SERVER_GROUP)),
         ];
+
         let encode = |(key, value): (_, Option<&str>)| Some((key, BASE64_STANDARD.encode(value?)));
         json!({
             "apiVersion": "v1", "kind": "Secret", "type": SECRET_TYPE,
@@ -201,6 +203,7 @@ pub async fn ensure_default(
     {
         return Ok(());
     }
+
     match JoinToken::create(client, ca, Role::Node, details, json!({})).await {
         Ok(token) => knarr_pki::write_private(file, format!("{token}\n").as_bytes())?,
         // The API must come up, for example to free space.

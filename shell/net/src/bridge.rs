@@ -46,17 +46,18 @@ impl Network {
         &self,
         bridge: &str,
         link: &str,
-        space: &Namespace,
+        namespace: &Namespace,
         seats: &[Seat],
     ) -> Result<(), NetError> {
         if self.find(link).await?.is_none() {
-            let inside = open_namespace(space.path())?;
+            let inside = open_namespace(namespace.path())?;
             let addresses: Vec<IpAddr> = seats.iter().map(|seat| seat.address).collect();
             let mtu = link_mtu(self.uplink_mtus(&addresses).await, &addresses);
             self.create_veth((link, random_mac()?), (&inside, random_mac()?), mtu).await?;
             let seats = seats.to_vec();
             within(inside, move |netlink| set_up_node(netlink, &seats)).await?;
         }
+
         // The link state is not reconciled: people take the link down to simulate the loss of a
         // node.
         let spec = LinkSpec { bridge: Some(bridge.to_owned()), ..LinkSpec::default() };
@@ -77,9 +78,9 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub async fn is_used(&self, range: &Cidr, but: &str) -> Result<bool, NetError> {
-        let own = self.find(but).await?.map(|link| link.index);
-        let near = self.links_of_ranges().await?;
-        Ok(near.iter().any(|(link, other)| Some(*link) != own && range.overlaps(other)))
+        let ignored = self.find(but).await?.map(|link| link.index);
+        let on_link = self.links_of_ranges().await?;
+        Ok(on_link.iter().any(|(link, other)| Some(*link) != ignored && range.overlaps(other)))
     }
 }
 

@@ -89,6 +89,7 @@ impl BridgeFilter {
         if !is_due {
             return;
         }
+
         let failure = match self.set_options().await {
             Ok(()) => self.load_module().await.err(),
             Err(error) => {
@@ -96,6 +97,7 @@ impl BridgeFilter {
                 Some(format!("failed to {error}"))
             }
         };
+
         if let Some(failure) = &failure {
             self.monitor.retry();
             if self.failure.as_ref() != Some(failure) {
@@ -107,25 +109,28 @@ impl BridgeFilter {
 
     async fn set_options(&mut self) -> Result<(), NetError> {
         let bridges = self.network.all_links().await?.into_iter().filter(|it| it.kind == "bridge");
-        let found: BTreeMap<_, _> =
+        let present: BTreeMap<_, _> =
             bridges.map(|it| (it.name.clone(), (it.index, has_options(&it)))).collect();
-        let routed = match found.is_empty() {
+        let routed = match present.is_empty() {
             true => BTreeMap::new(),
             false => self.pod_links().await?,
         };
-        let bridged = routed.iter().filter(|(_, link)| found.contains_key(*link));
+
+        let bridged = routed.iter().filter(|(_, link)| present.contains_key(*link));
         self.bridged = bridged.map(|(pod, _)| *pod).collect();
-        self.bridges.retain(|name, _| found.contains_key(name));
-        for (name, (index, is_set)) in found {
-            let known = self.bridges.get(&name).copied();
-            if known.is_none() && !routed.values().any(|link| *link == name) {
+        self.bridges.retain(|name, _| present.contains_key(name));
+
+        for (name, (index, is_set)) in present {
+            let last_index = self.bridges.get(&name).copied();
+            if last_index.is_none() && !routed.values().any(|link| *link == name) {
                 continue;
             }
+
             if !is_set {
                 let options = |out: &mut Messages| OPTIONS.iter().for_each(|it| out.put(*it, &[1]));
                 let set = self.network.netlink(|host| host.set_bridge(index, options)).await;
                 set.map_err(refused(format!("set nf_call_iptables on the bridge {name}")))?;
-                if known == Some(index) {
+                if last_index == Some(index) {
                     self.monitor.count_repair();
                     self.network.shared.restored(&format!("link {name} (nf_call_iptables)"));
                 }
@@ -153,12 +158,14 @@ impl BridgeFilter {
         let Some(bridge) = self.bridges.keys().next().filter(|_| is_missing()) else {
             return Ok(());
         };
+
         if self.failure.is_none() {
             tokio::task::spawn_blocking(|| modprobe(&["br_netfilter"])).await.ok();
         }
         if !is_missing() {
             return Ok(());
         }
+
         Err(format!(
             "network policies and Services do not work between Pods on the bridge {bridge}: \
              failed to load the kernel module br_netfilter; run `modprobe br_netfilter` on the host"

@@ -47,6 +47,7 @@ fn tuple(bytes: &[u8], wanted: u8) -> Option<Tuple> {
     if find(protocol, CTA_PROTO_NUM)?.first() != Some(&wanted) {
         return None;
     }
+
     let side = |v4, v6, port| {
         let address = address(find(ip, v4).or_else(|| find(ip, v6))?)?;
         let port = find(protocol, port)?.first_chunk().copied()?;
@@ -74,6 +75,7 @@ fn put_tuple(out: &mut Messages, direction: u16, protocol: u8, [from, to]: Tuple
     } else {
         (CTA_IP_V6_SRC, CTA_IP_V6_DST)
     };
+
     out.nest(direction, |out| {
         out.nest(CTA_TUPLE_IP, |out| {
             out.put(source, &octets(&from.0));

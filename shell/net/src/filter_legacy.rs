@@ -57,18 +57,22 @@ pub(crate) fn fingerprint(family: Family) -> io::Result<Vec<u8>> {
     if !exists(family) {
         return Ok(Vec::new());
     }
+
     // The verdict of a policy follows `struct ipt_entry` or `ip6t_entry`, and a target's header.
     let (domain, verdict_at) =
         if family == Family::V4 { (Domain::IPV4, 112 + 32) } else { (Domain::IPV6, 168 + 32) };
     let socket = Socket::new(domain, Type::from(libc::SOCK_RAW), Some(libc::IPPROTO_RAW.into()))?;
     let mut info = vec![0; INFO_LENGTH];
     get(&socket, family, GET_INFO, &mut info)?;
-    let word = |at: usize| u32::from_ne_bytes(std::array::from_fn(|n| info[at + n])) as usize;
-    let mut entries = vec![0; ENTRIES_AT + word(SIZE_AT)];
+
+    let u32_at =
+        |offset: usize| u32::from_ne_bytes(std::array::from_fn(|n| info[offset + n])) as usize;
+    let mut entries = vec![0; ENTRIES_AT + u32_at(SIZE_AT)];
     entries[NAME_LENGTH..NAME_LENGTH + 4].copy_from_slice(&info[SIZE_AT..]);
     get(&socket, family, GET_ENTRIES, &mut entries)?;
-    let policies = [1, 2].map(|hook| ENTRIES_AT + word(UNDERFLOW_AT + 4 * hook) + verdict_at);
-    info.extend(policies.iter().filter_map(|at| entries.get(*at..at + 4)).flatten());
+
+    let policies = [1, 2].map(|hook| ENTRIES_AT + u32_at(UNDERFLOW_AT + 4 * hook) + verdict_at);
+    info.extend(policies.iter().filter_map(|offset| entries.get(*offset..offset + 4)).flatten());
     Ok(info)
 }
 
@@ -78,22 +82,24 @@ fn run(family: Family, args: &[&str]) -> io::Result<String> {
     let output = |name: &str, args: &[&str]| {
         Command::new(name).env("PATH", &search).args(args).stdin(Stdio::null()).output()
     };
+
     let plain = program(family);
     let args = [&["-w", "5"], args].concat();
     let is_legacy = || {
         let version = output(plain, &["-V"]);
-        version.is_ok_and(|found| !String::from_utf8_lossy(&found.stdout).contains("nf_tables"))
+        version.is_ok_and(|version| !String::from_utf8_lossy(&version.stdout).contains("nf_tables"))
     };
-    let done = match output(&format!("{plain}-legacy"), &args) {
+
+    let result = match output(&format!("{plain}-legacy"), &args) {
         Err(error) if error.kind() == io::ErrorKind::NotFound && is_legacy() => {
             output(plain, &args)
         }
-        done => done,
+        result => result,
     }?;
-    if !done.status.success() {
-        return Err(io::Error::other(String::from_utf8_lossy(&done.stderr).trim().to_owned()));
+    if !result.status.success() {
+        return Err(io::Error::other(String::from_utf8_lossy(&result.stderr).trim().to_owned()));
     }
-    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+    Ok(String::from_utf8_lossy(&result.stdout).into_owned())
 }
 
 /// Edits one chain, and returns whether it changed. Blocks.
@@ -105,22 +111,27 @@ pub(crate) fn edit(
     if !exists(family) {
         return Ok(false);
     }
+
     let name = chain.name();
     let pattern = format!("{links}+");
     let (drops, rules) = parse_iptables_chain(&run(family, &["-S", name])?, links);
     let edits = chain.edits(&rules, drops, presence);
+
     let change = |command: &[&str], accept| {
         let side = if accept == Accept::FromPods { "-i" } else { "-o" };
         run(family, &[command, &[side, &pattern, "-j", "ACCEPT"]].concat())
     };
+
     for edit in &edits {
         match *edit {
             // Delete by text, because another program may have shifted the positions.
-            FilterEdit::Delete(at) => match rules[at].own() {
+            FilterEdit::Delete(position) => match rules[position].own() {
                 Some(accept) => change(&["-D", name], accept)?,
                 None => continue,
             },
-            FilterEdit::Insert(at, accept) => change(&["-I", name, &(at + 1).to_string()], accept)?,
+            FilterEdit::Insert(position, accept) => {
+                change(&["-I", name, &(position + 1).to_string()], accept)?
+            }
         };
     }
     Ok(!edits.is_empty())

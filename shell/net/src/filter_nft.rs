@@ -43,16 +43,19 @@ pub(crate) fn edit(
         let generation = ruleset::generation(socket)?;
         let chains = ruleset::chains(socket, family)?;
         let drops = chains.iter().any(|c| c.table == TABLE && c.name == chain.name() && c.drops);
+
         let mut handles = Vec::new();
         let mut rules = Vec::new();
         ruleset::rules(socket, family, &[TABLE, chain.name()], |rule| {
             handles.push(attribute(rule, NFTA_RULE_HANDLE).unwrap_or_default().to_vec());
             rules.push(classify(attribute(rule, NFTA_RULE_EXPRESSIONS).unwrap_or_default(), links));
         })?;
+
         let edits = chain.edits(&rules, drops, presence);
         if edits.is_empty() {
             return Ok(false);
         }
+
         let mut batch = Messages::default();
         batch.begin(BATCH_BEGIN, 0, 0, SUBSYSTEM);
         batch.number(NFNL_BATCH_GENID, generation);
@@ -61,9 +64,10 @@ pub(crate) fn edit(
             put_edit(&mut batch, (family, chain), edit, &handles, links);
         }
         batch.end_batch(SUBSYSTEM);
+
         match socket.exchange(&batch, |_| {}) {
             Err(NetfilterError::Refused(_, Errno::RESTART)) => {}
-            done => return done.map(|()| true),
+            result => return result.map(|()| true),
         }
     }
     Err(NetfilterError::Socket(Errno::BUSY))
@@ -78,16 +82,17 @@ fn put_edit(
 ) {
     let (kind, flags) = match edit {
         FilterEdit::Delete(_) => (DELETE_RULE, 0),
-        FilterEdit::Insert(at, _) if at < handles.len() => (NEW_RULE, F_CREATE),
+        FilterEdit::Insert(position, _) if position < handles.len() => (NEW_RULE, F_CREATE),
         FilterEdit::Insert(..) => (NEW_RULE, F_CREATE | F_APPEND),
     };
+
     out.begin(SUBSYSTEM << 8 | kind, flags, family, 0);
     out.text(NFTA_RULE_TABLE, TABLE);
     out.text(NFTA_RULE_CHAIN, chain.name());
     match edit {
-        FilterEdit::Delete(at) => out.put(NFTA_RULE_HANDLE, &handles[at]),
-        FilterEdit::Insert(at, accept) => {
-            if let Some(before) = handles.get(at) {
+        FilterEdit::Delete(position) => out.put(NFTA_RULE_HANDLE, &handles[position]),
+        FilterEdit::Insert(position, accept) => {
+            if let Some(before) = handles.get(position) {
                 out.put(NFTA_RULE_POSITION, before);
             }
             out.nest(NFTA_RULE_EXPRESSIONS, |out| put_accept(out, accept, links));
@@ -111,6 +116,7 @@ fn put_accept(out: &mut Messages, accept: Accept, links: &str) {
         // Without a terminating NUL, the interface name matches as a prefix.
         out.nest(NFTA_CMP_DATA, |out| out.put(NFTA_DATA_VALUE, links.as_bytes()));
     });
+
     expression(out, "counter", |_| {});
     expression(out, "immediate", |out| {
         out.number(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);

@@ -19,8 +19,8 @@ fn compare(path: &str, old: Option<&Value>, new: Option<&Value>, lines: &mut Vec
             }
         }
         (Some(Value::Array(old)), Some(Value::Array(new))) => {
-            for at in 0..old.len().max(new.len()) {
-                compare(&format!("{path}[{at}]"), old.get(at), new.get(at), lines);
+            for index in 0..old.len().max(new.len()) {
+                compare(&format!("{path}[{index}]"), old.get(index), new.get(index), lines);
             }
         }
         (old, new) => {

@@ -41,15 +41,19 @@ impl Effect {
         let Revert { created, changed, deleted, .. } = *revert;
         let mut effect = Self { created, changed, deleted, ..Self::default() };
         let get = |state: &Keyspace, key: &[u8]| state.get(key, Revision(0)).ok().flatten();
+
         for op in revert.txns.iter().flat_map(|txn| &txn.success) {
+            // The columns count created, changed and deleted objects.
             let (key, column) = match op {
                 Op::Put { key, .. } => (key, usize::from(get(now, key).is_some())),
                 Op::Delete { range } if get(then, &range.start).is_none() => (&range.start, 2),
                 _ => continue,
             };
+
             effect.resources.entry(resource(key)).or_default()[column] += 1;
             if key.starts_with(b"/registry/persistentvolumes/") {
-                let [current, restored] = [now, then].map(|it| get(it, key).map(|kv| kv.value));
+                let current = get(now, key).map(|kv| kv.value);
+                let restored = get(then, key).map(|kv| kv.value);
                 effect.add_volume(current.as_deref(), restored.as_deref());
             }
         }
@@ -156,6 +160,7 @@ mod tests {
             ("persistentvolumes/kept", volume("/kept")),
             ("persistentvolumes/new", volume("/new")),
         ]);
+
         let effect = Effect::of(&now.revert(&then, &Objects, 1 << 20), &now, &then);
         let expected = json!({"pods": [0, 1, 0], "widgets.example.com": [1, 0, 0],
             "persistentvolumes": [0, 0, 1]});

@@ -48,7 +48,7 @@ impl MemberConfig {
         disk: &Arc<dyn Disk>,
         config: &StoreConfig,
     ) -> Result<(), Error> {
-        let harmless = match start {
+        let explanation = match start {
             _ if self.force_new_cluster == Force::No => return Ok(()),
             Start::Force => match preview_force(disk, config).map_err(unusable)? {
                 Some(preview) => return self.confirm_new_epoch(&preview).await,
@@ -65,10 +65,11 @@ impl MemberConfig {
             }
             _ => SUPERSEDED,
         };
+
         match self.force_new_cluster {
-            Force::DryRun => self.confirm(&format!("--force-new-cluster {harmless}.")),
+            Force::DryRun => self.confirm(&format!("--force-new-cluster {explanation}.")),
             _ => {
-                warn!("--force-new-cluster {harmless}");
+                warn!("--force-new-cluster {explanation}");
                 Ok(())
             }
         }
@@ -88,6 +89,7 @@ impl MemberConfig {
                     .to_owned(),
             ));
         }
+
         let named = self.named();
         let mut rivals = Vec::new();
         for id in &preview.rivals {
@@ -96,6 +98,7 @@ impl MemberConfig {
             let name = if name.is_empty() { format!("{id:x}") } else { name };
             rivals.push(Named { name, peer_urls });
         }
+
         let names: Vec<&str> = rivals.iter().map(|rival| &*rival.name).collect();
         let effect = effect(preview, &names);
         refuse_running(rivals.into_iter()).await?;

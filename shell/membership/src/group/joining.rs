@@ -40,32 +40,34 @@ pub(crate) struct NotAdmitted {
 /// Handles join requests, one at a time.
 pub(crate) async fn admit(server: Arc<EtcdServer>, mut joining: mpsc::Receiver<Joining>) {
     while let Some((newcomer, answer)) = joining.recv().await {
-        let Newcomer { own, caller, member, name, site } = newcomer;
-        let id = own.member;
-        let has_joined = own.cluster != 0;
-        let named = Named { name, peer_urls: caller.urls };
-        let result = match own.cluster == 0 || own.cluster == server.cluster() {
-            true => {
-                let joiner = Joiner { id, has_joined, member, named, site };
-                let admitted = server.admit(joiner).await.map(|()| {
-                    let group = server.group().map(|group| group.borrow().clone());
-                    let promoted_after = server.promoted_after();
-                    group.map_or_else(Admitted::default, |group| Admitted {
-                        promoted_after,
-                        epochs: group.epochs,
-                        is_led: group.leader.is_some(),
-                    })
-                });
-                admitted.map_err(|why| match has_joined && server.went_on_without(id) {
-                    true => Refusal::Superseded,
-                    false => Refusal::Because(why),
-                })
-            }
-            false => Err(Refusal::Because("it belongs to another group".to_owned())),
-        };
+        let result = admit_newcomer(&server, newcomer).await;
         // A joiner that has timed out asks again.
         let _ = answer.send(result);
     }
+}
+
+async fn admit_newcomer(server: &Arc<EtcdServer>, newcomer: Newcomer) -> Result<Admitted, Refusal> {
+    let Newcomer { own: identity, caller, member, name, site } = newcomer;
+    let id = identity.member;
+    let has_joined = identity.cluster != 0;
+    if has_joined && identity.cluster != server.cluster() {
+        return Err(Refusal::Because("it belongs to another group".to_owned()));
+    }
+
+    let named = Named { name, peer_urls: caller.urls };
+    match server.admit(Joiner { id, has_joined, member, named, site }).await {
+        Ok(()) => {}
+        Err(_) if has_joined && server.went_on_without(id) => return Err(Refusal::Superseded),
+        Err(reason) => return Err(Refusal::Because(reason)),
+    }
+
+    let group = server.group().map(|group| group.borrow().clone());
+    let promoted_after = server.promoted_after();
+    Ok(group.map_or_else(Admitted::default, |group| Admitted {
+        promoted_after,
+        epochs: group.epochs,
+        is_led: group.leader.is_some(),
+    }))
 }
 
 impl MemberConfig {
@@ -112,6 +114,7 @@ impl MemberConfig {
                     .into(),
             ));
         }
+
         self.check_times()
     }
 
@@ -130,9 +133,9 @@ impl MemberConfig {
 
     /// The join request of a member that has no cluster ID yet.
     pub(super) fn newcomer(&self, name: &str, member: Member) -> Newcomer {
-        let own = LocalMember { cluster: 0, member: 0 };
+        let identity = LocalMember { cluster: 0, member: 0 };
         let site = self.site.clone();
-        Newcomer { own, caller: self.caller(), member, name: name.to_owned(), site }
+        Newcomer { own: identity, caller: self.caller(), member, name: name.to_owned(), site }
     }
 
     /// Joins under a new random ID, retrying for up to [`JOIN_TIMEOUT`].
@@ -147,24 +150,26 @@ impl MemberConfig {
                 "--initial-cluster must name at least one existing member to join".into(),
             ));
         }
+
         let newcomer =
             Newcomer { own: LocalMember { cluster: 0, member: seed()?.max(1) }, ..newcomer };
         let start = Instant::now();
         let mut last_error = String::new();
+
         loop {
             match self.join(&newcomer, members, tls).await {
-                Ok(Introduction { own, others, admitted, .. }) => {
+                Ok(Introduction { own: assigned, others, admitted, .. }) => {
                     let named = |peer_urls| Named { name: String::new(), peer_urls };
                     let others = others.into_iter().map(|(id, urls)| (id, named(urls)));
-                    let identity = Identity { cluster: own.cluster, member: own.member };
+                    let identity = Identity { cluster: assigned.cluster, member: assigned.member };
                     return Ok(Known { admitted, ..Known::new(identity, others.collect()) });
                 }
-                Err(NotAdmitted { why, .. }) if start.elapsed() > JOIN_TIMEOUT => {
-                    return Err(Error::Join(format!("timed out joining the group: {why}")));
+                Err(NotAdmitted { why: reason, .. }) if start.elapsed() > JOIN_TIMEOUT => {
+                    return Err(Error::Join(format!("timed out joining the group: {reason}")));
                 }
-                Err(NotAdmitted { why, .. }) if why != last_error => {
-                    warn!("failed to join the group; will retry: {why}");
-                    last_error = why;
+                Err(NotAdmitted { why: reason, .. }) if reason != last_error => {
+                    warn!("failed to join the group; will retry: {reason}");
+                    last_error = reason;
                 }
                 Err(_) => {}
             }
@@ -181,6 +186,7 @@ impl MemberConfig {
     ) -> Result<Introduction, NotAdmitted> {
         let mut errors = Vec::new();
         let mut superseded_by = None;
+
         for urls in members.iter().filter(|urls| !self.are_own(urls)) {
             let unusable =
                 |error: Error| NotAdmitted { why: error.to_string(), superseded_by: None };
@@ -196,6 +202,7 @@ impl MemberConfig {
                 }
             }
         }
+
         Err(NotAdmitted { why: errors.join("; "), superseded_by })
     }
 }

@@ -29,8 +29,9 @@ pub(super) async fn join_as_recorded(
     while store.fresh().await.is_err() {
         tokio::time::sleep(PAUSE).await;
     }
-    let own = store.identity().member;
-    let recorded = server.placed().into_iter().find(|it| it.id == own && !it.name.is_empty());
+
+    let local_id = store.identity().member;
+    let recorded = server.placed().into_iter().find(|it| it.id == local_id && !it.name.is_empty());
     let named = recorded.and_then(|Placed { name, site, .. }| {
         EtcdServer::new(store, EtcdConfig { name, site, peer_urls, ..EtcdConfig::default() }).ok()
     });
@@ -47,6 +48,7 @@ impl MemberConfig {
         let is_member = matches!(owner, Owner::Member(_) | Owner::Witness(_))
             || self.joins_by_itself()
             || knarr_os::paths::superseded(data).exists();
+
         if self.site.is_empty() && is_member && !recorded.is_empty() {
             info!(site = recorded, "--site is not set; keeping the site of the last start");
             self.site = recorded;

@@ -46,12 +46,13 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Waits for evidence of a newer epoch, records its members, and shuts this process down.
 pub(crate) async fn watch(server: Arc<EtcdServer>, store: Store, peers: Arc<Peers>, data: PathBuf) {
     let Some(mut group) = store.group() else { return };
-    let own = store.identity().member;
+    let local_id = store.identity().member;
     tokio::select! {
-        heard = group.wait_for(|group| group.is_superseded) => if heard.is_err() { return },
+        result = group.wait_for(|group| group.is_superseded) => if result.is_err() { return },
         () = until_superseded_by_caller(&server, &store, &peers) => {}
     }
-    let members = server.members_and_former().into_iter().filter(|member| member.id != own);
+
+    let members = server.members_and_former().into_iter().filter(|member| member.id != local_id);
     // The caller that reported it may have joined later than any member known here.
     let newer = strangers(&peers).into_iter();
     end(&data, newer.chain(members.map(|member| member.peer_ur_ls)).collect());
@@ -71,7 +72,7 @@ fn addresses_of(strangers: &[Vec<String>]) -> Vec<Address> {
 /// may contain no member known here, and Raft, which talks only to members, would never learn of
 /// it.
 async fn until_superseded_by_caller(server: &EtcdServer, store: &Store, peers: &Peers) {
-    let own = store.identity().member;
+    let local_id = store.identity().member;
     loop {
         tokio::select! {
             () = peers.stranger() => {}
@@ -80,8 +81,9 @@ async fn until_superseded_by_caller(server: &EtcdServer, store: &Store, peers: &
         if store.began_epoch() {
             continue;
         }
+
         let Some(Placed { name, site, .. }) =
-            server.placed().into_iter().find(|member| member.id == own)
+            server.placed().into_iter().find(|member| member.id == local_id)
         else {
             continue;
         };
@@ -110,19 +112,21 @@ pub(crate) fn end(data: &Path, members: Vec<Vec<String>>) {
 impl Superseded {
     /// Reads the record of a data directory, if there is one, and moves the old store aside.
     pub(super) fn take(data: &Path) -> Result<Option<Self>, Error> {
-        let note = knarr_os::paths::superseded(data);
-        if crate::is_blank(&note) {
+        let record_file = knarr_os::paths::superseded(data);
+        if crate::is_blank(&record_file) {
             // The store is still in place, and the newer epoch fences this member again.
-            warn!(file = %note.display(), "removing an empty file");
-            fs::remove_file(&note)?;
+            warn!(file = %record_file.display(), "removing an empty file");
+            fs::remove_file(&record_file)?;
         }
-        let text = match fs::read_to_string(&note) {
+
+        let text = match fs::read_to_string(&record_file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             text => text?,
         };
         let mut tree: Value = serde_json::from_str(&text)?;
         let members = knarr_json_core::from_value(tree["members"].take())?;
         let dir = PathBuf::from(tree["dir"].as_str().unwrap_or_default());
+
         let old = knarr_os::paths::store(data);
         let aside = knarr_os::paths::store(&dir);
         if old.exists() && !aside.exists() {
@@ -131,7 +135,7 @@ impl Superseded {
             fs::rename(&old, &aside)?;
             File::open(data)?.sync_all()?;
         }
-        Ok(Some(Self { members, dir, note }))
+        Ok(Some(Self { members, dir, note: record_file }))
     }
 
     /// Lists this member's writes after revision `since`, where the epochs diverged. If that fails,
@@ -163,18 +167,19 @@ impl Superseded {
         config: &StoreConfig,
         admitted: &Admitted,
     ) -> Result<(), Error> {
-        let kept = match ReadDisk::open(knarr_os::paths::store(&self.dir)) {
+        let retained = match ReadDisk::open(knarr_os::paths::store(&self.dir)) {
             Ok(old) => copy_shared_state(&(Arc::new(old) as _), new, config, &admitted.epochs),
             Err(_) => Ok(None),
         };
-        let kept = kept.map_err(|error| {
+        let retained = retained.map_err(|error| {
             Error::DataDir(format!("failed to initialize the new store: {error}"))
         })?;
-        match kept {
+
+        match retained {
             Some(Kept { index, .. }) => info!("reusing the local state up to Raft index {index}"),
             None => info!("no shared state found; the new group will send a full snapshot"),
         }
-        self.list_lost(kept.map_or(admitted.promoted_after, |kept| kept.revision.0));
+        self.list_lost(retained.map_or(admitted.promoted_after, |retained| retained.revision.0));
         Ok(())
     }
 

@@ -70,9 +70,10 @@ impl knarr_peers::Tls for PeerTls {
             )
             .ok()
         };
-        let own = Signed { certificate: read(certificate)?, key: read(key)? };
+
+        let identity = Signed { certificate: read(certificate)?, key: read(key)? };
         let authority = read(authority.as_deref()?)?;
-        let config = knarr_pki::client_config(Trust::Authority(&authority), Some(&own));
+        let config = knarr_pki::client_config(Trust::Authority(&authority), Some(&identity));
         config.map_err(|error| warn!(%error, "failed to load the peer certificates")).ok()
     }
 }

@@ -18,24 +18,33 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// Upgrades the group to the newest version that all members support. Shuts this process down if it
 /// does not support the group's version.
-pub(crate) async fn run(server: Arc<EtcdServer>, store: Store, peers: Arc<Peers>, known: Versions) {
+pub(crate) async fn run(
+    server: Arc<EtcdServer>,
+    store: Store,
+    peers: Arc<Peers>,
+    supported: Versions,
+) {
     let Some(mut group) = store.group() else { return };
-    let own = store.identity().member;
+    let local_id = store.identity().member;
     let mut connected = peers.versions();
+
     loop {
         // Read this first, so that any later change triggers the next round.
-        let now = group.borrow_and_update().clone();
+        let status = group.borrow_and_update().clone();
         let agreed = server.agreed();
         peers.agree(agreed);
-        if let Err(error) = known.fit(agreed) {
+        if let Err(error) = supported.fit(agreed) {
             error!(%error, "this member cannot use the group's version; shutting down");
             return terminate_self();
         }
+
         let next = {
             let connected = connected.borrow_and_update();
-            next_version(agreed, now.members.keys().map(|id| connected.get(id).copied()))
+            next_version(agreed, status.members.keys().map(|id| connected.get(id).copied()))
         };
-        if let Some(next) = next.filter(|_| now.leader == Some(own) && !server.is_downgrading()) {
+        if let Some(next) =
+            next.filter(|_| status.leader == Some(local_id) && !server.is_downgrading())
+        {
             match server.agree(next).await {
                 Ok(()) => info!("upgraded the group to version {next}"),
                 Err(error) => {
@@ -45,6 +54,7 @@ pub(crate) async fn run(server: Arc<EtcdServer>, store: Store, peers: Arc<Peers>
             }
             continue;
         }
+
         tokio::select! {
             changed = group.changed() => if changed.is_err() { return },
             _ = connected.changed() => {}

@@ -25,14 +25,14 @@ const REFRESH: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(1);
 
 impl MemberConfig {
-    /// Runs a witness until shutdown, and calls `on_ready` once it votes. With `made`, peer
+    /// Runs a witness until shutdown, and calls `on_ready` once it votes. With `ca_dir`, peer
     /// certificates are issued from the shared CA in that directory. A `superseded` witness joins
     /// the newer epoch as a new member, without its old votes.
     pub async fn run_witness(
         &self,
         name: &str,
         data: &Path,
-        made: Option<&Path>,
+        ca_dir: Option<&Path>,
         superseded: Option<Superseded>,
         on_ready: impl FnOnce(MemberId),
         mut shutdown: watch::Receiver<bool>,
@@ -42,16 +42,16 @@ impl MemberConfig {
             Error::DataDir(format!("failed to open --data-dir {}: {error}", data.display()))
         };
         let disk = Arc::new(RealDisk::open(knarr_os::paths::store(data)).map_err(unusable)?);
-        let tls = Arc::new(self.tls(made)?);
+        let tls = Arc::new(self.tls(ca_dir)?);
 
         // Listen first, so that messages sent right after admission wait in the backlog.
         let listeners = self.listen(&tls).await?;
-        let named: Vec<Vec<String>> = self.initial_cluster.values().cloned().collect();
+        let configured: Vec<Vec<String>> = self.initial_cluster.values().cloned().collect();
         let (identity, others) = match owner(&*disk).map_err(unusable)? {
             Owner::Witness(identity) => (identity, load(data)),
             Owner::Nobody => {
                 let newcomer = self.newcomer(name, self.member());
-                let members = superseded.as_ref().map_or(&named, |newer| &newer.members);
+                let members = superseded.as_ref().map_or(&configured, |newer| &newer.members);
                 let Known { identity, others, .. } = self.joined(newcomer, members, &tls).await?;
                 let others = others.into_iter().map(|(id, member)| (id, member.peer_urls));
                 let others: Others = others.collect();
@@ -65,24 +65,27 @@ impl MemberConfig {
                 )));
             }
         };
+
         let clock = Arc::new(SystemClock::default());
         let store = WitnessStore::open(disk, identity, self.election_timeout, clock.now());
-        let own = LocalMember { cluster: identity.cluster, member: identity.member };
-        let peers = Peers::new(own, self.caller(), tls.clone());
+        let local_member = LocalMember { cluster: identity.cluster, member: identity.member };
+        let peers = Peers::new(local_member, self.caller(), tls.clone());
         peers.set(reachable(&others), []);
         let (inbox, failed) = store.map_err(unusable)?.run(clock, peers.clone())?;
         superseded.map_or(Ok(()), |superseded| superseded.forget())?;
+
         let mut served = JoinSet::new();
         for (listener, is_secure) in listeners {
             served.spawn(knarr_peers::serve(peers.clone(), inbox.clone(), listener, is_secure));
         }
-        let newcomer = Newcomer { own, ..self.newcomer(name, self.member()) };
+        let newcomer = Newcomer { own: local_member, ..self.newcomer(name, self.member()) };
         let config = self.clone();
         let data = data.to_owned();
         served.spawn(async move {
-            config.track_members(&newcomer, &named, others, &peers, &tls, &data).await;
+            config.track_members(&newcomer, &configured, others, &peers, &tls, &data).await;
         });
-        on_ready(own.member);
+
+        on_ready(local_member.member);
         tokio::select! {
             _ = shutdown.wait_for(|shutdown| *shutdown) => Ok(()),
             error = failed => Err(Error::System(match error {
@@ -96,22 +99,25 @@ impl MemberConfig {
     async fn track_members(
         &self,
         newcomer: &Newcomer,
-        named: &[Vec<String>],
-        mut known: Others,
+        configured: &[Vec<String>],
+        mut members: Others,
         peers: &Arc<Peers>,
         tls: &PeerTls,
         data: &Path,
     ) {
         loop {
-            if let Err(newer) = self.refresh_members(newcomer, named, &mut known, peers, tls).await
+            if let Err(newer) =
+                self.refresh_members(newcomer, configured, &mut members, peers, tls).await
             {
                 let newer = [vec![newer.to_string()]].into_iter();
-                return superseded::end(data, newer.chain(known.into_values()).collect());
+                return superseded::end(data, newer.chain(members.into_values()).collect());
             }
-            peers.set(reachable(&known), []);
-            if let Err(error) = save(data, &known) {
+
+            peers.set(reachable(&members), []);
+            if let Err(error) = save(data, &members) {
                 warn!(%error, "failed to save the member list");
             }
+
             tokio::select! {
                 () = sleep(REFRESH) => {}
                 () = peers.stranger() => sleep(PAUSE).await,
@@ -125,8 +131,8 @@ impl MemberConfig {
     async fn refresh_members(
         &self,
         newcomer: &Newcomer,
-        named: &[Vec<String>],
-        known: &mut Others,
+        configured: &[Vec<String>],
+        members: &mut Others,
         peers: &Peers,
         tls: &PeerTls,
     ) -> Result<(), Address> {
@@ -134,17 +140,19 @@ impl MemberConfig {
         loop {
             // All known members may have been replaced meanwhile, so also ask the last unknown
             // caller.
-            let asked = known.values().chain(named).cloned().chain([peers.last_stranger()]);
-            let asked: Vec<_> = asked.collect();
-            match self.ask_all(newcomer, &asked, tls).await {
+            let candidates =
+                members.values().chain(configured).cloned().chain([peers.last_stranger()]);
+            let candidates: Vec<_> = candidates.collect();
+
+            match self.ask_all(newcomer, &candidates, tls).await {
                 Ok(others) => {
-                    *known = others;
+                    *members = others;
                     return Ok(());
                 }
                 Err(NotAdmitted { superseded_by: Some(newer), .. }) => return Err(newer),
-                Err(NotAdmitted { why, .. }) if why != last_error => {
-                    warn!("failed to fetch the member list; will retry: {why}");
-                    last_error = why;
+                Err(NotAdmitted { why: reason, .. }) if reason != last_error => {
+                    warn!("failed to fetch the member list; will retry: {reason}");
+                    last_error = reason;
                 }
                 Err(_) => {}
             }
@@ -157,27 +165,29 @@ impl MemberConfig {
     async fn ask_all(
         &self,
         newcomer: &Newcomer,
-        asked: &[Vec<String>],
+        candidates: &[Vec<String>],
         tls: &PeerTls,
     ) -> Result<Others, NotAdmitted> {
-        let mut all = Others::new();
-        let mut why = Vec::new();
+        let mut merged = Others::new();
+        let mut reasons = Vec::new();
         let mut newer = None;
-        for urls in asked {
+
+        for urls in candidates {
             match self.join(newcomer, std::slice::from_ref(urls), tls).await {
                 Ok(reply) if reply.admitted.is_led => return Ok(reply.others),
                 Ok(reply) => reply.others.into_iter().for_each(|(id, urls)| {
-                    all.entry(id).or_insert(urls);
+                    merged.entry(id).or_insert(urls);
                 }),
                 Err(refused) => {
-                    why.extend(Some(refused.why).filter(|why| !why.is_empty()));
+                    reasons.extend(Some(refused.why).filter(|reason| !reason.is_empty()));
                     newer = refused.superseded_by.or(newer);
                 }
             }
         }
-        match all.is_empty() {
-            true => Err(NotAdmitted { why: why.join("; "), superseded_by: newer }),
-            false => Ok(all),
+
+        match merged.is_empty() {
+            true => Err(NotAdmitted { why: reasons.join("; "), superseded_by: newer }),
+            false => Ok(merged),
         }
     }
 }

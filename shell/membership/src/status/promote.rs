@@ -15,17 +15,18 @@ use crate::group::reachable;
 /// The data that a promotion of this member would lose, and the reason if it would be refused.
 pub(crate) async fn outlook(server: &EtcdServer, store: &Store) -> Value {
     let placed = server.placed();
-    let own = store.identity().member;
+    let local_id = store.identity().member;
     let status = store.group().map(|group| group.borrow().clone()).unwrap_or_default();
-    let is_own = |member: &&Placed| member.id == own;
-    let at = status.behind_since(store.now()).and_then(|behind| {
+    let is_own = |member: &&Placed| member.id == local_id;
+    let synced_at = status.behind_since(store.now()).and_then(|behind| {
         let behind = Duration::from_millis(behind);
         now().checked_sub(behind).ok()
     });
+
     json!({
         "site": placed.iter().find(is_own).map(site),
         "revision": store.durable().0,
-        "at": at.map(|at: Timestamp| at.to_string()),
+        "at": synced_at.map(|synced_at: Timestamp| synced_at.to_string()),
         "missing": status.entries_behind(),
         "promoted": store.began_epoch() && placed.len() == 1,
         "refused": refusal(server, store, &placed).await,
@@ -47,16 +48,19 @@ async fn refusal(server: &EtcdServer, store: &Store, placed: &[Placed]) -> Optio
     if store.is_corrupt() {
         return Some("a majority has found this member's state corrupt: promote another".into());
     }
-    let own = store.identity().member;
+
+    let local_id = store.identity().member;
     let members = placed.iter().map(|placed| (placed.id, placed.member)).collect();
-    let rivals = Membership::new(members).other_voters(own);
+    let rivals = Membership::new(members).other_voters(local_id);
     let rivals = server.members().into_iter().filter(|member| rivals.contains(&member.id));
-    let there = reachable(rivals.map(|it| Named { name: it.name, peer_urls: it.peer_ur_ls })).await;
-    (!there.is_empty()).then(|| {
+    let running =
+        reachable(rivals.map(|it| Named { name: it.name, peer_urls: it.peer_ur_ls })).await;
+
+    (!running.is_empty()).then(|| {
         format!(
             "{}{} still accepts connections: stop all other voters before promoting",
-            if there.len() > 1 { "each of " } else { "" },
-            there.join(", ")
+            if running.len() > 1 { "each of " } else { "" },
+            running.join(", ")
         )
     })
 }

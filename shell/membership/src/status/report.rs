@@ -42,7 +42,7 @@ impl Report {
     pub(crate) fn tree(&self) -> Value {
         let members: Vec<Value> = self.placed.iter().map(|member| self.member(member)).collect();
         let sites = members_by_site(&self.placed);
-        let losses = self.standing.iter().flat_map(|standing| &standing.losses);
+        let losses = self.standing.iter().flat_map(|cluster| &cluster.losses);
         let losses = sites.keys().zip(losses).map(|(site, loss)| {
             let (kind, after) = match loss {
                 Loss::None => ("None", None),
@@ -51,11 +51,13 @@ impl Report {
             };
             json!({"site": site, "loss": kind, "after": after})
         });
+
         let outsiders = self.outsiders.iter();
         let outsiders = outsiders.map(|it| json!({"urls": it.urls, "otherCluster": it.is_foreign}));
         let last_check = self
             .last_check
             .map(|(revision, agreeing)| json!({"revision": revision, "agreeing": agreeing}));
+
         json!({
             "outsiders": outsiders.collect::<Vec<_>>(),
             "lastCheck": last_check,
@@ -100,9 +102,10 @@ impl Report {
     }
 
     fn member(&self, placed: &Placed) -> Value {
-        let standing = self.standing.as_ref();
-        let status = standing
-            .and_then(|standing| standing.members.iter().find(|status| status.id == placed.id));
+        let cluster = self.standing.as_ref();
+        let status = cluster
+            .and_then(|cluster| cluster.members.iter().find(|status| status.id == placed.id));
+
         json!({
             "site": site(placed),
             "name": self.name(placed.id),
@@ -119,7 +122,7 @@ impl Report {
                 Role::Voter => Some(placed.member.priority),
                 Role::Witness | Role::Learner => None,
             },
-            "leads": standing.map(|standing| standing.leader == placed.id),
+            "leads": cluster.map(|cluster| cluster.leader == placed.id),
             "lagMilliseconds": status.and_then(|status| status.lag),
             "late": status.map(|status| status.is_late),
             "unreachable": self.unreachable.contains(&placed.id),
@@ -165,7 +168,8 @@ mod tests {
     #[test]
     fn status_names_unreachable_corrupt_and_foreign_members() {
         let members = [(1, 9, 0), (2, 5, 90_000), (3, 9, 0)];
-        let members = members.map(|(id, at, lag)| status(id, Role::Voter, at, lag, lag > 0)).into();
+        let members =
+            members.map(|(id, index, lag)| status(id, Role::Voter, index, lag, lag > 0)).into();
         let report = Report {
             placed: (1..)
                 .zip(["a", "b", "c"])
@@ -177,6 +181,7 @@ mod tests {
             outsiders: vec![Outsider { urls: vec!["https://x:1".into()], is_foreign: true }],
             ..Report::default()
         };
+
         let printed = text(&report.tree());
         for expected in [
             "voter   UNREACHABLE, last in sync 90 s ago   2\n",
