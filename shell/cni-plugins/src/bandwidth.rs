@@ -50,12 +50,12 @@ fn header(dev: &Link, handle: u32, parent: u32, info: u32) -> [u8; 20] {
 
 /// Encodes a `struct tc_tbf_qopt`.
 fn bucket(limit: &Limit) -> [u8; 36] {
-    let mut all = [0; 36];
+    let mut bytes = [0; 36];
     let rate = u32::try_from(limit.rate).unwrap_or(u32::MAX);
-    for (at, word) in [(8, rate), (24, limit.limit), (28, limit.buffer)] {
-        all[at..at + 4].copy_from_slice(&word.to_ne_bytes());
+    for (offset, word) in [(8, rate), (24, limit.limit), (28, limit.buffer)] {
+        bytes[offset..offset + 4].copy_from_slice(&word.to_ne_bytes());
     }
-    all
+    bytes
 }
 
 fn put_limit(host: &mut Netns, dev: &Link, limit: &Limit) -> Result<(), Failure> {
@@ -68,26 +68,29 @@ fn put_limit(host: &mut Netns, dev: &Link, limit: &Limit) -> Result<(), Failure>
             }
         });
     };
-    let made = host.netlink.exchange(
+
+    let created = host.netlink.exchange(
         (NEW_QDISC, F_CREATE | F_EXCL),
         &header(dev, 1 << 16, ROOT, 0),
         fill,
         |_| {},
     );
-    made.map_err(during("create qdisc"))
+    created.map_err(during("create qdisc"))
 }
 
 /// Redirects a link's ingress traffic to another link.
 fn redirect(host: &mut Netns, from: &Link, to: &Link) -> Result<(), Failure> {
     let kind = |out: &mut Messages| out.text(TCA_KIND, "ingress");
     let ingress = header(from, INGRESS_HANDLE, INGRESS, 0);
-    let made = host.netlink.exchange((NEW_QDISC, F_CREATE | F_EXCL), &ingress, kind, |_| {});
-    made.map_err(during("create ingress qdisc"))?;
+    let created = host.netlink.exchange((NEW_QDISC, F_CREATE | F_EXCL), &ingress, kind, |_| {});
+    created.map_err(during("create ingress qdisc"))?;
+
     // `struct tc_mirred`: steal the packet and redirect it to the other link's egress.
     let mirred = [0, 0, 4, 0, 0, 1, to.index].map(u32::to_ne_bytes).concat();
     // `struct tc_u32_sel`: terminal, with one key that matches everything.
     let mut selector = vec![0; 32];
     (selector[0], selector[2]) = (1, 1);
+
     let fill = |out: &mut Messages| {
         out.text(TCA_KIND, "u32");
         out.nest(TCA_OPTIONS, |out| {
@@ -101,9 +104,11 @@ fn redirect(host: &mut Netns, from: &Link, to: &Link) -> Result<(), Failure> {
             });
         });
     };
-    let at = header(from, 0, INGRESS_HANDLE, ALL_PACKETS);
-    let made = host.netlink.exchange((NEW_FILTER, F_CREATE | F_EXCL), &at, fill, |_| {});
-    made.map_err(during("add filter"))
+
+    let filter_header = header(from, 0, INGRESS_HANDLE, ALL_PACKETS);
+    let created =
+        host.netlink.exchange((NEW_FILTER, F_CREATE | F_EXCL), &filter_header, fill, |_| {});
+    created.map_err(during("add filter"))
 }
 
 /// The host end of a container's veth pair.
@@ -120,24 +125,27 @@ fn add(call: &Call) -> Result<Success, Failure> {
     if limits == Limits::default() {
         return Ok(result);
     }
+
     let mut host = Netns::host()?;
-    let outer = outer(&mut host, call, &result)?;
+    let host_end = outer(&mut host, call, &result)?;
     if let Some(limit) = &limits.ingress {
-        put_limit(&mut host, &outer, limit)?;
+        put_limit(&mut host, &host_end, limit)?;
     }
+
     if let Some(limit) = &limits.egress {
         let name = ifb_name(&call.network, &call.container);
         let mac = crate::container::new_mac()?;
-        let size = |out: &mut Messages| {
+        let fill = |out: &mut Messages| {
             out.put(link::MAC, &mac);
-            out.put(link::MTU, &outer.mtu.to_ne_bytes());
+            out.put(link::MTU, &host_end.mtu.to_ne_bytes());
             // No transmit queue, so that packets wait only in the token bucket.
             out.put(link::QUEUE, &[0; 4]);
         };
-        let made = host.netlink.create_link((&name, "ifb"), link::UP, size, |_| {});
-        made.map_err(during("adding link"))?;
+        let created = host.netlink.create_link((&name, "ifb"), link::UP, fill, |_| {});
+        created.map_err(during("adding link"))?;
+
         let ifb = host.link(&name)?;
-        redirect(&mut host, &outer, &ifb)?;
+        redirect(&mut host, &host_end, &ifb)?;
         put_limit(&mut host, &ifb, limit)?;
         result.interfaces.push(result_interface(&ifb, ""));
     }
@@ -165,23 +173,26 @@ fn check(call: &Call) -> Result<(), Failure> {
 
 fn check_limit(host: &mut Netns, dev: &Link, limit: &Limit) -> Result<(), Failure> {
     let wanted = bucket(limit);
-    let mut found = false;
+    let mut is_configured = false;
     let each = |bytes: &[u8]| {
         let Some((header, rest)) = bytes.split_first_chunk::<20>() else { return };
         if header[4..8] != dev.index.to_ne_bytes() {
             return;
         }
+
         let bucket = attribute(rest, TCA_OPTIONS)
             .and_then(|options| attribute(options, TCA_TBF_PARMS))
             .unwrap_or_default();
-        found |= bucket.len() == 36
+        // The rate, then the limit and the buffer.
+        is_configured |= bucket.len() == 36
             && bucket[8..12] == wanted[8..12]
             && bucket[24..32] == wanted[24..32];
     };
+
     let dump = knarr_net::nfnetlink::F_DUMP;
-    let asked = host.netlink.exchange((GET_QDISC, dump), &header(dev, 0, 0, 0), |_| {}, each);
-    asked.map_err(during("list qdiscs"))?;
-    match found {
+    let listed = host.netlink.exchange((GET_QDISC, dump), &header(dev, 0, 0, 0), |_| {}, each);
+    listed.map_err(during("list qdiscs"))?;
+    match is_configured {
         true => Ok(()),
         false => Err(format!("the qdisc of {} is not as configured", dev.name).into()),
     }

@@ -43,37 +43,41 @@ fn add(call: &Call) -> Result<Success, Failure> {
     if ipam.is_some() && config.disable_container_interface {
         return Err("cannot use IPAM when DisableContainerInterface flag is set".into());
     }
+
     let mut host = Netns::host()?;
-    let mut space = Netns::open(&call.netns)?;
+    let mut netns = Netns::open(&call.netns)?;
     let bridge = ensure_bridge(&mut host, &config)?;
-    let ends = (&mut host, &mut space);
-    let (outer, inner) = make_veth(&call.interface, ends, config.link.mtu, &config.mac)?;
-    plug(&mut host, (&config, &bridge), &outer, &config.vlans())?;
-    host.set_port(&outer, link::HAIRPIN, config.hairpin_mode)?;
+    let ends = (&mut host, &mut netns);
+    let (host_end, container_end) = make_veth(&call.interface, ends, config.link.mtu, &config.mac)?;
+
+    plug(&mut host, (&config, &bridge), &host_end, &config.vlans())?;
+    host.set_port(&host_end, link::HAIRPIN, config.hairpin_mode)?;
     if config.port_isolation {
-        host.set_port(&outer, ISOLATED, true)?;
+        host.set_port(&host_end, ISOLATED, true)?;
     }
     if config.mac_spoof_check {
-        spoof_check::set_up(call, &outer.name, &inner.mac_text())?;
+        spoof_check::set_up(call, &host_end.name, &container_end.mac_text())?;
     }
+
     let mut result = Success::default();
     if let Some(ipam) = ipam {
-        let given = ipam.add()?;
-        let connected = connect(call, (&config, &bridge), (&mut host, &mut space), given);
+        let allocated = ipam.add()?;
+        let connected = connect(call, (&config, &bridge), (&mut host, &mut netns), allocated);
         result = connected.inspect_err(|_| drop(ipam.act(Command::Del)))?;
     } else if !config.disable_container_interface {
-        space.up(&inner)?;
+        netns.up(&container_end)?;
     }
     if !config.disable_container_interface {
-        wait_for_port(&mut host, &outer.name)?;
+        wait_for_port(&mut host, &host_end.name)?;
     }
+
     // The bridge's MAC may have changed with its first port.
     let bridge = host.link(&config.bridge)?;
-    let outer = host.link(&outer.name)?;
+    let host_end = host.link(&host_end.name)?;
     result.interfaces = vec![
         result_interface(&bridge, ""),
-        result_interface(&outer, ""),
-        result_interface(&inner, &call.netns),
+        result_interface(&host_end, ""),
+        result_interface(&container_end, &call.netns),
     ];
     if config.is_gateway && config.vlan != 0 && !result.ips.is_empty() {
         result.interfaces.push(result_interface(&host.link(&vlan_link(&config))?, ""));
@@ -133,7 +137,7 @@ fn ensure_bridge(host: &mut Netns, config: &BridgeConfig) -> Result<Link, Failur
     let name = &*config.bridge;
     let mtu = config.link.mtu;
     let mac = crate::container::new_mac()?;
-    let own = |out: &mut Messages| {
+    let fill = |out: &mut Messages| {
         out.put(link::MAC, &mac);
         if mtu != 0 {
             out.put(link::MTU, &mtu.to_ne_bytes());
@@ -144,32 +148,36 @@ fn ensure_bridge(host: &mut Netns, config: &BridgeConfig) -> Result<Link, Failur
             out.put(VLAN_FILTERING, &[1]);
         }
     };
-    match host.netlink.create_link((name, "bridge"), 0, own, filters) {
+
+    match host.netlink.create_link((name, "bridge"), 0, fill, filters) {
         Ok(()) | Err(Errno::EXIST) => {}
-        made => made.map_err(during(format!("failed to create bridge {name:?}")))?,
+        created => created.map_err(during(format!("failed to create bridge {name:?}")))?,
     }
-    let found = host.link(name)?;
-    if found.kind != "bridge" {
+
+    let bridge = host.link(name)?;
+    if bridge.kind != "bridge" {
         return Err(format!("{name:?} already exists but is not a bridge").into());
     }
+
     // Ignore router advertisements: the plugin manages this link's routes.
     host.set(&format!("ipv6/conf/{name}/accept_ra"), "0").ok();
     let promisc = if config.promisc_mode { link::PROMISC } else { 0 };
-    host.change(&found, (link::UP | promisc, 0), |_| {})?;
-    Ok(found)
+    host.change(&bridge, (link::UP | promisc, 0), |_| {})?;
+    Ok(bridge)
 }
 
 /// Assigns addresses to the container's link and, as the gateway, to the bridge.
 fn connect(
     call: &Call,
     (config, bridge): (&BridgeConfig, &Link),
-    (host, space): (&mut Netns, &mut Netns),
+    (host, netns): (&mut Netns, &mut Netns),
     mut result: Success,
 ) -> Result<Success, Failure> {
     let gateways = default_gateways(&mut result, config);
     let duplicates = if config.enable_dad { Duplicates::Sought } else { Duplicates::None };
-    space.set(&format!("ipv4/conf/{}/arp_notify", call.interface), "1").ok();
-    configure(space, &call.interface, &result, duplicates)?;
+    netns.set(&format!("ipv4/conf/{}/arp_notify", call.interface), "1").ok();
+    configure(netns, &call.interface, &result, duplicates)?;
+
     if config.is_gateway {
         let gateway = match config.vlan {
             0 => bridge.clone(),
@@ -192,8 +200,9 @@ fn ensure_address(
     net: IpNet,
     config: &BridgeConfig,
 ) -> Result<(), Failure> {
-    let known = host.addresses(bridge)?.into_iter().map(|address| address.net);
-    let of_family = known.filter(|other| other.address.is_ipv4() == net.address.is_ipv4());
+    let assigned = host.addresses(bridge)?.into_iter().map(|address| address.net);
+    let of_family = assigned.filter(|other| other.address.is_ipv4() == net.address.is_ipv4());
+
     for other in of_family.collect::<Vec<_>>() {
         if other == net {
             return Ok(());
@@ -201,17 +210,19 @@ fn ensure_address(
         if net.address.is_ipv4() || other.network().overlaps(&net.network()) {
             if !config.force_address {
                 let name = &bridge.name;
-                let why = format!("{name:?} already has an IP address different from {net}");
-                return Err(why.into());
+                let message = format!("{name:?} already has an IP address different from {net}");
+                return Err(message.into());
             }
             host.delete_address(bridge, other)?;
         }
     }
+
     if let Err(failure) = host.add_address(bridge, net) {
         // A concurrent call may have added it.
         let is_there = host.addresses(bridge)?.iter().any(|address| address.net == net);
         return if is_there { Ok(()) } else { Err(failure) };
     }
+
     // Pin the MAC. Otherwise a bridge takes the lowest of its ports', which changes with them.
     host.change(bridge, (0, 0), |out| out.put(link::MAC, &bridge.mac))
 }
@@ -232,15 +243,17 @@ fn check(call: &Call) -> Result<(), Failure> {
     let config = BridgeConfig::read(call)?;
     let result = call.chained()?;
     let mut host = Netns::host()?;
+
     let bridge = host.link(&config.bridge)?;
     if bridge.kind != "bridge" {
         let name = &bridge.name;
         return Err(format!("Interface {name} does not have link type of bridge").into());
     }
-    let inner = Netns::open(&call.netns)?.link(&call.interface)?;
+
+    let container_end = Netns::open(&call.netns)?.link(&call.interface)?;
     let is_port = |port: &Link| port.master == bridge.index && port.name != bridge.name;
-    let outer = host.link_at(inner.peer)?.filter(is_port);
-    match outer.filter(|outer| result.interface(&outer.name, "").is_some()) {
+    let host_end = host.link_at(container_end.peer)?.filter(is_port);
+    match host_end.filter(|host_end| result.interface(&host_end.name, "").is_some()) {
         Some(_) => Ok(()),
         None => Err(format!("CNI veth created for bridge {} was not found", bridge.name).into()),
     }

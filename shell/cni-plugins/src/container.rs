@@ -43,33 +43,35 @@ pub(crate) fn make_veth(
     let host_mac = new_mac()?;
     loop {
         let peer = random_name()?;
-        let size = |out: &mut Messages| {
+        let put_mtu = |out: &mut Messages| {
             if mtu != 0 {
                 out.put(link::MTU, &mtu.to_ne_bytes());
             }
         };
         let fd = host.fd();
-        let own = |out: &mut Messages| {
-            size(out);
+        let fill_container_end = |out: &mut Messages| {
+            put_mtu(out);
             out.put(link::MAC, &mac);
         };
-        let other = |out: &mut Messages| {
+        let fill_host_end = |out: &mut Messages| {
             put_veth_peer(out, |out| {
                 out.text(link::NAME, &peer);
                 out.put(link::NETNS, &fd.to_ne_bytes());
                 out.put(link::MAC, &host_mac);
-                size(out);
+                put_mtu(out);
             });
         };
-        match container.netlink.create_link((name, "veth"), 0, own, other) {
+
+        match container.netlink.create_link((name, "veth"), 0, fill_container_end, fill_host_end) {
             Err(Errno::EXIST) if container.find(name)?.is_none() => continue,
-            made => made.map_err(during("failed to make veth pair"))?,
+            created => created.map_err(during("failed to make veth pair"))?,
         }
-        let outer = host.link(&peer)?;
-        host.up(&outer)?;
+
+        let host_end = host.link(&peer)?;
+        host.up(&host_end)?;
         // Ignore router advertisements: the plugin manages this link's routes.
         host.set(&format!("ipv6/conf/{peer}/accept_ra"), "0").ok();
-        return Ok((outer, container.link(name)?));
+        return Ok((host_end, container.link(name)?));
     }
 }
 
@@ -92,37 +94,40 @@ pub(crate) fn result_interface(link: &Link, sandbox: &str) -> Interface {
 
 /// Gives a container's link the addresses and routes of a result.
 pub(crate) fn configure(
-    space: &mut Netns,
+    netns: &mut Netns,
     name: &str,
     result: &Success,
     duplicates: Duplicates,
 ) -> Result<(), Failure> {
-    let dev = space.link(name)?;
+    let dev = netns.link(name)?;
     if duplicates == Duplicates::None {
-        space.set(&format!("ipv6/conf/{name}/accept_dad"), "0").ok();
+        netns.set(&format!("ipv6/conf/{name}/accept_dad"), "0").ok();
     }
+
     let is_v6 = |net: &IpNet| net.address.is_ipv6();
     if result.ips.iter().any(|ip| is_v6(&ip.address)) {
         for link in ["lo", name] {
             let key = format!("ipv6/conf/{link}/disable_ipv6");
-            space.set(&key, "0").map_err(during("failed to enable IPv6"))?;
+            netns.set(&key, "0").map_err(during("failed to enable IPv6"))?;
         }
-        space.set(&format!("ipv6/conf/{name}/keep_addr_on_down"), "1")?;
+        netns.set(&format!("ipv6/conf/{name}/keep_addr_on_down"), "1")?;
     }
+
     for ip in &result.ips {
-        space.add_address(&dev, ip.address)?;
+        netns.add_address(&dev, ip.address)?;
     }
-    space.up(&dev)?;
+    netns.up(&dev)?;
     if result.ips.iter().any(|ip| is_v6(&ip.address) && ip.gateway.is_some()) {
-        settle(space, &dev)?;
+        settle(netns, &dev)?;
     }
+
     let gateway = |family| {
         let mut gateways = result.ips.iter().filter_map(|ip| ip.gateway);
         gateways.find(|gateway| Family::of(*gateway) == family)
     };
     for route in &result.routes {
         let gw = route.gw.or_else(|| gateway(Family::of(route.dst.address)));
-        space.add_route(&dev, &Route { gw, ..route.clone() })?;
+        netns.add_route(&dev, &Route { gw, ..route.clone() })?;
     }
     Ok(())
 }
@@ -198,25 +203,28 @@ pub(crate) fn check(call: &Call, kind: &str) -> Result<(), Failure> {
     if let Some(ipam) = Ipam::of(call) {
         ipam.act(Command::Check)?;
     }
+
     let result = call.chained()?;
-    let mut space = Netns::open(&call.netns)?;
-    let told = result.interface(&call.interface, &call.netns).ok_or_else(|| {
+    let mut netns = Netns::open(&call.netns)?;
+    let expected = result.interface(&call.interface, &call.netns).ok_or_else(|| {
         let name = &call.interface;
         let netns = &call.netns;
         format!("Sandbox in prevResult doesn't match configured netns: {name} in {netns}")
     })?;
-    let dev = space.link(&told.name)?;
+
+    let dev = netns.link(&expected.name)?;
     if dev.kind != kind {
         return Err(format!("Container interface {} not of type {kind}", dev.name).into());
     }
-    if !told.mac.is_empty() && told.mac != dev.mac_text() {
+    if !expected.mac.is_empty() && expected.mac != dev.mac_text() {
         let name = &dev.name;
-        let mac = &told.mac;
-        let why =
+        let mac = &expected.mac;
+        let message =
             format!("Interface {name} Mac {mac} doesn't match container Mac: {}", dev.mac_text());
-        return Err(why.into());
+        return Err(message.into());
     }
-    let addresses = space.addresses(&dev)?;
+
+    let addresses = netns.addresses(&dev)?;
     for ip in &result.ips {
         if addresses.iter().all(|address| address.net != ip.address) {
             let ip = ip.address;
@@ -224,14 +232,15 @@ pub(crate) fn check(call: &Call, kind: &str) -> Result<(), Failure> {
             return Err(format!("Failed to match addr {ip} on interface {name}").into());
         }
     }
+
     for family in Family::ALL {
-        let routes = space.routes(family)?;
+        let routes = netns.routes(family)?;
         for route in result.routes.iter().filter(|r| Family::of(r.dst.address) == family) {
-            let same = |known: &KernelRoute| {
-                let Route { dst, gw, .. } = known.route;
+            let is_same = |present: &KernelRoute| {
+                let Route { dst, gw, .. } = present.route;
                 dst == route.dst && route.gw.is_none_or(|wanted| gw == Some(wanted))
             };
-            if !routes.iter().any(same) {
+            if !routes.iter().any(is_same) {
                 let dst = route.dst;
                 return Err(format!("Expected Route {dst} not found in routing table").into());
             }

@@ -60,10 +60,11 @@ fn pass(call: &Call) -> Result<Success, Failure> {
     let config = DhcpConfig::read(call)?;
     let path = socket(&config);
     let stream = UnixStream::connect(path).map_err(|error| {
-        let why = format!("no DHCP daemon at {path}: {error}");
-        Failure { details: "start one: knarr cni dhcp".into(), ..Failure::from(why) }
+        let message = format!("no DHCP daemon at {path}: {error}");
+        Failure { details: "start one: knarr cni dhcp".into(), ..Failure::from(message) }
     })?;
-    let converse = || -> io::Result<Vec<u8>> {
+
+    let exchange = || -> io::Result<Vec<u8>> {
         if call.command == Command::Del {
             stream.set_read_timeout(Some(PATIENCE))?;
         }
@@ -73,7 +74,8 @@ fn pass(call: &Call) -> Result<Success, Failure> {
         (&stream).read_to_end(&mut answer)?;
         Ok(answer)
     };
-    let answer = converse().map_err(during(format!("ask the DHCP daemon at {path}")))?;
+
+    let answer = exchange().map_err(during(format!("ask the DHCP daemon at {path}")))?;
     let answer: Result<Result<Success, Failure>, _> = serde_json::from_slice(&answer);
     answer.map_err(|_| format!("the process listening on {path} is not knarr's DHCP daemon"))?
 }
@@ -130,6 +132,7 @@ pub fn serve(path: &Path) -> io::Result<()> {
             "another daemon is listening on the socket",
         ));
     }
+
     let dir = path.with_extension("leases");
     fs::create_dir_all(&dir)?;
     fs::remove_file(path).or_else(|error| match error.kind() {
@@ -137,13 +140,14 @@ pub fn serve(path: &Path) -> io::Result<()> {
         _ => Err(error),
     })?;
     let listener = UnixListener::bind(path)?;
-    let keeper = Arc::new(LeaseDaemon { dir, leases: Mutex::default() });
-    keeper.resume()?;
+
+    let daemon = Arc::new(LeaseDaemon { dir, leases: Mutex::default() });
+    daemon.resume()?;
     for stream in listener.incoming() {
         let stream = stream?;
-        let keeper = keeper.clone();
+        let daemon = daemon.clone();
         std::thread::spawn(move || {
-            if let Err(error) = keeper.answer(&stream) {
+            if let Err(error) = daemon.answer(&stream) {
                 warn!(%error, "failed to answer a plugin request");
             }
         });
@@ -169,18 +173,19 @@ impl LeaseDaemon {
     }
 
     fn answer(self: &Arc<Self>, mut stream: &UnixStream) -> io::Result<()> {
-        let mut told = Vec::new();
-        stream.take(MAX_CONFIG).read_to_end(&mut told)?;
-        let call: Call = serde_json::from_slice(&told)?;
+        let mut request = Vec::new();
+        stream.take(MAX_CONFIG).read_to_end(&mut request)?;
+        let call: Call = serde_json::from_slice(&request)?;
         let answer = self.act(&call);
         stream.write_all(&serde_json::to_vec(&answer)?)
     }
 
     fn act(self: &Arc<Self>, call: &Call) -> Result<Success, Failure> {
         let id = client_id(call);
-        let known = self.leases().get(&id).map(|held| held.record.lease.success());
-        match (call.command, known) {
-            (Command::Add, Some(known)) | (Command::Check, Some(known)) => return Ok(known),
+        let leased = self.leases().get(&id).map(|held| held.record.lease.success());
+
+        match (call.command, leased) {
+            (Command::Add, Some(leased)) | (Command::Check, Some(leased)) => return Ok(leased),
             (Command::Add, None) => return self.acquire(call),
             (Command::Check, None) => return Err(format!("there is no lease for {id}").into()),
             (Command::Del, _) => self.release(|other| client_id(other) == id),
@@ -188,8 +193,7 @@ impl LeaseDaemon {
                 let valid = call.valid()?;
                 let is_valid = |other: &Call| {
                     let Call { container, interface, .. } = other;
-                    let mut all = valid.iter();
-                    all.any(|one| one.container == *container && one.interface == *interface)
+                    valid.iter().any(|it| it.container == *container && it.interface == *interface)
                 };
                 self.release(|other| other.network == call.network && !is_valid(other));
             }
@@ -208,22 +212,23 @@ impl LeaseDaemon {
     }
 
     /// Releases the matching leases.
-    fn release(&self, whose: impl Fn(&Call) -> bool) {
-        let gone: Vec<Held> = {
+    fn release(&self, matches: impl Fn(&Call) -> bool) {
+        let released: Vec<Held> = {
             let mut leases = self.leases();
             leases
-                .extract_if(.., |_, held| whose(&held.record.call))
+                .extract_if(.., |_, held| matches(&held.record.call))
                 .map(|(_, held)| held)
                 .collect()
         };
-        for Held { record: Record { call, lease, .. }, .. } in gone {
+
+        for Held { record: Record { call, lease, .. }, .. } in released {
             fs::remove_file(self.file(&call)).ok();
             // Without the link no DHCPRELEASE can be sent, and the lease expires by itself.
-            let told = open(&call).and_then(|(socket, asking)| {
-                socket.send(&asking.release(lease).say()).map_err(during("release"))
+            let sent = open(&call).and_then(|(socket, exchange)| {
+                socket.send(&exchange.release(lease).say()).map_err(during("release"))
             });
             let name = &call.container;
-            info!(container = name, told = told.is_ok(), "released a DHCP lease");
+            info!(container = name, told = sent.is_ok(), "released a DHCP lease");
         }
     }
 
@@ -259,8 +264,10 @@ impl LeaseDaemon {
             if stopped.recv_timeout(record.pause(uptime())) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
+
             let since = uptime();
-            let renewed = ask(&record.call, |asking| asking.renew(record.lease.clone()));
+            let renewed = ask(&record.call, |exchange| exchange.renew(record.lease.clone()));
+
             let mut leases = self.leases();
             let Some(held) = leases.get_mut(id) else { return };
             match renewed {
@@ -310,18 +317,19 @@ fn open(call: &Call) -> Result<(DhcpSocket, Asking), Failure> {
 }
 
 /// Retries a request until a server answers; `None` for a NAK.
-fn ask(call: &Call, what: impl FnOnce(Asking) -> Asking) -> Result<Option<Lease>, Failure> {
-    let (socket, asking) = open(call)?;
-    let mut asking = what(asking);
+fn ask(call: &Call, prepare: impl FnOnce(Asking) -> Asking) -> Result<Option<Lease>, Failure> {
+    let (socket, exchange) = open(call)?;
+    let mut exchange = prepare(exchange);
     let failed = |error: io::Error| format!("failed to exchange DHCP messages: {error}");
+
     for pause in PAUSES {
-        socket.send(&asking.say()).map_err(failed)?;
-        let end = Instant::now() + pause;
-        while let Some(left) = end.checked_duration_since(Instant::now()) {
-            let frame = socket.receive(left).map_err(failed)?;
-            match frame.map_or(Heard::Nothing, |frame| asking.hear(&frame)) {
+        socket.send(&exchange.say()).map_err(failed)?;
+        let deadline = Instant::now() + pause;
+        while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
+            let frame = socket.receive(remaining).map_err(failed)?;
+            match frame.map_or(Heard::Nothing, |frame| exchange.hear(&frame)) {
                 Heard::Nothing => {}
-                Heard::Offer => socket.send(&asking.say()).map_err(failed)?,
+                Heard::Offer => socket.send(&exchange.say()).map_err(failed)?,
                 Heard::Lease(lease) => return Ok(Some(lease)),
                 Heard::Refusal => return Ok(None),
             }

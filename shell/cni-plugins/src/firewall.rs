@@ -18,14 +18,14 @@ pub(crate) const PLUGIN: Plugin = Plugin {
 
 fn add(call: &Call) -> Result<Success, Failure> {
     let previous = call.chained()?;
-    let [own, shared] = firewall(call, &previous)?;
-    Iptables::open()?.ensure(&[shared, own].concat())?;
+    let [container, shared] = firewall(call, &previous)?;
+    Iptables::open()?.ensure(&[shared, container].concat())?;
     Ok(previous)
 }
 
 fn del(call: &Call) -> Result<(), Failure> {
     match firewall(call, &call.previous()?.unwrap_or_default()) {
-        Ok([own, _]) => Iptables::open()?.remove(&own),
+        Ok([container, _]) => Iptables::open()?.remove(&container),
         // ADD failed with the same error and made no rules. Succeed, so that DEL reaches the
         // earlier plugins.
         Err(_) => Ok(()),
@@ -33,6 +33,6 @@ fn del(call: &Call) -> Result<(), Failure> {
 }
 
 fn check(call: &Call) -> Result<(), Failure> {
-    let [own, shared] = firewall(call, &call.chained()?)?;
-    Iptables::open()?.check(&[shared, own].concat())
+    let [container, shared] = firewall(call, &call.chained()?)?;
+    Iptables::open()?.check(&[shared, container].concat())
 }

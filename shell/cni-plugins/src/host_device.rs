@@ -57,10 +57,11 @@ fn find(host: &mut Netns, config: &DeviceConfig) -> Result<Link, Failure> {
     }
     if !config.hwaddr.is_empty() {
         let wanted = read_mac(&config.hwaddr)?;
-        let mut all = host.links()?.into_iter();
-        let found = all.find(|link| link.mac == wanted);
+        let mut links = host.links()?.into_iter();
+        let found = links.find(|link| link.mac == wanted);
         return found.ok_or_else(|| "failed to find physical interface".into());
     }
+
     let dir = match &*config.kernel_path {
         "" => folder_of(&config.pci),
         path => Path::new(path).join("net"),
@@ -70,8 +71,9 @@ fn find(host: &mut Netns, config: &DeviceConfig) -> Result<Link, Failure> {
 
 fn add(call: &Call) -> Result<Success, Failure> {
     let config = DeviceConfig::read(call)?;
-    let mut space = Netns::open(&call.netns)?;
+    let mut netns = Netns::open(&call.netns)?;
     let without_link = is_without_link(&config);
+
     let interface = if without_link {
         Interface {
             name: call.interface.clone(),
@@ -81,24 +83,25 @@ fn add(call: &Call) -> Result<Success, Failure> {
     } else {
         let mut host = Netns::host()?;
         let dev = find(&mut host, &config).map_err(during("failed to find host device"))?;
-        let fd = space.fd();
+        let fd = netns.fd();
         // Move and rename in one step, so that the old name never appears in the container.
         host.change(&dev, (link::UP, 0), |out| {
             out.put(link::NETNS, &fd.to_ne_bytes());
             out.text(link::NAME, &call.interface);
             out.text(link::ALIAS, &dev.name);
         })?;
-        result_interface(&space.link(&call.interface)?, &call.netns)
+        result_interface(&netns.link(&call.interface)?, &call.netns)
     };
+
     let mut result = Success { interfaces: vec![interface], ..Success::default() };
     if let Some(ipam) = Ipam::of(call) {
-        let given = ipam.add()?;
-        (result.ips, result.routes) = (given.ips, given.routes);
+        let allocated = ipam.add()?;
+        (result.ips, result.routes) = (allocated.ips, allocated.routes);
         result.ips.iter_mut().for_each(|ip| ip.interface = Some(0));
         result.dns = config.link.dns;
         if !without_link {
-            let set = configure(&mut space, &call.interface, &result, Duplicates::Sought);
-            set.inspect_err(|_| drop(ipam.act(Command::Del)))?;
+            let configured = configure(&mut netns, &call.interface, &result, Duplicates::Sought);
+            configured.inspect_err(|_| drop(ipam.act(Command::Del)))?;
         }
     }
     Ok(result)

@@ -66,12 +66,13 @@ impl Store {
 
     /// The addresses reserved for a container's interface.
     fn of(&self, call: &Call) -> Result<Vec<IpAddr>, Failure> {
-        let all = self.all()?;
+        let reservations = self.all()?;
         for wanted in owner(&call.container, &call.interface) {
-            let own = all.iter().filter(|(_, owner)| *owner == wanted).map(|(ip, _)| *ip);
-            let own: Vec<_> = own.collect();
-            if !own.is_empty() {
-                return Ok(own);
+            let owned =
+                reservations.iter().filter(|(_, owner)| *owner == wanted).map(|(ip, _)| *ip);
+            let owned: Vec<_> = owned.collect();
+            if !owned.is_empty() {
+                return Ok(owned);
             }
         }
         Ok(Vec::new())
@@ -91,17 +92,24 @@ impl Store {
 
     /// Reserves an address; false if it is taken.
     fn reserve(&self, call: &Call, ip: IpAddr, set: usize) -> Result<bool, Failure> {
-        let write = |path: PathBuf, new: bool, text: &str| -> io::Result<()> {
+        let write = |path: PathBuf, is_exclusive: bool, text: &str| -> io::Result<()> {
             let mut options = OpenOptions::new();
-            options.write(true).create_new(new).create(true).truncate(!new).mode(0o600);
+            options
+                .write(true)
+                .create_new(is_exclusive)
+                .create(true)
+                .truncate(!is_exclusive)
+                .mode(0o600);
             let written = options.open(&path)?.write_all(text.as_bytes());
             written.inspect_err(|_| drop(fs::remove_file(&path)))
         };
+
         let [owner, _] = owner(&call.container, &call.interface);
         match write(self.dir.join(ip.to_string()), true, &owner) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(false),
             written => written.map_err(during(format!("reserve {ip}")))?,
         }
+
         let last = write(self.dir.join(format!("{LAST}{set}")), false, &ip.to_string());
         last.map_err(during("save the last reserved address"))?;
         Ok(true)
@@ -115,63 +123,71 @@ impl Store {
     fn allocate_from_set(
         &self,
         call: &Call,
-        from: &mut Addresses,
+        addresses: &mut Addresses,
         set: usize,
     ) -> Result<Offer, Failure> {
-        if let Some(wanted) = from.take_requested(set)? {
+        if let Some(wanted) = addresses.take_requested(set)? {
             let ip = wanted.address.address;
-            return match self.reserve(call, ip, set)? {
-                true => Ok(wanted),
-                false => {
-                    let set = from.describe(set);
-                    let why = format!("requested IP address {ip} is not available in range set");
-                    Err(format!("{why} {set}").into())
-                }
-            };
+            if self.reserve(call, ip, set)? {
+                return Ok(wanted);
+            }
+            let set = addresses.describe(set);
+            let message = format!("requested IP address {ip} is not available in range set");
+            return Err(format!("{message} {set}").into());
         }
-        for offer in from.offers(set, self.last(set)) {
+
+        for offer in addresses.offers(set, self.last(set)) {
             if self.reserve(call, offer.address.address, set)? {
                 return Ok(offer);
             }
         }
-        let set = from.describe(set);
+        let set = addresses.describe(set);
         Err(format!("no IP addresses available in range set: {set}").into())
     }
 }
 
 fn add(call: &Call) -> Result<Success, Failure> {
-    let mut from = Addresses::read(call)?;
-    let dns = match &*from.resolv_conf {
+    let mut addresses = Addresses::read(call)?;
+    let dns = match &*addresses.resolv_conf {
         "" => Dns::default(),
         path => resolver(&fs::read_to_string(path).map_err(during(path))?),
     };
-    let store = Store::open(call, &from.data_dir)?;
+
+    let store = Store::open(call, &addresses.data_dir)?;
     if let Some(ip) = store.of(call)?.first() {
         let id = &call.container;
-        let why = format!("{ip} has been allocated to {id}, duplicate allocation is not allowed");
-        return Err(format!("failed to allocate for range 0: {why}").into());
+        let reason =
+            format!("{ip} has been allocated to {id}, duplicate allocation is not allowed");
+        return Err(format!("failed to allocate for range 0: {reason}").into());
     }
+
     let mut ips = Vec::new();
-    let mut all = || -> Result<(), Failure> {
-        for set in 0..from.sets.len() {
-            let offer = store.allocate_from_set(call, &mut from, set);
-            let Offer { address, gateway } =
-                offer.map_err(during(format!("failed to allocate for range {set}")))?;
-            ips.push(Ip { interface: None, address, gateway: Some(gateway) });
-        }
-        match from.requested.is_empty() {
-            true => Ok(()),
-            false => {
-                let left: Vec<_> = from.requested.iter().map(ToString::to_string).collect();
-                Err(format!("failed to allocate all requested IPs: {}", left.join(" ")).into())
-            }
-        }
-    };
-    if let Err(failure) = all() {
+    if let Err(failure) = allocate_all(&store, call, &mut addresses, &mut ips) {
         store.release(ips.iter().map(|ip| ip.address.address))?;
         return Err(failure);
     }
-    Ok(Success { ips, routes: from.routes, dns, ..Success::default() })
+    Ok(Success { ips, routes: addresses.routes, dns, ..Success::default() })
+}
+
+/// Allocates one address from each range set. After a failure, `ips` has those to release.
+fn allocate_all(
+    store: &Store,
+    call: &Call,
+    addresses: &mut Addresses,
+    ips: &mut Vec<Ip>,
+) -> Result<(), Failure> {
+    for set in 0..addresses.sets.len() {
+        let offer = store.allocate_from_set(call, addresses, set);
+        let Offer { address, gateway } =
+            offer.map_err(during(format!("failed to allocate for range {set}")))?;
+        ips.push(Ip { interface: None, address, gateway: Some(gateway) });
+    }
+
+    if addresses.requested.is_empty() {
+        return Ok(());
+    }
+    let unmet: Vec<_> = addresses.requested.iter().map(ToString::to_string).collect();
+    Err(format!("failed to allocate all requested IPs: {}", unmet.join(" ")).into())
 }
 
 /// Parses a `resolv.conf`.

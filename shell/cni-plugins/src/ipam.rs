@@ -39,16 +39,17 @@ impl<'a> Ipam<'a> {
 
     /// The plugin, if it is built in. An interface plugin is refused, because it would call itself.
     fn own(&self) -> Result<Option<&'static Plugin>, Failure> {
-        let own = find(self.kind.as_ref());
-        match own.is_some_and(|own| !["dhcp", "host-local", "static"].contains(&own.name)) {
+        let plugin = find(self.kind.as_ref());
+        match plugin.is_some_and(|plugin| !["dhcp", "host-local", "static"].contains(&plugin.name))
+        {
             true => Err(format!("{:?} is not an IPAM plugin", self.kind).into()),
-            false => Ok(own),
+            false => Ok(plugin),
         }
     }
 
     pub(crate) fn add(&self) -> Result<Success, Failure> {
         let result = match self.own()? {
-            Some(own) => (own.add)(&self.call_for(Command::Add))?,
+            Some(plugin) => (plugin.add)(&self.call_for(Command::Add))?,
             None => self.run(Command::Add)?,
         };
         match result.ips.is_empty() {
@@ -59,12 +60,12 @@ impl<'a> Ipam<'a> {
 
     /// Runs a command other than ADD.
     pub(crate) fn act(&self, command: Command) -> Result<(), Failure> {
-        let Some(own) = self.own()? else { return self.run(command).map(drop) };
+        let Some(plugin) = self.own()? else { return self.run(command).map(drop) };
         let act = match command {
-            Command::Del => own.del,
-            Command::Check => own.check,
-            Command::Gc => own.gc,
-            _ => own.status,
+            Command::Del => plugin.del,
+            Command::Check => plugin.check,
+            Command::Gc => plugin.gc,
+            _ => plugin.status,
         };
         act(&self.call_for(command))
     }
@@ -75,12 +76,13 @@ impl<'a> Ipam<'a> {
 
     /// Runs an external plugin, without a shell and with this process's environment.
     fn run(&self, command: Command) -> Result<Success, Failure> {
-        let plain = !self.kind.contains('/') && self.kind != "." && self.kind != "..";
+        let is_file_name = !self.kind.contains('/') && self.kind != "." && self.kind != "..";
         let mut paths = self.call.path.split(':').map(|dir| Path::new(dir).join(self.kind));
-        let path = paths.find(|path| plain && path.is_file()).ok_or_else(|| {
+        let path = paths.find(|path| is_file_name && path.is_file()).ok_or_else(|| {
             let dirs = self.call.path.replace(':', " ");
             format!("failed to find plugin {:?} in path [{dirs}]", self.kind)
         })?;
+
         let mut program = Program::new(path);
         program.env("CNI_COMMAND", command.word());
         program.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -91,17 +93,19 @@ impl<'a> Ipam<'a> {
             // A plugin that does not read its input may still respond.
             let _ = stdin.write_all(&config);
         }
-        let done = child.wait_with_output().map_err(failed)?;
-        let said: Value = serde_json::from_slice(&done.stdout).unwrap_or_default();
-        if done.status.success() {
-            return match said.is_object() {
-                true => parse(said).map_err(Failure::from),
+
+        let output = child.wait_with_output().map_err(failed)?;
+        let response: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        if output.status.success() {
+            return match response.is_object() {
+                true => parse(response).map_err(Failure::from),
                 false => Ok(Success::default()),
             };
         }
-        let word = |key: &str| said[key].as_str().unwrap_or_default().to_owned();
-        let code = said["code"].as_u64().and_then(|code| u32::try_from(code).ok());
-        let plain = Failure::new(code.unwrap_or(999), word("msg"));
-        Err(Failure { details: word("details"), ..plain })
+
+        let field = |key: &str| response[key].as_str().unwrap_or_default().to_owned();
+        let code = response["code"].as_u64().and_then(|code| u32::try_from(code).ok());
+        let failure = Failure::new(code.unwrap_or(999), field("msg"));
+        Err(Failure { details: field("details"), ..failure })
     }
 }

@@ -107,15 +107,10 @@ impl Iptables {
     /// Creates missing chains and rules.
     pub(crate) fn ensure(&mut self, chains: &[Chain]) -> Result<(), Failure> {
         for (family, table, chains) in groups(chains) {
-            self.transact((family, table), |known, batch| {
+            self.transact((family, table), |present, batch| {
                 batch.make(&chains);
                 for chain in &chains {
-                    let have = |rule: &Rule| {
-                        let wanted = expressions(family, rule);
-                        let mut there = known.iter().filter(|known| known.chain == chain.name);
-                        there.any(|known| covers(&known.expressions, &wanted))
-                    };
-                    let missing = chain.rules.iter().filter(|rule| !have(rule));
+                    let missing = chain.rules.iter().filter(|rule| !has_rule(present, chain, rule));
                     missing.for_each(|rule| batch.add(chain, rule));
                 }
             })?;
@@ -142,14 +137,10 @@ impl Iptables {
     /// Fails with the first missing rule.
     pub(crate) fn check(&mut self, chains: &[Chain]) -> Result<(), Failure> {
         for (family, table, chains) in groups(chains) {
-            let known = self.rules(family, table).map_err(during("list rules"))?;
+            let present = self.rules(family, table).map_err(during("list rules"))?;
             for chain in &chains {
-                let have = |rule: &&Rule| {
-                    let wanted = expressions(family, rule);
-                    let mut there = known.iter().filter(|known| known.chain == chain.name);
-                    there.any(|known| covers(&known.expressions, &wanted))
-                };
-                if let Some(rule) = chain.rules.iter().find(|rule| !have(rule)) {
+                if let Some(rule) = chain.rules.iter().find(|rule| !has_rule(&present, chain, rule))
+                {
                     let program = chain.program();
                     let name = &chain.name;
                     return Err(format!("{program}: {name} lacks the rule {rule:?}").into());
@@ -163,17 +154,9 @@ impl Iptables {
     /// ignored.
     pub(crate) fn forget(&mut self, names: &[String]) -> Result<(), Failure> {
         for family in Family::ALL {
-            self.transact((family, Table::Nat), |known, batch| {
+            self.transact((family, Table::Nat), |present, batch| {
                 for name in names {
-                    let leads = |known: &&KernelRule| known.jump().as_deref() == Some(name);
-                    if known.iter().any(|known| known.chain == *name || leads(&known)) {
-                        let entries = known.iter().filter(leads);
-                        entries.for_each(|known| batch.delete(&known.chain, Some(known.handle)));
-                        batch.delete(name, None);
-                        batch.begin(DELETE_CHAIN, 0);
-                        batch.out.text(NFTA_CHAIN_NAME, name);
-                        batch.out.end();
-                    }
+                    delete_chain(batch, present, name);
                 }
             })?;
         }
@@ -205,24 +188,27 @@ impl Iptables {
     ) -> Result<(), Failure> {
         for _ in 0..ATTEMPTS {
             let generation = self.generation().map_err(during("read the ruleset generation"))?;
-            let known = self.rules(family, table).map_err(during("list rules"))?;
+            let present = self.rules(family, table).map_err(during("list rules"))?;
+
             let mut batch = Batch { family, table, out: Messages::default(), count: 0 };
             batch.out.begin(BATCH_BEGIN, 0, 0, SUBSYSTEM);
             batch.out.put(NFNL_BATCH_GENID, &generation);
             batch.out.end();
-            fill(&known, &mut batch);
+            fill(&present, &mut batch);
+
             if batch.count == 0 {
                 // A dump during concurrent changes may miss rules.
-                let now = self.generation().map_err(during("read the ruleset generation"))?;
-                if now == generation {
+                let current = self.generation().map_err(during("read the ruleset generation"))?;
+                if current == generation {
                     return Ok(());
                 }
                 continue;
             }
+
             batch.out.end_batch(SUBSYSTEM);
             match self.socket.exchange(&batch.out, |_| {}) {
                 Err(NetfilterError::Refused(_, errno)) if errno.raw_os_error() == CHANGED => {}
-                done => return done.map_err(during("update nftables rules")),
+                result => return result.map_err(during("update nftables rules")),
             }
         }
         Err("update nftables rules: too many concurrent changes".into())
@@ -251,6 +237,29 @@ impl Iptables {
             asked => asked.map(|()| found),
         }
     }
+}
+
+/// Deletes a chain and the rules that jump to it, unless none of the `present` rules refers to it.
+fn delete_chain(batch: &mut Batch, present: &[KernelRule], name: &str) {
+    let jumps_to_chain = |rule: &KernelRule| rule.jump().as_deref() == Some(name);
+    if !present.iter().any(|rule| rule.chain == name || jumps_to_chain(rule)) {
+        return;
+    }
+
+    for rule in present.iter().filter(|rule| jumps_to_chain(rule)) {
+        batch.delete(&rule.chain, Some(rule.handle));
+    }
+    batch.delete(name, None);
+
+    batch.begin(DELETE_CHAIN, 0);
+    batch.out.text(NFTA_CHAIN_NAME, name);
+    batch.out.end();
+}
+
+/// Whether one of the kernel's rules is this rule of a chain.
+fn has_rule(present: &[KernelRule], chain: &Chain, rule: &Rule) -> bool {
+    let wanted = expressions(chain.family, rule);
+    present.iter().any(|it| it.chain == chain.name && covers(&it.expressions, &wanted))
 }
 
 /// Chains by family and table, in their order.
@@ -300,8 +309,8 @@ impl KernelRule {
     fn comment(&self) -> Option<String> {
         let is_comment =
             |data: &&Vec<u8>| attribute(data, NFTA_MATCH_NAME).is_some_and(|n| n == b"comment\0");
-        let all = self.expressions.iter().filter(|(name, _)| name == "match");
-        let data = all.map(|(_, data)| data).find(is_comment)?;
+        let matches = self.expressions.iter().filter(|(name, _)| name == "match");
+        let data = matches.map(|(_, data)| data).find(is_comment)?;
         Some(read_text(attribute(data, NFTA_MATCH_INFO)?))
     }
 }
@@ -355,6 +364,7 @@ impl Batch {
         let (_, purpose, hooks) = base(self.table);
         self.begin(NEW_TABLE, F_CREATE);
         self.out.end();
+
         for (name, hook, priority) in hooks {
             self.begin(NEW_CHAIN, F_CREATE);
             self.out.text(NFTA_CHAIN_NAME, name);
@@ -365,8 +375,10 @@ impl Batch {
             self.out.text(NFTA_CHAIN_TYPE, purpose);
             self.out.end();
         }
-        let own = chains.iter().filter(|chain| hooks.iter().all(|(name, ..)| *name != chain.name));
-        for chain in own {
+
+        let custom_chains =
+            chains.iter().filter(|chain| hooks.iter().all(|(name, ..)| *name != chain.name));
+        for chain in custom_chains {
             self.begin(NEW_CHAIN, F_CREATE);
             self.out.text(NFTA_CHAIN_NAME, &chain.name);
             self.out.end();
@@ -378,13 +390,14 @@ impl Batch {
         self.begin(NEW_RULE, F_CREATE | place);
         self.out.text(NFTA_RULE_CHAIN, &chain.name);
         self.out.nest(NFTA_RULE_EXPRESSIONS, |out| {
-            let mut all = expressions(self.family, rule);
+            let mut list = expressions(self.family, rule);
             // `iptables` expects a counter in every rule.
-            let target = all.pop();
-            all.push(("counter".into(), Vec::new()));
-            Expressions(all.into_iter().chain(target).collect()).write(out);
+            let target = list.pop();
+            list.push(("counter".into(), Vec::new()));
+            Expressions(list.into_iter().chain(target).collect()).write(out);
         });
-        let protocol = rule.matches.iter().find_map(|one| match one {
+
+        let protocol = rule.matches.iter().find_map(|condition| match condition {
             Match::Protocol(number) => Some(*number),
             _ => None,
         });
@@ -411,10 +424,10 @@ impl Batch {
 pub(crate) struct Expressions(Vec<(String, Vec<u8>)>);
 
 fn expressions(family: Family, rule: &Rule) -> Vec<(String, Vec<u8>)> {
-    let mut all = Expressions(Vec::new());
-    rule.matches.iter().for_each(|one| all.match_(family, one));
-    all.target(family, &rule.target);
-    all.0
+    let mut list = Expressions(Vec::new());
+    rule.matches.iter().for_each(|condition| list.match_(family, condition));
+    list.target(family, &rule.target);
+    list.0
 }
 
 impl Expressions {
@@ -473,6 +486,7 @@ impl Expressions {
     fn address(&mut self, sense: Sense, offset: u32, net: IpNet) {
         let network = octets(net.network().network());
         let length = usize::from(net.prefix).div_ceil(8);
+
         match (net.prefix, net.prefix % 8) {
             (0, _) => {}
             (_, 0) => {
@@ -480,9 +494,9 @@ impl Expressions {
                 self.compare(sense, &network[..length]);
             }
             _ => {
-                let all = IpNet { prefix: net.prefix, address: ones(net.address) };
+                let netmask = IpNet { prefix: net.prefix, address: ones(net.address) };
                 self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, network.len());
-                self.mask(&octets(all.network().network()));
+                self.mask(&octets(netmask.network().network()));
                 self.compare(sense, &network);
             }
         }
@@ -498,9 +512,10 @@ impl Expressions {
         });
     }
 
-    fn match_(&mut self, family: Family, one: &Match) {
-        let sides = if family == Family::V4 { (12, 16) } else { (8, 24) };
-        match one {
+    fn match_(&mut self, family: Family, condition: &Match) {
+        let (source_offset, destination_offset) = if family == Family::V4 { (12, 16) } else { (8, 24) };
+
+        match condition {
             Match::In(sense, name) => {
                 self.meta(NFT_META_IIFNAME);
                 self.compare(*sense, format!("{name}\0").as_bytes());
@@ -513,8 +528,8 @@ impl Expressions {
                 self.meta(NFT_META_L4PROTO);
                 self.compare(Sense::Is, &[*number]);
             }
-            Match::Source(sense, net) => self.address(*sense, sides.0, *net),
-            Match::Destination(sense, net) => self.address(*sense, sides.1, *net),
+            Match::Source(sense, net) => self.address(*sense, source_offset, *net),
+            Match::Destination(sense, net) => self.address(*sense, destination_offset, *net),
             Match::Port(port) => {
                 self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2);
                 self.compare(Sense::Is, &port.to_be_bytes());
@@ -533,8 +548,7 @@ impl Expressions {
             Match::Ports(ports) => self.extension(("match", "multiport", 1), multiport(ports)),
             Match::ToLocal => {
                 // Bit masks of source and destination address types; `RTN_LOCAL` is 2.
-                let data = [0, 0, 0, 0, 0, 0, 0, 0_u8];
-                let mut data = data.to_vec();
+                let mut data = vec![0; 8];
                 data[2..4].copy_from_slice(&(1_u16 << 2).to_ne_bytes());
                 self.extension(("match", "addrtype", 1), data);
             }

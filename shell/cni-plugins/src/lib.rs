@@ -109,7 +109,7 @@ impl Plugin {
     pub fn main(&self) -> ExitCode {
         let variable = |name: &str| std::env::var(name).unwrap_or_default();
         let mut stdin = Vec::new();
-        let told = match &*variable("CNI_COMMAND") {
+        let input = match &*variable("CNI_COMMAND") {
             // Run by hand, without a command: print what this is.
             "" => {
                 let versions = knarr_cni_plugins_core::supported(self.since).join(", ");
@@ -121,15 +121,17 @@ impl Plugin {
             "VERSION" => Ok(0),
             _ => std::io::stdin().take(MAX_CONFIG).read_to_end(&mut stdin),
         };
-        let read = told.map_err(|error| {
+        let read = input.map_err(|error| {
             Failure::new(Failure::IO, format!("error reading from stdin: {error}"))
         });
+
         let answer = read.and_then(|_| self.answer(variable, &stdin));
         let (text, code) = match answer {
             Ok(None) => return ExitCode::SUCCESS,
             Ok(Some(answer)) => (serde_json::to_string_pretty(&answer), ExitCode::SUCCESS),
             Err(failure) => (serde_json::to_string_pretty(&failure), ExitCode::FAILURE),
         };
+
         // A write error cannot be reported anywhere.
         let _ = writeln!(std::io::stdout(), "{}", text.expect("keys are strings"));
         code

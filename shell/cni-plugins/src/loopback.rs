@@ -19,12 +19,13 @@ pub(crate) const PLUGIN: Plugin = Plugin {
 const NAME: &str = "lo";
 
 fn add(call: &Call) -> Result<Success, Failure> {
-    let mut space = Netns::open(&call.netns)?;
-    let dev = space.link(NAME)?;
-    space.up(&dev)?;
+    let mut netns = Netns::open(&call.netns)?;
+    let dev = netns.link(NAME)?;
+    netns.up(&dev)?;
     if let Some(previous) = call.previous()? {
         return Ok(previous);
     }
+
     let mut result = Success::default();
     let name = NAME.into();
     let sandbox = call.netns.clone();
@@ -34,10 +35,11 @@ fn add(call: &Call) -> Result<Success, Failure> {
         sandbox,
         ..Interface::default()
     });
-    let addresses = space.addresses(&dev)?;
-    for v4 in [true, false] {
-        let mut own = addresses.iter().map(|address| address.net);
-        let first = own.find(|net| net.address.is_ipv4() == v4);
+
+    let addresses = netns.addresses(&dev)?;
+    for is_ipv4 in [true, false] {
+        let mut nets = addresses.iter().map(|address| address.net);
+        let first = nets.find(|net| net.address.is_ipv4() == is_ipv4);
         let ip = |address| Ip { interface: Some(0), address, gateway: None };
         result.ips.extend(first.map(ip));
     }

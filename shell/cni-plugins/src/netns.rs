@@ -23,11 +23,11 @@ const NSFS: i64 = 0x6e73_6673;
 /// Refuses the host's own network namespace as a container's.
 pub(crate) fn refuse_own(path: &str) -> Result<(), Failure> {
     let id = |path: &str| fs::metadata(path).map(|meta| (meta.dev(), meta.ino())).ok();
-    let own = id(OWN);
-    match own.is_some() && id(path) == own {
+    let host = id(OWN);
+    match host.is_some() && id(path) == host {
         true => {
-            let why = "plugin's netns and netns from CNI_NETNS should not be the same";
-            Err(Failure::new(Failure::NETNS, why))
+            let message = "plugin's netns and netns from CNI_NETNS should not be the same";
+            Err(Failure::new(Failure::NETNS, message))
         }
         false => Ok(()),
     }

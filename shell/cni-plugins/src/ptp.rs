@@ -24,27 +24,32 @@ fn add(call: &Call) -> Result<Success, Failure> {
     let config = PtpConfig::read(call)?;
     let ipam = Ipam::of(call).ok_or("ptp needs an IPAM plugin")?;
     let result = ipam.add()?;
-    let made = connect(call, &config, result);
-    if made.is_err() {
+    let connected = connect(call, &config, result);
+    if connected.is_err() {
         ipam.act(Command::Del).ok();
     }
-    made
+    connected
 }
 
 fn connect(call: &Call, config: &PtpConfig, mut result: Success) -> Result<Success, Failure> {
     let mut host = Netns::host()?;
-    let mut space = Netns::open(&call.netns)?;
+    let mut netns = Netns::open(&call.netns)?;
     forward(&host, &result)?;
-    let (outer, inner) = make_veth(&call.interface, (&mut host, &mut space), config.link.mtu, "")?;
-    result.interfaces = vec![result_interface(&outer, ""), result_interface(&inner, &call.netns)];
+
+    let (host_end, container_end) =
+        make_veth(&call.interface, (&mut host, &mut netns), config.link.mtu, "")?;
+    result.interfaces =
+        vec![result_interface(&host_end, ""), result_interface(&container_end, &call.netns)];
     result.ips.iter_mut().for_each(|ip| ip.interface = Some(1));
-    configure(&mut space, &call.interface, &result, Duplicates::None)?;
+    configure(&mut netns, &call.interface, &result, Duplicates::None)?;
+
     for ip in &result.ips {
         let gateway = ip.gateway.ok_or_else(|| format!("{} has no gateway", ip.address))?;
-        space.route_by(&inner, ip.address, gateway)?;
-        host.add_address(&outer, IpNet::host(gateway))?;
-        host.add_host_route(&outer, ip.address.address)?;
+        netns.route_by(&container_end, ip.address, gateway)?;
+        host.add_address(&host_end, IpNet::host(gateway))?;
+        host.add_host_route(&host_end, ip.address.address)?;
     }
+
     if config.link.ip_masq {
         set_up_masquerade(call, &result)?;
     }

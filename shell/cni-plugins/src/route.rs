@@ -128,15 +128,15 @@ impl Netns {
         }
     }
 
-    pub(crate) fn addresses(&mut self, of: &Link) -> Result<Vec<Address>, Failure> {
-        let all = self.netlink.addresses();
-        let all =
-            all.map_err(during(format!("could not get list of IP addresses of {:?}", of.name)))?;
+    pub(crate) fn addresses(&mut self, dev: &Link) -> Result<Vec<Address>, Failure> {
+        let addresses = self.netlink.addresses();
+        let addresses = addresses
+            .map_err(during(format!("could not get list of IP addresses of {:?}", dev.name)))?;
         let address = |it: &rtnetlink::Address| Address {
             net: IpNet { address: it.local, prefix: it.prefix },
             flags: it.flags,
         };
-        Ok(all.iter().filter(|it| it.link == of.index).map(address).collect())
+        Ok(addresses.iter().filter(|it| it.link == dev.index).map(address).collect())
     }
 
     fn address(&mut self, command: (u16, u16), of: &Link, net: IpNet) -> Result<(), Errno> {
@@ -154,13 +154,13 @@ impl Netns {
     }
 
     /// Whether an IPv6 address of a link is still tentative. A duplicate address is an error.
-    pub(crate) fn is_settling(&mut self, of: &Link) -> Result<bool, Failure> {
-        let all = self.addresses(of)?;
-        let mut v6 = all.iter().filter(|address| address.net.address.is_ipv6());
+    pub(crate) fn is_settling(&mut self, dev: &Link) -> Result<bool, Failure> {
+        let addresses = self.addresses(dev)?;
+        let mut v6 = addresses.iter().filter(|address| address.net.address.is_ipv6());
         if let Some(Address { net, .. }) =
             v6.clone().find(|address| address.flags & ifa::DAD_FAILED != 0)
         {
-            let name = &of.name;
+            let name = &dev.name;
             let address = net.address;
             return Err(format!("link {name} has address {address} in DADFAILED state").into());
         }
@@ -230,11 +230,12 @@ impl Netns {
         gateway: IpAddr,
     ) -> Result<(), Failure> {
         let direct = Route { scope: Some(SCOPE_NOWHERE), ..Route::to(net) };
-        let gone = self.route((rtm::DELETE_ROUTE, 0), dev, &direct, (None, BOOT));
-        gone.map_err(during(format!("failed to delete route {}", net.network())))?;
-        let near = Route { scope: Some(SCOPE_LINK), ..Route::to(IpNet::host(gateway)) };
-        let far = Route { gw: Some(gateway), ..Route::to(net) };
-        for route in [near, far] {
+        let deleted = self.route((rtm::DELETE_ROUTE, 0), dev, &direct, (None, BOOT));
+        deleted.map_err(during(format!("failed to delete route {}", net.network())))?;
+
+        let to_gateway = Route { scope: Some(SCOPE_LINK), ..Route::to(IpNet::host(gateway)) };
+        let via_gateway = Route { gw: Some(gateway), ..Route::to(net) };
+        for route in [to_gateway, via_gateway] {
             let added =
                 self.route((rtm::NEW_ROUTE, CREATE), dev, &route, (Some(net.address), BOOT));
             added.map_err(during(format!("failed to add route {}", route.dst)))?;
@@ -249,9 +250,9 @@ impl Netns {
     }
 
     /// All non-local routes of a family.
-    pub(crate) fn routes(&mut self, of: Family) -> Result<Vec<KernelRoute>, Failure> {
-        let found = self.netlink.routes(of, |route| route.kind == UNICAST);
-        let known = |it: rtnetlink::Route| {
+    pub(crate) fn routes(&mut self, family: Family) -> Result<Vec<KernelRoute>, Failure> {
+        let routes = self.netlink.routes(family, |route| route.kind == UNICAST);
+        let convert = |it: rtnetlink::Route| {
             let to = Route::to(IpNet { address: it.destination, prefix: it.prefix });
             let table = Some(it.table);
             let route =
@@ -263,7 +264,7 @@ impl Netns {
                 protocol: it.protocol,
             }
         };
-        Ok(found.map_err(during("list routes"))?.into_iter().map(known).collect())
+        Ok(routes.map_err(during("list routes"))?.into_iter().map(convert).collect())
     }
 
     /// Adds a policy rule that selects a routing table by source address.

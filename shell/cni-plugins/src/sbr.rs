@@ -33,101 +33,110 @@ fn add(call: &Call) -> Result<Success, Failure> {
         let name = &call.interface;
         return Err(format!("No IP addresses supplied on interface: {name}").into());
     }
-    let is_own = |ip: &&Ip| {
-        let of = ip.interface.and_then(|at| result.interfaces.get(at));
-        of.is_none_or(|link| link.name == call.interface)
+
+    let is_on_interface = |ip: &&Ip| {
+        let interface = ip.interface.and_then(|index| result.interfaces.get(index));
+        interface.is_none_or(|link| link.name == call.interface)
     };
-    let own: Vec<&Ip> = result.ips.iter().filter(is_own).collect();
+    let ips: Vec<&Ip> = result.ips.iter().filter(is_on_interface).collect();
+
     let _lock = lock(call)?;
-    let mut space = Netns::open(&call.netns)?;
+    let mut netns = Netns::open(&call.netns)?;
     if let Some(table) = config.table {
-        own.iter().try_for_each(|ip| space.add_rule(ip.address.address, table))?;
+        ips.iter().try_for_each(|ip| netns.add_rule(ip.address.address, table))?;
         return Ok(result);
     }
-    let dev = space.link(&call.interface)?;
-    let mut taken = Vec::new();
+
+    let dev = netns.link(&call.interface)?;
+    let mut used_tables = Vec::new();
     let mut routes = Vec::new();
     for family in Family::ALL {
-        taken.extend(space.rules(family)?.into_iter().map(|(_, table)| table));
-        let known = space.routes(family)?;
-        taken.extend(known.iter().filter_map(|known| known.route.table));
-        let main = known.into_iter().filter(|known| known.route.table == Some(MAIN_TABLE));
-        routes.extend(main.filter(|known| known.dev == dev.index));
+        used_tables.extend(netns.rules(family)?.into_iter().map(|(_, table)| table));
+        let family_routes = netns.routes(family)?;
+        used_tables.extend(family_routes.iter().filter_map(|it| it.route.table));
+        let main = family_routes.into_iter().filter(|it| it.route.table == Some(MAIN_TABLE));
+        routes.extend(main.filter(|it| it.dev == dev.index));
     }
-    let mut free = (FIRST_TABLE..).filter(|table| !taken.contains(table));
-    for ip in &own {
+
+    let mut free = (FIRST_TABLE..).filter(|table| !used_tables.contains(table));
+    for ip in &ips {
         let table = free.next().ok_or("no routing table is free")?;
-        own_table(&mut space, &dev, ip, &config, (table, &routes))?;
+        own_table(&mut netns, &dev, ip, &config, (table, &routes))?;
     }
-    tidy_main(&mut space, &dev, &own, &config, &routes)?;
+    tidy_main(&mut netns, &dev, &ips, &config, &routes)?;
     Ok(result)
 }
 
 /// Adds the rule and the routing table for one source address.
 fn own_table(
-    space: &mut Netns,
+    netns: &mut Netns,
     dev: &Link,
     ip: &Ip,
     config: &SourceRoutingConfig,
     (table, routes): (u32, &[KernelRoute]),
 ) -> Result<(), Failure> {
     let family = Family::of(ip.address.address);
-    space.add_rule(ip.address.address, table)?;
-    let named = config.gateways.iter().copied().find(|gateway| Family::of(*gateway) == family);
-    if let Some(gateway) = named.or(ip.gateway) {
+    netns.add_rule(ip.address.address, table)?;
+    let configured = config.gateways.iter().copied().find(|gateway| Family::of(*gateway) == family);
+    if let Some(gateway) = configured.or(ip.gateway) {
         let default = Route::to(IpNet::everything(family));
-        space.add_route(dev, &Route { gw: Some(gateway), table: Some(table), ..default })?;
+        netns.add_route(dev, &Route { gw: Some(gateway), table: Some(table), ..default })?;
     }
+
     let net = ip.address.network();
-    let of_address = |known: &&KernelRoute| {
-        let KernelRoute { route, source, .. } = known;
-        let near = |ip: &std::net::IpAddr| net.contains(*ip);
-        let plain = source.is_none() && route.gw.is_none();
-        plain || source.iter().chain(&route.gw).any(near)
+    let of_address = |existing: &&KernelRoute| {
+        let KernelRoute { route, source, .. } = existing;
+        let in_subnet = |ip: &std::net::IpAddr| net.contains(*ip);
+        let is_direct = source.is_none() && route.gw.is_none();
+        is_direct || source.iter().chain(&route.gw).any(in_subnet)
     };
-    for known in routes.iter().filter(of_address) {
-        let route = Route { table: Some(table), ..known.route.clone() };
-        space.replace_route(dev, &KernelRoute { route, ..known.clone() })?;
+
+    for existing in routes.iter().filter(of_address) {
+        let route = Route { table: Some(table), ..existing.route.clone() };
+        netns.replace_route(dev, &KernelRoute { route, ..existing.clone() })?;
     }
     Ok(())
 }
 
 /// Removes the link's routes from the main table.
 fn tidy_main(
-    space: &mut Netns,
+    netns: &mut Netns,
     dev: &Link,
-    own: &[&Ip],
+    ips: &[&Ip],
     config: &SourceRoutingConfig,
     routes: &[KernelRoute],
 ) -> Result<(), Failure> {
     if config.add_source_hints {
-        for ip in own {
+        for ip in ips {
             let route = Route { scope: Some(SCOPE_LINK), ..Route::to(ip.address) };
             let source = Some(ip.address.address);
-            space.replace_route(
+            netns.replace_route(
                 dev,
                 &KernelRoute { route, source, dev: dev.index, protocol: BOOT },
             )?;
         }
     }
-    let goes =
-        |known: &&KernelRoute| !config.add_source_hints || known.route.scope != Some(SCOPE_LINK);
-    routes.iter().filter(goes).try_for_each(|known| space.delete_route(dev, known))
+
+    let is_removed = |existing: &&KernelRoute| {
+        !config.add_source_hints || existing.route.scope != Some(SCOPE_LINK)
+    };
+    routes.iter().filter(is_removed).try_for_each(|existing| netns.delete_route(dev, existing))
 }
 
 fn del(call: &Call) -> Result<(), Failure> {
     // ADD failed with the same error, so there is nothing to undo.
     let Ok(config) = call.decode::<SourceRoutingConfig>() else { return Ok(()) };
-    let Some(mut space) = Netns::open_existing(&call.netns)? else { return Ok(()) };
+    let Some(mut netns) = Netns::open_existing(&call.netns)? else { return Ok(()) };
     let _lock = lock(call)?;
-    let Some(dev) = space.find(&call.interface)? else { return Ok(()) };
-    let own = space.addresses(&dev)?;
+    let Some(dev) = netns.find(&call.interface)? else { return Ok(()) };
+
+    let addresses = netns.addresses(&dev)?;
     for family in Family::ALL {
-        for (source, table) in space.rules(family)? {
+        for (source, table) in netns.rules(family)? {
             let Some(source) = source else { continue };
-            let is_own = own.iter().any(|address| address.net.address == source);
-            if is_own && config.table.is_none_or(|wanted| wanted == table) {
-                space.delete_rule(source, table)?;
+            let is_on_interface = addresses.iter().any(|address| address.net.address == source);
+            if is_on_interface && config.table.is_none_or(|wanted| wanted == table) {
+                netns.delete_rule(source, table)?;
             }
         }
     }

@@ -94,6 +94,7 @@ const DROP: i32 = 0;
 pub(crate) fn set_up(call: &Call, port: &str, mac: &str) -> Result<(), Failure> {
     let names = Names::of(call);
     let mac = read_mac(mac)?;
+
     let mut batch = Batch::new();
     batch.put(NEW_TABLE, F_CREATE, |_| {});
     batch.put(NEW_CHAIN, F_CREATE, |out| {
@@ -108,6 +109,7 @@ pub(crate) fn set_up(call: &Call, port: &str, mac: &str) -> Result<(), Failure> 
         batch.put(NEW_CHAIN, F_CREATE, |out| out.text(NFTA_CHAIN_NAME, chain));
     }
     batch.flush(&names);
+
     let mut name = port.as_bytes().to_vec();
     name.resize(NAME, 0);
     batch.rule(ENTRY, &names, |rule| {
@@ -116,6 +118,7 @@ pub(crate) fn set_up(call: &Call, port: &str, mac: &str) -> Result<(), Failure> 
         rule.verdict(JUMP, Some(&names.chain));
     });
     batch.rule(&names.chain, &names, |rule| rule.verdict(JUMP, Some(&names.mac_chain)));
+
     batch.rule(&names.mac_chain, &names, |rule| {
         rule.payload(NFT_PAYLOAD_LL_HEADER, 6, mac.len());
         rule.compare(Sense::Is, &mac);
@@ -129,9 +132,9 @@ pub(crate) fn set_up(call: &Call, port: &str, mac: &str) -> Result<(), Failure> 
 pub(crate) fn remove(call: &Call) -> Result<(), Failure> {
     let names = Names::of(call);
     let mut batch = Batch::new();
-    let mut is_there = false;
+    let mut has_chain = false;
     for (chain, handle) in rules(&names).map_err(during("list the spoof-check's rules"))? {
-        is_there |= chain == names.chain;
+        has_chain |= chain == names.chain;
         if chain == ENTRY {
             batch.put(DELETE_RULE, 0, |out| {
                 out.text(NFTA_RULE_CHAIN, ENTRY);
@@ -139,9 +142,10 @@ pub(crate) fn remove(call: &Call) -> Result<(), Failure> {
             });
         }
     }
-    if !is_there {
+    if !has_chain {
         return Ok(());
     }
+
     batch.flush(&names);
     for chain in [&names.chain, &names.mac_chain] {
         batch.put(DELETE_CHAIN, 0, |out| out.text(NFTA_CHAIN_NAME, chain));
@@ -151,22 +155,24 @@ pub(crate) fn remove(call: &Call) -> Result<(), Failure> {
 
 /// The chains and handles of a container's rules.
 fn rules(names: &Names) -> Result<Vec<(String, Vec<u8>)>, NetfilterError> {
-    let mut ask = Messages::default();
-    let mut found = Vec::new();
-    ask.begin(SUBSYSTEM << 8 | GET_RULE, F_DUMP, BRIDGE, 0);
-    ask.text(NFTA_RULE_TABLE, TABLE);
-    ask.end();
+    let mut request = Messages::default();
+    let mut rules = Vec::new();
+    request.begin(SUBSYSTEM << 8 | GET_RULE, F_DUMP, BRIDGE, 0);
+    request.text(NFTA_RULE_TABLE, TABLE);
+    request.end();
+
     let each = |bytes: &[u8]| {
         let get = |kind| attributes(bytes).find(|(k, _)| *k == kind).map(|(_, value)| value);
         if get(NFTA_RULE_USERDATA) == Some(&names.comment)
             && let Some((chain, handle)) = get(NFTA_RULE_CHAIN).zip(get(NFTA_RULE_HANDLE))
         {
             let chain = String::from_utf8_lossy(chain).trim_end_matches('\0').to_owned();
-            found.push((chain, handle.to_vec()));
+            rules.push((chain, handle.to_vec()));
         }
     };
-    match Socket::open()?.exchange(&ask, each) {
+
+    match Socket::open()?.exchange(&request, each) {
         Err(NetfilterError::Refused(_, Errno::NOENT)) => Ok(Vec::new()),
-        asked => asked.map(|()| found),
+        result => result.map(|()| rules),
     }
 }

@@ -14,15 +14,15 @@ pub(crate) const PLUGIN: Plugin = Plugin {
 };
 
 fn check(call: &Call) -> Result<(), Failure> {
-    let own = static_addresses(call)?;
+    let configured = static_addresses(call)?;
     let previous = call.chained()?;
-    for ip in &own.ips {
+    for ip in &configured.ips {
         let mut same = previous.ips.iter().filter(|other| other.address == ip.address);
         if same.any(|other| ip.gateway.is_some() && ip.gateway != other.gateway) {
             let address = ip.address;
             let name = &call.interface;
-            let why = format!("static: Failed to match addr {address} on interface {name}");
-            return Err(why.into());
+            let message = format!("static: Failed to match addr {address} on interface {name}");
+            return Err(message.into());
         }
     }
     Ok(())

@@ -84,23 +84,26 @@ fn add(call: &Call, kind: &str, put_data: PutData) -> Result<Success, Failure> {
     let config = UpperConfig::read(call)?;
     let mut data = Messages::default();
     put_data(&config, &mut data)?;
+
     let ipam = Ipam::of(call);
     // `ipvlan` may take its addresses and its parent link from the previous result.
     let previous = if kind == "ipvlan" { call.previous()? } else { None };
     if kind != "macvlan" && ipam.is_none() && previous.is_none() {
         return Err(format!("{kind} needs an IPAM plugin").into());
     }
-    let mut space = Netns::open(&call.netns)?;
-    let dev = make(call, kind, &config, &mut space, (&data, previous.as_ref()))?;
-    let made = match (&ipam, previous) {
+
+    let mut netns = Netns::open(&call.netns)?;
+    let dev = make(call, kind, &config, &mut netns, (&data, previous.as_ref()))?;
+    let connected = match (&ipam, previous) {
         (Some(ipam), _) => ipam.add().and_then(|result| {
-            let made = connect(call, kind, &mut space, &dev, result);
-            made.inspect_err(|_| drop(ipam.act(Command::Del)))
+            let connected = connect(call, kind, &mut netns, &dev, result);
+            connected.inspect_err(|_| drop(ipam.act(Command::Del)))
         }),
-        (None, Some(previous)) => connect(call, kind, &mut space, &dev, previous),
-        (None, None) => connect(call, kind, &mut space, &dev, Success::default()),
+        (None, Some(previous)) => connect(call, kind, &mut netns, &dev, previous),
+        (None, None) => connect(call, kind, &mut netns, &dev, Success::default()),
     };
-    let mut result = made.inspect_err(|_| drop(space.delete(&call.interface)))?;
+
+    let mut result = connected.inspect_err(|_| drop(netns.delete(&call.interface)))?;
     result.dns = config.link.dns;
     Ok(result)
 }
@@ -110,45 +113,51 @@ fn make(
     call: &Call,
     kind: &str,
     config: &UpperConfig,
-    space: &mut Netns,
+    netns: &mut Netns,
     (data, previous): (&Messages, Option<&Success>),
 ) -> Result<Link, Failure> {
-    let place = if config.link_in_container { call.netns.as_str() } else { "" };
-    let mut near = if place.is_empty() { Netns::host()? } else { Netns::open(place)? };
-    let below = match (&*config.master, previous) {
+    let parent_path = if config.link_in_container { call.netns.as_str() } else { "" };
+    let mut parent_netns =
+        if parent_path.is_empty() { Netns::host()? } else { Netns::open(parent_path)? };
+    let parent = match (&*config.master, previous) {
         ("", Some(previous)) => match &previous.interfaces[..] {
-            [one] if !one.name.is_empty() => near.link(&one.name)?,
+            [only] if !only.name.is_empty() => parent_netns.link(&only.name)?,
             _ => {
-                let why = "chained master failure. PrevResult lacks a single named interface";
-                return Err(why.into());
+                let message = "chained master failure. PrevResult lacks a single named interface";
+                return Err(message.into());
             }
         },
-        ("", None) => default_link(&mut near)?,
-        (name, _) => near.link(name)?,
+        ("", None) => default_link(&mut parent_netns)?,
+        (name, _) => parent_netns.link(name)?,
     };
+
     let mtu = config.link.mtu;
-    if mtu > below.mtu {
-        let why = format!("invalid MTU {mtu}, must be [0, master MTU({})]", below.mtu);
-        return Err(why.into());
+    if mtu > parent.mtu {
+        let message = format!("invalid MTU {mtu}, must be [0, master MTU({})]", parent.mtu);
+        return Err(message.into());
     }
+
     let mac = if config.mac.is_empty() { None } else { Some(read_mac(&config.mac)?) };
     let name = random_name()?;
-    let fd = space.fd();
+    let fd = netns.fd();
     let fill = |out: &mut Messages| {
-        out.put(link::PEER, &below.index.to_ne_bytes());
+        out.put(link::PEER, &parent.index.to_ne_bytes());
         out.put(link::NETNS, &fd.to_ne_bytes());
         if mtu != 0 {
             out.put(link::MTU, &mtu.to_ne_bytes());
         }
         mac.iter().for_each(|mac| out.put(link::MAC, mac));
     };
-    let made = near.netlink.create_link((&name, kind), 0, fill, |out| out.raw(data.bytes()));
-    made.map_err(during(format!("failed to create {kind}")))?;
-    let dev = space.link(&name)?;
+
+    let created =
+        parent_netns.netlink.create_link((&name, kind), 0, fill, |out| out.raw(data.bytes()));
+    created.map_err(during(format!("failed to create {kind}")))?;
+
+    let dev = netns.link(&name)?;
     // Rename it only now, because its name may be in use on the host.
-    let named = space.change(&dev, (0, 0), |out| out.text(link::NAME, &call.interface));
-    named.inspect_err(|_| drop(space.delete(&name)))?;
-    space.link(&call.interface)
+    let renamed = netns.change(&dev, (0, 0), |out| out.text(link::NAME, &call.interface));
+    renamed.inspect_err(|_| drop(netns.delete(&name)))?;
+    netns.link(&call.interface)
 }
 
 /// The link of the default route.
@@ -167,22 +176,24 @@ fn default_link(space: &mut Netns) -> Result<Link, Failure> {
 fn connect(
     call: &Call,
     kind: &str,
-    space: &mut Netns,
+    netns: &mut Netns,
     dev: &Link,
     mut result: Success,
 ) -> Result<Success, Failure> {
     result.interfaces = vec![result_interface(dev, &call.netns)];
     result.ips.iter_mut().for_each(|ip| ip.interface = Some(0));
     result.dns = Dns::default();
+
     if kind != "vlan" && !result.ips.is_empty() {
         // Announce the address to neighbours at once.
         let name = &call.interface;
         for key in
             [format!("ipv4/conf/{name}/arp_notify"), format!("ipv6/conf/{name}/ndisc_notify")]
         {
-            space.set(&key, "1").ok();
+            netns.set(&key, "1").ok();
         }
     }
-    configure(space, &call.interface, &result, Duplicates::Sought)?;
+
+    configure(netns, &call.interface, &result, Duplicates::Sought)?;
     Ok(result)
 }

@@ -32,6 +32,7 @@ fn backup(call: &Call, tuning: &Tuning) -> PathBuf {
 fn add(call: &Call) -> Result<Success, Failure> {
     let tuning = Tuning::read(call)?;
     let mut result = call.chained()?;
+
     match fs::read_to_string(ALLOWED) {
         Ok(list) => {
             for key in tuning.sysctl.keys() {
@@ -43,15 +44,17 @@ fn add(call: &Call) -> Result<Success, Failure> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(during(ALLOWED)(error)),
     }
-    let mut space = Netns::open(&call.netns)?;
+
+    let mut netns = Netns::open(&call.netns)?;
     for (key, value) in &tuning.sysctl {
         let path = sysctl_path(key, &call.interface)?;
-        space.run(|| fs::write(&path, value))?.map_err(during(path.clone()))?;
+        netns.run(|| fs::write(&path, value))?.map_err(during(path.clone()))?;
     }
     if tuning.wanted == Wanted::default() {
         return Ok(result);
     }
-    let dev = space.link(&call.interface)?;
+
+    let dev = netns.link(&call.interface)?;
     let path = backup(call, &tuning);
     let before =
         serde_json::to_vec(&current_settings(&dev, &tuning.wanted)).expect("keys are strings");
@@ -60,10 +63,11 @@ fn add(call: &Call) -> Result<Success, Failure> {
         fs::write(&path, before)
     };
     write().map_err(during::<io::Error>("failed to create backup"))?;
-    change(&mut space, &dev, &tuning.wanted)?;
+
+    change(&mut netns, &dev, &tuning.wanted)?;
     if let Some(mac) = &tuning.wanted.mac {
-        let own = result.interfaces.iter_mut().filter(|link| link.name == call.interface);
-        own.for_each(|link| link.mac.clone_from(mac));
+        let interfaces = result.interfaces.iter_mut().filter(|link| link.name == call.interface);
+        interfaces.for_each(|link| link.mac.clone_from(mac));
     }
     Ok(result)
 }
@@ -79,7 +83,7 @@ fn current_settings(dev: &Link, wanted: &Wanted) -> Wanted {
     }
 }
 
-fn change(space: &mut Netns, dev: &Link, wanted: &Wanted) -> Result<(), Failure> {
+fn change(netns: &mut Netns, dev: &Link, wanted: &Wanted) -> Result<(), Failure> {
     let mac = wanted.mac.as_deref().map(read_mac).transpose()?;
     let mut on = 0;
     let mut off = 0;
@@ -90,7 +94,8 @@ fn change(space: &mut Netns, dev: &Link, wanted: &Wanted) -> Result<(), Failure>
             None => {}
         }
     }
-    space.change(dev, (on, off), |out| {
+
+    netns.change(dev, (on, off), |out| {
         mac.iter().for_each(|mac| out.put(link::MAC, mac));
         wanted.mtu.iter().for_each(|mtu| out.put(link::MTU, &mtu.to_ne_bytes()));
         wanted.queue.iter().for_each(|queue| out.put(link::QUEUE, &queue.to_ne_bytes()));
@@ -114,25 +119,26 @@ fn del(call: &Call) -> Result<(), Failure> {
 fn check(call: &Call) -> Result<(), Failure> {
     let tuning = Tuning::read(call)?;
     call.chained()?;
-    let mut space = Netns::open(&call.netns)?;
+
+    let mut netns = Netns::open(&call.netns)?;
     for (key, value) in &tuning.sysctl {
         let path = sysctl_path(key, &call.interface)?;
-        let now = space.run(|| fs::read_to_string(&path))?.map_err(during(path.clone()))?;
-        let now = now.trim_end_matches('\n');
-        if now != value {
-            let why = format!("configured value of {path} is {value}, current value is {now}");
-            return Err(format!("Error: Tuning {why}").into());
+        let current = netns.run(|| fs::read_to_string(&path))?.map_err(during(path.clone()))?;
+        let current = current.trim_end_matches('\n');
+        if current != value {
+            let reason =
+                format!("configured value of {path} is {value}, current value is {current}");
+            return Err(format!("Error: Tuning {reason}").into());
         }
     }
-    let dev = space.link(&call.interface)?;
-    let now = current_settings(&dev, &tuning.wanted);
+
+    let dev = netns.link(&call.interface)?;
+    let current = current_settings(&dev, &tuning.wanted);
     let mac = tuning.wanted.mac.as_ref().map(|mac| mac.to_lowercase());
-    match now == (Wanted { mac, ..tuning.wanted.clone() }) {
-        true => Ok(()),
-        false => {
-            let name = &dev.name;
-            let wanted = &tuning.wanted;
-            Err(format!("Error: Tuning configured {name} as {wanted:?}, it is {now:?}").into())
-        }
+    if current == (Wanted { mac, ..tuning.wanted.clone() }) {
+        return Ok(());
     }
+    let name = &dev.name;
+    let wanted = &tuning.wanted;
+    Err(format!("Error: Tuning configured {name} as {wanted:?}, it is {current:?}").into())
 }

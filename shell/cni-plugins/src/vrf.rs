@@ -41,58 +41,63 @@ fn find(space: &mut Netns, name: &str) -> Result<Option<Link>, Failure> {
     }
 }
 
-fn ensure(space: &mut Netns, config: &VrfConfig) -> Result<Link, Failure> {
+fn ensure(netns: &mut Netns, config: &VrfConfig) -> Result<Link, Failure> {
     let name = &config.name;
-    if let Some(found) = find(space, name)? {
-        let other = table(&found);
-        return match config.table == 0 || config.table == other {
-            true => Ok(found),
-            false => {
-                let why = format!("VRF {name} already exist with different routing table {other}");
-                Err(why.into())
-            }
-        };
+    if let Some(existing) = find(netns, name)? {
+        let other = table(&existing);
+        if config.table == 0 || config.table == other {
+            return Ok(existing);
+        }
+        let message = format!("VRF {name} already exist with different routing table {other}");
+        return Err(message.into());
     }
-    let links = space.links()?;
-    let taken: Vec<u32> = links.iter().filter(|link| link.kind == "vrf").map(table).collect();
-    let free = (1..u32::MAX).find(|table| !taken.contains(table)).unwrap_or_default();
+
+    let links = netns.links()?;
+    let used_tables: Vec<u32> = links.iter().filter(|link| link.kind == "vrf").map(table).collect();
+    let free = (1..u32::MAX).find(|table| !used_tables.contains(table)).unwrap_or_default();
     let wanted = if config.table == 0 { free } else { config.table };
+
     let data =
         |out: &mut knarr_net::nfnetlink::Messages| out.put(IFLA_VRF_TABLE, &wanted.to_ne_bytes());
-    let made = space.netlink.create_link((name, "vrf"), link::UP, |_| {}, data);
-    made.map_err(during(format!("could not add VRF {name}")))?;
-    space.link(name)
+    let created = netns.netlink.create_link((name, "vrf"), link::UP, |_| {}, data);
+    created.map_err(during(format!("could not add VRF {name}")))?;
+    netns.link(name)
 }
 
 fn add(call: &Call) -> Result<Success, Failure> {
     let config = read(call)?;
     let previous = call.chained()?;
-    let mut space = Netns::open(&call.netns)?;
-    let vrf = ensure(&mut space, &config)?;
-    let dev = space.link(&call.interface)?;
+    let mut netns = Netns::open(&call.netns)?;
+    let vrf = ensure(&mut netns, &config)?;
+    let dev = netns.link(&call.interface)?;
     if dev.master != 0 {
-        let why = format!("interface {} has already a master set", dev.name);
-        return Err(why.into());
+        let message = format!("interface {} has already a master set", dev.name);
+        return Err(message.into());
     }
+
     // Save the link's routes and addresses, which the kernel may drop when it joins a VRF.
     let mut routes = Vec::new();
     for family in Family::ALL {
-        let all = space.routes(family)?.into_iter();
-        let far = |scope: u8| scope < SCOPE_LINK;
-        let own = all.filter(|known| known.dev == dev.index && known.route.scope.is_some_and(far));
-        routes.extend(own.filter(|known| known.route.gw.is_some()));
+        let family_routes = netns.routes(family)?.into_iter();
+        let is_beyond_link = |scope: u8| scope < SCOPE_LINK;
+        let link_routes = family_routes.filter(|saved| {
+            saved.dev == dev.index && saved.route.scope.is_some_and(is_beyond_link)
+        });
+        routes.extend(link_routes.filter(|saved| saved.route.gw.is_some()));
     }
-    let before = space.addresses(&dev)?;
-    space.change(&dev, (0, 0), |out| out.put(link::MASTER, &vrf.index.to_ne_bytes()))?;
-    let after = space.addresses(&dev)?;
+    let before = netns.addresses(&dev)?;
+
+    netns.change(&dev, (0, 0), |out| out.put(link::MASTER, &vrf.index.to_ne_bytes()))?;
+
+    let after = netns.addresses(&dev)?;
     for address in before.iter().filter(|address| !address.net.address.is_loopback()) {
         if after.iter().all(|other| other.net != address.net) {
-            space.add_address(&dev, address.net)?;
+            netns.add_address(&dev, address.net)?;
         }
     }
-    for mut known in routes {
-        known.route = Route { table: Some(table(&vrf)), ..known.route };
-        space.replace_route(&dev, &known)?;
+    for mut saved in routes {
+        saved.route = Route { table: Some(table(&vrf)), ..saved.route };
+        netns.replace_route(&dev, &saved)?;
     }
     Ok(previous)
 }
@@ -113,10 +118,11 @@ fn del(call: &Call) -> Result<(), Failure> {
 
 fn check(call: &Call) -> Result<(), Failure> {
     let config = read(call)?;
-    let mut space = Netns::open(&call.netns)?;
+    let mut netns = Netns::open(&call.netns)?;
     call.chained()?;
-    let vrf = find(&mut space, &config.name)?;
-    let dev = space.link(&call.interface)?;
+    let vrf = find(&mut netns, &config.name)?;
+    let dev = netns.link(&call.interface)?;
+
     match vrf.is_some_and(|vrf| vrf.index == dev.master) {
         true => Ok(()),
         false => {

@@ -106,11 +106,12 @@ impl Answerer {
     ) -> Option<Vec<u8>> {
         let query = match self.read(message) {
             Ok(query) => query,
-            Err(why) => return Reply::refusal(message, why),
+            Err(malformed) => return Reply::refusal(message, malformed),
         };
+
         let limit = limit.unwrap_or(query.udp_limit);
-        let first = self.first(&query, client, limit);
-        let reply = self.finish(&query, first, Origin::new(client), limit).await;
+        let first_step = self.first(&query, client, limit);
+        let reply = self.finish(&query, first_step, Origin::new(client), limit).await;
         self.record(&query, client, &reply);
         Some(reply)
     }
@@ -194,8 +195,8 @@ impl Answerer {
             First::Reply(reply) => Some(reply),
             First::Forward => self.forward(query, None).await.map(|reply| fit(query, reply, limit)),
             First::Alias(target) => {
-                let found = self.addresses(&target, query.kind, origin).await;
-                found.map(|found| self.alias(query, &target, found.as_deref(), limit))
+                let addresses = self.addresses(&target, query.kind, origin).await;
+                addresses.map(|addresses| self.alias(query, &target, addresses.as_deref(), limit))
             }
             First::Custom(Decision { rewritten: None, action }) => {
                 self.act(query, action, origin).await.map(|reply| fit(query, reply, limit))
@@ -205,6 +206,7 @@ impl Answerer {
                 reply.map(|reply| renamed(query, &reply, limit))
             }
         };
+
         reply.unwrap_or_else(|| Reply::new(query, Code::ServFail, limit).finish())
     }
 
@@ -250,14 +252,16 @@ impl Answerer {
             Rcode::NxDomain => Code::NxDomain,
             Rcode::Refused => Code::Refused,
         };
+
         let mut reply = Reply::new(query, code, UNLIMITED);
         let alias = records.iter().find_map(|record| Some((record.alias.clone()?, record.ttl)));
         for custom::Record { kind, ttl, data, .. } in records {
             reply.answer(None, &Record::Raw(kind, data), ttl);
         }
+
         if let Some((target, ttl)) = alias.filter(|_| matches!(query.kind, kind::A | kind::AAAA)) {
-            let found = self.addresses(&target, query.kind, origin).await.flatten();
-            for address in found.unwrap_or_default() {
+            let addresses = self.addresses(&target, query.kind, origin).await.flatten();
+            for address in addresses.unwrap_or_default() {
                 reply.answer(Some(&target), &Record::Address(address), ttl.min(ALIAS_TTL));
             }
         }

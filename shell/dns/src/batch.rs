@@ -33,13 +33,13 @@ impl Batch {
 
     fn receive_batch(&mut self, socket: &UdpSocket) -> io::Result<()> {
         self.received.clear();
-        let room = self.room.chunks_exact_mut(LONGEST);
-        let mut room: Vec<_> = room.map(|room| [IoSliceMut::new(room)]).collect();
+        let buffers = self.room.chunks_exact_mut(LONGEST);
+        let mut buffers: Vec<_> = buffers.map(|buffers| [IoSliceMut::new(buffers)]).collect();
         let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(SIZE, None);
         let fd = socket.as_raw_fd();
         let flags = MsgFlags::MSG_DONTWAIT;
-        let all = recvmmsg(fd, &mut headers, room.iter_mut(), flags, None)?;
-        self.received.extend(all.map(|one| (one.bytes, sender(one.address))));
+        let datagrams = recvmmsg(fd, &mut headers, buffers.iter_mut(), flags, None)?;
+        self.received.extend(datagrams.map(|datagram| (datagram.bytes, sender(datagram.address))));
         Ok(())
     }
 
@@ -62,12 +62,13 @@ pub(crate) fn send(socket: &UdpSocket, datagrams: &[(Vec<u8>, SocketAddr)]) {
         .map(|(bytes, to)| (to.as_any(), [IoSlice::new(bytes)], SendAncillaryBuffer::default()));
     let mut parts: Vec<_> = parts.collect();
     let messages =
-        parts.iter_mut().map(|(to, bytes, none)| MMsgHdr::new_with_addr(to, bytes, none));
+        parts.iter_mut().map(|(to, bytes, control)| MMsgHdr::new_with_addr(to, bytes, control));
     let mut messages: Vec<_> = messages.collect();
+
     let mut rest = &mut messages[..];
     while !rest.is_empty() {
         // An error refers to the first datagram, so skip it.
-        let done = sendmmsg(socket, rest, SendFlags::DONTWAIT).unwrap_or(1).max(1);
-        rest = &mut rest[done..];
+        let sent = sendmmsg(socket, rest, SendFlags::DONTWAIT).unwrap_or(1).max(1);
+        rest = &mut rest[sent..];
     }
 }

@@ -116,6 +116,7 @@ impl Cache {
                 self.order.push_back(key);
             }
         }
+
         while self.order.len() > MAX_CACHED {
             let oldest = self.order.pop_front();
             oldest.map(|oldest| self.answers.remove(&oldest));
@@ -236,29 +237,38 @@ impl Forwarder {
         query: &Query,
         key: &QuestionKey,
         servers: impl Iterator<Item = &'a Server>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Option<Message> {
-        let mut last = None;
+        let mut last_failure = None;
         for server in servers {
-            let Some(message) = self.upstreams.exchange(query, server, patience).await else {
+            let Some(message) = self.upstreams.exchange(query, server, timeout).await else {
                 continue;
             };
+
             let message = Arc::new(message);
             if is_failure(&message) {
-                last = Some(message);
+                last_failure = Some(message);
                 continue;
             }
-            let life = least_ttl(&message).unwrap_or(0).min(MAX_LIFE);
-            if life > 0 {
+
+            let ttl = least_ttl(&message).unwrap_or(0).min(MAX_LIFE);
+            if ttl > 0 {
                 let message = message.clone();
                 let now = Instant::now();
-                let asked = Frequency { times: 1, last: now };
-                let answer = Cached { message, said: now, at: now, life, asked, is_renewed: false };
+                let frequency = Frequency { times: 1, last: now };
+                let answer = Cached {
+                    message,
+                    said: now,
+                    at: now,
+                    life: ttl,
+                    asked: frequency,
+                    is_renewed: false,
+                };
                 lock(&self.cache).put(key.clone(), answer);
             }
             return Some(message);
         }
-        last
+        last_failure
     }
 }
 

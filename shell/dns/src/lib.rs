@@ -231,10 +231,12 @@ fn listen_beside_resolvers(
     match PortRewrite::install(public, ports) {
         Ok(rewrite) => Ok(Some(rewrite)),
         // Recent kernels refuse the rules themselves in a user namespace.
-        Err(NetfilterError::Refused(at, Errno::PERM)) => match PortRewrite::is_table(at) {
-            true => Err(ErrorKind::AddrInUse.into()),
-            false => threads.serve(answerer, public).map(|_| None),
-        },
+        Err(NetfilterError::Refused(position, Errno::PERM)) => {
+            match PortRewrite::is_table(position) {
+                true => Err(ErrorKind::AddrInUse.into()),
+                false => threads.serve(answerer, public).map(|_| None),
+            }
+        }
         Err(error) => {
             warn!(%error, "failed to add nftables rules for DNS; binding {public} instead");
             threads.serve(answerer, public).map(|_| None)
@@ -244,20 +246,21 @@ fn listen_beside_resolvers(
 
 /// Applies watch events to the zone.
 async fn learn(
-    known: Arc<RwLock<Known>>,
+    cluster: Arc<RwLock<Known>>,
     mut items: mpsc::Receiver<(Resource, Change)>,
     synced: watch::Sender<bool>,
 ) {
     while let Some((resource, change)) = items.recv().await {
-        let mut known = known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut cluster = cluster.write().unwrap_or_else(PoisonError::into_inner);
         let applied = match resource {
-            NodeTable::NODES => known.nodes.apply(&change).map(drop),
-            resource => known.zone.apply(resource, &change),
+            NodeTable::NODES => cluster.nodes.apply(&change).map(drop),
+            resource => cluster.zone.apply(resource, &change),
         };
         if let Err(error) = applied {
             warn!(%resource, %error, "failed to decode an object for DNS; ignoring it");
         }
-        if known.zone.is_synced() && !*synced.borrow() {
+
+        if cluster.zone.is_synced() && !*synced.borrow() {
             synced.send_replace(true);
         }
     }

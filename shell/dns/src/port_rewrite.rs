@@ -76,10 +76,12 @@ impl PortRewrite {
         table.message(NEW_TABLE, F_CREATE, |_| {});
         table.message(DELETE_TABLE, 0, |_| {});
         table.message(NEW_TABLE, F_CREATE, |out| out.number(NFTA_TABLE_FLAGS, TABLE_OWNER));
+
         table.chain("queries", "filter", INPUT, AFTER_FILTERS);
         table.chain("replies", "filter", OUTPUT, BEFORE_FILTERS);
         table.chain("no-nat-prerouting", "nat", PREROUTING, BEFORE_NAT);
         table.chain("no-nat-output", "nat", OUTPUT, BEFORE_NAT);
+
         for (protocol, port) in [(UDP, ports.udp), (TCP, ports.tcp)] {
             let query = (protocol, Side::Destination, public.port());
             table.rule("queries", query, |out| set_port(out, Side::Destination, port));
@@ -91,6 +93,7 @@ impl PortRewrite {
                 table.rule(chain, query, |out| dnat(out, public.ip()));
             }
         }
+
         table.out.end_batch(SUBSYSTEM);
         let mut owner = Socket::open()?;
         owner.exchange(&table.out, |_| {})?;
@@ -146,17 +149,21 @@ impl Table {
             (IpAddr::V6(_), Side::Destination) => (24, 16),
         };
         let address = octets(self.address);
+
         self.message(NEW_RULE, F_CREATE | F_APPEND, |out| {
             out.text(NFTA_RULE_CHAIN, chain);
             out.nest(NFTA_RULE_EXPRESSIONS, |out| {
                 load(out, NETWORK_HEADER, offset, length);
                 equals(out, &address);
+
                 expression(out, "meta", |out| {
                     numbers(out, &[(NFTA_META_DREG, REGISTER), (NFTA_META_KEY, META_L4PROTO)])
                 });
                 equals(out, &[protocol]);
+
                 load(out, TRANSPORT_HEADER, port_offset(side), 2);
                 equals(out, &port.to_be_bytes());
+
                 action(out);
             });
         });

@@ -46,22 +46,24 @@ impl std::str::FromStr for Server {
     /// Parses `192.0.2.1`, `192.0.2.1:5353` or `tls://192.0.2.1#dns.example`. Without a name, the
     /// certificate must be for the address.
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not a valid server address");
+        let invalid = || format!("{text:?} is not a valid server address");
         let (rest, port) = match text.strip_prefix("tls://") {
             Some(rest) => (rest, TLS_PORT),
             None => (text, PORT),
         };
-        let (at, name) = match rest.split_once('#') {
-            Some((at, name)) => (at, Some(name.to_owned())),
+        let (host, name) = match rest.split_once('#') {
+            Some((host, name)) => (host, Some(name.to_owned())),
             None => (rest, None),
         };
-        let plain = at.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, port));
-        let address = plain.or_else(|_| at.parse()).map_err(|_| wrong())?;
+
+        let plain = host.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, port));
+        let address = plain.or_else(|_| host.parse()).map_err(|_| invalid())?;
+
         let tls = match (port, name) {
             (PORT, None) => None,
-            (PORT, Some(_)) => return Err(wrong()),
+            (PORT, Some(_)) => return Err(invalid()),
             (_, None) => Some(ServerName::from(address.ip())),
-            (_, Some(name)) => Some(ServerName::try_from(name).map_err(|_| wrong())?),
+            (_, Some(name)) => Some(ServerName::try_from(name).map_err(|_| invalid())?),
         };
         Ok(Self { address, tls })
     }
@@ -167,31 +169,33 @@ impl Resolvers {
     /// Passes the host's resolver configuration to `read`, reloading the file if it has changed.
     fn host<R>(&self, read: impl FnOnce(&Host) -> R) -> R {
         let mut host = lock(&self.host);
-        let changed = std::fs::metadata(&self.path).and_then(|found| found.modified()).ok();
-        if changed.is_none() || changed != host.read_at {
+        let modified_at =
+            std::fs::metadata(&self.path).and_then(|metadata| metadata.modified()).ok();
+        if modified_at.is_none() || modified_at != host.read_at {
             match std::fs::read(&self.path) {
                 Ok(bytes) => {
                     let text = String::from_utf8_lossy(&bytes);
-                    *host = Host { read_at: changed, ..parse(&text, &self.own) };
+                    *host = Host { read_at: modified_at, ..parse(&text, &self.own) };
                 }
                 Err(error) if error.kind() == ErrorKind::NotFound => *host = Host::default(),
                 // The last servers stay, and the next query reads the file again.
                 Err(_) => {}
             }
         }
+
         read(&host)
     }
 }
 
 /// Parses a `resolv.conf`, skipping our own addresses to avoid a loop.
-pub(crate) fn parse(text: &str, own: &[IpAddr]) -> Host {
+pub(crate) fn parse(text: &str, local_addresses: &[IpAddr]) -> Host {
     let mut host = Host::default();
     for line in text.lines() {
         let mut words = line.split_whitespace();
         match words.next() {
             Some("nameserver") => {
                 let address = words.next().and_then(|word| word.parse::<IpAddr>().ok());
-                let other = address.filter(|address| !own.contains(address));
+                let other = address.filter(|address| !local_addresses.contains(address));
                 host.servers.extend(other.map(|address| SocketAddr::new(address, PORT).into()));
             }
             Some("search" | "domain") => {
@@ -210,10 +214,10 @@ mod tests {
 
     #[test]
     fn resolv_conf_is_parsed_without_our_own_address() {
-        let own: IpAddr = "10.43.0.10".parse().expect("an address");
+        let local: IpAddr = "10.43.0.10".parse().expect("an address");
         let text = "# local\ndomain old.example\nsearch Corp.example. b.example\n\
                     nameserver 10.43.0.10\nnameserver 192.0.2.1\nnameserver fe80::1\noptions x\n";
-        let host = parse(text, &[own]);
+        let host = parse(text, &[local]);
         let servers: Vec<String> = host.servers.iter().map(ToString::to_string).collect();
         assert_eq!(servers, ["192.0.2.1:53", "[fe80::1]:53"]);
         assert_eq!(host.search, ["corp.example", "b.example"]);
@@ -221,15 +225,16 @@ mod tests {
 
     #[test]
     fn stub_domains_are_parsed_and_formatted() {
-        for (text, told) in [
+        for (text, formatted) in [
             ("Corp.Example.=192.0.2.1,192.0.2.2:5353", "corp.example=192.0.2.1:53,192.0.2.2:5353"),
             (".=tls://9.9.9.9#dns.quad9.net", ".=tls://9.9.9.9:853#dns.quad9.net"),
             (".=tls://[2620:fe::fe]:8853", ".=tls://[2620:fe::fe]:8853#2620:fe::fe"),
         ] {
             let stub: StubDomain = text.parse().expect(text);
-            assert_eq!(stub.to_string(), told);
-            assert_eq!(told.parse(), Ok(stub));
+            assert_eq!(stub.to_string(), formatted);
+            assert_eq!(formatted.parse(), Ok(stub));
         }
+
         for text in
             ["corp.example", "=192.0.2.1", "a=b", ".=1.1.1.1#a", ".=tls://a", ".=tls://::1#a b"]
         {

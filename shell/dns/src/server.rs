@@ -151,6 +151,7 @@ async fn receive(answerer: Arc<Answerer>, socket: Arc<UdpSocket>) {
         if batch.receive(&socket).await.is_err() {
             continue;
         }
+
         for (message, client) in batch.messages() {
             let reply = match answerer.read(message) {
                 Ok(query) => match answerer.first(&query, client.ip(), query.udp_limit) {
@@ -158,15 +159,16 @@ async fn receive(answerer: Arc<Answerer>, socket: Arc<UdpSocket>) {
                         answerer.record(&query, client.ip(), &reply);
                         Some(reply)
                     }
-                    rest => {
-                        wait(&answerer, &socket, client, query, rest);
+                    pending => {
+                        wait(&answerer, &socket, client, query, pending);
                         None
                     }
                 },
-                Err(why) => Reply::refusal(message, why),
+                Err(malformed) => Reply::refusal(message, malformed),
             };
             replies.extend(reply.map(|reply| (reply, client)));
         }
+
         batch::send(&socket, &replies);
         replies.clear();
     }
@@ -178,14 +180,15 @@ fn wait(
     socket: &Arc<UdpSocket>,
     client: SocketAddr,
     query: Query,
-    rest: First,
+    pending: First,
 ) {
     let Some(slot) = answerer.waiting.acquire(client.ip(), MAX_WAITING_PER_CLIENT) else { return };
     let answerer = answerer.clone();
     let socket = socket.clone();
+
     drop(tokio::spawn(async move {
         let limit = query.udp_limit;
-        let reply = answerer.finish(&query, rest, Origin::new(client.ip()), limit).await;
+        let reply = answerer.finish(&query, pending, Origin::new(client.ip()), limit).await;
         answerer.record(&query, client.ip(), &reply);
         socket.send_to(&reply, client).await.ok();
         drop(slot);

@@ -48,6 +48,7 @@ impl TlsServers {
                 return Ok(answer);
             }
         }
+
         let stream = TcpStream::connect(server.address).await?;
         stream.set_nodelay(true)?;
         let stream = self.connector.connect(name.clone(), stream).await?;

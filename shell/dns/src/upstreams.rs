@@ -143,6 +143,7 @@ async fn by_udp(query: &Query, server: SocketAddr) -> std::io::Result<Vec<u8>> {
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(&query.bytes()).await?;
+
     let mut buffer = vec![0; MAX_MESSAGE];
     loop {
         let length = socket.recv(&mut buffer).await?;

@@ -90,15 +90,15 @@ pub(crate) enum Subject {
 /// The status, extra headers and body for a path, for a client of this family.
 fn page(subject: &Subject, path: &str, family: Family) -> (u16, String, String) {
     match subject {
-        Subject::Proxy(HEALTHZ, told) if [HEALTHZ, "/livez", "/readyz"].contains(&path) => {
-            let healthy = told.healthy.load(Ordering::Relaxed);
+        Subject::Proxy(HEALTHZ, proxy) if [HEALTHZ, "/livez", "/readyz"].contains(&path) => {
+            let healthy = proxy.healthy.load(Ordering::Relaxed);
             health_checked(path, healthy);
-            let last = told.last.load(Ordering::Relaxed);
+            let last = proxy.last.load(Ordering::Relaxed);
             let body = format!("{{\"healthy\":{healthy},\"lastUpdated\":{last}}}");
             (if healthy { 200 } else { 503 }, String::new(), body)
         }
-        Subject::Proxy(METRICS, told) if path == METRICS => {
-            (200, format!("content-type: {CONTENT_TYPE}\r\n"), told.metrics())
+        Subject::Proxy(METRICS, proxy) if path == METRICS => {
+            (200, format!("content-type: {CONTENT_TYPE}\r\n"), proxy.metrics())
         }
         Subject::Proxy(METRICS, _) if path == "/metrics/slis" => {
             (200, format!("content-type: {CONTENT_TYPE}\r\n"), slis_page())
@@ -107,14 +107,14 @@ fn page(subject: &Subject, path: &str, family: Family) -> (u16, String, String) 
             (200, String::new(), "nftables".to_owned())
         }
         Subject::Proxy(..) => (404, String::new(), "404 page not found\n".to_owned()),
-        Subject::Service(local, told) => {
+        Subject::Service(local, proxy) => {
             let local = local.borrow();
             let weight = local.count(family);
             let headers = format!(
                 "content-type: application/json\r\nx-content-type-options: nosniff\r\n\
                  x-load-balancing-endpoint-weight: {weight}\r\n"
             );
-            let (status, body) = local.answer(family, told.health());
+            let (status, body) = local.answer(family, proxy.health());
             (status, headers, body)
         }
     }
@@ -147,6 +147,7 @@ async fn answer(mut stream: TcpStream, subject: Subject) -> std::io::Result<()> 
             return Ok(());
         }
     }
+
     let text = String::from_utf8_lossy(&request);
     let path = text.split([' ', '?']).nth(1).unwrap_or_default();
     let family = Family::of(stream.local_addr()?.ip().to_canonical());
@@ -157,12 +158,14 @@ async fn answer(mut stream: TcpStream, subject: Subject) -> std::io::Result<()> 
         }
         _ => page(&subject, path, family),
     };
+
     let mut body = body.into_bytes();
     let is_metrics = matches!(subject, Subject::Proxy(METRICS, _)) && gzip::is_metrics_path(path);
     if status == 200 && is_metrics && accepts_gzip(&text) {
         headers.push_str("content-encoding: gzip\r\nvary: Accept-Encoding\r\n");
         body = gzip::compress(vec![body.into()]).collect::<Vec<_>>().concat();
     }
+
     let reason = if status == 200 { "OK" } else { "Unavailable" };
     let length = body.len();
     let head = format!("HTTP/1.1 {status} {reason}\r\n{headers}content-length: {length}\r\n");
@@ -187,13 +190,15 @@ mod tests {
 
     #[test]
     fn healthz_follows_syncs_and_metrics_have_upstream_names() {
-        let told = Arc::new(ProxyStatus::default());
-        let healthz = Subject::Proxy(HEALTHZ, told.clone());
+        let status = Arc::new(ProxyStatus::default());
+        let healthz = Subject::Proxy(HEALTHZ, status.clone());
         assert_eq!(page(&healthz, HEALTHZ, Family::V4).0, 503, "nothing is loaded yet");
-        told.synced(Duration::from_millis(3), &[Family::V4]);
-        told.count_change(true);
+
+        status.synced(Duration::from_millis(3), &[Family::V4]);
+        status.count_change(true);
         assert_eq!(page(&healthz, HEALTHZ, Family::V4).0, 200);
-        let (_, _, text) = page(&Subject::Proxy(METRICS, told.clone()), METRICS, Family::V4);
+
+        let (_, _, text) = page(&Subject::Proxy(METRICS, status.clone()), METRICS, Family::V4);
         let prefix = "kubeproxy_sync_proxy_rules";
         for line in [
             "duration_seconds_bucket{ip_family=\"IPv4\",le=\"0.002\"} 0",
@@ -203,7 +208,8 @@ mod tests {
         ] {
             assert!(text.contains(&format!("{prefix}_{line}\n")), "{line} in {text}");
         }
-        told.failed();
+
+        status.failed();
         assert_eq!(page(&healthz, HEALTHZ, Family::V4).0, 503);
         assert_eq!(page(&healthz, METRICS, Family::V4).0, 404);
     }
@@ -211,11 +217,11 @@ mod tests {
     #[test]
     fn service_health_check_fails_when_the_proxy_is_unhealthy() {
         let local = LocalEndpoints { service: Key::new("a", "web"), counts: [2, 0] };
-        let told = Arc::new(ProxyStatus::default());
-        let subject = Subject::Service(watch::channel(local).1, told.clone());
-        told.synced(Duration::ZERO, &[]);
+        let proxy = Arc::new(ProxyStatus::default());
+        let subject = Subject::Service(watch::channel(local).1, proxy.clone());
+        proxy.synced(Duration::ZERO, &[]);
         assert_eq!(page(&subject, "/", Family::V4).0, 200);
-        told.failed();
+        proxy.failed();
         let (status, _, body) = page(&subject, "/", Family::V4);
         assert_eq!(status, 503);
         assert!(body.ends_with("\"localEndpoints\":2,\"serviceProxyHealthy\":false}"), "{body}");

@@ -111,19 +111,22 @@ async fn run_with(
 ) -> Result<(), ProxyError> {
     let mut proxy = Proxy::open(&config).map_err(ProxyError::Netfilter)?;
     let table = proxy.watch().map_err(ProxyError::Netfilter)?;
+
     let mut pages = JoinSet::new();
-    let told = proxy.status();
+    let status = proxy.status();
     for (listener, path) in [(healthz, health_server::HEALTHZ), (metrics, health_server::METRICS)] {
         let Some(listener) = listener else { continue };
-        let subject = health_server::Subject::Proxy(path, told.clone());
+        let subject = health_server::Subject::Proxy(path, status.clone());
         pages.spawn(async { health_server::serve(listener.await, subject).await });
     }
+
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
     let mut subscriptions = JoinSet::new();
     let [services, slices] = [Services::SERVICES, Services::SLICES].map(Scope::all);
     for scope in [services, slices, Scope::network_of_nodes()] {
         subscriptions.spawn(informers.subscribe(scope, send.clone()));
     }
+
     let (recorder, _recording) = Recorder::start();
     let source = EventSource { component: "kube-proxy", host: config.node_name.clone() };
     loop {
@@ -133,9 +136,10 @@ async fn run_with(
             recorder.record(informers.client(), source.clone(), event);
         }
         once_loaded.take_if(|_| proxy.is_loaded()).map(tokio::task::spawn_blocking);
-        let again = proxy.retry_at();
+
+        let retry_at = proxy.retry_at();
         let retry = async {
-            match again {
+            match retry_at {
                 Some(at) => tokio::time::sleep_until(at).await,
                 None => std::future::pending().await,
             }

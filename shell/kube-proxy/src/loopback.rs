@@ -207,7 +207,7 @@ impl Proxy {
         ready: oneshot::Sender<()>,
         mut phase: watch::Receiver<Phase>,
     ) {
-        let own = self.published_on_loopback();
+        let published_ports = self.published_on_loopback();
         let network = self.config.network();
         let Config { published, gateway, gateway_ports, .. } = self.config;
         let (recorder, _recording) = Recorder::start();
@@ -232,7 +232,7 @@ impl Proxy {
         }
 
         let to_gateway = |port: u16| Some((port, SocketAddr::new(gateway?, port)));
-        let held: Targets = gateway_ports.into_iter().filter_map(to_gateway).collect();
+        let gateway_targets: Targets = gateway_ports.into_iter().filter_map(to_gateway).collect();
         let mut services = Services::default();
         let mut automatic = AutomaticPorts::default();
         let mut ready = Some(ready);
@@ -248,9 +248,9 @@ impl Proxy {
                 continue;
             }
 
-            let mut wanted = held.clone();
+            let mut wanted = gateway_targets.clone();
             wanted.extend(services.automatic(network, gateway));
-            wanted.retain(|port, _| !own.contains(port));
+            wanted.retain(|port, _| !published_ports.contains(port));
             for (port, error) in automatic.follow(wanted, network) {
                 let event = services.bind_failure(port, &error.to_string());
                 warn!(port, "{}", event.message);
@@ -282,6 +282,7 @@ impl AutomaticPorts {
         self.targets.send_replace(Some(wanted.clone()));
         self.open.retain(|port, _| wanted.contains_key(port));
         self.failed.retain(|port| wanted.contains_key(port));
+
         for port in wanted.into_keys() {
             if self.open.contains_key(&port) {
                 continue;
@@ -351,24 +352,26 @@ impl Forwarder {
         }
     }
 
-    async fn connect(&self, from: &TcpStream) -> io::Result<TcpStream> {
-        let target = self.targets.borrow().as_ref().and_then(|all| all.get(&self.port).copied());
+    async fn connect(&self, client: &TcpStream) -> io::Result<TcpStream> {
+        let target =
+            self.targets.borrow().as_ref().and_then(|targets| targets.get(&self.port).copied());
         // Without a Pod for the host port, a connection to the node may arrive here again.
-        let peer = from.peer_addr()?.ip();
-        let local = from.local_addr()?.ip();
+        let peer = client.peer_addr()?.ip();
+        let local = client.local_addr()?.ip();
         let is_loop = peer == local && self.nodes.contains(&local.to_canonical());
         let host_port = self.node.filter(|_| !is_loop).map(|ip| SocketAddr::new(ip, self.port));
         let target = target.or(host_port).ok_or_else(|| io::Error::other(NO_TARGET))?;
-        let to = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await;
-        let to = to.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        let to = to.map_err(|error| io::Error::other(format!("{target}: {error}")))?;
-        from.set_nodelay(true)?;
-        to.set_nodelay(true)?;
+
+        let backend = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await;
+        let backend = backend.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let backend = backend.map_err(|error| io::Error::other(format!("{target}: {error}")))?;
+        client.set_nodelay(true)?;
+        backend.set_nodelay(true)?;
 
         // A client that has vanished would keep its slot for ever.
-        sockopt::set_socket_keepalive(from, true)?;
-        sockopt::set_tcp_keepidle(from, KEEPALIVE_IDLE)?;
-        Ok(to)
+        sockopt::set_socket_keepalive(client, true)?;
+        sockopt::set_tcp_keepidle(client, KEEPALIVE_IDLE)?;
+        Ok(backend)
     }
 
     async fn report(&self, error: &io::Error) {
@@ -400,11 +403,13 @@ mod tests {
         let address = proxy.local_addr().unwrap();
         let (publish, targets) = watch::channel(None);
         Forwarder::new(80, targets).spawn(vec![proxy], &mut tasks);
+
         let mut client = TcpStream::connect(address).await.unwrap();
         tokio::task::yield_now().await;
         publish.send_replace(Some([(80, backend.local_addr().unwrap())].into()));
         backend.accept().await.unwrap().0.write_u8(7).await.unwrap();
         assert_eq!(client.read_u8().await.unwrap(), 7);
+
         publish.send_replace(Some(Targets::new()));
         assert!(TcpStream::connect(address).await.unwrap().read_u8().await.is_err());
     }

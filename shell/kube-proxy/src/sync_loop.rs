@@ -131,8 +131,10 @@ impl Proxy {
 
     /// Applies a watch event to the cached state.
     pub fn apply_change(&mut self, resource: Resource, change: &Change) {
-        let taken = match resource {
-            NodeTable::NODES => self.nodes.apply(change).map(|any| self.nodes_changed |= any),
+        let applied = match resource {
+            NodeTable::NODES => {
+                self.nodes.apply(change).map(|has_changed| self.nodes_changed |= has_changed)
+            }
             _ => {
                 self.told.count_change(resource == Services::SERVICES);
                 if resource == Services::SLICES {
@@ -141,7 +143,8 @@ impl Proxy {
                 self.services.apply(resource, change).map(|keys| self.changed.extend(keys))
             }
         };
-        if let Err(error) = taken {
+
+        if let Err(error) = applied {
             warn!(%resource, %error, "failed to decode an object; ignoring it");
         }
     }
@@ -151,12 +154,14 @@ impl Proxy {
         if !self.services.is_synced() || !self.nodes.is_synced() {
             return;
         }
+
         let began = Instant::now();
         match self.sync() {
             Ok(false) => self.trigger_times.committed(),
             Ok(true) => {
                 self.told.synced(began.elapsed(), &self.families);
                 self.trigger_times.committed();
+
                 let changed = std::mem::take(&mut self.changed);
                 let too_large = changed.iter().filter(|key| self.services.is_too_large(key));
                 self.too_large.extend(too_large.cloned());
@@ -177,6 +182,7 @@ impl Proxy {
         if self.loaded && self.changed.is_empty() && !self.nodes_changed {
             return Ok(false);
         }
+
         let nodes =
             std::mem::take(&mut self.nodes_changed).then(|| self.nodes.seen_from(&self.node));
         if !self.loaded {
@@ -187,6 +193,7 @@ impl Proxy {
             self.retry = None;
             return Ok(true);
         }
+
         if let Some(nodes) = nodes {
             self.table.change(&self.rules.set_nodes(nodes, &self.services))?;
         }
@@ -197,24 +204,31 @@ impl Proxy {
     /// Deletes stale UDP conntrack entries: those to removed endpoints, and those that capture a
     /// reserved port.
     fn forget_flows(&mut self, changed: &BTreeSet<Key>) {
-        let udp = |key: &&Key| {
+        let has_udp_port = |key: &&Key| {
             let ports = self.services.get(key).into_iter().flat_map(|service| &service.ports);
             ports.into_iter().any(|port| port.protocol == Protocol::Udp)
         };
-        let changed: Vec<&Key> = changed.iter().filter(udp).collect();
+        let changed: Vec<&Key> = changed.iter().filter(has_udp_port).collect();
+
         let reserved = self.rules.reserved_ports();
         let is_released = self.released.as_ref() == Some(reserved);
         if changed.is_empty() && is_released {
             return;
         }
-        let forgotten = self.conntrack.flows().and_then(|flows| {
-            let mut doomed = stale(&self.services, changed, flows.iter().copied());
+
+        let deleted = self.conntrack.flows().and_then(|flows| {
+            let mut stale_flows = stale(&self.services, changed, flows.iter().copied());
             if !is_released {
-                doomed.extend(captured(reserved, |address| self.rules.is_node(address), flows));
+                stale_flows.extend(captured(
+                    reserved,
+                    |address| self.rules.is_node(address),
+                    flows,
+                ));
             }
-            doomed.iter().try_for_each(|flow| self.conntrack.forget(flow))
+            stale_flows.iter().try_for_each(|flow| self.conntrack.forget(flow))
         });
-        match forgotten {
+
+        match deleted {
             Ok(()) => self.released = Some(reserved.clone()),
             Err(error) => warn!(%error, "failed to delete stale UDP conntrack entries"),
         }
@@ -225,9 +239,10 @@ impl Proxy {
         // A port that moves from one Service to another stays open.
         let mut unused: BTreeSet<u16> =
             changed.iter().filter_map(|key| self.health_ports.remove(key)).collect();
+
         for key in changed {
-            let now = LocalEndpoints::of(&self.services, key, &self.node);
-            let Some((port, local)) = now else { continue };
+            let health_check = LocalEndpoints::of(&self.services, key, &self.node);
+            let Some((port, local)) = health_check else { continue };
             unused.remove(&port);
             self.health_ports.insert(key.clone(), port);
             match self.health.get(&port) {
@@ -235,21 +250,24 @@ impl Proxy {
                 None => self.open_health(port, local).await,
             }
         }
+
         for port in unused {
             self.health.remove(&port);
         }
     }
 
     async fn open_health(&mut self, port: u16, local: LocalEndpoints) {
-        if let Some(why) = self.rules.reserved_ports().refusal("TCP", port) {
-            return warn!("failed to open a healthCheckNodePort: {why}");
+        if let Some(reason) = self.rules.reserved_ports().refusal("TCP", port) {
+            return warn!("failed to open a healthCheckNodePort: {reason}");
         }
-        let all = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
-        let listener = match TcpListener::bind(all).await {
+
+        let any_address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+        let listener = match TcpListener::bind(any_address).await {
             // The host may not have IPv6.
             Err(_) => TcpListener::bind(("0.0.0.0", port)).await,
             bound => bound,
         };
+
         match listener {
             Ok(listener) => {
                 let (send, receive) = watch::channel(local);

@@ -22,6 +22,7 @@ pub(crate) fn remove() {
         ("ip6tables", remove_chains("ip6tables")),
         ("nft", remove_tables()),
     ];
+
     for (program, result) in results {
         match result {
             Ok(()) => {}
@@ -45,8 +46,8 @@ fn remove_chains(program: &str) -> io::Result<()> {
 
 fn remove_tables() -> io::Result<()> {
     let tables = output("nft", &["list", "tables"], "")?;
-    let own = tables.lines().filter(|line| line.ends_with(" kube-proxy"));
-    let script: String = own.map(|table| format!("delete {table}\n")).collect();
+    let proxy_tables = tables.lines().filter(|line| line.ends_with(" kube-proxy"));
+    let script: String = proxy_tables.map(|table| format!("delete {table}\n")).collect();
     output("nft", &["-f", "-"], &script).map(drop)
 }
 
@@ -69,9 +70,13 @@ fn restore_script(saved: &str) -> String {
     for table in saved.split("\nCOMMIT") {
         let Some(header) = table.lines().find(|line| line.starts_with('*')) else { continue };
         let chains = table.lines().filter_map(|line| line.strip_prefix(':')?.split(' ').next());
-        let own = chains.filter(|chain| ENTRY_CHAINS.contains(chain) || is_of_service(chain));
-        let emptied: String = own.clone().map(|chain| format!(":{chain} - [0:0]\n")).collect();
-        let deleted: String = own.filter(is_of_service).map(|it| format!("-X {it}\n")).collect();
+        let proxy_chains =
+            chains.filter(|chain| ENTRY_CHAINS.contains(chain) || is_of_service(chain));
+
+        let emptied: String =
+            proxy_chains.clone().map(|chain| format!(":{chain} - [0:0]\n")).collect();
+        let deleted: String =
+            proxy_chains.filter(is_of_service).map(|it| format!("-X {it}\n")).collect();
         if !emptied.is_empty() {
             script += &format!("{header}\n{emptied}{deleted}COMMIT\n");
         }

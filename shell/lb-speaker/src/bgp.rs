@@ -106,35 +106,38 @@ impl Speakers {
         if !cluster.is_synced() {
             return;
         }
+
         let wanted: BTreeMap<&str, &BgpPeer> = cluster.routers().collect();
         // A changed router gets a new session. The old one ends, and its routes with it.
-        let gone = self.speakers.extract_if(.., |name, speaking| {
-            wanted.get(&**name).is_none_or(|peer| **peer != speaking.router.peer)
-                || speaking.router.own != cluster.addresses()
+        let outdated = self.speakers.extract_if(.., |name, session| {
+            wanted.get(&**name).is_none_or(|peer| **peer != session.router.peer)
+                || session.router.own != cluster.addresses()
         });
-        for (name, speaking) in gone {
-            speaking.told.send_replace(Directive::Farewell);
-            self.leaving.insert(name, speaking);
+        for (name, session) in outdated {
+            session.told.send_replace(Directive::Farewell);
+            self.leaving.insert(name, session);
         }
-        self.leaving.retain(|_, speaking| speaking.task.try_join_next().is_none());
+        self.leaving.retain(|_, session| session.task.try_join_next().is_none());
+
         let routes = cluster.routes();
         for (name, peer) in wanted {
-            let speaking = self.speakers.entry(name.to_owned()).or_insert_with(|| {
-                let own = cluster.addresses().to_vec();
+            let session = self.speakers.entry(name.to_owned()).or_insert_with(|| {
+                let node_addresses = cluster.addresses().to_vec();
                 let router = Router {
                     name: name.to_owned(),
                     peer: peer.clone(),
-                    own,
+                    own: node_addresses,
                     pod_routers: self.pod_routers.clone(),
                 };
                 router.start(self.leaving.remove(name), self.passwords.clone())
             });
+
             let routes = Directive::Routes(
                 routes.clone().into_iter().chain(cluster.pod_routes(peer)).collect(),
             );
-            speaking.told.send_if_modified(|told| {
-                let differs = *told != routes;
-                *told = routes;
+            session.told.send_if_modified(|current| {
+                let differs = *current != routes;
+                *current = routes;
                 differs
             });
         }
@@ -154,42 +157,44 @@ impl Speakers {
 impl Router {
     /// Starts a session once the previous one has closed, because routers accept one connection per
     /// node.
-    fn start(self, before: Option<Speaking>, passwords: Passwords) -> Speaking {
-        let (told, hear) = watch::channel(Directive::Routes(Routes::new()));
-        let speaks = self.clone().run_session(hear, passwords);
+    fn start(self, previous: Option<Speaking>, passwords: Passwords) -> Speaking {
+        let (directive, directives) = watch::channel(Directive::Routes(Routes::new()));
+        let session = self.clone().run_session(directives, passwords);
         let mut task = JoinSet::new();
         task.spawn(async move {
-            if let Some(mut before) = before {
-                before.task.join_next().await;
+            if let Some(mut previous) = previous {
+                previous.task.join_next().await;
             }
-            speaks.await;
+            session.await;
         });
-        Speaking { router: self, told, task }
+        Speaking { router: self, told: directive, task }
     }
 
-    async fn run_session(self, mut told: watch::Receiver<Directive>, passwords: Passwords) {
-        while !told.borrow().is_last() {
+    async fn run_session(self, mut directives: watch::Receiver<Directive>, passwords: Passwords) {
+        while !directives.borrow().is_last() {
             let password = match &self.peer.password_key {
                 Some(key) => passwords.get(key.clone()).await.map(Some),
                 None => Ok(None),
             };
             let ended = match password {
-                Ok(password) => self.run_connection(&mut told, password.as_deref()).await,
+                Ok(password) => self.run_connection(&mut directives, password.as_deref()).await,
                 Err(error) => Err(error),
             };
+
             // A stopping node no longer changes its routes, so other nodes must not change theirs.
-            if *told.borrow() != Directive::Restart {
-                self.pod_routers.send_if_modified(|all| all.remove(&self.name).is_some());
+            if *directives.borrow() != Directive::Restart {
+                self.pod_routers.send_if_modified(|routers| routers.remove(&self.name).is_some());
             }
-            if told.borrow().is_last() {
+            if directives.borrow().is_last() {
                 return;
             }
-            if let Err(why) = ended {
-                warn!(router = self.name, address = %self.peer.address, %why, "BGP session failed");
+
+            if let Err(error) = ended {
+                warn!(router = self.name, address = %self.peer.address, why = %error, "BGP session failed");
             }
             tokio::select! {
                 () = tokio::time::sleep(RETRY) => {}
-                Ok(_) = told.wait_for(Directive::is_last) => return,
+                Ok(_) = directives.wait_for(Directive::is_last) => return,
             }
         }
     }
@@ -197,7 +202,7 @@ impl Router {
     /// Runs one connection to its end.
     async fn run_connection(
         &self,
-        told: &mut watch::Receiver<Directive>,
+        directives: &mut watch::Receiver<Directive>,
         password: Option<&[u8]>,
     ) -> io::Result<()> {
         let to = SocketAddr::new(self.peer.address, self.peer.port);
@@ -207,37 +212,42 @@ impl Router {
         }
         let mut stream = tokio::select! {
             connected = timeout(PATIENCE, socket.connect(to)) => connected??,
-            Ok(_) = told.wait_for(Directive::is_last) => return Ok(()),
+            Ok(_) = directives.wait_for(Directive::is_last) => return Ok(()),
         };
         stream.set_nodelay(true)?;
+
         let began = Instant::now();
         let local = stream.local_addr()?.ip();
         if let Err(error) = enable_forwarding(local).await {
             warn!(%error, "failed to enable forwarding; external traffic may not reach Pods");
         }
+
         let mut session = Session::new(self.speaker(local), began.elapsed());
-        told.mark_changed();
+        directives.mark_changed();
         let mut buffer = [0; 4096];
-        let mut established = false;
+        let mut is_established = false;
+
         loop {
             timeout(PATIENCE, stream.write_all(&session.take_output())).await??;
-            if session.is_established() && !established {
-                established = true;
+            if session.is_established() && !is_established {
+                is_established = true;
                 self.established();
             }
+
             let deadline = session.deadline().map(|deadline| began + deadline);
             let step = tokio::select! {
                 length = stream.read(&mut buffer) => match length? {
                     0 => return Err(io::ErrorKind::ConnectionReset.into()),
                     length => session.receive(&buffer[..length], began.elapsed()),
                 },
-                Ok(()) = told.changed() => match &*told.borrow_and_update() {
+                Ok(()) = directives.changed() => match &*directives.borrow_and_update() {
                     Directive::Routes(routes) => { session.set_routes(routes); Ok(()) }
                     Directive::Farewell => Err(session.close(Problem::SHUTDOWN)),
                     Directive::Restart => Err(session.leave()),
                 },
                 () = sleep_until(deadline) => session.handle_timeout(began.elapsed()),
             };
+
             if let Err(ended) = step {
                 timeout(PATIENCE, stream.write_all(&session.take_output())).await??;
                 return Err(why(ended));
@@ -250,7 +260,7 @@ impl Router {
         let address = self.peer.address;
         info!(router = name, %address, "BGP session established");
         if self.peer.advertise_pod_cidrs {
-            self.pod_routers.send_modify(|all| all.extend([(name, address)]));
+            self.pod_routers.send_modify(|routers| routers.extend([(name, address)]));
         }
     }
 
@@ -263,6 +273,7 @@ impl Router {
             IpAddr::V4(v4) => Some(*v4),
             IpAddr::V6(_) => None,
         });
+
         Speaker {
             asn: self.peer.my_asn,
             peer_asn: self.peer.peer_asn,

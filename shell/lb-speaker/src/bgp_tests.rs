@@ -56,25 +56,27 @@ impl Drop for Bird {
 impl Bird {
     fn new(conf: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let space = |name: &str| Namespace::open_or_make(&dir.path().join(name)).unwrap();
-        let own = space("router");
-        let node = space("node");
+        let namespace = |name: &str| Namespace::open_or_make(&dir.path().join(name)).unwrap();
+        let router = namespace("router");
+        let node = namespace("node");
         std::fs::write(dir.path().join("conf"), conf).unwrap();
-        let path = own.path().display().to_string();
-        let inside = |space: &Namespace, lines: &[&str]| {
-            let space = File::open(space.path()).unwrap();
-            knarr_net::inside(&space, || lines.iter().for_each(|line| run(line))).unwrap();
+
+        let path = router.path().display().to_string();
+        let inside = |namespace: &Namespace, lines: &[&str]| {
+            let namespace = File::open(namespace.path()).unwrap();
+            knarr_net::inside(&namespace, || lines.iter().for_each(|line| run(line))).unwrap();
         };
         let cable = format!("ip link add eth0 type veth peer name eth0 netns {path}");
         inside(&node, &[&cable, "ip addr add 192.0.2.2/24 dev eth0", "ip link set eth0 up"]);
-        inside(&own, &["ip addr add 192.0.2.1/24 dev eth0", "ip link set eth0 up"]);
+        inside(&router, &["ip addr add 192.0.2.1/24 dev eth0", "ip link set eth0 up"]);
+
         let mut command = Command::new("bird");
         command.arg("-f").arg("-c").arg(dir.path().join("conf"));
-        let process = own.spawn({
+        let process = router.spawn({
             command.arg("-s").arg(dir.path().join("socket"));
             command
         });
-        Self { process: process.unwrap(), dir, own, node }
+        Self { process: process.unwrap(), dir, own: router, node }
     }
 
     fn socket(&self) -> PathBuf {
@@ -97,23 +99,26 @@ impl Bird {
             own: Vec::new(),
             pod_routers: PodRouters::default(),
         };
+
         knarr_net::inside(&File::open(self.node.path()).unwrap(), || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(async {
                 let route = ("203.0.113.10/32".parse().unwrap(), Default::default());
-                let (tell, mut told) = watch::channel(Directive::Routes(Routes::from([route])));
-                let speaks = async {
-                    while !told.borrow().is_last() {
+                let (sender, mut directives) =
+                    watch::channel(Directive::Routes(Routes::from([route])));
+                let session = async {
+                    while !directives.borrow().is_last() {
                         // BIRD starts listening a moment after it starts.
-                        router.run_connection(&mut told, Some(b"knock")).await.ok();
+                        router.run_connection(&mut directives, Some(b"knock")).await.ok();
                         tokio::time::sleep(Duration::from_millis(50)).await;
                     }
                 };
+
                 let ends = async {
                     done.await;
-                    tell.send_replace(last);
+                    sender.send_replace(last);
                 };
-                tokio::join!(speaks, ends);
+                tokio::join!(session, ends);
             });
         })
         .unwrap();
@@ -138,15 +143,17 @@ fn password_protected_peer_keeps_routes_during_graceful_restart() {
     let bird = Bird::new(BIRD);
     let socket = bird.socket();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let meets = || async {
+    let established = || async {
         eventually!("a session with a route", has_session(&socket) && has_route(&socket));
     };
-    bird.run_session(true, meets(), Directive::Restart);
+
+    bird.run_session(true, established(), Directive::Restart);
     runtime.block_on(async { eventually!("the end of the session", !has_session(&socket)) });
     assert!(has_route(&socket), "{}", ask(&socket, "show protocols all node"));
+
     // Routes are dropped after a farewell, and without graceful restart.
     for (graceful_restart, last) in [(true, Directive::Farewell), (false, Directive::Restart)] {
-        bird.run_session(graceful_restart, meets(), last);
+        bird.run_session(graceful_restart, established(), last);
         runtime.block_on(async { eventually!("no route", !has_route(&socket)) });
     }
 }
@@ -181,23 +188,26 @@ fn deleted_bgp_peer_gets_an_administrative_shutdown() {
     let bird = Bird::new(&BIRD.replace("password \"knock\";", ""));
     let socket = bird.socket();
     let client = client(bird.dir.path());
-    let speaks = async {
+
+    let scenario = async {
         let mut cluster = cluster();
         let runtime = Handle::current();
         let mut speakers = Speakers::new(Passwords { client, runtime }, PodRouters::default());
         eventually!("a router that listens", socket.exists());
         speakers.follow(&cluster);
         eventually!("a session", has_session(&socket));
+
         cluster.apply(BGP_PEERS, &Change::Deleted(ROUTER.into(), 2)).unwrap();
         speakers.follow(&cluster);
         eventually!("no session", !has_session(&socket));
-        let said = ask(&socket, "show protocols all node");
-        assert!(said.contains("Received: Administrative shutdown"), "{said}");
+        let output = ask(&socket, "show protocols all node");
+        assert!(output.contains("Received: Administrative shutdown"), "{output}");
         speakers.finish().await;
     };
+
     knarr_net::inside(&File::open(bird.node.path()).unwrap(), || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.unwrap().block_on(speaks);
+        runtime.unwrap().block_on(scenario);
     })
     .unwrap();
 }

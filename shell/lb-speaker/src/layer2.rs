@@ -76,6 +76,7 @@ impl Announcer {
                 None => std::future::pending().await,
             }
         };
+
         tokio::select! {
             Some(frame) = self.frames.1.recv() => Event::Frame(frame),
             (from, heartbeat) = receive_heartbeat(self.heartbeats.as_ref()) => {
@@ -94,9 +95,9 @@ impl Announcer {
                 }
             }
             Event::Heartbeat(from, heartbeat) => {
-                let lived = self.peers.is_alive(from, now);
+                let was_alive = self.peers.is_alive(from, now);
                 self.peers.receive_heartbeat(from, heartbeat, now);
-                if lived != self.peers.is_alive(from, now) {
+                if was_alive != self.peers.is_alive(from, now) {
                     self.schedule_reconcile();
                 }
             }
@@ -123,6 +124,7 @@ impl Announcer {
         if !cluster.is_synced() {
             return;
         }
+
         self.catch_up();
         let now = self.now();
         if !cluster.is_ready(cluster.own()) {
@@ -130,8 +132,9 @@ impl Announcer {
             // end.
             self.leave();
         }
+
         let duties = Duties::of(cluster, &self.peers, now);
-        let is_new = duties != self.duties;
+        let has_changed = duties != self.duties;
         for address in duties.addresses.difference(&self.duties.addresses) {
             info!(%address, "started announcing the address");
         }
@@ -139,16 +142,19 @@ impl Announcer {
             info!(%address, "stopped announcing the address");
         }
         self.duties = duties;
+
         if self.duties == Duties::default() {
             self.ports.clear();
             self.heartbeats = None;
             return;
         }
+
         let expected = |ip| self.duties.predecessors.iter().any(|peer| peer.address == ip);
         self.peers.retain(expected);
-        if is_new || self.looked.is_none_or(|looked| looked.elapsed() >= LOOK) {
+        if has_changed || self.looked.is_none_or(|looked| looked.elapsed() >= LOOK) {
             self.refresh_links(cluster, now).await;
         }
+
         self.send_heartbeat(Heartbeat::Alive);
         self.ports.values_mut().for_each(|port| port.announce(now));
         self.next = Some(Instant::now() + self.pause(now));
@@ -183,15 +189,17 @@ impl Announcer {
             Err(error) => return warn!(%error, "failed to list network interfaces"),
         };
         self.looked = Some(Instant::now());
-        let own = cluster.addresses();
+        let node_addresses = cluster.addresses();
         self.listen(cluster.peer(cluster.own()), &links);
+
         let mut wanted = BTreeMap::<u32, BTreeSet<IpAddr>>::new();
         for address in &self.duties.addresses {
-            match home(&links, own, *address) {
+            match home(&links, node_addresses, *address) {
                 Some(link) => drop(wanted.entry(link.index).or_default().insert(*address)),
                 None => warn!(%address, "no interface to announce the address on"),
             }
         }
+
         let is_same = |port: &Port| links.contains(&port.link);
         self.ports.retain(|index, port| wanted.contains_key(index) && is_same(port));
         for link in links {
@@ -201,6 +209,7 @@ impl Announcer {
             {
                 warn!(%error, "failed to enable forwarding; external traffic may not reach Pods");
             }
+
             let name = link.name.clone();
             let port = self.ports.entry(link.index).or_insert_with(|| Port::new(link));
             if let Err(error) = port.set(addresses, now, &self.frames.0) {
@@ -210,15 +219,15 @@ impl Announcer {
     }
 
     /// Listens for heartbeats on this node's peer address.
-    fn listen(&mut self, own: Option<Peer>, links: &[EthernetLink]) {
-        if self.heartbeats.as_ref().map(|(peer, _)| *peer) == own {
+    fn listen(&mut self, local: Option<Peer>, links: &[EthernetLink]) {
+        if self.heartbeats.as_ref().map(|(peer, _)| *peer) == local {
             return;
         }
         self.heartbeats = None;
-        let Some(own) = own else { return };
-        let Some(link) = links.iter().find(|link| link.has(own.address)) else { return };
-        match NearSocket::bind(SocketAddr::new(own.address, own.port), &link.name) {
-            Ok(socket) => self.heartbeats = Some((own, socket)),
+        let Some(local) = local else { return };
+        let Some(link) = links.iter().find(|link| link.has(local.address)) else { return };
+        match NearSocket::bind(SocketAddr::new(local.address, local.port), &link.name) {
+            Ok(socket) => self.heartbeats = Some((local, socket)),
             Err(error) => warn!(%error, "failed to start heartbeats; failover will be slow"),
         }
     }
@@ -240,10 +249,10 @@ async fn receive_heartbeat(socket: Option<&(Peer, NearSocket)>) -> (IpAddr, Hear
 /// The link whose subnet has an address, or else the link with the node's own address.
 fn home<'a>(
     links: &'a [EthernetLink],
-    own: &[IpAddr],
+    node_addresses: &[IpAddr],
     address: IpAddr,
 ) -> Option<&'a EthernetLink> {
     let near = links.iter().filter_map(|link| Some((link.nearness(address)?, link)));
     let near = near.max_by_key(|(nearness, _)| *nearness).map(|(_, link)| link);
-    near.or_else(|| links.iter().find(|link| own.iter().any(|ip| link.has(*ip))))
+    near.or_else(|| links.iter().find(|link| node_addresses.iter().any(|ip| link.has(*ip))))
 }

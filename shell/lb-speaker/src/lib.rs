@@ -86,6 +86,7 @@ impl Watches {
                 self.subscriptions.spawn_on(subscription, &self.runtime);
             }
         }
+
         let mut next = self.items.recv().await;
         while let Some((resource, change)) = next {
             if let Err(error) = self.cluster.apply(resource, &change) {
@@ -115,7 +116,8 @@ pub async fn run(
             _ = Phase::Draining.reached(&phase) => return Ok(()),
         }
     }
-    let (send, done) = oneshot::channel();
+
+    let (send, result) = oneshot::channel();
     let thread = std::thread::Builder::new().name("announce".into());
     let thread = thread.spawn(move || {
         // The priority applies to this thread only, and is optional.
@@ -127,8 +129,9 @@ pub async fn run(
         // The caller may have been cancelled.
         send.send(announced).ok();
     });
+
     thread.map_err(AnnounceError::Thread)?;
-    done.await.unwrap_or(Ok(()))
+    result.await.unwrap_or(Ok(()))
 }
 
 async fn announce(

@@ -87,13 +87,14 @@ impl Port {
     ) -> io::Result<()> {
         let index = self.link.index;
         for (reader, kind) in [(&mut self.arp, Resolution::Arp), (&mut self.ndp, Resolution::Ndp)] {
-            let is_own = |ip: &IpAddr| ip.is_ipv4() == (kind == Resolution::Arp);
-            if !addresses.iter().any(is_own) {
+            let is_same_family = |ip: &IpAddr| ip.is_ipv4() == (kind == Resolution::Arp);
+            if !addresses.iter().any(is_same_family) {
                 *reader = None;
             } else if !reader.as_mut().is_some_and(Reader::works) {
                 *reader = Some(Reader::open(index, kind, frames.clone())?);
             }
         }
+
         let groups = addresses.iter().filter_map(|address| match address {
             IpAddr::V6(v6) => Some(solicited_node_group(*v6)),
             IpAddr::V4(_) => None,
@@ -108,6 +109,7 @@ impl Port {
             }
             self.groups.iter_mut().try_for_each(|joined| joined.set(index, &groups))?;
         }
+
         self.layer2.set(addresses, now);
         Ok(())
     }

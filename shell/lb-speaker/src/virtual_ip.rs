@@ -81,13 +81,14 @@ impl VirtualIp {
     }
 
     async fn try_to_hold(&mut self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let had = self.port.take();
+        let previous = self.port.take();
         let now = self.began.elapsed();
-        let is_new = had.is_none();
-        let mut port = match had {
+        let is_new = previous.is_none();
+        let mut port = match previous {
             Some(port) => port,
             None => Port::new(self.link().await?),
         };
+
         self.network.lend(port.link.index, self.address, LASTS).await?;
         port.set(&BTreeSet::from([self.address]), now, &self.frames.0)?;
         port.announce(now);

@@ -134,14 +134,15 @@ fn verdict(immediate: &[u8]) -> &[u8] {
 }
 
 fn classify(expressions: &[u8], links: &str) -> FilterRule {
-    let all = attributes(expressions)
-        .map(|(_, one)| {
-            (text(one, NFTA_EXPR_NAME), attribute(one, NFTA_EXPR_DATA).unwrap_or_default())
+    let significant = attributes(expressions)
+        .map(|(_, expr)| {
+            (text(expr, NFTA_EXPR_NAME), attribute(expr, NFTA_EXPR_DATA).unwrap_or_default())
         })
         .filter(|(name, data)| {
             *name != "counter" && (*name, text(data, NFTA_MATCH_NAME)) != ("match", "comment")
         });
-    match all.collect::<Vec<_>>()[..] {
+
+    match significant.collect::<Vec<_>>()[..] {
         [("immediate", data)] if number(verdict(data), NFTA_VERDICT_CODE) == Some(DROP) => {
             FilterRule::CatchAll
         }
@@ -151,13 +152,14 @@ fn classify(expressions: &[u8], links: &str) -> FilterRule {
         [("meta", meta), ("cmp", compare), ("immediate", data)]
             if number(compare, NFTA_CMP_OP) == Some(NFT_CMP_EQ)
                 && attribute(compare, NFTA_CMP_DATA)
-                    .and_then(|v| attribute(v, NFTA_DATA_VALUE))
+                    .and_then(|data| attribute(data, NFTA_DATA_VALUE))
                     == Some(links.as_bytes())
                 && number(verdict(data), NFTA_VERDICT_CODE) == Some(ACCEPT) =>
         {
-            let mut both = [Accept::FromPods, Accept::ToPods].into_iter();
-            let own = both.find(|accept| number(meta, NFTA_META_KEY) == Some(meta_key(*accept)));
-            own.map_or(FilterRule::Other, FilterRule::Own)
+            let mut accepts = [Accept::FromPods, Accept::ToPods].into_iter();
+            let managed =
+                accepts.find(|accept| number(meta, NFTA_META_KEY) == Some(meta_key(*accept)));
+            managed.map_or(FilterRule::Other, FilterRule::Own)
         }
         _ => FilterRule::Other,
     }

@@ -71,15 +71,17 @@ impl HostFirewall {
     fn edit(&self, presence: Presence) -> Pass {
         let mut pass = Pass::default();
         let mut socket = Socket::open().map_err(|error| error.to_string());
-        for place in Family::ALL.into_iter().flat_map(|f| FilterChain::ALL.map(|c| (f, c))) {
+
+        for target in Family::ALL.into_iter().flat_map(|f| FilterChain::ALL.map(|c| (f, c))) {
             let nft = socket.as_mut().map_err(|error| error.clone()).and_then(|socket| {
-                filter_nft::edit(socket, place, &self.links, presence).map_err(|e| e.to_string())
+                filter_nft::edit(socket, target, &self.links, presence).map_err(|e| e.to_string())
             });
-            let legacy = filter_legacy::edit(place, &self.links, presence);
+            let legacy = filter_legacy::edit(target, &self.links, presence);
+
             for (variant, edited) in [("nft", nft), ("legacy", legacy.map_err(|e| e.to_string()))] {
-                let program = filter_legacy::program(place.0);
-                let chain = place.1.name();
-                let chain = format!("chain {chain} of {program}-{variant}");
+                let (family, chain) = target;
+                let program = filter_legacy::program(family);
+                let chain = format!("chain {} of {program}-{variant}", chain.name());
                 match edited {
                     Ok(edited) => pass.edited.extend(edited.then_some(chain)),
                     Err(error) => drop(pass.failures.insert(format!("{chain}: {error}"))),
@@ -94,19 +96,20 @@ impl HostFirewall {
     fn foreign_drop_chains() -> Vec<String> {
         let hooks = [Hook::Input, Hook::Forward].map(|hook| Some(hook.row().0));
         let Ok(mut socket) = Socket::open() else { return Vec::new() };
-        let mut found = Vec::new();
-        for (word, family) in [("inet", INET), ("ip", NFPROTO_IPV4), ("ip6", NFPROTO_IPV6)] {
+
+        let mut names = Vec::new();
+        for (family_name, family) in [("inet", INET), ("ip", NFPROTO_IPV4), ("ip6", NFPROTO_IPV6)] {
             let chains = ruleset::chains(&mut socket, family).unwrap_or_default();
             for chain in chains.iter().filter(|chain| chain.drops && hooks.contains(&chain.hook)) {
                 let is_iptables = family != INET
                     && chain.table == filter_nft::TABLE
-                    && FilterChain::ALL.iter().any(|own| own.name() == chain.name);
+                    && FilterChain::ALL.iter().any(|built_in| built_in.name() == chain.name);
                 if !is_iptables && !chain.table.starts_with("firewalld") {
-                    found.push(format!("{word} {} {}", chain.table, chain.name));
+                    names.push(format!("{family_name} {} {}", chain.table, chain.name));
                 }
             }
         }
-        found
+        names
     }
 
     /// Adds the missing rules. Returns whether it added any, and warnings for the Node.
@@ -143,11 +146,13 @@ impl HostFirewall {
         let mut monitor = Monitor::new(subscription, firewall_change);
         let host = HostNetwork::current();
         let mut reported = BTreeSet::new();
+
         loop {
             let legacy = legacy_fingerprints();
-            let this = self.clone();
-            let pass = tokio::task::spawn_blocking(move || this.admit()).await;
+            let firewall = self.clone();
+            let pass = tokio::task::spawn_blocking(move || firewall.admit()).await;
             let (edited, warnings) = pass.map_err(during("edit the host firewall"))?;
+
             if edited {
                 monitor.count_repair();
             }
@@ -155,6 +160,7 @@ impl HostFirewall {
                 host.warn("HostFirewallBlocksPods", warning.clone());
             }
             reported = warnings;
+
             // After an edit `legacy` is stale, so one more pass follows.
             while tokio::time::timeout(LEGACY_POLL, monitor.next(|_| true)).await.is_err()
                 && !edited

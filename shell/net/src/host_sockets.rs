@@ -53,27 +53,31 @@ fn tcp_socket(request: u8) -> io::Result<OwnedFd> {
 
 /// Passes sockets of the caller's network namespace to clients, forever.
 pub fn serve_host_sockets(listener: &UnixListener, sock_diag: BorrowedFd<'_>) {
-    let respond = |mut client: UnixStream| -> io::Result<()> {
-        client.set_read_timeout(Some(TIMEOUT))?;
-        let mut request = [0];
-        client.read_exact(&mut request)?;
-        let socket = match request[0] {
-            TCP_V4 | TCP_V6 => tcp_socket(request[0])?,
-            SOCK_DIAG => sock_diag.try_clone_to_owned()?,
-            _ => return Err(io::ErrorKind::Unsupported.into()),
-        };
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let sockets = [socket.as_fd()];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&sockets));
-        sendmsg(&client, &[IoSlice::new(&request)], &mut control, SendFlags::NOSIGNAL)?;
-        Ok(())
-    };
     for client in listener.incoming() {
-        if let Err(error) = client.and_then(respond) {
+        if let Err(error) = client.and_then(|client| pass_socket(client, sock_diag)) {
             tracing::warn!(%error, "failed to pass a socket of the host");
         }
     }
+}
+
+/// Reads a client's one-byte request, and sends it the socket.
+fn pass_socket(mut client: UnixStream, sock_diag: BorrowedFd<'_>) -> io::Result<()> {
+    client.set_read_timeout(Some(TIMEOUT))?;
+    let mut request = [0];
+    client.read_exact(&mut request)?;
+
+    let socket = match request[0] {
+        TCP_V4 | TCP_V6 => tcp_socket(request[0])?,
+        SOCK_DIAG => sock_diag.try_clone_to_owned()?,
+        _ => return Err(io::ErrorKind::Unsupported.into()),
+    };
+
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let sockets = [socket.as_fd()];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(&sockets));
+    sendmsg(&client, &[IoSlice::new(&request)], &mut control, SendFlags::NOSIGNAL)?;
+    Ok(())
 }
 
 /// Asks the supervisor for a socket; `None` outside a rootless cluster.
@@ -82,6 +86,7 @@ fn ask_supervisor(request: u8) -> Option<io::Result<OwnedFd>> {
         let mut supervisor = UnixStream::connect(path)?;
         supervisor.set_read_timeout(Some(TIMEOUT))?;
         supervisor.write_all(&[request])?;
+
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut byte = [0];
         let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -89,12 +94,14 @@ fn ask_supervisor(request: u8) -> Option<io::Result<OwnedFd>> {
             let data = &mut [IoSliceMut::new(&mut byte)];
             recvmsg(&supervisor, data, &mut control, RecvFlags::CMSG_CLOEXEC)
         })?;
+
         let passed = control.drain().find_map(|message| match message {
             RecvAncillaryMessage::ScmRights(mut sockets) => sockets.next(),
             _ => None,
         });
         passed.ok_or_else(|| io::Error::other("the supervisor failed to create a socket"))
     };
+
     std::env::var_os(HOST_SOCKETS_VARIABLE).map(ask)
 }
 
@@ -155,6 +162,7 @@ fn diag_request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
     let family = if client.is_ipv4() { nix::libc::AF_INET } else { nix::libc::AF_INET6 };
     let mut bytes = vec![family as u8, nix::libc::IPPROTO_TCP as u8, 0, 0];
     bytes.extend(u32::MAX.to_ne_bytes());
+
     bytes.extend([client.port(), server.port()].into_iter().flat_map(u16::to_be_bytes));
     for address in [client.ip(), server.ip()] {
         match address {
@@ -162,6 +170,7 @@ fn diag_request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
             IpAddr::V6(address) => bytes.extend(address.octets()),
         }
     }
+
     // Any interface, and `INET_DIAG_NOCOOKIE`.
     bytes.extend([0; 4].into_iter().chain([0xff; 8]));
     bytes

@@ -158,8 +158,8 @@ impl Pool {
     /// # Errors
     /// When its file cannot be removed.
     pub fn release(&mut self, owner: &str) -> Result<(), PoolError> {
-        let own = self.used.iter().filter(|(_, o)| *o == owner).map(|(address, _)| *address);
-        for address in own.collect::<Vec<_>>() {
+        let owned = self.used.iter().filter(|(_, o)| *o == owner).map(|(address, _)| *address);
+        for address in owned.collect::<Vec<_>>() {
             let path = self.dir.join(address.to_string());
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -173,12 +173,12 @@ impl Pool {
 
     /// The addresses that `owner` has, in the order of the subnets.
     pub fn of(&self, owner: &str) -> Vec<IpAddr> {
-        let own = self.used.iter().filter(|(_, o)| *o == owner).map(|(address, _)| *address);
-        let mut own: Vec<IpAddr> = own.collect();
-        own.sort_by_key(|ip| {
+        let owned = self.used.iter().filter(|(_, o)| *o == owner).map(|(address, _)| *address);
+        let mut owned: Vec<IpAddr> = owned.collect();
+        owned.sort_by_key(|ip| {
             self.subnets.iter().position(|(subnet, _)| subnet.network().is_ipv4() == ip.is_ipv4())
         });
-        own
+        owned
     }
 
     /// The owners of all allocated addresses.

@@ -111,19 +111,22 @@ impl Network {
     async fn observe(&self, kept: &BTreeMap<String, KeptLink>) -> Result<Observed, NetError> {
         let entry = |link: &Link| (link.index, (link.name.clone(), link.master, link_state(link)));
         let mut links: BTreeMap<u32, _> = self.all_links().await?.iter().map(entry).collect();
-        for found in self.all_addresses().await? {
-            let Some((_, _, state)) = links.get_mut(&found.link) else { continue };
-            state.addresses.extend([found.address]);
+        for assigned in self.all_addresses().await? {
+            let Some((_, _, state)) = links.get_mut(&assigned.link) else { continue };
+            state.addresses.extend([assigned.address]);
         }
+
         let neighbours = self.netlink(Rtnetlink::neighbours).await;
         for (link, address, mac) in neighbours.map_err(refused("list neighbours"))? {
             let Some((_, _, state)) = links.get_mut(&link) else { continue };
             state.neighbours.extend([(address, mac)]);
         }
+
         let name_of = |index| links.get(&index).map(|(name, ..)| name.clone());
         let routes = self.routes_where(|route| host_route(route).is_some()).await?;
         let routes = routes.iter().filter_map(host_route);
         let routes = routes.filter_map(|(ip, link)| Some((ip, name_of(link)?))).collect();
+
         let complete = |(name, bridge, state): &(String, u32, LinkState)| {
             let wanted = kept.get(name).into_iter().flat_map(|link| &link.spec.sysctls);
             let sysctls = wanted.copied().filter(|sysctl| sysctl_holds(name, *sysctl)).collect();
@@ -139,21 +142,22 @@ impl Network {
     ) -> Result<(), NetError> {
         for change in changes {
             let failed = || refused(format!("set {change} of {name}"));
-            let set = async |kind: u16, value: Vec<u8>| {
-                let set =
+            let set_attribute = async |kind: u16, value: Vec<u8>| {
+                let request =
                     self.netlink(|host| host.set_link(index, (0, 0), |out| out.put(kind, &value)));
-                set.await.map_err(failed())
+                request.await.map_err(failed())
             };
+
             match change {
-                LinkChange::Mac(mac) => set(link::MAC, mac.to_vec()).await?,
-                LinkChange::Mtu(mtu) => set(link::MTU, mtu.to_ne_bytes().into()).await?,
+                LinkChange::Mac(mac) => set_attribute(link::MAC, mac.to_vec()).await?,
+                LinkChange::Mtu(mtu) => set_attribute(link::MTU, mtu.to_ne_bytes().into()).await?,
                 LinkChange::Up => {
-                    let set = self.netlink(|host| host.set_link(index, (link::UP, 0), |_| {}));
-                    set.await.map_err(failed())?;
+                    let request = self.netlink(|host| host.set_link(index, (link::UP, 0), |_| {}));
+                    request.await.map_err(failed())?;
                 }
                 LinkChange::Bridge(bridge) => {
                     let bridge = self.find(bridge).await?.ok_or_else(|| lost(bridge))?;
-                    set(link::MASTER, bridge.index.to_ne_bytes().into()).await?;
+                    set_attribute(link::MASTER, bridge.index.to_ne_bytes().into()).await?;
                     self.enable_hairpin(index, name).await?;
                 }
                 LinkChange::Sysctl(sysctl) => write_sysctl(name, *sysctl)?,
@@ -165,11 +169,11 @@ impl Network {
                 }
                 LinkChange::Route(ip) => self.route(index, *ip).await?,
                 LinkChange::RouteConflict(ip, other) => {
-                    let why = format!(
+                    let reason = format!(
                         "{other} of another knarr instance has it; give each cluster on this \
                          machine its own --cluster-cidr"
                     );
-                    return Err(during(format!("route {ip}"))(why));
+                    return Err(during(format!("route {ip}"))(reason));
                 }
             }
         }
@@ -240,6 +244,7 @@ impl Network {
             let changes: Vec<String> = changes.iter().map(ToString::to_string).collect();
             return Ok((!changes.is_empty()).then(|| format!("{name} ({})", changes.join(", "))));
         }
+
         // A dump can miss a link while others are added or removed.
         if self.find(name).await?.is_some() {
             return Ok(None);
@@ -252,6 +257,7 @@ impl Network {
                 return Ok(None);
             }
         }
+
         self.set_up(name, &link.spec).await?;
         Ok(Some(format!("{name} (deleted)")))
     }
@@ -259,10 +265,11 @@ impl Network {
     /// Checks all reconciled links once, and repairs them.
     async fn repair_all(&self) -> Result<Outcome, NetError> {
         let _repairing = self.shared.repairing.lock().await;
-        let kept = lock(&self.shared.links).clone();
-        let observed = self.observe(&kept).await?;
+        let managed = lock(&self.shared.links).clone();
+        let observed = self.observe(&managed).await?;
+
         let mut outcome = Outcome::default();
-        for (name, link) in &kept {
+        for (name, link) in &managed {
             match self.repair((name, link), &observed).await {
                 Ok(restored) => outcome.restored.extend(restored),
                 // A link that disappeared with its Pod cannot be repaired, and need not be.
@@ -302,12 +309,14 @@ impl Network {
     pub async fn reconcile_links(self) -> Result<std::convert::Infallible, NetError> {
         let mut monitor = Monitor::routes().map_err(during("subscribe to link changes"))?;
         let mut reported = Vec::new();
+
         loop {
             let failed = |error: NetError| Outcome {
                 failures: vec![error.to_string()],
                 ..Outcome::default()
             };
             let outcome = self.repair_all().await.unwrap_or_else(failed);
+
             if !outcome.restored.is_empty() {
                 monitor.count_repair();
                 self.shared.restored(&format!("link {}", list(&outcome.restored)));
@@ -320,7 +329,8 @@ impl Network {
                 }
             }
             reported = outcome.failures;
-            let matters = |change| match change {
+
+            let is_relevant = |change| match change {
                 KernelChange::Link | KernelChange::AddressRemoved | KernelChange::Sysctl => true,
                 KernelChange::Route { protocol, prefix } => {
                     protocol != KERNEL_PROTOCOL && matches!(prefix, 32 | 128)
@@ -329,7 +339,7 @@ impl Network {
                 KernelChange::AddressAdded { .. } | KernelChange::Firewall => false,
             };
             tokio::select! {
-                () = monitor.next(matters) => {}
+                () = monitor.next(is_relevant) => {}
                 () = self.sysctl_drift() => {}
             }
         }

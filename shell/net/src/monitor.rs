@@ -54,9 +54,10 @@ impl Subscription {
     pub(crate) fn drain(&self, mut each: impl FnMut(&Message<'_>, Delivery)) -> Delivery {
         let mut buffer = [0; 16 << 10];
         let mut delivery = Delivery::Complete;
+
         loop {
             match recv(&self.0, &mut buffer[..], RecvFlags::TRUNC) {
-                Ok((read, whole)) if read == whole => {
+                Ok((read, datagram_len)) if read == datagram_len => {
                     messages(&buffer[..read]).for_each(|message| each(&message, delivery));
                 }
                 Ok(_) | Err(Errno::NOBUFS) => delivery = Delivery::Lost,
@@ -175,15 +176,16 @@ impl Monitor {
     }
 
     /// Waits until it is time to compare. Safe to cancel.
-    pub(crate) async fn next(&mut self, matters: impl Fn(KernelChange) -> bool) {
+    pub(crate) async fn next(&mut self, is_relevant: impl Fn(KernelChange) -> bool) {
         loop {
-            let mut any = false;
+            let mut has_relevant_change = false;
             let each = |message: &Message<'_>, _| {
-                any |= (self.classify)(message).is_some_and(&matters);
+                has_relevant_change |= (self.classify)(message).is_some_and(&is_relevant);
             };
-            if self.subscription.drain(each) == Delivery::Lost || any {
+            if self.subscription.drain(each) == Delivery::Lost || has_relevant_change {
                 self.due = self.due.min(Instant::now() + SETTLE);
             }
+
             let due = self.due.max(self.backoff.not_before());
             if due <= Instant::now() {
                 self.due = Instant::now() + self.host.resync_period();

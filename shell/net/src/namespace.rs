@@ -41,9 +41,9 @@ impl Namespace {
         // `unshare` affects only the calling thread.
         on_thread(move || {
             nix::sched::unshare(CloneFlags::CLONE_NEWNET)?;
-            let own = Path::new("/proc/thread-self/ns/net");
+            let current = Path::new("/proc/thread-self/ns/net");
             let none = None::<&Path>;
-            Ok(nix::mount::mount(Some(own), &path, none, MsFlags::MS_BIND, none)?)
+            Ok(nix::mount::mount(Some(current), &path, none, MsFlags::MS_BIND, none)?)
         })
     }
 

@@ -168,8 +168,9 @@ impl Messages {
     /// Splits a whole batch into batches of about `limit` bytes.
     pub(crate) fn split_batch(&self, subsystem: u16, limit: usize) -> Vec<Self> {
         let mut parts: Vec<Self> = Vec::new();
-        let all = messages(&self.bytes).filter(|it| ![BATCH_BEGIN, BATCH_END].contains(&it.kind));
-        for Message { kind, flags, body, .. } in all {
+        let requests =
+            messages(&self.bytes).filter(|it| ![BATCH_BEGIN, BATCH_END].contains(&it.kind));
+        for Message { kind, flags, body, .. } in requests {
             if parts.last().is_none_or(|part| part.bytes.len() > limit) {
                 parts.push_mut(Self::default()).begin_batch(subsystem);
             }
@@ -321,14 +322,16 @@ impl Socket {
                 .map_err(NetfilterError::Socket)?;
         }
         send(&self.fd, &messages.bytes, SendFlags::empty()).map_err(NetfilterError::Socket)?;
+
         let mut buffer = vec![0; ANSWER];
         let mut refused = None;
-        let mut done = false;
+        let mut is_answered = false;
         while self.receive(&mut buffer, &mut refused, &mut each)? {
-            done = true;
+            is_answered = true;
         }
-        match (refused, done) {
-            (Some((at, errno)), _) => Err(NetfilterError::Refused(at, errno)),
+
+        match (refused, is_answered) {
+            (Some((position, errno)), _) => Err(NetfilterError::Refused(position, errno)),
             (None, true) => Ok(()),
             (None, false) => Err(NetfilterError::Unanswered),
         }
@@ -349,7 +352,8 @@ impl Socket {
                 Err(Errno::NOBUFS) => return Err(NetfilterError::Unanswered),
                 Err(errno) => return Err(NetfilterError::Socket(errno)),
             };
-            let mut done = false;
+
+            let mut is_answered = false;
             for Message { kind, sequence, body, .. } in messages(&buffer[..length]) {
                 match kind {
                     NLMSG_ERROR | NLMSG_DONE => {
@@ -357,12 +361,12 @@ impl Socket {
                         if code != 0 {
                             refused.get_or_insert((sequence, Errno::from_raw_os_error(-code)));
                         }
-                        done = true;
+                        is_answered = true;
                     }
                     _ => each(body.get(self.header..).unwrap_or_default()),
                 }
             }
-            if done {
+            if is_answered {
                 return Ok(true);
             }
         }
@@ -383,6 +387,7 @@ mod tests {
             inner.put(2, &[7]);
         });
         written.end();
+
         let Message { kind, sequence, body, .. } =
             messages(written.bytes()).next().expect("one message");
         assert_eq!((kind, sequence), (0x0a03, 0));

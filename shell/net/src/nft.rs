@@ -165,8 +165,10 @@ impl Table {
     /// # Errors
     /// [`NetfilterError`].
     pub fn remove(&mut self) -> Result<(), NetfilterError> {
-        let all = [vec![self.name.clone()], self.copies()].concat();
-        self.transact(Transaction::Remove, |batch| all.iter().for_each(|it| batch.remove_table(it)))
+        let names = [vec![self.name.clone()], self.copies()].concat();
+        self.transact(Transaction::Remove, |batch| {
+            names.iter().for_each(|it| batch.remove_table(it))
+        })
     }
 
     /// The keys of a dynamic set, each with the time until it expires; none without the table.
@@ -252,32 +254,35 @@ impl<'a> Batch<'a> {
     }
 
     fn set(&mut self, set: Set) {
-        let row = set.row();
-        let flags = match row.shape {
+        let schema = set.row();
+        let flags = match schema.shape {
             Shape::Set => 0,
             Shape::Ranges => SET_INTERVAL | SET_CONCAT,
             Shape::RangeMap | Shape::RangeVerdicts => SET_INTERVAL | SET_CONCAT | SET_MAP,
             Shape::Map | Shape::Verdicts => SET_MAP,
-            Shape::Dynamic if row.data.is_empty() => SET_TIMEOUT | SET_EVAL,
+            Shape::Dynamic if schema.data.is_empty() => SET_TIMEOUT | SET_EVAL,
             Shape::Dynamic => SET_MAP | SET_TIMEOUT | SET_EVAL,
         };
+
         self.sets += 1;
         self.begin(NEW_SET, F_CREATE);
         let out = &mut self.out;
         out.text(NFTA_SET_TABLE, self.table);
         out.text(NFTA_SET_NAME, set);
         out.number(NFTA_SET_FLAGS, flags);
-        out.number(NFTA_SET_KEY_TYPE, type_number(&row.key));
-        out.number(NFTA_SET_KEY_LEN, size(&row.key));
-        if matches!(row.shape, Shape::Verdicts | Shape::RangeVerdicts) {
+
+        out.number(NFTA_SET_KEY_TYPE, type_number(&schema.key));
+        out.number(NFTA_SET_KEY_LEN, size(&schema.key));
+        if matches!(schema.shape, Shape::Verdicts | Shape::RangeVerdicts) {
             out.number(NFTA_SET_DATA_TYPE, VERDICT_TYPE);
             out.number(NFTA_SET_DATA_LEN, 0);
-        } else if !row.data.is_empty() {
-            out.number(NFTA_SET_DATA_TYPE, type_number(&row.data));
-            out.number(NFTA_SET_DATA_LEN, size(&row.data));
+        } else if !schema.data.is_empty() {
+            out.number(NFTA_SET_DATA_TYPE, type_number(&schema.data));
+            out.number(NFTA_SET_DATA_LEN, size(&schema.data));
         }
+
         out.nest(NFTA_SET_DESC, |desc| {
-            if row.shape == Shape::Dynamic {
+            if schema.shape == Shape::Dynamic {
                 desc.number(
                     NFTA_SET_DESC_SIZE,
                     if set.role == Role::Clients { MAX_CLIENTS } else { MAX_DROPS },
@@ -285,16 +290,17 @@ impl<'a> Batch<'a> {
             }
             if flags & SET_CONCAT != 0 {
                 desc.nest(NFTA_SET_DESC_CONCAT, |fields| {
-                    for field in &row.key {
-                        fields.nest(NFTA_LIST_ELEM, |one| {
-                            one.number(NFTA_SET_FIELD_LEN, length(*field))
+                    for field in &schema.key {
+                        fields.nest(NFTA_LIST_ELEM, |element| {
+                            element.number(NFTA_SET_FIELD_LEN, length(*field))
                         });
                     }
                 });
             }
         });
+
         out.number(NFTA_SET_ID, self.sets);
-        if row.data == [Field::Index] {
+        if schema.data == [Field::Index] {
             out.put(NFTA_SET_USERDATA, &DATA_IN_HOST_ORDER);
         }
         out.end();
@@ -314,6 +320,7 @@ impl<'a> Batch<'a> {
             self.begin(kind, flags);
             self.out.text(NFTA_SET_ELEM_LIST_TABLE, self.table);
             self.out.text(NFTA_SET_ELEM_LIST_SET, set);
+
             let list = self.out.open_nest(NFTA_SET_ELEM_LIST_ELEMENTS);
             while let Some(element) = rest.next_if(|(key, _)| key.set == set) {
                 self.out.nest(NFTA_LIST_ELEM, |out| put_element(out, element));
@@ -339,6 +346,7 @@ impl<'a> Batch<'a> {
             out.text(NFTA_CHAIN_TYPE, purpose.name());
         }
         out.end();
+
         chain.rules.iter().for_each(|rule| self.rule(&chain.name, rule));
     }
 
@@ -359,22 +367,23 @@ fn length(field: Field) -> u32 {
 }
 
 fn put_element(out: &mut Messages, (key, value): &Element) {
-    let data = |out: &mut Messages, kind, bytes: &[u8]| {
+    let put_data = |out: &mut Messages, kind, bytes: &[u8]| {
         out.nest(kind, |out| out.put(NFTA_DATA_VALUE, bytes))
     };
-    data(out, NFTA_SET_ELEM_KEY, &key.key);
+
+    put_data(out, NFTA_SET_ELEM_KEY, &key.key);
     match value {
         Value::Member => {}
-        Value::Data(bytes) => data(out, NFTA_SET_ELEM_DATA, bytes),
+        Value::Data(bytes) => put_data(out, NFTA_SET_ELEM_DATA, bytes),
         Value::Verdict(verdict) => out.nest(NFTA_SET_ELEM_DATA, |out| put_verdict(out, verdict)),
-        Value::Until(last) => data(out, NFTA_SET_ELEM_KEY_END, last),
+        Value::Until(last) => put_data(out, NFTA_SET_ELEM_KEY_END, last),
         Value::UntilIndex(last, index) => {
-            data(out, NFTA_SET_ELEM_DATA, &index.to_ne_bytes());
-            data(out, NFTA_SET_ELEM_KEY_END, last);
+            put_data(out, NFTA_SET_ELEM_DATA, &index.to_ne_bytes());
+            put_data(out, NFTA_SET_ELEM_KEY_END, last);
         }
         Value::UntilVerdict(last, verdict) => {
             out.nest(NFTA_SET_ELEM_DATA, |out| put_verdict(out, verdict));
-            data(out, NFTA_SET_ELEM_KEY_END, last);
+            put_data(out, NFTA_SET_ELEM_KEY_END, last);
         }
     }
 }
@@ -446,10 +455,10 @@ enum Compare {
     AtLeast = 5,
 }
 
-fn compare(out: &mut Messages, how: Compare, with: &[u8]) {
+fn compare(out: &mut Messages, operator: Compare, with: &[u8]) {
     expression(out, "cmp", |out| {
         out.number(NFTA_CMP_SREG, R0);
-        out.number(NFTA_CMP_OP, how as u32);
+        out.number(NFTA_CMP_OP, operator as u32);
         out.nest(NFTA_CMP_DATA, |out| out.put(NFTA_DATA_VALUE, with));
     });
 }
@@ -467,14 +476,14 @@ fn bitwise(out: &mut Messages, at: u32, mask: &[u8], xor: &[u8]) {
 
 /// Loads a key into the registers from `at` on, and returns the next free register.
 fn load(out: &mut Messages, key: &[Load], mut at: u32) -> u32 {
-    for one in key {
-        match one {
+    for part in key {
+        match part {
             Load::Address(family, side) => payload(out, address(*family, *side), at),
             // A constant would do, but `nft` cannot infer a type for one.
             Load::AnyAddress(family) => {
-                let nothing = vec![0; one.field().size()];
+                let zeros = vec![0; part.field().size()];
                 payload(out, address(*family, Side::Destination), at);
-                bitwise(out, at, &nothing, &nothing);
+                bitwise(out, at, &zeros, &zeros);
             }
             Load::Protocol => meta(out, META_L4PROTO, at),
             Load::Port => payload(out, (NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2), at),
@@ -486,7 +495,8 @@ fn load(out: &mut Messages, key: &[Load], mut at: u32) -> u32 {
             }),
             Load::Noted => meta(out, META_PRIORITY, at),
         }
-        at += size(&[one.field()]) / 4;
+
+        at += size(&[part.field()]) / 4;
     }
     at
 }
@@ -522,14 +532,14 @@ enum Write {
 
 /// Emits a `dynset` expression, which updates or deletes the element of the map `set` at `key` for
 /// each packet. The kernel requires a data register even for a deletion.
-fn write(out: &mut Messages, how: Write, key: &[Load], set: Set, seconds: Option<u32>) {
-    let noted = load(out, key, R0);
-    load(out, &[Load::Noted], noted);
+fn write(out: &mut Messages, operation: Write, key: &[Load], set: Set, seconds: Option<u32>) {
+    let data_register = load(out, key, R0);
+    load(out, &[Load::Noted], data_register);
     expression(out, "dynset", |out| {
         out.text(NFTA_DYNSET_SET_NAME, set);
-        out.number(NFTA_DYNSET_OP, how as u32);
+        out.number(NFTA_DYNSET_OP, operation as u32);
         out.number(NFTA_DYNSET_SREG_KEY, R0);
-        out.number(NFTA_DYNSET_SREG_DATA, noted);
+        out.number(NFTA_DYNSET_SREG_DATA, data_register);
         if let Some(seconds) = seconds {
             out.put(NFTA_DYNSET_TIMEOUT, &(u64::from(seconds) * 1000).to_be_bytes());
         }
@@ -544,6 +554,7 @@ fn track(out: &mut Messages, key: &[Load], set: Set, seconds: u32, rate: Option<
         out.number(NFTA_DYNSET_OP, Write::Update as u32);
         out.number(NFTA_DYNSET_SREG_KEY, R0);
         out.put(NFTA_DYNSET_TIMEOUT, &(u64::from(seconds) * 1000).to_be_bytes());
+
         let Some(Rate { per_minute, burst }) = rate else { return };
         out.nest(NFTA_DYNSET_EXPR, |out| {
             out.text(NFTA_EXPR_NAME, "limit");
@@ -563,10 +574,7 @@ fn not_protocol(out: &mut Messages, number: u8) {
 
 fn put_statement(out: &mut Messages, statement: &Statement) {
     match statement {
-        Statement::Family(family) => {
-            meta(out, META_NFPROTO, R0);
-            compare(out, Compare::Equal, &[if *family == Family::V4 { 2 } else { 10 }]);
-        }
+        Statement::Family(family) => match_family(out, *family),
         Statement::NewConnection => connection(out, NFT_CT_STATE, CT_STATE_NEW),
         Statement::Reply => {
             connection_key(out, NFT_CT_DIRECTION);
@@ -596,11 +604,7 @@ fn put_statement(out: &mut Messages, statement: &Statement) {
             load(out, key, R0);
             lookup(out, *set, R0, Some(VERDICT_REGISTER), Sense::Is);
         }
-        Statement::Marked(bits) => {
-            meta(out, META_MARK, R0);
-            bitwise(out, R0, &bits.to_ne_bytes(), &[0; 4]);
-            compare(out, Compare::Different, &[0; 4]);
-        }
+        Statement::Marked(bits) => match_mark(out, *bits),
         Statement::Mark(bits) => mark(out, !bits, *bits),
         Statement::Unmark(bits) => mark(out, u32::MAX, *bits),
         Statement::Translate(family, key, set) => {
@@ -634,6 +638,18 @@ fn put_statement(out: &mut Messages, statement: &Statement) {
             out.nest(NFTA_IMMEDIATE_DATA, |out| put_verdict(out, verdict));
         }),
     }
+}
+
+fn match_family(out: &mut Messages, family: Family) {
+    meta(out, META_NFPROTO, R0);
+    compare(out, Compare::Equal, &[crate::filter_nft::protocol(family)]);
+}
+
+/// Matches if any of these bits is set in the packet's mark.
+fn match_mark(out: &mut Messages, bits: u32) {
+    meta(out, META_MARK, R0);
+    bitwise(out, R0, &bits.to_ne_bytes(), &[0; 4]);
+    compare(out, Compare::Different, &[0; 4]);
 }
 
 /// Matches packets that have a port: the payload load fails otherwise, and the comparison is always
@@ -709,10 +725,11 @@ fn range(out: &mut Messages, side: Side, sense: Sense, cidr: &Cidr) {
     let base = octets(cidr.network());
     let last = octets(cidr.last());
     let mask: Vec<u8> = base.iter().zip(&last).map(|(first, last)| !(first ^ last)).collect();
+
     payload(out, address(cidr.family(), side), R0);
     bitwise(out, R0, &mask, &vec![0; mask.len()]);
-    let how = if sense == Sense::Is { Compare::Equal } else { Compare::Different };
-    compare(out, how, &base);
+    let operator = if sense == Sense::Is { Compare::Equal } else { Compare::Different };
+    compare(out, operator, &base);
 }
 
 /// `mark = mark & mask ^ xor`.
@@ -730,10 +747,12 @@ pub(crate) fn load_uplink_table(
 ) -> Result<(), NetfilterError> {
     let udp = (META_L4PROTO, vec![nix::libc::IPPROTO_UDP as u8], udp);
     let marked = marked.iter().map(|(mark, to)| (META_MARK, mark.to_ne_bytes().into(), *to));
+
     let out = Batch::of("knarr-uplink", |batch| {
         batch.table(NEW_TABLE, F_CREATE);
         let base = Some((Purpose::Nat, Hook::Prerouting, NF_IP_PRI_NAT_DST));
         batch.chain(&Chain { name: "relay".into(), base, rules: Vec::new() });
+
         for (key, value, to) in marked.chain([udp]) {
             batch.begin(NEW_RULE, F_CREATE | F_APPEND);
             batch.out.text(NFTA_RULE_TABLE, batch.table);
@@ -751,6 +770,7 @@ pub(crate) fn load_uplink_table(
             batch.out.end();
         }
     });
+
     Socket::open()?.exchange(&out, |_| {})
 }
 
@@ -778,6 +798,7 @@ mod tests {
             sockopt::set_socket_send_buffer_size(&socket, DEFAULT_WMEM_MAX).unwrap();
             let kind = TableKind::Policies;
             let mut table = Table { socket: Socket::of(socket), ..Table::open("a", kind).unwrap() };
+
             let set =
                 kind.sets().find(|set| set.row().key == [Field::Address(Family::V4)]).unwrap();
             let key = |number: u32| ElementKey {
@@ -786,10 +807,12 @@ mod tests {
             };
             let add = (0..40_000).map(|number| (key(number), Value::Member)).collect();
             let everything = Delta { add, ..Delta::default() };
+
             assert!(matches!(
                 table.change(&everything),
                 Err(NetfilterError::Socket(Errno::MSGSIZE))
             ));
+
             table.replace(&everything).unwrap();
             assert_eq!(nft("list tables"), "table inet knarr-a-policies\n");
             assert_eq!(

@@ -42,15 +42,15 @@ pub struct EthernetLink {
 impl EthernetLink {
     /// Whether the address is assigned to this link.
     pub fn has(&self, address: IpAddr) -> bool {
-        self.addresses.iter().any(|(own, _)| *own == address)
+        self.addresses.iter().any(|(assigned, _)| *assigned == address)
     }
 
     /// The longest prefix that makes an address on-link.
     pub fn nearness(&self, address: IpAddr) -> Option<u8> {
-        let near = |(own, prefix): &&(IpAddr, u8)| {
-            Cidr::new(*own, *prefix).is_some_and(|range| range.contains(address))
+        let is_on_link = |(assigned, prefix): &&(IpAddr, u8)| {
+            Cidr::new(*assigned, *prefix).is_some_and(|range| range.contains(address))
         };
-        self.addresses.iter().filter(near).map(|(_, prefix)| *prefix).max()
+        self.addresses.iter().filter(is_on_link).map(|(_, prefix)| *prefix).max()
     }
 }
 
@@ -108,7 +108,9 @@ impl Resolution {
         const LOAD_BYTE: u16 = 0x30;
         const JUMP_IF_EQUAL: u16 = 0x15;
         const RETURN: u16 = 0x06;
+
         let take = SockFilter::new(RETURN, 0, 0, MAX_FRAME as u32);
+        // Byte 20 is IPv6's next header (58 is ICMPv6), and byte 54 the ICMPv6 type.
         match self {
             Self::Arp => vec![take],
             Self::Ndp => vec![
@@ -178,6 +180,7 @@ impl DhcpSocket {
         const LOAD_TWO: u16 = 0x28;
         const JUMP_IF_EQUAL: u16 = 0x15;
         const RETURN: u16 = 0x06;
+
         // UDP behind a plain IPv4 header, to port 68.
         let filter = [
             SockFilter::new(LOAD_BYTE, 0, 0, 23),
@@ -187,6 +190,7 @@ impl DhcpSocket {
             SockFilter::new(RETURN, 0, 0, MAX_DHCP_FRAME as u32),
             SockFilter::new(RETURN, 0, 0, 0),
         ];
+
         let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
         socket.attach_filter(&filter)?;
         socket.bind(&link_address(link, 0x0800))?;
@@ -246,6 +250,7 @@ impl NearSocket {
     pub fn bind(address: SocketAddr, link: &str) -> io::Result<Self> {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
         socket.bind_device(Some(link.as_bytes()))?;
+
         match address {
             SocketAddr::V4(_) => {
                 socket.set_ttl_v4(NEAR as u32)?;
@@ -256,6 +261,7 @@ impl NearSocket {
                 setsockopt(&socket, Ipv6RecvHopLimit, &true)?;
             }
         }
+
         socket.bind(&address.into())?;
         socket.set_nonblocking(true)?;
         UdpSocket::from_std(socket.into()).map(Self)
@@ -308,17 +314,18 @@ fn read_near(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Option<(usize,
     let mut parts = [io::IoSliceMut::new(buffer)];
     let mut control = nix::cmsg_space!(libc::c_int);
     let flags = MsgFlags::MSG_DONTWAIT;
-    let got =
+    let received =
         recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control), flags)?;
-    let is_near = got.cmsgs()?.any(|message| {
+
+    let is_near = received.cmsgs()?.any(|message| {
         matches!(
             message,
             ControlMessageOwned::Ipv4Ttl(NEAR) | ControlMessageOwned::Ipv6HopLimit(NEAR)
         )
     });
-    let from = got.address.as_ref().and_then(|address| {
+    let from = received.address.as_ref().and_then(|address| {
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
     });
-    Ok(from.filter(|_| is_near).map(|from| (got.bytes, from)))
+    Ok(from.filter(|_| is_near).map(|from| (received.bytes, from)))
 }

@@ -23,13 +23,13 @@ impl Scratch {
     /// # Errors
     /// The kernel lacks one of them, or forbids it.
     pub fn new() -> Result<Self, NetError> {
-        let all = CloneFlags::CLONE_NEWNET
+        let namespaces = CloneFlags::CLONE_NEWNET
             | CloneFlags::CLONE_NEWNS
             | CloneFlags::CLONE_NEWPID
             | CloneFlags::CLONE_NEWIPC
             | CloneFlags::CLONE_NEWUTS;
         let create = move || {
-            unshare(all)?;
+            unshare(namespaces)?;
             File::open("/proc/thread-self/ns/net")
         };
         let created = std::thread::spawn(create).join().expect("it does not panic");

@@ -83,8 +83,8 @@ impl Network {
 
     /// The on-link ranges, each with its link's index.
     pub(crate) async fn links_of_ranges(&self) -> Result<Vec<(u32, Cidr)>, NetError> {
-        let all = self.all_addresses().await?.into_iter();
-        Ok(all.filter_map(|it| Some((it.link, Cidr::new(it.address, it.prefix)?))).collect())
+        let addresses = self.all_addresses().await?.into_iter();
+        Ok(addresses.filter_map(|it| Some((it.link, Cidr::new(it.address, it.prefix)?))).collect())
     }
 
     /// Makes an instance's routes, and the tunnel that they need, exactly those of the plan.
@@ -102,19 +102,21 @@ impl Network {
             tunnel: self.set_tunnel(instance, plan).await?,
             wireguard: self.set_wireguard(instance, plan).await?,
         };
-        let mut done = RoutesChanged::default();
+
+        let mut changed = RoutesChanged::default();
         let present = self.pod_routes(metric, links).await?;
         let present: BTreeSet<PodRoute> = present.into_iter().map(|(route, _)| route).collect();
+
         // Replace routes in place, so that packets are never without one.
         for route in wanted.difference(&present) {
             self.put_route(route, metric, links).await?;
-            done.added += 1;
+            changed.added += 1;
         }
         if !present.is_subset(wanted) {
             let is_wanted = |route: &PodRoute| wanted.contains(route);
-            done.removed = self.remove_routes(metric, links, is_wanted).await?;
+            changed.removed = self.remove_routes(metric, links, is_wanted).await?;
         }
-        Ok(done)
+        Ok(changed)
     }
 
     /// The routes in which the kernel differs from a plan: missing and surplus ones.
@@ -132,6 +134,7 @@ impl Network {
             tunnel: self.find(&tunnel).await?.map(|link| link.index),
             wireguard: self.find(&wireguard).await?.map(|link| link.index),
         };
+
         let present = self.pod_routes(metric(instance), links).await?;
         let present: BTreeSet<PodRoute> = present.into_iter().map(|(route, _)| route).collect();
         Ok(plan.routes.symmetric_difference(&present).copied().collect())
@@ -256,10 +259,11 @@ impl Network {
         links: Links,
         stays: impl Fn(&PodRoute) -> bool,
     ) -> Result<usize, NetError> {
-        let mut gone = self.pod_routes(metric, links).await?;
-        gone.retain(|(route, _)| !stays(route));
-        let count = gone.len();
-        for (route, message) in gone {
+        let mut unwanted = self.pod_routes(metric, links).await?;
+        unwanted.retain(|(route, _)| !stays(route));
+        let count = unwanted.len();
+
+        for (route, message) in unwanted {
             let removed = self.netlink(|host| host.delete_route(&message)).await;
             removed.map_err(refused(format!("remove the route {route}")))?;
         }
@@ -298,11 +302,13 @@ impl Network {
     ///
     /// # Errors
     /// [`NetError`].
-    pub async fn forward_from_uplinks(&self, own: &[IpAddr]) -> Result<(), NetError> {
+    pub async fn forward_from_uplinks(&self, node_addresses: &[IpAddr]) -> Result<(), NetError> {
         let defaults = self.routes_where(|it| it.prefix == 0).await?;
         let mut uplinks: BTreeSet<u32> = defaults.iter().flat_map(Route::links).collect();
         let addresses = self.all_addresses().await?.into_iter();
-        uplinks.extend(addresses.filter(|it| own.contains(&it.address)).map(|it| it.link));
+        uplinks
+            .extend(addresses.filter(|it| node_addresses.contains(&it.address)).map(|it| it.link));
+
         uplinks.into_iter().try_for_each(|index| {
             let name = if_indextoname(index).map_err(during("find the name of a link"))?;
             self.forward_from(&name.to_string_lossy())
@@ -322,6 +328,7 @@ fn kernel_route(route: &PodRoute, metric: u32, links: Links) -> Route {
     let prefix = route.pods.prefix();
     let base = Route { protocol: PROTOCOL, priority: Some(metric), ..Route::to(network, prefix) };
     let scope = if network.is_ipv4() { SCOPE_LINK } else { 0 };
+
     match route.way {
         Way::Unreachable => Route { kind: UNREACHABLE, ..base },
         Way::Gateway(gateway) => Route { gateway: Some(gateway), ..base },

@@ -152,9 +152,11 @@ impl Link {
     }
 
     fn parse(bytes: &[u8]) -> Option<Self> {
+        // The header is a `struct ifinfomsg`.
         let (header, rest) = bytes.split_first_chunk::<16>()?;
         let get = |kind| attribute(rest, kind).unwrap_or_default();
         let info = |kind| attribute(get(link::INFO), kind).unwrap_or_default();
+
         Some(Self {
             index: read_u32(&header[4..]),
             name: read_text(get(link::NAME)),
@@ -193,11 +195,13 @@ pub struct Address {
 
 impl Address {
     fn parse(bytes: &[u8]) -> Option<Self> {
+        // The header is a `struct ifaddrmsg`.
         let (header, rest) = bytes.split_first_chunk::<8>()?;
         let get = |kind| attribute(rest, kind).and_then(read_ip);
         let local = get(ifa::LOCAL).or_else(|| get(ifa::ADDRESS))?;
         let link = read_u32(&header[4..]);
         let address = get(ifa::ADDRESS).unwrap_or(local);
+
         Some(Self {
             link,
             local,
@@ -259,13 +263,16 @@ impl Route {
     }
 
     fn parse(bytes: &[u8]) -> Option<Self> {
+        // The header is a `struct rtmsg`.
         let (header, rest) = bytes.split_first_chunk::<12>()?;
         let family = Family::ALL.into_iter().find(|it| family_number(*it) == header[0])?;
         let get = |kind| attribute(rest, kind);
+
         let is_ip_tunnel = [rta::ENCAP_IP, rta::ENCAP_IP6]
             .iter()
             .any(|kind| get(rta::ENCAP_TYPE) == Some(&kind.to_ne_bytes()));
         let encap = get(rta::ENCAP).filter(|_| is_ip_tunnel);
+
         Some(Self {
             destination: get(rta::DESTINATION).and_then(read_ip).unwrap_or(ip::address(family, 0)),
             prefix: header[1],
@@ -450,12 +457,12 @@ impl Rtnetlink {
         fill: impl FnOnce(&mut Messages),
         data: impl FnOnce(&mut Messages),
     ) -> Result<(), Errno> {
-        let all = |out: &mut Messages| {
+        let fill_all = |out: &mut Messages| {
             out.text(link::NAME, name);
             fill(out);
             put_link_info(out, kind, data);
         };
-        self.exchange((rtm::NEW_LINK, CREATE), &link_header(0, 0, flags, flags), all, |_| {})
+        self.exchange((rtm::NEW_LINK, CREATE), &link_header(0, 0, flags, flags), fill_all, |_| {})
     }
 
     /// Changes a link: flags on or off, and common attributes.
@@ -504,6 +511,7 @@ impl Rtnetlink {
         lifetime: Option<u32>,
     ) -> Result<(), Errno> {
         let header = [[family_number(Family::of(address)), prefix, flags, 0], link.to_ne_bytes()];
+
         let fill = |out: &mut Messages| {
             out.put(ifa::LOCAL, &octets(address));
             out.put(ifa::ADDRESS, &octets(address));
@@ -516,6 +524,7 @@ impl Rtnetlink {
                 out.put(ifa::CACHE_INFO, [0, valid, 0, 0].map(u32::to_ne_bytes).as_flattened());
             }
         };
+
         self.exchange(command, header.as_flattened(), fill, |_| {})
     }
 
@@ -545,10 +554,12 @@ impl Rtnetlink {
         address: IpAddr,
         mac: &[u8],
     ) -> Result<(), Errno> {
+        // `struct ndmsg`.
         let mut header = [0; 12];
         header[0] = family_number(Family::of(address));
         header[4..8].copy_from_slice(&link.to_ne_bytes());
         header[8..10].copy_from_slice(&NUD_PERMANENT.to_ne_bytes());
+
         let fill = |out: &mut Messages| {
             out.put(NDA_DST, &octets(address));
             out.put(NDA_LLADDR, mac);
@@ -590,6 +601,7 @@ impl Rtnetlink {
             [short_table, protocol, scope, kind],
             (if route.is_onlink { RTNH_F_ONLINK } else { 0 }).to_ne_bytes(),
         ];
+
         let fill = |out: &mut Messages| {
             out.put(rta::DESTINATION, &octets(destination));
             out.put(rta::TABLE, &table.to_ne_bytes());

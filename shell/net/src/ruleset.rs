@@ -55,9 +55,10 @@ fn get(
     request.begin(SUBSYSTEM << 8 | kind, flags, family, 0);
     (1..).zip(names).for_each(|(kind, name)| request.text(kind, name));
     request.end();
+
     match socket.exchange(&request, each) {
         Err(NetfilterError::Refused(_, Errno::NOENT)) => Ok(()),
-        answered => answered,
+        result => result,
     }
 }
 
@@ -100,13 +101,11 @@ pub(crate) fn expiring_keys(
     set: Set,
 ) -> Result<Vec<(Vec<u8>, Duration)>, NetfilterError> {
     let parse = |(_, element): (u16, &[u8])| {
-        let left =
-            u64::from_be_bytes(*attribute(element, NFTA_SET_ELEM_EXPIRATION)?.first_chunk()?);
-        Some((
-            attribute(attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?.to_vec(),
-            Duration::from_millis(left),
-        ))
+        let expires_in_ms = *attribute(element, NFTA_SET_ELEM_EXPIRATION)?.first_chunk()?;
+        let key = attribute(attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
+        Some((key.to_vec(), Duration::from_millis(u64::from_be_bytes(expires_in_ms))))
     };
+
     let mut keys = Vec::new();
     get(socket, (GET_ELEMENTS, F_DUMP, INET), &[table, &set.to_string()], |list| {
         keys.extend(
@@ -128,16 +127,19 @@ pub(crate) fn summary(
         flags = number(bytes, NFTA_TABLE_FLAGS)
     })?;
     let Some(flags) = flags else { return Ok(None) };
+
     let mut summary = TableSummary::default();
     if flags != 0 {
         // The table is dormant, or owned by another process: its contents do not count.
         return Ok(Some(summary));
     }
+
     for chain in chains(socket, INET)?.iter().filter(|chain| chain.table == table) {
         // A policy other than `accept` is a rule that knarr did not write.
         summary.add_rules(&chain.name, chain.drops.into());
     }
     rules(socket, INET, &[table], |rule| summary.add_rules(text(rule, NFTA_RULE_CHAIN), 1))?;
+
     for set in kind.sets().filter(|set| set.row().shape != Shape::Dynamic) {
         get(socket, (GET_ELEMENTS, F_DUMP, INET), &[table, &set.to_string()], |list| {
             let elements =

@@ -75,6 +75,7 @@ impl TableWatch {
             resync_at: Instant::now() + host.resync_period(),
             backoff: Backoff::new(),
         });
+
         let subscription = Subscription::nftables()?;
         Ok(Self(Arc::new(Watch {
             name: name.to_owned(),
@@ -103,12 +104,14 @@ impl TableWatch {
         let watch = &*self.0;
         let state = &mut *lock(&watch.state);
         watch.receive(state);
+
         let result = watch.commit(state, write, commit);
         if result.is_err() {
             // The cause may be a foreign change whose notification has just arrived.
             watch.receive(state);
             state.expected = Expected::Unknown;
         }
+
         if watch.kind.enforces_policies() {
             let failure = result.as_ref().err().map(|error| error.errno_text());
             watch.host.note_policy_write(&watch.name, watch.kind, failure);
@@ -126,6 +129,7 @@ impl Watch {
     ) -> Result<(), NetfilterError> {
         let before = ruleset::generation(&mut state.socket)?;
         commit()?;
+
         match write {
             Transaction::Change(_) => {}
             Transaction::Replace(_) => state.expected = Expected::Present(TableSummary::default()),
@@ -136,6 +140,7 @@ impl Watch {
         {
             summary.apply(delta);
         }
+
         if !matches!(write, Transaction::Change(_)) {
             state.verified = VerifiedGeneration::at(before);
             if let Some(program) = state.changed_by.take() {
@@ -144,6 +149,7 @@ impl Watch {
                 self.host.restored(&format!("nftables table inet {name}, changed by {program}"));
             }
         }
+
         // A large transaction overflows our own subscription.
         state.verified.advance(ruleset::generation(&mut state.socket)?);
         Ok(())
@@ -153,18 +159,21 @@ impl Watch {
     fn poll(&self) -> Option<Instant> {
         let state = &mut *lock(&self.state);
         self.receive(state);
+
         if state.resync_at <= Instant::now() {
             state.resync_at = Instant::now() + self.host.resync_period();
             if let Err(error) = self.compare(state) {
                 warn!(table = self.name, %error, "failed to check an nftables table");
             }
         }
+
         if state.changed_by.is_none() || matches!(state.expected, Expected::Unknown) {
             return Some(state.resync_at);
         }
         if state.backoff.not_before() > Instant::now() {
             return Some(state.backoff.not_before());
         }
+
         state.backoff.count_repair();
         state.expected = Expected::Unknown;
         None
@@ -175,6 +184,7 @@ impl Watch {
         let delivery = self.subscription.drain(|message, delivery| {
             let Some((header, body)) = message.body.split_first_chunk::<4>() else { return };
             let is_foreign = message.port != self.own_port;
+
             if message.kind == NEW_GENERATION {
                 if let (Some(generation), Delivery::Complete) =
                     (number(body, NFTA_GEN_ID), delivery)
@@ -193,6 +203,7 @@ impl Watch {
                 state.changed_by.get_or_insert_default();
             }
         });
+
         let generation = |socket| ruleset::generation(socket).ok();
         if delivery == Delivery::Lost
             && !generation(&mut state.socket).is_some_and(|now| state.verified.covers(now))
@@ -209,10 +220,12 @@ impl Watch {
             Expected::Absent => None,
             Expected::Present(summary) => Some(summary),
         };
+
         let generation = ruleset::generation(&mut state.socket)?;
         if state.verified.covers(generation) {
             return Ok(());
         }
+
         // Twice: a dump can repeat or miss elements while the kernel resizes a set.
         for _ in 0..2 {
             if ruleset::summary(&mut state.socket, &self.name, self.kind)?.as_ref() == expected {
@@ -220,6 +233,7 @@ impl Watch {
                 return Ok(());
             }
         }
+
         state.changed_by.get_or_insert_with(|| "another program".to_owned());
         Ok(())
     }

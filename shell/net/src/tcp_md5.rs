@@ -29,9 +29,10 @@ struct Md5Signature {
 #[allow(unsafe_code)] // no library has this option
 pub fn sign_segments(socket: impl AsFd, peer: SocketAddr, password: &[u8]) -> io::Result<()> {
     if !(1..=MAX_PASSWORD).contains(&password.len()) {
-        let why = format!("a password must have 1 to {MAX_PASSWORD} bytes");
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        let message = format!("a password must have 1 to {MAX_PASSWORD} bytes");
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     }
+
     let address = SockAddr::from(peer);
     // SAFETY: all zeros are valid for each of its fields.
     let mut option: Md5Signature = unsafe { std::mem::zeroed() };
@@ -42,12 +43,13 @@ pub fn sign_segments(socket: impl AsFd, peer: SocketAddr, password: &[u8]) -> io
     }
     option.length = password.len() as u16;
     option.password[..password.len()].copy_from_slice(password);
+
     let fd = socket.as_fd().as_raw_fd();
     let length = size_of::<Md5Signature>();
     // SAFETY: the option is a whole tcp_md5sig, and the length passed is its size.
-    let set = unsafe {
+    let result = unsafe {
         let option = (&raw const option).cast();
         libc::setsockopt(fd, libc::IPPROTO_TCP, libc::TCP_MD5SIG, option, length as u32)
     };
-    if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

@@ -132,8 +132,9 @@ impl Network {
         }
 
         // The tunnel link has no MAC address, so udev has none to replace.
-        let made = self.netlink(|host| host.create_link((name, "vxlan"), 0, |_| {}, vxlan_options));
-        made.await.map_err(refused(format!("create the tunnel {name}")))
+        let created =
+            self.netlink(|host| host.create_link((name, "vxlan"), 0, |_| {}, vxlan_options));
+        created.await.map_err(refused(format!("create the tunnel {name}")))
     }
 
     /// Brings a tunnel link up, with its MTU reduced by `overhead`. Returns its index.
@@ -143,14 +144,15 @@ impl Network {
         overhead: u32,
         plan: &RoutePlan,
     ) -> Result<u32, NetError> {
-        let own = || plan.own_pods.iter().map(Cidr::network);
+        let addresses = || plan.own_pods.iter().map(Cidr::network);
         let spec = LinkSpec {
             up: true,
             mtu: Some(self.mtu_of(&plan.own).await?.saturating_sub(overhead)),
-            addresses: own().map(|address| (address, host_prefix(address))).collect(),
-            sysctls: router_sysctls(own()),
+            addresses: addresses().map(|address| (address, host_prefix(address))).collect(),
+            sysctls: router_sysctls(addresses()),
             ..LinkSpec::default()
         };
+
         self.manage(name, KeptLink { spec, ..KeptLink::default() }).await?;
         Ok(self.find(name).await?.ok_or_else(|| lost(name))?.index)
     }
@@ -159,10 +161,11 @@ impl Network {
     ///
     /// # Errors
     /// [`NetError`].
-    pub async fn mtu_of(&self, own: &[IpAddr]) -> Result<u32, NetError> {
+    pub async fn mtu_of(&self, addresses: &[IpAddr]) -> Result<u32, NetError> {
         let ranges = self.links_of_ranges().await?;
-        let is_own = |(_, range): &&(u32, Cidr)| own.iter().any(|own| range.contains(*own));
-        let Some((index, _)) = ranges.iter().find(is_own) else { return Ok(DEFAULT_MTU) };
+        let has_address =
+            |(_, range): &&(u32, Cidr)| addresses.iter().any(|address| range.contains(*address));
+        let Some((index, _)) = ranges.iter().find(has_address) else { return Ok(DEFAULT_MTU) };
         Ok(self.mtu_at(*index).await.unwrap_or(DEFAULT_MTU))
     }
 }

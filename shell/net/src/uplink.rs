@@ -67,32 +67,40 @@ impl Uplink {
         let node = open_namespace(node.path())?;
         let runtime = tokio::runtime::Handle::current();
         let seat = Seat { address: address.into(), prefix, gateway: gateway.into() };
+
         let create = || {
             let _entered = runtime.enter();
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)
                 .map_err(during("create a network namespace"))?;
             let links = connect(&node, seat)?;
-            let at = |port| SocketAddrV4::new(gateway, port);
+
+            let on_gateway = |port| SocketAddrV4::new(gateway, port);
             let marked = [(Handshake::Accept, RELAY_PORT), (Handshake::Refuse, CLOSED_PORT)];
-            nft::load_uplink_table(at(RELAY_PORT), &marked.map(|(it, to)| (it as u32, at(to))))
-                .map_err(during("load nftables rules"))?;
-            Self::open(at(RELAY_PORT), links).map_err(during("open the uplink's sockets"))
+            nft::load_uplink_table(
+                on_gateway(RELAY_PORT),
+                &marked.map(|(it, to)| (it as u32, on_gateway(to))),
+            )
+            .map_err(during("load nftables rules"))?;
+            Self::open(on_gateway(RELAY_PORT), links).map_err(during("open the uplink's sockets"))
         };
+
         inside(&node, create).map_err(during("enter a network namespace"))?
     }
 
     fn open(address: SocketAddrV4, [loopback, link]: [u32; 2]) -> io::Result<Self> {
-        let bound = |kind| -> io::Result<Socket> {
+        let bind = |kind| -> io::Result<Socket> {
             let socket = Socket::new(Domain::IPV4, kind, None)?;
             socket.bind(&address.into())?;
             socket.set_nonblocking(true)?;
             Ok(socket)
         };
-        let listener = bound(Type::STREAM)?;
-        let datagrams = bound(Type::DGRAM)?;
+
+        let listener = bind(Type::STREAM)?;
+        let datagrams = bind(Type::DGRAM)?;
         listener.listen(BACKLOG)?;
         let syns = packet_socket(link, &syn_filter())?;
         [&syns, &datagrams].into_iter().try_for_each(|it| it.set_recv_buffer_size(BUFFER))?;
+
         Ok(Self {
             address,
             syns: UdpSocket::from_std(syns.into())?,
@@ -184,6 +192,7 @@ fn connect(node: &File, seat: Seat) -> Result<[u32; 2], NetError> {
     for name in ["all/forwarding", "all/rp_filter", "lo/rp_filter"] {
         fs::write(format!("/proc/sys/net/ipv4/conf/{name}"), "0").map_err(during(name))?;
     }
+
     let netlink = &mut Rtnetlink::open().map_err(during("open netlink"))?;
     let peer = |out: &mut Messages| {
         put_veth_peer(out, |out| {
@@ -193,12 +202,14 @@ fn connect(node: &File, seat: Seat) -> Result<[u32; 2], NetError> {
     };
     let created = netlink.create_link((LINK, "veth"), link::UP, |_| {}, peer);
     created.map_err(refused("create a veth pair"))?;
+
     up(netlink, "lo")?;
     let links = [index(netlink, "lo")?, index(netlink, LINK)?];
     add_address(netlink, links[1], (seat.gateway, seat.prefix), None)?;
     // Child nodes keep their own source addresses.
     let routed = netlink.replace_route(&Route::default_via(seat.address));
     routed.map_err(refused("add the route to the node"))?;
+
     let set_up = || set_up_node(&mut Rtnetlink::open().map_err(during("open netlink"))?, &[seat]);
     inside(node, set_up).map_err(during("enter a network namespace"))??;
     Ok(links)
@@ -213,6 +224,8 @@ fn syn_filter() -> [SockFilter; 7] {
     const LOAD_BYTE_AFTER_HEADER: u16 = 0x50;
     const JUMP_IF_EQUAL: u16 = 0x15;
     const JUMP_IF_SET: u16 = 0x45;
+
+    // Byte 9 of the IP header is the protocol, and byte 13 of the TCP header has the flags.
     [
         SockFilter::new(LOAD_BYTE, 0, 0, 9),
         SockFilter::new(JUMP_IF_EQUAL, 0, 4, libc::IPPROTO_TCP as u32),

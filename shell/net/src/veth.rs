@@ -194,6 +194,7 @@ impl Network {
         let Some(LinkState { mac: Some(mac), mtu, .. }) = self.find(&want.link).await? else {
             return self.attach(netns, want).await.map(drop);
         };
+
         let addresses = want.addresses.clone();
         let pod_mac = within(open_namespace(netns)?, move |netlink| {
             let link = find(netlink, INSIDE)?.ok_or_else(|| lost(INSIDE))?;
@@ -202,6 +203,7 @@ impl Network {
             }
             link.mac.ok_or_else(|| lost(INSIDE))
         });
+
         let pod = PodEnd::new(netns, pod_mac.await?, &want.addresses)?;
         self.manage(&want.link, pod.host_end(mac, mtu)).await
     }
@@ -241,6 +243,7 @@ impl Network {
                 common(out, peer_mac);
             });
         };
+
         let created = self.netlink(|host| {
             host.create_link((name, "veth"), link::UP, |out| common(out, mac), peer)
         });
@@ -315,7 +318,7 @@ pub(crate) async fn within<T: Send + 'static>(
     netns: File,
     job: impl FnOnce(&mut Rtnetlink) -> Result<T, NetError> + Send + 'static,
 ) -> Result<T, NetError> {
-    let (send, done) = tokio::sync::oneshot::channel();
+    let (send, result) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
         let run = || {
             enter(&netns).map_err(during("enter a network namespace"))?;
@@ -324,7 +327,8 @@ pub(crate) async fn within<T: Send + 'static>(
         // The caller may have been cancelled.
         let _ = send.send(run());
     });
-    done.await.map_err(during("wait for a network namespace"))?
+
+    result.await.map_err(during("wait for a network namespace"))?
 }
 
 pub(crate) fn up(netlink: &mut Rtnetlink, name: &str) -> Result<(), NetError> {
@@ -340,6 +344,7 @@ fn set_up_inside(
     up(netlink, "lo")?;
     up(netlink, INSIDE)?;
     let index = find(netlink, INSIDE)?.ok_or_else(|| lost(INSIDE))?.index;
+
     for &address in addresses {
         add_address(netlink, index, (address, host_prefix(address)), None)?;
         neighbour(netlink, index, gateway(address), &gateway_mac)?;

@@ -101,25 +101,30 @@ impl Device {
         request.begin_with(self.family, F_ACK | F_DUMP, &[GET_DEVICE, 1, 0, 0]);
         request.text(device::NAME, &self.link);
         request.end();
-        let mut own = None;
+
+        let mut public_key = None;
         let mut peers = Handshakes::new();
         let key = |value: &[u8]| value.try_into().ok().map(PublicKey);
         self.socket.exchange(&request, |answer| {
             for (kind, value) in attributes(answer) {
                 match kind {
-                    device::PUBLIC_KEY => own = key(value),
-                    device::PEERS => attributes(value).for_each(|(_, one)| {
-                        let field = |wanted| Some(attributes(one).find(|it| it.0 == wanted)?.1);
+                    device::PUBLIC_KEY => public_key = key(value),
+                    device::PEERS => attributes(value).for_each(|(_, entry)| {
+                        let field = |wanted| Some(attributes(entry).find(|it| it.0 == wanted)?.1);
                         let Some(key) = field(peer::KEY).and_then(key) else { return };
                         // A peer that continues in the next message has only its key there.
-                        let at = field(peer::LAST_HANDSHAKE).and_then(<[u8]>::first_chunk);
-                        peers.entry(key).or_insert(at.copied().map_or(0, u64::from_ne_bytes));
+                        let handshake_time =
+                            field(peer::LAST_HANDSHAKE).and_then(<[u8]>::first_chunk);
+                        peers
+                            .entry(key)
+                            .or_insert(handshake_time.copied().map_or(0, u64::from_ne_bytes));
                     }),
                     _ => {}
                 }
             }
         })?;
-        Ok((own, peers))
+
+        Ok((public_key, peers))
     }
 
     /// Its public key. A private key is generated if it has none.
@@ -141,23 +146,27 @@ impl Device {
     /// The kernel learns a peer's endpoint from its packets. Across NAT that one is kept, unless
     /// the session has expired or the planned endpoint differs from the `previous` one.
     fn set_peers(&mut self, peers: &[Peer], previous: &Endpoints) -> Result<(), NetfilterError> {
-        let (_, known) = self.keys()?;
+        let (_, handshakes) = self.keys()?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let endpoint = |peer: &Peer| {
             let is_learned = peer.is_across_nat
-                && known.get(&peer.key).is_some_and(|at| *at > 0 && now.abs_diff(*at) < SESSION)
+                && handshakes
+                    .get(&peer.key)
+                    .is_some_and(|seconds| *seconds > 0 && now.abs_diff(*seconds) < SESSION)
                 && previous.get(&peer.key).is_none_or(|old| *old == peer.endpoint);
             (!is_learned).then_some(peer.endpoint)
         };
-        let gone = known.keys().filter(|key| peers.iter().all(|peer| peer.key != **key));
-        let gone: Vec<&PublicKey> = gone.collect();
-        for part in gone.chunks(MAX_PEERS) {
+
+        let removed = handshakes.keys().filter(|key| peers.iter().all(|peer| peer.key != **key));
+        let removed: Vec<&PublicKey> = removed.collect();
+        for part in removed.chunks(MAX_PEERS) {
             self.set(|out| {
                 out.nest(device::PEERS, |out| {
                     part.iter().for_each(|key| put_removed_peer(out, key))
                 });
             })?;
         }
+
         for part in peers.chunks(MAX_PEERS) {
             self.set(|out| {
                 out.nest(device::PEERS, |out| {
@@ -224,9 +233,9 @@ impl Network {
     pub async fn wireguard(&self, instance: &str) -> Result<PublicKey, NetError> {
         let name = link_name(instance);
         if self.find(&name).await?.is_none() {
-            let made =
+            let created =
                 self.netlink(|host| host.create_link((&name, "wireguard"), 0, |_| {}, |_| {}));
-            made.await.map_err(refused(format!(
+            created.await.map_err(refused(format!(
                 "create the link {name} (needs a kernel with WireGuard, CONFIG_WIREGUARD)"
             )))?;
         }
@@ -248,9 +257,11 @@ impl Network {
         let Some(peers) = &plan.peers else {
             return self.detach(&name).await.map(|()| None);
         };
-        let set = |mut device: Device| device.set_peers(peers, &lock(&self.endpoints));
-        let set = Device::open(&name).and_then(set);
-        set.map_err(during(format!("configure the peers of {name}")))?;
+
+        let configure = |mut device: Device| device.set_peers(peers, &lock(&self.endpoints));
+        let configured = Device::open(&name).and_then(configure);
+        configured.map_err(during(format!("configure the peers of {name}")))?;
+
         *lock(&self.endpoints) = peers.iter().map(|peer| (peer.key, peer.endpoint)).collect();
         self.bring_up(&name, OVERHEAD, plan).await.map(Some)
     }

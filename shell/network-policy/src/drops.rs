@@ -58,18 +58,22 @@ impl DropLog {
     pub fn read(&self) -> Result<Option<Vec<Dropped>>, NetfilterError> {
         let mut table = Table::open(&self.instance, TableKind::Policies)?;
         let now = SystemTime::now();
-        let mut all = Vec::new();
+        let mut drops = Vec::new();
+
         for direction in [Direction::Egress, Direction::Ingress] {
             for family in Family::ALL {
                 let keys = table.expiring_keys(direction.dropped(family))?.into_iter();
-                let last_seen = |left| now - RETENTION.saturating_sub(left);
-                all.extend(keys.filter_map(|(key, left)| decode(direction, &key, last_seen(left))));
+                let last_seen = |expires_in| now - RETENTION.saturating_sub(expires_in);
+                drops.extend(keys.filter_map(|(key, expires_in)| {
+                    decode(direction, &key, last_seen(expires_in))
+                }));
             }
         }
+
         let state = lock(&self.state);
-        all.extend(state.retained.iter().filter(|it| it.last_seen + RETENTION > now));
-        all.sort_by_key(|dropped| std::cmp::Reverse(dropped.last_seen));
-        Ok((state.recording == DropRecording::On).then_some(all))
+        drops.extend(state.retained.iter().filter(|it| it.last_seen + RETENTION > now));
+        drops.sort_by_key(|dropped| std::cmp::Reverse(dropped.last_seen));
+        Ok((state.recording == DropRecording::On).then_some(drops))
     }
 
     pub(crate) fn set_recording(&self, recording: DropRecording) {
@@ -78,8 +82,8 @@ impl DropLog {
 
     /// Copies the newest connections before the table is removed, as when an isolated Job fails.
     pub(crate) fn retain(&self) {
-        if let Ok(Some(all)) = self.read() {
-            lock(&self.state).retained = all.into_iter().take(MAX_RETAINED).collect();
+        if let Ok(Some(drops)) = self.read() {
+            lock(&self.state).retained = drops.into_iter().take(MAX_RETAINED).collect();
         }
     }
 }

@@ -88,24 +88,28 @@ pub async fn run(
     let mut enforcer = Enforcer::open(&config.instance, bridges)?;
     enforcer.drops = config.drops;
     let table = enforcer.table.watch()?;
-    let mut complaints = Complaints::new(informers.client().clone(), &config.node_name);
+    let mut size_warnings = Complaints::new(informers.client().clone(), &config.node_name);
+
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
     let mut subscriptions = JoinSet::new();
     // The node's other components watch all EndpointSlices.
     let slices = Scope::all(Services::SLICES);
     subscriptions.spawn(informers.subscribe_to(slices, Subset::Labelled(PEERS), send.clone()));
+
     let mut watch = |scope| drop(subscriptions.spawn(informers.subscribe(scope, send.clone())));
     watch(Scope::with_field(PODS, "spec.nodeName", &config.node_name));
     watch(Scope::all(NETWORK_POLICIES));
     watch(Scope::custom(CLUSTER_NETWORK_POLICIES));
     let mut namespaces = Some(Scope::all(Policies::NAMESPACES));
+
     loop {
         if enforcer.policies.needs_namespaces() {
             namespaces.take().into_iter().for_each(&mut watch);
         }
-        let again = enforcer.retry;
+
+        let retry_at = enforcer.retry;
         let retry = async {
-            match again {
+            match retry_at {
                 Some(at) => tokio::time::sleep_until(at).await,
                 None => std::future::pending().await,
             }
@@ -123,9 +127,10 @@ pub async fn run(
             () = retry => {}
             _ = drain.wait_for(|drain| *drain) => return Ok(()),
         }
+
         enforcer.filter_bridges().await;
         enforcer.commit();
-        complaints.follow(&enforcer.policies);
+        size_warnings.follow(&enforcer.policies);
     }
 }
 
@@ -140,6 +145,7 @@ pub async fn filter_bridges(
     let mut subscription = JoinSet::new();
     let scope = Scope::with_field(PODS, "spec.nodeName", node_name);
     subscription.spawn(informers.subscribe(scope, send));
+
     let mut pods = BTreeMap::new();
     loop {
         tokio::select! {
@@ -179,9 +185,10 @@ impl Complaints {
     }
 
     fn follow(&mut self, policies: &Policies) {
-        let now: BTreeSet<(Key, TooLarge)> = policies.too_large().collect();
-        for (policy, why) in now.difference(&self.told) {
-            warn!(%policy, "{why}");
+        let too_large: BTreeSet<(Key, TooLarge)> = policies.too_large().collect();
+        for (policy, reason) in too_large.difference(&self.told) {
+            warn!(%policy, "{reason}");
+
             let (resource, kind) = match &*policy.namespace {
                 "" => (CLUSTER_NETWORK_POLICIES, "ClusterNetworkPolicy"),
                 _ => (NETWORK_POLICIES, "NetworkPolicy"),
@@ -191,12 +198,13 @@ impl Complaints {
             let event = Event {
                 kind: EventKind::Warning,
                 reason: "NetworkPolicyTooLarge".into(),
-                message: why.to_string(),
+                message: reason.to_string(),
                 regarding,
             };
             self.recorder.record(&self.client, self.source.clone(), event);
         }
-        self.told = now;
+
+        self.told = too_large;
     }
 }
 
@@ -263,9 +271,10 @@ impl Enforcer {
 
     /// Loads the whole table. A kernel that refuses to record drops gets it without those rules.
     fn load(&mut self) -> Result<(), NetfilterError> {
-        let all = self.policies.everything();
-        info!(elements = all.add.len(), "loaded network policy rules");
-        let recording = match self.table.replace(&all) {
+        let whole_table = self.policies.everything();
+        info!(elements = whole_table.add.len(), "loaded network policy rules");
+
+        let recording = match self.table.replace(&whole_table) {
             Err(error @ NetfilterError::Refused(..)) => {
                 self.table.replace(&self.policies.everything_with(DropRecording::Off))?;
                 warn!(%error, "dropped connections are not recorded; the kernel needs nft_limit");
@@ -282,8 +291,9 @@ impl Enforcer {
         if !self.policies.is_synced() || !self.pods.is_synced() {
             return;
         }
+
         let delta = self.policies.plan();
-        let done = match (self.loaded, self.policies.is_empty()) {
+        let result = match (self.loaded, self.policies.is_empty()) {
             (Loaded::Nothing, true) => Ok(()),
             (_, true) => {
                 self.drops.retain();
@@ -292,18 +302,20 @@ impl Enforcer {
             (Loaded::Table, false) => self.table.change(&delta),
             (_, false) => self.load().map(|()| self.loaded = Loaded::Table),
         };
-        self.retry = done.err().map(|error| {
+
+        self.retry = result.err().map(|error| {
             warn!(%error, "failed to update network policy rules; will reload them in full");
             self.loaded = Loaded::Unknown;
             tokio::time::Instant::now() + RETRY
         });
+
         if self.retry.is_none() {
             let is_done = |(addresses, ready): &mut (Vec<IpAddr>, oneshot::Sender<()>)| {
                 ready.is_closed() || addresses.iter().all(|it| self.bridges.is_filtered(*it))
             };
             // Sending fails harmlessly if the Pod's worker has given up.
-            let done = self.waiting.extract_if(.., is_done);
-            done.for_each(|(_, ready)| ready.send(()).unwrap_or_default());
+            let released = self.waiting.extract_if(.., is_done);
+            released.for_each(|(_, ready)| ready.send(()).unwrap_or_default());
         }
     }
 }

@@ -97,15 +97,17 @@ impl Pods {
     fn put(&mut self, pod: &Pod, policies: &mut Policies) {
         let uid = uid(pod);
         self.stale.remove(&uid);
+
         let mut local = LocalPod::of(pod);
         let early = self.early.get(&uid).cloned().unwrap_or_default();
         if early.iter().all(|address| local.addresses.contains(address)) {
             self.early.remove(&uid);
         }
         local.addresses.extend(early);
+
         // A Pod that already has addresses when it is first seen was started by an earlier run.
-        let begun = Known { to_api: true, to_agent: !local.addresses.is_empty() };
-        self.known.entry(uid.clone()).or_insert(begun).to_api = true;
+        let initial = Known { to_api: true, to_agent: !local.addresses.is_empty() };
+        self.known.entry(uid.clone()).or_insert(initial).to_api = true;
         self.addresses.insert(uid.clone(), local.addresses.clone());
         policies.set_pod(&uid, Some(local));
     }

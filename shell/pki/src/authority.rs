@@ -204,6 +204,7 @@ impl Authority {
         {
             return Ok(Signed { certificate, key });
         }
+
         let signed = self.issue(identity, usage)?;
         set_aside(&crt, |text| crate::Validity::of(text).is_some())?;
         set_aside(&key, |text| KeyPair::from_pem(text).is_ok())?;
@@ -279,6 +280,7 @@ pub(crate) fn ca_params(name: &str) -> CertificateParams {
         KeyUsagePurpose::KeyCertSign,
         KeyUsagePurpose::CrlSign,
     ];
+
     let start = SystemTime::now().max(SystemTime::UNIX_EPOCH + EARLIEST_CA_START);
     params.not_before = SystemTime::UNIX_EPOCH.into();
     params.not_after = (start + CA_LIFE).into();
@@ -330,7 +332,9 @@ fn is_reusable(certificate: &str, key: &str, identity: &Identity) -> bool {
         return false;
     };
     let Ok(parsed) = pem.parse_x509() else { return false };
-    let common = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
+
+    let common_name =
+        parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
     let names = parsed.subject_alternative_name().ok().flatten();
     let names = names.map_or(&[][..], |names| &names.value.general_names);
     let has_address = |address: &IpAddr| match address {
@@ -338,8 +342,9 @@ fn is_reusable(certificate: &str, key: &str, identity: &Identity) -> bool {
         IpAddr::V6(v6) => names.contains(&GeneralName::IPAddress(&v6.octets())),
     };
     let public = &*parsed.public_key().subject_public_key.data;
+
     is_fresh(certificate)
-        && common == Some(&identity.name)
+        && common_name == Some(&identity.name)
         && identity.addresses.iter().all(has_address)
         && identity.dns.iter().all(|name| names.contains(&GeneralName::DNSName(name)))
         && KeyPair::from_pem(key).is_ok_and(|key| key.public_key_raw() == public)
@@ -362,16 +367,20 @@ mod tests {
         let issue = |identity: &Identity| {
             authority.issue_to(dir.path(), "server", identity, Usage::Server).expect("issued")
         };
+
         let first = issue(&identity);
         assert_eq!(first.certificate, issue(&identity).certificate);
+
         let moved =
             Identity { addresses: vec!["10.0.0.2".parse().expect("an address")], ..identity };
         let second = issue(&moved);
         assert_ne!(first.certificate, second.certificate);
         let named = Identity { dns: vec!["api.example.org".into()], ..moved };
         assert_ne!(second.certificate, issue(&named).certificate);
+
         std::fs::write(dir.path().join("server.key"), &first.key).expect("written");
         assert_ne!(first.key, issue(&named).key, "the key is that of another certificate");
+
         let again = Authority::load_or_create(dir.path()).expect("the same CA");
         assert_eq!(again.certificate(), authority.certificate());
     }
@@ -383,11 +392,13 @@ mod tests {
         let name = rustls::pki_types::ServerName::try_from(name.to_owned()).expect("a name");
         let mut client = rustls::ClientConnection::new(client, name).expect("a client");
         let mut server = rustls::ServerConnection::new(server).expect("a server");
+
         while client.is_handshaking() {
             let mut wire = Vec::new();
             client.write_tls(&mut wire).expect("memory");
             server.read_tls(&mut &wire[..]).expect("memory");
             server.process_new_packets().expect("a client hello");
+
             wire.clear();
             server.write_tls(&mut wire).expect("memory");
             client.read_tls(&mut &wire[..]).expect("memory");
@@ -408,6 +419,7 @@ mod tests {
         let certificate =
             authority.signer.sign(&request, Usage::Server, LEAF_LIFE).expect("signed");
         let node = Signed { certificate, key };
+
         let ca = authority.certificate();
         let for_nodes = authority.for_nodes();
         for trust in [Trust::Authority(&for_nodes), Trust::Nodes(ca)] {
@@ -415,9 +427,11 @@ mod tests {
             assert!(!takes(trust, &node, "node-2"));
         }
         assert!(!takes(Trust::Authority(ca), &node, name), "a Pod takes it for the API server");
-        let own = authority.issue(&identity, Usage::Server).expect("a certificate");
-        assert!(takes(Trust::Authority(ca), &own, name));
-        assert!(!takes(Trust::Nodes(ca), &own, name));
+
+        let api_server = authority.issue(&identity, Usage::Server).expect("a certificate");
+        assert!(takes(Trust::Authority(ca), &api_server, name));
+        assert!(!takes(Trust::Nodes(ca), &api_server, name));
+
         // Another process of the same authority trusts the same nodes.
         let again = Authority::load_or_create(dir.path()).expect("the same CA");
         assert!(takes(Trust::Authority(&again.for_nodes()), &node, name));

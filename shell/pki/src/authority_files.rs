@@ -39,6 +39,7 @@ pub(crate) fn ca(dir: &Path) -> Result<(String, String), PkiError> {
     crate::rotation::complete_switch(dir)?;
     let crt_path = dir.join("ca.crt");
     let key_path = dir.join("ca.key");
+
     // `sa.key` is written last. Without it, a lone certificate is from an interrupted first start.
     let was_used = dir.join("sa.key").exists();
     let (certificate, key) = match (read_if_present(&crt_path)?, read_if_present(&key_path)?) {
@@ -53,6 +54,7 @@ pub(crate) fn ca(dir: &Path) -> Result<(String, String), PkiError> {
             (certificate, key.serialize_pem())
         }
     };
+
     KeyPair::from_pem(&key).map_err(|_| unusable(&key_path, "holds no usable key", RESTORE))?;
     let validity = Validity::of(&certificate);
     let validity = validity.ok_or_else(|| unusable(&crt_path, "holds no certificate", RESTORE))?;
@@ -79,12 +81,14 @@ fn check_valid_now(path: &Path, validity: Validity) -> Result<(), PkiError> {
 pub(crate) fn front_proxy_ca(dir: &Path, ca: &str, key: &KeyPair) -> Result<String, PkiError> {
     let path = dir.join("front-proxy-ca.crt");
     let is_valid = |text: &String| {
-        Validity::of(text).is_some_and(|own| (own.not_before..=own.not_after).contains(&now()))
+        Validity::of(text)
+            .is_some_and(|validity| (validity.not_before..=validity.not_after).contains(&now()))
             && crate::is_signed_by(text, ca)
     };
     if let Some(certificate) = read_if_present(&path)?.filter(is_valid) {
         return Ok(certificate);
     }
+
     let certificate = ca_params(FRONT_PROXY).self_signed(key)?.pem();
     set_aside(&path, |text| Validity::of(text).is_some())?;
     write_public(&path, certificate.as_bytes())?;

@@ -71,6 +71,7 @@ impl Certificate {
         if !is_well_formed {
             return None;
         }
+
         let key = parsed.public_key();
         Some(Self {
             der: der.to_vec(),
@@ -146,7 +147,7 @@ impl Certificate {
 
 impl Extensions {
     /// `None` if an extension that restricts the certificate is malformed.
-    fn parse(all: &[X509Extension<'_>]) -> Option<Self> {
+    fn parse(extensions: &[X509Extension<'_>]) -> Option<Self> {
         use x509_parser::oid_registry as oid;
         let restricting = [
             oid::OID_X509_EXT_BASIC_CONSTRAINTS,
@@ -155,34 +156,35 @@ impl Extensions {
             oid::OID_X509_EXT_NAME_CONSTRAINTS,
             oid::OID_X509_EXT_SUBJECT_ALT_NAME,
         ];
-        let mut found = Self::default();
-        for extension in all {
+
+        let mut parsed = Self::default();
+        for extension in extensions {
             match extension.parsed_extension() {
                 ParsedExtension::BasicConstraints(basic) => {
-                    found.is_ca = Some(basic.ca);
-                    found.max_path_length = basic.path_len_constraint;
+                    parsed.is_ca = Some(basic.ca);
+                    parsed.max_path_length = basic.path_len_constraint;
                 }
-                ParsedExtension::KeyUsage(usage) => found.lacks_cert_sign = !usage.key_cert_sign(),
+                ParsedExtension::KeyUsage(usage) => parsed.lacks_cert_sign = !usage.key_cert_sign(),
                 ParsedExtension::ExtendedKeyUsage(usage) => {
                     let allowed = [
                         (Purpose::Server, usage.any || usage.server_auth),
                         (Purpose::Client, usage.any || usage.client_auth),
                     ];
                     let excluded = allowed.into_iter().filter(|(_, is_allowed)| !is_allowed);
-                    found.excluded_purposes = excluded.map(|(purpose, _)| purpose).collect();
+                    parsed.excluded_purposes = excluded.map(|(purpose, _)| purpose).collect();
                 }
-                ParsedExtension::NameConstraints(_) => found.has_name_constraints = true,
-                ParsedExtension::SubjectAlternativeName(_) => found.has_alt_names = true,
+                ParsedExtension::NameConstraints(_) => parsed.has_name_constraints = true,
+                ParsedExtension::SubjectAlternativeName(_) => parsed.has_alt_names = true,
                 ParsedExtension::PolicyConstraints(_) | ParsedExtension::InhibitAnyPolicy(_) => {
-                    found.has_policy_constraints |= extension.critical;
+                    parsed.has_policy_constraints |= extension.critical;
                 }
                 ParsedExtension::CertificatePolicies(_)
                 | ParsedExtension::CRLDistributionPoints(_) => {}
                 _ if restricting.contains(&extension.oid) => return None,
-                _ => found.has_unknown_critical |= extension.critical,
+                _ => parsed.has_unknown_critical |= extension.critical,
             }
         }
-        Some(found)
+        Some(parsed)
     }
 }
 

@@ -37,8 +37,8 @@ impl Path {
 /// This is no validation: names and dates are not checked.
 pub fn is_signed_by(leaf: &str, bundle: &str) -> bool {
     let parse = |pem: &str| -> Vec<Certificate> {
-        let all = crate::tls::certificates(pem).unwrap_or_default();
-        all.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
+        let ders = crate::tls::certificates(pem).unwrap_or_default();
+        ders.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
     };
     let leaves = parse(leaf);
     let algorithms = crate::verifier::ALGORITHMS.all;
@@ -64,11 +64,13 @@ impl Policy<'_> {
         if intermediates.len() > MAX_INTERMEDIATES {
             return Err(refusal("the certificate chain is too long"));
         }
+
         let leaf = Certificate::parse(leaf)?;
         leaf.check(self.purpose, self.now)?;
         if self.roots.iter().any(|root| root.der == leaf.der) {
             return Ok(Path { leaf, is_trusted_itself: true, has_name_constraints: false });
         }
+
         let parsed = intermediates.iter().filter_map(|der| Certificate::parse(der).ok());
         let intermediates: Vec<Certificate> = parsed.collect();
         let mut search = Search {
@@ -77,7 +79,9 @@ impl Policy<'_> {
             checks_left: MAX_SIGNATURE_CHECKS,
         };
         let issuers = search.issuers(&leaf, &[])?;
-        let has_name_constraints = issuers.iter().any(|one| one.extensions.has_name_constraints);
+
+        let has_name_constraints =
+            issuers.iter().any(|issuer| issuer.extensions.has_name_constraints);
         Ok(Path { leaf, is_trusted_itself: false, has_name_constraints })
     }
 }
@@ -96,9 +100,10 @@ impl<'a> Search<'a> {
         child: &Certificate,
         path: &[&'a Certificate],
     ) -> Result<Vec<&'a Certificate>, CertificateError> {
-        let is_candidate = |one: &&Certificate| {
-            one.subject == child.issuer && path.iter().all(|used| used.der != one.der)
+        let is_candidate = |it: &&Certificate| {
+            it.subject == child.issuer && path.iter().all(|used| used.der != it.der)
         };
+
         let mut first_error = None;
         for root in self.policy.roots.iter().filter(is_candidate) {
             match self.check_issuer(root, child, path.len()) {
@@ -106,15 +111,17 @@ impl<'a> Search<'a> {
                 Err(error) => drop(first_error.get_or_insert(error)),
             }
         }
+
         // Unlike a root, an intermediate must say that it is a CA.
-        let authorities = self.intermediates.iter().filter(|one| one.extensions.is_ca.is_some());
+        let authorities = self.intermediates.iter().filter(|it| it.extensions.is_ca.is_some());
         for issuer in authorities.filter(is_candidate) {
             let checked = self.check_issuer(issuer, child, path.len());
             match checked.and_then(|()| self.issuers(issuer, &[path, &[issuer]].concat())) {
-                Ok(found) => return Ok(found),
+                Ok(full_path) => return Ok(full_path),
                 Err(error) => drop(first_error.get_or_insert(error)),
             }
         }
+
         Err(first_error.unwrap_or(CertificateError::UnknownIssuer))
     }
 
@@ -126,6 +133,7 @@ impl<'a> Search<'a> {
     ) -> Result<(), CertificateError> {
         let left = self.checks_left.checked_sub(1);
         self.checks_left = left.ok_or_else(|| refusal("too many candidate certificate chains"))?;
+
         child.check_signed_by(issuer, self.policy.algorithms)?;
         if !issuer.may_sign_certificates() {
             return Err(refusal("the certificate's issuer is not a CA"));
@@ -134,6 +142,7 @@ impl<'a> Search<'a> {
         if limit.is_some_and(|limit| intermediates_below > limit as usize) {
             return Err(refusal("the chain is longer than its CA's path length constraint"));
         }
+
         issuer.check(self.policy.purpose, self.policy.now)
     }
 }

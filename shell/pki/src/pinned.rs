@@ -45,6 +45,7 @@ impl ServerPolicy for Pinned {
         let ca = ca.ok_or_else(|| {
             Error::General("the server's CA is not the one that the join token names".to_owned())
         })?;
+
         let mut roots = Roots::empty();
         roots.add(ca.clone())?;
         roots.verify_server(leaf, &[], name, now)?;
@@ -87,14 +88,17 @@ mod tests {
         let server = server_config(&signed, crate::Clients::MayShow(authority.certificate()))
             .expect("a server");
         let mut server = ServerConnection::new(server).expect("a connection");
+
         let (client, ca) = pinned_config(hash).expect("a client");
         let name = ServerName::try_from("localhost").expect("a name");
         let mut client = ClientConnection::new(Arc::new(client), name).expect("a connection");
+
         while client.is_handshaking() {
             let mut bytes = Vec::new();
             client.write_tls(&mut bytes).expect("to memory");
             server.read_tls(&mut bytes.as_slice()).expect("from memory");
             server.process_new_packets()?;
+
             let mut bytes = Vec::new();
             server.write_tls(&mut bytes).expect("to memory");
             client.read_tls(&mut bytes.as_slice()).expect("from memory");

@@ -17,9 +17,11 @@ pub(crate) fn parse(pem: &str) -> Result<(CertificateParams, SubjectPublicKeyInf
     let malformed = || PkiError::Material("malformed certificate signing request".into());
     let der = pkcs10::decode_pem(pem).ok_or_else(malformed)?;
     let approved = Request::from_der(&der).ok_or_else(malformed)?;
+
     let mut params = CertificateSigningRequestParams::from_der(&der[..].into())?.params;
     params.distinguished_name = subject(&params.distinguished_name, &approved);
     params.subject_alt_names = names(&params.subject_alt_names, &approved)?;
+
     // rcgen guesses a key's curve from the digest of the request's signature.
     let (_, request) = X509CertificationRequest::from_der(&der).map_err(|_| malformed())?;
     let key = &request.certification_request_info.subject_pki;
@@ -40,6 +42,7 @@ fn subject(requested: &DistinguishedName, approved: &Request) -> DistinguishedNa
             _ => subject.push(kind.clone(), value.clone()),
         }
     }
+
     if let [dropped @ .., group] = &approved.organizations[..] {
         subject.push(DnType::OrganizationName, group.as_str());
         if !dropped.is_empty() {

@@ -83,6 +83,7 @@ impl OtherCas {
                 both.map_err(|_| unusable(&path, "must hold two certificates", RESTORE))?
             }
         };
+
         let path = dir.join(CLIENTS);
         let clients = match read_if_present(&path)?.map(|it| crate::only_certificates(&it)) {
             Some(text) if text.is_empty() => {
@@ -166,7 +167,10 @@ pub fn succeeds(ca: &str, trusted: &str) -> bool {
 /// Whether a CA in the bundle `trusted` was made to replace `ca`.
 pub fn precedes(ca: &str, trusted: &str) -> bool {
     let Ok(hash) = ca_hash(ca) else { return false };
-    split_certificates(trusted).iter().filter_map(|own| link(own)).any(|(old, _)| old == hash)
+    split_certificates(trusted)
+        .iter()
+        .filter_map(|candidate| link(candidate))
+        .any(|(old, _)| old == hash)
 }
 
 /// Creates the new CA, the same in each directory. One that exists is kept, that of the last
@@ -205,12 +209,14 @@ pub(crate) fn complete_switch(dir: &Path) -> Result<(), PkiError> {
     if phase(dir) != Phase::Switched || !dir.join(NEXT).exists() {
         return Ok(());
     }
+
     let ca = next(dir)?;
-    let own = ca_hash(&read(&dir.join("ca.crt"))?)?;
-    if own != ca_hash(&ca.certificate)? && own != ca_hash(&read(&dir.join(PREVIOUS))?)? {
+    let current = ca_hash(&read(&dir.join("ca.crt"))?)?;
+    if current != ca_hash(&ca.certificate)? && current != ca_hash(&read(&dir.join(PREVIOUS))?)? {
         let remedy = "move it away until `knarr certificate rotate-ca finish` has run here";
         return Err(unusable(&dir.join(NEXT), "is from a later rotation", remedy));
     }
+
     write_public(&dir.join("ca.crt"), ca.certificate.as_bytes())?;
     write_private(&dir.join("ca.key"), ca.key.as_bytes())?;
     remove_durably(dir, NEXT)
