@@ -55,10 +55,11 @@ fn invalid_calls_fail_with_cni_spec_error_codes() {
         (replaced("ADD", "STATUS"), net, 1, "config version does not allow STATUS"),
         (replaced("ADD", "CHECK"), &net.replace("1.0.0", "0.3.1"), 1, "does not allow CHECK"),
     ];
-    for (variables, config, code, why) in table {
+
+    for (variables, config, code, message) in table {
         let failure = read(&variables, config).unwrap_err();
         assert!(
-            failure.code == code && failure.msg.contains(why),
+            failure.code == code && failure.msg.contains(message),
             "{variables} {config}: {failure}"
         );
     }
@@ -83,6 +84,7 @@ fn ipam_allocates_round_robin_after_the_last_address() {
         ("10.0.0.0/30 10.0.1.0/30 10.0.2.0/30", "", "10.0.2.2", "10.0.0.2"),
         ("10.0.0.0/30 10.0.1.0/30", "10.0.0.2 10.0.1.2", "", "none"),
     ];
+
     for (subnets, used, last, next) in table {
         let ranges: Vec<_> = subnets.split(' ').map(|subnet| json!({"subnet": subnet})).collect();
         let from = Addresses::read(&call(json!({"ipam": {"ranges": [ranges]}}))).unwrap();
@@ -113,9 +115,10 @@ fn invalid_ipam_ranges_are_rejected() {
         ),
         (json!({}), "no IP ranges specified"),
     ];
-    for (ipam, why) in table {
+
+    for (ipam, message) in table {
         let failure = Addresses::read(&call(json!({"ipam": ipam}))).unwrap_err();
-        assert!(failure.code == 999 && failure.msg.contains(why), "{failure}");
+        assert!(failure.code == 999 && failure.msg.contains(message), "{failure}");
     }
 }
 
@@ -130,6 +133,7 @@ fn ipam_honours_requested_addresses() {
         Ok::<_, Failure>(from.take_requested(0)?.map(|offer| offer.address.to_string()))
     };
     let found = |address: &str| Ok(Some(address.to_owned()));
+
     assert_eq!(wanted(json!({}), "IP=10.1.2.9"), found("10.1.2.9/24"));
     assert_eq!(wanted(json!({"args": {"cni": {"ips": ["10.1.2.8"]}}}), ""), found("10.1.2.8/24"));
     assert_eq!(
@@ -142,8 +146,8 @@ fn ipam_honours_requested_addresses() {
     assert_eq!(wanted(json!({}), "FOO=1;IgnoreUnknown=1"), Ok(None));
 
     let ipam = json!({"type": "static", "addresses": [{"address": "10.1.2.3/24"}]});
-    let told = Call { args: "GATEWAY=10.1.2.1".into(), ..call(json!({"ipam": ipam})) };
-    let result = static_addresses(&told).unwrap().encode("0.4.0");
+    let with_gateway = Call { args: "GATEWAY=10.1.2.1".into(), ..call(json!({"ipam": ipam})) };
+    let result = static_addresses(&with_gateway).unwrap().encode("0.4.0");
     let ip = json!({"version": "4", "address": "10.1.2.3/24", "gateway": "10.1.2.1"});
     assert_eq!(result, json!({"cniVersion": "0.4.0", "ips": [ip], "dns": {}}));
 }
@@ -166,12 +170,14 @@ fn bridge_vlan_and_trunk_options_are_parsed_and_validated() {
     let vlans = |config: Value| BridgeConfig::read(&call(config)).map(|config| config.vlans());
     let items = json!([{"minID": 101, "maxID": 103}, {"id": 102}, {"id": 7}]);
     let trunk = [7, 101, 102, 103].map(Tagged);
+
     assert_eq!(vlans(json!({})), Ok(Vec::new()));
     assert_eq!(vlans(json!({"vlan": 5})), Ok([Native(5)].into()));
     let both = [&[Native(5)], &trunk[..]].concat();
     assert_eq!(vlans(json!({"vlan": 5, "vlanTrunk": items})), Ok(both));
     assert_eq!(vlans(json!({"vlanTrunk": items})), Ok([&trunk[..], &[Native(1)]].concat()));
-    for (config, why) in [
+
+    for (config, message) in [
         (json!({"vlan": 4095}), "invalid VLAN ID 4095"),
         (json!({"vlanTrunk": [{"id": 0}]}), "incorrect trunk id parameter"),
         (json!({"vlanTrunk": [{"minID": 2, "maxID": 5000}]}), "incorrect trunk maxID parameter"),
@@ -179,7 +185,7 @@ fn bridge_vlan_and_trunk_options_are_parsed_and_validated() {
         (json!({"vlanTrunk": [{"minID": 3}]}), "maxID is missing"),
     ] {
         let failure = vlans(config).unwrap_err();
-        assert!(failure.msg.contains(why), "{failure}");
+        assert!(failure.msg.contains(message), "{failure}");
     }
 }
 

@@ -38,16 +38,16 @@ fn published_file_sorts_between_providers_and_container_engines() {
 
 #[test]
 fn appended_plugins_are_chained_and_other_edits_are_refused() {
-    let own = json!({"type": "knarr"});
+    let built_in = json!({"type": "knarr"});
     let istio = json!({"type": "istio-cni"});
-    let appended = chain(&json!([own, istio, {"type": "linkerd-cni"}]));
+    let appended = chain(&json!([built_in, istio, {"type": "linkerd-cni"}]));
     assert_eq!(appended.unwrap(), ["istio-cni", "linkerd-cni"]);
-    for plugins in [json!([istio, own]), json!([own, own])] {
-        let why = chain(&plugins).unwrap_err();
-        assert_eq!(why, r#"the plugin "knarr" must be first, and appear once"#);
+    for plugins in [json!([istio, built_in]), json!([built_in, built_in])] {
+        let error = chain(&plugins).unwrap_err();
+        assert_eq!(error, r#"the plugin "knarr" must be first, and appear once"#);
     }
-    let why = chain(&json!([{"type": "knarr", "mtu": 1400}])).unwrap_err();
-    assert_eq!(why, r#"the plugin "knarr" has no option "mtu""#);
+    let error = chain(&json!([{"type": "knarr", "mtu": 1400}])).unwrap_err();
+    assert_eq!(error, r#"the plugin "knarr" has no option "mtu""#);
 }
 
 #[test]
@@ -71,6 +71,7 @@ fn result_names_both_ends_and_each_address_family() {
         addresses: vec![pair("10.42.0.2", "169.254.1.1"), pair("fd42::2", "fe80::1")],
     };
     let wanted = Wanted { interface: "eth0".into(), netns: "/ns".into(), ..Wanted::default() };
+
     let expected = json!({
         "cniVersion": "1.0.0",
         "interfaces": [

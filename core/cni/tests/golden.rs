@@ -30,10 +30,10 @@ impl Fixture {
             "decode" | "further" => match list(verb, argument, body) {
                 Ok(list) => {
                     let plugins = list.plugins.iter().map(|plugin| plugin.description());
-                    let told = [format!("{} {}", list.name, list.version)];
-                    let told = told.into_iter().chain(plugins).collect();
+                    let lines = [format!("{} {}", list.name, list.version)];
+                    let lines = lines.into_iter().chain(plugins).collect();
                     (self.list, self.result) = (Some(list), None);
-                    told
+                    lines
                 }
                 Err(refused) => vec![refused.to_string()],
             },
@@ -56,7 +56,9 @@ impl Fixture {
                 Err(refused) => vec![refused.to_string()],
             },
             "networks" => match attachments(body, argument) {
-                Ok(all) => all.iter().map(|one| serde_json::to_string(one).unwrap()).collect(),
+                Ok(networks) => {
+                    networks.iter().map(|network| serde_json::to_string(network).unwrap()).collect()
+                }
                 Err(refused) => vec![refused.to_string()],
             },
             "status" => {
@@ -147,17 +149,20 @@ fn cni_calls_match_the_golden_script() {
     let script = fs::read_to_string(&path).unwrap();
     let mut world = Fixture::default();
     let mut blocks = Vec::new();
+
     for block in script.trim_end().split("\n\n") {
         let given: Vec<&str> = block.lines().filter(|line| !line.starts_with("=> ")).collect();
         let head = given.iter().find(|line| !line.starts_with('#')).unwrap();
         let body = given.iter().skip_while(|line| *line != head).skip(1).copied();
         let body = body.collect::<Vec<_>>().join("\n");
         let (verb, argument) = head.split_once(' ').unwrap_or((head, ""));
-        let told = world.run(verb, argument, &body);
-        let told = told.iter().map(|line| format!("=> {line}"));
-        let lines: Vec<String> = given.iter().map(|&line| line.to_owned()).chain(told).collect();
+
+        let output = world.run(verb, argument, &body);
+        let output = output.iter().map(|line| format!("=> {line}"));
+        let lines: Vec<String> = given.iter().map(|&line| line.to_owned()).chain(output).collect();
         blocks.push(lines.join("\n"));
     }
-    let now = blocks.join("\n\n") + "\n";
-    golden::check(&path, &now);
+
+    let actual = blocks.join("\n\n") + "\n";
+    golden::check(&path, &actual);
 }

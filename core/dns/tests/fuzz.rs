@@ -31,13 +31,17 @@ fn question(query: &Query) -> Vec<u8> {
 fn check_query(zone: &Zone, known: &[Query], input: &[u8]) -> bool {
     let query = match with_memory_limit(4096, || Query::parse(input)) {
         Ok(query) => query,
-        Err(why) => {
-            assert!(Reply::refusal(input, why).is_none_or(|reply| reply.len() <= input.len()));
+        Err(malformed) => {
+            assert!(
+                Reply::refusal(input, malformed).is_none_or(|reply| reply.len() <= input.len())
+            );
             return false;
         }
     };
+
     let reply = zone.reply(&query, &zone.find(&query.name), query.udp_limit, 0);
     assert!(reply.len() <= query.udp_limit && query.is_answered_by(&reply));
+
     let forwarded = Query::parse(&query.bytes()).unwrap();
     assert_eq!((forwarded.id, forwarded.key()), (query.id, query.key()));
     for other in known.iter().filter(|other| other.key() == query.key()) {

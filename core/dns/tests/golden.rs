@@ -47,6 +47,7 @@ fn ask(zone: &Zone, name: &str, kind: u16) -> String {
     let message = zone.reply(&query, &found, 1232, 0);
     let code = message[3] & 15;
     let answers = usize::from(u16::from_be_bytes([message[6], message[7]]));
+
     match &found {
         Found::Elsewhere => "elsewhere".into(),
         Found::Nothing => {
@@ -71,7 +72,8 @@ fn play(script: &str) -> String {
     let mut zone = zone();
     let mut out = String::new();
     let mut yaml = String::new();
-    let take = |zone: &mut Zone, yaml: &mut String| {
+
+    let apply_pending = |zone: &mut Zone, yaml: &mut String| {
         for tree in serde_saphyr::from_multiple::<Value>(yaml).unwrap() {
             let bytes = Bytes::from(tree.to_string());
             let resource = resource(tree["kind"].as_str().unwrap());
@@ -79,6 +81,7 @@ fn play(script: &str) -> String {
         }
         yaml.clear();
     };
+
     for line in script.lines().filter(|line| !line.starts_with("= ")) {
         writeln!(out, "{line}").unwrap();
         if line.starts_with(['{', '-']) {
@@ -89,10 +92,10 @@ fn play(script: &str) -> String {
             let object = format!(r#"{{"metadata":{{"name":"{name}","namespace":"{namespace}"}}}}"#);
             zone.apply(resource(kind), &Change::Deleted(object.into(), 2)).unwrap();
         } else if let Some(kind) = line.strip_prefix("listed ") {
-            take(&mut zone, &mut yaml);
+            apply_pending(&mut zone, &mut yaml);
             zone.apply(resource(kind), &Change::Synced(1)).unwrap();
         } else if let Some(question) = line.strip_prefix("? ") {
-            take(&mut zone, &mut yaml);
+            apply_pending(&mut zone, &mut yaml);
             let (name, kind) = question.split_once(' ').unwrap();
             writeln!(out, "= {}", ask(&zone, name, kind_of(kind))).unwrap();
         }
@@ -110,6 +113,7 @@ pub fn headless(count: u8) -> Zone {
     let service =
         r#"{"metadata":{"name":"s","namespace":"n"},"spec":{"clusterIP":"None","ports":[]}}"#;
     zone.apply(Services::SERVICES, &Change::Put(service.into(), 1)).unwrap();
+
     let endpoints: Vec<Value> = (0..count)
         .map(
             |at| knarr_json_core::json!({"addresses": [format!("10.42.1.{at}")], "conditions": {}}),
@@ -180,6 +184,7 @@ fn malformed_queries_are_refused_or_dropped() {
         Reply::refusal(message, why).map(|reply| (reply[1], reply[2] >> 7, reply[3]))
     };
     assert_eq!(refused(&good[..11]), None);
+
     let with = |at: usize, byte: u8| {
         let mut message = good.clone();
         message[at] = byte;
@@ -237,9 +242,11 @@ fn srv_records_of_a_headless_service_are_limited_and_the_reply_is_truncated() {
         "endpoints": Vec::from_iter((0..200).map(endpoint)),
         "ports": Vec::from_iter((1..=200).map(port))});
     zone.apply(Services::SLICES, &Change::Put(slice.to_string().into(), 1)).unwrap();
+
     let found = zone.find("s.n.svc.cluster.local");
     let Found::Name { records, .. } = &found else { panic!("{found:?}") };
     assert_eq!(records.iter().filter(|record| record.kind() == kind::SRV).count(), 10_000);
+
     let reply = |kind| zone.reply(&Query::new(1, "s.n.svc.cluster.local", kind), &found, 65_535, 0);
     assert!(reply(kind::SRV)[2] & 2 != 0);
     assert_eq!(addresses_in(&reply(kind::A)).len(), 200);

@@ -14,6 +14,7 @@ fn auth_commands_match_the_golden_script() {
     let text = std::fs::read_to_string(&path).unwrap();
     let mut keyspace = Keyspace::new();
     let mut out = String::new();
+
     for line in text.lines() {
         let Some(command) = line.strip_prefix("> ") else {
             if line.is_empty() || line.starts_with('#') {
@@ -23,6 +24,7 @@ fn auth_commands_match_the_golden_script() {
         };
         writeln!(out, "{line}\n{}", run(&mut keyspace, command)).unwrap();
     }
+
     golden::check(&path, &out);
 }
 
@@ -30,6 +32,7 @@ fn run(keyspace: &mut Keyspace, line: &str) -> String {
     let words: Vec<&str> = line.split_whitespace().collect();
     let word = |at: usize| words.get(at).copied().unwrap_or_default().trim_matches('"').to_owned();
     let auth = Auth::read(keyspace.settings());
+
     let edit = match words[0] {
         "status" => return format!("enabled {}, revision {}", auth.enabled(), auth.revision()),
         "user" => return format!("{:?}", auth.user(&word(1)).map(|user| &user.roles)),
@@ -60,6 +63,7 @@ fn run(keyspace: &mut Keyspace, line: &str) -> String {
         }
         other => panic!("unknown command {other}"),
     };
+
     match auth.edit(edit) {
         Ok(None) => "nothing to do".into(),
         Err(error) => format!("refused: {error}"),

@@ -42,34 +42,37 @@ fn read(bytes: &[u8]) -> Result<Buckets, String> {
 
 /// bbolt's consistency check: every page below the high-water mark belongs to one tree, once.
 fn check_pages(bytes: &[u8]) {
-    let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
+    let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap());
     let mut seen = vec![false; bytes.len() / PAGE];
     seen[..3].fill(true);
-    let mut waiting = vec![number(16 + 16)];
+
+    let mut waiting = vec![u64_at(16 + 16)];
     while let Some(page) = waiting.pop() {
-        let at = page as usize * PAGE;
-        assert_eq!(number(at), page);
-        let half = |at: usize| u16::from_le_bytes(bytes[at..at + 2].try_into().unwrap());
-        let word = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap());
-        let pages = page as usize..=page as usize + word(at + 12) as usize;
+        let offset = page as usize * PAGE;
+        assert_eq!(u64_at(offset), page);
+        let u16_at =
+            |offset: usize| u16::from_le_bytes(bytes[offset..offset + 2].try_into().unwrap());
+        let u32_at =
+            |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().unwrap());
+        let pages = page as usize..=page as usize + u32_at(offset + 12) as usize;
         assert!(seen[pages.clone()].iter().all(|seen| !seen), "page {page} twice");
         seen[pages].fill(true);
-        let entries = (0..usize::from(half(at + 10))).map(|entry| at + 16 + 16 * entry);
-        match half(at + 8) {
+
+        let entries = (0..usize::from(u16_at(offset + 10))).map(|entry| offset + 16 + 16 * entry);
+        match u16_at(offset + 8) {
             1 => {
                 assert!(entries.len() >= 2, "a branch with one child");
-                waiting.extend(entries.map(|entry| number(entry + 8)));
+                waiting.extend(entries.map(|entry| u64_at(entry + 8)));
             }
-            2 => {
-                waiting.extend(entries.filter(|entry| word(*entry) == 1).map(|entry| {
-                    number(entry + word(entry + 4) as usize + word(entry + 8) as usize)
-                }))
-            }
+            2 => waiting.extend(entries.filter(|entry| u32_at(*entry) == 1).map(|entry| {
+                u64_at(entry + u32_at(entry + 4) as usize + u32_at(entry + 8) as usize)
+            })),
             other => panic!("page {page} is a {other}"),
         }
     }
+
     assert!(seen.iter().all(|seen| *seen), "a page that nobody needs");
-    assert_eq!(number(16 + 40), seen.len() as u64, "the high-water mark");
+    assert_eq!(u64_at(16 + 40), seen.len() as u64, "the high-water mark");
 }
 
 fn buckets() -> impl Strategy<Value = Buckets> {
@@ -132,6 +135,7 @@ fn cyclic_branch_page_is_rejected() {
 #[test]
 fn branch_pages_with_shared_children_are_rejected() {
     let mut bytes = file(&Buckets::from([(b"key".to_vec(), Pairs::new())]));
+
     // Forty branches, each pointing 200 times to the next and finally to an empty leaf:
     // exponentially many paths, without any key.
     let first = bytes.len() / PAGE;
@@ -144,12 +148,15 @@ fn branch_pages_with_shared_children_are_rejected() {
         branch.resize(PAGE, 0);
         bytes.extend(branch);
     }
+
     let mut leaf = [&(first + 40).to_le_bytes()[..], &[2, 0, 0, 0, 0, 0, 0, 0]].concat();
     leaf.resize(PAGE, 0);
     bytes.extend(leaf);
+
     // The root bucket is the last original page, and a bucket's root follows its name.
     let root = (first - 1) * PAGE + 16 + 16 + 3;
     bytes[root..root + 8].copy_from_slice(&(first as u64).to_le_bytes());
+
     let refused = read(&bytes).unwrap_err();
     assert!(refused.contains("cyclic or too deep"), "{refused}");
 }
@@ -159,12 +166,14 @@ fn with_leaf(mut bytes: Vec<u8>, elements: u16, room: usize) -> Vec<u8> {
     let page = bytes.len() / PAGE;
     let data = 16 + 16 * usize::from(elements);
     let size = (data + 2 * usize::from(elements) + room).next_multiple_of(PAGE);
-    let more = u32::try_from(size / PAGE - 1).unwrap();
+    let overflow_pages = u32::try_from(size / PAGE - 1).unwrap();
+
     let mut leaf = vec![0; size];
     leaf[..8].copy_from_slice(&(page as u64).to_le_bytes());
     leaf[8] = 2;
     leaf[10..12].copy_from_slice(&elements.to_le_bytes());
-    leaf[12..16].copy_from_slice(&more.to_le_bytes());
+    leaf[12..16].copy_from_slice(&overflow_pages.to_le_bytes());
+
     // The keys ascend, and each value overlaps the rest of the page.
     for n in 0..usize::from(elements) {
         let entry = 16 + 16 * n;
@@ -175,6 +184,7 @@ fn with_leaf(mut bytes: Vec<u8>, elements: u16, room: usize) -> Vec<u8> {
         leaf[key..key + 2].copy_from_slice(&u16::try_from(n).unwrap().to_be_bytes());
     }
     bytes.extend(leaf);
+
     let root = (page - 1) * PAGE + 16 + 16 + 3;
     bytes[root..root + 8].copy_from_slice(&(page as u64).to_le_bytes());
     bytes

@@ -21,6 +21,7 @@ fn command() -> impl Strategy<Value = Command> {
     });
     let delete = key().prop_map(|key| Op::Delete { range: KeyRange::single(key) });
     let ops = vec(prop_oneof![3 => put, 1 => delete], 1..4);
+
     prop_oneof![
         8 => ops.prop_map(|success| Command::Txn(Txn { success, ..Txn::default() })),
         1 => (1..40_u64).prop_map(|at| Command::Compact { revision: Revision(at) }),
@@ -54,8 +55,8 @@ fn all(keyspace: &Keyspace, at: Revision) -> Vec<KeyValue> {
 }
 
 fn changes(keyspace: &Keyspace, after: Revision) -> Vec<(Revision, Bytes, Option<KeyValue>)> {
-    let all = KeyRange::prefix(Bytes::new());
-    let batch = keyspace.events(&all, after, keyspace.revision(), usize::MAX).unwrap();
+    let every_key = KeyRange::prefix(Bytes::new());
+    let batch = keyspace.events(&every_key, after, keyspace.revision(), usize::MAX).unwrap();
     batch.events.into_iter().map(|event| (event.revision, event.key, event.new)).collect()
 }
 
@@ -121,6 +122,7 @@ fn settings_round_trip_through_the_auth_buckets() {
     // Settings must not be written to buckets with another meaning.
     let foreign = vec![setting("meta/consistent_index", "x"), setting("nowhere", "x")];
     let change = |entries| Command::Settings(Change { expect: 0, entries });
+
     let before = keyspace(&[change([foreign, entries.clone()].concat())], None);
     let after = restored(read(&file(&before)).unwrap());
     let held = after.settings().iter(&[]).map(|(key, value)| (key.clone(), Some(value.clone())));
@@ -137,6 +139,7 @@ fn with(file: &[u8], bucket: &str, key: &str, value: Bytes) -> Vec<u8> {
             let (key, value) = pair.unwrap();
             (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))
         };
+
         let mut pairs: BTreeMap<Bytes, Bytes> = found.pairs().map(pair).collect();
         if name == bucket.as_bytes() {
             pairs.insert(key.to_owned().into(), value.clone());
@@ -144,6 +147,7 @@ fn with(file: &[u8], bucket: &str, key: &str, value: Bytes) -> Vec<u8> {
         let pairs: Vec<(Bytes, Bytes)> = pairs.into_iter().collect();
         buckets.push((Bytes::copy_from_slice(name), Box::new(pairs) as Box<dyn Source>));
     }
+
     Writer::new(buckets).flatten().collect()
 }
 
@@ -170,9 +174,11 @@ fn scheduled_compaction_is_treated_as_finished() {
         Command::Txn(Txn { success: vec![put], ..Txn::default() })
     };
     let file = file(&keyspace(&[put("1"), put("2"), put("3")], None));
+
     // An interrupted compaction: old versions, and only the scheduled mark.
     let mark = [&3_u64.to_be_bytes()[..], b"_", &[0; 8]].concat();
     let file = with(&file, "meta", "scheduledCompactRev", mark.into());
+
     let after = restored(read(&file).unwrap());
     assert_eq!(after.compacted(), Revision(3));
     assert_eq!(all(&after, Revision(3))[0].value, "2");
@@ -186,15 +192,17 @@ fn invalid_bucket_entries_are_rejected() {
     let refused = |bucket: &str, key: &str, value: &'static str| {
         read(&with(&file, bucket, key, value.into())).unwrap_err().to_string()
     };
-    let told = |bucket| format!("invalid entry in the bucket {bucket}");
+    let invalid_entry = |bucket| format!("invalid entry in the bucket {bucket}");
     let second = "\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0";
-    assert_eq!(refused("key", "short", ""), told("key"));
-    assert_eq!(refused("key", &format!("{second}x"), ""), told("key"));
-    assert_eq!(refused("key", second, "\x0a"), told("key"));
-    assert_eq!(refused("key", second, "\x18\x03"), told("key"));
-    assert_eq!(refused("lease", "x", "\x0a"), told("lease"));
-    assert_eq!(refused("meta", "consistent_index", "1"), told("meta"));
-    assert_eq!(refused("meta", "finishedCompactRev", "1"), told("meta"));
+
+    assert_eq!(refused("key", "short", ""), invalid_entry("key"));
+    assert_eq!(refused("key", &format!("{second}x"), ""), invalid_entry("key"));
+    assert_eq!(refused("key", second, "\x0a"), invalid_entry("key"));
+    assert_eq!(refused("key", second, "\x18\x03"), invalid_entry("key"));
+    assert_eq!(refused("lease", "x", "\x0a"), invalid_entry("lease"));
+    assert_eq!(refused("meta", "consistent_index", "1"), invalid_entry("meta"));
+    assert_eq!(refused("meta", "finishedCompactRev", "1"), invalid_entry("meta"));
+
     let empty: Vec<u8> = Writer::new([]).flatten().collect();
     assert_eq!(read(&empty).unwrap_err().to_string(), "not an etcd snapshot: no bucket meta");
 }

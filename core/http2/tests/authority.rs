@@ -79,9 +79,11 @@ fn malformed_or_oversized_frames_pass_through_unchanged() {
     let blocks: [&[u8]; 5] =
         [b"", b"\x41\x05/a", b"\x41\x81\x00", b"\x41\x84\xff\xff\xff\xff", &[0xff; 7]];
     let padded = frame(HEADERS, END_HEADERS | PADDED, b"\x09\x41\x02/a");
+
     for sent in blocks.map(headers).into_iter().chain([large, endless, interrupted, padded]) {
         assert!(rewritten(&sent, 7) == sent, "{:?}", &sent[..sent.len().min(30)]);
     }
+
     let http1 = b"PUT / HTTP/1.1\r\n";
     let mut output = Vec::new();
     AuthorityRewriter::default().push(http1, &mut output);
@@ -107,6 +109,7 @@ fn authority() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
         b"\x00\x88\xb8\x3b\x53\x39\xec\x32\x7d\x7f",
     ];
     let codes = vec(proptest::sample::select(CODES.to_vec()), 1..300);
+
     (proptest::sample::select(names.to_vec()), codes, any::<bool>()).prop_map(
         |(name, codes, is_coded)| {
             let plain = |byte| literal(0, &vec![byte; codes.len()]);
@@ -133,12 +136,14 @@ fn request() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
             let priority: &[u8] = if flags & PRIORITY == 0 { &[] } else { &[0, 0, 0, 0, 9] };
             let (count, padding): (&[u8], &[u8]) =
                 if flags & PADDED == 0 { (&[], &[]) } else { (&[3], &[0; 3]) };
+
             let block = [&before[..], &sent, &after].concat();
             let mut pieces = block.chunks(size);
             let first = [count, priority, pieces.next().unwrap(), padding].concat();
             let mut frames = frame(HEADERS, flags, &first);
             frames.extend(pieces.flat_map(|piece| frame(CONTINUATION, 0, piece)));
             frames.extend(frame(CONTINUATION, END_HEADERS, &[]));
+
             let block = [priority, &before, &read, &after].concat();
             let read = frame(HEADERS, flags & !PADDED | END_HEADERS, &block);
             let data = frame(0, 0, &data);

@@ -20,10 +20,12 @@ fn text() -> impl Strategy<Value = String> {
         any::<u64>().prop_map(|number| number.to_string()),
         "[\\x00-\\x7fé]{0,30}".prop_map(quoted),
     ];
+
     let object = move |members: Vec<(String, String)>| {
         let members = members.into_iter().map(|(name, value)| format!("{}:{value}", quoted(name)));
         format!("{{{}}}", members.collect::<Vec<_>>().join(","))
     };
+
     leaf.prop_recursive(3, 30, 4, move |inner| {
         prop_oneof![
             4 => vec(inner.clone(), 0..3).prop_map(|items| format!("[{}]", items.join(","))),
@@ -140,14 +142,17 @@ fn a_change_copies_only_its_path_and_clears_the_marks_on_it() {
     let paths = ["", "/spec", "/status", "/status/list/0"];
     let object = |tree: &Value, path| tree.pointer(path).unwrap().as_object().unwrap().clone();
     paths.iter().for_each(|path| object(&old, path).set_mark(7));
+
     let mut new = json!([old])[0].take();
     assert!(new.get_mut("missing").is_none() && new.pointer_mut("/spec/missing").is_none());
     assert!(object(&new, "").is_shared_with(&object(&old, "")));
+
     new["status"]["list"][0]["b"] = 3.into();
     let shared = paths.map(|path| object(&new, path).is_shared_with(&object(&old, path)));
     assert_eq!(shared, [false, true, false, false]);
     assert_eq!(paths.map(|path| object(&new, path).mark()), [0, 7, 0, 0]);
     assert_eq!(paths.map(|path| object(&old, path).mark()), [7; 4]);
+
     let mut unshared = old;
     unshared["status"]["list"][0]["b"] = 3.into();
     assert_eq!(paths.map(|path| object(&unshared, path).mark()), [0, 7, 0, 0]);

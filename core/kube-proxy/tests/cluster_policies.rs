@@ -62,6 +62,7 @@ impl Fixture {
     fn line(&mut self, line: &str) -> String {
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         let (name, spec) = rest.split_once(' ').unwrap_or((rest, ""));
+
         match verb {
             "try" => return self.attempt(rest),
             "gone" => self.remove(name, spec),
@@ -103,6 +104,7 @@ impl Fixture {
     fn remove(&mut self, kind: &str, name: &str) {
         let (namespace, short) = name.split_once('/').unwrap_or(("", name));
         let object = json!({"metadata": {"namespace": namespace, "name": short}});
+
         match kind {
             "pod" => {
                 self.pods.remove(name);
@@ -125,7 +127,7 @@ impl Fixture {
         let mut slices = BTreeMap::new();
         for policy in self.policies.values() {
             for (id, peer) in policy.peers() {
-                let found = match peer {
+                let endpoints = match peer {
                     Peer::Pods(peers) => self.selected(peers, ""),
                     Peer::Nodes(peers) => {
                         let nodes = self.nodes.values();
@@ -134,46 +136,50 @@ impl Fixture {
                     }
                     Peer::Network(_) => unreachable!("it has no id"),
                 };
-                slices.insert((SLICES_IN.to_owned(), id.to_owned()), found);
+                slices.insert((SLICES_IN.to_owned(), id.to_owned()), endpoints);
             }
         }
+
         for (name, policy) in &self.networkpolicies {
             let namespace = name.split_once('/').unwrap().0;
             for peers in policy.pod_peers() {
-                let found = self.selected(peers, namespace);
-                slices.insert((namespace.to_owned(), peers.id.clone()), found);
+                let endpoints = self.selected(peers, namespace);
+                slices.insert((namespace.to_owned(), peers.id.clone()), endpoints);
             }
         }
-        let mut told = BTreeSet::new();
-        for ((namespace, id), found) in slices {
-            let found = if found.is_empty() { vec![(Vec::new(), Vec::new())] } else { found };
-            for (at, (ports, addresses)) in found.into_iter().enumerate() {
+
+        let mut published = BTreeSet::new();
+        for ((namespace, id), endpoints) in slices {
+            let endpoints =
+                if endpoints.is_empty() { vec![(Vec::new(), Vec::new())] } else { endpoints };
+            for (index, (ports, addresses)) in endpoints.into_iter().enumerate() {
                 let ports = ports.iter().map(|port: &NamedPort| {
                     json!({"name": port.name, "port": port.number,
                         "protocol": port.protocol.name().to_uppercase()})
                 });
-                let name = format!("{id}-{at}");
+                let name = format!("{id}-{index}");
                 let slice = json!({"metadata": {"namespace": namespace, "name": name,
                     "labels": {PEERS: id}}, "ports": ports.collect::<Vec<_>>(),
                     "endpoints": [{"addresses": addresses}]});
                 self.node.apply(Services::SLICES, &put(&slice)).unwrap();
-                told.insert(slice.to_string());
+                published.insert(slice.to_string());
             }
         }
+
         let name = |slice: &str| serde_json::from_str::<Value>(slice).unwrap()["metadata"].clone();
-        let kept: Vec<Value> = told.iter().map(|slice| name(slice)).collect();
+        let kept: Vec<Value> = published.iter().map(|slice| name(slice)).collect();
         for old in self.slices.iter().filter(|old| !kept.contains(&name(old))) {
             let old: Value = serde_json::from_str(old).unwrap();
             self.node.apply(Services::SLICES, &deleted(&old)).unwrap();
         }
-        self.slices = told;
+        self.slices = published;
     }
 
-    fn selected(&self, peers: &PodPeers, own: &str) -> Vec<(Vec<NamedPort>, Vec<IpAddr>)> {
+    fn selected(&self, peers: &PodPeers, namespace: &str) -> Vec<(Vec<NamedPort>, Vec<IpAddr>)> {
         let is_peer = |pod: &&LocalPod| {
             let in_namespace = match &peers.namespaces {
                 Some(selector) => selector.matches_map(&self.namespaces[&pod.namespace]),
-                None => pod.namespace == own,
+                None => pod.namespace == namespace,
             };
             in_namespace && peers.pods.matches_map(&pod.labels)
         };
@@ -184,12 +190,13 @@ impl Fixture {
     /// Tests connections given as `FROM TO PROTOCOL/PORT…`. Each end is an address or a Pod.
     fn attempt(&self, rest: &str) -> String {
         let words: Vec<&str> = rest.split(' ').collect();
-        let at = |word: &str| match self.pods.get(word) {
+        let address = |word: &str| match self.pods.get(word) {
             Some(pod) => *pod.addresses.first().unwrap(),
             None => word.parse().expect(word),
         };
-        let from = at(words[0]);
-        let to = at(words[1]);
+        let from = address(words[0]);
+        let to = address(words[1]);
+
         let tried = words[2..].iter().map(|word| {
             let (protocol, port) = port(word);
             let connection = Connection { from, to, protocol, port };
@@ -211,6 +218,7 @@ fn pod(name: &str, spec: &str) -> LocalPod {
         let (protocol, number) = port(number);
         NamedPort { name: name.into(), protocol, number }
     });
+
     LocalPod {
         namespace: name.split_once('/').unwrap().0.into(),
         labels: knarr_json_core::from_value(yaml(&spec[..end])).unwrap(),
@@ -232,17 +240,20 @@ fn run(script: &str) -> String {
         let lines: Vec<&str> = step.lines().filter(|line| !line.starts_with("=>")).collect();
         let is_question = |line: &&str| line.starts_with("try ") || *line == "table";
         let first = lines.iter().position(is_question).unwrap_or(lines.len());
-        for said in &lines[..first] {
-            out += &format!("{said}\n");
-            if !said.starts_with('#') {
-                world.line(said);
+
+        for line in &lines[..first] {
+            out += &format!("{line}\n");
+            if !line.starts_with('#') {
+                world.line(line);
             }
         }
+
         world.publish();
         let delta = world.node.plan();
-        for said in &lines[first..] {
-            out += &format!("{said}\n");
-            out += &if *said == "table" { show(&delta) } else { world.line(said) };
+
+        for line in &lines[first..] {
+            out += &format!("{line}\n");
+            out += &if *line == "table" { show(&delta) } else { world.line(line) };
         }
         out += "\n";
     }
@@ -292,20 +303,23 @@ fn labelled(labels: u32, ports: impl Fn(u32) -> std::ops::Range<u32>) -> Fixture
     let rules = (0..labels).map(|bit| {
         let peer = json!({"pods": {"podSelector": {"matchLabels": {format!("b{bit}"): "1"}}}});
         let port = |port| json!({"tcp": {"destinationPort": {"number": port}}});
-        let ports: Vec<Value> = ports(bit).map(|at| port(2 * at)).collect();
+        let ports: Vec<Value> = ports(bit).map(|index| port(2 * index)).collect();
         json!({"action": "Accept", "from": [peer], "protocols": ports})
     });
+
     let spec = json!({"tier": "Admin", "subject": {"namespaces": {"matchLabels": {"own": "1"}}},
         "ingress": rules.collect::<Vec<_>>()});
-    for said in ["namespace a {own: '1'}", "namespace b {}", "pod a/one {} 10.42.0.1"] {
-        world.line(said);
+    for line in ["namespace a {own: '1'}", "namespace b {}", "pod a/one {} 10.42.0.1"] {
+        world.line(line);
     }
     world.line(&format!("policy p {spec}"));
-    for at in 1..1 << labels {
-        let set = (0..labels).filter(|bit| at >> bit & 1 == 1).map(|bit| format!("b{bit}: '1'"));
+
+    for index in 1..1 << labels {
+        let set = (0..labels).filter(|bit| index >> bit & 1 == 1).map(|bit| format!("b{bit}: '1'"));
         let labels = set.collect::<Vec<_>>().join(", ");
-        world.line(&format!("far b/p{at} {{{labels}}} 10.43.{}.{}", at / 256, at % 256));
+        world.line(&format!("far b/p{index} {{{labels}}} 10.43.{}.{}", index / 256, index % 256));
     }
+
     world.publish();
     world.node.plan();
     world
@@ -315,8 +329,8 @@ fn labelled(labels: u32, ports: impl Fn(u32) -> std::ops::Range<u32>) -> Fixture
 #[test]
 fn pods_beyond_the_peer_class_limit_are_denied() {
     let world = labelled(11, |_| 40..41);
-    let all = world.node.everything().add;
-    let count = |role| all.iter().filter(|(key, _)| key.set.role == role).count();
+    let elements = world.node.everything().add;
+    let count = |role| elements.iter().filter(|(key, _)| key.set.role == role).count();
     assert_eq!((count(Role::PeerClasses), count(Role::AdminIngress)), (2047, 1025));
     let passes = |pod| world.attempt(&format!("b/{pod} a/one udp/53")).contains("passes");
     assert_eq!(["p1", "p1024", "p1025"].map(passes), [true, true, false]);
@@ -326,8 +340,8 @@ fn pods_beyond_the_peer_class_limit_are_denied() {
 #[test]
 fn pods_beyond_the_port_limit_are_denied() {
     let world = labelled(9, |bit| 40 * bit + 1..40 * bit + 41);
-    let all = world.node.everything().add;
-    let ports = all.iter().filter(|(key, _)| key.set.role == Role::Decisions).count();
+    let elements = world.node.everything().add;
+    let ports = elements.iter().filter(|(key, _)| key.set.role == Role::Decisions).count();
     assert!((8000..=8193).contains(&ports), "{ports}");
     let refused: Vec<_> = world.node.too_large().map(|(_, why)| why).collect();
     assert_eq!(refused, [TooLarge::Cluster]);
@@ -344,8 +358,9 @@ fn old_policy_applies_until_the_new_peers_are_published() {
              ingress: [{{action: Deny, from: [{peer}]}}]}}"
         )
     };
+
     let mut world = Fixture::default();
-    for said in [
+    for line in [
         "namespace a {name: a}",
         "namespace b {name: b}",
         "namespace c {name: c}",
@@ -354,18 +369,21 @@ fn old_policy_applies_until_the_new_peers_are_published() {
         "far c/three {} 10.42.1.3",
         &deny("b"),
     ] {
-        world.line(said);
+        world.line(line);
     }
     world.publish();
     world.node.plan();
+
     let tried = |world: &Fixture| {
         ["b/two", "c/three"].map(|from| world.attempt(&format!("{from} a/one tcp/80")))
     };
     let [denied, passes] = ["=> tcp/80 ingress\n", "=> tcp/80 passes\n"].map(String::from);
     assert_eq!(tried(&world), [denied.clone(), passes.clone()]);
+
     world.line(&deny("c"));
     world.node.plan();
     assert_eq!(tried(&world), [denied.clone(), passes.clone()]);
+
     world.publish();
     world.node.plan();
     assert_eq!(tried(&world), [passes, denied]);
@@ -375,7 +393,7 @@ fn old_policy_applies_until_the_new_peers_are_published() {
 fn local_pods_match_peers_without_waiting_for_the_controller() {
     let mut world = Fixture::default();
     let peer = "{namespaces: {matchLabels: {name: b}}}";
-    for said in [
+    for line in [
         "namespace a {name: a}",
         "namespace b {name: b}",
         "pod a/one {} 10.42.0.1",
@@ -384,10 +402,11 @@ fn local_pods_match_peers_without_waiting_for_the_controller() {
              ingress: [{{action: Deny, from: [{peer}]}}]}}"
         ),
     ] {
-        world.line(said);
+        world.line(line);
     }
     world.publish();
     world.node.plan();
+
     world.line("pod b/two {} 10.42.0.2");
     world.node.plan();
     assert_eq!(world.attempt("b/two a/one tcp/80"), "=> tcp/80 ingress\n");

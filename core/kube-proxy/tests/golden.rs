@@ -23,7 +23,7 @@ struct Fixture {
     /// A second instance that only receives the changes, without planning deltas.
     learned: Rules,
     changed: BTreeSet<Key>,
-    told: String,
+    output: String,
 }
 
 impl Fixture {
@@ -46,6 +46,7 @@ impl Fixture {
         let rest = rest.unwrap_or_default();
         let (namespace, short) = name.split_once('/').unwrap_or(("a", name));
         let mut metadata = json!({"namespace": namespace, "name": short});
+
         match verb {
             "service" => {
                 let mut spec: Value = serde_saphyr::from_str(rest).unwrap();
@@ -89,9 +90,10 @@ impl Fixture {
     fn node(&mut self, name: &str, rest: &str) {
         let mut words = rest.split(' ');
         let zone = words.next().unwrap().replace('-', "");
-        let own: BTreeSet<_> = words.map(|word| word.parse().unwrap()).collect();
+        let addresses: BTreeSet<_> = words.map(|word| word.parse().unwrap()).collect();
         let place = NodeTopology { node: name.to_owned(), zone };
-        let nodes = Nodes { place, all: own.clone(), own, kubelet_ports: [10_250].into() };
+        let nodes =
+            Nodes { place, all: addresses.clone(), own: addresses, kubelet_ports: [10_250].into() };
         self.learned.learn(Some(nodes.clone()), &self.services, &BTreeSet::new());
         let delta = self.rules.set_nodes(nodes, &self.services);
         self.publish(&delta);
@@ -99,19 +101,21 @@ impl Fixture {
 
     fn publish(&mut self, delta: &Delta) {
         for element in &delta.remove {
-            writeln!(self.told, "=> - {}", show_element(element)).unwrap();
+            writeln!(self.output, "=> - {}", show_element(element)).unwrap();
         }
+
         for chain in &delta.chains {
             let hook = chain.base.map_or(String::new(), |(purpose, hook, priority)| {
                 format!(" ({} {} {priority})", purpose.name(), hook.row().1)
             });
-            writeln!(self.told, "=> + chain {}{hook}", chain.name).unwrap();
+            writeln!(self.output, "=> + chain {}{hook}", chain.name).unwrap();
             for rule in &chain.rules {
-                writeln!(self.told, "=>     {}", show_rule(rule)).unwrap();
+                writeln!(self.output, "=>     {}", show_rule(rule)).unwrap();
             }
         }
+
         for element in &delta.add {
-            writeln!(self.told, "=> + {}", show_element(element)).unwrap();
+            writeln!(self.output, "=> + {}", show_element(element)).unwrap();
         }
     }
 
@@ -121,16 +125,17 @@ impl Fixture {
         self.learned.learn(None, &self.services, &changed);
         assert_eq!(self.learned.everything(), self.rules.everything());
         self.publish(&delta);
-        if self.told.is_empty() {
-            self.told.push_str("=> nothing\n");
+        if self.output.is_empty() {
+            self.output.push_str("=> nothing\n");
         }
-        std::mem::take(&mut self.told)
+        std::mem::take(&mut self.output)
     }
 }
 
 fn run(script: &str) -> String {
     let mut world = Fixture::new();
     let mut out = String::new();
+
     for step in script.trim_end().split("\n\n") {
         let lines: Vec<&str> = step.lines().filter(|line| !line.starts_with("=> ")).collect();
         for line in lines {

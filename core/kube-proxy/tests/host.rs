@@ -24,13 +24,16 @@ fn incremental_table_summary_equals_the_full_summary() {
             r#"[{{"hostPort":{port},"containerPort":80,"protocol":"tcp","hostIP":""}}]"#
         ))
     };
+
     let mut ports = HostPorts::default();
     let mut changed = TableSummary::default();
     changed.apply(&ports.everything("kn0"));
     let empty = changed.clone();
+
     changed.apply(&ports.add("a", &port(1), &[[10, 0, 0, 1].into()]));
     changed.apply(&ports.add("b", &port(2), &[[10, 0, 0, 2].into()]));
     changed.apply(&ports.remove("a"));
+
     let mut whole = TableSummary::default();
     whole.apply(&ports.everything("kn0"));
     assert_eq!(changed, whole);
@@ -45,6 +48,7 @@ fn link_repair_changes_only_what_differs() {
     let spec = LinkSpec { up: true, mac: Some([6; 6]), peers, ..LinkSpec::default() };
     let neighbours = spec.peers.clone();
     let good = LinkState { up: true, mac: spec.mac, neighbours, ..LinkState::default() };
+
     let changes = |state: &LinkState, route: &str| {
         format!("{:?}", spec.changes(LINK, state, &[(pod, route.to_owned())].into()))
     };
@@ -73,16 +77,21 @@ fn accept_rules_are_inserted_just_before_the_default_verdict() {
         format!("{:?}", FilterChain::Forward.edits(&rules, drops, presence))
     };
     let add = |lines: &[&str]| edits(lines, Presence::Present);
+
     let drop = "-P FORWARD DROP";
     let docker = "-A FORWARD -j DOCKER-USER";
-    let own = ["-A FORWARD -i kn0+ -j ACCEPT", "-A FORWARD -o kn0+ -j ACCEPT"];
+    let managed = ["-A FORWARD -i kn0+ -j ACCEPT", "-A FORWARD -o kn0+ -j ACCEPT"];
     let other = "-A FORWARD -i kn1+ -j ACCEPT";
     let reject = "-A FORWARD -j REJECT --reject-with x";
+
     assert_eq!(add(&["-P FORWARD ACCEPT", docker]), "[]");
     assert_eq!(add(&[drop, docker, other]), "[Insert(2, FromPods), Insert(2, ToPods)]");
-    assert_eq!(add(&[drop, own[0], docker, own[1]]), "[]");
-    assert_eq!(add(&[own[0], reject, own[1]]), "[Delete(2), Insert(1, ToPods)]");
+    assert_eq!(add(&[drop, managed[0], docker, managed[1]]), "[]");
+    assert_eq!(add(&[managed[0], reject, managed[1]]), "[Delete(2), Insert(1, ToPods)]");
     let ufw = "-A FORWARD -j ufw6-after-logging-forward";
-    assert_eq!(add(&[drop, own[1], ufw]), "[Insert(1, FromPods)]");
-    assert_eq!(edits(&[drop, own[0], other, own[1]], Presence::Absent), "[Delete(2), Delete(0)]");
+    assert_eq!(add(&[drop, managed[1], ufw]), "[Insert(1, FromPods)]");
+    assert_eq!(
+        edits(&[drop, managed[0], other, managed[1]], Presence::Absent),
+        "[Delete(2), Delete(0)]"
+    );
 }

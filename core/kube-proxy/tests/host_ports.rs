@@ -24,16 +24,17 @@ fn shown(delta: &Delta) -> Vec<String> {
     let lines = |sign: &'static str, list: &[_]| -> Vec<String> {
         list.iter().map(|element| format!("{sign}{}", show_element(element))).collect()
     };
-    let mut all = lines("-", &delta.remove);
-    all.extend(lines("+", &delta.add));
-    all.retain(|line| line.contains("@host-ports"));
-    all
+    let mut changes = lines("-", &delta.remove);
+    changes.extend(lines("+", &delta.add));
+    changes.retain(|line| line.contains("@host-ports"));
+    changes
 }
 
 #[test]
 fn host_port_is_mapped_per_host_ip_and_protocol() {
     let mut ports = HostPorts::default();
     let pod = ips(&["10.0.0.1", "fd00::1"]);
+
     assert_eq!(
         shown(&ports.add("one", &mappings(&["tcp 127.0.0.1 80 8080"]), &pod)),
         ["+@host-ports-4 { 127.0.0.1 . tcp . 80 : 10.0.0.1 . 8080 }"]
@@ -57,6 +58,7 @@ fn host_port_stays_with_its_first_pod_until_removal() {
     let wanted = mappings(&["tcp * 80 1"]);
     ports.add("old", &wanted, &ips(&["10.0.0.1"]));
     assert_eq!(shown(&ports.add("new", &wanted, &ips(&["10.0.0.2"]))), [""; 0]);
+
     assert_eq!(
         shown(&ports.remove("old")),
         [
@@ -65,6 +67,7 @@ fn host_port_stays_with_its_first_pod_until_removal() {
         ]
     );
     assert!(!ports.is_empty());
+
     assert_eq!(shown(&ports.remove("new")).len(), 1);
     assert!(ports.is_empty() && ports.remove("new").is_empty());
 }

@@ -18,6 +18,7 @@ fn services(ports: usize, external_ips: usize, endpoints: usize) -> Services {
         "metadata": {"namespace": "a", "name": "s-1",
             "labels": {"kubernetes.io/service-name": "s"}},
         "endpoints": list(endpoints, |n| json!({"addresses": [address(2, n)]}))});
+
     let mut services = Services::default();
     for (resource, object) in [(Services::SERVICES, service), (Services::SLICES, slice)] {
         services.apply(resource, &Change::Put(object.to_string().into(), 1)).unwrap();
@@ -33,6 +34,7 @@ fn oversized_service_keeps_only_its_cluster_ip_until_it_shrinks() {
         rules.plan(services, [&key]);
         rules.everything().add.len()
     };
+
     // The cluster IP, and for each port and address a verdict and the endpoints.
     let small = (services(20, 2, 3), 1 + 20 * 3 * (1 + 3));
     for large in [services(600, 0, 500), services(70, 70, 70), services(600, 500, 0)] {

@@ -40,11 +40,13 @@ fn service_fields_are_parsed_with_api_semantics() {
     let mut services = Services::default();
     assert_eq!(changed(&mut services, "service", &put(WEB)), ["a/web"]);
     assert!(changed(&mut services, "service", &put(WEB)).is_empty(), "nothing is new");
+
     let web = services.get(&Key::new("a", "web")).unwrap();
     assert_eq!(web.kind, ServiceType::LoadBalancer);
     assert_eq!(web.cluster_ip(Family::V6).unwrap().to_string(), "fd00::9");
     assert_eq!((web.external_policy, web.internal_policy), (Policy::Local, Policy::Cluster));
     assert_eq!((web.affinity, web.health_check_node_port, web.selects), (Some(60), 31000, true));
+
     let ranges: Vec<String> = web.source_ranges.iter().map(ToString::to_string).collect();
     assert_eq!(ranges, ["10.0.0.0/8"], "a range of everything opens its family");
     assert_eq!(web.ingress_ips.len(), 1, "ipMode Proxy is not a packet's destination");

@@ -18,12 +18,12 @@ fn pods(node: usize) -> Cidr {
     format!("10.{}.{}.0/24", 42 + node / 256, node % 256).parse().unwrap()
 }
 
-fn path(own: usize, peer: usize, routing: PodRouting) -> Path {
+fn path(local: usize, peer: usize, routing: PodRouting) -> Path {
     Path {
         node: format!("n{peer}"),
         next_hop: format!("10.0.{}.{}", peer / 256, peer % 256).parse().unwrap(),
         pods: pods(peer),
-        own_pods: pods(own),
+        own_pods: pods(local),
         routing,
     }
 }
@@ -290,8 +290,8 @@ fn own_range_is_unreachable_unless_that_hides_another_route() {
         let mut plan = plan([None; 3], &Selection::default());
         plan.reject_unused_addresses(&[foreign.parse().unwrap()]);
 
-        let own = plan.routes.iter().find(|route| route.pods == pods(0));
-        assert_eq!(own.map(|route| route.way), is_unreachable.then_some(Way::Unreachable));
+        let local_route = plan.routes.iter().find(|route| route.pods == pods(0));
+        assert_eq!(local_route.map(|route| route.way), is_unreachable.then_some(Way::Unreachable));
     }
 }
 

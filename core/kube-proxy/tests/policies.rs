@@ -42,6 +42,7 @@ fn line(policies: &mut Policies, line: &str) {
     let (verb, rest) = line.split_once(' ').unwrap();
     let (name, spec) = rest.split_once(' ').unwrap_or((rest, ""));
     let metadata = json!({"namespace": "a", "name": name});
+
     match verb {
         "policy" => {
             let object = json!({"metadata": metadata, "spec": yaml(spec)});
@@ -73,6 +74,7 @@ fn line(policies: &mut Policies, line: &str) {
             let policy = json!({"spec": {"podSelector": {}, "ingress": [{"from": [peer]}]}});
             let policy: NetworkPolicy = knarr_json_core::from_value(policy).unwrap();
             let id = policy.pod_peers().next().unwrap().id.clone();
+
             let (ports, addresses): (Vec<&str>, Vec<&str>) =
                 words.into_iter().partition(|word| word.starts_with('@'));
             let ports: Vec<Value> = ports
@@ -100,16 +102,18 @@ fn network_policy_table_matches_the_golden_script() {
     let script = fs::read_to_string(&path).unwrap();
     let mut policies = Policies::default();
     let mut out = String::new();
+
     for step in script.split("\n\n") {
         let lines = step.lines().filter(|line| !line.starts_with("=>"));
-        for said in lines {
-            out += &format!("{said}\n");
-            if !said.starts_with('#') {
-                line(&mut policies, said);
+        for command in lines {
+            out += &format!("{command}\n");
+            if !command.starts_with('#') {
+                line(&mut policies, command);
             }
         }
         out += &format!("{}\n", show(&policies.plan()));
     }
+
     let out = format!("{}\n", out.trim_end());
     golden::check(&path, &out);
 }
@@ -142,9 +146,9 @@ fn ports(count: u32) -> Value {
 fn ports_times_peers_take_a_linear_number_of_elements() {
     let rule = json!([{"from": blocks(1000), "ports": ports(1000)}]);
     let mut policies = Policies::default();
-    let told = with_rules(&mut policies, &rule).add.len();
+    let added = with_rules(&mut policies, &rule).add.len();
     // Both Pods share the ports and blocks, and each has three elements of its own.
-    assert_eq!(told, 1000 + 1000 + 2 * 3);
+    assert_eq!(added, 1000 + 1000 + 2 * 3);
     assert_eq!(policies.too_large().count(), 0);
 }
 
@@ -180,16 +184,18 @@ fn connection_verdicts_follow_network_policy_semantics() {
     let block = "{ipBlock: {cidr: 10.9.0.0/16, except: [10.9.1.0/24]}}";
     let by_udp = format!("{{from: [{block}], ports: [{{protocol: UDP, port: 50, endPort: 59}}]}}");
     let web = "podSelector: {matchLabels: {app: web}}";
-    for said in [
+
+    for command in [
         "pod web {app: web} @http=8080 10.42.0.5 fd42::5",
         "pod free {app: free} 10.42.0.6",
         &format!("peers {friends} 10.42.1.7"),
         &format!("policy in {{{web}, policyTypes: [Ingress], ingress: [{to_http}, {by_udp}]}}"),
         &format!("policy out {{{web}, policyTypes: [Egress]}}"),
     ] {
-        line(&mut policies, said);
+        line(&mut policies, command);
     }
     policies.plan();
+
     let tcp = Protocol::Tcp;
     let udp = Protocol::Udp;
     for (from, to, protocol, port, ingress, egress) in [
@@ -213,8 +219,8 @@ fn connection_verdicts_follow_network_policy_semantics() {
 }
 
 fn programmed_blocks(policies: &Policies) -> usize {
-    let all = policies.everything().add;
-    all.iter().filter(|(key, _)| key.set.role == Role::AllowedBlocks).count()
+    let elements = policies.everything().add;
+    elements.iter().filter(|(key, _)| key.set.role == Role::AllowedBlocks).count()
 }
 
 #[test]
@@ -264,12 +270,14 @@ fn gateway_is_a_peer_of_ingress_rules_only() {
     let policy = json!({"metadata": {"namespace": "a", "name": "p"},
         "spec": {"podSelector": {}, "ingress": [{"from": peers}], "egress": [{"to": peers}]}});
     policies.apply(NETWORK_POLICIES, &put(&policy)).unwrap();
+
     let policy: NetworkPolicy = knarr_json_core::from_value(policy).unwrap();
     let labels = json!({PEERS: policy.pod_peers().next().unwrap().gateway_id});
     let slice = json!({"metadata": {"namespace": "a", "name": "s", "labels": labels},
         "endpoints": [{"addresses": ["192.0.2.1"]}]});
     policies.apply(Services::SLICES, &put(&slice)).unwrap();
     policies.plan();
+
     let [pod, server] = ["10.42.0.5", "192.0.2.1"].map(|ip| ip.parse().unwrap());
     let connection = |from, to| Connection { from, to, protocol: Protocol::Tcp, port: 80 };
     assert_eq!(policies.access(Direction::Ingress, &connection(server, pod)), Access::Allowed);

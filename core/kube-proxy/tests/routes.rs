@@ -20,12 +20,14 @@ fn change(line: &str) -> Option<Change> {
     let words: Vec<&str> = line.split(' ').collect();
     let list = |at: usize| words.get(at).into_iter().flat_map(|word| word.split(','));
     let bytes = |object: Value| Bytes::from(serde_json::to_vec(&object).unwrap());
+
     match words[0] {
         "node" => {
             let mut addresses: Vec<Value> =
                 list(2).map(|address| json!({"type": "InternalIP", "address": address})).collect();
             addresses.push(json!({"type": "ExternalIP", "address": "10.0.0.99"}));
             addresses.push(json!({"type": "Hostname", "address": words[1]}));
+
             let pods: Vec<&str> = list(3).collect();
             let key = words.get(4).map(|key| PublicKey([key.as_bytes()[0]; 32]).to_string());
             let annotations = json!({WIREGUARD_KEY: key, POD_ROUTERS: routers,
@@ -48,6 +50,7 @@ fn answer(table: &NodeTable, links: &[Cidr]) -> String {
     for route in &plan.routes {
         writeln!(text, "=> {route}").unwrap();
     }
+
     for peer in plan.peers.iter().flatten() {
         let allowed: Vec<String> = peer.allowed.iter().map(ToString::to_string).collect();
         let key = char::from(peer.key.0[0]);
@@ -55,6 +58,7 @@ fn answer(table: &NodeTable, links: &[Cidr]) -> String {
         let nat = if peer.is_across_nat { " across NAT" } else { "" };
         writeln!(text, "=> peer {key} at {}{nat} has {allowed}", peer.endpoint).unwrap();
     }
+
     for address in &plan.far {
         writeln!(text, "=> guard against all but {address}").unwrap();
     }
@@ -67,11 +71,12 @@ fn node_routes_match_the_golden_script() {
     let script = fs::read_to_string(&path).unwrap();
     let mut table = NodeTable::default();
     let mut links = Vec::new();
-    let mut told = String::new();
+    let mut output = String::new();
+
     for step in script.split("\n\n") {
         let lines = step.lines().filter(|line| !line.starts_with("=> ") && !line.is_empty());
         for line in lines {
-            writeln!(told, "{line}").unwrap();
+            writeln!(output, "{line}").unwrap();
             if let Some(ranges) = line.strip_prefix("links ") {
                 links = ranges.split(' ').map(|range| range.parse().unwrap()).collect();
             }
@@ -79,11 +84,12 @@ fn node_routes_match_the_golden_script() {
                 table.apply(&change).unwrap();
             }
         }
-        told += &answer(&table, &links);
-        told.push('\n');
+        output += &answer(&table, &links);
+        output.push('\n');
     }
-    let told = format!("{}\n", told.trim_end());
-    golden::check(&path, &told);
+
+    let output = format!("{}\n", output.trim_end());
+    golden::check(&path, &output);
 }
 
 #[test]

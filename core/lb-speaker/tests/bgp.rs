@@ -29,13 +29,13 @@ pub fn message(hex: &str) -> Vec<u8> {
 pub fn told(session: &mut Session) -> Vec<String> {
     let output = session.take_output();
     let mut rest = &output[..];
-    let mut all = Vec::new();
+    let mut messages = Vec::new();
     while !rest.is_empty() {
         let length = usize::from(u16::from_be_bytes([rest[16], rest[17]]));
-        all.push(rest[16..length].iter().map(|byte| format!("{byte:02x}")).collect());
+        messages.push(rest[16..length].iter().map(|byte| format!("{byte:02x}")).collect());
         rest = &rest[length..];
     }
-    all
+    messages
 }
 
 fn hex(text: &str) -> String {
@@ -67,10 +67,12 @@ fn routes_are_announced_and_withdrawn() {
     let own_open = "0033 01 04 5ba0 0009 c0000201 16 02 14 0104 0001 0001 0104 0002 0001 0200 \
                     4104 fa56ea01";
     assert_eq!(told(&mut session), [hex(own_open)]);
+
     session.set_routes(&routes(&["198.51.100.10/32", "2001:db8:1::10/128"]));
     assert_eq!(told(&mut session), [""; 0], "nothing before the other side has agreed");
     session.receive(&open(), Time::ZERO).unwrap();
     assert_eq!(told(&mut session), [hex(KEEPALIVE)]);
+
     session.receive(&message(KEEPALIVE), Time::ZERO).unwrap();
     let v4 = "003b 02 0000 001f 50010001 00 50020006 0201 fa56ea01 50030004 c0000201 \
               d0080004 fde80007 20 c633640a";
@@ -78,6 +80,7 @@ fn routes_are_announced_and_withdrawn() {
               900e0026 0002 01 10 20010db8000000000000000000000001 00 \
               80 20010db8000100000000000000000010";
     assert_eq!(told(&mut session), [hex(v4), hex(v6)]);
+
     session.set_routes(&Routes::new());
     let gone_v4 = "001c 02 0005 20 c633640a 0000";
     let gone_v6 = "002f 02 0000 0018 900f0014 0002 01 80 20010db8000100000000000000000010";
@@ -122,16 +125,19 @@ pub fn open_that_keeps_routes() -> Vec<u8> {
 
 #[test]
 fn graceful_restart_keeps_routes_only_if_both_sides_support_it() {
-    let own = Speaker { restart_seconds: Some(120), ..speaker() };
-    let mut session = Session::new(own.clone(), Time::ZERO);
-    let said = told(&mut session).remove(0);
-    assert!(said.ends_with(&hex("40 0a 8078 0001 01 80 0002 01 80")), "{said}");
+    let graceful = Speaker { restart_seconds: Some(120), ..speaker() };
+    let mut session = Session::new(graceful.clone(), Time::ZERO);
+    let open_message = told(&mut session).remove(0);
+    assert!(open_message.ends_with(&hex("40 0a 8078 0001 01 80 0002 01 80")), "{open_message}");
+
     session.receive(&open_that_keeps_routes(), Time::ZERO).unwrap();
     session.receive(&message(KEEPALIVE), Time::ZERO).unwrap();
     assert_eq!(told(&mut session), [hex(KEEPALIVE)], "not all is told before anything is known");
+
     session.set_routes(&routes(&["198.51.100.10/32"]));
     let ends = ["0017 02 0000 0000", "001e 02 0000 0007 900f0003 0002 01"].map(hex);
     assert_eq!(told(&mut session)[1..], ends);
+
     session.set_routes(&Routes::new());
     assert_eq!(told(&mut session).len(), 1, "that is said once");
     session.leave();
@@ -139,8 +145,8 @@ fn graceful_restart_keeps_routes_only_if_both_sides_support_it() {
 
     // A NOTIFICATION is sent if either side lacks graceful restart.
     let farewell = [hex("0015 03 06 02")];
-    for (own, open) in [(own, open()), (speaker(), open_that_keeps_routes())] {
-        let mut session = Session::new(own, Time::ZERO);
+    for (graceful, open) in [(graceful, open()), (speaker(), open_that_keeps_routes())] {
+        let mut session = Session::new(graceful, Time::ZERO);
         session.receive(&open, Time::ZERO).unwrap();
         session.receive(&message(KEEPALIVE), Time::ZERO).unwrap();
         session.set_routes(&Routes::new());

@@ -67,21 +67,23 @@ fn valid_ndp_solicitations_are_answered_and_corrupt_ones_ignored() {
 fn address_is_announced_three_times_and_again_after_a_conflict() {
     let mut layer2 = answering(&["192.0.2.10"]);
     let second = Time::from_secs(1);
-    let told = |layer2: &mut Layer2, now| layer2.due(now).len();
-    let times = [0, 0, 1, 2, 3].map(|at| told(&mut layer2, second * at));
+    let due_count = |layer2: &mut Layer2, now| layer2.due(now).len();
+    let times = [0, 0, 1, 2, 3].map(|at| due_count(&mut layer2, second * at));
     assert_eq!(times, [1, 0, 1, 1, 0]);
     assert_eq!(layer2.deadline(), None);
+
     let address = "192.0.2.10".parse().unwrap();
     let mac = [2, 0, 0, 0, 0, 7];
     let claims = Layer2::announcements(address, mac);
-    let told: Vec<_> = claims.iter().map(|claim| layer2.handle(claim, OWN)).collect();
-    assert_eq!(told, [Some(Reaction::Claimed { address, mac }), None], "people are told once");
-    let told = |layer2: &mut Layer2, now| layer2.due(now).len();
-    assert_eq!([9, 9, 10].map(|at| told(&mut layer2, second * at)), [1, 0, 0]);
-    for own in Layer2::announcements("192.0.2.10".parse().unwrap(), OWN) {
-        layer2.handle(&own, OWN);
+    let reactions: Vec<_> = claims.iter().map(|claim| layer2.handle(claim, OWN)).collect();
+    assert_eq!(reactions, [Some(Reaction::Claimed { address, mac }), None], "people are told once");
+    let due_count = |layer2: &mut Layer2, now| layer2.due(now).len();
+    assert_eq!([9, 9, 10].map(|at| due_count(&mut layer2, second * at)), [1, 0, 0]);
+
+    for frame in Layer2::announcements("192.0.2.10".parse().unwrap(), OWN) {
+        layer2.handle(&frame, OWN);
     }
-    assert_eq!(told(&mut layer2, second * 20), 0);
+    assert_eq!(due_count(&mut layer2, second * 20), 0);
 }
 
 proptest! {

@@ -62,6 +62,7 @@ impl Fixture {
         let name = words.next().unwrap_or_default();
         let rest = words.next().unwrap_or_default();
         let yaml = |text: &str| -> Value { serde_saphyr::from_str(text).unwrap() };
+
         match verb {
             "node" => {
                 self.join(name);
@@ -105,8 +106,8 @@ impl Fixture {
             }
             "heard" | "left" => {
                 let peer = self.views.values().next().unwrap().peer(name).unwrap();
-                let said = if verb == "left" { Heartbeat::Leaving } else { Heartbeat::Alive };
-                self.peers.receive_heartbeat(peer.address, said, self.now);
+                let heartbeat = if verb == "left" { Heartbeat::Leaving } else { Heartbeat::Alive };
+                self.peers.receive_heartbeat(peer.address, heartbeat, self.now);
             }
             "cut" => drop(self.cut.insert(name.to_owned())),
             "back" => {
@@ -131,6 +132,7 @@ impl Fixture {
                 by_bgp.entry(prefix.network()).or_default().insert(name);
             }
         }
+
         let mut out = String::new();
         let any = self.views.values().next();
         for (address, candidates) in any.iter().flat_map(|view| view.layer2()) {
@@ -141,10 +143,12 @@ impl Fixture {
             }
             .unwrap();
         }
+
         for (address, names) in by_bgp {
             let names: Vec<&str> = names.into_iter().collect();
             writeln!(out, "=> {address}: routes to {}", names.join(", ")).unwrap();
         }
+
         for (name, view) in &self.views {
             for (router, peer) in view.routers() {
                 for pods in view.pod_routes(peer).keys() {
@@ -195,8 +199,8 @@ fn announcer_sends_heartbeats_to_a_not_ready_successor() {
     script.lines().for_each(|line| world.line(line.trim()));
     let duties = Duties::of(&world.views["n2"], &world.peers, world.now);
     assert_eq!(duties.addresses.len(), 1);
-    let told: Vec<IpAddr> = duties.successors.iter().map(|peer| peer.address).collect();
-    assert_eq!(told, ["192.0.2.1".parse::<IpAddr>().unwrap()]);
+    let successors: Vec<IpAddr> = duties.successors.iter().map(|peer| peer.address).collect();
+    assert_eq!(successors, ["192.0.2.1".parse::<IpAddr>().unwrap()]);
 }
 
 /// The owner dies just after a heartbeat, and the standby may check at any point of its interval.
@@ -209,6 +213,7 @@ fn next_node_announces_the_address_within_a_second() {
         service mail {ingress: [192.0.2.12]}
         heard n2";
     script.lines().for_each(|line| world.line(line.trim()));
+
     for first in (0..).map(Time::from_millis).take_while(|first| *first < INTERVAL) {
         let mut layer2 = Layer2::default();
         let announced = (0..100).map(|look| first + INTERVAL * look).find(|now| {

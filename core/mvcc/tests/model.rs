@@ -55,6 +55,7 @@ fn query() -> impl Strategy<Value = Query> {
     let bounds = || (0..6u64, 0..6u64).prop_map(|(from, to)| (Revision(from), Revision(to)));
     let bounds = || prop_oneof![2 => Just((Revision(0), Revision(0))), 1 => bounds()];
     let part = prop_oneof![3 => Just(Part::Whole), 1 => Just(Part::Keys), 1 => Just(Part::Count)];
+
     (range(), 0..3usize, order, bounds(), bounds(), part).prop_map(
         |(range, limit, order, modified, created, part)| Query {
             limit,
@@ -77,10 +78,12 @@ fn txn() -> impl Strategy<Value = Txn> {
         1 => range().prop_map(|range| Op::Delete { range }),
         1 => query().prop_map(Op::Range),
     ];
+
     let op = leaf.prop_recursive(3, 12, 3, |op| {
         (vec(compare(), 0..2), vec(op.clone(), 0..3), vec(op, 0..3))
             .prop_map(|(compare, success, failure)| Op::Txn(Txn { compare, success, failure }))
     });
+
     (vec(compare(), 0..2), vec(op.clone(), 0..4), vec(op, 0..2))
         .prop_map(|(compare, success, failure)| Txn { compare, success, failure })
 }
@@ -118,31 +121,38 @@ fn restart(keyspace: &mut Keyspace, budget: usize) -> Keyspace {
 }
 
 fn same(keyspace: &Keyspace, model: &Model) {
-    let all = KeyRange::prefix("");
+    let every_key = KeyRange::prefix("");
     let (newest, _) = model.now();
     assert_eq!(keyspace.revision(), newest);
     let oldest = keyspace.oldest_readable();
     assert!(oldest >= model.aside.compacted);
+
     for at in oldest.0.max(1)..=newest.0 {
         let expected: Vec<KeyValue> = model.at(Revision(at)).values().cloned().collect();
-        let found = keyspace.range(&all, Revision(at), 0).unwrap();
+        let found = keyspace.range(&every_key, Revision(at), 0).unwrap();
         assert_eq!(found.kvs, expected, "at {at}");
     }
     if oldest.0 > 1 {
-        let error = keyspace.range(&all, Revision(oldest.0 - 1), 0);
+        let error = keyspace.range(&every_key, Revision(oldest.0 - 1), 0);
         assert_eq!(error, Err(ReadError::Compacted(oldest)));
     }
+
     for at in oldest.0.max(1)..newest.0 {
-        let mut undo = Undo::new(all.clone());
-        let since = keyspace.events(&all, Revision(at), newest, usize::MAX).unwrap();
+        let mut undo = Undo::new(every_key.clone());
+        let since = keyspace.events(&every_key, Revision(at), newest, usize::MAX).unwrap();
         since.events.into_iter().for_each(|event| undo.push(event));
         let expected: Vec<KeyValue> = model.at(Revision(at)).values().cloned().collect();
-        assert_eq!(undo.finish(keyspace.range(&all, newest, 0).unwrap().kvs), expected, "at {at}");
+        assert_eq!(
+            undo.finish(keyspace.range(&every_key, newest, 0).unwrap().kvs),
+            expected,
+            "at {at}"
+        );
     }
+
     let mut cursor = oldest;
     let mut seen = Vec::new();
     while cursor < newest {
-        let batch = keyspace.events(&all, cursor, newest, 300).unwrap();
+        let batch = keyspace.events(&every_key, cursor, newest, 300).unwrap();
         assert!(batch.next > cursor, "a batch makes progress");
         cursor = batch.next;
         seen.extend(batch.events);

@@ -12,18 +12,19 @@ const THINGS: Resource = Resource::new("v1", "configmaps");
 
 /// A controller that counts to three in a label, one write at a time.
 fn counter() -> Controller {
-    fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-        let Some(row) = view.get(THINGS, &key.object) else { return Plan::none() };
-        let at: u64 = row.meta.labels["n"].parse().unwrap();
-        match (at, ctx.refused) {
+    fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+        let Some(cached) = cache.get(THINGS, &key.object) else { return Plan::none() };
+        let count: u64 = cached.meta.labels["n"].parse().unwrap();
+        match (count, ctx.refused) {
             (_, Some("never")) => Plan::none().again_after(core::time::Duration::from_secs(60)),
             (3, _) => Plan::none(),
-            (at, _) => {
-                let body = json!({"metadata": {"labels": {"n": (at + 1).to_string()}}});
-                Plan::writes(vec![Write::patch_exact(THINGS, row, body)])
+            (count, _) => {
+                let body = json!({"metadata": {"labels": {"n": (count + 1).to_string()}}});
+                Plan::writes(vec![Write::patch_exact(THINGS, cached, body)])
             }
         }
     }
+
     let watches = vec![Watch::new(THINGS, Wake::Itself)];
     Controller { name: "counter", user: "x", watches, reconcile }
 }
@@ -99,10 +100,12 @@ fn unknown_write_outcome_requires_a_later_relist() {
     engine.handle(THINGS, &thing(0, 5));
     engine.distrust(THINGS, 1);
     engine.finish(&job, Outcome::Unknown(vec![], vec![THINGS]), now());
+
     let later = engine.deadline().unwrap();
     engine.handle(THINGS, &Change::Synced(8));
     assert!(engine.poll(later, 0).is_none(), "that list began before the write");
     assert_eq!(engine.view().all(THINGS).count(), 1);
+
     engine.handle(THINGS, &Change::Restarted(1));
     engine.handle(THINGS, &thing(1, 9));
     assert!(engine.poll(later, 0).is_none());
@@ -128,17 +131,20 @@ fn deletion_is_awaited_by_uid() {
 #[test]
 fn awaiting_many_deletions_takes_linear_work() {
     const MANY: usize = 1000;
-    let object = |at: usize| {
-        let tree = json!({"metadata": {"name": at.to_string(), "namespace": "x", "uid": "o"}});
+    let object = |index: usize| {
+        let tree = json!({"metadata": {"name": index.to_string(), "namespace": "x", "uid": "o"}});
         serde_json::to_vec(&tree).unwrap().into()
     };
+
     let mut engine = started();
-    (0..MANY).for_each(|at| engine.handle(THINGS, &Change::Put(object(at), 6)));
+    (0..MANY).for_each(|index| engine.handle(THINGS, &Change::Put(object(index), 6)));
     let job = next(&mut engine).unwrap();
-    let gone = |at: usize| Written::Gone(THINGS, ObjectKey::new("x", at.to_string()), "o".into());
+    let gone =
+        |index: usize| Written::Gone(THINGS, ObjectKey::new("x", index.to_string()), "o".into());
     engine.finish(&job, Outcome::Done((0..MANY).map(gone).collect()), now());
+
     let before = engine.view().visited();
-    (0..MANY).for_each(|at| engine.handle(THINGS, &Change::Deleted(object(at), 7)));
+    (0..MANY).for_each(|index| engine.handle(THINGS, &Change::Deleted(object(index), 7)));
     assert!(engine.view().visited() - before <= 3 * MANY as u64);
     assert!(next(&mut engine).is_some());
 }
@@ -193,19 +199,23 @@ fn indexes_are_updated_with_their_objects() {
             "ownerReferences": owners}});
         Change::Put(serde_json::to_vec(&tree).unwrap().into(), revision)
     };
+
     let watches = vec![Watch::new(THINGS, Wake::Nobody).with_indexes(&[BY_OWNER])];
     let mut engine = Engine::new(vec![Controller { watches, ..counter() }], Config::default());
     let found = |engine: &Engine, owner: &str| {
         let found = engine.view().by_index(THINGS, &BY_OWNER, owner);
-        let names: Vec<String> = found.map(|row| row.key.name.clone()).collect();
+        let names: Vec<String> = found.map(|cached| cached.key.name.clone()).collect();
         assert_eq!(engine.view().count(THINGS, &BY_OWNER, owner), names.len());
         names.join(" ")
     };
+
     engine.handle(THINGS, &put("p", &["o", "q"], 1));
     engine.handle(THINGS, &put("r", &["q", "q"], 2));
     assert_eq!([found(&engine, "o"), found(&engine, "q")], ["p", "p r"]);
+
     engine.handle(THINGS, &put("p", &["s"], 3));
     assert_eq!([found(&engine, "o"), found(&engine, "q"), found(&engine, "s")], ["", "r", "p"]);
+
     engine.handle(THINGS, &Change::Restarted(0));
     engine.handle(THINGS, &put("r", &["s"], 3));
     engine.handle(THINGS, &Change::Synced(4));
@@ -216,26 +226,31 @@ fn indexes_are_updated_with_their_objects() {
 
 #[test]
 fn event_handlers_see_the_old_and_new_object() {
-    fn told(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-        let n =
-            |row: Option<&CachedObject>| row.map_or("-", |row| &row.meta.labels["n"]).to_owned();
-        let moved = delta.differs(|row| &row.meta.labels);
+    fn describe_delta(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+        let n = |cached: Option<&CachedObject>| {
+            cached.map_or("-", |cached| &cached.meta.labels["n"]).to_owned()
+        };
+        let moved = delta.differs(|cached| &cached.meta.labels);
         let name = format!("{}>{} {moved}", n(delta.old), n(delta.new));
         vec![Key::new(THINGS, ObjectKey::new("", name))]
     }
+
     fn reconcile(_: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
         let review = key.object.name.as_str().into();
         Plan::ask(vec![Ask::Access(review)])
     }
-    let watches = vec![Watch::new(THINGS, Wake::With(told))];
-    let row = Controller { watches, reconcile, ..counter() };
-    let mut engine = Engine::new(vec![row], Config::default());
+
+    let watches = vec![Watch::new(THINGS, Wake::With(describe_delta))];
+    let controller = Controller { watches, reconcile, ..counter() };
+    let mut engine = Engine::new(vec![controller], Config::default());
     engine.handle(THINGS, &Change::Synced(1));
+
     let mut seen = |change| {
         engine.handle(THINGS, &change);
         let jobs = std::iter::from_fn(|| engine.poll(now(), 0));
         jobs.map(|job| job.key.object.name.clone()).collect::<Vec<_>>()
     };
+
     assert_eq!(seen(thing(1, 2)), ["->1 true"]);
     assert_eq!(seen(thing(1, 3)), ["1>1 false"]);
     let Change::Put(other, _) = thing(2, 4) else { unreachable!() };
@@ -246,20 +261,23 @@ fn event_handlers_see_the_old_and_new_object() {
 
 #[test]
 fn lookup_answers_last_one_run_and_endless_lookups_back_off() {
-    fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-        let Some(row) = view.get(THINGS, &key.object) else { return Plan::none() };
-        let ask = Ask::get(THINGS, ObjectKey::new("x", &*row.meta.labels["n"]));
+    fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+        let Some(cached) = cache.get(THINGS, &key.object) else { return Plan::none() };
+        let ask = Ask::get(THINGS, ObjectKey::new("x", &*cached.meta.labels["n"]));
         match ctx.answer(&ask) {
             Some(answer) if answer == "enough" => Plan::none(),
             _ => Plan::ask(vec![ask]),
         }
     }
+
     let mut engine = Engine::new(vec![Controller { reconcile, ..counter() }], Config::default());
     engine.handle(THINGS, &thing(0, 5));
     engine.handle(THINGS, &Change::Synced(5));
+
     let job = next(&mut engine).unwrap();
     engine.finish(&job, Outcome::Answered(vec!["enough".into()]), now());
     assert!(next(&mut engine).is_none());
+
     engine.handle(THINGS, &thing(0, 6));
     for round in 0.. {
         let Some(job) = next(&mut engine) else {
@@ -276,18 +294,20 @@ fn lookup_answers_last_one_run_and_endless_lookups_back_off() {
 #[test]
 fn plan_backoff_doubles_until_the_key_is_woken() {
     const FIRST: core::time::Duration = core::time::Duration::from_secs(1);
-    fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-        let row = view.get(THINGS, &key.object).unwrap();
+    fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+        let cached = cache.get(THINGS, &key.object).unwrap();
         let body = json!({"metadata": {"labels": {"n": ctx.setbacks.to_string()}}});
-        match &*row.meta.labels["n"] {
-            "1" => Plan::writes(vec![Write::patch_exact(THINGS, row, body)]).back_off(FIRST),
+        match &*cached.meta.labels["n"] {
+            "1" => Plan::writes(vec![Write::patch_exact(THINGS, cached, body)]).back_off(FIRST),
             "2" => Plan::none(),
             _ => Plan::none().back_off(FIRST),
         }
     }
+
     let mut engine = Engine::new(vec![Controller { reconcile, ..counter() }], Config::default());
     engine.handle(THINGS, &thing(0, 5));
     engine.handle(THINGS, &Change::Synced(5));
+
     let mut at = now();
     let mut waits = Vec::new();
     for _ in 0..10 {
@@ -297,18 +317,21 @@ fn plan_backoff_doubles_until_the_key_is_woken() {
         at = next;
     }
     assert_eq!(waits, [1, 2, 4, 8, 16, 32, 64, 128, 256, 300]);
+
     engine.handle(THINGS, &thing(1, 6));
     let job = engine.poll(at, 0).unwrap();
     engine.finish(&job, Outcome::Done(vec![Written::At(THINGS, 8)]), at);
     assert!(engine.poll(at, 0).is_none());
     engine.handle(THINGS, &thing(1, 7));
     assert!(engine.poll(at, 0).is_none(), "the view is older than what was written");
+
     engine.handle(THINGS, &thing(1, 8));
     let job = engine.poll(at, 0).unwrap();
     engine.handle(THINGS, &thing(1, 9));
     engine.finish(&job, Outcome::Done(vec![]), at);
     let job = engine.poll(at, 0).expect("it was woken meanwhile");
     engine.finish(&job, Outcome::Done(vec![]), at);
+
     // An idle run resets the backoff.
     engine.handle(THINGS, &thing(2, 10));
     assert!(engine.poll(at, 0).is_none());
@@ -323,16 +346,19 @@ fn reconcile_panic_emits_an_event_and_delays_only_its_key() {
         assert_ne!(key.object.name, "a", "this one is broken");
         Plan::none().again_after(core::time::Duration::from_secs(1))
     }
-    let row = Controller { reconcile, ..counter() };
-    let engine = Engine::new(vec![row], Config::default());
+
+    let controller = Controller { reconcile, ..counter() };
+    let engine = Engine::new(vec![controller], Config::default());
     let mut engine = engine.with_guard(|function| {
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(function)).is_ok()
     });
     engine.handle(THINGS, &thing(0, 5));
     engine.handle(THINGS, &Change::Synced(5));
+
     let job = next(&mut engine).unwrap();
     assert_eq!(job.plan.events[0].reason, "InternalError");
     engine.finish(&job, Outcome::Done(vec![]), now());
+
     engine.handle(THINGS, &thing(1, 6));
     assert!(next(&mut engine).is_none(), "a change does not shorten the pause");
     let wait = engine.deadline().unwrap().duration_since(now());

@@ -17,7 +17,7 @@ impl Source {
     }
 
     /// Records a Pod's event, a millisecond after the last.
-    fn tell(&mut self, pod: &str, message: &str) -> Option<Recording> {
+    fn emit(&mut self, pod: &str, message: &str) -> Option<Recording> {
         self.now += SignedDuration::from_millis(1);
         let regarding = json!({"kind": "Pod", "namespace": "a", "name": pod, "uid": pod});
         let event = Event {
@@ -34,14 +34,16 @@ impl Source {
 #[test]
 fn repeated_event_increments_its_count() {
     let mut source = Source::new();
-    let first = source.tell("p", "no image").unwrap();
+    let first = source.emit("p", "no image").unwrap();
     assert_eq!(first.request().method, Method::Post);
     assert_eq!((&first.event["count"], &first.event["source"]["host"]), (&json!(1), &json!("n1")));
-    source.tell("q", "no image").unwrap();
+
+    source.emit("q", "no image").unwrap();
     source.now += SignedDuration::from_mins(1);
-    let again = source.tell("p", "no image").unwrap();
+    let again = source.emit("p", "no image").unwrap();
     assert_eq!(again.object, first.object);
     assert_eq!(again.event["firstTimestamp"], first.event["firstTimestamp"]);
+
     let request = again.request();
     assert_eq!(request.method, Method::Patch);
     let wanted =
@@ -54,25 +56,25 @@ fn repeated_event_increments_its_count() {
 fn similar_events_are_aggregated() {
     let mut source = Source::new();
     let names: Vec<_> =
-        (0..9).map(|at| source.tell("p", &at.to_string()).unwrap().object).collect();
-    let combined = source.tell("p", "9").unwrap();
+        (0..9).map(|at| source.emit("p", &at.to_string()).unwrap().object).collect();
+    let combined = source.emit("p", "9").unwrap();
     assert_eq!(combined.event["message"], "(combined from similar events): 9");
     assert!(!names.contains(&combined.object));
-    let next = source.tell("p", "10").unwrap();
+    let next = source.emit("p", "10").unwrap();
     assert_eq!((next.object, &next.event["count"]), (combined.object, &json!(2)));
     source.now += SignedDuration::from_mins(11);
-    assert_eq!(source.tell("p", "11").unwrap().event["message"], "11", "the others are long ago");
+    assert_eq!(source.emit("p", "11").unwrap().event["message"], "11", "the others are long ago");
 }
 
 #[test]
 fn events_are_rate_limited_per_object() {
     let mut source = Source::new();
-    let told = (0..30).filter(|_| source.tell("p", "no image").is_some()).count();
-    assert_eq!(told, 25);
-    assert!(source.tell("q", "no image").is_some(), "another object is another matter");
+    let written = (0..30).filter(|_| source.emit("p", "no image").is_some()).count();
+    assert_eq!(written, 25);
+    assert!(source.emit("q", "no image").is_some(), "another object is another matter");
     source.now += SignedDuration::from_mins(5);
-    assert_eq!(source.tell("p", "no image").unwrap().event["count"], 31, "all of them count");
-    assert!(source.tell("p", "no image").is_none());
+    assert_eq!(source.emit("p", "no image").unwrap().event["count"], 31, "all of them count");
+    assert!(source.emit("p", "no image").is_none());
 }
 
 #[test]
@@ -93,5 +95,6 @@ fn progress_is_one_event_and_leaves_the_burst_to_others() {
             (&json!(count), &json!(event.message))
         );
     }
-    assert!(source.tell("p", "no image").is_some());
+
+    assert!(source.emit("p", "no image").is_some());
 }

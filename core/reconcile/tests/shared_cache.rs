@@ -160,6 +160,7 @@ fn every_subscriber_converges_to_the_server() {
         let mut server = State::new();
         let mut consumers: Vec<Consumer> = Vec::new();
         list_all(&mut cache, &server, &mut random);
+
         for revision in 1..4000 {
             let name = random(30).to_string();
             let change = match random(3) {
@@ -175,6 +176,7 @@ fn every_subscriber_converges_to_the_server() {
                 (_, Some(change)) => assert!(cache.handle(change).unwrap()),
                 (_, None) => {}
             }
+
             if random(300) == 0 {
                 let is_odd_only = random(2) == 0;
                 let slowness = [1, 2, 50][random(3) as usize];
@@ -187,6 +189,7 @@ fn every_subscriber_converges_to_the_server() {
                 consumer.poll(&mut cache);
             }
         }
+
         for mut consumer in consumers {
             while consumer.poll(&mut cache).is_some() {}
             let mut expected = server.clone();

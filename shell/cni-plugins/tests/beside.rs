@@ -40,11 +40,12 @@ impl Drop for Host {
 fn on_host<R: Send>(job: impl FnOnce(&Host) -> R + Send) -> R {
     let dir = tempfile::tempdir().unwrap();
     let space = |name: &str| Namespace::open_or_make(&dir.path().join(name)).unwrap();
-    let own = space("own");
+    let namespace = space("own");
     let container = space("netns");
-    let host = Host { dir, own, container };
-    let own = File::open(host.own.path()).unwrap();
-    let done = knarr_net::inside(&own, || {
+    let host = Host { dir, own: namespace, container };
+
+    let file = File::open(host.own.path()).unwrap();
+    let done = knarr_net::inside(&file, || {
         said("ip", "link set lo up");
         use_addresses_at_once();
         let container = File::open(host.container.path()).unwrap();
@@ -89,6 +90,7 @@ impl Host {
         ]);
         let kind = config["type"].as_str().unwrap();
         let stdin = config.to_string();
+
         match whose {
             Ours => {
                 let variable = |name: &str| variables.get(name).cloned().unwrap_or_default();
@@ -100,28 +102,29 @@ impl Host {
                 program.envs(&variables).stdin(Stdio::piped()).stdout(Stdio::piped());
                 let mut child = program.spawn().unwrap();
                 child.stdin.take().unwrap().write_all(stdin.as_bytes()).unwrap();
-                let done = child.wait_with_output().unwrap();
-                let said = serde_json::from_slice(&done.stdout).unwrap_or_default();
-                if done.status.success() { Ok(said) } else { Err(said) }
+                let output = child.wait_with_output().unwrap();
+                let response = serde_json::from_slice(&output.stdout).unwrap_or_default();
+                if output.status.success() { Ok(response) } else { Err(response) }
             }
         }
     }
 
     /// Runs ADD for a chain of plugins, passing each result on as `prevResult`.
     fn add(&self, whose: Whose, plugins: &[Value]) -> Vec<Value> {
-        let mut said = Vec::<Value>::new();
+        let mut results = Vec::<Value>::new();
         for plugin in plugins {
             let mut config = plugin.clone();
-            said.last().into_iter().for_each(|previous| config["prevResult"] = previous.clone());
-            said.push(self.call(whose, "ADD", &config).unwrap());
-            config["prevResult"] = said.last().unwrap().clone();
+            results.last().into_iter().for_each(|previous| config["prevResult"] = previous.clone());
+            results.push(self.call(whose, "ADD", &config).unwrap());
+
+            config["prevResult"] = results.last().unwrap().clone();
             // Debian's plugin fails CHECK on its own dual-stack result.
             if config["cniVersion"] != "0.3.1" {
                 let checked = self.call(Ours, "CHECK", &config);
                 assert_eq!(checked, Ok(Value::Null), "{whose:?} {config}");
             }
         }
-        said
+        results
     }
 
     fn del(&self, whose: Whose, plugins: &[Value], last: &Value) {
@@ -138,29 +141,33 @@ impl Host {
         let inside = |args: &str| said("nsenter", &format!("{inside} {args}"));
         let ip = ["ip -o addr", "ip route show table all", "ip -6 route show table all", "ip rule"];
         let tc = ["tc qdisc", "ip -d -o link"];
-        let mut all = String::new();
+
+        let mut state = String::new();
         for args in ip.iter().chain(&tc) {
             let (program, rest) = args.split_once(' ').unwrap();
-            all += &format!("host: {args}\n{}", said(program, rest));
-            all += &format!("container: {args}\n{}", inside(args));
+            state += &format!("host: {args}\n{}", said(program, rest));
+            state += &format!("container: {args}\n{}", inside(args));
         }
+
         for link in fs::read_dir("/proc/sys/net/ipv4/conf").unwrap().flatten() {
             let name = link.file_name().into_string().unwrap();
             if name.starts_with("veth") {
                 let filters = said("tc", &format!("filter show dev {name} parent ffff:"));
                 // The reference plugin adds a second redirect action, which is never reached.
-                all += filters.split("action order 2").next().unwrap().trim_end();
-                all += "\n";
+                state += filters.split("action order 2").next().unwrap().trim_end();
+                state += "\n";
             }
         }
-        all += &(said("iptables-save", "") + &said("ip6tables-save", ""));
-        all += &(said("nft", "list ruleset bridge") + &said("bridge", "vlan show"));
+
+        state += &(said("iptables-save", "") + &said("ip6tables-save", ""));
+        state += &(said("nft", "list ruleset bridge") + &said("bridge", "vlan show"));
         for entry in fs::read_dir(self.path("addresses/test")).into_iter().flatten().flatten() {
             let name = entry.file_name();
             let text = fs::read_to_string(entry.path()).unwrap();
-            all += &format!("{name:?} {text:?}\n");
+            state += &format!("{name:?} {text:?}\n");
         }
-        plain(&all)
+
+        plain(&state)
     }
 }
 
@@ -173,10 +180,12 @@ fn plain(text: &str) -> String {
             || word.starts_with("8000.")
             || word.parse::<f64>().is_ok_and(|_| word.contains('.'))
     };
+
     // The kernel adds link-local addresses asynchronously.
     let is_link_local = |line: &str| line.contains(" fe80:") || line.contains(" ff00::/8");
     let is_link_local = |line: &str| is_link_local(line) || line.starts_with("fe80:");
     let lines_of = text.lines().filter(|line| !line.starts_with('#') && !is_link_local(line));
+
     for line in lines_of {
         // Without a gateway, the plugins do not wait for duplicate address detection.
         let line = line.replace("qlen 1000", "").replace(" tentative ", " ");
@@ -194,6 +203,7 @@ fn plain(text: &str) -> String {
         });
         lines.push(words.collect::<Vec<_>>().join(" "));
     }
+
     // Local routes are ordered by random addresses.
     lines.retain(|line| !line.is_empty());
     lines.sort();
@@ -210,8 +220,10 @@ fn plugins(host: &Host, network: &Value) -> Vec<Value> {
     for plugin in &mut plugins {
         plugin["name"] = "test".into();
         plugin["cniVersion"] = network["cniVersion"].clone();
-        let own = plugin["type"] == "host-local" || plugin["ipam"]["type"] == "host-local";
-        if own {
+
+        let uses_host_local =
+            plugin["type"] == "host-local" || plugin["ipam"]["type"] == "host-local";
+        if uses_host_local {
             plugin["ipam"]["dataDir"] = host.path("addresses").display().to_string().into();
         }
         if plugin["type"] == "tuning" {
@@ -227,12 +239,14 @@ fn run(network: &Value, adds: Whose, undoes: Whose) -> [String; 3] {
         let plugins = plugins(host, network);
         let prepared = network["host"].as_array().into_iter().flatten();
         prepared.for_each(|args| drop(said("ip", args.as_str().unwrap())));
-        let said = host.add(adds, &plugins);
-        let answers = serde_json::to_string_pretty(&said).unwrap().replace([',', '"'], " ");
+
+        let results = host.add(adds, &plugins);
+        let answers = serde_json::to_string_pretty(&results).unwrap().replace([',', '"'], " ");
         let answers = answers.replace(&*host.dir.path().to_string_lossy(), "DIR");
         // This state does not depend on which implementation runs DEL.
         let state = if adds == undoes { host.state() } else { String::new() };
-        host.del(undoes, &plugins, said.last().unwrap());
+
+        host.del(undoes, &plugins, results.last().unwrap());
         // A bridge without ports goes down asynchronously.
         let left = host.state();
         // Listing an `iptables` table creates it.
@@ -266,11 +280,12 @@ fn bridge_port_is_only_in_its_configured_vlans() {
             let network = json!({"cniVersion": "1.0.0", "plugins": [plugin]});
             let port = host.add(Ours, &plugins(host, &network))[0]["interfaces"][1].clone();
             let name = port["name"].as_str().unwrap().to_owned();
-            let told = said("bridge", &format!("vlan show dev {name}")).replace(&name, "");
-            let lines = told.lines().skip(1).map(str::trim).filter(|line| !line.is_empty());
+            let listing = said("bridge", &format!("vlan show dev {name}")).replace(&name, "");
+            let lines = listing.lines().skip(1).map(str::trim).filter(|line| !line.is_empty());
             lines.map(str::to_owned).collect::<Vec<_>>()
         })
     };
+
     let trunk = json!([{"minID": 101, "maxID": 102}, {"id": 7}]);
     let native = |id: u16| format!("{id} PVID Egress Untagged");
     assert_eq!(vlans(json!({"vlan": 5})), [native(5)]);
@@ -323,13 +338,18 @@ fn is_like_the_reference(network: &Value) {
     }
 }
 
-fn assert_same(what: &str, own: &str, wanted: &str) {
+fn assert_same(what: &str, actual: &str, wanted: &str) {
     let lacks = |a: &str, b: &str| -> String {
         let count = |text: &str, line: &str| text.lines().filter(|other| *other == line).count();
         let missing = a.lines().filter(|line| count(a, line) > count(b, line));
         missing.collect::<Vec<_>>().join("\n")
     };
-    assert!(own == wanted, "{what}\nlacks:\n{}\nhas:\n{}", lacks(wanted, own), lacks(own, wanted));
+    assert!(
+        actual == wanted,
+        "{what}\nlacks:\n{}\nhas:\n{}",
+        lacks(wanted, actual),
+        lacks(actual, wanted)
+    );
 }
 
 /// The first network, at the CNI version that has GC.
@@ -345,6 +365,7 @@ fn gc_removes_addresses_and_rules_of_stale_attachments() {
         let plugins = newest(host);
         let links = host.add(Ours, &plugins).remove(0)["interfaces"].clone();
         assert_ne!(links[0]["mac"], links[1]["mac"], "a bridge does not take its port's address");
+
         let collect = |valid: Value| {
             for plugin in &plugins {
                 let mut config = plugin.clone();
@@ -353,17 +374,20 @@ fn gc_removes_addresses_and_rules_of_stale_attachments() {
                 assert_eq!(host.call(Ours, "STATUS", plugin), Ok(Value::Null));
             }
         };
+
         let known = || {
             let files = fs::read_dir(host.path("addresses/test")).unwrap().flatten();
             let addresses = files.filter(|file| file.file_name().as_encoded_bytes()[0] != b'l');
             (addresses.count(), said("iptables-save", "-t nat").matches(":CNI-").count())
         };
+
         let before = known();
         assert_eq!(before, (2, 5));
         collect(json!([{"containerID": "c1", "ifname": "eth0"}]));
         assert_eq!(known(), before);
         assert!(host.call(Ours, "GC", &plugins[0]).is_err(), "nobody said which are valid");
         assert_eq!(known(), before);
+
         collect(json!([{"containerID": "c2", "ifname": "eth0"}]));
         // Only the three chains that all containers share remain.
         assert_eq!(known(), (0, 3));
@@ -380,6 +404,7 @@ fn check_detects_missing_addresses_and_rules() {
             config["prevResult"] = last.clone();
             host.call(Ours, "CHECK", &config).map_err(|failure| failure["msg"].to_string())
         };
+
         let inside = format!("--net={}", host.container.path().display());
         said("nsenter", &format!("{inside} ip addr del 10.88.0.2/24 dev eth0"));
         assert!(check(0).unwrap_err().contains("Failed to match addr 10.88.0.2/24"));
@@ -401,11 +426,13 @@ fn concurrent_plugins_neither_lose_nor_duplicate_rules() {
                 "prevResult": {"ips": [ip]}, "runtimeConfig": {"portMappings": [port]}});
             host.call_for(&format!("c{at}"), Ours, "ADD", &config).unwrap();
         };
+
         std::thread::scope(|scope| {
             for at in 0..MANY {
                 scope.spawn(move || add(at));
             }
         });
+
         let rules = said("iptables-save", "-t nat");
         let count = |text: &str| rules.matches(text).count();
         assert_eq!(count("-A PREROUTING"), 1, "{rules}");

@@ -51,9 +51,10 @@ fn ip(args: &str) {
 fn on_host<R: Send>(job: impl FnOnce(&mut Host) -> R + Send) -> R {
     let dir = tempfile::tempdir().unwrap();
     let space = |name: &str| Namespace::open_or_make(&dir.path().join(name)).unwrap();
-    let own = space("own");
+    let namespace = space("own");
     let container = space("netns");
-    let inside = File::open(own.path()).unwrap();
+
+    let inside = File::open(namespace.path()).unwrap();
     let done = knarr_net::inside(&inside, || {
         ip("link set lo up");
         ip("link add test0 type bridge");
@@ -61,7 +62,7 @@ fn on_host<R: Send>(job: impl FnOnce(&mut Host) -> R + Send) -> R {
         ip("link set test0 up");
         let mut server = serve(dir.path());
         let log = BufReader::new(server.0.stderr.take().unwrap()).lines();
-        job(&mut Host { dir, own, container, server, log, request: "58" })
+        job(&mut Host { dir, own: namespace, container, server, log, request: "58" })
     });
     done.expect("the job ends well")
 }
@@ -172,16 +173,19 @@ fn dhcp_lease_is_acquired_renewed_after_a_restart_and_released() {
         let refused = host.call("ADD", &Value::Null).unwrap_err();
         assert!(refused["details"].as_str().unwrap().contains("knarr cni dhcp"), "{refused}");
         assert_eq!(host.call("DEL", &Value::Null), Ok(Value::Null));
+
         let daemon = host.own_daemon();
         let answer = host.call("ADD", &Value::Null).unwrap();
         let ack = host.hear(&["DHCPACK", " web"]);
         let address = answer["ips"][0]["address"].as_str().unwrap().trim_end_matches("/24");
         assert!(ack.contains(address), "{ack}: {answer}");
         host.hear(&["DHCPACK", address]);
+
         drop(daemon);
         let _daemon = host.own_daemon();
         host.hear(&["DHCPACK", address]);
         assert_eq!(host.call("CHECK", &answer), Ok(Value::Null));
+
         assert_eq!(host.call("DEL", &answer), Ok(Value::Null));
         host.hear(&["DHCPRELEASE", address]);
         assert_eq!(std::fs::read_dir(host.dir.path().join("dhcp.leases")).unwrap().count(), 0);
@@ -207,14 +211,15 @@ fn dhcp_results_match_the_reference_plugin() {
         let _daemon = host.reference_daemon();
         addresses(&host.call_reference("ADD"))
     });
-    let own = on_host(|host| {
+    let actual = on_host(|host| {
         let _daemon = host.own_daemon();
         addresses(&host.call("ADD", &Value::Null).unwrap())
     });
+
     // The server chooses by the client's hardware address, which is random.
     let address = |answer: &Value| answer["ips"][0]["address"].clone();
-    assert!(address(&own).as_str().unwrap().starts_with("10.77.0.2"), "{own}");
-    let mut own = own;
-    own["ips"][0]["address"] = address(&wanted);
-    assert_eq!(own, wanted);
+    assert!(address(&actual).as_str().unwrap().starts_with("10.77.0.2"), "{actual}");
+    let mut actual = actual;
+    actual["ips"][0]["address"] = address(&wanted);
+    assert_eq!(actual, wanted);
 }

@@ -51,6 +51,7 @@ fn ours(threads: &Threads) {
         let change = Change::Put(service.into(), 1);
         zone.apply(Services::SERVICES, &change).expect("a Service");
     }
+
     let known = Arc::new(RwLock::new(Known::new(zone)));
     let resolvers = Resolvers::new(&DnsConfig {
         addresses: Vec::new(),
@@ -88,9 +89,11 @@ fn theirs(dir: &std::path::Path) -> Unbound {
     }
     let file = dir.join("unbound.conf");
     std::fs::write(&file, config).expect("a folder that can be written");
+
     let mut unbound = Command::new("/usr/sbin/unbound");
     unbound.arg("-d").arg("-c").arg(&file).stdout(Stdio::null()).stderr(Stdio::null());
     let unbound = Unbound(unbound.spawn().expect("unbound (apt-get install unbound)"));
+
     let began = Instant::now();
     while ask_one(THEIRS.into()).is_none() {
         assert!(began.elapsed() < Duration::from_secs(10), "unbound never answered");
@@ -132,9 +135,11 @@ fn round(server: SocketAddr) -> Vec<Duration> {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     socket.set_read_timeout(Some(Duration::from_secs(1))).expect("a socket");
     socket.connect(server).expect("a socket");
+
     let mut sent = Vec::new();
     let mut latencies = Vec::new();
     (0..WINDOW / BATCH).for_each(|_| send(&socket, &queries, &mut sent, BATCH));
+
     let began = Instant::now();
     let mut buffers = [[0; 512]; BATCH];
     let mut headers = MultiHeaders::<()>::preallocate(BATCH, None);
@@ -143,6 +148,7 @@ fn round(server: SocketAddr) -> Vec<Duration> {
         let flags = MsgFlags::MSG_WAITFORONE;
         let replies = recvmmsg(socket.as_raw_fd(), &mut headers, &mut slices, flags, None);
         let count = replies.expect("no query is lost").count();
+
         for reply in &buffers[..count] {
             let age = (sent.len() as u16).wrapping_sub(u16::from_be_bytes([reply[0], reply[1]]));
             latencies.push(sent[sent.len() - usize::from(age)].elapsed());
@@ -173,18 +179,20 @@ fn main() {
     let threads = Threads::start().expect("threads");
     ours(&threads);
     let unbound = theirs(&dir);
-    let mut all = [("knarr", OURS, std::process::id()), ("unbound", THEIRS, unbound.0.id())]
+
+    let mut servers = [("knarr", OURS, std::process::id()), ("unbound", THEIRS, unbound.0.id())]
         .map(|(name, at, pid)| (name, SocketAddr::from(at), pid, Vec::new(), Vec::new()));
-    let before = all.each_ref().map(|(_, _, pid, ..)| server_cpu(*pid));
+    let before = servers.each_ref().map(|(_, _, pid, ..)| server_cpu(*pid));
     for _ in 0..rounds {
-        for (_, server, _, rates, waits) in &mut all {
+        for (_, server, _, rates, waits) in &mut servers {
             let latencies = round(*server);
             rates.push(latencies.len() as f64 / ROUND.as_secs_f64());
             waits.extend(latencies);
         }
     }
+
     std::fs::remove_dir_all(&dir).ok();
-    for ((name, _, pid, mut rates, mut waits), before) in all.into_iter().zip(before) {
+    for ((name, _, pid, mut rates, mut waits), before) in servers.into_iter().zip(before) {
         rates.sort_by(f64::total_cmp);
         waits.sort();
         let part = |of: usize| waits[waits.len() * of / 1000];

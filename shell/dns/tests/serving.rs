@@ -57,6 +57,7 @@ impl Upstream {
         let udp = UdpSocket::bind(address).await.unwrap();
         let asked = Arc::new(AtomicUsize::new(0));
         let mut tasks = JoinSet::new();
+
         let count = asked.clone();
         tasks.spawn(async move {
             let mut buffer = [0; 4096];
@@ -69,6 +70,7 @@ impl Upstream {
                 udp.send_to(&says(&query, 512), client).await.unwrap();
             }
         });
+
         tasks.spawn(async move {
             loop {
                 let (mut stream, _) = tcp.accept().await.unwrap();
@@ -219,6 +221,7 @@ async fn host_names_resolve_unless_upstream_has_a_usable_answer_for_an_alias() {
         reply.finish()
     })
     .await;
+
     let dns = Served::new(vec![world.address]).await;
     for name in ["knarr.internal", "k3d.internal", "containers.internal"] {
         assert_eq!(dns.addresses(&format!("host.{name}")).await, ["192.0.2.99"], "{name}");
@@ -232,6 +235,7 @@ async fn batched_queries_are_each_answered_to_their_sender() {
     let dns = Served::new(vec![]).await;
     let names = ["web.a.svc.cluster.local", "none.a.svc.cluster.local"];
     let mut clients = Vec::new();
+
     {
         let _held = dns.known.write().unwrap();
         for name in names {
@@ -243,12 +247,14 @@ async fn batched_queries_are_each_answered_to_their_sender() {
             clients.push(UdpSocket::from_std(socket).unwrap());
         }
     }
+
     for (name, socket) in names.iter().zip(clients) {
         let mut open: BTreeSet<u16> = (0..40).collect();
         while !open.is_empty() {
             let mut buffer = vec![0; 4096];
             let received = timeout(Duration::from_secs(60), socket.recv(&mut buffer)).await;
             buffer.truncate(received.expect("an answer").unwrap());
+
             let id = u16::from_be_bytes([buffer[0], buffer[1]]);
             assert!(open.remove(&id), "{name} {id}");
             assert!(Query::new(id, name, kind::A).is_answered_by(&buffer), "{name} {id}");
@@ -261,6 +267,7 @@ async fn batched_queries_are_each_answered_to_their_sender() {
 async fn concurrent_queries_are_forwarded_once_and_cached() {
     let world = Upstream::new().await;
     let dns = Arc::new(Served::new(vec![world.address]).await);
+
     let mut asking = JoinSet::new();
     for _ in 0..20 {
         let dns = dns.clone();
@@ -269,6 +276,7 @@ async fn concurrent_queries_are_forwarded_once_and_cached() {
     for answer in asking.join_all().await {
         assert_eq!(answer, ["192.0.2.0"]);
     }
+
     assert_eq!(world.asked.load(Ordering::SeqCst), 1);
     dns.ask("www.example.com").await;
     assert_eq!(world.asked.load(Ordering::SeqCst), 1);
@@ -372,6 +380,7 @@ async fn by_tls(authority: &Authority) -> (SocketAddr, Arc<AtomicUsize>, JoinSet
     let acceptor = TlsAcceptor::from(server_config(&signed, TlsClients::Anyone).unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
+
     let connections = Arc::new(AtomicUsize::new(0));
     let mut tasks = JoinSet::new();
     let count = connections.clone();

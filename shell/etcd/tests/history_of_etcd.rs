@@ -121,8 +121,9 @@ impl Watching {
 
     /// Watches all keys, and returns the creation response.
     async fn create(&mut self, request: pb::WatchCreateRequest) -> pb::WatchResponse {
-        let all = pb::WatchCreateRequest { key: bytes("\0"), range_end: bytes("\0"), ..request };
-        self.ask(RequestUnion::CreateRequest(all)).await;
+        let watch_all =
+            pb::WatchCreateRequest { key: bytes("\0"), range_end: bytes("\0"), ..request };
+        self.ask(RequestUnion::CreateRequest(watch_all)).await;
         loop {
             let answer = self.next().await;
             if answer.created {
@@ -137,13 +138,13 @@ impl Watching {
 
     /// Reads at least `count` events.
     async fn events(&mut self, count: usize) -> Vec<String> {
-        let mut told = Vec::new();
-        while told.len() < count {
+        let mut events = Vec::new();
+        while events.len() < count {
             let response = self.next().await;
             assert!(!response.canceled, "{response:?}");
-            told.extend(response.events.iter().map(describe));
+            events.extend(response.events.iter().map(describe));
         }
-        told
+        events
     }
 }
 
@@ -219,8 +220,10 @@ impl Machine {
         };
         let sent: Vec<_> =
             commands.into_iter().map(|command| tokio::spawn(send(command))).collect();
+
         tokio::task::yield_now().await;
         while self.pump.step() || self.pump.work() {}
+
         let mut answers = Vec::new();
         for sent in sent {
             answers.push(sent.await.unwrap());
@@ -247,6 +250,7 @@ async fn crash_under_load_keeps_writes_and_revisions_13766() {
         let mut machine = Machine::new();
         let mut answered = BTreeMap::new();
         machine.disk.crash_after(1 + seed);
+
         for round in 10..22 {
             let value = format!("{round}{}", ".".repeat(300));
             let put = |key| Command::Txn(txn(vec![write(&format!("k{key}"), &value)]));
@@ -255,22 +259,28 @@ async fn crash_under_load_keeps_writes_and_revisions_13766() {
                 answered.insert(format!("k{key}"), bytes(&value));
             }
         }
+
         let before = machine.store.durable();
         let machine = machine.power_cut(seed);
         for (key, value) in &answered {
             // A later, unacknowledged write may have survived too.
             assert!(machine.value(key).unwrap() >= value, "seed {seed}: {key} fell back");
         }
+
         // Each revision has exactly one put.
-        let (revision, held) = machine.store.read(|keyspace, revision| {
-            let all = KeyRange::prefix("");
-            (revision, keyspace.events(&all, Revision(1), revision, usize::MAX).unwrap().events)
+        let (revision, events) = machine.store.read(|keyspace, revision| {
+            let every_key = KeyRange::prefix("");
+            (
+                revision,
+                keyspace.events(&every_key, Revision(1), revision, usize::MAX).unwrap().events,
+            )
         });
         assert!(revision >= before, "seed {seed}");
-        let made: Vec<u64> = held.iter().map(|event| event.revision.0).collect();
-        assert_eq!(made, (2..=revision.0).collect::<Vec<_>>(), "seed {seed}");
+        let revisions: Vec<u64> = events.iter().map(|event| event.revision.0).collect();
+        assert_eq!(revisions, (2..=revision.0).collect::<Vec<_>>(), "seed {seed}");
         *(if answered.is_empty() { &mut lost } else { &mut kept }) += 1;
     }
+
     assert!(lost > 0 && kept > 20, "{lost} {kept}");
 }
 
@@ -285,6 +295,7 @@ async fn acknowledged_writes_survive_a_power_cut_14370() {
                 let key = format!("k{number}");
                 answered.extend(machine.put(&key, "x").await.is_ok().then_some(key));
             }
+
             let machine = machine.power_cut(seed);
             let lost: Vec<_> = answered.iter().filter(|key| machine.value(key).is_none()).collect();
             assert!(lost.is_empty(), "fuse {fuse}, seed {seed}: {lost:?}");
@@ -300,19 +311,22 @@ async fn auth_survives_a_restart_and_applies_in_log_order_14571() {
     let served = Served::new(&store).await;
     make_users(&served).await;
     let settings = store.read(|keyspace, _| keyspace.settings().clone());
-    let judge = async |served: Served| {
+
+    let check_access = async |served: Served| {
         let mut ann = LoggedIn::new("ann", &served).await;
         assert_eq!(ann.put("a").await, Ok(()));
         assert_eq!(ann.put("b").await, Err(Code::PermissionDenied));
         let nobody = served.kv().put(put("a", "x")).await.unwrap_err();
         assert_eq!(nobody.code(), Code::InvalidArgument);
     };
-    judge(served).await;
+    check_access(served).await;
+
     store.close().await;
     disk.crash(1);
     let store = open(&disk, 1 << 20);
     assert_eq!(store.read(|keyspace, _| keyspace.settings().clone()), settings);
-    judge(Served::new(&store).await).await;
+    check_access(Served::new(&store).await).await;
+
     let command = Box::new(Command::Txn(txn(vec![write("b", "x")])));
     let stale = Command::Under { settings: settings.version() - 1, command };
     let refused = store.command(stale).await.unwrap_err();
@@ -330,11 +344,13 @@ async fn make_users(served: &Served) {
         };
         auth.user_add(user).await.unwrap();
     }
+
     auth.role_add(pb::AuthRoleAddRequest { name: "a".into() }).await.unwrap();
     let perm_type = permission::Type::Write.into();
     let perm = Some(Permission { perm_type, key: bytes("a"), range_end: Bytes::new() });
     let grant = pb::AuthRoleGrantPermissionRequest { name: "a".into(), perm };
     auth.role_grant_permission(grant).await.unwrap();
+
     for (user, role) in [("root", "root"), ("ann", "a")] {
         let grant = pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
         auth.user_grant_role(grant).await.unwrap();
@@ -381,23 +397,26 @@ async fn progress_notification_follows_its_events_15220() {
             served.put(&format!("k{number}"), &".".repeat(5_000)).await;
         }
     };
+
     load(served.clone()).await;
     let mut watching = served.stream().await;
     watching.create(pb::WatchCreateRequest { progress_notify: true, ..from(2) }).await;
     let writer = tokio::spawn(load(served));
-    let mut told = 1;
+
+    let mut delivered = 1;
     let mut notified = 0;
     let mut answered = 0;
-    while told < 401 || notified == 0 || answered == 0 {
+    while delivered < 401 || notified == 0 || answered == 0 {
         watching.request_progress().await;
         let response = watching.next().await;
         for event in &response.events {
             let at = event.kv.as_ref().unwrap().mod_revision;
-            assert_eq!(at, told + 1, "lost, doubled or out of order");
-            told = at;
+            assert_eq!(at, delivered + 1, "lost, doubled or out of order");
+            delivered = at;
         }
+
         let reached = response.header.unwrap().revision;
-        assert_eq!(reached, told, "the head says that all up to there was told");
+        assert_eq!(reached, delivered, "the head says that all up to there was told");
         notified += u32::from(response.events.is_empty() && response.watch_id == 0);
         answered += u32::from(response.events.is_empty() && response.watch_id == -1);
     }
@@ -421,15 +440,17 @@ async fn slow_watch_stream_loses_no_events_17529() {
     let served = Served::new(&store).await;
     let mut watching = served.stream().await;
     watching.create(from(0)).await;
+
     let value = ".".repeat(20_000);
     for number in 0..500 {
         store.txn(txn(vec![write(&format!("k{number}"), &value)])).await.unwrap();
     }
-    let mut told = 1;
-    while told < 501 {
+
+    let mut delivered = 1;
+    while delivered < 501 {
         for event in watching.next().await.events {
-            assert_eq!(event.kv.unwrap().mod_revision, told + 1);
-            told += 1;
+            assert_eq!(event.kv.unwrap().mod_revision, delivered + 1);
+            delivered += 1;
         }
     }
 }
@@ -444,6 +465,7 @@ async fn revision_never_decreases_after_compaction_and_crash_17780() {
         }
         let delete = Command::Txn(txn(vec![Op::Delete { range: KeyRange::prefix("") }]));
         let newest = machine.all(vec![delete]).await.remove(0).unwrap();
+
         machine.disk.crash_after(fuse);
         let compact = Command::Compact { revision: newest };
         let compacted = machine.all(vec![compact]).await.remove(0).is_ok();
@@ -451,6 +473,7 @@ async fn revision_never_decreases_after_compaction_and_crash_17780() {
         for _ in 0..20 {
             let _ = machine.all(vec![Command::Compact { revision: Revision(1) }]).await;
         }
+
         let machine = machine.power_cut(fuse);
         let (now, at) = machine.store.read(|keyspace, now| (now, keyspace.compacted()));
         assert_eq!(now, newest, "fuse {fuse}");
@@ -494,16 +517,19 @@ async fn transaction_result_is_independent_of_in_memory_history_18667() {
     let state = |store: &Store| {
         store.read(|keyspace, at| (at, keyspace.range(&KeyRange::prefix(""), at, 0).unwrap().kvs))
     };
+
     let store = open(&disk, 1 << 20);
     store.txn(txn(vec![write("a", "x")])).await.unwrap();
     store.txn(txn(vec![write("a", "y")])).await.unwrap();
     let kept = store.txn(txn(vec![old(2), write("b", "kept")])).await.unwrap();
     assert_eq!(kept.revision, Revision(4));
+
     store.compact(Revision(3)).await.unwrap();
     let refused = store.txn(txn(vec![old(2), write("b", "refused")])).await.unwrap_err();
     assert!(matches!(refused, StoreError::Refused(Refusal::Compacted(Revision(3)))));
     let before = state(&store);
     store.close().await;
+
     // Replaying the log without history in memory gives the same state, and vice versa.
     let store = open(&disk, 0);
     assert_eq!(state(&store), before);
@@ -521,27 +547,30 @@ async fn watch_on_a_future_revision_gets_no_early_progress_20221() {
     served.put("a", "1").await;
     let mut watching = served.stream().await;
     watching.create(pb::WatchCreateRequest { progress_notify: true, ..from(5) }).await;
+
     // While it waits, it gets no progress notification, even on request.
     watching.request_progress().await;
     let other = pb::WatchCreateRequest { progress_notify: true, ..from(0) };
-    let all = pb::WatchCreateRequest { key: bytes("a"), ..other };
-    watching.ask(RequestUnion::CreateRequest(all)).await;
+    let single_key = pb::WatchCreateRequest { key: bytes("a"), ..other };
+    watching.ask(RequestUnion::CreateRequest(single_key)).await;
     for _ in 0..4 {
         let quiet = watching.next().await;
         assert_eq!((quiet.watch_id, quiet.events.len()), (1, 0), "{quiet:?}");
     }
+
     for value in ["2", "3", "4", "5"] {
         served.put("a", value).await;
     }
-    let mut told = Vec::new();
-    while told.len() < 2 {
+    let mut events = Vec::new();
+    while events.len() < 2 {
         let response = watching.next().await;
         if response.watch_id == 0 {
             assert!(response.header.unwrap().revision >= 5, "{response:?}");
-            told.extend(response.events.iter().map(describe));
+            events.extend(response.events.iter().map(describe));
         }
     }
-    assert_eq!(told, ["@5 a=4", "@6 a=5"]);
+    assert_eq!(events, ["@5 a=4", "@6 a=5"]);
+
     watching.request_progress().await;
     while watching.next().await.watch_id != -1 {}
 }
@@ -554,6 +583,7 @@ async fn corrupt_file_is_rejected_at_startup_20271() {
     for number in 0..30 {
         machine.put(&format!("k{number}"), &".".repeat(200)).await.unwrap();
     }
+
     let disk = machine.disk.clone();
     let mut refused = 0;
     // Temporary files are removed at the next start.
@@ -580,14 +610,17 @@ async fn expired_lease_cannot_be_kept_alive() {
     let store = Store::open(Arc::new(SimDisk::default()), clock.clone(), config()).unwrap();
     let served = Served::new(&store).await;
     let mut leases = LeaseClient::new(served.channel.clone());
+
     leases.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 5 }).await.unwrap();
     served.kv().put(pb::PutRequest { lease: 7, ..put("a", "x") }).await.unwrap();
     let mut watching = served.stream().await;
     watching.create(from(0)).await;
+
     let (ask, asked) = mpsc::channel(4);
     ask.send(pb::LeaseKeepAliveRequest { id: 7 }).await.unwrap();
     let mut alive = leases.lease_keep_alive(ReceiverStream::new(asked)).await.unwrap().into_inner();
     assert_eq!(alive.message().await.unwrap().unwrap().ttl, 5);
+
     clock.advance(5_000);
     ask.send(pb::LeaseKeepAliveRequest { id: 7 }).await.unwrap();
     assert_eq!(alive.message().await.unwrap().unwrap().ttl, 0);
@@ -604,22 +637,25 @@ async fn fragmented_revision_is_delivered_completely_and_in_order() {
     let mut watching = served.stream().await;
     let request = pb::WatchCreateRequest { fragment: true, progress_notify: true, ..from(0) };
     watching.create(request).await;
+
     let value = ".".repeat(40_000);
     let ops = (0..45).map(|key| write(&format!("k{key:02}"), &value)).collect();
     store.txn(txn(ops)).await.unwrap();
-    let mut told = Vec::new();
+
+    let mut delivered = Vec::new();
     let mut pieces = 0;
-    while told.len() < 45 {
+    while delivered.len() < 45 {
         let response = watching.next().await;
         if response.events.is_empty() {
-            assert!(told.is_empty(), "something else in between");
+            assert!(delivered.is_empty(), "something else in between");
             continue;
         }
         pieces += 1;
-        told.extend(response.events.into_iter().map(|event| event.kv.unwrap()));
-        assert_eq!(response.fragment, told.len() < 45);
+        delivered.extend(response.events.into_iter().map(|event| event.kv.unwrap()));
+        assert_eq!(response.fragment, delivered.len() < 45);
     }
+
     // Fragments are as large as a request may be.
-    assert!(pieces == 2 && told.iter().all(|kv| kv.mod_revision == 2));
-    assert!(told.is_sorted_by_key(|kv| kv.key.clone()));
+    assert!(pieces == 2 && delivered.iter().all(|kv| kv.mod_revision == 2));
+    assert!(delivered.is_sorted_by_key(|kv| kv.key.clone()));
 }

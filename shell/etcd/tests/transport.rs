@@ -35,14 +35,14 @@ struct Served {
 
 impl Served {
     async fn new() -> Self {
-        Self::told(EtcdConfig::default()).await
+        Self::with_config(EtcdConfig::default()).await
     }
 
-    async fn told(told: EtcdConfig) -> Self {
+    async fn with_config(server_config: EtcdConfig) -> Self {
         let disk = Arc::new(SimDisk::default());
         let config = StoreConfig::default();
         let store = Store::open(disk, Arc::<SimClock>::default(), config).unwrap();
-        let server = EtcdServer::new(store.clone(), told).unwrap();
+        let server = EtcdServer::new(store.clone(), server_config).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (drain, drained) = watch::channel(false);
@@ -105,10 +105,12 @@ async fn call(
         .unwrap();
     send = send.ready().await.unwrap();
     let (response, mut body) = send.send_request(request, false).unwrap();
+
     let last = pieces.len() - 1;
     for (at, piece) in pieces.into_iter().enumerate() {
         body.send_data(piece, at == last).unwrap();
     }
+
     let response = response.await.unwrap();
     let head = response.headers().clone();
     let mut body = response.into_body();
@@ -118,6 +120,7 @@ async fn call(
         body.flow_control().release_capacity(data.len()).unwrap();
         read.extend_from_slice(&data);
     }
+
     let end = body.trailers().await.unwrap().unwrap_or(head);
     let prefix = if end["grpc-status"] == "0" { 5 } else { 0 };
     (read.freeze().slice(prefix..), end)
@@ -134,6 +137,7 @@ async fn large_responses_reach_slow_readers_intact() {
     for number in 0..20 {
         served.put(&format!("k{number}"), value(number)).await;
     }
+
     // The window is a hundredth of each response, so all are blocked by flow control and by the
     // socket.
     let send = served.connect(2_000).await;
@@ -146,6 +150,7 @@ async fn large_responses_reach_slow_readers_intact() {
             (number % 20, pb::RangeResponse::decode(message).unwrap())
         });
     }
+
     for (number, answer) in timeout(PATIENCE, calls.join_all()).await.unwrap() {
         assert_eq!(answer.kvs[0].value, value(number), "k{number}");
     }
@@ -158,20 +163,23 @@ async fn full_socket_buffer_delays_responses_without_loss() {
     served.put("k", Bytes::from(vec![7; 1 << 20])).await;
     let (mut reader, writer) = tokio::io::duplex(1 << 20);
     let mut stream = TcpStream::connect(served.address).await.unwrap();
+
     // A proxy that holds back the server's output until it is opened.
     let (open, mut opened) = watch::channel(false);
     tokio::spawn(async move {
         let (mut from, mut to) = stream.split();
-        let (mut asked, mut told) = tokio::io::split(writer);
+        let (mut from_client, mut to_client) = tokio::io::split(writer);
         let answers = async {
             opened.wait_for(|open| *open).await.unwrap();
-            tokio::io::copy(&mut from, &mut told).await
+            tokio::io::copy(&mut from, &mut to_client).await
         };
-        tokio::join!(tokio::io::copy(&mut asked, &mut to), answers)
+        tokio::join!(tokio::io::copy(&mut from_client, &mut to), answers)
     });
+
     let mut builder = h2::client::Builder::new();
     builder.initial_window_size(1 << 30).initial_connection_window_size(1 << 30);
     let (send, connection) = builder.handshake(&mut reader).await.unwrap();
+
     let calls = async {
         let mut calls = JoinSet::new();
         for _ in 0..30 {
@@ -185,6 +193,7 @@ async fn full_socket_buffer_delays_responses_without_loss() {
         open.send(true).unwrap();
         calls.join_all().await
     };
+
     tokio::select! {
         answers = timeout(PATIENCE, calls) => {
             let len = answers.unwrap().iter().map(|(message, _)| message.len()).sum::<usize>();
@@ -205,13 +214,15 @@ async fn flow_control_window_is_released_for_requests() {
         let answer = call(send.clone(), "KV/Put", vec![framed(&put)]);
         assert_eq!(timeout(PATIENCE, answer).await.unwrap().1["grpc-status"], "0");
     }
+
     let watch = pb::WatchCreateRequest { key: vec![7; 100_000].into(), ..Default::default() };
     let union = pb::watch_request::RequestUnion::CreateRequest(watch);
     let create = framed(&pb::WatchRequest { request_union: Some(union) });
-    let (response, mut asked) = open(send, "Watch/Watch").await;
+    let (response, mut requests) = open(send, "Watch/Watch").await;
     for _ in 0..50 {
-        asked.send_data(create.clone(), false).unwrap();
+        requests.send_data(create.clone(), false).unwrap();
     }
+
     let mut answers = timeout(PATIENCE, response).await.unwrap().unwrap().into_body();
     let mut read = BytesMut::new();
     let created = |read: &[u8]| read.windows(2).filter(|field| *field == [0x18, 1]).count();
@@ -244,10 +255,12 @@ async fn malformed_grpc_message_fails_its_call_but_not_the_connection() {
         ("no protobuf", prefixed(0, 2, b"\xff\xff"), "13"),
         ("a key is missing", framed(&pb::RangeRequest::default()), "3"),
     ];
+
     for (name, message, status) in cases {
         let (_, end) = call(send.clone(), "KV/Range", vec![message]).await;
         assert_eq!(end["grpc-status"], status, "{name}: {end:?}");
     }
+
     let (_, end) = call(send, "KV/Range", vec![framed(&range("k"))]).await;
     assert_eq!(end["grpc-status"], "0");
 }
@@ -255,15 +268,17 @@ async fn malformed_grpc_message_fails_its_call_but_not_the_connection() {
 #[tokio::test]
 async fn http1_and_http2_are_detected_from_single_byte_writes() {
     let served = Served::new().await;
-    let said = [PREFACE, &SETTINGS].concat();
+    let request = [PREFACE, &SETTINGS].concat();
     let version = b"PUT /version HTTP/1.1\r\nhost: etcd\r\nconnection: close\r\n\r\n";
-    for (said, answer) in [(&said[..], &SETTINGS[3..4]), (version, b"HTTP/1.1 200 OK")] {
+
+    for (request, answer) in [(&request[..], &SETTINGS[3..4]), (version, b"HTTP/1.1 200 OK")] {
         let mut stream = TcpStream::connect(served.address).await.unwrap();
         stream.set_nodelay(true).unwrap();
-        for byte in said {
+        for byte in request {
             stream.write_all(&[*byte]).await.unwrap();
             tokio::task::yield_now().await;
         }
+
         let mut read = vec![0; 64];
         let len = timeout(PATIENCE, stream.read(&mut read)).await.unwrap().unwrap();
         let read = &read[..len];
@@ -294,8 +309,10 @@ async fn draining_completes_in_flight_calls() {
     let (response, mut body) = open(send.clone(), "KV/Range").await;
     body.send_data(framed(&range("k")), true).unwrap();
     let mut answer = response.await.unwrap().into_body();
+
     served.drain.send(true).unwrap();
     timeout(PATIENCE, served.serving).await.unwrap().unwrap();
+
     let mut len = 0;
     while let Some(data) = timeout(PATIENCE, answer.data()).await.unwrap() {
         let data = data.unwrap();
@@ -304,10 +321,14 @@ async fn draining_completes_in_flight_calls() {
     }
     assert!(len > 1 << 20, "{len}");
     assert_eq!(answer.trailers().await.unwrap().unwrap()["grpc-status"], "0");
+
     // The connection accepts no more calls.
     assert!(send.ready().await.is_err());
-    let all = KeyRange::prefix(Bytes::new());
-    assert_eq!(served.store.read(|keyspace, _| keyspace.count(&all, Revision(0))).unwrap(), 1);
+    let every_key = KeyRange::prefix(Bytes::new());
+    assert_eq!(
+        served.store.read(|keyspace, _| keyspace.count(&every_key, Revision(0))).unwrap(),
+        1
+    );
 }
 
 /// The next frame's type, flags and payload; `None` at the end.
@@ -330,7 +351,7 @@ async fn next_ping(stream: &mut TcpStream) -> Option<Vec<u8>> {
 /// Excess calls get `REFUSED_STREAM`, so the client knows that they were not started.
 #[tokio::test]
 async fn calls_beyond_max_concurrent_streams_are_refused() {
-    let served = Served::told(EtcdConfig { max_streams: 2, ..EtcdConfig::default() }).await;
+    let served = Served::with_config(EtcdConfig { max_streams: 2, ..EtcdConfig::default() }).await;
     let mut stream = TcpStream::connect(served.address).await.unwrap();
     let path = b"\x04\x19/etcdserverpb.Watch/Watch";
     let content = b"\x0f\x10\x10application/grpc";
@@ -338,16 +359,18 @@ async fn calls_beyond_max_concurrent_streams_are_refused() {
     let call = |id: u8| [&[0, 0, fields.len() as u8, 1, 4, 0, 0, 0, id], &fields[..]].concat();
     let calls = [1, 3, 5].map(call).concat();
     stream.write_all(&[PREFACE, &SETTINGS, &calls].concat()).await.unwrap();
+
     let (kind, _, settings) = frame(&mut stream).await.unwrap();
     assert_eq!(kind, SETTINGS[3]);
-    assert!(settings.chunks(6).any(|row| row == [0, 3, 0, 0, 0, 2]), "{settings:?}");
+    assert!(settings.chunks(6).any(|setting| setting == [0, 3, 0, 0, 0, 2]), "{settings:?}");
+
     let reset = 3;
     let refused = [0, 0, 0, 7];
     loop {
-        if let (kind, _, why) = frame(&mut stream).await.unwrap()
+        if let (kind, _, code) = frame(&mut stream).await.unwrap()
             && kind == reset
         {
-            return assert_eq!(why, refused);
+            return assert_eq!(code, refused);
         }
     }
 }
@@ -357,20 +380,22 @@ async fn calls_beyond_max_concurrent_streams_are_refused() {
 async fn client_that_ignores_keepalive_pings_is_disconnected() {
     let [interval, timeout] = [20, 1_000].map(Duration::from_millis);
     let keepalive = Keepalive { interval, timeout };
-    let served = Served::told(EtcdConfig { keepalive, ..EtcdConfig::default() }).await;
+    let served = Served::with_config(EtcdConfig { keepalive, ..EtcdConfig::default() }).await;
     let mut stream = TcpStream::connect(served.address).await.unwrap();
-    let mut heard = Instant::now();
+    let mut last_sent_at = Instant::now();
     stream.write_all(&[PREFACE, &SETTINGS].concat()).await.unwrap();
+
     for _ in 0..5 {
-        let asked = next_ping(&mut stream).await.expect("it lives");
-        assert!(heard.elapsed() >= interval);
-        heard = Instant::now();
-        let pong = [&[0, 0, 8, PING, 1, 0, 0, 0, 0], &asked[..]].concat();
+        let ping = next_ping(&mut stream).await.expect("it lives");
+        assert!(last_sent_at.elapsed() >= interval);
+        last_sent_at = Instant::now();
+        let pong = [&[0, 0, 8, PING, 1, 0, 0, 0, 0], &ping[..]].concat();
         stream.write_all(&pong).await.unwrap();
     }
+
     assert!(next_ping(&mut stream).await.is_some());
     assert_eq!(next_ping(&mut stream).await, None);
-    assert!(heard.elapsed() >= interval + timeout);
+    assert!(last_sent_at.elapsed() >= interval + timeout);
 }
 
 #[tokio::test]
@@ -382,8 +407,8 @@ async fn accepted_sockets_have_tcp_keepalive() {
     let port = |address: std::net::SocketAddr| format!("0100007F:{:04X}", address.port());
     let ends = [served.address, silent.local_addr().unwrap()].map(port).join(" ");
     let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
-    let row = sockets.lines().find(|row| row.contains(&ends)).expect("it is open");
-    let timer = row.split_whitespace().nth(5).unwrap();
-    assert!(timer.starts_with("02:"), "{row}");
+    let line = sockets.lines().find(|line| line.contains(&ends)).expect("it is open");
+    let timer = line.split_whitespace().nth(5).unwrap();
+    assert!(timer.starts_with("02:"), "{line}");
     let _still_open = silent;
 }

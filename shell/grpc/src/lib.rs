@@ -52,11 +52,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
             if buf.filled().len() == start {
                 return Poll::Ready(Ok(()));
             }
+
             this.output.clear();
             this.consumed = 0;
             this.rewriter.push(&buf.filled()[start..], &mut this.output);
             buf.set_filled(start);
         }
+
         let unread = &this.output[this.consumed..];
         let length = unread.len().min(buf.remaining());
         buf.put_slice(&unread[..length]);

@@ -22,11 +22,13 @@ impl Encoder {
             let index = 62 + at as u8;
             return if index < 127 { vec![0x80 | index] } else { vec![0xff, index - 127] };
         }
+
         self.table.insert(0, (name, value.to_owned()));
         let size = |(name, value): &(&str, String)| name.len() + value.len() + 32;
         while self.table.iter().map(size).sum::<usize>() > 4096 {
             self.table.pop();
         }
+
         match name {
             ":authority" => [vec![0x41], literal(value)].concat(),
             _ => [vec![0x40], literal(name), literal(value)].concat(),

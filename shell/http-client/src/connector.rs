@@ -94,10 +94,12 @@ impl Connector {
             Some(scheme) => return Err(format!("unsupported scheme {scheme}").into()),
             None => return Err("missing scheme".into()),
         };
+
         let (stream, mut protocol) = proxy
             .connect(to, Dialer(self.options.loopback, connect_timeout), self.handshake_timeout)
             .await?;
         let Some(name) = name else { return Ok(TokioIo::new(Filtered(stream, protocol))) };
+
         let handshake = TlsConnector::from(self.tls).connect(name, stream);
         let stream = tls_handshake(self.handshake_timeout, handshake).await?;
         if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
@@ -188,6 +190,7 @@ mod tests {
         let server = knarr_pki::server_config(&signed, Clients::Anyone).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("https://{}/", listener.local_addr().unwrap());
+
         std::thread::spawn(move || {
             let tls = rustls::ServerConnection::new(server);
             let socket = listener.accept();
@@ -196,6 +199,7 @@ mod tests {
                 stream.write_all(response.as_bytes()).and_then(|()| stream.flush()).unwrap();
             }
         });
+
         let tls = knarr_pki::client_config(Trust::Authority(&signed.certificate), None).unwrap();
         let server_name = name.map(|name| name.try_into().unwrap());
         let pool = Connector::new(tls, Options { server_name, ..Options::default() }).into_pool();
@@ -236,6 +240,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let proxy = |scheme| Proxy::from_url(&format!("{scheme}://{address}")).unwrap();
+
         for (proxy, expected) in [
             (Proxy::default(), "TLS handshake timeout"),
             (proxy("http"), "proxyconnect: proxy handshake timeout"),

@@ -45,6 +45,7 @@ impl HostLoopback {
             Ok(address) => vec![address],
             Err(_) => vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
         };
+
         for address in addresses {
             match dial(SocketAddr::new(address, port(to))).await {
                 Ok(stream) => return Some(stream),

@@ -112,6 +112,7 @@ impl Proxy {
         let timeout = dialer.1;
         // A proxy answers only after it has connected to the server.
         let limit = timeout.unwrap_or_default() + handshake_timeout;
+
         if let Some(Source::Url(proxy, tls)) = self.0.as_deref() {
             let failed = |error: BoxError| format!("proxyconnect: {}", with_causes(&*error));
             return Ok((
@@ -119,6 +120,7 @@ impl Proxy {
                 Protocol::Http1,
             ));
         }
+
         let Some(proxy) = self.http_proxy(&to) else {
             return Ok((dialer.call(to).await?.into_inner(), Protocol::Http1));
         };
@@ -146,6 +148,7 @@ async fn tunnel(
         let direct = Connector::new(tls.clone(), Options { connect_timeout, ..Options::default() });
         return Ok(with_auth(Tunnel::new(url, direct), proxy).call(to).await?.into_inner().0);
     }
+
     let mut socks = SocksV5::new(url, tcp_connector(connect_timeout));
     if let Some((user, password)) = proxy.raw_auth() {
         socks = socks.with_auth(user.to_owned(), password.to_owned());
@@ -162,6 +165,7 @@ async fn connect_to_http_proxy(
     if url.scheme_str() != Some("http") {
         return Err("only http:// proxies can be used".into());
     }
+
     let (stream, protocol) = match to.scheme_str() == Some("https") {
         true => (with_auth(Tunnel::new(url, tcp), proxy).call(to).await?, Protocol::Http1),
         false => (tcp.call(url).await?, Protocol::Http1Proxy),
@@ -198,7 +202,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     fn environment(variables: &[(&str, &str)]) -> Proxy {
-        let find = |name: &str| variables.iter().find(|(own, _)| *own == name);
+        let find = |name: &str| variables.iter().find(|(key, _)| *key == name);
         Proxy::from_variables(|name| find(name).map(|(_, value)| (*value).to_owned()))
     }
 
@@ -232,18 +236,20 @@ mod tests {
         let proxy = select(&proxy);
         let tls = knarr_pki::client_config(Trust::Anyone, None).expect("a TLS configuration");
         let client = Connector::new(tls, Options { proxy, ..Options::default() }).into_pool();
-        let asked = client.get(url.parse().expect("a URL"));
-        let answered = async {
+
+        let request = client.get(url.parse().expect("a URL"));
+        let serve = async {
             let (mut stream, _) = listener.accept().await.expect("a connection");
             let mut text = [0; 1024];
             let length = stream.read(&mut text).await.expect("a request");
             stream.write_all(b"HTTP/1.1 403 No\r\ncontent-length: 0\r\n\r\n").await.expect("sent");
             String::from_utf8_lossy(&text[..length]).lines().next().map(str::to_owned)
         };
+
         tokio::select! {
             biased;
-            line = answered => line,
-            _ = asked => None,
+            line = serve => line,
+            _ = request => None,
         }
     }
 

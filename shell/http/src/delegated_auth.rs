@@ -77,11 +77,12 @@ impl Authorizer {
         for (key, value) in user.as_object().into_iter().flatten() {
             spec[if key == "username" { "user" } else { key }] = value.clone();
         }
-        let holds = |answer: &Value| match answer["allowed"] == true {
+
+        let ttl = |answer: &Value| match answer["allowed"] == true {
             true => ALLOWED_HOLDS,
             false => REFUSED_HOLDS,
         };
-        Ok(self.review(client, ACCESS_REVIEWS, &spec, holds).await?["allowed"] == true)
+        Ok(self.review(client, ACCESS_REVIEWS, &spec, ttl).await?["allowed"] == true)
     }
 
     /// The UserInfo of a token.
@@ -100,26 +101,31 @@ impl Authorizer {
         client: &Client,
         review: Resource,
         spec: &Value,
-        holds: impl Fn(&Value) -> Duration,
+        ttl: impl Fn(&Value) -> Duration,
     ) -> Result<Value, Refusal> {
         // Only the hash of a token is cached.
-        let asked: [u8; 32] = Sha256::digest(format!("{}{spec}", review.plural)).into();
-        let known = self.cache().get(&asked).cloned();
-        if let Some((answer, _)) = known.filter(|(_, until)| *until > Instant::now()) {
+        let cache_key: [u8; 32] = Sha256::digest(format!("{}{spec}", review.plural)).into();
+        let cached = self.cache().get(&cache_key).cloned();
+        if let Some((answer, _)) = cached.filter(|(_, until)| *until > Instant::now()) {
             return Ok(answer);
         }
-        let made = client.create(review, "", &json!({"spec": spec})).await;
-        let answer = made.map_err(|error: ClientError| Refusal::Unknown(error.to_string()))?;
-        let answer = answer["status"].clone();
+
+        let created = client.create(review, "", &json!({"spec": spec})).await;
+        let response = created.map_err(|error: ClientError| Refusal::Unknown(error.to_string()))?;
+        let answer = response["status"].clone();
+
         let now = Instant::now();
         let mut cache = self.cache();
         if cache.len() >= MAX_ANSWERS {
             cache.retain(|_, (_, until)| *until > now);
         }
         // Evict an entry, so that invalid tokens cannot keep valid ones out of the cache.
-        let other = cache.keys().next().copied().filter(|_| cache.len() >= MAX_ANSWERS);
-        other.map(|other| cache.remove(&other));
-        cache.insert(asked, (answer.clone(), now + holds(&answer)));
+        if cache.len() >= MAX_ANSWERS
+            && let Some(evicted) = cache.keys().next().copied()
+        {
+            cache.remove(&evicted);
+        }
+        cache.insert(cache_key, (answer.clone(), now + ttl(&answer)));
         Ok(answer)
     }
 }

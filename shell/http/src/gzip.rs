@@ -44,6 +44,7 @@ pub fn compress(chunks: Vec<Bytes>) -> impl Iterator<Item = Bytes> + Send + Sync
         let starts = (0..chunk.len()).step_by(FRAME_INPUT);
         starts.map(move |start| chunk.slice(start..chunk.len().min(start + FRAME_INPUT)))
     });
+
     let mut encoder = Some(GzEncoder::new(Vec::new(), Compression::new(1)));
     let frames = std::iter::from_fn(move || {
         // Lists come in small chunks, and each write has a fixed cost.
@@ -56,10 +57,12 @@ pub fn compress(chunks: Vec<Bytes>) -> impl Iterator<Item = Bytes> + Send + Sync
         if input.is_empty() {
             return Some(encoder.take()?.finish().expect("a Vec takes every write"));
         }
+
         let encoder = encoder.as_mut()?;
         encoder.write_all(&input).expect("a Vec takes every write");
         Some(std::mem::take(encoder.get_mut()))
     });
+
     frames.filter(|frame| !frame.is_empty()).map(Bytes::from)
 }
 
@@ -78,11 +81,13 @@ pub async fn compress_page<B: Body<Data = Bytes>>(
     if response.status() != StatusCode::OK {
         return response;
     }
+
     let (mut head, body) = response.into_parts();
     let Ok(page) = body.collect().await.map(|page| page.to_bytes()) else {
         head.status = StatusCode::INTERNAL_SERVER_ERROR;
         return Response::from_parts(head, wrap(Full::default()));
     };
+
     add_headers(&mut head.headers);
     let compressed: Vec<Bytes> = compress(vec![page]).collect();
     Response::from_parts(head, wrap(Full::from(compressed.concat())))

@@ -49,9 +49,10 @@ where
     B: Body<Data = Bytes, Error = Infallible> + Send + 'static,
 {
     let requests = Requests::default();
-    let quiet = requests.clone();
+    let activity = requests.clone();
     let close = Arc::new(Notify::new());
     let closed = close.clone();
+
     let service = service_fn(move |request: Request<Incoming>| {
         let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let (request, unread) = LingeringBody::wrap(request);
@@ -59,6 +60,7 @@ where
         let open = requests.open();
         let response = Box::pin(handle(request));
         let close = close.clone();
+
         async move {
             let response = response.await;
             if response.extensions().get::<CloseConnection>().is_some() {
@@ -68,6 +70,7 @@ where
             if is_head {
                 return Ok(without_body(response).map(Either::Right));
             }
+
             // The request is open until its response is sent or dropped.
             let until_sent = move |frame| {
                 let _open = &open;
@@ -76,14 +79,16 @@ where
             Ok::<_, Infallible>(response.map(|body| Either::Left(body.map_frame(until_sent))))
         }
     });
+
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     builder.http2().timer(TokioTimer::new()).max_concurrent_streams(1000);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(connection);
+
     tokio::select! {
         result = connection.as_mut() => result,
-        () = quiet.until_idle(HEADER_TIMEOUT, IDLE_TIMEOUT) => {
+        () = activity.until_idle(HEADER_TIMEOUT, IDLE_TIMEOUT) => {
             connection.as_mut().graceful_shutdown();
             tokio::time::timeout(CLOSE_TIMEOUT, connection).await.unwrap_or(Ok(()))
         }
@@ -92,8 +97,8 @@ where
             tokio::select! {
                 result = connection => result,
                 // GOAWAY takes effect only once the client acknowledges it.
-                () = quiet.opened_after(CLOSE_TIMEOUT) => Ok(()),
-                () = quiet.until_idle(CLOSE_TIMEOUT, CLOSE_TIMEOUT) => Ok(()),
+                () = activity.opened_after(CLOSE_TIMEOUT) => Ok(()),
+                () = activity.until_idle(CLOSE_TIMEOUT, CLOSE_TIMEOUT) => Ok(()),
             }
         }
         () = drain => {
@@ -192,6 +197,7 @@ mod tests {
             async { response }
         };
         tokio::spawn(serve_connection(server, handle, std::future::pending()));
+
         let handshake =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(client));
         let (mut sender, connection) = handshake.await.unwrap();
@@ -201,9 +207,11 @@ mod tests {
             let response = sender.send_request(request.unwrap()).await.ok()?;
             Some(response.into_body().collect().await.ok()?.to_bytes())
         };
+
         for path in ["/", "/", "/close"] {
             assert_eq!(get(path).await.unwrap(), "ok", "{path}");
         }
+
         // Requests that cross the GOAWAY are still answered.
         for _ in 0..100 {
             if get("/").await.is_none() {

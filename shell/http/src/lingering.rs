@@ -106,7 +106,8 @@ mod tests {
         let (mut sender, connection) = h2::client::handshake(client).await.unwrap();
         tokio::spawn(connection);
         let request = Request::post("http://node/");
-        let request = headers.iter().fold(request, |all, (name, value)| all.header(*name, *value));
+        let request =
+            headers.iter().fold(request, |builder, (name, value)| builder.header(*name, *value));
         sender.send_request(request.body(()).unwrap(), false).unwrap()
     }
 

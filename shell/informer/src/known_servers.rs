@@ -95,8 +95,10 @@ impl KnownServers {
             let port = slice["ports"][0]["port"].as_u64()?.try_into().ok()?;
             Some(format!("https://{}", SocketAddr::new(ip, port)))
         };
+
         let endpoints = slice["endpoints"].as_array().into_iter().flatten();
         let urls: Vec<String> = endpoints.filter_map(url).collect();
+
         let learned = union(&urls.join(","), &self.learned);
         let is_changed = urls.len() > 1 && learned != self.learned;
         if is_changed {
@@ -138,7 +140,7 @@ mod tests {
         assert!(!known.learn(&slice(&["fd::1"])));
         assert!(known.learn(&slice(&["fd::1", "fd::2"])));
         assert!(known.learn(&slice(&["fd::2", "fd::3", "other.example"])));
-        let all = "https://api,https://[fd::2]:443,https://[fd::3]:443,https://[fd::1]:443";
-        assert_eq!(known.urls(), all);
+        let expected = "https://api,https://[fd::2]:443,https://[fd::3]:443,https://[fd::1]:443";
+        assert_eq!(known.urls(), expected);
     }
 }

@@ -99,8 +99,8 @@ impl Recorder {
         self.enqueue(QueuedEvent { client: client.clone(), source, event, form: Form::Progress });
     }
 
-    fn enqueue(&self, told: QueuedEvent) {
-        if let Err(error) = self.queue.try_send(told) {
+    fn enqueue(&self, event: QueuedEvent) {
+        if let Err(error) = self.queue.try_send(event) {
             let total = self.dropped.fetch_add(1, Ordering::Relaxed) + 1;
             if total % WARN_EVERY == 1 {
                 warn!(%error, total, "event queue is full; dropping events");
@@ -126,16 +126,17 @@ async fn write_all(mut events: mpsc::Receiver<QueuedEvent>) {
     let mut correlator = EventCorrelator::default();
     let mut requests: JoinSet<ObjectKey> = JoinSet::new();
     let mut in_progress = InProgress::new();
-    let mut open = true;
-    while open || !requests.is_empty() {
+    let mut is_open = true;
+
+    while is_open || !requests.is_empty() {
         tokio::select! {
-            told = events.recv(), if open && requests.len() < MAX_REQUESTS => {
-                let Some(told) = told else {
-                    open = false;
+            event = events.recv(), if is_open && requests.len() < MAX_REQUESTS => {
+                let Some(event) = event else {
+                    is_open = false;
                     continue;
                 };
-                let Some(recording) = told.correlate(&mut correlator) else { continue };
-                let client = told.client;
+                let Some(recording) = event.correlate(&mut correlator) else { continue };
+                let client = event.client;
                 match in_progress.get_mut(&recording.object) {
                     Some(next) => *next = Some((client, recording)),
                     None => start_write(&mut in_progress, &mut requests, client, recording),
@@ -168,14 +169,15 @@ fn start_write(
 async fn write(client: &Client, recording: &Recording) {
     let object = &recording.object;
     for _ in 0..MAX_TRIES {
-        let mut answer = client.request(&recording.request()).await;
-        if answer.as_ref().is_err_and(|error| error.is(Reason::NotFound)) {
-            answer = client.request(&recording.creation()).await;
+        let mut response = client.request(&recording.request()).await;
+        if response.as_ref().is_err_and(|error| error.is(Reason::NotFound)) {
+            response = client.request(&recording.creation()).await;
         }
-        match answer {
+
+        match response {
             Ok(_) => return,
-            Err(ClientError::Unknown(why)) => {
-                debug!(%object, why, "failed to write an event; will retry")
+            Err(ClientError::Unknown(cause)) => {
+                debug!(%object, why = cause, "failed to write an event; will retry")
             }
             Err(error) => return debug!(%object, %error, "event was rejected"),
         }

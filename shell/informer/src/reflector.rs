@@ -103,31 +103,36 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
         selector => format!("&{selector}"),
     };
     let mut cursor = Cursor::default();
-    let first = Backoff::new(FIRST_RETRY, LAST_RETRY);
+
+    let initial_backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
     // Separate back-offs for watches that are refused and for those that fail once open.
-    let mut backoff = first.clone();
-    let mut reopening = first.clone();
+    let mut backoff = initial_backoff.clone();
+    let mut reopening = initial_backoff.clone();
     let mut warned_at = None::<Instant>;
+
     while !send.is_closed() {
-        let (query, begins) = cursor.begin(restart.asked());
+        let (query, restarted) = cursor.begin(restart.asked());
         match client.watch(resource, scope.namespace, &format!("{query}{selector}")).await {
             Ok(stream) => {
-                backoff = first.clone();
-                if let Some(change) = begins
+                backoff = initial_backoff.clone();
+                if let Some(change) = restarted
                     && send.send((resource, change)).await.is_err()
                 {
                     return;
                 }
+
                 let opened = Instant::now();
                 match forward_events(stream, resource, &mut cursor, &restart, &send).await {
-                    Some(least) if opened.elapsed() < least => reopening.sleep().await,
-                    Some(_) => reopening = first.clone(),
+                    Some(min_duration) if opened.elapsed() < min_duration => {
+                        reopening.sleep().await
+                    }
+                    Some(_) => reopening = initial_backoff.clone(),
                     None => return,
                 }
             }
             Err(error) => {
                 if scope.is_custom && error.is(Reason::NotFound) {
-                    for change in begins.into_iter().chain([Change::Synced(0)]) {
+                    for change in restarted.into_iter().chain([Change::Synced(0)]) {
                         send.send((resource, change)).await.ok();
                     }
                 } else if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
@@ -157,6 +162,7 @@ async fn forward_events(
                 return Some(Duration::ZERO);
             }
         };
+
         match item {
             Ok(item) => {
                 if let Some(change) = cursor.handle(to_watch_item(item))

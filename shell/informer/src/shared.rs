@@ -89,6 +89,7 @@ impl Informers {
             let mut changed = informer.changed.clone();
             let id = lock(&informer.cache).subscribe(subset);
             let subscription = Subscription { informer, id };
+
             loop {
                 let next = lock(&subscription.informer.cache).poll(id);
                 let is_open = match next {
@@ -128,6 +129,7 @@ impl Informer {
         let (notify, changed) = watch::channel(());
         let cache = Arc::<Mutex<SharedCache>>::default();
         let filled = cache.clone();
+
         let mut tasks = JoinSet::new();
         tasks.spawn(source(scope, send));
         tasks.spawn(async move {

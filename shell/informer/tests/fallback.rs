@@ -70,6 +70,7 @@ async fn reflected(
     let (send, mut received) = mpsc::channel(1);
     let scope = Scope::with_field(PODS, "spec.nodeName", "n1");
     tokio::spawn(reflect(Client::in_process(server.clone()), scope, Arc::default(), send));
+
     let mut changes = Vec::new();
     while changes.len() < count {
         let next = tokio::time::timeout(Duration::from_secs(60), received.recv());
@@ -94,6 +95,7 @@ async fn rejected_streaming_list_falls_back_to_list_and_watch() {
         true => Ok(vec![Err(WatchError::Garbled("RequestWatchProgress is disabled".into()))]),
         false => deletion(),
     };
+
     for watch in [by_status, by_event] {
         let (changes, queries) = reflected(watch, 5).await;
         let [
@@ -107,6 +109,7 @@ async fn rejected_streaming_list_falls_back_to_list_and_watch() {
             panic!("{changes:?}");
         };
         assert!(str::from_utf8(first).unwrap().contains(r#""kind":"Pod""#));
+
         let kept = "allowWatchBookmarks=true&fieldSelector=spec.nodeName%3Dn1";
         let expected = [
             format!("{kept}&limit=500&continue="),

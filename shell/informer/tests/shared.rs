@@ -126,10 +126,12 @@ async fn stalled_subscriber_delays_no_other_and_catches_up_from_the_cache() {
     watch.list(1);
     stalled.expect_list(1).await;
     fast.expect_list(1).await;
+
     for revision in 2..=3000 {
         watch.put(revision);
         assert!(matches!(fast.next().await, Change::Put(_, at) if at == revision));
     }
+
     let mut received = 0;
     while !matches!(stalled.next().await, Change::Put(_, 3000)) {
         received += 1;

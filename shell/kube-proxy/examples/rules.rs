@@ -55,6 +55,7 @@ async fn loaded(changes: &[(knarr_api_core::Resource, Change)]) -> (Proxy, Durat
         local_node_cidrs: Vec::new(),
     })
     .expect("netfilter; run as root");
+
     let began = Instant::now();
     changes.iter().for_each(|(resource, change)| proxy.apply_change(*resource, change));
     for resource in [Services::SERVICES, Services::SLICES, NodeTable::NODES] {
@@ -73,29 +74,33 @@ fn script(changes: &[(knarr_api_core::Resource, Change)]) -> String {
     let mut rules = Rules::new(Config::default());
     let keys: Vec<Key> = services.iter().map(|(key, _)| key.clone()).collect();
     let delta = rules.plan(&services, &keys);
+
     let mut sets: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for element in &delta.add {
         let text = show_element(element);
         let inner = text.split_once("{ ").expect("it has braces").1.trim_end_matches(" }");
         sets.entry(element.0.set).or_default().push(inner.to_owned());
     }
+
     let mut out =
         "table inet nft-load {}\ndelete table inet nft-load\ntable inet nft-load {\n".to_owned();
     for (set, elements) in &sets {
-        let row = set.row();
+        let schema = set.row();
         let names = |fields: &[Field]| {
             fields.iter().map(|field| field.name()).collect::<Vec<_>>().join(" . ")
         };
-        let (word, data) = match row.shape {
+        let (keyword, data) = match schema.shape {
             Shape::Verdicts => ("map", " : verdict".to_owned()),
-            Shape::Map => ("map", format!(" : {}", names(&row.data))),
+            Shape::Map => ("map", format!(" : {}", names(&schema.data))),
             _ => ("set", String::new()),
         };
-        let key = names(&row.key);
+
+        let key = names(&schema.key);
         let elements = elements.join(", ");
         let body = format!("type {key}{data}; elements = {{ {elements} }}");
-        writeln!(out, "{word} {set} {{ {body} }}").expect("a string takes it");
+        writeln!(out, "{keyword} {set} {{ {body} }}").expect("a string takes it");
     }
+
     // `nft` has no syntax for a random number as a key of type mark, so the chains stay empty.
     for chain in &delta.chains {
         writeln!(out, "chain {} {{ }}", chain.name).expect("a string takes it");
@@ -120,16 +125,19 @@ fn report(name: &str, mut times: Vec<Duration>) {
 async fn main() {
     let runs = std::env::args().nth(1).and_then(|runs| runs.parse().ok()).unwrap_or(10);
     for count in COUNTS {
-        let all: Vec<_> = (0..count)
-            .flat_map(|at| [(Services::SERVICES, service(at)), (Services::SLICES, slice(at, 99))])
+        let objects: Vec<_> = (0..count)
+            .flat_map(|index| {
+                [(Services::SERVICES, service(index)), (Services::SLICES, slice(index, 99))]
+            })
             .collect();
         let file = std::env::temp_dir().join(format!("knarr-load-{}", std::process::id()));
-        std::fs::write(&file, script(&all)).expect("room for the script");
+        std::fs::write(&file, script(&objects)).expect("room for the script");
+
         let mut loads = Vec::new();
         let mut changes = Vec::new();
         let mut others = Vec::new();
         for _ in 0..runs {
-            let (mut proxy, took) = loaded(&all).await;
+            let (mut proxy, took) = loaded(&objects).await;
             loads.push(took);
             for change in 0..CHANGES / runs {
                 let began = Instant::now();
@@ -139,6 +147,7 @@ async fn main() {
             }
             others.push(nft(&file));
         }
+
         std::fs::remove_file(&file).expect("it is there");
         report(&format!("load-{count}"), loads);
         report(&format!("change-{count}"), changes);

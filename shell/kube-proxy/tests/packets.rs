@@ -33,6 +33,7 @@ impl Fixture {
             ("kxout", &outside, ["203.0.113.5", "2001:db8::5"]),
         ];
         node.attach(rows);
+
         let proxy = node.run(move || {
             ip("addr add 192.0.2.1/32 dev lo");
             ip("addr add 2001:db8:1::1/128 dev lo");
@@ -44,6 +45,7 @@ impl Fixture {
                 std::fs::write(path, "0").expect("set");
             }
             ip("-6 route add default dev kxout");
+
             let range = |text: &str| text.parse::<Cidr>().expect("a range");
             let config = ProxyConfig {
                 node_name: "n1".to_owned(),
@@ -54,9 +56,11 @@ impl Fixture {
             };
             Proxy::open(&config).expect("netfilter")
         });
+
         one.answer("one");
         two.answer("two");
         outside.answer("outside");
+
         let mut fixture = Self { node, one, two, outside, proxy };
         fixture.put(
             NodeTable::NODES,
@@ -135,6 +139,7 @@ fn cluster_ip_reaches_all_endpoints() {
 fn service_without_endpoints_refuses_tcp_connections() {
     let mut fixture = Fixture::new();
     fixture.service(NODE_PORT, "", &[]);
+
     let refused = Err(ErrorKind::ConnectionRefused);
     for to in ["10.96.0.1:80", "192.0.2.1:30080"] {
         for (name, from) in
@@ -144,6 +149,7 @@ fn service_without_endpoints_refuses_tcp_connections() {
         }
     }
     assert_eq!(fixture.one.ask("[fd96::1]:80"), refused);
+
     fixture.endpoints(&BOTH);
     assert_eq!(fixture.one.ask("10.96.0.1:81"), refused, "a port that the Service does not have");
     assert!(fixture.one.ask("10.96.0.1:80").is_ok());
@@ -162,6 +168,7 @@ fn service_without_endpoints_refuses_udp_datagrams() {
             socket.recv(&mut [0]).expect_err("nobody answers").kind()
         })
     };
+
     // The node's own packets are rejected on output, which gives another error.
     for from in [&fixture.one, &fixture.outside] {
         assert_eq!(refusal(from), ErrorKind::ConnectionRefused);
@@ -176,6 +183,7 @@ fn node_ports_follow_the_external_traffic_policy() {
     let masqueraded = set(&["one 192.0.2.1", "two 192.0.2.1"]);
     assert_eq!(fixture.outside.who(to), masqueraded);
     assert_eq!(fixture.node.who(to), masqueraded, "from the node itself");
+
     let local = NODE_PORT.replace("\"type\"", "\"externalTrafficPolicy\":\"Local\",\"type\"");
     fixture.service(&local, "", &[("10.88.0.2", "n1"), ("10.88.0.3", "n2")]);
     assert_eq!(fixture.outside.who(to), set(&["one 203.0.113.5"]), "local only, source kept");
@@ -183,6 +191,7 @@ fn node_ports_follow_the_external_traffic_policy() {
     assert_eq!(fixture.one.who(to), set(&["one 192.0.2.1", "two 10.88.0.2"]), "nor are Pods");
     fixture.endpoints(&[("10.88.0.3", "n2")]);
     assert_eq!(fixture.outside.ask(to), Err(ErrorKind::TimedOut), "dropped, not refused");
+
     let local = r#""internalTrafficPolicy":"Local","ports":[{"port":80,"protocol":"TCP"}]"#;
     fixture.service(local, "", &[("10.88.0.2", "n1"), ("10.88.0.3", "n2")]);
     assert_eq!(fixture.node.who("10.96.0.1:80"), set(&["one 192.0.2.1"]));
@@ -195,10 +204,12 @@ fn client_ip_affinity_keeps_clients_on_their_endpoint() {
     let mut fixture = Fixture::new();
     let sticky = format!(r#""sessionAffinity":"ClientIP",{NODE_PORT}"#);
     fixture.service(&sticky, "", &BOTH);
+
     for to in ["10.96.0.1:80", "192.0.2.1:30080"] {
         fixture.endpoints(&BOTH);
         let first = fixture.outside.who(to);
         assert_eq!(first.len(), 1, "{first:?}");
+
         let one = first.contains("one 192.0.2.1");
         let (other, name) = if one { (BOTH[1], "two") } else { (BOTH[0], "one") };
         fixture.endpoints(&[other]);
@@ -207,10 +218,14 @@ fn client_ip_affinity_keeps_clients_on_their_endpoint() {
         fixture.endpoints(&BOTH);
         assert_eq!(fixture.outside.who(to), second, "and it keeps the new one");
     }
+
     fixture.endpoints(&[("fd88::2", "n1"), ("fd88::3", "n1")]);
     assert_eq!(fixture.outside.who("[fd96::1]:80").len(), 1, "the same with IPv6");
-    for how in ["list ruleset", "-j list ruleset"] {
-        assert!(fixture.node.run(move || nft(how)).contains("203.0.113.5"), "nft shows clients");
+    for command in ["list ruleset", "-j list ruleset"] {
+        assert!(
+            fixture.node.run(move || nft(command)).contains("203.0.113.5"),
+            "nft shows clients"
+        );
     }
 }
 
@@ -234,6 +249,7 @@ fn affinity_timeout_counts_from_the_last_connection() {
     let minute = r#""sessionAffinity":"ClientIP",
         "sessionAffinityConfig":{"clientIP":{"timeoutSeconds":60}}"#;
     fixture.service(&format!("{minute},{TCP}"), "", &BOTH);
+
     let began = Instant::now();
     loop {
         fixture.outside.who("10.96.0.1:80");
@@ -241,6 +257,7 @@ fn affinity_timeout_counts_from_the_last_connection() {
             break;
         }
     }
+
     let last = Instant::now();
     fixture.outside.ask("10.96.0.1:80").expect("somebody answers");
     let gone_by = Duration::from_secs(60).checked_sub(kept_for(&fixture.node)).expect("a minute");
@@ -309,6 +326,7 @@ fn udp_flows_move_off_removed_endpoints() {
     let mut fixture = Fixture::new();
     let udp = r#""ports":[{"name":"udp","port":53,"protocol":"UDP"}]"#;
     fixture.service(udp, "", &[BOTH[0]]);
+
     let socket = fixture.outside.run(|| UdpSocket::bind("203.0.113.5:4000").expect("it is free"));
     socket.set_read_timeout(Some(Duration::from_secs(60))).expect("set");
     let ask = || {
@@ -318,6 +336,7 @@ fn udp_flows_move_off_removed_endpoints() {
         assert_eq!(from.to_string(), "10.96.0.1:53");
         String::from_utf8_lossy(&text[..length]).into_owned()
     };
+
     assert_eq!(ask(), "one 192.0.2.1");
     assert_eq!(ask(), "one 192.0.2.1");
     fixture.endpoints(&[BOTH[1]]);
@@ -347,15 +366,18 @@ fn health_check_node_port_counts_local_endpoints_per_ip_family() {
         );
         Change::Put(text.into(), 1)
     };
+
     let checks = async move {
         proxy.apply_change(Services::SERVICES, &service("web", 31000));
         proxy.commit().await;
         assert_eq!(health("192.0.2.1").await.as_deref(), Some("200 2"));
         assert_eq!(health("::1").await.as_deref(), Some("200 1"));
+
         proxy.apply_change(Services::SERVICES, &service("web", 0));
         proxy.apply_change(Services::SERVICES, &service("next", 31000));
         proxy.commit().await;
         assert_eq!(health("192.0.2.1").await.as_deref(), Some("503 0"), "another has the port");
+
         proxy.apply_change(Services::SERVICES, &service("next", 0));
         proxy.commit().await;
         assert_eq!(health("192.0.2.1").await, None);

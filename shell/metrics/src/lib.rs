@@ -17,13 +17,13 @@ pub use remote::{Scrape, of_data_plane, set_data_plane};
 /// The `Content-Type` of a page.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The `/metrics` page of a Kubernetes component: `own`, which was measured for this scrape, what
+/// The `/metrics` page of a Kubernetes component: `measured`, which was measured for this scrape, what
 /// was recorded of `metrics`, and the metrics of every component.
 #[must_use]
-pub fn component_page(own: String, metrics: &[&'static Metric]) -> String {
+pub fn component_page(measured: String, metrics: &[&'static Metric]) -> String {
     let gates = PROCESS.get().map(|process| feature_gates_page(process.features));
     let common = recorded(component::ALL) + &gates.unwrap_or_default();
-    own + &recorded(metrics) + &common + &process_page()
+    measured + &recorded(metrics) + &common + &process_page()
 }
 
 /// Records the result of a request to a health endpoint, such as `/readyz`.

@@ -47,14 +47,16 @@ impl Family {
         let Metric { name, buckets, .. } = self.metric;
         assert_eq!(self.metric.kind, kind, "type of {name}");
         debug_assert_eq!(self.metric.labels.len(), labels.len(), "labels of {name}");
+
         let key = labels.join("\n");
         if let Some(series) = self.series.read().unwrap_or_else(PoisonError::into_inner).get(&key) {
             return change(&mut lock(series));
         }
-        let mut all = self.series.write().unwrap_or_else(PoisonError::into_inner);
-        if all.len() < MAX_SERIES || all.contains_key(&key) {
+
+        let mut by_labels = self.series.write().unwrap_or_else(PoisonError::into_inner);
+        if by_labels.len() < MAX_SERIES || by_labels.contains_key(&key) {
             let new = || Mutex::new(Series { buckets: vec![0; buckets.len()], ..<_>::default() });
-            change(&mut lock(all.entry(key).or_insert_with(new)));
+            change(&mut lock(by_labels.entry(key).or_insert_with(new)));
         }
     }
 
@@ -93,14 +95,14 @@ pub fn set(metric: &Metric, labels: &[&str], value: f64) {
 
 /// Removes a series of a gauge.
 pub fn remove(metric: &Metric, labels: &[&str]) {
-    let all = &FAMILIES[metric.name].series;
-    all.write().unwrap_or_else(PoisonError::into_inner).remove(&labels.join("\n"));
+    let series = &FAMILIES[metric.name].series;
+    series.write().unwrap_or_else(PoisonError::into_inner).remove(&labels.join("\n"));
 }
 
 /// Removes the series whose label values are not wanted.
 pub fn retain(metric: &Metric, is_wanted: impl Fn(&[&str]) -> bool) {
-    let mut all = FAMILIES[metric.name].series.write().unwrap_or_else(PoisonError::into_inner);
-    all.retain(|key, _| is_wanted(&Vec::from_iter(key.split('\n'))));
+    let mut series = FAMILIES[metric.name].series.write().unwrap_or_else(PoisonError::into_inner);
+    series.retain(|key, _| is_wanted(&Vec::from_iter(key.split('\n'))));
 }
 
 /// Adds a value, usually seconds, to a histogram.
@@ -133,6 +135,7 @@ mod tests {
         count(kubelet::kubelet_evictions, &["a\"b"]);
         count(kubelet::kubelet_runtime_operations_total, &["version"]);
         observe(kubelet::kubelet_pod_start_duration_seconds, &[], 0.75);
+
         let text = recorded(kubelet::ALL);
         for line in [
             r#"kubelet_evictions{eviction_signal="a\"b"} 1"#,

@@ -40,9 +40,11 @@ mod tests {
 
     #[test]
     fn other_process_cannot_add_other_metrics() {
-        let own = "# TYPE knarr_gateway_pool_limit gauge\nknarr_gateway_pool_limit{pool=\"a\"} 1\n";
-        let page = format!("# TYPE etcd_server_has_leader gauge\netcd_server_has_leader 1\n{own}");
+        let allowed =
+            "# TYPE knarr_gateway_pool_limit gauge\nknarr_gateway_pool_limit{pool=\"a\"} 1\n";
+        let page =
+            format!("# TYPE etcd_server_has_leader gauge\netcd_server_has_leader 1\n{allowed}");
 
-        assert_eq!(select(&page, gateway::ALL), own);
+        assert_eq!(select(&page, gateway::ALL), allowed);
     }
 }

@@ -17,6 +17,7 @@ async fn packets_with_a_ttl_below_255_are_dropped() {
         let socket = NearSocket::bind(address, "lo").unwrap();
         let near = NearSocket::bind(free(ip), "lo").unwrap();
         let far = UdpSocket::bind((ip, 0));
+
         // Sent first, with the default TTL.
         far.unwrap().send_to(b"far", address).unwrap();
         near.send(b"near", address).unwrap();
@@ -25,6 +26,7 @@ async fn packets_with_a_ttl_below_255_are_dropped() {
         let (length, from) = waits.await.unwrap().unwrap();
         assert_eq!((&buffer[..length], from), (&b"near"[..], address.ip()));
         assert_eq!(socket.try_receive(&mut buffer), None);
+
         near.send(b"again", address).unwrap();
         assert_eq!(socket.try_receive(&mut buffer), Some((5, address.ip())));
     }

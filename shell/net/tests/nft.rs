@@ -71,10 +71,12 @@ fn rules() -> (Rules, Services) {
     put(&mut services, Services::SERVICES, &service("web", web, ingress));
     put(&mut services, Services::SERVICES, &service("api", api, ""));
     put(&mut services, Services::SERVICES, &service("none", none, ""));
+
     let kept = r#""type":"NodePort","clusterIPs":["10.96.0.4","fd00::4"],"clusterIP":"10.96.0.4",
         "externalTrafficPolicy":"Local","sessionAffinity":"ClientIP",
         "ports":[{"port":80,"nodePort":30082}]"#;
     put(&mut services, Services::SERVICES, &service("kept", kept, ""));
+
     let v4 = r#"{"addresses":["10.0.0.1"],"nodeName":"n1"},{"addresses":["10.0.0.2"]}"#;
     let v6 = r#"{"addresses":["fd01::1"],"nodeName":"n1"},{"addresses":["fd01::2"]}"#;
     put(&mut services, Services::SLICES, &slice("web", "web-4", "IPv4", v4));
@@ -82,11 +84,12 @@ fn rules() -> (Rules, Services) {
     put(&mut services, Services::SLICES, &slice("api", "api-4", "IPv4", v4));
     put(&mut services, Services::SLICES, &slice("kept", "kept-4", "IPv4", v4));
     put(&mut services, Services::SLICES, &slice("kept", "kept-6", "IPv6", v6));
+
     let cidrs = ["10.0.0.0/16", "fd01::/64"].map(|cidr| cidr.parse().expect("a range"));
     let mut rules = Rules::new(Config { cluster_cidrs: cidrs.to_vec(), ..Config::default() });
     let place = NodeTopology { node: "n1".to_owned(), zone: String::new() };
-    let own = "192.0.2.7".parse().expect("an address");
-    let nodes = Nodes { place, own: [own].into(), all: [own].into(), ..Nodes::default() };
+    let node_ip = "192.0.2.7".parse().expect("an address");
+    let nodes = Nodes { place, own: [node_ip].into(), all: [node_ip].into(), ..Nodes::default() };
     rules.set_nodes(nodes, &services);
     let keys: Vec<Key> = services.iter().map(|(key, _)| key.clone()).collect();
     rules.plan(&services, &keys);
@@ -100,9 +103,11 @@ fn loaded_ruleset_matches_the_golden_listing() {
         let mut table = Table::open("test", TableKind::Services).expect("netfilter");
         table.replace(&rules.everything()).expect("loaded");
         let first = nft("list ruleset");
+
         table.replace(&rules.everything()).expect("loaded over itself");
         assert_eq!(sorted(&nft("list ruleset")), sorted(&first));
         assert!(nft("-j list ruleset").contains("names-4"), "the same for programs");
+
         table.remove().expect("removed");
         table.remove().expect("removed again");
         assert_eq!(nft("list ruleset"), "");
@@ -117,6 +122,7 @@ fn kernel_accepts_every_kind_of_service_rule() {
         let (mut rules, mut services) = rules();
         let mut table = Table::open("test", TableKind::Services).expect("netfilter");
         table.replace(&rules.everything()).expect("loaded");
+
         let ips = r#""clusterIPs":["10.96.0.7","fd00::7"],"clusterIP":"10.96.0.7""#;
         let sticky = format!(
             r#"{ips},"type":"NodePort","externalTrafficPolicy":"Local",
@@ -127,9 +133,11 @@ fn kernel_accepts_every_kind_of_service_rule() {
         let v6 = r#"{"addresses":["fd01::1"],"nodeName":"n1"},{"addresses":["fd01::2"]}"#;
         put(&mut services, Services::SLICES, &slice("sticky", "sticky-4", "IPv4", v4));
         put(&mut services, Services::SLICES, &slice("sticky", "sticky-6", "IPv6", v6));
+
         let key = Key::new("a", "sticky");
         table.change(&rules.plan(&services, [&key])).expect("added");
         assert!(nft("list map inet knarr-test services-6").contains("30081"));
+
         let gone = service("sticky", r#""clusterIP":"None""#, "");
         put(&mut services, Services::SERVICES, &gone);
         let delta = rules.plan(&services, [&key]);
@@ -157,6 +165,7 @@ fn kernel_accepts_network_policy_rules() {
             policies.set_pod("uid", Some(LocalPod { namespace: "a".to_owned(), ..pod }));
             (policies.plan(), policies.everything())
         };
+
         // `nft` prints list numbers byte-swapped in interval sets.
         let mut table = Table::open("test", TableKind::Policies).expect("netfilter");
         table.replace(&policy(r#"{"port":80,"endPort":90}"#, "192.0.2.64/26").1).expect("loaded");
@@ -171,6 +180,7 @@ fn kernel_accepts_network_policy_rules() {
         ] {
             assert!(listed.contains(line), "{line} is not in {listed}");
         }
+
         let changed = policy(r#"{"port":80,"endPort":85}"#, "192.0.2.64/27").0;
         table.change(&changed).expect("changed");
         let listed = nft("list ruleset");
@@ -187,6 +197,7 @@ fn kernel_accepts_host_port_rules() {
         let addresses = ["10.0.0.1", "fd01::1"].map(|ip| ip.parse().expect("an address"));
         let mut ports = HostPorts::default();
         ports.add("one", &host_ports(mappings), &addresses);
+
         let mut table = Table::open("test", TableKind::HostPorts).expect("netfilter");
         table.replace(&ports.everything("kn0")).expect("loaded");
         let listed = nft("list ruleset");
@@ -198,6 +209,7 @@ fn kernel_accepts_host_port_rules() {
         ] {
             assert!(listed.contains(line), "{line} is not in {listed}");
         }
+
         table.change(&ports.remove("one")).expect("removed");
         assert!(!nft("list ruleset").contains("8080"));
     });

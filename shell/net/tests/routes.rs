@@ -33,9 +33,11 @@ fn on_node(job: impl AsyncFnOnce(Network) + Send) {
         for link in ["lo", "eth0", "wire"] {
             ip(&format!("link set {link} up"));
         }
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.unwrap().block_on(async { job(Network::open().unwrap()).await });
     });
+
     node.remove().unwrap();
     done.unwrap();
 }
@@ -52,9 +54,9 @@ fn by(gateways: [&str; 2]) -> RoutePlan {
 
 /// knarr's routes, without links and metrics.
 fn routes() -> Vec<String> {
-    let all = ip("route show proto 107") + &ip("-6 route show proto 107");
+    let listing = ip("route show proto 107") + &ip("-6 route show proto 107");
     let words = |line: &str| line.split(' ').take(3).collect::<Vec<_>>().join(" ");
-    all.lines().map(words).collect()
+    listing.lines().map(words).collect()
 }
 
 #[test]
@@ -78,6 +80,7 @@ fn pod_routes_are_unreachable_until_the_first_route_plan() {
         let near = by(["10.0.0.2", "fd00::2"]);
         network.set_pod_routes(INSTANCE, &near).await.unwrap();
         let cluster: [Cidr; 2] = CLUSTER.map(|range| range.parse().unwrap());
+
         // Twice, as after a restart.
         for _ in 0..2 {
             network.close_pod_routes(INSTANCE, &cluster).await.unwrap();
@@ -86,27 +89,34 @@ fn pod_routes_are_unreachable_until_the_first_route_plan() {
             assert!(routes[1].starts_with("unreachable fd42::/48"), "{routes:?}");
             assert_eq!(routes.len(), 2, "{routes:?}");
         }
+
         // The first plan without encryption removes the unreachable routes.
         let done = network.set_pod_routes(INSTANCE, &near).await.unwrap();
         assert_eq!(done, RoutesChanged { added: 2, removed: 2 });
     });
 }
 
-/// Sets up node `own` of two, with addresses in `wire` and a tunnel to the other node. Returns its
+/// Sets up node `number` of two, with addresses in `wire` and a tunnel to the other node. Returns its
 /// Pod.
-fn tunnel_end(node: &namespaces::Namespace, own: u8, wire: &str) -> namespaces::Namespace {
+fn tunnel_end(node: &namespaces::Namespace, number: u8, wire: &str) -> namespaces::Namespace {
     let pod = namespaces::Namespace::new();
-    node.attach([("knrt00pod", &pod, [&format!("10.42.{own}.2"), &format!("fd42:{own}::2")])]);
+    node.attach([(
+        "knrt00pod",
+        &pod,
+        [&format!("10.42.{number}.2"), &format!("fd42:{number}::2")],
+    )]);
+
     let pods = |at| [format!("10.42.{at}.0/24"), format!("fd42:{at}::/64")];
     let pods = |at: u8| pods(at).map(|range| range.parse().unwrap());
-    let [near, far] = [own, 3 - own].map(|at| format!("{wire}{at}").parse().unwrap());
+    let [near, far] = [number, 3 - number].map(|at| format!("{wire}{at}").parse().unwrap());
     let plan = RoutePlan {
-        routes: pods(3 - own).map(|pods| PodRoute { pods, way: Way::Tunnel(far) }).into(),
-        own_pods: pods(own).into(),
+        routes: pods(3 - number).map(|pods| PodRoute { pods, way: Way::Tunnel(far) }).into(),
+        own_pods: pods(number).into(),
         own: vec![near],
         far: [far].into(),
         ..RoutePlan::default()
     };
+
     let link = node.run(move || {
         ip(&format!("addr add {near}/24 dev eth0 nodad"));
         ip("link set eth0 mtu 1400 up");
@@ -127,6 +137,7 @@ fn tunnel_carries_large_ipv4_and_ipv6_packets_over_a_small_mtu() {
         a.run(move || ip(&pair));
         let one = tunnel_end(&a, 1, wire);
         let two = tunnel_end(&b, 2, wire);
+
         for (from, to) in [("10.42.1.2", "10.42.2.2:80"), ("fd42:1::2", "[fd42:2::2]:80")] {
             let to: SocketAddr = to.parse().unwrap();
             let listener = two.run(move || TcpListener::bind(to)).unwrap();
@@ -134,6 +145,7 @@ fn tunnel_carries_large_ipv4_and_ipv6_packets_over_a_small_mtu() {
             let mut client = client.unwrap_or_else(|error| panic!("{to} by {wire}: {error}"));
             let (mut server, peer) = listener.accept().unwrap();
             assert_eq!(peer.ip().to_string(), from);
+
             client.write_all(&[7; 10_000]).unwrap();
             server.set_read_timeout(Some(PATIENCE)).unwrap();
             server.read_exact(&mut [0; 10_000]).unwrap();

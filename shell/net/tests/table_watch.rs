@@ -57,6 +57,7 @@ fn every_foreign_change_is_noticed_and_its_repair_reported() {
                 let mut notices = HostNetwork::current().notices();
                 nft("add table inet other; delete table inet other");
                 assert!(!has_drifted(&watch));
+
                 nft(change);
                 assert!(has_drifted(&watch), "{change}");
                 table.replace(&rules(3)).unwrap();
@@ -71,23 +72,25 @@ fn every_foreign_change_is_noticed_and_its_repair_reported() {
 fn lost_notifications_trigger_a_comparison_instead_of_a_reload() {
     Namespace::new().run(|| {
         block_on(async {
-            let mut all = CHANGES.map(|_| None);
-            for (at, slot) in all.iter_mut().enumerate() {
+            let mut watched_tables = CHANGES.map(|_| None);
+            for (at, slot) in watched_tables.iter_mut().enumerate() {
                 *slot = Some(watched(&format!("a{at}")));
             }
             let (_table, untouched) = watched("b");
-            let (mut large, own) = watched("c");
+            let (mut large, large_watch) = watched("c");
             large.replace(&rules(FLOOD)).unwrap();
+
             // Every subscription is full now, so these notifications are lost.
             for (at, change) in CHANGES.iter().enumerate() {
                 nft(&change.replace("knarr-a-", &format!("knarr-a{at}-")));
             }
-            for (change, (_, watch)) in CHANGES.iter().zip(all.iter().flatten()) {
+            for (change, (_, watch)) in CHANGES.iter().zip(watched_tables.iter().flatten()) {
                 assert!(has_drifted(watch), "{change}");
             }
-            assert!(!has_drifted(&untouched) && !has_drifted(&own));
+            assert!(!has_drifted(&untouched) && !has_drifted(&large_watch));
+
             let mut notices = HostNetwork::current().notices();
-            all[0].as_mut().unwrap().0.replace(&rules(3)).unwrap();
+            watched_tables[0].as_mut().unwrap().0.replace(&rules(3)).unwrap();
             let message = notices.try_recv().unwrap().message;
             assert!(message.ends_with("changed by another program"), "none was lost: {message}");
         });

@@ -21,6 +21,7 @@ impl Namespace {
     fn new() -> Self {
         let (send_path, path) = mpsc::channel();
         let (jobs, inbox) = mpsc::channel::<Box<dyn FnOnce() + Send>>();
+
         thread::spawn(move || {
             // SAFETY: only the network namespace of this thread changes; no file descriptors are
             // unshared.
@@ -59,6 +60,7 @@ fn node_and_pods_reach_each_other_without_nat() {
     let one = Namespace::new();
     let two = Namespace::new();
     let paths = [one.path.clone(), two.path.clone()];
+
     node.run(move || {
         ip("link set lo up");
         ip("addr add 192.0.2.1/32 dev lo");
@@ -72,6 +74,7 @@ fn node_and_pods_reach_each_other_without_nat() {
             }
         });
     });
+
     let server = one.run(|| TcpListener::bind("10.88.0.2:80").expect("the Pod has its address"));
     let peers = thread::spawn(move || {
         let accept = || {
@@ -81,6 +84,7 @@ fn node_and_pods_reach_each_other_without_nat() {
         };
         [accept(), accept()]
     });
+
     let fetch = || {
         let address: SocketAddr = "10.88.0.2:80".parse().expect("an address");
         let mut text = String::new();
@@ -92,16 +96,17 @@ fn node_and_pods_reach_each_other_without_nat() {
     assert_eq!(peers.join().expect("served"), ["192.0.2.1", "10.88.0.3"], "no NAT");
 
     // A Pod cannot spoof another Pod's address.
-    let heard = one.run(|| UdpSocket::bind("10.88.0.2:53").expect("a port"));
+    let receiver = one.run(|| UdpSocket::bind("10.88.0.2:53").expect("a port"));
     two.run(|| {
         ip("addr add 10.88.0.9/32 dev lo");
-        for own in ["10.88.0.9:0", "10.88.0.3:0"] {
-            let socket = UdpSocket::bind(own).expect("an address of its own");
+        for source in ["10.88.0.9:0", "10.88.0.3:0"] {
+            let socket = UdpSocket::bind(source).expect("an address of its own");
             socket.send_to(b"hello", "10.88.0.2:53").expect("sent");
         }
     });
-    let (_, from) = heard.recv_from(&mut [0; 9]).expect("something came");
+    let (_, from) = receiver.recv_from(&mut [0; 9]).expect("something came");
     assert_eq!(from.ip().to_string(), "10.88.0.3");
+
     node.run(|| {
         on_runtime(|| async {
             let network = Network::open().expect("netlink");

@@ -82,18 +82,19 @@ fn follow_on(names: &[&str], table: &NodeTable) {
 }
 
 /// Sends a datagram from one node's Pods to the other's and back. Returns the source address seen.
-fn say(what: &str, address: &str) -> String {
+fn say(payload: &str, address: &str) -> String {
     let server = at("b", || UdpSocket::bind((address, 9000)).unwrap());
     server.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let any = if address.contains(':') { "::" } else { "0.0.0.0" };
     let client = at("a", || UdpSocket::bind((any, 0)).unwrap());
     client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    client.send_to(what.as_bytes(), (address, 9000)).unwrap();
-    let mut heard = [0; 99];
-    let (length, from) = server.recv_from(&mut heard).unwrap();
-    assert_eq!(&heard[..length], what.as_bytes());
-    server.send_to(&heard[..length], from).unwrap();
-    assert_eq!(client.recv(&mut heard).unwrap(), length);
+
+    client.send_to(payload.as_bytes(), (address, 9000)).unwrap();
+    let mut buffer = [0; 99];
+    let (length, from) = server.recv_from(&mut buffer).unwrap();
+    assert_eq!(&buffer[..length], payload.as_bytes());
+    server.send_to(&buffer[..length], from).unwrap();
+    assert_eq!(client.recv(&mut buffer).unwrap(), length);
     from.ip().to_string()
 }
 
@@ -150,9 +151,9 @@ fn pod_traffic_between_nodes_is_encrypted_on_the_wire() {
         let client = at("b", || UdpSocket::bind(from).unwrap());
         client.send_to(what.as_bytes(), "10.42.1.0:9000").unwrap();
     }
-    let mut heard = [0; 99];
-    let length = server.recv(&mut heard).unwrap();
-    assert_eq!(&heard[..length], b"from a node");
+    let mut buffer = [0; 99];
+    let length = server.recv(&mut buffer).unwrap();
+    assert_eq!(&buffer[..length], b"from a node");
     assert!(shows(&overheard(&wire), "forged"), "it was never sent");
 
     // Disabling encryption removes the link.
@@ -197,12 +198,14 @@ fn node_behind_nat_stays_reachable_after_reconciliation() {
         );
         table.apply(&Change::Put(Bytes::from(node), 1)).unwrap();
     }
+
     let [home, cloud] =
-        [("home", "10.42.3.0:9000"), ("cloud", "10.42.4.0:9000")].map(|(name, own)| {
-            let socket = at(name, || UdpSocket::bind(own).unwrap());
+        [("home", "10.42.3.0:9000"), ("cloud", "10.42.4.0:9000")].map(|(name, address)| {
+            let socket = at(name, || UdpSocket::bind(address).unwrap());
             socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
             socket
         });
+
     // The outer node sends first: the other's keepalive has opened the path, on another port.
     for reconciled in [&["cloud", "home"][..], &["cloud"]] {
         follow_on(reconciled, &table);

@@ -51,12 +51,14 @@ fn filled(share: usize) -> Policies {
         };
         policies.set_pod(&format!("pod-{pod}"), Some(local));
     }
+
     for n in 0..POLICIES {
         let namespace = n % NAMESPACES;
         let n = n / NAMESPACES;
         let object = policy(namespace, n, 8000 + n);
         let known: NetworkPolicy = knarr_json_core::from_value(object.clone()).expect("a policy");
         let peer = known.pod_peers().next().expect("it has one").id.clone();
+
         let friends = (0..PODS).filter(|pod| pod % NAMESPACES == namespace);
         let friends = friends.filter(|pod| app(*pod) == (n + 1) % APPS);
         let endpoints: Vec<Value> =
@@ -79,6 +81,7 @@ fn main() {
         policies.plan();
         assert_eq!(policies.too_large().count(), 0, "they are all in force");
         table.replace(&policies.everything()).expect("the kernel takes it");
+
         let mut times: Vec<Duration> = Vec::new();
         for change in 0..CHANGES {
             // Change a policy of the first Pod, which is always local.
@@ -90,6 +93,7 @@ fn main() {
             table.change(&delta).expect("the kernel takes it");
             times.push(began.elapsed());
         }
+
         table.remove().expect("it is there");
         times.sort_unstable();
         let at = |percent: usize| times[(times.len() - 1) * percent / 100];

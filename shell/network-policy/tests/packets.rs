@@ -58,6 +58,7 @@ impl Fixture {
             ip("link add cni0 up type bridge");
             ip("address add 10.88.0.1/24 dev cni0");
         });
+
         for (at, pod) in [(2, &one), (3, &two)] {
             let peer = format!("peer name eth0 netns {}", pod.path.display());
             node.run(move || ip(&format!("link add veth{at} up master cni0 type veth {peer}")));
@@ -75,6 +76,7 @@ impl Fixture {
         two.answer("two");
         let table = node.run(|| Table::open("test", TableKind::Policies).expect("netfilter"));
         let mut world = Self { node, one, two, policies: Policies::default(), table };
+
         for (name, addresses) in
             [("one", ["10.88.0.2", "fd88::2"]), ("two", ["10.88.0.3", "fd88::3"])]
         {
@@ -98,6 +100,7 @@ impl Fixture {
             "subject": {"namespaces": {"matchLabels": {"name": "one"}}}});
         spec.as_object_mut().expect("a map").extend(rules.as_object().expect("a map").clone());
         let object = json!({"metadata": {"name": name}, "spec": spec});
+
         let policy: ClusterNetworkPolicy =
             knarr_json_core::from_value(object.clone()).expect("a policy");
         for (id, _) in policy.peers() {
@@ -105,6 +108,7 @@ impl Fixture {
                 "labels": {PEERS: id}}});
             self.put(Services::SLICES, &slice);
         }
+
         self.put(CLUSTER_NETWORK_POLICIES, &object);
         self.commit();
     }
@@ -134,14 +138,17 @@ fn new_deny_rule_blocks_established_connections() {
     let mut world = Fixture::new();
     let to: SocketAddr = "10.88.0.2:8080".parse().expect("an address");
     let (_, mut stream) = world.two.run(move || open(to)).expect("nobody forbids it");
+
     world.policy("deny", "Admin", &from_two("Deny", 8080));
     assert_eq!(world.two.ask("10.88.0.2:8080"), Err(ErrorKind::TimedOut));
     assert_eq!(world.two.ask("[fd88::2]:8080"), Err(ErrorKind::TimedOut));
+
     // Short timeout: a dropped packet shows only as silence.
     stream.set_read_timeout(Some(Duration::from_millis(700))).expect("set");
     stream.write_all(b"x").expect("sent");
     // If the data arrived, the server would close the connection.
     assert!(stream.read(&mut [0]).is_err(), "the connection from before goes on");
+
     assert_eq!(world.one.ask("10.88.0.3:8080").expect("the other way"), "two 10.88.0.2");
     let listed = world.node.run(|| nft("list ruleset"));
     assert!(listed.contains("th dport >= 0 goto ingress-4-namespaces"), "{listed}");
@@ -156,12 +163,15 @@ fn tiers_apply_in_the_order_admin_network_policy_baseline() {
         assert_eq!(answers[0], answers[1], "both families are alike");
         answers[0]
     };
+
     world.policy("last", "Baseline", &from_two("Deny", 8080));
     assert!(!reached(&world));
+
     world.isolate(&json!([{}]));
     assert!(reached(&world), "a NetworkPolicy counts before the baseline");
     world.isolate(&json!([]));
     assert!(!reached(&world));
+
     world.policy("first", "Admin", &from_two("Accept", 8080));
     assert!(reached(&world), "and behind the administrator's");
     world.policy("first", "Admin", &from_two("Pass", 8080));
@@ -181,6 +191,7 @@ fn single_ports_port_ranges_and_all_ports_are_allowed() {
         (json!([{"ports": [{"port": 8079}, {"port": 8081, "endPort": 8090}]}]), false),
         (json!([outside, {"ports": [{"port": 8081}]}]), false),
     ];
+
     for (ingress, reached) in cases {
         world.isolate(&ingress);
         assert_eq!(world.two.ask("10.88.0.2:8080").is_ok(), reached, "{ingress}");
@@ -204,12 +215,14 @@ fn full_drop_sets_only_lose_records() {
     let mut world = Fixture::new();
     let recorded =
         |world: &Fixture| world.node.run(|| DropLog::new("test").read().unwrap().unwrap().len());
+
     world.isolate(&json!([{"ports": [{"port": 8081}]}]));
     world.policy("deny", "Admin", &from_two("Deny", 8081));
     let is_dropped = |world: &Fixture| {
         ["10.88.0.2:8080", "10.88.0.2:8081"].map(|to| world.two.ask(to) == Err(ErrorKind::TimedOut))
     };
     assert_eq!((is_dropped(&world), recorded(&world)), ([true; 2], 2));
+
     for (set, rest, records) in
         [("dropped-ingress", " . 10.88.0.2 . tcp . 1", SIZE), ("drops-by-source", "", 0)]
     {
@@ -219,6 +232,7 @@ fn full_drop_sets_only_lose_records() {
         let keys = Vec::from_iter(keys).join(",\n");
         let script = format!("add element inet knarr-test-policies {set}-4 {{ {keys} }}");
         world.node.run(move || nft_script(&script));
+
         assert_eq!(is_dropped(&world), [true; 2], "{set}");
         assert_eq!(recorded(&world), records as usize, "{set}");
     }
@@ -285,13 +299,13 @@ fn sctp_is_matched_only_by_sctp_ports() {
 #[test]
 fn ip_block_exceptions_are_denied() {
     let mut world = Fixture::new();
-    for (to, cidr, own, around) in [
+    for (to, cidr, client, around) in [
         ("10.88.0.2:8080", "10.88.0.0/24", "10.88.0.3/32", ["10.88.0.2/32", "10.88.0.4/30"]),
         ("[fd88::2]:8080", "::/0", "fd88::3/128", ["fd88::2/128", "fd88::4/126"]),
     ] {
         world.isolate(&json!([{"from": [{"ipBlock": {"cidr": cidr, "except": around}}]}]));
         assert!(world.two.ask(to).is_ok(), "{to}");
-        world.isolate(&json!([{"from": [{"ipBlock": {"cidr": cidr, "except": [own]}}]}]));
+        world.isolate(&json!([{"from": [{"ipBlock": {"cidr": cidr, "except": [client]}}]}]));
         assert_eq!(world.two.ask(to), Err(ErrorKind::TimedOut), "{to}");
     }
 }
@@ -311,12 +325,14 @@ fn policies_apply_between_pods_on_a_bridge_with_the_sysctls_off() {
     assert!((0..60).any(|_| reached(&world) == [true; 2]));
     world.isolate(&json!([]));
     assert_eq!(reached(&world), [true; 2], "the bridge bypasses the table");
+
     world.node.run(|| {
         block_on(async {
             let pods = || ["10.88.0.2".parse().unwrap()].into();
             let mut filter = BridgeFilter::open().unwrap();
             filter.sync(pods()).await;
             assert_eq!((calls_netfilter("cni0"), calls_netfilter("other0")), (true, false));
+
             ip("link set cni0 type bridge nf_call_iptables 0 nf_call_ip6tables 0");
             filter.changed().await;
             filter.sync(pods()).await;
@@ -324,6 +340,7 @@ fn policies_apply_between_pods_on_a_bridge_with_the_sysctls_off() {
         });
     });
     assert_eq!(reached(&world), [false; 2]);
+
     world.isolate(&json!([{"ports": [{"port": 8080}]}]));
     assert!((0..60).any(|_| reached(&world) == [true; 2]));
     world.isolate(&json!([]));

@@ -47,9 +47,9 @@ async fn member(
     let url = format!("http://{}", listener.local_addr().unwrap());
     let caller = Caller { versions, urls: vec![url.clone()] };
     let peers = Peers::new(LocalMember { cluster: 7, member }, caller, Arc::new(Open));
-    let (send, heard) = mpsc::unbounded_channel();
+    let (send, received) = mpsc::unbounded_channel();
     tokio::spawn(serve(peers.clone(), RecordingInbox(send), listener, false));
-    (peers, url.parse().unwrap(), heard)
+    (peers, url.parse().unwrap(), received)
 }
 
 /// Waits until a member has an incoming connection from another.
@@ -65,14 +65,15 @@ async fn member_at_the_address_of_a_removed_one_is_not_its_own_outsider() {
     let removed = format!("http://{}", relay.local_addr().unwrap()).parse().unwrap();
     peers.set(BTreeMap::from([(2, vec![removed])]), []);
     let (mut caller, _) = relay.accept().await.unwrap();
-    let mut own = TcpStream::connect(address.to_string().replace("http://", "")).await.unwrap();
-    tokio::io::copy_bidirectional(&mut caller, &mut own).await.unwrap();
+    let mut listener =
+        TcpStream::connect(address.to_string().replace("http://", "")).await.unwrap();
+    tokio::io::copy_bidirectional(&mut caller, &mut listener).await.unwrap();
     assert_eq!(peers.outsiders(), []);
 }
 
 #[tokio::test]
 async fn leaderless_member_accepts_an_unknown_peer() {
-    let (behind, address, mut heard) = member(1, NEW).await;
+    let (behind, address, mut received) = member(1, NEW).await;
     let (leader, its_address, mut answers) = member(2, NEW).await;
     behind.follow(Some(9));
     leader.set(BTreeMap::from([(1, vec![address])]), []);
@@ -83,16 +84,18 @@ async fn leaderless_member_accepts_an_unknown_peer() {
     behind.follow(None);
     wait_for_connection(&behind, 2).await;
     assert_eq!(behind.guests(), [[its_address.to_string()]]);
+
     // Responses reach the leader although its address was never configured.
     wait_for_connection(&leader, 1).await;
     while !leader.send(1, "entries".into()) {
         tokio::task::yield_now().await;
     }
-    assert_eq!(heard.recv().await.unwrap(), (2, "entries".into()));
+    assert_eq!(received.recv().await.unwrap(), (2, "entries".into()));
     while !behind.send(2, "taken".into()) {
         tokio::task::yield_now().await;
     }
     assert_eq!(answers.recv().await.unwrap(), (1, "taken".into()));
+
     // Once the leader is a member, `guests()` (connected non-members) no longer lists it.
     behind.set(BTreeMap::from([(2, vec![its_address])]), []);
     assert!(behind.guests().is_empty());
@@ -101,18 +104,19 @@ async fn leaderless_member_accepts_an_unknown_peer() {
 
 #[tokio::test]
 async fn peer_too_old_for_the_agreed_protocol_version_is_rejected() {
-    let (member, address, _heard) = member(1, NEW).await;
+    let (member, address, _received) = member(1, NEW).await;
     let caller = |versions| Caller { versions, urls: vec!["http://127.0.0.1:1".to_owned()] };
     let ask = async |versions| {
-        let told = introduce(&address, &caller(versions), &Open).await;
-        told.unwrap_err().to_string()
+        let refusal = introduce(&address, &caller(versions), &Open).await;
+        refusal.unwrap_err().to_string()
     };
+
     member.agree(Some(1));
     assert_eq!(ask(OLD).await, "this member is not in the peer's member list");
     member.agree(Some(2));
     assert_eq!(ask(NEW).await, "this member is not in the peer's member list");
-    let told = ask(OLD).await;
-    assert!(told.contains("uses version 2") && told.contains("up to 1"), "{told}");
+    let refusal = ask(OLD).await;
+    assert!(refusal.contains("uses version 2") && refusal.contains("up to 1"), "{refusal}");
 }
 
 #[tokio::test]

@@ -256,16 +256,18 @@ pub enum CatchUp {
 pub fn catch_up(dir: &Path, published: &str) -> Result<CatchUp, PkiError> {
     let [new] = &split_certificates(published)[..] else { return Ok(CatchUp::NotBehind) };
     let phase = phase(dir);
-    let own = read(&dir.join("ca.crt"))?;
-    let old = if phase == Phase::Switched { read(&dir.join(PREVIOUS))? } else { own.clone() };
+    let current = read(&dir.join("ca.crt"))?;
+    let old = if phase == Phase::Switched { read(&dir.join(PREVIOUS))? } else { current.clone() };
     if !succeeds(new, &old) {
         // After `switch`, the cluster may even have finished the next rotation.
-        return Ok(if succeeds(new, &own) { CatchUp::LacksKey } else { CatchUp::NotBehind });
+        return Ok(if succeeds(new, &current) { CatchUp::LacksKey } else { CatchUp::NotBehind });
     }
-    let held = if phase == Phase::Prepared { next(dir)?.certificate } else { own };
-    if ca_hash(&held)? != ca_hash(new)? {
+
+    let with_key = if phase == Phase::Prepared { next(dir)?.certificate } else { current };
+    if ca_hash(&with_key)? != ca_hash(new)? {
         return Ok(CatchUp::LacksKey);
     }
+
     switch(dir)?;
     finish(dir).map(|()| CatchUp::Finished)
 }
@@ -343,11 +345,11 @@ mod tests {
     #[test]
     fn prepared_ca_is_never_replaced_by_another() {
         let (child, _) = cluster();
-        let (own, _) = cluster();
-        prepare(&[own.path()]).unwrap();
-        let new = next(own.path()).unwrap();
-        prepare(&[child.path(), own.path()]).unwrap();
-        assert_eq!([next(child.path()).unwrap(), next(own.path()).unwrap()], [new.clone(), new]);
+        let (server, _) = cluster();
+        prepare(&[server.path()]).unwrap();
+        let new = next(server.path()).unwrap();
+        prepare(&[child.path(), server.path()]).unwrap();
+        assert_eq!([next(child.path()).unwrap(), next(server.path()).unwrap()], [new.clone(), new]);
     }
 
     #[test]
@@ -375,17 +377,20 @@ mod tests {
                 std::fs::copy(done.join(name), dir.join(name)).unwrap();
             }
         }
+
         prepare(&[switched, prepared, done]).unwrap();
         [switched, done].into_iter().for_each(|dir| switch(dir).unwrap());
         let both = bundle(switched);
         let foreign = tempfile::tempdir().unwrap();
         finish(done).unwrap();
         let new = bundle(done);
+
         for dir in [done, switched, prepared, idle] {
             for published in ["", &old, &both, &bundle(foreign.path())] {
                 assert_eq!(catch_up(dir, published).unwrap(), CatchUp::NotBehind);
             }
         }
+
         assert_eq!(catch_up(done, &new).unwrap(), CatchUp::NotBehind);
         assert_eq!(catch_up(idle, &new).unwrap(), CatchUp::LacksKey);
         for dir in [switched, prepared] {

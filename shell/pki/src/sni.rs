@@ -52,7 +52,7 @@ pub(crate) struct Resolver {
 impl Resolver {
     fn find(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
         let mut named = self.named.iter();
-        Some(&named.find(|one| one.names.iter().any(|own| own == name))?.key)
+        Some(&named.find(|entry| entry.names.iter().any(|it| it == name))?.key)
     }
 }
 

@@ -37,6 +37,7 @@ pub fn certified_key(
 ) -> Result<CertifiedKey, PkiError> {
     let leaf = chain.first().ok_or_else(|| material("no certificate found in the PEM data"))?;
     let leaf = Certificate::parse(leaf).map_err(|_| material("the certificate is malformed"))?;
+
     let key = default_provider().key_provider.load_private_key(key).map_err(|error| {
         rsa::unsupported_modulus(&leaf.der)
             .map_or(material(error), |_| material(rsa::UNSUPPORTED_SIZE))
@@ -151,7 +152,7 @@ pub enum Trust<'a> {
 
 impl Trust<'_> {
     fn policy(self) -> Result<TrustedServers, PkiError> {
-        let with_system = |own| TrustedServers::WithSystem(own, OnceLock::new());
+        let with_system = |roots| TrustedServers::WithSystem(roots, OnceLock::new());
         Ok(match self {
             Self::Anyone => TrustedServers::Any,
             Self::Authority(ca) | Self::Bundle(ca) => TrustedServers::Roots(Roots::from_pem(ca)?),

@@ -46,5 +46,5 @@ pub fn is_fresh(certificate: &str) -> bool {
     let now = now();
     let reserve = LEAF_LIFE.as_secs().cast_signed() / 3;
     Validity::of(certificate)
-        .is_some_and(|own| own.not_before <= now && own.not_after - now > reserve)
+        .is_some_and(|validity| validity.not_before <= now && validity.not_after - now > reserve)
 }

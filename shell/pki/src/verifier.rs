@@ -47,12 +47,15 @@ impl Roots {
 
     /// The certificates of a PEM text that can be read, possibly none.
     pub fn from_readable(pem: &str) -> Self {
-        let all = CertificateDer::pem_slice_iter(pem.as_bytes());
-        Self::empty().with_readable(all.filter_map(Result::ok))
+        let certificates = CertificateDer::pem_slice_iter(pem.as_bytes());
+        Self::empty().with_readable(certificates.filter_map(Result::ok))
     }
 
-    fn with_readable<'a>(mut self, all: impl IntoIterator<Item = CertificateDer<'a>>) -> Self {
-        all.into_iter().for_each(|one| drop(self.add(one)));
+    fn with_readable<'a>(
+        mut self,
+        certificates: impl IntoIterator<Item = CertificateDer<'a>>,
+    ) -> Self {
+        certificates.into_iter().for_each(|der| drop(self.add(der)));
         self
     }
 
@@ -130,11 +133,18 @@ impl Roots {
                           used): issue it again with one";
             return Err(refusal(reason).into());
         }
+
         let leaf = ParsedCertificate::try_from(leaf)?;
         if path.needs_webpki() {
             let roots = &self.webpki;
-            let all = ALGORITHMS.all;
-            verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, all)?;
+            let algorithms = ALGORITHMS.all;
+            verify_server_cert_signed_by_trust_anchor(
+                &leaf,
+                roots,
+                intermediates,
+                now,
+                algorithms,
+            )?;
         }
         Ok(leaf)
     }
@@ -177,7 +187,7 @@ impl ServerPolicy for TrustedServers {
         let roots = match self {
             Self::Any => return Ok(()),
             Self::Roots(roots) => roots,
-            Self::WithSystem(own, all) => all.get_or_init(|| own.clone().with_system()),
+            Self::WithSystem(extra, merged) => merged.get_or_init(|| extra.clone().with_system()),
         };
         roots.verify_server(leaf, intermediates, name, now)
     }

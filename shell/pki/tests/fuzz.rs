@@ -71,13 +71,14 @@ fn identity<'a>(
     key: &[u8],
     extensions: impl Iterator<Item = &'a ParsedExtension<'a>>,
 ) -> Option<Request> {
-    let mut read = Request { public_key: key.into(), ..Request::default() };
+    let mut request = Request { public_key: key.into(), ..Request::default() };
     for name in subject.iter_common_name() {
-        read.common_name = name.as_str().ok()?.into();
+        request.common_name = name.as_str().ok()?.into();
     }
     for name in subject.iter_organization() {
-        read.organizations.push(name.as_str().ok()?.into());
+        request.organizations.push(name.as_str().ok()?.into());
     }
+
     for extension in extensions {
         let names = match extension {
             ParsedExtension::SubjectAlternativeName(names) => &names.general_names,
@@ -86,15 +87,15 @@ fn identity<'a>(
         };
         for name in names {
             match *name {
-                GeneralName::DNSName(name) => read.dns_names.push(name.into()),
-                GeneralName::RFC822Name(_) => read.emails += 1,
-                GeneralName::IPAddress(bytes) => read.addresses.push(address(bytes)?),
+                GeneralName::DNSName(name) => request.dns_names.push(name.into()),
+                GeneralName::RFC822Name(_) => request.emails += 1,
+                GeneralName::IPAddress(bytes) => request.addresses.push(address(bytes)?),
                 GeneralName::Invalid(..) => return None,
-                _ => read.other_names += 1,
+                _ => request.other_names += 1,
             }
         }
     }
-    Some(read)
+    Some(request)
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
@@ -113,9 +114,11 @@ fn check_certificate(input: &[u8]) -> bool {
     };
     let Ok((_, theirs)) = X509Certificate::from_der(input) else { return false };
     let Some(read) = certificate_identity(&theirs) else { return false };
+
     assert_eq!(ours.dns_names, read.dns_names);
     assert_eq!((ours.emails.len(), ours.is_ca), (read.emails, theirs.is_ca()));
     assert_eq!(Some(ours.key), PublicKey::from_der(theirs.public_key().raw));
+
     let validity = [theirs.validity().not_before, theirs.validity().not_after].map(|time| {
         let (year, month, day) = time.to_datetime().to_calendar_date();
         let (hour, minute, second) = time.to_datetime().to_hms();
@@ -126,9 +129,9 @@ fn check_certificate(input: &[u8]) -> bool {
 }
 
 fn fuzz_certificates(seeds: u64) {
-    let own = templates().map(|params| params.self_signed(&key()).unwrap().der().to_vec());
+    let generated = templates().map(|params| params.self_signed(&key()).unwrap().der().to_vec());
     let openssl = [include_str!("openssl/ca.crt"), include_str!("openssl/v1.crt")];
-    let corpus = [own, openssl.map(|text| pem::blocks(text).remove(0).der)].concat();
+    let corpus = [generated, openssl.map(|text| pem::blocks(text).remove(0).der)].concat();
     knarr_fuzz::run(seeds, &corpus, Some(DER), check_certificate);
 }
 
@@ -147,6 +150,7 @@ fn check_request(signer: &Signer, der: &[u8]) -> bool {
     let (Some(approved), verified) = with_memory_limit(memory_limit(der), parse) else {
         return false;
     };
+
     if let Ok((_, theirs)) = X509CertificationRequest::from_der(der) {
         let info = &theirs.certification_request_info;
         let extensions = theirs.requested_extensions().into_iter().flatten();
@@ -157,6 +161,7 @@ fn check_request(signer: &Signer, der: &[u8]) -> bool {
         assert_eq!(read.as_ref().unwrap_or(&approved), &approved);
         assert!(verified.is_none_or(|verified| verified.message == info.raw));
     }
+
     let request = pem::encode("CERTIFICATE REQUEST", der);
     let Ok(issued) = signer.sign(&request, Usage::Client, HOUR) else { return false };
     check_issued(&pem::blocks(&issued).remove(0).der, approved, verified);
@@ -221,6 +226,7 @@ fn requests_that_parsers_read_differently_are_rejected() {
         let oid = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x09\x0e";
         encode(0x30, &[oid, &encode(0x31, lists)[..]].concat())
     };
+
     let valid = list(b"\x82\x01a");
     assert!(check_request(&signer(), &request_with(&attribute(&valid))));
     for attributes in [

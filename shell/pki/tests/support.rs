@@ -97,13 +97,13 @@ fn to_v1(der: &[u8], issuer: &KeyPair) -> Vec<u8> {
 /// The elements of a DER SEQUENCE, with their headers.
 pub fn elements(sequence: &[u8]) -> Vec<&[u8]> {
     let mut rest = Any::from_der(sequence).unwrap().1.data;
-    let mut all = Vec::new();
+    let mut parts = Vec::new();
     while !rest.is_empty() {
         let after = Any::from_der(rest).unwrap().0;
-        all.push(&rest[..rest.len() - after.len()]);
+        parts.push(&rest[..rest.len() - after.len()]);
         rest = after;
     }
-    all
+    parts
 }
 
 pub fn encode(tag: u8, contents: &[u8]) -> Vec<u8> {
@@ -123,6 +123,7 @@ pub fn handshake(
 ) -> Result<ServerConnection, Error> {
     let mut client = ClientConnection::new(client, name.try_into().unwrap()).unwrap();
     let mut server = ServerConnection::new(server).unwrap();
+
     while client.is_handshaking() || server.is_handshaking() {
         let mut wire = Vec::new();
         client.write_tls(&mut wire).unwrap();
@@ -131,6 +132,7 @@ pub fn handshake(
             server.read_tls(&mut unread).unwrap();
             server.process_new_packets()?;
         }
+
         wire.clear();
         server.write_tls(&mut wire).unwrap();
         let mut unread = wire.as_slice();

@@ -34,8 +34,8 @@ fn as_server(trust: Trust<'_>, server: &Signed, name: &'static str) -> Result<()
 
 /// The user and groups that a server sees.
 fn as_client(roots: &str, client: &Signed) -> Result<(String, Vec<String>), Error> {
-    let own = Issued::self_signed(leaf()).signed(&[]);
-    let server = server_config(&own, Clients::MayShow(roots)).unwrap();
+    let serving = Issued::self_signed(leaf()).signed(&[]);
+    let server = server_config(&serving, Clients::MayShow(roots)).unwrap();
     let client = client_config(Trust::Anyone, Some(client)).unwrap();
     let connection = handshake(client, server, "localhost")?;
     Ok(peer_identity(connection.peer_certificates()).unwrap())
@@ -81,17 +81,20 @@ fn v1_server_certificate_works_only_without_verification() {
 
 #[test]
 fn self_signed_certificate_from_openssl_is_its_own_ca() {
-    let own = openssl(OPENSSL_SELF_SIGNED);
+    let certificate = openssl(OPENSSL_SELF_SIGNED);
     let roots = OPENSSL_SELF_SIGNED;
     for trust in [Trust::Authority(roots), Trust::Bundle(roots), Trust::SystemAnd(roots)] {
-        as_server(trust, &own, "localhost").unwrap();
-        as_server(trust, &own, "127.0.0.1").unwrap();
-        assert_refused(as_server(trust, &own, "127.0.0.2"), "NotValidForName");
+        as_server(trust, &certificate, "localhost").unwrap();
+        as_server(trust, &certificate, "127.0.0.1").unwrap();
+        assert_refused(as_server(trust, &certificate, "127.0.0.2"), "NotValidForName");
     }
-    as_client(roots, &own).unwrap();
-    assert_refused(as_server(Trust::Authority(OPENSSL_CA), &own, "localhost"), "UnknownIssuer");
-    assert_refused(as_server(Trust::System, &own, "localhost"), "UnknownIssuer");
-    assert_refused(as_client(OPENSSL_CA, &own), "UnknownIssuer");
+    as_client(roots, &certificate).unwrap();
+    assert_refused(
+        as_server(Trust::Authority(OPENSSL_CA), &certificate, "localhost"),
+        "UnknownIssuer",
+    );
+    assert_refused(as_server(Trust::System, &certificate, "localhost"), "UnknownIssuer");
+    assert_refused(as_client(OPENSSL_CA, &certificate), "UnknownIssuer");
 }
 
 type Edit = fn(&mut CertificateParams);
@@ -127,16 +130,19 @@ fn leaves(issuer: &Issued) -> [Issued; 3] {
 #[test]
 fn directly_trusted_leaf_is_still_validated() {
     for (fault, reason) in FAULTS {
-        let own = Issued::self_signed(with(ca("own"), fault));
-        let roots = own.pem();
-        let signed = own.signed(&[]);
+        let certificate = Issued::self_signed(with(ca("own"), fault));
+        let roots = certificate.pem();
+        let signed = certificate.signed(&[]);
         assert_refused(as_server(Trust::Authority(&roots), &signed, "localhost"), reason);
         assert_refused(as_client(&roots, &signed), reason);
     }
-    let own = Issued::self_signed(ca("own"));
+    let certificate = Issued::self_signed(ca("own"));
     let twin = Issued::self_signed(ca("own"));
     let twin = twin.signed(&[]);
-    assert_refused(as_server(Trust::Authority(&own.pem()), &twin, "localhost"), "BadSignature");
+    assert_refused(
+        as_server(Trust::Authority(&certificate.pem()), &twin, "localhost"),
+        "BadSignature",
+    );
 }
 
 #[test]
@@ -216,6 +222,7 @@ fn path_length_and_name_constraints_are_enforced() {
         as_client(&root.pem(), &direct.signed(&[])).unwrap();
         assert_refused(as_client(&root.pem(), &indirect.signed(&[&intermediate])), "path length");
     }
+
     let root = Issued::self_signed(with(ca("root"), |params| {
         let permitted_subtrees = vec![GeneralSubtree::DnsName("example.org".into())];
         params.name_constraints =
@@ -224,6 +231,7 @@ fn path_length_and_name_constraints_are_enforced() {
     for outside in [root.issue(leaf()), root.issue(ca("leaf"))] {
         as_server(Trust::Authority(&root.pem()), &outside.signed(&[]), "localhost").unwrap_err();
     }
+
     // Only WebPKI evaluates constraints, so a leaf that it cannot judge is refused.
     let nameless = root.issue(with(ca("leaf"), |params| params.subject_alt_names.clear()));
     as_client(&root.pem(), &nameless.signed(&[])).unwrap_err();
@@ -243,6 +251,7 @@ fn certificate_path_search_is_bounded() {
             copy
         })
         .collect();
+
     let leaf = looping.issue_v1(leaf());
     let mut sent: Vec<&Issued> = copies.iter().collect();
     as_client(&root.pem(), &leaf.signed(&sent)).unwrap_err();
@@ -270,6 +279,7 @@ fn present(
         .unwrap()
         .with_root_certificates(roots)
         .with_client_cert_resolver(presented);
+
     let roots = format!("{}{OPENSSL_CA}", root.pem());
     let server = server_config(&root.issue(leaf()).signed(&[]), Clients::MustShow(&roots));
     handshake(client.into(), server.unwrap(), "localhost").map(drop)
@@ -281,11 +291,13 @@ fn v1_certificate_requires_its_private_key() {
     let v1 = root.issue_v1(leaf());
     let other_key = root.key.serialize_pem();
     let rsa = CertificateDer::from_pem_slice(OPENSSL_V1.as_bytes()).unwrap();
+
     for version in [&TLS12, &TLS13] {
         present(&root, unchecked(&v1.der, &v1.key.serialize_pem()), version).unwrap();
         present(&root, unchecked(&rsa, &openssl("").key), version).unwrap();
         assert_refused(present(&root, unchecked(&v1.der, &other_key), version), "BadSignature");
         present(&root, unchecked(&rsa, &other_key), version).unwrap_err();
+
         let server = ServerConfig::builder_with_provider(default_provider().into())
             .with_protocol_versions(&[version])
             .unwrap()
@@ -294,6 +306,7 @@ fn v1_certificate_requires_its_private_key() {
         let client = client_config(Trust::Anyone, None).unwrap();
         assert_refused(handshake(client, server.into(), "localhost"), "BadSignature");
     }
+
     let mismatched = Signed { certificate: v1.pem(), key: other_key };
     let error = client_config(Trust::Anyone, Some(&mismatched)).unwrap_err().to_string();
     assert_eq!(error, "the private key does not match the certificate");

@@ -82,19 +82,23 @@ fn resident() -> usize {
 
 /// Measures sequential puts from one client while `go` returns true.
 async fn alone(what: &str, store: &Store, mut go: impl FnMut(usize) -> bool) {
-    let mut took: Vec<Duration> = Vec::new();
-    while go(took.len()) {
+    let mut latencies: Vec<Duration> = Vec::new();
+    while go(latencies.len()) {
         let start = Instant::now();
-        store.txn(put(took.len(), 1000)).await.unwrap();
-        took.push(start.elapsed());
+        store.txn(put(latencies.len(), 1000)).await.unwrap();
+        latencies.push(start.elapsed());
     }
-    took.sort_unstable();
-    let at = |per_mille: usize| took[(took.len() - 1) * per_mille / 1000];
-    let p50 = at(500);
-    let p90 = at(900);
-    let p99 = at(990);
-    let max = at(1000);
-    println!("{what}: {} puts, p50 {p50:?}, p90 {p90:?}, p99 {p99:?}, max {max:?}", took.len());
+
+    latencies.sort_unstable();
+    let quantile = |per_mille: usize| latencies[(latencies.len() - 1) * per_mille / 1000];
+    let p50 = quantile(500);
+    let p90 = quantile(900);
+    let p99 = quantile(990);
+    let max = quantile(1000);
+    println!(
+        "{what}: {} puts, p50 {p50:?}, p90 {p90:?}, p99 {p99:?}, max {max:?}",
+        latencies.len()
+    );
 }
 
 async fn compaction(dir: &Path) {
@@ -104,12 +108,14 @@ async fn compaction(dir: &Path) {
     // Let the pending history be archived first, so that it is not measured.
     tokio::time::sleep(Duration::from_secs(5)).await;
     alone("idle", &store, |done| done < IDLE_PUTS).await;
+
     let compacted = store.durable();
     store.compact(compacted).await.unwrap();
     let start = Instant::now();
     let forgotten = || store.read(|keyspace, _| keyspace.floor().next() >= compacted);
     alone("beside a compaction", &store, |done| done < 500 || !forgotten()).await;
     println!("it took {:?}", start.elapsed());
+
     alone("after it", &store, |done| done < IDLE_PUTS).await;
     store.close().await;
 }
@@ -117,6 +123,7 @@ async fn compaction(dir: &Path) {
 async fn keys(dir: &Path) {
     let store = open(dir, StoreConfig::default());
     costs(&store, 100, 10_000, 100).await;
+
     let before = resident();
     for _ in 0..3 {
         costs(&store, 100, KEYS, KEYS).await;
@@ -124,6 +131,7 @@ async fn keys(dir: &Path) {
     let grown = resident() - before;
     let weights = store.weights();
     println!("{KEYS} keys: {} bytes a key resident; {weights:?}", grown / KEYS);
+
     for clients in [1000, 1000, 100, 100] {
         costs(&store, clients, KEYS, KEYS).await;
     }

@@ -23,9 +23,11 @@ async fn main() {
     let slow = SlowDisk { disk: disk.clone(), is_slow: Arc::new(true.into()) };
     let clock = Arc::new(SystemClock::default());
     let store = Store::open(Arc::new(slow), clock, StoreConfig::default()).unwrap();
+
     let began = Instant::now();
     let syncs = disk.syncs();
     let ends = began + Duration::from_secs(seconds);
+
     let mut clients = tokio::task::JoinSet::new();
     for client in 0..CLIENTS {
         let store = store.clone();
@@ -41,6 +43,7 @@ async fn main() {
             writes
         });
     }
+
     let writes: u64 = clients.join_all().await.into_iter().sum();
     let took = began.elapsed().as_secs_f64();
     let writes = writes as f64 / took;

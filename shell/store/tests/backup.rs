@@ -24,6 +24,7 @@ fn filled() -> Engine {
     let mut engine = Engine::open(Arc::new(SimDisk::default()), config(1)).unwrap();
     let lease = LeaseId(7);
     let mut commands = vec![Command::LeaseGrant { id: lease, ttl_secs: 60, now: 0 }];
+
     for number in 0..50_u64 {
         let key = Bytes::from(format!("key-{}", number % 20));
         let put = Op::Put { key: key.clone(), value: vec![1; 3000].into(), lease };
@@ -34,6 +35,7 @@ fn filled() -> Engine {
         commands.push(Command::Txn(Txn { success, ..Txn::default() }));
     }
     commands.push(Command::Compact { revision: Revision(20) });
+
     let entries: Vec<Entry> = commands.into_iter().map(Entry::new).collect();
     for outcome in entries.chunks(1).flat_map(|entry| engine.commit(entry).unwrap()) {
         outcome.unwrap();
@@ -55,11 +57,13 @@ fn snapshot_is_restored_under_a_new_cluster_identity() {
     let contents = read_etcd_snapshot(&saved(&before), HashCheck::Required).unwrap();
     let disk = SimDisk::default();
     restore(Arc::new(disk.clone()), &config(2), contents).unwrap();
+
     // The restored state survives a crash.
     disk.crash(1);
     let mut after = Engine::open(Arc::new(disk), config(3)).unwrap();
     assert_eq!(after.identity().cluster, 2);
     assert_eq!(after.revision(), before.revision());
+
     let old = items(&before);
     let new = items(&after);
     let values = |items: &[Item]| -> Vec<Item> {
@@ -71,6 +75,7 @@ fn snapshot_is_restored_under_a_new_cluster_identity() {
         changes.into_iter().filter(late).collect()
     };
     assert_eq!(since(values(&new)), since(values(&old)));
+
     // The restored store accepts writes.
     let put = Op::Put { key: "more".into(), value: "x".into(), lease: LeaseId(7) };
     let more = Entry::new(Command::Txn(Txn { success: vec![put], ..Txn::default() }));
@@ -93,11 +98,13 @@ fn interrupted_restore_never_opens_as_a_partial_store() {
     let state = items(&filled());
     let whole = SimDisk::default();
     restore(Arc::new(whole.clone()), &config(2), state.clone()).unwrap();
+
     for seed in 0..whole.changes() * 4 {
         let disk = SimDisk::default();
         disk.crash_after(seed % whole.changes());
         let done = restore(Arc::new(disk.clone()), &config(2), state.clone());
         disk.crash(seed);
+
         let named = disk.list().unwrap().iter().any(|name| !name.starts_with("tmp-"));
         match Engine::open(Arc::new(disk), config(3)) {
             // The restore is atomic.
@@ -158,6 +165,7 @@ fn with_old_values(config: &StoreConfig) -> (SimDisk, Vec<knarr_store::mvcc::Key
         let put = Op::Put { key: format!("key-{}", number % 5).into(), value, lease: LeaseId(0) };
         let txn = Txn { success: vec![put], ..Txn::default() };
         engine.commit(&[Entry::new(Command::Txn(txn))]).unwrap();
+
         if let Some(job) = engine.begin_archive() {
             engine.end_archive(job.run());
         }
@@ -165,6 +173,7 @@ fn with_old_values(config: &StoreConfig) -> (SimDisk, Vec<knarr_store::mvcc::Key
             engine.end_checkpoint(job.run());
         }
     }
+
     engine.seal().unwrap();
     (disk, current(&engine))
 }
@@ -184,19 +193,23 @@ fn purge_removes_old_values_and_survives_a_power_cut_at_each_step() {
         let disk: Arc<dyn knarr_store::Disk> = Arc::new(disk.clone());
         knarr_store::purge_history(&disk, &config)
     };
+
     let (whole, expected) = with_old_values(&config);
     for kind in ["log-", "checkpoint-", "hist-"] {
         assert!(whole.files().iter().any(|(name, _)| name.starts_with(kind)), "{kind}");
     }
     assert!(holds(&whole, b"plaintext"));
+
     let before = whole.changes();
     purge(&whole).unwrap();
     let steps = whole.changes() - before;
+
     for seed in 0..(steps + 1) * 3 {
         let (disk, _) = with_old_values(&config);
         disk.crash_after(seed % (steps + 1));
         let is_done = purge(&disk).is_ok();
         disk.crash(seed);
+
         let reopened = || current(&Engine::open(Arc::new(disk.clone()), config.clone()).unwrap());
         assert_eq!(reopened(), expected, "seed {seed}");
         if !is_done {

@@ -61,10 +61,11 @@ fn read(disk: &SimDisk, name: &str) -> Vec<u8> {
 
 #[test]
 fn any_flipped_byte_is_refused_or_harmless() {
-    let (mut disk, held) = filled();
+    let (mut disk, expected) = filled();
     let names = disk.list().unwrap();
     assert!(names.iter().any(|name| name.starts_with("checkpoint-")));
     assert!(names.iter().filter(|name| name.starts_with("log-")).count() > 2, "{names:?}");
+
     for name in &names {
         let bytes = read(&disk, name);
         for offset in (0..bytes.len()).step_by(7) {
@@ -76,7 +77,7 @@ fn any_flipped_byte_is_refused_or_harmless() {
                     let rest = &bytes[bytes.len().min(offset + mark)..];
                     assert!(rest.iter().all(|&byte| byte == 0), "{name} at {offset}");
                     assert!(mark > 0 || name.starts_with("checkpoint-"), "{name} at {offset}");
-                    assert_eq!(all(&engine), held, "{name} at {offset}");
+                    assert_eq!(all(&engine), expected, "{name} at {offset}");
                     disk = filled().0;
                 }
                 Err(OpenError::Corrupt { file, offset: at, .. }) => {
@@ -137,11 +138,13 @@ fn files_of_two_clusters_are_not_mixed() {
         Engine::open(Arc::new(other.clone()), StoreConfig { identity, ..config() }).unwrap();
     assert_eq!(engine.identity(), identity);
     write(&mut engine, 0..100);
+
     let names = disk.list().unwrap();
     let last = names.iter().rfind(|name| name.starts_with("log-")).unwrap();
     copy(&other, &other.list().unwrap()[0], &disk, last);
     let error = open(&disk).unwrap_err();
     assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
+
     drop(engine);
     let again = Engine::open(Arc::new(other), config()).unwrap();
     assert_eq!(again.identity(), identity, "an existing directory keeps its identity");
@@ -171,13 +174,16 @@ fn torn_log_tail_is_truncated_permanently() {
         let disk = SimDisk::default();
         let mut engine = open(&disk).unwrap();
         write(&mut engine, 0..5);
+
         disk.crash_after(1 + rng.below(2));
         let batch: Vec<Entry> = (5..12).map(put).collect();
         assert!(engine.commit(&batch).is_err());
         disk.crash(rng.draw());
+
         let mut engine = open(&disk).unwrap();
         let kept = all(&engine).count;
         assert!((5..=12).contains(&kept));
+
         // A shorter record over the torn one: old bytes must not follow it.
         engine.commit(&[put(0)]).unwrap();
         let now = all(&engine);
@@ -198,14 +204,17 @@ fn checkpoint_frees_space_on_a_full_disk() {
         ..StoreConfig::default()
     };
     let mut engine = Engine::open(Arc::new(disk.clone()), config).unwrap();
+
     disk.set_capacity(5 * 4096 + 2000);
     while engine.commit(&[put(1)]).is_ok() {
         assert!(engine.begin_checkpoint().is_none(), "not due by its size");
     }
     let held = all(&engine);
+
     let job = engine.begin_checkpoint().expect("due for want of space");
     assert!(engine.begin_checkpoint().is_none(), "one at a time");
     engine.end_checkpoint(job.run());
+
     engine.commit(&[put(2)]).unwrap().remove(0).unwrap();
     drop(engine);
     assert_eq!(all(&open(&disk).unwrap()).count, held.count + 1);
@@ -217,7 +226,8 @@ fn next_log_segment_is_preallocated() {
     let disk = SimDisk::default();
     let mut engine = Engine::open(Arc::new(disk.clone()), config()).unwrap();
     let segments = || disk.files().iter().filter(|(name, _)| name.starts_with("log-")).count();
-    for can_be_made in [true, false, true] {
+
+    for has_space in [true, false, true] {
         let before = segments();
         let job = loop {
             match engine.begin_segment() {
@@ -228,9 +238,11 @@ fn next_log_segment_is_preallocated() {
         write(&mut engine, 0..1);
         assert_eq!(segments(), before, "due in the middle of one");
         assert!(engine.begin_segment().is_none(), "one at a time");
-        disk.set_capacity(if can_be_made { u64::MAX } else { disk.used() });
+
+        disk.set_capacity(if has_space { u64::MAX } else { disk.used() });
         engine.end_segment(job.run());
         disk.set_capacity(u64::MAX);
+
         let mut changes = 0;
         while segments() == before {
             assert!(engine.begin_segment().is_none(), "it is there, or waits until it is needed");
@@ -240,8 +252,9 @@ fn next_log_segment_is_preallocated() {
         }
         // Starting the segment and writing the record take six disk operations. Without
         // preallocation, creating, zeroing and syncing the file add three.
-        assert_eq!(changes, if can_be_made { 6 } else { 9 });
+        assert_eq!(changes, if has_space { 6 } else { 9 });
     }
+
     let held = all(&engine);
     drop(engine);
     assert_eq!(all(&open(&disk).unwrap()), held);
@@ -257,6 +270,7 @@ fn checkpoint_interval_grows_with_the_state_size() {
         write(&mut engine, 0..200);
         let job = engine.begin_checkpoint().expect("the log is half as long as the state");
         engine.end_checkpoint(job.run());
+
         let mut more = 0;
         while engine.begin_checkpoint().is_none() {
             write(&mut engine, 0..1);
@@ -264,6 +278,7 @@ fn checkpoint_interval_grows_with_the_state_size() {
         }
         due.push(more);
     }
+
     assert!(due[1] > 2 * due[0], "{due:?}");
 }
 
@@ -272,6 +287,7 @@ fn reordered_checkpoint_records_are_refused() {
     let disk = SimDisk::default();
     let config = StoreConfig { segment_bytes: 64 << 10, checkpoint_bytes: 1, ..config() };
     let mut engine = Engine::open(Arc::new(disk.clone()), config).unwrap();
+
     for number in 0..60 {
         let key = format!("key-{number:02}").into();
         let value = vec![number; 4000].into();
@@ -279,9 +295,11 @@ fn reordered_checkpoint_records_are_refused() {
         let txn = Txn { success: vec![put], ..Txn::default() };
         engine.commit(&[Entry::new(Command::Txn(txn))]).unwrap().remove(0).unwrap();
     }
+
     let job = engine.begin_checkpoint().unwrap();
     engine.end_checkpoint(job.run());
     drop(engine);
+
     let name = disk.list().unwrap().remove(0);
     let bytes = read(&disk, &name);
     let next = |at: usize| {
@@ -291,6 +309,7 @@ fn reordered_checkpoint_records_are_refused() {
     let second = next(64);
     let third = next(second);
     assert_eq!(third - second, next(third) - third, "alike in size");
+
     let mut file = disk.open(&name).unwrap();
     file.write_at(second as u64, &bytes[third..next(third)]).unwrap();
     match open(&disk) {
@@ -307,6 +326,7 @@ fn opening_garbage_files_does_not_panic() {
         let mut rng = Random(seed);
         let (disk, _) = filled();
         let names = disk.list().unwrap();
+
         for _ in 0..1 + rng.below(3) {
             let name = &names[rng.below(names.len() as u64) as usize];
             let offset = rng.below(1 + read(&disk, name).len() as u64);
@@ -317,6 +337,7 @@ fn opening_garbage_files_does_not_panic() {
             };
             file.write_at(offset, &garbage).unwrap();
         }
+
         let _ = open(&disk);
     }
 }
@@ -334,7 +355,8 @@ fn corrupt_history_file_is_reported_or_harmless() {
         ..config()
     };
     let open = |disk: &SimDisk| Engine::open(Arc::new(disk.clone()), config.clone()).unwrap();
-    let made = || {
+
+    let new_disk = || {
         let disk = SimDisk::default();
         let mut engine = open(&disk);
         for number in 0..90 {
@@ -347,24 +369,29 @@ fn corrupt_history_file_is_reported_or_harmless() {
         engine.end_checkpoint(job.run());
         disk
     };
+
     let range = KeyRange::prefix("");
-    let disk = made();
+    let disk = new_disk();
     let past = open(&disk).past();
-    let truth: Vec<_> = (1..=91).map(|at| past.state(&range, Revision(at)).unwrap().kvs).collect();
+    let expected: Vec<_> =
+        (1..=91).map(|at| past.state(&range, Revision(at)).unwrap().kvs).collect();
     let names = disk.list().unwrap();
     let names: Vec<&String> = names.iter().filter(|name| name.starts_with("hist-")).collect();
     assert!(names.len() > 2, "{names:?}");
+
     let mut reported = 0;
     for name in names {
         for offset in (0..read(&disk, name).len()).step_by(61) {
-            let disk = made();
+            let disk = new_disk();
             disk.flip(name, offset, 0x20);
             let engine = open(&disk);
             let past = engine.past();
             assert_eq!(past.newest(), Revision(91));
             for at in [1, 20, 45, 70, 91] {
                 match past.state(&range, Revision(at)) {
-                    Ok(state) => assert_eq!(state.kvs, truth[at as usize - 1], "{name} {offset}"),
+                    Ok(state) => {
+                        assert_eq!(state.kvs, expected[at as usize - 1], "{name} {offset}")
+                    }
                     Err(PastError::Damaged { file, offset: at }) => {
                         assert_eq!(&file, name);
                         assert!(at as usize <= offset);
@@ -376,6 +403,7 @@ fn corrupt_history_file_is_reported_or_harmless() {
             }
         }
     }
+
     assert!(reported > 10, "{reported}");
 }
 
@@ -404,6 +432,7 @@ fn file_in_a_newer_format_is_refused_before_any_write() {
         let crc = crc32fast::hash(&header[..60]);
         header[60..].copy_from_slice(&crc.to_le_bytes());
         disk.create(&name).unwrap().write_at(0, &header).unwrap();
+
         let changes = disk.changes();
         let refused = open(&disk).err();
         assert!(matches!(refused, Some(OpenError::TooNew { oldest_reader: 2, .. })), "{name}");

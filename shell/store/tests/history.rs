@@ -147,12 +147,14 @@ async fn probe(rig: &Rig, rng: &mut Random, at: Revision, is_recent: bool) -> us
     let range = random_range(rng);
     let past = rig.store.past();
     let limit = [1, 2, 7, usize::MAX][rng.below(4) as usize];
+
     let mut refused = 0;
     match past.page(&range, at, limit, ExpiredRenewals::Refuse) {
         Ok(page) => assert_eq!(page.kvs, rig.model.held_at(&range, at, limit)),
         Err(PastError::RenewalsExpired { .. }) => refused += 1,
         Err(error) => panic!("{error}"),
     }
+
     match rig.watch(&range, at).await {
         Ok(_) => {}
         Err(WatchError::Compacted(gone)) => {
@@ -161,6 +163,7 @@ async fn probe(rig: &Rig, rng: &mut Random, at: Revision, is_recent: bool) -> us
         }
         Err(error) => panic!("{error}"),
     }
+
     assert!(refused == 0 || !is_recent && range.overlaps_prefix(LEASES.as_bytes()));
     refused
 }
@@ -185,11 +188,13 @@ fn history_matches_the_model_except_for_expired_renewals() {
         let mut rng = Random(seed);
         let history_cache = HistoryCache { percent: 5000 * (seed as usize % 3), age_ms: 150_000 };
         let config = StoreConfig { history_cache, ..config() };
+
         // It begins as an older release, which keeps renewals with all other history.
         let archive = ArchiveConfig::default();
         let mut rig = Rig::new(StoreConfig { archive, ..config.clone() });
         let mut revisions = Vec::new();
         let mut refused = 0;
+
         for step in 0..3500 {
             rig.clock.advance(TICK_MS);
             rig.commit(random_ops(&mut rng));
@@ -199,6 +204,7 @@ fn history_matches_the_model_except_for_expired_renewals() {
             } else if rng.one_in(4) {
                 rig.settle();
             }
+
             if step % 25 == 0 {
                 let span = [200, 4000][rng.below(2) as usize].min(revisions.len() as u64);
                 let age = rng.below(span);
@@ -261,14 +267,17 @@ fn full_disk_drops_old_history_and_renewals_once_a_minute() {
     for prefix in [PODS, LEASES] {
         (0..1500).for_each(|_| rig.write(put(format!("{prefix}n/k"), 500)));
     }
+
     // Without a writer no archive job runs, whose failure would shed too.
     let mut engine = Engine::open(Arc::new(rig.disk.clone()), config).unwrap();
     let counts = || ["hist-", "renewals-"].map(|prefix| rig.names(prefix).len());
     let before = counts();
+
     rig.disk.set_capacity(0);
     let success = vec![put(format!("{PODS}n/k"), 1000)];
     let entries = [Entry::new(Command::Txn(Txn { success, ..Txn::default() }))];
     while engine.commit(&entries).is_ok() {}
+
     for (now, shed) in [(0, 1), (59_999, 1), (60_000, 2), (60_001, 2)] {
         assert!(!engine.finds_room(now));
         assert_eq!(counts(), before.map(|count| count - shed), "at {now} ms");
@@ -338,12 +347,15 @@ fn history_cache_is_bounded_by_store_size_and_age() {
         }
         rig.store.weights()
     };
+
     assert_eq!(churn(&mut rig, 0..20, 0).cached, 0, "a small store has no cache");
     let large = churn(&mut rig, 20..1000, 0);
     assert!((large.live / 5..large.live / 4).contains(&large.cached), "{large:?}");
+
     churn(&mut rig, 0..0, 1000);
     let held = rig.store.read(|keyspace, now| now.0 - keyspace.floor().0);
     assert!((59..=61).contains(&held), "{held} revisions, one a second");
+
     // Every write is accepted, because the cache shrinks.
     let full = churn(&mut rig, 1000..1850, 0);
     assert!(full.live + full.history + full.cached <= memory_bytes, "{full:?}");
@@ -353,11 +365,13 @@ fn history_cache_is_bounded_by_store_size_and_age() {
 async fn watches_that_resume_after_a_crash_share_the_catch_up() {
     const REVISIONS: u64 = 30 * Segment::LEN;
     const NODES: u64 = 200;
+
     // First with all history in memory, and then with nearly all on disk.
     for history_bytes in [64 << 20, 100_000] {
         let config = StoreConfig { history_bytes, checkpoint_bytes: 2 << 20, ..config() };
         let mut rig = Rig::new(config.clone());
         let mut rng = Random(1);
+
         // The last segment is not indexed until it is complete: here it has ten revisions.
         for step in 1..REVISIONS + 10 {
             rig.write(match step % 100 {
@@ -367,6 +381,7 @@ async fn watches_that_resume_after_a_crash_share_the_catch_up() {
             });
         }
         rig.crash(&mut rng, config);
+
         let mut delivered = 0;
         for node in 0..NODES {
             let ranges = [
@@ -378,6 +393,7 @@ async fn watches_that_resume_after_a_crash_share_the_catch_up() {
                 delivered += rig.watch(&range, Revision(1 + rng.below(5000))).await.unwrap();
             }
         }
+
         // A few shared passes, and a short scan at the end. Without the index, each of the 600
         // watches scans nearly all revisions.
         let limit = delivered as u64 + 3 * REVISIONS + NODES * Segment::LEN;
@@ -398,8 +414,10 @@ fn time_is_refused_while_later_revisions_are_dated_in_the_future() {
         }
         (rig.model.revision(), rig.store.past())
     };
+
     let (last, _) = write_for(10, DAY);
     write_for(5, 2 * DAY);
+
     // The second run is long enough to move the first marks to the archive.
     for seconds in [2, 100] {
         let (_, past) = write_for(seconds, DAY + 20_000);

@@ -75,6 +75,7 @@ impl Run {
         let disk = SimDisk::default();
         let engine = Engine::open(Arc::new(disk.clone()), config()).unwrap();
         disk.set_fault(lies);
+
         Self {
             rng: Random(seed),
             disk,
@@ -100,6 +101,7 @@ impl Run {
                 4 if self.lies == Fault::None => self.break_sync(),
                 _ => {}
             }
+
             self.write();
             self.checkpoint();
             self.archive();
@@ -109,6 +111,7 @@ impl Run {
                 self.look_back();
             }
         }
+
         self.cut();
         (self.disk.trace(), self.seen)
     }
@@ -117,6 +120,7 @@ impl Run {
         let commands: Vec<Command> =
             (0..1 + self.rng.below(4)).map(|_| command(&mut self.rng)).collect();
         let entries: Vec<Entry> = commands.iter().cloned().map(Entry::new).collect();
+
         match self.engine.commit(&entries) {
             Ok(outcomes) => {
                 for (command, outcome) in commands.iter().zip(outcomes) {
@@ -182,28 +186,31 @@ impl Run {
         let past = self.engine.past();
         let oldest = past.oldest();
         let newest = past.newest();
-        let all = KeyRange::prefix("");
+        let every_key = KeyRange::prefix("");
         self.seen.retired += u64::from(oldest > Revision(0));
+
         let floor = self.engine.keyspace().read().unwrap().floor();
         let first = oldest.0.max(1);
-        let some = (0..2).map(|_| first + self.rng.below(1 + newest.0 - first));
-        let some: Vec<u64> = some.chain([first]).collect();
-        for at in some.into_iter().map(Revision) {
-            let state = past.state(&all, at).unwrap();
-            assert_eq!(state.kvs, self.reference.held_at(&all, at, usize::MAX), "at {at:?}");
+        let samples = (0..2).map(|_| first + self.rng.below(1 + newest.0 - first));
+        let samples: Vec<u64> = samples.chain([first]).collect();
+        for at in samples.into_iter().map(Revision) {
+            let state = past.state(&every_key, at).unwrap();
+            assert_eq!(state.kvs, self.reference.held_at(&every_key, at, usize::MAX), "at {at:?}");
             assert_eq!(state.wall_ms, self.reference.marks().time_of(at), "at {at:?}");
             self.seen.read_from_disk += u64::from(at < floor);
         }
+
         let mut cursor = oldest;
         let mut seen = Vec::new();
         while cursor < newest {
-            let batch = past.events(&all, cursor, newest, 2000).unwrap();
+            let batch = past.events(&every_key, cursor, newest, 2000).unwrap();
             assert!(batch.next > cursor, "no progress at {cursor:?}");
             cursor = batch.next;
             seen.extend(batch.events);
         }
-        let expected = self.reference.held(&all, oldest, newest, usize::MAX).unwrap().events;
+        let expected = self.reference.held(&every_key, oldest, newest, usize::MAX).unwrap().events;
         assert_eq!(seen, expected);
+
         let wall = self.rng.below(100_000);
         let expected = self.reference.marks().before(wall).unwrap_or(newest);
         match past.before(wall) {
@@ -221,6 +228,7 @@ impl Run {
             let value = Bytes::from(vec![b'f'; 900]);
             let put = Op::Put { key: "full".into(), value, lease: LeaseId(0) };
             let command = Command::Txn(Txn { success: vec![put], ..Txn::default() });
+
             match self.engine.commit(&[Entry::new(command.clone())]) {
                 Ok(_) => {
                     let index = self.reference.index() + 1;
@@ -240,6 +248,7 @@ impl Run {
                 }
             }
         }
+
         self.disk.set_capacity(u64::MAX);
     }
 
@@ -262,6 +271,7 @@ impl Run {
         (self.job, self.archive, self.segment) = (None, None, None);
         let oldest = self.engine.past().oldest();
         let floor = self.engine.keyspace().read().unwrap().floor();
+
         self.disk.crash(self.rng.draw());
         loop {
             self.disk.set_fault(self.lies);
@@ -277,6 +287,7 @@ impl Run {
                 Err(error) => panic!("does not open: {error}"),
             }
         }
+
         self.compare();
         let now = self.engine.past().oldest();
         let memory_only = self.given_up && oldest == floor;
@@ -291,12 +302,14 @@ impl Run {
         let index = keyspace.index();
         assert!(index >= acknowledged, "acknowledged commands are lost: {index} < {acknowledged}");
         assert!(keyspace.revision() >= self.shown, "a shown revision is lost");
+
         let kept = (index - acknowledged) as usize;
         let doubts = std::mem::take(&mut self.in_doubt);
         assert!(kept <= doubts.len(), "commands nobody sent");
         for (index, command) in (acknowledged + 1..).zip(&doubts[..kept]) {
             let _ = self.reference.apply(index, command);
         }
+
         self.seen.doubts_kept += kept as u64;
         self.seen.doubts_lost += (doubts.len() - kept) as u64;
         same(&keyspace, &self.reference);
@@ -304,17 +317,21 @@ impl Run {
 }
 
 fn same(actual: &Keyspace, expected: &Keyspace) {
-    let all = KeyRange::prefix("");
+    let every_key = KeyRange::prefix("");
     assert_eq!(actual.revision(), expected.revision());
     assert_eq!(actual.compacted(), expected.compacted());
     assert!(actual.oldest_readable() >= expected.oldest_readable());
+
     for at in actual.oldest_readable().0.max(1)..=actual.revision().0 {
         let at = Revision(at);
-        assert_eq!(actual.range(&all, at, 0), expected.range(&all, at, 0), "at {at:?}");
+        assert_eq!(actual.range(&every_key, at, 0), expected.range(&every_key, at, 0), "at {at:?}");
     }
+
     let after = actual.oldest_readable();
-    let events = |keyspace: &Keyspace| keyspace.events(&all, after, Revision(u64::MAX), usize::MAX);
+    let events =
+        |keyspace: &Keyspace| keyspace.events(&every_key, after, Revision(u64::MAX), usize::MAX);
     assert_eq!(events(actual), events(expected));
+
     let leases = |keyspace: &Keyspace| -> Vec<_> {
         keyspace.leases().map(|l| (l.id, l.ttl_secs, l.keys.clone())).collect()
     };
@@ -340,6 +357,7 @@ fn txn(rng: &mut Random) -> Txn {
         let value = vec![b'a' + rng.below(26) as u8; rng.below(700) as usize];
         Op::Put { key: key(rng), value: value.into(), lease }
     };
+
     let compare = Compare {
         range: KeyRange::single(key(rng)),
         op: CompareOp::Less,
@@ -365,6 +383,7 @@ fn acknowledged_writes_are_never_lost_for_all_seeds() {
         eprintln!("{:?}", seed(only));
         return;
     }
+
     let mut total = Seen::default();
     seeds::for_each(SEEDS, |number| {
         let (_, seen) = seed(number);
@@ -381,8 +400,9 @@ fn acknowledged_writes_are_never_lost_for_all_seeds() {
         total.doubts_kept += seen.doubts_kept;
         total.doubts_lost += seen.doubts_lost;
     });
+
     eprintln!("{total:?}");
-    let all = [
+    let counts = [
         total.cuts,
         total.cut_while_opening,
         total.checkpoints,
@@ -396,7 +416,7 @@ fn acknowledged_writes_are_never_lost_for_all_seeds() {
         total.doubts_kept,
         total.doubts_lost,
     ];
-    assert!(all.iter().all(|&count| count > 20), "the runs are too tame: {total:?}");
+    assert!(counts.iter().all(|&count| count > 20), "the runs are too tame: {total:?}");
 }
 
 #[test]

@@ -87,6 +87,7 @@ async fn watch_is_delivered_in_batches_without_gaps() {
     for number in 0..40 {
         store.txn(put(&format!("k{number}"), b"v")).await.unwrap();
     }
+
     let mut watch = store.watch(KeyRange::prefix(""), Revision(1));
     let mut seen = Vec::new();
     let mut batches = 0;
@@ -94,6 +95,7 @@ async fn watch_is_delivered_in_batches_without_gaps() {
         seen.extend(keys(&mut watch).await);
         batches += 1;
     }
+
     assert_eq!(seen, (0..40).map(|number| format!("k{number}")).collect::<Vec<_>>());
     assert!(batches > 5, "{batches} batches");
 }
@@ -125,12 +127,14 @@ async fn writers_share_a_sync_and_readers_do_not_wait_for_it() {
             Box::pin(async move { store.txn(put(&format!("k{number}"), b"v")).await })
         })
         .collect();
+
     store.read(|_, at| {
         for write in &mut writes {
             assert!(poll_once(write).is_pending());
         }
         assert_eq!(at, Revision(1));
     });
+
     let mut revisions: Vec<Revision> = Vec::new();
     for write in writes {
         revisions.push(write.await.unwrap().revision);
@@ -147,6 +151,7 @@ async fn send_together(store: &Store, keys: &[&str]) -> (bool, Vec<Revision>) {
         begun.extend(puts.iter_mut().map(poll_once));
         true
     });
+
     let mut revisions = Vec::new();
     for (mut put, begun) in puts.into_iter().zip(begun) {
         let answer = match begun {
@@ -170,17 +175,20 @@ async fn lone_command_on_a_fast_disk_is_committed_by_its_sender() {
     let config = StoreConfig { senders_commit: true, ..small() };
     let store = Store::open(Arc::new(disk), Arc::new(SimClock::default()), config).unwrap();
     assert!(!send_together(&store, &["a"]).await.0, "nobody knows the disk yet");
+
     // The writer's thread may still be busy for an unknown time, so retry.
     let lone = async |keys: &'static [&str]| send_together(&store, keys).await;
     while !lone(&["a"]).await.0 {}
     let (committed, revisions) = lone(&["b", "c"]).await;
     assert!(!committed, "two are the writer's thread's");
     assert_eq!(revisions[1], revisions[0].next());
+
     while !lone(&["a"]).await.0 {}
     for _ in 0..5 {
         assert_eq!(store.together(|| true), (true, false));
     }
     assert!(!lone(&["a"]).await.0, "its sender has other work");
+
     let mut tries = 0;
     loop {
         for _ in 0..5 {
@@ -193,6 +201,7 @@ async fn lone_command_on_a_fast_disk_is_committed_by_its_sender() {
         assert!(tries < 1000, "who finds nothing to do has time");
         tokio::task::yield_now().await;
     }
+
     while !lone(&["a"]).await.0 {}
     slow.store(true, Ordering::Relaxed);
     let mut waited = 0;
@@ -202,6 +211,7 @@ async fn lone_command_on_a_fast_disk_is_committed_by_its_sender() {
     assert!(waited <= 1, "what was slow is not waited for again");
     slow.store(false, Ordering::Relaxed);
     while !lone(&["a"]).await.0 {}
+
     store.close().await;
     let mut put = Box::pin(store.txn(put("a", b"x")));
     let refused = |answer| matches!(answer, Poll::Ready(Err(StoreError::Closed)));
@@ -225,6 +235,7 @@ async fn sender_commits_still_trigger_lease_expiry_and_history_trimming() {
     let config =
         StoreConfig { history_bytes, archive: ArchiveConfig::OFF, senders_commit: true, ..small() };
     let store = Store::open(Arc::new(SimDisk::default()), clock, config).unwrap();
+
     // Returns whether the sender committed both commands itself.
     let leased = async |id| {
         let mut grant = Box::pin(store.lease_grant(id, 1));
@@ -235,18 +246,21 @@ async fn sender_commits_still_trigger_lease_expiry_and_history_trimming() {
         let mut put = Box::pin(store.txn(put_with("leased", b"x", id)));
         granted & store.together(|| poll_once(&mut put).is_ready()).1
     };
+
     let mut id = LeaseId(1);
     while !leased(id).await {
         // The writer's thread must have no other lease to wake up for.
         store.lease_revoke(id).await.unwrap();
         id.0 += 1;
     }
+
     let mut watch = store.watch(KeyRange::single("leased"), store.durable());
     let mut ended = false;
     while !ended {
         let mut events = watch.next().await.unwrap().events.into_iter();
         ended = events.any(|event| event.new.is_none() && event.old.unwrap().lease == id);
     }
+
     // More history than one command trims.
     let op = |number| put(&format!("{number}"), b"x").success.remove(0);
     loop {
@@ -262,6 +276,7 @@ async fn sender_commits_still_trigger_lease_expiry_and_history_trimming() {
             (false, false) => drop(delete.await.unwrap()),
         }
     }
+
     while store.read(|keyspace, _| keyspace.history_bytes()) > history_bytes {
         tokio::task::yield_now().await;
     }
@@ -273,6 +288,7 @@ async fn state_and_revision_survive_a_restart() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("made/on/the/way");
     let store = real(&dir).unwrap();
+
     let mut last = TxnResponse { revision: Revision(0), succeeded: true, responses: vec![] };
     for number in 0..600_u32 {
         let key = format!("k{}", number % 50);
@@ -280,6 +296,7 @@ async fn state_and_revision_survive_a_restart() {
     }
     store.close().await;
     assert!(!dir.join("log-0000000000000001").exists(), "checkpoints free the log");
+
     let store = real(&dir).unwrap();
     assert_eq!(store.durable(), last.revision);
     assert_eq!(value(&store, "k49").unwrap(), vec![87_u8; 1000]);
@@ -308,12 +325,14 @@ async fn leases_expire_by_the_clock_unless_kept_alive() {
     let (id, ttl) = store.lease_grant(LeaseId(0), 10).await.unwrap();
     assert_eq!(ttl, 10);
     store.txn(put_with("a", b"1", id)).await.unwrap();
+
     clock.advance(9_000);
     assert_eq!(store.lease_keep_alive(id).await.unwrap(), Some(10));
     clock.advance(9_000);
     store.wake();
     store.txn(put("b", b"1")).await.unwrap();
     assert!(value(&store, "a").is_some(), "the keep-alive moved the end");
+
     let mut watch = store.watch(KeyRange::single("a"), store.durable());
     clock.advance(1_000);
     store.wake();
@@ -333,10 +352,12 @@ fn writes_wait_when_history_grows_faster_than_it_is_archived() {
     // checkpoint may pin.
     let cases =
         [(1 << 30, 0, 0), (100 << 10, 0, 0), (100 << 10, 10, 50_000), (100 << 10, 80, 200_000)];
+
     for (checkpoint_bytes, values, held) in cases {
         let config = StoreConfig { history_bytes, checkpoint_bytes, ..small() };
         let (store, mut pump) =
             Store::simulated(&SimDisk::default(), &Arc::default(), config).unwrap();
+
         let mut write = |txns: Vec<Txn>| {
             let mut heaviest = 0;
             // A job's completion is queued behind these writes, and arrives when the next job of
@@ -349,11 +370,13 @@ fn writes_wait_when_history_grows_faster_than_it_is_archived() {
             puts.iter_mut().for_each(|put| assert!(poll_once(put).is_ready()));
             heaviest
         };
+
         for n in 0..values {
             write(vec![put(&format!("s{n}"), &[0; 10_000])]);
         }
         let rounds = (0..4).map(|_| write((0..300).map(|_| put("k", &[0; 1000])).collect()));
         let heaviest = rounds.max().unwrap();
+
         let limit = 2 * history_bytes + held;
         assert!(heaviest < limit + 2_000, "{heaviest} bytes of history, not {limit}");
         assert!(heaviest > limit - 2_000, "{heaviest}: it never came to {limit}");
@@ -368,21 +391,25 @@ async fn lease_expiry_on_a_full_disk_backs_off_and_resumes() {
     let store = simulated(&disk, &clock);
     let (id, _) = store.lease_grant(LeaseId(0), 10).await.unwrap();
     store.txn(put_with("a", b"1", id)).await.unwrap();
+
     disk.set_capacity(disk.used());
     while store.txn(put("k", &[0; 100])).await.is_ok() {}
     // Fill the last bytes: a revocation is smaller than a put.
     while !matches!(store.lease_revoke(LeaseId(9)).await, Err(StoreError::Full(_))) {}
+
     clock.advance(2_000);
     for _ in 0..2 {
         store.wake();
         store.txn(put("k", &[0; 100])).await.unwrap_err();
     }
+
     let before = disk.changes();
     for _ in 0..2000 {
         store.wake();
     }
     store.txn(put("k", &[0; 100])).await.unwrap_err();
     assert!(disk.changes() - before < 10, "{} changes", disk.changes() - before);
+
     disk.set_capacity(u64::MAX);
     let mut watch = store.watch(KeyRange::single("a"), store.durable());
     clock.advance(10_000);
@@ -399,6 +426,7 @@ async fn lease_ttls_restart_after_a_store_restart() {
     store.lease_grant(LeaseId(5), 10).await.unwrap();
     store.txn(put_with("a", b"1", LeaseId(5))).await.unwrap();
     store.close().await;
+
     let clock = Arc::new(SimClock::default());
     let store = simulated(&disk, &clock);
     let deadline = store.read(|keyspace, _| keyspace.lease(LeaseId(5)).unwrap().deadline);
@@ -418,9 +446,11 @@ async fn full_disk_refuses_writes_and_recovers() {
         }
     };
     assert!(matches!(full, StoreError::Full(_)), "{full}");
+
     let before = store.durable();
     assert!(matches!(store.txn(put("k", &[1; 10_000])).await, Err(StoreError::Full(_))));
     assert_eq!(store.durable(), before);
+
     disk.set_capacity(u64::MAX);
     store.txn(put("k", &[2; 10_000])).await.unwrap();
     assert_eq!(value(&store, "k").unwrap()[0], 2);
@@ -450,6 +480,7 @@ async fn acknowledged_concurrent_writes_survive_a_power_cut() {
         let mut writers = tokio::task::JoinSet::new();
         let store = simulated(&disk, &Arc::default());
         disk.crash_after(5 + seed * 3);
+
         for writer in 0..8 {
             let store = store.clone();
             writers.spawn(async move {
@@ -462,9 +493,11 @@ async fn acknowledged_concurrent_writes_survive_a_power_cut() {
                 done
             });
         }
+
         let done = writers.join_all().await.concat();
         store.close().await;
         disk.crash(seed);
+
         let store = simulated(&disk, &Arc::default());
         for (key, revision) in &done {
             let found = store.read(|keyspace, at| {
@@ -474,6 +507,7 @@ async fn acknowledged_concurrent_writes_survive_a_power_cut() {
         }
         answered += done.len();
     }
+
     assert!(answered > 100, "only {answered} answers");
 }
 
@@ -533,6 +567,7 @@ async fn watch_starts_from_disk_history_and_continues_in_memory() {
     let clock = Arc::new(SimClock::default());
     let store = forgetful(&disk, &clock);
     let newest = fill(&store, &clock).await;
+
     let mut watch = store.watch(KeyRange::single("k"), Revision(1));
     let mut seen = Vec::new();
     while seen.len() < newest.0 as usize - 1 {
@@ -540,6 +575,7 @@ async fn watch_starts_from_disk_history_and_continues_in_memory() {
         seen.extend(batch.events.iter().map(|event| event.revision.0));
     }
     assert_eq!(seen, (2..=newest.0).collect::<Vec<_>>());
+
     store.txn(put("k", b"last")).await.unwrap();
     assert_eq!(watch.next().await.unwrap().events[0].revision.0, newest.0 + 1);
     store.close().await;
@@ -553,9 +589,11 @@ async fn compaction_hides_revisions_only_from_queries_and_watches() {
     let clock = Arc::new(SimClock::default());
     let store = forgetful(&disk, &clock);
     let newest = fill(&store, &clock).await;
+
     let at = |at| Query { at: Revision(at), ..Query::one("k") };
     assert_eq!(store.query(at(5)).await.unwrap().kvs[0].value, "4");
     assert_eq!(store.query(at(newest.0 + 9)).await, Err(PastError::Future(newest)));
+
     store.compact(Revision(9)).await.unwrap();
     assert_eq!(store.query(at(5)).await, Err(PastError::Compacted(Revision(9))));
     assert_eq!(store.query(at(9)).await.unwrap().kvs[0].value, "8");
@@ -564,11 +602,13 @@ async fn compaction_hides_revisions_only_from_queries_and_watches() {
     let mut watch = store.watch(KeyRange::single("k"), Revision(8));
     assert_eq!(watch.next().await.unwrap().events[0].revision, Revision(9));
     store.close().await;
+
     let store = forgetful(&disk, &clock);
     let past = store.past();
     let state = past.state(&KeyRange::single("k"), Revision(5)).unwrap();
     assert_eq!((state.kvs[0].value.clone(), state.wall_ms), (Bytes::from("4"), Some(100)));
     assert_eq!(past.before(100), Ok(Revision(11)), "the time is noted once a second");
+
     let mut restore = Restore::new();
     past.items(Revision(5)).unwrap().into_iter().for_each(|item| restore.push(item).unwrap());
     let then = restore.finish().unwrap();
@@ -588,11 +628,13 @@ async fn saved_history_is_complete_despite_compaction() {
     let store = forgetful(&disk, &clock);
     let newest = fill(&store, &clock).await;
     store.compact(newest).await.unwrap();
+
     let past = store.past();
     let state = past.etcd_snapshot_with_history().collect::<Vec<_>>().concat();
     let bytes = |name: String| (name.clone(), past.file(&name).unwrap().unwrap());
     let files: Vec<_> = past.files().into_iter().map(bytes).collect();
     assert!(!files.is_empty());
+
     let items = read_etcd_snapshot(&state, HashCheck::Required).unwrap();
     let saved = Past::restored(items, files).unwrap();
     assert_eq!((saved.oldest(), saved.newest()), (past.oldest(), newest));
@@ -613,6 +655,7 @@ async fn history_is_readable_beside_a_running_store() {
     for number in 0..300 {
         store.txn(put("k", format!("{number}").as_bytes())).await.unwrap();
     }
+
     let past = Past::open(Arc::new(ReadDisk::open(dir.path()).unwrap())).unwrap();
     assert_eq!((past.newest(), past.oldest()), (store.durable(), Revision(0)));
     for at in [2, 100, 301] {
@@ -629,6 +672,7 @@ async fn growth_beyond_the_budget_is_refused_until_there_is_room() {
     let archive = ArchiveConfig::OFF;
     let config = StoreConfig { memory_bytes: 200_000, history_bytes: 1000, archive, ..small() };
     let store = Store::open(Arc::new(disk.clone()), clock.clone(), config.clone()).unwrap();
+
     let mut number = 0;
     let refused = loop {
         number += 1;
@@ -638,6 +682,7 @@ async fn growth_beyond_the_budget_is_refused_until_there_is_room() {
     };
     assert_eq!(refused.to_string(), "mvcc: database space exceeded");
     assert!((100..200).contains(&number), "{number} writes");
+
     // Fill the last bytes.
     while store.txn(put(&format!("s{number}"), b"x")).await.is_ok() {
         number += 1;
@@ -647,6 +692,7 @@ async fn growth_beyond_the_budget_is_refused_until_there_is_room() {
     assert!(matches!(store.txn(put("new", b"x")).await, Err(StoreError::NoSpace)));
     assert_eq!(index(), before, "refused before the log");
     assert_eq!(store.weights().refused, 3);
+
     // Existing keys may still be updated and deleted.
     store.txn(put("k1", &[1; 1010])).await.unwrap();
     let delete = Op::Delete { range: KeyRange::single("k2") };
@@ -656,6 +702,7 @@ async fn growth_beyond_the_budget_is_refused_until_there_is_room() {
         tokio::task::yield_now().await;
     }
     store.close().await;
+
     // The store reopens with the same budget. A smaller one is refused before memory runs out.
     Store::open(Arc::new(disk.clone()), clock.clone(), config.clone()).unwrap().close().await;
     assert!(disk.list().unwrap().iter().any(|name| name.starts_with("checkpoint-")));
@@ -676,6 +723,7 @@ fn memory_budget_accounts_for_earlier_commands_in_the_batch() {
         ..small()
     };
     let (store, mut pump) = Store::simulated(&disk, &clock, config).unwrap();
+
     let delete = |key: &'static str| Op::Delete { range: KeyRange::single(key) };
     let delete = |key| Txn { success: vec![delete(key)], ..Txn::default() };
     let mut together = |txns: Vec<Txn>| {
@@ -689,11 +737,13 @@ fn memory_budget_accounts_for_earlier_commands_in_the_batch() {
         };
         waiting.iter_mut().map(fits).collect::<Vec<_>>()
     };
+
     // Repeated puts of one key fit, although as many distinct keys would not.
     assert_eq!(together(vec![put("a", &[0; 1500]); 4]), [true; 4]);
     assert_eq!(together(vec![put("b", &[0; 1500]), put("c", &[0; 1500])]), [true, false]);
     let instead = vec![put("c", &[0; 1500]), delete("b"), put("c", &[0; 1500])];
     assert_eq!(together(instead), [false, true, true]);
+
     // One of the two guarded puts must fail, which leaves room for the next command.
     let target = CompareTarget::Version(0);
     let absent = Compare { range: KeyRange::single("d"), op: CompareOp::Equal, target };
@@ -710,11 +760,13 @@ async fn periodic_auto_compaction_advances() {
     let auto_compaction = AutoCompaction::Periodic(10_000);
     let config = StoreConfig { auto_compaction, ..small() };
     let store = Store::open(Arc::new(disk), clock.clone(), config).unwrap();
+
     for _ in 0..25 {
         clock.advance(1000);
         store.wake();
         store.txn(put("k", b"v")).await.unwrap();
     }
+
     // Once this write is answered, the previous turn has finished.
     store.txn(put("k", b"v")).await.unwrap();
     let compacted = store.read(|keyspace, _| keyspace.compacted());
@@ -746,17 +798,19 @@ async fn watched_revision_is_already_readable() {
     let watch = || store.watch(KeyRange::single("k"), Revision(1));
     let mut first = watch();
     let _others: Vec<Watch> = (0..2_000).map(|_| watch()).collect();
+
     let reader = store.clone();
-    let told = tokio::spawn(async move {
-        let mut told = Revision(0);
-        while told < Revision(200) {
-            told = first.next().await.unwrap().next;
+    let watcher = tokio::spawn(async move {
+        let mut notified = Revision(0);
+        while notified < Revision(200) {
+            notified = first.next().await.unwrap().next;
             let seen = reader.durable();
-            assert!(seen >= told, "{told:?} was told of at {seen:?}");
+            assert!(seen >= notified, "{notified:?} was told of at {seen:?}");
         }
     });
+
     for _ in 0..200 {
         store.txn(put("k", b"v")).await.unwrap();
     }
-    told.await.unwrap();
+    watcher.await.unwrap();
 }

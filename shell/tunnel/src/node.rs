@@ -55,6 +55,7 @@ impl Kubelet {
                 let start = || JoinSet::from_iter([kubelet.clone().maintain(url.to_owned())]);
                 tasks.entry(url.to_owned()).or_insert_with(start);
             }
+
             if servers.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -67,17 +68,20 @@ impl Kubelet {
         loop {
             let offered = self.offer_until_answered(&server).await;
             while tunnels.try_join_next().is_some() {}
+
             let mut renewal = RENEWAL;
             let Some(stream) = offered else {
                 renewal.sleep().await;
                 continue;
             };
+
             if tunnels.is_empty() {
                 info!(server, "opened a tunnel, as the server cannot connect to the kubelet");
             }
             let (ended, has_ended) = tokio::sync::oneshot::channel();
             let serving = self.clone().serve(stream, KEEPALIVE);
             tunnels.spawn(async move { ended.send(serving.await).ok() });
+
             tokio::select! {
                 () = renewal.sleep() => {}
                 result = has_ended => {
@@ -97,6 +101,7 @@ impl Kubelet {
                 Ok(stream) => return stream,
                 Err(error) => with_causes(&*error),
             };
+
             failures += 1;
             if failures == FAILURES_TO_WARN {
                 warn!(server, error, "failed to offer a tunnel to an API server; will retry");
@@ -113,9 +118,11 @@ impl Kubelet {
             .header(CONNECTION, "Upgrade")
             .header(UPGRADE, PROTOCOL)
             .body(Empty::<Bytes>::new())?;
+
         let options = Options { requires_tls: true, ..Options::default() };
         let stream = Connector::new((self.client_tls)()?, options).connect(uri).await?;
         let response = send_once(stream.into_inner(), request).await?;
+
         match response.status() {
             StatusCode::SWITCHING_PROTOCOLS => {
                 Ok(Some(crate::stream(hyper::upgrade::on(response).await?)))
@@ -138,6 +145,7 @@ impl Kubelet {
         // hyper pings only after the client's preface.
         let mut io = BufReader::new(io);
         timeout(ping.interval + ping.timeout, io.fill_buf()).await??;
+
         let service = service_fn(move |request| {
             std::future::ready(Ok::<_, Infallible>(self.answer(request)))
         });

@@ -57,15 +57,17 @@ impl Tunnels {
             .keep_alive_timeout(ping.timeout)
             .keep_alive_while_idle(true);
         let Ok((sender, connection)) = builder.handshake(TokioIo::new(io)).await else { return };
+
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        self.change(node, |own| {
-            own.retain(|old| old.host != host);
-            own.push(Tunnel { id, host, sender });
-            own.drain(..own.len().saturating_sub(MAX_PER_NODE));
+        self.change(node, |tunnels| {
+            tunnels.retain(|old| old.host != host);
+            tunnels.push(Tunnel { id, host, sender });
+            tunnels.drain(..tunnels.len().saturating_sub(MAX_PER_NODE));
         });
+
         let result = timeout(LIFETIME, connection).await;
         debug!(node, ?result, "node tunnel ended");
-        self.change(node, |own| own.retain(|tunnel| tunnel.id != id));
+        self.change(node, |tunnels| tunnels.retain(|tunnel| tunnel.id != id));
     }
 
     /// Removes a node's tunnels.
@@ -75,9 +77,9 @@ impl Tunnels {
 
     fn change(&self, node: &str, change: impl FnOnce(&mut Vec<Tunnel>)) {
         self.open.send_if_modified(|open| {
-            let mut own = open.remove(node).unwrap_or_default();
-            change(&mut own);
-            !own.is_empty() && open.insert(node.to_owned(), own).is_none()
+            let mut tunnels = open.remove(node).unwrap_or_default();
+            change(&mut tunnels);
+            !tunnels.is_empty() && open.insert(node.to_owned(), tunnels).is_none()
         });
     }
 

@@ -56,6 +56,7 @@ async fn stalled_connection_blocks_no_other_and_loses_no_data() {
             writer.write_all(chunk).await.unwrap();
         }
     });
+
     for _ in 0..50 {
         let (mut near, mut far) = connect(&tunnels, &mut accepted).await;
         far.write_u8(7).await.unwrap();
@@ -63,6 +64,7 @@ async fn stalled_connection_blocks_no_other_and_loses_no_data() {
         drop(near);
         assert_eq!(far.read(&mut [0]).await.unwrap(), 0);
     }
+
     assert!(!writing.is_finished(), "the window is not enforced");
     let mut read = Vec::new();
     stalled.read_to_end(&mut read).await.unwrap();
@@ -103,12 +105,12 @@ async fn replaced_tunnel_keeps_its_connections() {
 #[tokio::test]
 async fn oldest_tunnel_of_a_node_is_dropped_at_the_limit() {
     let tunnels = Arc::default();
-    let mut all = Vec::new();
+    let mut opened = Vec::new();
     for host in 0..=MAX_PER_NODE {
-        all.push(open(&tunnels, &host.to_string()).await);
+        opened.push(open(&tunnels, &host.to_string()).await);
     }
-    all.remove(0).1.await.unwrap();
-    assert!(all.iter().all(|(_, served)| !served.is_finished()));
+    opened.remove(0).1.await.unwrap();
+    assert!(opened.iter().all(|(_, served)| !served.is_finished()));
 }
 
 #[tokio::test]

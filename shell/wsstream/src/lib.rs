@@ -75,6 +75,7 @@ where
         let known: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
         return answer(StatusCode::BAD_REQUEST, refusal(request.headers(), &known));
     };
+
     let upgrading = hyper::upgrade::on(&mut *request);
     accept(request.headers(), name, upgrading, None, move |socket| serve(protocol, socket))
 }
@@ -103,6 +104,7 @@ fn accept<F: Future<Output = ()> + Send>(
     let Some(key) = headers.get(SEC_WEBSOCKET_KEY) else {
         return answer(StatusCode::BAD_REQUEST, "unable to upgrade: Sec-WebSocket-Key is missing");
     };
+
     tokio::spawn(async move {
         match upgrading.await {
             Ok(upgraded) => {
@@ -112,6 +114,7 @@ fn accept<F: Future<Output = ()> + Send>(
             Err(error) => debug!(%error, "failed to upgrade a connection"),
         }
     });
+
     let key = derive_accept_key(key.as_bytes());
     let mut answer = answer(StatusCode::SWITCHING_PROTOCOLS, "");
     for (name, value) in [
@@ -183,31 +186,35 @@ pub async fn copy_frames(
     while let Ok(first) = from.read_u8().await {
         let second = from.read_u8().await?;
         let mut frame = vec![first, second];
-        let mut left = match second & 0x7f {
+
+        // Lengths of 126 and 127 announce a 16-bit and a 64-bit length (RFC 6455).
+        let mut remaining = match second & 0x7f {
             126 => u64::from(from.read_u16().await?),
             127 => from.read_u64().await?,
             length => length.into(),
         };
         match second & 0x7f {
-            126 => frame.extend((left as u16).to_be_bytes()),
-            127 => frame.extend(left.to_be_bytes()),
+            126 => frame.extend((remaining as u16).to_be_bytes()),
+            127 => frame.extend(remaining.to_be_bytes()),
             _ => {}
         }
         if second & 0x80 != 0 {
             // When a frame is relayed, its mask counts as payload.
-            left = left.saturating_add(4);
+            remaining = remaining.saturating_add(4);
         }
+
         loop {
-            let piece = left.min(MAX_PIECE);
+            let piece = remaining.min(MAX_PIECE);
             let read = (&mut from).take(piece).read_to_end(&mut frame).await?;
             if (read as u64) < piece {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
+
             to.write_all(&frame).await?;
             to.flush().await?;
             frame.clear();
-            left -= piece;
-            if left == 0 {
+            remaining -= piece;
+            if remaining == 0 {
                 break;
             }
         }

@@ -182,19 +182,21 @@ impl Reader {
     #[expect(clippy::should_implement_trait, reason = "more frames follow a `None`")]
     pub fn next(&mut self) -> Result<Option<Frame>, SpdyError> {
         let Some(head) = self.buffer.first_chunk::<HEAD>() else { return Ok(None) };
-        let [first @ .., flags, long, middle, short] = *head;
-        let length = u32::from_be_bytes([0, long, middle, short]) as usize;
+        let [first @ .., flags, high, middle, low] = *head;
+        let length = u32::from_be_bytes([0, high, middle, low]) as usize;
         if length > MAX_FRAME {
             return Err(SpdyError::TooLong);
         }
         if self.buffer.len() < HEAD + length {
             return Ok(None);
         }
+
         let body = self.buffer.split_to(HEAD + length).freeze().slice(HEAD..);
         let last = flags & LAST != 0;
         if first[0] & 0x80 == 0 {
             return Ok(Some(Frame::Data { stream: u32::from_be_bytes(first), bytes: body, last }));
         }
+
         let [version @ .., kind_high, kind_low] = first;
         if u16::from_be_bytes(version) != CONTROL {
             return Err(SpdyError::Version);
@@ -237,6 +239,7 @@ impl Reader {
     fn unpacked(&mut self, block: &[u8]) -> Result<Vec<u8>, SpdyError> {
         let mut plain = Vec::with_capacity(MAX_HEADERS);
         let begin = self.inflate.total_in();
+
         loop {
             let used = usize::try_from(self.inflate.total_in() - begin).unwrap_or(block.len());
             let before = (used, plain.len());
@@ -251,6 +254,7 @@ impl Reader {
                 Ok(Status::StreamEnd) => return Err(SpdyError::Broken),
                 Ok(_) => {}
             }
+
             let used = usize::try_from(self.inflate.total_in() - begin).unwrap_or(block.len());
             if plain.len() == plain.capacity() {
                 return Err(SpdyError::TooLong);
@@ -353,6 +357,7 @@ mod tests {
     fn consecutive_header_blocks_are_decompressed() {
         let mut client = Writer::default();
         let mut reader = Reader::default();
+
         for stream in [1, 3, 5] {
             let id = stream.to_string();
             let headers = [("Streamtype", "error"), ("port", "80"), ("requestid", id.as_str())];

@@ -33,6 +33,7 @@ fn check_frames(input: &[u8]) -> bool {
     let frames = read([input]);
     assert_eq!(read(input.chunks(13)), frames);
     let Ok(frames) = frames else { return false };
+
     let mut writer = None;
     let mut reader = Reader::default();
     for mut frame in frames {

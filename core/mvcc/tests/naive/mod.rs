@@ -50,6 +50,7 @@ impl Model {
             (Revision(at), kvs.map(|kv| (kv.key.clone(), kv)).collect())
         };
         let revisions = keyspace.oldest_readable().0.max(1)..=keyspace.revision().0;
+
         let settings =
             keyspace.settings().iter(b"").map(|(key, value)| (key.clone(), value.clone()));
         let aside = Aside {
@@ -83,6 +84,7 @@ impl Model {
     pub fn apply(&mut self, command: &Command) -> Outcome {
         command.check()?;
         let (revision, _) = self.now();
+
         match command {
             Command::Txn(txn) => self.txn(txn).map(Answer::Txn),
             Command::Compact { revision: at } if *at <= self.aside.compacted => {
@@ -154,12 +156,13 @@ impl Model {
         run.refuse(txn)?;
         let mut response = run.txn(txn);
         let Run { now, events, .. } = run;
-        let made = if events.is_empty() { revision } else { next };
-        if made == next {
+
+        let result_revision = if events.is_empty() { revision } else { next };
+        if result_revision == next {
             self.states.push((next, now));
             self.events.extend(events);
         }
-        fix(&mut response, made);
+        fix(&mut response, result_revision);
         Ok(response)
     }
 
@@ -229,13 +232,14 @@ impl Run<'_> {
             version: 0,
             lease: LeaseId(0),
         };
-        let found: Vec<&KeyValue> =
+
+        let kvs: Vec<&KeyValue> =
             self.before.values().filter(|kv| compare.range.contains(&kv.key)).collect();
-        if found.is_empty() {
-            let value = matches!(compare.target, CompareTarget::Value(_));
-            return !value && judge(compare, &missing);
+        if kvs.is_empty() {
+            let compares_value = matches!(compare.target, CompareTarget::Value(_));
+            return !compares_value && judge(compare, &missing);
         }
-        found.into_iter().all(|kv| judge(compare, kv))
+        kvs.into_iter().all(|kv| judge(compare, kv))
     }
 
     fn op(&mut self, op: &Op) -> OpResponse {
@@ -284,15 +288,16 @@ pub fn within(state: &State, range: &KeyRange) -> Vec<KeyValue> {
 }
 
 fn answer(query: &Query, state: &State) -> RangeResult {
-    let all = within(state, &query.range);
-    let count = all.len();
+    let in_range = within(state, &query.range);
+    let count = in_range.len();
     let fits =
         |(from, to): (Revision, Revision), at: Revision| from <= at && (to.0 == 0 || at <= to);
-    let mut kvs: Vec<KeyValue> = all
+    let mut kvs: Vec<KeyValue> = in_range
         .into_iter()
         .filter(|kv| fits(query.modified, kv.mod_revision))
         .filter(|kv| fits(query.created, kv.create_revision))
         .collect();
+
     if let Some(order) = query.order {
         let key = |kv: &KeyValue| match order.by {
             OrderBy::Key => (0, kv.key.clone()),
@@ -306,6 +311,7 @@ fn answer(query: &Query, state: &State) -> RangeResult {
             false => kvs.sort_by_key(key),
         }
     }
+
     let limit = if query.limit == 0 { usize::MAX } else { query.limit };
     let more = query.part != Part::Count && kvs.len() > limit;
     kvs.truncate(limit);
@@ -325,6 +331,7 @@ fn judge(compare: &Compare, kv: &KeyValue) -> bool {
         CompareTarget::Value(value) => kv.value.cmp(value),
         CompareTarget::Lease(id) => kv.lease.cmp(id),
     };
+
     match compare.op {
         CompareOp::Equal => ordering.is_eq(),
         CompareOp::NotEqual => ordering.is_ne(),

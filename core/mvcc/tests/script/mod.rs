@@ -87,6 +87,7 @@ fn refine(query: &mut Query, word: &str) {
         let (from, to) = value.split_once("..").unwrap();
         [from, to].map(|word| Revision(word.parse().unwrap_or(0))).into()
     };
+
     match name {
         "limit" => query.limit = value.parse().unwrap(),
         "rev" => query.at = Revision(value.parse().unwrap()),
@@ -122,7 +123,7 @@ fn list<T>(words: &mut Words<'_>, read: fn(&mut Words<'_>) -> T) -> Vec<T> {
 }
 
 fn compare(words: &mut Words<'_>) -> Compare {
-    let what = words.next().unwrap();
+    let target_name = words.next().unwrap();
     let range = range(words.next().unwrap());
     let op = match words.next().unwrap() {
         "=" => CompareOp::Equal,
@@ -131,9 +132,10 @@ fn compare(words: &mut Words<'_>) -> Compare {
         "<" => CompareOp::Less,
         other => panic!("unknown comparison {other}"),
     };
+
     let word = words.next().unwrap();
     let n = || word.parse().unwrap();
-    let target = match what {
+    let target = match target_name {
         "version" => CompareTarget::Version(n()),
         "create" => CompareTarget::Create(Revision(n())),
         "mod" => CompareTarget::Mod(Revision(n())),
@@ -159,6 +161,7 @@ fn write_txn(out: &mut String, response: &TxnResponse, depth: usize) {
     let pad = "  ".repeat(depth);
     let branch = if response.succeeded { "success" } else { "failure" };
     writeln!(out, "{pad}revision {}, {branch}", response.revision.0).unwrap();
+
     for answer in &response.responses {
         let (name, kvs): (_, Vec<KeyValue>) = match answer {
             OpResponse::Put(old) => ("put, was", old.iter().map(Version::kv).collect()),
@@ -169,6 +172,7 @@ fn write_txn(out: &mut String, response: &TxnResponse, depth: usize) {
                 continue;
             }
         };
+
         let kvs: Vec<String> = kvs.iter().map(show).collect();
         let kvs = if kvs.is_empty() { "nothing".into() } else { kvs.join(", ") };
         writeln!(out, "{pad}  {name} {kvs}").unwrap();

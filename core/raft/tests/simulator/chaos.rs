@@ -42,7 +42,7 @@ pub fn run(seed: u64, trace: Option<Trace>) -> Summary {
     let drift = random.below(10);
     let lease = ReadMode::Lease { drift_percent: drift as u8 };
     let reads = if random.percent(50) { lease } else { ReadMode::Index };
-    let first = first_members(&mut random);
+    let members = first_members(&mut random);
     let faults = Faults {
         jumps: reads == ReadMode::Index,
         drift,
@@ -50,9 +50,11 @@ pub fn run(seed: u64, trace: Option<Trace>) -> Summary {
         promoted: if seed.is_multiple_of(3) { Role::Voter } else { Role::Learner },
         every: random.between(10, 80),
     };
-    let mut world = Simulator::new(seed, &first, reads, trace);
-    world.note(|| format!("members {first:?}, {reads:?}"));
+
+    let mut world = Simulator::new(seed, &members, reads, trace);
+    world.note(|| format!("members {members:?}, {reads:?}"));
     world.run_until(3 * ELECTION);
+
     while world.now < TROUBLE {
         let pause = random.between(1, 15);
         world.run_until(world.now + pause);
@@ -61,6 +63,7 @@ pub fn run(seed: u64, trace: Option<Trace>) -> Summary {
             trouble(&mut world, &mut random, &faults);
         }
     }
+
     recover(&mut world, &mut random);
     Summary {
         writes: world.check.writes,
@@ -90,6 +93,7 @@ fn client(world: &mut Simulator, random: &mut Random) {
     let leaders = rafts.filter(|raft| raft.state() == State::Leader).map(Raft::id);
     let leader = random.try_pick(&leaders.collect::<Vec<_>>());
     let id = leader.filter(|_| random.percent(80)).unwrap_or(any);
+
     if random.percent(40) {
         world.read(id);
     } else {
@@ -103,56 +107,59 @@ fn client(world: &mut Simulator, random: &mut Random) {
 
 fn trouble(world: &mut Simulator, random: &mut Random, faults: &Faults) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
-    let one = random.pick(&ids);
+    let target = random.pick(&ids);
     let other = random.pick(&ids);
+
     match random.below(20) {
-        0..=2 => cut(world, random, one, other),
+        0..=2 => cut(world, random, target, other),
         3..=5 => heal(world),
         6 => {
             world.network.loss_percent = random.pick(&[0, 1, 5, 20]);
             world.network.repeat_percent = random.pick(&[0, 5, 30]);
             world.network.delay = random.pick(&[(1, 3), (1, 30), (10, 15)]);
         }
-        7..=9 => crash(world, random, one),
+        7..=9 => crash(world, random, target),
         10 if random.percent(20) => ids.into_iter().for_each(|id| crash(world, random, id)),
         10 | 11 => {
-            let disk = &mut world.members.get_mut(&one).expect("it exists").disk;
+            let disk = &mut world.members.get_mut(&target).expect("it exists").disk;
             disk.latency = random.pick(&[0, 2, 10, 60]);
             disk.is_full = random.percent(20);
         }
         12 => {
             let now = world.now;
-            let clock = &mut world.members.get_mut(&one).expect("it").clock;
+            let clock = &mut world.members.get_mut(&target).expect("it").clock;
             let jump = if faults.jumps { random.below(3 * ELECTION) } else { 0 };
             // Clock rates differ by at most the configured drift.
             let rate = 1000 - random.below(faults.drift * 10 / 2 + 1);
             clock.change(now, jump, rate);
-            world.pump(one);
+            world.pump(target);
         }
         13 => hand_over(world, other),
         14..=16 => change(world, random),
-        17 | 18 => destroy(world, one),
+        17 | 18 => destroy(world, target),
         _ if faults.promotions => promote(world, random, faults.promoted),
         _ => {}
     }
 }
 
-fn cut(world: &mut Simulator, random: &mut Random, one: MemberId, other: MemberId) {
+fn cut(world: &mut Simulator, random: &mut Random, target: MemberId, other: MemberId) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let mut links = BTreeSet::new();
+
     match random.below(4) {
         // A one-way partition.
-        0 => drop(links.insert((one, other))),
+        0 => drop(links.insert((target, other))),
         // A two-way partition, usually of the leader.
         1 => {
-            let one = world.leader().unwrap_or(one);
-            links.extend([(one, other), (other, one)]);
+            let target = world.leader().unwrap_or(target);
+            links.extend([(target, other), (other, target)]);
         }
         // Isolates one member: inbound, outbound or both.
         2 => {
-            let (hears, speaks) = random.pick(&[(true, false), (false, true), (false, false)]);
-            links.extend(ids.iter().filter(|_| !hears).map(|id| (*id, one)));
-            links.extend(ids.iter().filter(|_| !speaks).map(|id| (one, *id)));
+            let (can_receive, can_send) =
+                random.pick(&[(true, false), (false, true), (false, false)]);
+            links.extend(ids.iter().filter(|_| !can_receive).map(|id| (*id, target)));
+            links.extend(ids.iter().filter(|_| !can_send).map(|id| (target, *id)));
         }
         _ => {
             let left: BTreeSet<_> = ids.iter().filter(|_| random.percent(50)).collect();
@@ -161,6 +168,7 @@ fn cut(world: &mut Simulator, random: &mut Random, one: MemberId, other: MemberI
             links.extend(across.map(|(from, to)| (*from, *to)));
         }
     }
+
     links.retain(|(from, to)| from != to);
     world.note(|| format!("cut {links:?}"));
     world.network.cut.extend(links);
@@ -202,6 +210,7 @@ fn change(world: &mut Simulator, random: &mut Random) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let is_settled = world.now >= world.lost_at + 2 * ELECTION;
     let Some((raft, now)) = leader(world).filter(|_| is_settled) else { return };
+
     let mut members = raft.membership().members.clone();
     for _ in 0..=random.below(2) {
         let id = random.pick(&ids);
@@ -221,6 +230,7 @@ fn change(world: &mut Simulator, random: &mut Random) {
             None => drop(members.remove(&id)),
         }
     }
+
     let id = raft.id();
     if raft.change_membership(now, members.clone()).is_ok() {
         world.note(|| format!("{id} changes the members to {members:?}"));
@@ -282,6 +292,7 @@ pub fn begin_epoch(world: &mut Simulator, id: MemberId) {
     let now = world.now;
     let member = world.members.get_mut(&id).expect("it exists");
     let Some((raft, now)) = member.raft_mut(now) else { return };
+
     let epoch = raft.epoch();
     let commit = raft.commit();
     if raft.promote(now).is_ok() {
@@ -311,6 +322,7 @@ fn recover(world: &mut Simulator, random: &mut Random) {
     heal(world);
     (world.network.loss_percent, world.network.repeat_percent) = (0, 0);
     world.network.delay = (1, 3);
+
     let start = world.now;
     let ids = world.members.keys().copied().collect::<Vec<_>>();
     for id in ids {
@@ -318,6 +330,7 @@ fn recover(world: &mut Simulator, random: &mut Random) {
         (member.disk.latency, member.disk.is_full) = (2, false);
         world.restart(id);
     }
+
     await_write(world, random);
     stand_loss(world, random);
     while !has_converged(world) {
@@ -350,10 +363,12 @@ fn stand_loss(world: &mut Simulator, random: &mut Random) {
     if raft.loss_of(&lost) != Some(Loss::None) || raft.membership().is_joint() {
         return;
     }
+
     world.note(|| format!("the group does without {lost:?}"));
     let links = lost.iter().flat_map(|one| ids.iter().flat_map(|id| [(*one, *id), (*id, *one)]));
     let links: Vec<_> = links.filter(|_| random.percent(60)).collect();
     world.network.cut.extend(links);
+
     await_write(world, random);
     heal(world);
 }
@@ -361,13 +376,15 @@ fn stand_loss(world: &mut Simulator, random: &mut Random) {
 /// Adds all surviving members to the group.
 fn invite_all(world: &mut Simulator) {
     let exists = |id: &MemberId| !world.members[id].is_lost;
-    let all: Vec<MemberId> = world.members.keys().copied().filter(exists).collect();
+    let survivors: Vec<MemberId> = world.members.keys().copied().filter(exists).collect();
     let Some((raft, now)) = leader(world) else { return };
+
     let mut members = raft.membership().members.clone();
-    members.retain(|id, _| all.contains(id));
-    for id in all.into_iter().filter(|id| *id < 8) {
+    members.retain(|id, _| survivors.contains(id));
+    for id in survivors.into_iter().filter(|id| *id < 8) {
         members.entry(id).or_insert(Member { role: Role::Learner, priority: 0 });
     }
+
     let id = raft.id();
     if members != raft.membership().members && raft.change_membership(now, members).is_ok() {
         world.pump(id);

@@ -121,12 +121,13 @@ impl Stored {
 
     fn take_piece(&mut self, ReceivedPiece { from, piece }: ReceivedPiece) {
         let position = piece.snapshot.position;
-        let known = self.received.take().filter(|(known, _)| {
-            (known.from, known.position, known.offset) == (from, position, piece.offset)
+        let partial = self.received.take().filter(|(partial, _)| {
+            (partial.from, partial.position, partial.offset) == (from, position, piece.offset)
         });
-        let mut bytes = known.map(|(_, bytes)| bytes).unwrap_or_default();
+        let mut bytes = partial.map(|(_, bytes)| bytes).unwrap_or_default();
         assert_eq!(bytes.len() as u64, piece.offset, "pieces come in order");
         bytes.extend_from_slice(&piece.data);
+
         if piece.is_last {
             self.entries.clear();
             self.snapshots = vec![(piece.snapshot, Machine::decode(&bytes))];

@@ -89,6 +89,7 @@ impl Member {
         } else {
             Core::Raft(Box::new(Raft::new(self.config.clone(), stored.restored(), now)))
         };
+
         self.boots += 1;
         self.running = Some(Running {
             core,
@@ -120,12 +121,14 @@ impl Member {
     pub fn step_witness(&mut self, now: u64, message: &Message) -> Option<Message> {
         let now = self.clock.at(now);
         let Core::Witness(witness) = &mut self.running.as_mut()?.core else { return None };
+
         let before = witness.state();
         let reply = witness.step(now, message)?;
         if witness.state() != before {
             let parts = vec![Part::Witness(witness.state())];
             self.disk.pending.push_back(Write { parts, ..Write::default() });
         }
+
         match self.disk.pending.back_mut() {
             Some(write) => write.replies.push(reply),
             None => return Some(reply),
@@ -138,12 +141,14 @@ impl Member {
         if !ready.must_persist() {
             return;
         }
+
         let hard_state = ready.hard_state.map(Part::HardState);
         let pieces = ready.pieces.iter().cloned().map(Part::Piece);
         let entries = ready.entries.iter().cloned().map(Part::Entry);
         let parts = hard_state.into_iter().chain(pieces).chain(entries).collect();
         let write = Write { number: ready.number, parts, replies: Vec::new() };
         self.disk.pending.push_back(write);
+
         if ready.pieces.iter().any(|received| received.piece.is_last) {
             let machine = self.disk.newest_snapshot();
             self.running.as_mut().expect("it is ready").machine = machine;
@@ -181,6 +186,7 @@ impl Member {
         let (Some(running), Some(write)) = (&mut self.running, self.disk.finish()) else {
             return Vec::new();
         };
+
         if let Core::Raft(raft) = &mut running.core {
             if let Some(Part::Snapshot(snapshot, _)) = write.parts.first() {
                 running.is_saving = false;

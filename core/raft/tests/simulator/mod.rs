@@ -35,6 +35,7 @@ fn seeds(from: u64, to: u64) {
     let mut sum = (0, 0, 0, 0);
     let mut millis = 0;
     let mut failed = Vec::new();
+
     set_hook(Box::new(|_| {}));
     for seed in from..to {
         match catch_unwind(|| chaos::run(seed, None)) {
@@ -44,13 +45,14 @@ fn seeds(from: u64, to: u64) {
                 sum = (writes, reads, sum.2 + run.lost, sum.3 + run.epochs - 1);
                 millis += run.millis;
             }
-            Err(why) => failed.push(format!("seed {seed}: {}", text(&*why))),
+            Err(panic) => failed.push(format!("seed {seed}: {}", text(&*panic))),
         }
         if failed.len() == ENOUGH {
             break;
         }
     }
     drop(take_hook());
+
     println!("writes, reads, members lost for good, promotions: {sum:?}");
     println!("simulated time: {} s ({:.2} h)", millis / 1000, millis as f64 / 3_600_000.0);
     let failed = failed.join("\n");

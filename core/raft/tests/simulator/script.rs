@@ -31,18 +31,20 @@ pub fn run(script: &str) -> String {
     let mut out = String::new();
     let mut world = None;
     let mut reads = ReadMode::Index;
+
     for line in script.lines().filter(|line| line.starts_with(['>', '#']) || line.is_empty()) {
         out += line;
         out += "\n";
+
         let mut words = line.strip_prefix('>').unwrap_or_default().split_whitespace();
         match (words.next(), &mut world) {
             (None, _) => {}
             (Some("lease"), _) => reads = ReadMode::Lease { drift_percent: 0 },
             (Some("group"), _) => {
                 let trace = Trace::default();
-                let mut begun = Simulator::new(7, &members(words), reads, Some(trace.clone()));
-                (begun.network.delay, begun.is_scripted) = ((2, 2), true);
-                world = Some((begun, trace));
+                let mut simulator = Simulator::new(7, &members(words), reads, Some(trace.clone()));
+                (simulator.network.delay, simulator.is_scripted) = ((2, 2), true);
+                world = Some((simulator, trace));
             }
             (Some(command), Some((world, trace))) => {
                 trace.take();
@@ -164,6 +166,7 @@ fn show(world: &Simulator) -> String {
                 State::Follower if !raft.membership().may_lead(*id) => "Learner".into(),
                 state => format!("{state:?}"),
             };
+
             let term = raft.term();
             let last = raft.last();
             let commit = raft.commit();

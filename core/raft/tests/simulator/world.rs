@@ -87,7 +87,7 @@ impl Simulator {
     /// A group with the initial members `first`. Ids 1 to 7 hold data; 8 and 9 are witnesses.
     pub fn new(seed: u64, first: &Members, reads: ReadMode, trace: Option<Trace>) -> Self {
         let mut random = Random(seed);
-        let mut all = BTreeMap::new();
+        let mut members = BTreeMap::new();
         for id in (1..=5).chain(8..=9) {
             let config = Config {
                 election_timeout: ELECTION,
@@ -102,19 +102,22 @@ impl Simulator {
                 learner_lag: 300,
                 ..Config::new(id, random.draw())
             };
+
             let mut stored = Stored::default();
             if first.contains_key(&id) {
                 let membership = Membership::new(first.clone());
                 let snapshot = Snapshot { membership, ..Snapshot::default() };
                 stored.snapshots = vec![(snapshot, Machine::default())];
             }
+
             let disk = Disk { stored, latency: 2, ..Disk::default() };
             let clock = Clock::new(1000 + random.below(5000));
-            all.insert(
+            members.insert(
                 id,
                 Member { id, config, disk, clock, running: None, boots: 0, is_lost: false },
             );
         }
+
         let network =
             Network { cut: BTreeSet::new(), loss_percent: 0, repeat_percent: 0, delay: (1, 3) };
         let mut world = Self {
@@ -122,7 +125,7 @@ impl Simulator {
             queue: BTreeMap::new(),
             events: 0,
             random,
-            members: all,
+            members,
             network,
             check: Check::default(),
             trace,
@@ -131,6 +134,7 @@ impl Simulator {
             held: Vec::new(),
             is_scripted: false,
         };
+
         let ids: Vec<_> = world.members.keys().copied().collect();
         ids.into_iter().for_each(|id| world.restart(id));
         world
@@ -182,6 +186,7 @@ impl Simulator {
                 if member.disk.is_full {
                     return self.schedule(now + ELECTION / 4, Event::Written(id, boot));
                 }
+
                 let replies = member.written(now);
                 if !member.disk.pending.is_empty() {
                     self.begin_write(id);
@@ -221,9 +226,10 @@ impl Simulator {
             member.disk.pending.clear();
         }
         member.crash(&mut self.random);
-        let is_first = epoch.is_some_and(|epoch| epoch as u64 % (1 << 20) == id);
+
+        let began_epoch = epoch.is_some_and(|epoch| epoch as u64 % (1 << 20) == id);
         if let Some(epoch) = epoch.filter(|epoch| member.disk.stored.hard_state.epoch != *epoch)
-            && is_first
+            && began_epoch
         {
             self.check.forget(epoch);
         }
@@ -238,6 +244,7 @@ impl Simulator {
         if !self.is_scripted {
             self.note(|| format!("{id} ← {} {}", message.from, super::show(message)));
         }
+
         let member = self.members.get_mut(&id).expect("it exists");
         let writes = member.disk.pending.len();
         if member.is_witness() {
@@ -263,6 +270,7 @@ impl Simulator {
                 self.note(|| format!("{id} leads in term {term}"));
                 continue;
             }
+
             let ready = raft.ready();
             for entry in &ready.entries {
                 let before = raft.position(entry.position.index - 1).expect("it is still there");
@@ -271,6 +279,7 @@ impl Simulator {
             if ready.is_empty() {
                 break;
             }
+
             let needs_snapshot = raft.needs_snapshot();
             member.write(&ready);
             ready.committed.iter().for_each(|entry| self.apply(id, entry));
@@ -280,10 +289,12 @@ impl Simulator {
             if writes == 0 && !self.members[&id].disk.pending.is_empty() {
                 self.begin_write(id);
             }
+
             ready.messages.into_iter().for_each(|message| self.send(message));
             let running = self.members.get_mut(&id).and_then(|member| member.running.as_mut());
             running.expect("it is ready").reads.extend(ready.reads);
             self.answer_reads(id);
+
             if let Some(index) = ready.amnesia {
                 assert!(self.is_scripted, "no disk forgets what was synced, by chance");
                 self.note(|| format!("{id} has forgotten entries up to {index}"));
@@ -331,9 +342,11 @@ impl Simulator {
         let epoch = member.raft().expect("it reads").epoch();
         let running = member.running.as_mut().expect("it reads");
         let index = running.machine.index;
+
         let (done, waiting) = running.reads.drain(..).partition(|read| read.index <= index);
         running.reads = waiting;
         let done: Vec<knarr_raft_core::ReadState> = done;
+
         let floors = done.iter().filter_map(|read| running.asked.remove(&read.context));
         for floor in floors.collect::<Vec<_>>() {
             self.check.completed(epoch, floor, index, "read");
@@ -346,6 +359,7 @@ impl Simulator {
         self.check.sent(&message);
         let from = message.from;
         let to = message.to;
+
         if let Body::Snapshot(piece) = &mut message.body {
             let sender = self.members.get_mut(&from).expect("it sends");
             let bytes = sender.disk.read_snapshot(piece.snapshot.position, piece.offset);
@@ -359,9 +373,11 @@ impl Simulator {
             bytes.truncate(PIECE);
             piece.data = bytes.into();
         }
+
         if let Some(held) = self.held.iter_mut().find(|held| held.takes(&message)) {
             return held.messages.push(message);
         }
+
         let Network { cut, loss_percent, repeat_percent, delay } = self.network.clone();
         let copies = 1 + u64::from(self.random.percent(repeat_percent));
         for _ in 0..copies {
@@ -418,21 +434,24 @@ impl Simulator {
         self.note(|| format!("{id} is fenced after {received}, and starts from {fork}"));
         let member = self.members.get_mut(&id).expect("it is fenced");
         let raft = member.raft().expect("it is fenced");
-        let own = &self.check.histories[&raft.epoch()].applied;
+
+        let old_history = &self.check.histories[&raft.epoch()].applied;
         let index = fence.fork.index;
         let digest = |applied: &[(_, u64)]| applied.get(index as usize - 1).map(|seen| seen.1);
         let mut machine = Machine::default();
         if index > 0 {
             let newer = &self.check.histories[&fence.term.epoch()].applied;
-            assert_eq!(digest(own), digest(newer), "both have what is before the fork");
-            machine = Machine { index, digest: digest(own).expect("it is committed") };
+            assert_eq!(digest(old_history), digest(newer), "both have what is before the fork");
+            machine = Machine { index, digest: digest(old_history).expect("it is committed") };
         }
+
         let newer = &self.check.histories[&fence.term.epoch()].applied;
         if let Some(at) = (fence.received as usize).checked_sub(1)
-            && let (Some(here), Some((there, _))) = (raft.position(fence.received), newer.get(at))
+            && let (Some(local), Some((there, _))) = (raft.position(fence.received), newer.get(at))
         {
-            assert_eq!(here, *there, "the new epoch has what it received");
+            assert_eq!(local, *there, "the new epoch has what it received");
         }
+
         // Its log matches the new epoch's up to `received`, so it may also resume from there.
         let start =
             raft.position(received).filter(|start| start.index > index && received % 2 == 0);
@@ -444,6 +463,7 @@ impl Simulator {
             }
             None => fence,
         };
+
         let restored = fence.restored();
         member.disk.pending.clear();
         member.disk.stored = Stored {

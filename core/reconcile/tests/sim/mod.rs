@@ -91,20 +91,20 @@ const OTHERS: [(&str, &str, &str, bool); 18] = [
 ];
 
 pub fn kinds() -> Vec<KindRow> {
-    let row =
+    let to_kind =
         |&(api_version, kind, plural, namespaced): &(&'static str, &str, &'static str, bool)| {
             let resource = Resource::new(api_version, plural);
             KindRow { kind: kind.to_owned(), resource, namespaced }
         };
-    KINDS.iter().map(row).collect()
+    KINDS.iter().map(to_kind).collect()
 }
 
 pub fn resource_of(tree: &Value) -> Resource {
-    let mut all = KINDS
+    let mut matching = KINDS
         .iter()
         .chain(&OTHERS)
         .filter(|(v, k, ..)| tree["apiVersion"] == *v && tree["kind"] == *k);
-    let found = all.next();
+    let found = matching.next();
     let (api_version, _, plural, _) = found.unwrap_or_else(|| panic!("unknown kind in {tree}"));
     Resource::new(api_version, plural)
 }
@@ -150,6 +150,7 @@ impl Sim {
         for resource in engine.resources() {
             engine.handle(resource, &Change::Synced(1));
         }
+
         Self {
             engine,
             objects: BTreeMap::new(),
@@ -175,6 +176,7 @@ impl Sim {
         let key = key_of(&tree);
         let old = self.objects.get(&(resource, key.clone())).map(|(tree, _)| tree.clone());
         let now = self.stamp();
+
         let metadata = &mut tree["metadata"];
         metadata.as_object_mut().unwrap().remove("resourceVersion");
         match &old {
@@ -198,24 +200,27 @@ impl Sim {
                 metadata["generation"] = 1.into();
             }
         }
+
         if old.as_ref() == Some(&tree) {
             return self.revision;
         }
-        let finalizers = tree["metadata"]["finalizers"].as_array().is_none_or(Vec::is_empty);
+        let has_no_finalizers = tree["metadata"]["finalizers"].as_array().is_none_or(Vec::is_empty);
         // A terminal Pod needs no grace period.
-        let held = match resource.plural {
+        let is_held = match resource.plural {
             "pods" => {
                 !["Succeeded", "Failed"].iter().any(|phase| tree["status"]["phase"] == *phase)
             }
             plural => plural == "namespaces",
         };
-        if finalizers && tree["metadata"].get("deletionTimestamp").is_some() && !held {
+        if has_no_finalizers && tree["metadata"].get("deletionTimestamp").is_some() && !is_held {
             return self.remove(resource, &key);
         }
+
         self.revision += 1;
         let bytes = serde_json::to_vec(&tree).unwrap();
         self.objects.insert((resource, key), (tree, self.revision));
         self.notify(resource, Change::Put(bytes.into(), self.revision));
+
         // A newly defined kind has no objects yet.
         for resource in self.engine.resources() {
             if !self.engine.view().synced(resource) {
@@ -279,13 +284,17 @@ impl Sim {
             list.push(finalizer.into());
             tree["metadata"]["finalizers"] = list.into();
         }
+
         let is_forced = options["gracePeriodSeconds"] == 0;
-        let held = tree["metadata"]["finalizers"].as_array().is_some_and(|list| !list.is_empty())
+        let is_held = tree["metadata"]["finalizers"]
+            .as_array()
+            .is_some_and(|list| !list.is_empty())
             || resource.plural == "namespaces"
             || (resource.plural == "pods" && tree["spec"]["nodeName"].is_string() && !is_forced);
-        if !held {
+        if !is_held {
             return self.remove(resource, key);
         }
+
         if is_forced {
             tree["metadata"]["deletionGracePeriodSeconds"] = 0.into();
         }
@@ -312,6 +321,7 @@ impl Sim {
         if sent != Some(revision.to_string().as_str()) {
             return Err(conflict(resource, object));
         }
+
         let mut tree = match subresource {
             "" => body.clone(),
             _ => live.clone(),
@@ -325,6 +335,7 @@ impl Sim {
                 tree["metadata"] = body["metadata"].clone();
             }
         }
+
         let emptied = subresource == "finalize"
             && tree["spec"]["finalizers"].as_array().is_none_or(Vec::is_empty);
         Ok(if emptied { self.remove(resource, object) } else { self.put(tree) })
@@ -370,8 +381,9 @@ impl Sim {
             }
             Ask::All { resource, namespace } => {
                 let objects = self.objects.iter();
-                let all = objects.filter(|((r, k), _)| r == resource && k.namespace == *namespace);
-                json!({"items": all.map(|(_, (tree, _))| tree).collect::<Vec<_>>()})
+                let matching =
+                    objects.filter(|((r, k), _)| r == resource && k.namespace == *namespace);
+                json!({"items": matching.map(|(_, (tree, _))| tree).collect::<Vec<_>>()})
             }
             Ask::Access(review) => json!({"status": {"allowed": may(review)}}),
             Ask::Token { .. } => json!({"status": {"token": "TOKEN"}}),
@@ -383,11 +395,15 @@ impl Sim {
         let resource = write.resource();
         let revision = match write {
             Write::Create { namespace, object, .. } => {
-                if let Some((refused, why)) = &self.refuse
+                if let Some((refused, message)) = &self.refuse
                     && *refused == resource
                 {
-                    return Err(ClientError::Refused(Status::new(Reason::Forbidden, why.clone())));
+                    return Err(ClientError::Refused(Status::new(
+                        Reason::Forbidden,
+                        message.clone(),
+                    )));
                 }
+
                 let mut object = object.clone();
                 if !namespace.is_empty() {
                     object["metadata"]["namespace"] = namespace.as_str().into();
@@ -405,6 +421,7 @@ impl Sim {
                     let status = Status::not_found(group_resource(resource), &object.name);
                     return Err(ClientError::Refused(status));
                 };
+
                 let mut tree = tree.clone();
                 let before = tree.clone();
                 patch(&mut tree, body, *form == PatchType::Strategic);
@@ -418,6 +435,7 @@ impl Sim {
                         return Err(conflict(resource, object));
                     }
                 }
+
                 if *subresource == "status" {
                     let status = tree["status"].clone();
                     tree = before;
@@ -454,6 +472,7 @@ impl Sim {
             };
             execution.handle(answers);
         }
+
         let finished = execution.finish();
         if matches!(finished.outcome, Outcome::Failed(..)) {
             for event in finished.events.iter().filter(|it| it.kind == EventKind::Warning) {
@@ -508,13 +527,14 @@ impl Sim {
     }
 
     /// Simulates the kubelets: removes terminating Pods and starts the others.
-    pub fn nodes_work(&mut self, most: usize) {
-        let mut left = most;
+    pub fn nodes_work(&mut self, max_started: usize) {
+        let mut left = max_started;
         for mut pod in self.all("pods") {
             let key = key_of(&pod);
-            let finalizers =
+            let has_finalizers =
                 pod["metadata"]["finalizers"].as_array().is_some_and(|f| !f.is_empty());
-            if pod["metadata"].get("deletionTimestamp").is_some() && finalizers {
+
+            if pod["metadata"].get("deletionTimestamp").is_some() && has_finalizers {
                 pod["status"]["phase"] = "Failed".into();
                 self.put(pod);
             } else if pod["metadata"].get("deletionTimestamp").is_some() {
@@ -554,6 +574,7 @@ fn patch(target: &mut Value, change: &Value, strategic: bool) {
         *target = change.clone();
         return;
     };
+
     if !target.is_object() {
         *target = json!({});
     }
@@ -561,13 +582,13 @@ fn patch(target: &mut Value, change: &Value, strategic: bool) {
         match (key.as_str(), value) {
             (_, Value::Null) => drop(target.as_object_mut().map(|object| object.remove(key))),
             ("ownerReferences" | "conditions", Value::Array(items)) if strategic => {
-                let by = if key == "conditions" { "type" } else { "uid" };
+                let merge_key = if key == "conditions" { "type" } else { "uid" };
                 let mut list = target[key].as_array().cloned().unwrap_or_default();
                 for item in items {
-                    let at = list.iter().position(|old| old[by] == item[by]);
-                    match (at, item["$patch"] == "delete") {
-                        (Some(at), true) => drop(list.remove(at)),
-                        (Some(at), false) => patch(&mut list[at], item, false),
+                    let index = list.iter().position(|old| old[merge_key] == item[merge_key]);
+                    match (index, item["$patch"] == "delete") {
+                        (Some(index), true) => drop(list.remove(index)),
+                        (Some(index), false) => patch(&mut list[index], item, false),
                         (None, true) => {}
                         (None, false) => list.push(item.clone()),
                     }
@@ -605,6 +626,7 @@ pub fn print(plan: &Plan, out: &mut String) {
     for ask in &plan.asks {
         writeln!(out, "  ask: {}", asked(ask).trim_end()).unwrap();
     }
+
     for (number, stage) in plan.stages.iter().enumerate() {
         for write in stage {
             let resource = write.resource();
@@ -654,6 +676,7 @@ pub fn print(plan: &Plan, out: &mut String) {
             writeln!(out, "  {number}: {line}").unwrap();
         }
     }
+
     for event in plan.write_events.iter().map(|report| &report.event).chain(&plan.events) {
         writeln!(out, "  event: {:?} {}: {}", event.kind, event.reason, event.message).unwrap();
     }
@@ -678,27 +701,32 @@ pub fn play_all(folder: &str, controllers: fn(&str) -> Vec<Controller>) {
 fn play(text: &str, controllers: fn(&str) -> Vec<Controller>) -> String {
     let mut out = String::new();
     let mut sim: Option<Sim> = None;
+
     for block in text.split("\n\n") {
         let block = block.trim_matches('\n');
         let input: Vec<&str> = block.lines().take_while(|line| *line != "----").collect();
         let commands = input.join("\n");
         writeln!(out, "{commands}").unwrap();
+
         let Some(first) = input.iter().find(|line| !line.starts_with('#')) else {
             out.push('\n');
             continue;
         };
+
         if let Some(names) = first.strip_prefix("controllers ") {
             // `+NAME` enables a feature gate.
             let (gates, wanted): (Vec<&str>, _) =
                 names.split(' ').partition(|it| it.starts_with('+'));
             let gates = gates.iter().map(|gate| Feature::of_gate(&gate[1..]).unwrap());
-            let features = gates.fold(Features::default(), |all, gate| all.with(gate, true));
-            let rows = wanted.iter().flat_map(|name| controllers(name)).collect();
-            let previous = sim.replace(Sim::with_features(rows, features));
+            let features =
+                gates.fold(Features::default(), |features, gate| features.with(gate, true));
+            let selected = wanted.iter().flat_map(|name| controllers(name)).collect();
+            let previous = sim.replace(Sim::with_features(selected, features));
             previous.into_iter().for_each(Sim::check_resync_is_idle);
             out.push('\n');
             continue;
         }
+
         let sim = sim.as_mut().expect("a script begins with `controllers`");
         let body: Vec<&str> = input.iter().filter(|l| !l.starts_with('#')).copied().collect();
         command(sim, body[0], &body[1..].join("\n"));
@@ -708,6 +736,7 @@ fn play(text: &str, controllers: fn(&str) -> Vec<Controller>) -> String {
         }
         out.push('\n');
     }
+
     sim.into_iter().for_each(Sim::check_resync_is_idle);
     format!("{}\n", out.trim_end())
 }
@@ -720,13 +749,15 @@ fn documents(yaml: &str) -> Vec<Value> {
 fn named(sim: &Sim, kind: &str, name: &str) -> (Resource, ObjectKey) {
     let (namespace, name) = name.split_once('/').unwrap_or(("", name));
     let key = ObjectKey::new(namespace, name);
-    let found = sim.objects.iter().find(|((resource, own), (tree, _))| {
+    let found = sim.objects.iter().find(|((resource, candidate), (tree, _))| {
         let same = match key.name.strip_suffix('*') {
             // A name prefix selects the first Pod that is still running.
-            Some(start) => own.name.starts_with(start) && tree["status"]["phase"] == "Running",
-            None => own.name == key.name,
+            Some(start) => {
+                candidate.name.starts_with(start) && tree["status"]["phase"] == "Running"
+            }
+            None => candidate.name == key.name,
         };
-        resource.plural == kind && own.namespace == key.namespace && same
+        resource.plural == kind && candidate.namespace == key.namespace && same
     });
     found.unwrap_or_else(|| panic!("no {kind} {key} after\n{}", sim.log)).0.clone()
 }
@@ -741,8 +772,8 @@ fn command(sim: &mut Sim, line: &str, yaml: &str) {
             }
         }
         ["patch", kind, name] => {
-            let at = named(sim, kind, name);
-            let mut tree = sim.objects[&at].0.clone();
+            let id = named(sim, kind, name);
+            let mut tree = sim.objects[&id].0.clone();
             for change in documents(yaml) {
                 patch(&mut tree, &change, false);
             }
@@ -761,8 +792,8 @@ fn command(sim: &mut Sim, line: &str, yaml: &str) {
             sim.nodes_work(most.first().map_or(usize::MAX, |most| most.parse().unwrap()));
         }
         ["ends", name, phase, code @ ..] => {
-            let at = named(sim, "pods", name);
-            let mut pod = sim.objects[&at].0.clone();
+            let id = named(sim, "pods", name);
+            let mut pod = sim.objects[&id].0.clone();
             let code = code.first().map_or(i64::from(*phase == "Failed"), |c| c.parse().unwrap());
             let now = sim.stamp();
             pod["status"] = json!({"phase": phase, "containerStatuses": [{"name": "c",
@@ -770,13 +801,13 @@ fn command(sim: &mut Sim, line: &str, yaml: &str) {
             sim.put(pod);
         }
         ["wait", seconds] => sim.wait(seconds.parse().unwrap()),
-        ["refuse", plural, why @ ..] => {
+        ["refuse", plural, message @ ..] => {
             let kinds = kinds();
-            let row = kinds.iter().find(|row| row.resource.plural == *plural).unwrap();
-            sim.refuse = Some((row.resource, why.join(" ")));
+            let kind = kinds.iter().find(|kind| kind.resource.plural == *plural).unwrap();
+            sim.refuse = Some((kind.resource, message.join(" ")));
         }
-        ["deny", verb, plural, why @ ..] => {
-            sim.denied = Some([(*verb).into(), (*plural).into(), why.join(" ")]);
+        ["deny", verb, plural, message @ ..] => {
+            sim.denied = Some([(*verb).into(), (*plural).into(), message.join(" ")]);
         }
         ["accept"] => (sim.refuse, sim.denied) = (None, None),
         ["lag", plural] => sim.lagging = Some(((*plural).into(), Vec::new())),
@@ -791,6 +822,7 @@ fn command(sim: &mut Sim, line: &str, yaml: &str) {
         }
         _ => panic!("no such command: {line}"),
     }
+
     sim.settle();
 }
 
@@ -819,5 +851,5 @@ fn may(review: &Value) -> bool {
         Some("nodeclient") => "system:bootstrappers",
         _ => "system:nodes",
     };
-    review["groups"].as_array().is_some_and(|groups| groups.iter().any(|own| own == group))
+    review["groups"].as_array().is_some_and(|groups| groups.iter().any(|it| it == group))
 }

@@ -65,6 +65,7 @@ async fn answers(server: SocketAddr) -> String {
         let Some((name, kind)) = line.strip_prefix("? ").and_then(|it| it.split_once(' ')) else {
             continue;
         };
+
         let query = Query::new(id, name, KINDS.iter().find(|it| it.0 == kind).unwrap().1);
         let ask = async {
             let mut buffer = vec![0; 4096];
@@ -134,6 +135,7 @@ async fn alias_loops_end() {
 async fn node_names_resolve_but_hide_no_other_name() {
     let [public, _] = upstreams().await;
     let dns = served(&public, json!({})).await;
+
     for (name, expected) in [
         ("pi", "10.1.1.1"),
         ("pi.example.com", "10.1.1.1"),
@@ -162,15 +164,18 @@ mod long {
             std::fs::write(dir.path().join(&**key), text.replace("/etc/coredns/custom/", &mount))
                 .unwrap();
         }
+
         let corefile =
             format!(". {{\nimport *.override\nforward . {}\n}}\nimport *.server\n", public.address);
         std::fs::write(dir.path().join("Corefile"), corefile).unwrap();
+
         let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let mut coredns = crate::serving::coredns();
         let coredns = coredns.arg(format!("-dns.port={}", address.port())).current_dir(dir.path());
         let mut coredns = coredns.spawn().expect("scripts/fetch-upstream installs CoreDNS");
         let found = tokio::spawn(answers(address)).await;
         coredns.kill().and_then(|()| coredns.wait()).unwrap();
+
         let found = found.unwrap();
         golden::check_script(&test_path!("custom.txt"), |_| found.clone());
     }

@@ -27,7 +27,7 @@ const WINDOW: u32 = 1 << 30;
 const REPEATED: &[u8] = &[0x83, 0x86, 0x80 | 65, 0x80 | 64, 0x80 | 63, 0x80 | 62];
 
 /// An event on a stream: message data, or its end.
-pub enum Heard {
+pub enum StreamEvent {
     Data(u32, Bytes),
     End(u32),
 }
@@ -44,7 +44,7 @@ pub struct Connection {
     window: usize,
     waiting: VecDeque<Bytes>,
     /// The bytes received since the last window update.
-    heard: u32,
+    received_bytes: u32,
 }
 
 impl Connection {
@@ -52,11 +52,13 @@ impl Connection {
     pub async fn open(address: &str, method: &str) -> Self {
         let stream = TcpStream::connect(address).await.unwrap();
         stream.set_nodelay(true).unwrap();
+
         let mut write = BytesMut::from(&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..]);
         head(&mut write, 6, SETTINGS, 0, 0);
         write.put_u16(4); // SETTINGS_INITIAL_WINDOW_SIZE
         write.put_u32(STREAM_WINDOW);
-        welcome(&mut write, 0, WINDOW);
+        put_window_update(&mut write, 0, WINDOW);
+
         Self {
             stream,
             read: BytesMut::new(),
@@ -65,7 +67,7 @@ impl Connection {
             next: 1,
             window: 65_535,
             waiting: VecDeque::new(),
-            heard: 0,
+            received_bytes: 0,
         }
     }
 
@@ -99,34 +101,43 @@ impl Connection {
     }
 
     /// Flushes the output, and waits for the server's next frames.
-    pub async fn hear(&mut self) -> Vec<Heard> {
+    pub async fn receive(&mut self) -> Vec<StreamEvent> {
         self.stream.write_all_buf(&mut self.write).await.unwrap();
         self.read.reserve(64 << 10);
         assert_ne!(self.stream.read_buf(&mut self.read).await.unwrap(), 0, "the server went away");
-        let mut heard = Vec::new();
+
+        let mut events = Vec::new();
         while self.read.len() >= 9 {
             let len = (&self.read[..]).get_uint(3) as usize;
             if self.read.len() < 9 + len {
                 break;
             }
+
             let mut frame = self.read.split_to(9 + len).freeze();
             let kind = frame[3];
             let flags = frame[4];
             frame.advance(5);
             let stream = frame.get_u32();
-            self.frame(kind, flags, stream, frame, &mut heard);
+            self.frame(kind, flags, stream, frame, &mut events);
         }
-        heard
+        events
     }
 
-    fn frame(&mut self, kind: u8, flags: u8, stream: u32, mut body: Bytes, heard: &mut Vec<Heard>) {
+    fn frame(
+        &mut self,
+        kind: u8,
+        flags: u8,
+        stream: u32,
+        mut body: Bytes,
+        events: &mut Vec<StreamEvent>,
+    ) {
         match kind {
             DATA => {
-                self.heard += body.len() as u32;
-                if self.heard > WINDOW / 2 {
-                    welcome(&mut self.write, 0, std::mem::take(&mut self.heard));
+                self.received_bytes += body.len() as u32;
+                if self.received_bytes > WINDOW / 2 {
+                    put_window_update(&mut self.write, 0, std::mem::take(&mut self.received_bytes));
                 }
-                heard.push(Heard::Data(stream, body));
+                events.push(StreamEvent::Data(stream, body));
             }
             HEADERS => assert_ne!(flags & END_HEADERS, 0, "fields in pieces"),
             SETTINGS if flags & ACK == 0 => head(&mut self.write, 0, SETTINGS, ACK, 0),
@@ -141,14 +152,15 @@ impl Connection {
             SETTINGS | PING | WINDOW_UPDATE => {}
             other => panic!("a frame of type {other} on stream {stream}: {body:?}"),
         }
+
         if matches!(kind, DATA | HEADERS) && flags & END_STREAM != 0 {
-            heard.push(Heard::End(stream));
+            events.push(StreamEvent::End(stream));
         }
     }
 
     /// Sends a WINDOW_UPDATE for `bytes` that were received on a stream.
-    pub fn welcome(&mut self, stream: u32, bytes: usize) {
-        welcome(&mut self.write, stream, bytes as u32);
+    pub fn put_window_update(&mut self, stream: u32, bytes: usize) {
+        put_window_update(&mut self.write, stream, bytes as u32);
     }
 }
 
@@ -158,7 +170,7 @@ fn head(out: &mut BytesMut, len: usize, kind: u8, flags: u8, stream: u32) {
     out.put_u32(stream);
 }
 
-fn welcome(out: &mut BytesMut, stream: u32, bytes: u32) {
+fn put_window_update(out: &mut BytesMut, stream: u32, bytes: u32) {
     head(out, 4, WINDOW_UPDATE, 0, stream);
     out.put_u32(bytes);
 }

@@ -18,7 +18,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
-use connection::{Connection, Heard};
+use connection::{Connection, StreamEvent};
 use futures_util::future::join_all;
 use knarr_etcdpb::etcdserverpb as pb;
 use prost::Message;
@@ -49,26 +49,29 @@ async fn main() {
         value: vec![b'v'; number(3)].into(),
         time: Duration::from_secs(number(4) as u64),
     };
+
     let pids: Vec<&str> = args.get(5).map(|pids| pids.split(',').collect()).unwrap_or_default();
     let servers = || pids.iter().map(|pid| cpu_micros(pid)).sum::<u64>();
     let cpu = || [cpu_micros("self"), servers()];
     let before = cpu();
     let began = Instant::now();
-    let mut took = match load.workload.as_str() {
+
+    let mut latencies = match load.workload.as_str() {
         "watch" | "watch-latency" => watch(&load).await,
         _ => unary(&load).await,
     };
     let seconds = began.elapsed().as_secs_f64();
     let cpu: Vec<_> = cpu().iter().zip(before).map(|(after, before)| after - before).collect();
-    took.sort_unstable();
-    let ops = took.len();
-    let at = |part: f64| took[((ops - 1) as f64 * part) as usize];
+
+    latencies.sort_unstable();
+    let ops = latencies.len();
+    let quantile = |part: f64| latencies[((ops - 1) as f64 * part) as usize];
     println!(
         "{{\"ops\":{ops},\"ops_per_second\":{:.0},\"p50_us\":{},\"p99_us\":{},\
          \"client_cpu_us_per_op\":{:.1},\"cpu_us_per_op\":{:.1},\"memory_mb\":{:.1}}}",
         ops as f64 / seconds,
-        at(0.5),
-        at(0.99),
+        quantile(0.5),
+        quantile(0.99),
         cpu[0] as f64 / ops as f64,
         cpu[1] as f64 / ops as f64,
         pids.iter().map(|pid| memory_mb(pid)).sum::<f64>(),
@@ -122,6 +125,7 @@ impl Load {
         use pb::request_op::Request;
         // Scatter the keys.
         let number = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20;
+
         let stream = to.call();
         match self.workload.as_str() {
             "put" => to.send(stream, &put(number, &self.value), true),
@@ -139,15 +143,16 @@ impl Load {
 async fn unary(load: &Load) -> Vec<u64> {
     let connections = load.clients.div_ceil(PER_CONNECTION);
     let clients = |at| PER_CONNECTION.min(load.clients - at * PER_CONNECTION);
-    let all = (0..connections).map(|at| some_clients(load, at as u64, clients(at)));
-    join_all(all).await.concat()
+    let runs = (0..connections).map(|at| some_clients(load, at as u64, clients(at)));
+    join_all(runs).await.concat()
 }
 
 async fn some_clients(load: &Load, connection: u64, clients: usize) -> Vec<u64> {
     let ends = Instant::now() + load.time;
     let mut to = Connection::open(&load.address, load.method()).await;
     let mut next = connection << 32;
-    let mut took = Vec::new();
+    let mut latencies = Vec::new();
+
     // The calls in flight: their start time, and whether a message has arrived. Errors come as
     // headers only.
     let mut calls = HashMap::new();
@@ -155,15 +160,16 @@ async fn some_clients(load: &Load, connection: u64, clients: usize) -> Vec<u64> 
         next += 1;
         calls.insert(load.operation(next, &mut to), (Instant::now(), false));
     }
+
     while !calls.is_empty() {
-        for heard in to.hear().await {
-            match heard {
-                Heard::Data(stream, _) => calls.get_mut(&stream).unwrap().1 = true,
-                Heard::End(stream) => {
+        for event in to.receive().await {
+            match event {
+                StreamEvent::Data(stream, _) => calls.get_mut(&stream).unwrap().1 = true,
+                StreamEvent::End(stream) => {
                     let (began, answered) = calls.remove(&stream).unwrap();
                     assert!(answered, "{} was refused", load.method());
                     let now = Instant::now();
-                    took.push((now - began).as_micros() as u64);
+                    latencies.push((now - began).as_micros() as u64);
                     if now < ends {
                         next += 1;
                         calls.insert(load.operation(next, &mut to), (now, false));
@@ -172,51 +178,54 @@ async fn some_clients(load: &Load, connection: u64, clients: usize) -> Vec<u64> 
             }
         }
     }
-    took
+    latencies
 }
 
 /// Watches single keys across several streams, and measures the latency from a put to its event.
 async fn watch(load: &Load) -> Vec<u64> {
     let per_stream = (load.clients / STREAMS).max(1);
     let streams = load.clients.min(STREAMS);
-    let (news, mut heard) = tokio::sync::mpsc::unbounded_channel();
+    let (notify, mut notifications) = tokio::sync::mpsc::unbounded_channel();
+
     for stream in 0..streams {
         let first = (stream * per_stream) as u64;
         let mut watcher = Watcher::open(load, first..first + per_stream as u64).await;
-        let news = news.clone();
+        let notify = notify.clone();
         tokio::spawn(async move {
             loop {
-                for _ in 0..watcher.hear().await {
+                for _ in 0..watcher.receive().await {
                     // The receiver is gone at the end of the run.
-                    let _ = news.send(());
+                    let _ = notify.send(());
                 }
             }
         });
     }
+
     let watches = (streams * per_stream) as u64;
     let ends = Instant::now() + load.time;
     let mut to = Connection::open(&load.address, "etcdserverpb.KV/Put").await;
-    let mut took = Vec::new();
+    let mut latencies = Vec::new();
     for number in 0.. {
         let began = Instant::now();
         if began >= ends {
             break;
         }
+
         let stream = to.call();
         to.send(stream, &put(number % watches, &load.value), true);
-        tokio::join!(ended(&mut to), heard.recv());
-        took.push(began.elapsed().as_micros() as u64);
+        tokio::join!(ended(&mut to), notifications.recv());
+        latencies.push(began.elapsed().as_micros() as u64);
         if load.workload == "watch-latency" {
             // One put every two milliseconds, so that nothing queues.
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
-    took
+    latencies
 }
 
 /// Waits for the end of the one call of a connection.
 async fn ended(to: &mut Connection) {
-    while !to.hear().await.iter().any(|heard| matches!(heard, Heard::End(_))) {}
+    while !to.receive().await.iter().any(|event| matches!(event, StreamEvent::End(_))) {}
 }
 
 struct Watcher {
@@ -229,31 +238,33 @@ impl Watcher {
     async fn open(load: &Load, keys: std::ops::Range<u64>) -> Self {
         let mut from = Connection::open(&load.address, "etcdserverpb.Watch/Watch").await;
         let stream = from.call();
-        let mut created = keys.end - keys.start;
+        let mut pending = keys.end - keys.start;
         for number in keys {
             let create = pb::WatchCreateRequest { key: key(number), ..Default::default() };
             let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
             from.send(stream, &pb::WatchRequest { request_union }, false);
         }
+
         let mut watcher = Self { from, read: BytesMut::new() };
-        while created > 0 {
-            created -=
+        while pending > 0 {
+            pending -=
                 watcher.responses().await.iter().filter(|answer| answer.created).count() as u64;
         }
         watcher
     }
 
     /// Waits for the next events.
-    async fn hear(&mut self) -> usize {
+    async fn receive(&mut self) -> usize {
         self.responses().await.iter().map(|response| response.events.len()).sum()
     }
 
     async fn responses(&mut self) -> Vec<pb::WatchResponse> {
-        for heard in self.from.hear().await {
-            let Heard::Data(stream, data) = heard else { panic!("the watch ended") };
-            self.from.welcome(stream, data.len());
+        for event in self.from.receive().await {
+            let StreamEvent::Data(stream, data) = event else { panic!("the watch ended") };
+            self.from.put_window_update(stream, data.len());
             self.read.extend_from_slice(&data);
         }
+
         let mut responses = Vec::new();
         while self.read.len() >= 5 {
             let len = (&self.read[1..]).get_u32() as usize;

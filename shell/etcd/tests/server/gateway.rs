@@ -65,6 +65,7 @@ fn nearly() -> impl Strategy<Value = String> {
         Just("options"),
         Just("peerURLs"),
     ];
+
     let scalar = prop_oneof![
         Just(json!(null)),
         any::<bool>().prop_map(|b| json!(b)),
@@ -76,11 +77,12 @@ fn nearly() -> impl Strategy<Value = String> {
         Just(json!("VALUE")),
         Just(json!("DESCEND")),
     ];
+
     let value = scalar.prop_recursive(5, 30, 4, move |inner| {
         prop_oneof![
-            vec(inner.clone(), 0..4).prop_map(|all| json!(all)),
+            vec(inner.clone(), 0..4).prop_map(|items| json!(items)),
             vec((name.clone(), inner), 0..4)
-                .prop_map(|all| Value::Object(all.into_iter().collect())),
+                .prop_map(|items| Value::Object(items.into_iter().collect())),
         ]
     });
     value.prop_map(|value| value.to_string())
@@ -94,6 +96,7 @@ fn body() -> impl Strategy<Value = Vec<u8>> {
         bytes.truncate(len);
         bytes
     };
+
     prop_oneof![
         3 => nearly().prop_map(String::into_bytes),
         1 => (nearly(), any::<prop::sample::Index>()).prop_map(cut),
@@ -170,6 +173,7 @@ async fn transaction_nesting_is_limited() {
         let mut answer = served.client().post("kv/txn", nested(depth)).await.unwrap();
         (answer.code, answer.rest().await)
     };
+
     assert_eq!(ask(10).await.0, 200);
     for depth in [20, 60, 100, 5_000] {
         let (code, text) = ask(depth).await;
@@ -191,9 +195,11 @@ async fn message_size_is_limited_also_in_streams() {
         let text = answer.rest().await;
         assert!(text.contains("too large"), "{path}: {text}");
     }
+
     let many = r#"{"ID":"1"}"#.repeat(200);
     let mut answer = served.client().post("lease/keepalive", many).await.unwrap();
     assert_eq!(answer.rest().await.lines().count(), 200, "together they may be longer");
+
     // gRPC allows half a megabyte of overhead.
     let channel = Channel::from_shared(format!("http://{}", served.address)).unwrap();
     let mut kv = KvClient::new(channel.connect().await.unwrap());
@@ -215,6 +221,7 @@ async fn gateway_accepts_only_post_and_status_pages_accept_get() {
         let mut answer = served.client().send(request).await.unwrap();
         (answer.code, answer.rest().await)
     };
+
     assert_eq!(send("GET", "/v3/kv/range").await.0, 405);
     assert_eq!(send("PUT", "/v3/kv/range").await.0, 405);
     assert_eq!(send("GET", "/v3/nothing").await, (404, "Not Found\n".into()));
@@ -223,18 +230,19 @@ async fn gateway_accepts_only_post_and_status_pages_accept_get() {
     assert_eq!(send("GET", "/readyz").await, (200, "ok\n".into()));
     assert!(send("GET", "/livez?verbose").await.1.ends_with("[+]serializable_read ok\nok\n"));
     assert!(send("GET", "/version").await.1.contains(r#""etcdserver":"3."#));
+
     // Calls are counted by status code.
     let client: Client = served.client();
     client.ask("kv/range", &json!({"key": "YQ=="})).await;
     client.ask("kv/range", &json!({})).await;
     let (_, metrics) = send("GET", "/metrics").await;
     let range = r#"{grpc_service="etcdserverpb.KV",grpc_method="Range",grpc_type="unary""#;
-    for row in [
+    for sample in [
         format!("grpc_server_started_total{range}}} 2\n"),
         format!("grpc_server_handled_total{range},grpc_code=\"OK\"}} 1\n"),
         format!("grpc_server_handled_total{range},grpc_code=\"InvalidArgument\"}} 1\n"),
     ] {
-        assert!(metrics.contains(&row), "{row} in {metrics}");
+        assert!(metrics.contains(&sample), "{sample} in {metrics}");
     }
 }
 
@@ -261,9 +269,9 @@ async fn disabled_gateway_still_serves_status_pages_and_grpc() {
 }
 
 /// The value of a metric's series.
-async fn metric(served: &Served, row: &str) -> f64 {
+async fn metric(served: &Served, series: &str) -> f64 {
     let (_, text) = get(served, "/metrics").await;
-    let value = text.lines().find_map(|line| line.strip_prefix(row)).expect(row);
+    let value = text.lines().find_map(|line| line.strip_prefix(series)).expect(series);
     value.trim().parse().unwrap()
 }
 
@@ -273,29 +281,33 @@ async fn gateway_requests_are_counted_in_grpc_metrics() {
     let way = |way: &str| format!("etcd_network_client_grpc_{way}_bytes_total");
     let bytes =
         async || (metric(&served, &way("received")).await, metric(&served, &way("sent")).await);
-    let messages = async |way: &str, method: &str, kind: &str| {
+    let messages = async |direction: &str, method: &str, kind: &str| {
         let labels = format!(r#"{{{method},grpc_type="{kind}"}}"#);
-        metric(&served, &format!("grpc_server_msg_{way}_total{labels}")).await
+        metric(&served, &format!("grpc_server_msg_{direction}_total{labels}")).await
     };
+
     let client = served.client();
     client.ask("kv/range", &json!({"key": "YQ=="})).await;
     let range = pb::RangeRequest { key: "a".into(), ..Default::default() };
     let channel = Channel::from_shared(format!("http://{}", served.address)).unwrap();
     let mut kv = KvClient::new(channel.connect().await.unwrap());
     let answer = kv.range(range.clone()).await.unwrap().into_inner();
+
     // Once as JSON and once by gRPC.
     let received = range.encoded_len() as f64 * 2.0;
     let sent = answer.encoded_len() as f64 * 2.0;
     assert_eq!(bytes().await, (received, sent));
+
     let mut answer = client.post("lease/keepalive", r#"{"ID":"1"}{"ID":"2"}{"IX"}"#).await.unwrap();
     answer.rest().await;
     let alive = pb::LeaseKeepAliveRequest { id: 1 }.encoded_len() as f64;
     let (now_received, now_sent) = bytes().await;
     assert_eq!(now_received, received + 2.0 * alive);
     assert!(now_sent > sent);
+
     let method = r#"grpc_service="etcdserverpb.Lease",grpc_method="LeaseKeepAlive""#;
-    for way in ["received", "sent"] {
-        assert_eq!(messages(way, method, "bidi_stream").await, 2.0, "{way}");
+    for direction in ["received", "sent"] {
+        assert_eq!(messages(direction, method, "bidi_stream").await, 2.0, "{direction}");
     }
 }
 
@@ -304,17 +316,19 @@ async fn gateway_requests_are_counted_in_grpc_metrics() {
 async fn grpc_latency_is_measured_only_when_enabled() {
     let served = Served::new(&Store::in_memory(), quick(), None).await;
     assert!(!get(&served, "/metrics").await.1.contains("handling_seconds"));
+
     let store = Store::in_memory();
     let config = EtcdConfig { timed: true, ..quick() };
     let served = Served::new(&store, config, None).await;
     let timed = async |what: &str, method: &str| {
-        let row =
+        let series =
             format!("grpc_server_handling_seconds_{what}{{grpc_service=\"etcdserverpb.{method}");
-        metric(&served, &row).await
+        metric(&served, &series).await
     };
     let range = r#"KV",grpc_method="Range",grpc_type="unary"}"#;
     let grant = r#"Lease",grpc_method="LeaseGrant",grpc_type="unary"}"#;
     let watch = r#"Watch",grpc_method="Watch",grpc_type="bidi_stream"}"#;
+
     let channel = Channel::from_shared(format!("http://{}", served.address)).unwrap();
     let channel = channel.connect().await.unwrap();
     let mut kv = KvClient::new(channel.clone());
@@ -326,6 +340,7 @@ async fn grpc_latency_is_measured_only_when_enabled() {
     assert_eq!(timed("count", range).await, 2.0);
     assert!(timed("sum", range).await > 0.0);
     assert_eq!(timed("bucket", &range.replace('}', ",le=\"+Inf\"}")).await, 2.0);
+
     let mut lease = LeaseClient::new(channel);
     let refused = lease.lease_grant(pb::LeaseGrantRequest { ttl: i64::MAX, id: 0 }).await;
     assert_eq!(refused.unwrap_err().code(), Code::OutOfRange);
@@ -364,24 +379,28 @@ async fn store_on_a_full_disk_is_unhealthy_until_space_is_freed() {
         }
         codes
     };
-    let told = ["/health", "/readyz", "/readyz/disk_room"];
-    assert_eq!(codes(told).await, [200; 3]);
+
+    let health_paths = ["/health", "/readyz", "/readyz/disk_room"];
+    assert_eq!(codes(health_paths).await, [200; 3]);
+
     hand.disk.set_capacity(hand.disk.used());
     let put = json!({"key": "YQ==", "value": BASE64_STANDARD.encode([0; 4_000])});
     while hand.until(served.client().ask("kv/put", &put)).await.0 == 200 {}
-    assert_eq!(codes(told).await, [503; 3]);
+    assert_eq!(codes(health_paths).await, [503; 3]);
     assert_eq!(
         served.client().ask("maintenance/alarm", &json!({})).await.1["alarms"][0]["alarm"],
         "NOSPACE"
     );
+
     let excluded = ["/health?exclude=NOSPACE", "/readyz?exclude=disk_room", "/livez"];
     assert_eq!(codes(excluded).await, [200; 3]);
+
     // A failed probe; then space is free but not yet probed; then the next probe finds it.
     for (capacity, millis, code) in [(0, 7_000, 503), (u64::MAX, 4_999, 503), (u64::MAX, 1, 200)] {
         hand.disk.set_capacity(capacity);
         hand.clock.advance(millis);
         hand.settle();
-        assert_eq!(codes(told).await, [code; 3]);
+        assert_eq!(codes(health_paths).await, [code; 3]);
     }
 }
 

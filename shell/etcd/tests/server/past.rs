@@ -18,6 +18,7 @@ async fn history_evicted_from_memory_is_served_from_disk() {
     }
     let floor = store.read(|keyspace, _| keyspace.floor());
     assert!(floor > Revision(20), "{floor:?}");
+
     let served = Served::new(&store, quick(), None).await;
     let client = served.client();
     let read = async |at: u64| {
@@ -25,6 +26,7 @@ async fn history_evicted_from_memory_is_served_from_disk() {
         (code, answer["kvs"][0]["mod_revision"].clone(), answer["header"]["revision"].clone())
     };
     assert_eq!(read(3).await, (200, json!("3"), json!("39")));
+
     let body = json!({"create_request": {"key": "YQ==", "start_revision": "3"}}).to_string();
     let mut watched = client.post("watch", body).await.unwrap();
     let mut next = 3;
@@ -36,6 +38,7 @@ async fn history_evicted_from_memory_is_served_from_disk() {
             next += 1;
         }
     }
+
     // etcd clients cannot read compacted revisions, even if they are on disk.
     hand.until(store.compact(Revision(10))).await.unwrap();
     assert_eq!(read(9).await.0, 400);

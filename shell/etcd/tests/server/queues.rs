@@ -85,6 +85,7 @@ async fn lock_is_granted_in_fifo_order() {
     let second = queue.stand("lock/lock", 2, "").await;
     let third = queue.stand("lock/lock", 4, "").await;
     let fourth = queue.stand("lock/lock", 1, "").await;
+
     let mut waiting = vec![("q/2", second), ("q/4", third), ("q/1", fourth)].into_iter();
     let mut holder = "q/3";
     for (key, next) in waiting.by_ref() {
@@ -95,6 +96,7 @@ async fn lock_is_granted_in_fifo_order() {
         assert!(revision(&got) >= freed, "{key} was there before it was free");
         holder = key;
     }
+
     // The holder may lock again.
     let again = queue.ask("lock/lock", json!({"name": b64("q"), "lease": 1})).await;
     assert_eq!(again["key"], b64("q/1"));
@@ -136,19 +138,23 @@ async fn recreated_lock_key_expires_the_waiting_session() {
     let served = Served::new(&store, quick(), None).await;
     let client = served.client();
     hand.until(client.ask("lease/grant", &json!({"ID": 1, "TTL": 600}))).await;
+
     let lock = |lease: u64| {
         let client = client.clone();
         let body = json!({"name": b64("q"), "lease": lease});
         async move { client.ask("lock/lock", &body).await }
     };
+
     let first = Op::Put { key: "q/0".into(), value: "".into(), lease: LeaseId(0) };
     let anew = Op::Put { key: "q/1".into(), value: "".into(), lease: LeaseId(1) };
     let gone = Op::Delete { range: KeyRange::single("q/1") };
     let txn = |op: Op| store.txn(Txn { success: vec![op], ..Txn::default() });
+
     hand.until(txn(first)).await.unwrap();
     let waiting = tokio::spawn(lock(1));
     let mut stands = store.watch(KeyRange::single("q/1"), store.durable());
     hand.until(stands.next()).await.unwrap();
+
     // Both in one batch, so that the key is never seen missing.
     let (gone, anew) = hand.until(async { tokio::join!(txn(gone), txn(anew)) }).await;
     assert_eq!(anew.unwrap().revision, gone.unwrap().revision.next());
@@ -162,27 +168,32 @@ async fn first_candidate_leads_until_it_resigns() {
     let client = queue.client();
     let body = json!({"name": b64("q")}).to_string();
     let mut observed = client.post("election/observe", body).await.unwrap();
+
     let first = answered(queue.stand("election/campaign", 1, "one").await).await;
     let leader = first["leader"].clone();
     assert_eq!(leader["key"], b64("q/1"));
     let second = queue.stand("election/campaign", 2, "two").await;
-    let mut told = async || {
+
+    let mut next_observed = async || {
         let line = timeout(PATIENCE, observed.line()).await.unwrap().unwrap();
         let line: Value = serde_json::from_str(&line).unwrap();
         line["result"]["kv"]["value"].as_str().unwrap().to_owned()
     };
-    assert_eq!(told().await, b64("one"));
+    assert_eq!(next_observed().await, b64("one"));
     let value = async || {
         queue.ask("election/leader", json!({"name": b64("q")})).await["kv"]["value"].clone()
     };
     assert_eq!(value().await, b64("one"));
+
     queue.ask("election/proclaim", json!({"leader": leader, "value": b64("more")})).await;
-    assert_eq!(told().await, b64("more"));
+    assert_eq!(next_observed().await, b64("more"));
+
     // A repeated campaign proclaims a new value.
     let again = json!({"name": b64("q"), "lease": 1, "value": b64("again")});
     let again = queue.ask("election/campaign", again).await;
     assert_eq!(again["leader"], leader);
-    assert_eq!(told().await, b64("again"));
+    assert_eq!(next_observed().await, b64("again"));
+
     // Only the leader can proclaim, and a former leader cannot resign for its successor.
     let mut stale = leader.clone();
     stale["rev"] = json!("1");
@@ -192,9 +203,10 @@ async fn first_candidate_leads_until_it_resigns() {
     queue.ask("election/resign", json!({"leader": stale})).await;
     assert_eq!(value().await, b64("again"));
     assert!(!second.is_finished());
+
     queue.ask("election/resign", json!({"leader": leader})).await;
     assert_eq!(answered(second).await["leader"]["key"], b64("q/2"));
-    assert_eq!(told().await, b64("two"));
+    assert_eq!(next_observed().await, b64("two"));
     let body = json!({"leader": leader, "value": b64("late")});
     assert_eq!(client.ask("election/proclaim", &body).await.0, 500);
     assert_eq!(value().await, b64("two"));
@@ -207,11 +219,12 @@ async fn lock_names_do_not_match_by_prefix() {
     answered(queue.stand("lock/lock", 1, "").await).await;
     let other = queue.ask("lock/lock", json!({"name": b64("qq"), "lease": 2})).await;
     assert_eq!(other["key"], b64("qq/2"));
+
     // A caller without a lease gets one with a TTL of a minute.
-    let own = queue.ask("lock/lock", json!({"name": b64("own")})).await;
-    let key = BASE64_STANDARD.decode(own["key"].as_str().unwrap()).unwrap();
+    let leaseless = queue.ask("lock/lock", json!({"name": b64("own")})).await;
+    let key = BASE64_STANDARD.decode(leaseless["key"].as_str().unwrap()).unwrap();
     let id = String::from_utf8(key).unwrap();
     let id = i64::from_str_radix(id.strip_prefix("own/").unwrap(), 16).unwrap();
     let left = queue.ask("lease/timetolive", json!({"ID": id, "keys": true})).await;
-    assert_eq!((&left["grantedTTL"], &left["keys"]), (&json!("60"), &json!([own["key"]])));
+    assert_eq!((&left["grantedTTL"], &left["keys"]), (&json!("60"), &json!([leaseless["key"]])));
 }

@@ -53,10 +53,12 @@ async fn behind<T: Send + 'static>(
     let change = Command::Settings(auth.edit(edit).unwrap().unwrap());
     let store = hand.store.clone();
     let mut changing = pin!(store.command(change));
+
     // The change is queued.
     assert!(changing.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     let calling = tokio::spawn(call);
     yield_now().await;
+
     // Requests on one connection are read in order, so the call is queued by now.
     KvClient::new(channel.clone()).range(pb::RangeRequest::default()).await.unwrap_err();
     assert!(!calling.is_finished());
@@ -75,17 +77,20 @@ async fn write_is_authorized_at_its_position_in_the_log() {
     let store = hand.store.clone();
     let served = Served::new(&store, quick(), None).await;
     let client = served.client();
+
     hand.until(users(&client)).await;
     let ann = hand.until(log_in(&client, "ann", "a")).await.unwrap().token.unwrap();
     let root = hand.until(log_in(&client, "root", "r")).await.unwrap().token.unwrap();
     let channel = Channel::from_shared(format!("http://{}", served.address)).unwrap();
     let channel = channel.connect().await.unwrap();
+
     let put = || {
         let put = pb::PutRequest { key: "a".into(), ..Default::default() };
         let mut kv = KvClient::new(channel.clone());
         let put = by(&ann, put);
         async move { kv.put(put).await }
     };
+
     // A change of other users' permissions does not fail it.
     let other = Edit::RoleAdd("other".into());
     assert_eq!(behind(&mut hand, other, &channel, put()).await, Ok(()));
@@ -93,6 +98,7 @@ async fn write_is_authorized_at_its_position_in_the_log() {
     let hers = Edit::UserRevoke("ann".into(), "some".into());
     assert_eq!(behind(&mut hand, hers, &channel, put()).await, Err(Code::PermissionDenied));
     assert_eq!(store.durable(), Revision(2), "nothing was written");
+
     // Permission changes are authorized again too.
     let add = |name: &str| {
         let add = by(&root, pb::AuthRoleAddRequest { name: name.into() });
@@ -104,6 +110,7 @@ async fn write_is_authorized_at_its_position_in_the_log() {
     assert_eq!(behind(&mut hand, one, &channel, add("three")).await, Ok(()));
     let taken = Err(Code::FailedPrecondition);
     assert_eq!(behind(&mut hand, two, &channel, add("two")).await, taken);
+
     let auth = store.read(|keyspace, _| Auth::read(keyspace.settings()));
     let roles: Vec<_> = auth.roles().map(|role| &role.name[..]).collect();
     assert_eq!(roles, ["one", "other", "some", "three", "two"]);
@@ -122,22 +129,26 @@ async fn jwt_works_across_servers_and_auth_revisions() {
         },
         ..quick()
     };
+
     let store = Store::in_memory();
     let served = Served::new(&store, jwt(true, 60), None).await;
     let client = served.client();
     users(&client).await;
     let ann = log_in(&client, "ann", "a").await.unwrap();
     let root = log_in(&client, "root", "r").await.unwrap();
+
     let put = json!({"key": "YQ=="});
     assert_eq!(ann.ask("kv/put", &put).await.0, 200);
     let bearer = Client { token: ann.token.as_ref().map(|t| format!("Bearer {t}")), ..ann.clone() };
     assert_eq!(bearer.ask("kv/put", &put).await.0, 200);
+
     // Another server with the same store and secret accepts the tokens. Without a private key it
     // issues none.
     let other = Served::new(&store, jwt(false, 60), None).await;
     let there = Client { address: other.address, ..ann.clone() };
     assert_eq!(there.ask("kv/put", &put).await.0, 200);
     assert!(log_in(&other.client(), "ann", "a").await.is_err());
+
     let role = json!({"name": "new"});
     assert_eq!(root.ask("auth/role/add", &role).await.0, 200);
     for (client, path, body) in
@@ -149,6 +160,7 @@ async fn jwt_works_across_servers_and_auth_revisions() {
             (400, &json!("etcdserver: revision of auth store is old"))
         );
     }
+
     let ann = log_in(&client, "ann", "a").await.unwrap();
     assert_eq!(ann.ask("kv/put", &put).await.0, 200);
     let root = log_in(&client, "root", "r").await.unwrap();
@@ -163,12 +175,14 @@ async fn pre_hashed_password_is_stored_unchanged() {
     let client = served.client();
     users(&client).await;
     let root = log_in(&client, "root", "r").await.unwrap();
+
     let hash = bcrypt::hash("other", 4).unwrap();
     let hash = base64::Engine::encode(&base64::prelude::BASE64_STANDARD, hash);
     let change = json!({"name": "ann", "hashedPassword": hash});
     assert_eq!(root.ask("auth/user/changepw", &change).await.0, 200);
     assert!(log_in(&client, "ann", "a").await.is_err());
     assert!(log_in(&client, "ann", "other").await.is_ok());
+
     let add = json!({"name": "eva", "hashedPassword": hash});
     assert_eq!(root.ask("auth/user/add", &add).await.0, 200);
     assert!(log_in(&client, "eva", "other").await.is_ok());

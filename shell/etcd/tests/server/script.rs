@@ -61,7 +61,7 @@ fn scripts(kind: &str) -> Vec<PathBuf> {
     paths
 }
 
-async fn play(path: &PathBuf, mut played: Played, judge: bool) {
+async fn play(path: &PathBuf, mut played: Played, is_reference: bool) {
     let text = std::fs::read_to_string(path).unwrap();
     let mut out = String::new();
     for line in text.lines() {
@@ -73,7 +73,8 @@ async fn play(path: &PathBuf, mut played: Played, judge: bool) {
             writeln!(out, "{line}").unwrap();
         }
     }
-    if judge && golden::is_blessing() {
+
+    if is_reference && golden::is_blessing() {
         return std::fs::write(path, out).unwrap();
     }
     let differing = text.lines().zip(out.lines()).find(|(wanted, is)| wanted != is);
@@ -128,8 +129,8 @@ impl Played {
     }
 
     fn own() -> Self {
-        let own = Own::open(SimDisk::default(), quick(), StoreConfig::default());
-        Self { own: Some(own), ..Self::at(([127, 0, 0, 1], 0).into()) }
+        let server = Own::open(SimDisk::default(), quick(), StoreConfig::default());
+        Self { own: Some(server), ..Self::at(([127, 0, 0, 1], 0).into()) }
     }
 
     async fn run(&mut self, line: &str) -> String {
@@ -145,21 +146,23 @@ impl Played {
             "restart" => return self.restart().await,
             "own-put" => return self.own.as_ref().unwrap().write(rest).await,
             "advance" => {
-                let own = self.own.as_ref().unwrap();
-                own.clock.advance(rest.parse().unwrap());
-                own.store.wake();
+                let server = self.own.as_ref().unwrap();
+                server.clock.advance(rest.parse().unwrap());
+                server.store.wake();
                 // Work that is due now runs before this request is answered.
-                own.store.compact(Revision(0)).await.unwrap_err();
+                server.store.compact(Revision(0)).await.unwrap_err();
                 return "advanced".to_owned();
             }
             _ => {}
         }
+
         let (path, body) = rest.split_once(' ').unwrap_or((rest, ""));
         if who == "raw" {
             let mut answer = self.client("-").await.post(path, body.to_owned()).await.unwrap();
             let text = answer.rest().await;
             return format!("{} {}", answer.code, without_ids(text.trim_end()));
         }
+
         let (count, body) = match body.split_once(' ') {
             Some((count, body)) if count.parse::<usize>().is_ok() => (count.parse().unwrap(), body),
             _ => (0, body),
@@ -170,10 +173,11 @@ impl Played {
             each_bytes(&mut message, path, &|text| BASE64_STANDARD.encode(text));
             messages += &message.to_string();
         }
+
         let mut answers = Vec::new();
-        for one in who.split(',') {
-            let answer = self.ask(one, path, &messages, count).await;
-            answers.push(if who.contains(',') { format!("{one}: {answer}") } else { answer });
+        for user in who.split(',') {
+            let answer = self.ask(user, path, &messages, count).await;
+            answers.push(if who.contains(',') { format!("{user}: {answer}") } else { answer });
         }
         answers.join("\n")
     }
@@ -182,8 +186,9 @@ impl Played {
         let client = self.client(who).await;
         let mut answer = match client.post(path, body.to_owned()).await {
             Ok(answer) => answer,
-            Err(why) => panic!("{who} {path} {body}: {why}"),
+            Err(error) => panic!("{who} {path} {body}: {error}"),
         };
+
         if count == 0 {
             return show(answer.code, &answer.rest().await);
         }
@@ -197,11 +202,11 @@ impl Played {
     }
 
     async fn client(&mut self, who: &str) -> Client {
-        if let Some(own) = &mut self.own {
-            if own.served.is_none() {
-                own.served = Some(Served::new(&own.store, own.server.clone(), None).await);
+        if let Some(server) = &mut self.own {
+            if server.served.is_none() {
+                server.served = Some(Served::new(&server.store, server.server.clone(), None).await);
             }
-            self.address = own.served.as_ref().unwrap().address;
+            self.address = server.served.as_ref().unwrap().address;
         }
         let token = (who != "-").then(|| self.tokens[who].clone());
         Client { address: self.address, tls: None, token }
@@ -223,6 +228,7 @@ impl Played {
     fn serve(&mut self, options: &str) -> String {
         let mut server = quick();
         let mut config = StoreConfig::default();
+
         for option in options.split_whitespace() {
             let (name, value) = option.split_once('=').unwrap();
             let number = || value.parse::<usize>().unwrap();
@@ -235,6 +241,7 @@ impl Played {
                 other => panic!("unknown option {other}"),
             }
         }
+
         self.own = Some(Own::open(SimDisk::default(), server, config));
         "served".to_owned()
     }
@@ -253,19 +260,21 @@ fn show(code: u16, text: &str) -> String {
     let Ok(answer) = serde_json::from_str::<Value>(text) else {
         return format!("{code} {}", text.trim_end());
     };
-    let stream = answer.get("result").is_some() || answer["error"].is_object();
-    let mut answer = match stream {
+
+    let is_stream = answer.get("result").is_some() || answer["error"].is_object();
+    let mut answer = match is_stream {
         false => answer,
         true => answer.get("result").or(answer.get("error")).unwrap().clone(),
     };
     if let Some(message) = answer["message"].as_str() {
         return format!("refused: {} {message}", answer["code"]);
     }
+
     let revision = answer["header"]["revision"].as_str().unwrap_or("0").to_owned();
     strip(&mut answer);
-    if let Some(Value::String(why)) = answer.get_mut("cancel_reason") {
+    if let Some(Value::String(reason)) = answer.get_mut("cancel_reason") {
         // etcd 3.4 adds a prefix.
-        *why = why.rsplit(" desc = ").next().unwrap().into();
+        *reason = reason.rsplit(" desc = ").next().unwrap().into();
     }
     each_bytes(&mut answer, "", &|text| {
         String::from_utf8_lossy(&BASE64_STANDARD.decode(text).unwrap()).into_owned()
@@ -286,22 +295,24 @@ fn strip(answer: &mut Value) {
 }
 
 /// Converts every field of type bytes.
-fn each_bytes(value: &mut Value, path: &str, turn: &impl Fn(&str) -> String) {
-    let queue = path.starts_with("lock/") || path.starts_with("election/");
+fn each_bytes(value: &mut Value, path: &str, convert: &impl Fn(&str) -> String) {
+    let is_queue = path.starts_with("lock/") || path.starts_with("election/");
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
                 match value {
                     Value::String(text)
-                        if BYTES.contains(&name.as_str()) || queue && name == "name" =>
+                        if BYTES.contains(&name.as_str()) || is_queue && name == "name" =>
                     {
-                        *text = turn(text).into();
+                        *text = convert(text).into();
                     }
-                    value => each_bytes(value, path, turn),
+                    value => each_bytes(value, path, convert),
                 }
             }
         }
-        Value::Array(values) => values.iter_mut().for_each(|value| each_bytes(value, path, turn)),
+        Value::Array(values) => {
+            values.iter_mut().for_each(|value| each_bytes(value, path, convert))
+        }
         _ => {}
     }
 }

@@ -119,6 +119,7 @@ impl Client {
                 exchange(stream, request).await?
             }
         };
+
         Ok(Answer {
             code: response.status().as_u16(),
             body: response.into_body(),

@@ -128,13 +128,15 @@ async fn certificate_common_name_is_the_etcd_user() {
     let place = Place::new();
     place.server(&place.ours);
     let served = Served::new(&Store::in_memory(), quick(), Some(place.keeper(true))).await;
-    let of = |name: &str| {
+
+    let client_of = |name: &str| {
         let shown = place.ours.issue(&named(name), Usage::Client).unwrap();
         who(&served, &place.ours, Some(&shown))
     };
-    let root = of("root");
-    let ann = of("ann");
-    let ghost = of("ghost");
+    let root = client_of("root");
+    let ann = client_of("ann");
+    let ghost = client_of("ghost");
+
     for (path, body) in [
         ("auth/user/add", json!({"name": "root", "options": {"no_password": true}})),
         ("auth/user/grant", json!({"user": "root", "role": "root"})),
@@ -146,10 +148,12 @@ async fn certificate_common_name_is_the_etcd_user() {
     ] {
         assert_eq!(ghost.ask(path, &body).await.0, 200, "{path}");
     }
+
     let put = async |client: &Client, key: &str| client.ask("kv/put", &json!({"key": key})).await.0;
     assert_eq!((put(&ann, "YQ==").await, put(&ann, "Yg==").await), (200, 403));
     assert_eq!((put(&root, "YQ==").await, put(&root, "Yg==").await), (200, 200));
     assert_eq!(put(&ghost, "YQ==").await, 403);
+
     // The same over gRPC.
     let call = async |name: &str, key: &'static str| {
         let shown = place.ours.issue(&named(name), Usage::Client).unwrap();
@@ -162,10 +166,12 @@ async fn certificate_common_name_is_the_etcd_user() {
         let put = pb::PutRequest { key: key.into(), ..Default::default() };
         KvClient::new(channel).put(put).await.map(drop).map_err(|status| status.code())
     };
+
     assert_eq!(call("ann", "a").await, Ok(()));
     assert_eq!(call("ann", "b").await, Err(Code::PermissionDenied));
     assert_eq!(call("root", "b").await, Ok(()));
     assert_eq!(call("ghost", "a").await, Err(Code::PermissionDenied));
+
     // A token takes precedence over a certificate, even if it is invalid.
     let body = json!({"name": "ann", "password": "a"});
     let (_, answer): (_, Value) = root.ask("auth/authenticate", &body).await;
@@ -183,13 +189,16 @@ async fn new_connections_use_rotated_tls_files() {
     let ours = place.ours.issue(&named("ann"), Usage::Client).unwrap();
     let theirs = place.theirs.issue(&named("ann"), Usage::Client).unwrap();
     assert!(enters(&who(&served, &place.ours, Some(&ours))).await);
+
     place.server(&place.theirs);
     assert!(!enters(&who(&served, &place.ours, Some(&ours))).await);
     assert!(enters(&who(&served, &place.theirs, Some(&ours))).await);
+
     // The client CA is reloaded too.
     replace(&place.path("client-ca.crt"), place.theirs.certificate());
     assert!(!enters(&who(&served, &place.theirs, Some(&ours))).await);
     assert!(enters(&who(&served, &place.theirs, Some(&theirs))).await);
+
     // A partial, invalid or missing file is ignored until it is valid.
     let whole = fs::read_to_string(place.path("server.crt")).unwrap();
     for broken in [&whole[..whole.len() / 2], "", "no certificate"] {
@@ -200,6 +209,7 @@ async fn new_connections_use_rotated_tls_files() {
     assert!(enters(&who(&served, &place.theirs, Some(&theirs))).await);
     replace(&place.path("client-ca.crt"), "");
     assert!(!enters(&who(&served, &place.theirs, None)).await, "no authority is not everybody");
+
     replace(&place.path("client-ca.crt"), place.ours.certificate());
     place.server(&place.ours);
     assert!(enters(&who(&served, &place.ours, Some(&ours))).await);

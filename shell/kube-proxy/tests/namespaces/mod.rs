@@ -41,11 +41,12 @@ impl Namespace {
     }
 
     /// Connects other namespaces as the built-in network does, with these link names and addresses.
-    pub fn attach<const N: usize>(&self, rows: [(&str, &Namespace, [&str; 2]); N]) {
-        let links = rows.map(|(link, namespace, addresses)| {
+    pub fn attach<const N: usize>(&self, pods: [(&str, &Namespace, [&str; 2]); N]) {
+        let links = pods.map(|(link, namespace, addresses)| {
             let addresses = addresses.map(|a| a.parse::<IpAddr>().expect("an address")).to_vec();
             (namespace.path.clone(), Attachment { link: link.to_owned(), addresses })
         });
+
         self.run(move || {
             ip("link set lo up");
             block_on(async {
@@ -71,6 +72,7 @@ impl Namespace {
                     thread::spawn(move || stream.read(&mut [0]).ok());
                 }
             });
+
             let udp = UdpSocket::bind("[::]:8080").expect("the Pod is empty");
             thread::spawn(move || {
                 let mut buffer = [0; 64];

@@ -34,6 +34,7 @@ impl Etcd {
         let urls: Vec<(String, String)> = (0..count).map(|_| (free(), free())).collect();
         let peers: Vec<_> =
             urls.iter().enumerate().map(|(n, (_, peer))| format!("m{n}={peer}")).collect();
+
         let mut members = Vec::new();
         for (n, (endpoint, peer)) in urls.iter().enumerate() {
             let mut command = Command::new("etcd");
@@ -45,6 +46,7 @@ impl Etcd {
             command.stdout(Stdio::null()).stderr(Stdio::null());
             members.push(Member { command, endpoint: endpoint.clone(), process: None });
         }
+
         let mut etcd = Self { members, _dir: dir };
         (0..count).for_each(|n| etcd.restart(n));
         for n in 0..count {

@@ -111,6 +111,7 @@ async fn run_scripts<Server>(name: &str, new: impl AsyncFn() -> (Subject, Server
     let mut scripts: Vec<_> = fs::read_dir(&dir).unwrap().map(|e| e.unwrap().path()).collect();
     scripts.sort();
     assert!(!scripts.is_empty(), "no scripts in {}", dir.display());
+
     for path in scripts {
         let (mut subject, _server) = new().await;
         let text = fs::read_to_string(&path).unwrap();
@@ -118,6 +119,7 @@ async fn run_scripts<Server>(name: &str, new: impl AsyncFn() -> (Subject, Server
         if let Subject::Store(store) = &subject {
             store.close().await;
         }
+
         if name == "etcd" && golden::is_blessing() {
             fs::write(&path, &actual).unwrap();
             continue;
@@ -133,8 +135,8 @@ async fn play(subject: &mut Subject, text: &str) -> String {
         if let Some(command) = line.strip_prefix("> ") {
             let answer = subject.run(command).await;
             // Cut off the revision, which etcd's message does not include.
-            let answer = answer.unwrap_or_else(|why| {
-                format!("refused: {}\n", why.split(" (").next().unwrap_or_default())
+            let answer = answer.unwrap_or_else(|error| {
+                format!("refused: {}\n", error.split(" (").next().unwrap_or_default())
             });
             out.push_str(&format!("{line}\n{answer}"));
         } else if line.is_empty() || line.starts_with('#') {
@@ -149,6 +151,7 @@ impl Subject {
         let mut words = words(line);
         let number = |at: usize| line.split_whitespace().nth(at).unwrap().parse::<u64>().unwrap();
         let lease = || LeaseId(number(1) as i64);
+
         match *words.peek().unwrap() {
             "put" | "amend" | "del" | "txn" => self.txn(&mut words).await,
             "get" => self.get(&mut words).await,
@@ -175,6 +178,7 @@ impl Subject {
     async fn get(&mut self, words: &mut Words<'_>) -> Result<String, String> {
         let Op::Range(query) = op(words) else { panic!("not a read") };
         assert_eq!(words.next(), None, "words left over");
+
         let found: RangeResult = match self {
             Self::Etcd(etcd) => etcd.range(&query).await?,
             Self::Store(store) => {
@@ -201,6 +205,7 @@ impl Subject {
         let range = range(line.split_whitespace().nth(1).unwrap());
         let after = option("after=");
         let until = option("until=");
+
         let events: Vec<Event> = match self {
             Self::Etcd(etcd) => in_time(etcd.watch(&range, after, until)).await?,
             Self::Store(store) => {
@@ -216,6 +221,7 @@ impl Subject {
                 events
             }
         };
+
         let alone = line.ends_with(" alone");
         let shown = events.into_iter().filter(|event| event.revision <= until);
         let shown = shown.map(|event| if alone { Event { old: None, ..event } } else { event });

@@ -82,9 +82,11 @@ impl Oracle {
             ..Default::default()
         };
         let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+
         let requests = stream::iter([create]).chain(stream::pending());
         let mut client = WatchClient::new(self.channel.clone());
         let mut answers = client.watch(requests).await.map_err(text)?.into_inner();
+
         let mut events: Vec<Event> = Vec::new();
         while events.last().is_none_or(|event| event.revision < until) {
             let answer = answers.message().await.map_err(text)?.ok_or("closed")?;

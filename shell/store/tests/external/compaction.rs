@@ -40,12 +40,13 @@ impl Turns {
 #[tokio::test(flavor = "multi_thread")]
 async fn servers_compact_once_per_interval() {
     let mut etcd = Etcd::of(3).await;
-    let judge = store(etcd.endpoints()).await;
+    let observer = store(etcd.endpoints()).await;
     let servers = [compacting(etcd.endpoints()).await, compacting(etcd.endpoints()).await];
     let first = servers[0].txn(put("a", "0")).await.unwrap().revision;
     let key = KeyRange::single("compact_rev_key");
-    let mut turns = Turns(judge.watch(key, judge.durable()));
-    let mut seen = servers[1].watch(KeyRange::single("a"), first.previous());
+    let mut turns = Turns(observer.watch(key, observer.durable()));
+    let mut watch = servers[1].watch(KeyRange::single("a"), first.previous());
+
     let start = Instant::now();
     let mut last = Revision(0);
     let mut written = vec![first];
@@ -54,6 +55,7 @@ async fn servers_compact_once_per_interval() {
         assert_eq!(kv.version, turn, "a turn was taken twice");
         assert!(upto >= last && upto < kv.mod_revision, "{upto:?} at {kv:?}");
         last = upto;
+
         servers[0].fresh().await.unwrap();
         match servers[0].txn(put("a", &turn.to_string())).await {
             Ok(answer) => written.push(answer.revision),
@@ -65,17 +67,24 @@ async fn servers_compact_once_per_interval() {
             etcd.kill(2);
         }
     }
+
     // Rounds are at least one interval apart.
     assert!(start.elapsed() >= EVERY * 4, "{:?} for six turns", start.elapsed());
     // The first rounds compact nothing, or only revisions before the writes.
     assert!(last > first, "{last:?}");
     compacted(&etcd, last).await;
+
     // An existing watch has missed nothing.
-    let mut told = Vec::new();
-    while told.last() < written.last() {
-        told.extend(seen.next().await.unwrap().events.into_iter().map(|event| event.revision));
+    let mut delivered = Vec::new();
+    while delivered.last() < written.last() {
+        delivered
+            .extend(watch.next().await.unwrap().events.into_iter().map(|event| event.revision));
     }
-    assert!(told.is_sorted() && written.iter().all(|at| told.contains(at)), "{told:?} {written:?}");
+    assert!(
+        delivered.is_sorted() && written.iter().all(|at| delivered.contains(at)),
+        "{delivered:?} {written:?}"
+    );
+
     // A new server can neither watch nor read compacted revisions.
     let late = compacting(etcd.endpoints()).await;
     assert!(matches!(late.watch(KeyRange::single("a"), first).next().await,
@@ -83,6 +92,7 @@ async fn servers_compact_once_per_interval() {
     let old = Query { at: first, ..Query::one("a") };
     let answer = late.read(|keyspace, _| keyspace.query(&old));
     assert!(matches!(answer, Err(ReadError::Compacted(_))), "{answer:?}");
+
     // The other servers take over from one that stops.
     servers[0].close().await;
     for _ in 0..2 {
@@ -99,27 +109,34 @@ async fn mirror_honours_compaction_by_other_clients() {
     let etcd = Etcd::of(1).await;
     let mirror = store(etcd.endpoints()).await;
     let writer = store(etcd.endpoints()).await;
+
     let first = writer.txn(put("a", "0")).await.unwrap().revision;
     let mut newest = first;
     for number in 1..40 {
         newest = writer.txn(put("a", &number.to_string())).await.unwrap().revision;
     }
     mirror.fresh().await.unwrap();
+
     let mut compactor = KvClient::connect(etcd.endpoint().to_owned()).await.unwrap();
     let oldest = first.previous();
     for upto in [oldest.0, oldest.0 + 1, oldest.0 + 2, oldest.0 + 20, newest.0 - 1, newest.0] {
         let revision = i64::try_from(upto).unwrap();
         compactor.compact(CompactionRequest { revision, physical: false }).await.unwrap();
         mirror.fresh().await.unwrap();
-        let told = |at| ReadError::Compacted(Revision(at));
+
+        let compacted_at = |at| ReadError::Compacted(Revision(at));
         for at in oldest.0..=newest.0 {
             let old = Query { at: Revision(at), ..Query::one("a") };
-            let here = mirror.read(|keyspace, _| keyspace.query(&old));
-            let there = ask(&etcd, 0, Revision(at)).await;
-            assert_eq!(here.is_ok(), there.is_ok(), "{at}, compacted at {upto}");
-            assert!(here.is_ok() || here == Err(told(upto)), "{at}: {here:?}");
+            let from_mirror = mirror.read(|keyspace, _| keyspace.query(&old));
+            let from_etcd = ask(&etcd, 0, Revision(at)).await;
+            assert_eq!(from_mirror.is_ok(), from_etcd.is_ok(), "{at}, compacted at {upto}");
+            assert!(
+                from_mirror.is_ok() || from_mirror == Err(compacted_at(upto)),
+                "{at}: {from_mirror:?}"
+            );
         }
     }
+
     let gone = mirror.watch(KeyRange::single("a"), first).next().await;
     assert!(matches!(gone, Err(WatchError::Compacted(gone)) if gone.oldest == newest), "{gone:?}");
 }

@@ -47,12 +47,14 @@ async fn write_on_one_server_is_immediately_readable_on_another() {
     let etcd = Etcd::of(1).await;
     let one = store(etcd.endpoints()).await;
     let other = store(etcd.endpoints()).await;
+
     for n in 0..200 {
         let revision = one.txn(put("a", &n.to_string())).await.unwrap().revision;
         assert_eq!(get(&one, "a").unwrap().mod_revision, revision, "its own write");
         other.fresh().await.unwrap();
         assert_eq!(get(&other, "a").unwrap().mod_revision, revision, "the other's write");
     }
+
     for together in [1, 64] {
         let start = Instant::now();
         for _ in 0..200 {
@@ -69,6 +71,7 @@ async fn member_failure_under_load_loses_and_duplicates_nothing() {
     let mut etcd = Etcd::of(3).await;
     let stores = [store(etcd.endpoints()).await, store(etcd.endpoints()).await];
     let start = stores[0].durable().max(stores[1].durable());
+
     let stop = Arc::new(AtomicBool::new(false));
     let mut writers = JoinSet::new();
     for writer in 0..8 {
@@ -77,6 +80,7 @@ async fn member_failure_under_load_loses_and_duplicates_nothing() {
         writers.spawn(async move { write(&store, &format!("w{writer}"), &stop).await });
     }
     let watchers = stores.clone().map(|store| tokio::spawn(follow(store, start)));
+
     for member in [0, 1] {
         tokio::time::sleep(Duration::from_millis(500)).await;
         etcd.kill(member);
@@ -89,15 +93,17 @@ async fn member_failure_under_load_loses_and_duplicates_nothing() {
         etcd.restart(member);
         etcd.answers(member).await;
     }
+
     stop.store(true, Ordering::Relaxed);
     let acknowledged: Vec<_> = writers.join_all().await.into_iter().flatten().collect();
     let last = stores[0].txn(put("last", "")).await.unwrap().revision;
     assert!(acknowledged.len() > 100, "only {} writes", acknowledged.len());
+
     for watcher in watchers {
         let seen = watcher.await.unwrap();
         let revisions: Vec<u64> = seen.keys().copied().collect();
-        let all: Vec<u64> = (start.0 + 1..=last.0).collect();
-        assert_eq!(revisions, all, "every revision once");
+        let expected: Vec<u64> = (start.0 + 1..=last.0).collect();
+        assert_eq!(revisions, expected, "every revision once");
         for (revision, key, value) in &acknowledged {
             assert_eq!(seen[&revision.0], (key.clone(), value.clone()), "at {}", revision.0);
         }
@@ -112,6 +118,7 @@ async fn write(store: &Store, key: &str, stop: &AtomicBool) -> Vec<(Revision, St
         if stop.load(Ordering::Relaxed) {
             break;
         }
+
         // As the API server does. It avoids writing to a member whose leader died unnoticed, which
         // would fail only after 5 s.
         store.fresh().await.unwrap();
@@ -129,6 +136,7 @@ async fn follow(store: Store, after: Revision) -> BTreeMap<u64, (String, String)
     let mut watch = store.watch(KeyRange::prefix(Bytes::new()), after);
     let mut seen = BTreeMap::new();
     let mut newest = after;
+
     loop {
         for event in watch.next().await.unwrap().events {
             assert!(event.revision > newest, "{} after {}", event.revision.0, newest.0);
@@ -147,35 +155,39 @@ async fn follow(store: Store, after: Revision) -> BTreeMap<u64, (String, String)
 #[tokio::test(flavor = "multi_thread")]
 async fn write_with_a_lost_response_is_not_retried() {
     let etcd = Etcd::of(1).await;
-    let road = Road::to(etcd.endpoint()).await;
+    let proxy = Road::to(etcd.endpoint()).await;
     // The second endpoint works, so a resent write would be applied twice.
-    let cut = store(vec![road.endpoint.clone(), etcd.endpoint().to_owned()]).await;
-    let judge = store(etcd.endpoints()).await;
+    let cut = store(vec![proxy.endpoint.clone(), etcd.endpoint().to_owned()]).await;
+    let observer = store(etcd.endpoints()).await;
+
     cut.txn(put("a", "1")).await.unwrap();
-    judge.fresh().await.unwrap();
-    let mut seen = judge.watch(KeyRange::single("a"), judge.durable());
-    road.lose_answers();
+    observer.fresh().await.unwrap();
+    let mut seen = observer.watch(KeyRange::single("a"), observer.durable());
+
+    proxy.lose_answers();
     let writing = tokio::spawn({
         let cut = cut.clone();
         async move { cut.txn(put("a", "2")).await }
     });
     seen.next().await.unwrap();
-    road.cut();
+    proxy.cut();
+
     let error = writing.await.unwrap().unwrap_err();
     assert!(matches!(error, StoreError::Unknown(_)), "{error}");
     cut.fresh().await.unwrap();
-    judge.fresh().await.unwrap();
+    observer.fresh().await.unwrap();
     assert_eq!(get(&cut, "a").unwrap().version, 2, "written once");
-    assert_eq!(get(&judge, "a").unwrap().version, 2, "written once");
+    assert_eq!(get(&observer, "a").unwrap().version, 2, "written once");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_fails_over_from_a_hanging_member() {
     let etcd = Etcd::of(1).await;
-    let road = Road::to(etcd.endpoint()).await;
-    let hanging = store(vec![road.endpoint.clone(), etcd.endpoint().to_owned()]).await;
+    let proxy = Road::to(etcd.endpoint()).await;
+    let hanging = store(vec![proxy.endpoint.clone(), etcd.endpoint().to_owned()]).await;
     let other = store(etcd.endpoints()).await;
-    road.lose_answers();
+
+    proxy.lose_answers();
     other.txn(put("a", "1")).await.unwrap();
     let start = Instant::now();
     hanging.fresh().await.unwrap();
@@ -183,8 +195,9 @@ async fn client_fails_over_from_a_hanging_member() {
     hanging.txn(put("a", "2")).await.unwrap();
     println!("a hanging member is left after {:?}", start.elapsed());
     assert_eq!(get(&hanging, "a").unwrap().value, "2");
+
     // A new client fails over too.
-    let late = store(vec![road.endpoint.clone(), etcd.endpoint().to_owned()]).await;
+    let late = store(vec![proxy.endpoint.clone(), etcd.endpoint().to_owned()]).await;
     assert_eq!(get(&late, "a").unwrap().value, "2");
 }
 
@@ -202,23 +215,27 @@ async fn slow_initial_load_is_not_treated_as_a_hang() {
 #[tokio::test(flavor = "multi_thread")]
 async fn compaction_during_a_disconnect_ends_watches_and_reloads() {
     let etcd = Etcd::of(1).await;
-    let road = Road::to(etcd.endpoint()).await;
-    let away = store(vec![road.endpoint.clone()]).await;
+    let proxy = Road::to(etcd.endpoint()).await;
+    let away = store(vec![proxy.endpoint.clone()]).await;
     let other = store(etcd.endpoints()).await;
+
     other.txn(put("gone", "1")).await.unwrap();
     away.fresh().await.unwrap();
     let mut watch = away.watch(KeyRange::single("a"), away.durable());
-    road.cut();
+
+    proxy.cut();
     let gone = Op::Delete { range: KeyRange::single("gone") };
     other.txn(Txn { success: vec![gone], ..Txn::default() }).await.unwrap();
     let at = other.txn(put("a", "1")).await.unwrap().revision;
     other.txn(put("a", "2")).await.unwrap();
     other.compact(at.next()).await.unwrap();
-    road.open();
+
+    proxy.open();
     assert!(matches!(watch.next().await, Err(WatchError::Compacted(_))));
     away.fresh().await.unwrap();
     assert_eq!(get(&away, "a").unwrap().version, 2);
     assert_eq!(get(&away, "gone"), None, "what was deleted meanwhile is not here either");
+
     let mut watch = away.watch(KeyRange::single("a"), away.durable());
     other.txn(put("a", "3")).await.unwrap();
     assert_eq!(watch.next().await.unwrap().events.len(), 1);
@@ -234,13 +251,15 @@ async fn key_prefixes_isolate_stores_but_share_revisions() {
     };
     let one = connect(etcd.endpoints(), scope("/one/")).await;
     let other = connect(etcd.endpoints(), scope("/other/")).await;
+
     one.txn(put("/registry/a", "one")).await.unwrap();
     let revision = other.txn(put("/registry/a", "other")).await.unwrap().revision;
     one.fresh().await.unwrap();
     assert_eq!(get(&one, "/registry/a").unwrap().value, "one");
     assert_eq!(one.durable(), revision);
-    let all = Op::Delete { range: KeyRange::prefix("/registry/") };
-    one.txn(Txn { success: vec![all], ..Txn::default() }).await.unwrap();
+
+    let delete_all = Op::Delete { range: KeyRange::prefix("/registry/") };
+    one.txn(Txn { success: vec![delete_all], ..Txn::default() }).await.unwrap();
     other.fresh().await.unwrap();
     assert_eq!(get(&other, "/registry/a").unwrap().value, "other");
     let raw = store(etcd.endpoints()).await;
@@ -258,10 +277,12 @@ async fn values_are_canonicalized_in_loads_watches_and_responses() {
         _ => value,
     });
     let store = connect(etcd.endpoints(), Scope { canonical, ..Scope::everything() }).await;
+
     raw.txn(put("b", "foreign")).await.unwrap();
     store.fresh().await.unwrap();
     assert_eq!(get(&store, "a").unwrap().value, "canonical");
     assert_eq!(get(&store, "b").unwrap().value, "canonical");
+
     let answer = store.txn(put("b", "ours")).await.unwrap();
     let OpResponse::Put(Some(before)) = &answer.responses[0] else { panic!("{answer:?}") };
     assert_eq!(before.kv().value, "canonical");

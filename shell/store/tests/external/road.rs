@@ -36,6 +36,7 @@ impl Road {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
         let state = Arc::new(watch::Sender::new(State::Open));
+
         let mut tasks = JoinSet::new();
         let seen = state.clone();
         tasks.spawn(async move {
@@ -97,7 +98,7 @@ impl State {
 async fn copy(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
-    takes: fn(State) -> Option<Duration>,
+    delay_per_byte: fn(State) -> Option<Duration>,
     state: &watch::Sender<State>,
 ) {
     let (send, mut pieces) = tokio::sync::mpsc::unbounded_channel();
@@ -105,12 +106,13 @@ async fn copy(
         let mut buffer = vec![0; 64 << 10];
         while let Ok(read @ 1..) = from.read(&mut buffer).await {
             let now = *state.borrow();
-            let Some(time) = takes(now) else { continue };
+            let Some(time) = delay_per_byte(now) else { continue };
             tokio::time::sleep(time * u32::try_from(read).unwrap()).await;
             let latency = Duration::from_millis(if now == State::Slow { 350 } else { 0 });
             send.send((tokio::time::Instant::now() + latency, buffer[..read].to_vec())).ok();
         }
     };
+
     let write = async move {
         while let Some((due, bytes)) = pieces.recv().await {
             tokio::time::sleep_until(due).await;
@@ -119,5 +121,6 @@ async fn copy(
             }
         }
     };
+
     tokio::join!(read, write);
 }

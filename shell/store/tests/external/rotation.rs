@@ -86,6 +86,7 @@ async fn rotated_client_certificates_are_reloaded() {
     let store = etcd.connect().await.unwrap();
     let first = store.txn(put("a", "1")).await.unwrap().revision;
     let mut watch = store.watch(KeyRange::single("a"), first);
+
     etcd.stop();
     // After this, old and new certificates do not trust each other.
     certify(etcd.dir.path());
@@ -93,6 +94,7 @@ async fn rotated_client_certificates_are_reloaded() {
     store.fresh().await.unwrap();
     let second = store.txn(put("a", "2")).await.unwrap().revision;
     assert_eq!(watch.next().await.unwrap().events[0].revision, second);
+
     // The error names a missing or invalid file.
     fs::write(etcd.file("client.crt"), "no certificate").unwrap();
     etcd.connect().await.unwrap_err();
@@ -117,5 +119,6 @@ async fn default_openssl_certificates_are_accepted() {
             fs::write(dir.join(name), text).unwrap();
         }
     });
+
     etcd.connect().await.unwrap().txn(put("a", "1")).await.unwrap();
 }

@@ -62,12 +62,15 @@ pub fn run(seed: u64) -> (u64, Seen) {
         former: Vec::new(),
         promotions: 0,
     };
+
     (0..STEPS).for_each(|_| run.step());
     run.end();
+
     let Run { world, clients: Clients { calls, mut seen, .. }, .. } = run;
     let states = world.nodes.values().filter(|node| node.was_sent_state).count() as u64;
     let terms = world.leaders.len() as u64;
     seen.0.extend([("milliseconds", world.now), ("leaders", terms), ("snapshots", states)]);
+
     let mut hasher = DefaultHasher::new();
     let traces: Vec<u64> = world.nodes.values().map(|node| node.disk.trace()).collect();
     (traces, format!("{calls:?}")).hash(&mut hasher);
@@ -140,7 +143,8 @@ impl Run {
         let kind = world.rng.below(12);
         let amount = world.rng.below(3 * ELECTION);
         let node = world.nodes.get_mut(&id).unwrap();
-        let what = match kind {
+
+        let label = match kind {
             0 => {
                 world.crash(id);
                 "crashes"
@@ -180,7 +184,8 @@ impl Run {
                 "partitions"
             }
         };
-        self.note(what, id);
+
+        self.note(label, id);
     }
 
     /// Partitions a member from some or all others, in one direction or both.
@@ -198,18 +203,20 @@ impl Run {
 
     /// Makes a random membership change, one at a time.
     fn operate(&mut self) {
-        if let Some((what, change)) = &mut self.change {
+        if let Some((label, change)) = &mut self.change {
             let std::task::Poll::Ready(done) = poll(change.as_mut()) else { return };
             if done.is_ok() {
-                self.clients.seen.count(what);
+                self.clients.seen.count(label);
             }
             self.change = None;
         }
+
         let Some(store) = self.any_store() else { return };
         let ids: Vec<u64> = self.world.members.keys().copied().collect();
         let id = self.world.pick(&ids);
         let priority = self.world.rng.below(2) as u8;
-        let (what, id, member) = match self.world.rng.below(4) + ids.len() as u64 {
+
+        let (label, id, member) = match self.world.rng.below(4) + ids.len() as u64 {
             ..4 => {
                 let role = if self.world.rng.one_in(4) { Witness } else { Learner };
                 let member = if ids.len() == 1 { JOINER } else { Member { role, priority } };
@@ -225,9 +232,10 @@ impl Run {
             }
             _ => ("removals", id, None),
         };
+
         // A witness cannot change its role under the same id.
-        if what != "new roles" || self.world.data().contains(&id) {
-            self.begin(what, id, Box::pin(async move { store.change_member(id, member).await }));
+        if label != "new roles" || self.world.data().contains(&id) {
+            self.begin(label, id, Box::pin(async move { store.change_member(id, member).await }));
         }
     }
 
@@ -261,36 +269,41 @@ impl Run {
         self.world.isolate(id);
         self.world.settle(3 * ELECTION);
         self.clients.pass(self.world.now);
+
         let store = self.world.store(id);
         let status = self.world.status(id);
         let is_newest = status.epochs.len() == self.promotions;
         if status.leader.is_some() || !status.members.contains_key(&id) || !is_newest {
             return;
         }
+
         let is_forced = status.members.len() > 1 && self.world.rng.one_in(3);
         self.note(if is_forced { "forces" } else { "promotions" }, id);
         self.promotions += 1;
-        let all = KeyRange::prefix("");
+
+        let every_key = KeyRange::prefix("");
         let shared = store.durable();
-        let had = store.read(|keyspace, at| keyspace.iter(&all, at).unwrap().collect());
+        let old_state = store.read(|keyspace, at| keyspace.iter(&every_key, at).unwrap().collect());
         if shared >= self.clients.began_at() {
-            self.clients.note(What::Old(all.clone(), shared, had));
+            self.clients.note(What::Old(every_key.clone(), shared, old_state));
         }
         let newest = self.clients.check();
-        let mut resumed = store.watch(all, newest);
+        let mut resumed = store.watch(every_key, newest);
         next(&mut resumed).unwrap();
+
         self.former = self.world.data().into_iter().filter(|other| *other != id).collect();
         (self.current, self.change) = (vec![id], None);
         if is_forced {
             return self.force(id, newest);
         }
+
         assert_eq!(self.world.wait(store.promote()).unwrap(), shared);
         // Let the commands that waited for a leader complete.
         self.world.settle(ELECTION);
         assert_eq!(store.read(|keyspace, _| promoted_after(keyspace)), Some(shared));
         assert!(store.read(|keyspace, _| keyspace.compacted()) > newest, "revisions come again");
-        let is_told = matches!(next(&mut resumed), Err(WatchError::Compacted(_)));
-        assert!(is_told || newest == shared, "a watch goes on from what is lost");
+        let is_compacted = matches!(next(&mut resumed), Err(WatchError::Compacted(_)));
+        assert!(is_compacted || newest == shared, "a watch goes on from what is lost");
         self.begin_history(&store);
     }
 
@@ -330,13 +343,15 @@ impl Run {
         self.current.iter().for_each(|id| self.world.start(*id));
         self.world.settle(6 * ELECTION);
         self.clients.pass(u64::MAX);
+
         let id = self.world.pick(&self.world.data());
         let call = self.clients.begin(traffic::marker());
         let answer = self.world.write(id);
         let running = self.current.iter().filter(|id| self.world.running(**id).is_some());
-        let all: Vec<_> = running.map(|id| (id, self.world.status(*id))).collect();
-        assert!(answer.is_ok(), "{id} does not write: {answer:?}, {all:?}");
+        let statuses: Vec<_> = running.map(|id| (id, self.world.status(*id))).collect();
+        assert!(answer.is_ok(), "{id} does not write: {answer:?}, {statuses:?}");
         self.clients.answered(call, answer);
+
         self.world.settle(ELECTION);
         for other in self.world.data() {
             assert_eq!(self.world.state(other), self.world.state(id), "{other} and {id} differ");
@@ -345,6 +360,7 @@ impl Run {
         {
             self.clients.seen.count("runs that compare states");
         }
+
         let query = Query::of(KeyRange::prefix(""));
         let (answer, at) = self.world.store(id).read(|keyspace, at| (keyspace.query(&query), at));
         self.clients.note(What::Read(query, answer, at));

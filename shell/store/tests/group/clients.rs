@@ -99,17 +99,18 @@ impl Clients {
 
     /// A random client polls its pending call, or makes a new one.
     pub fn call(&mut self, world: &mut Simulation, store: Store) {
-        let at = world.rng.below(CLIENTS as u64) as usize;
-        if self.clients[at].is_some() {
-            return self.poll_client(at);
+        let index = world.rng.below(CLIENTS as u64) as usize;
+        if self.clients[index].is_some() {
+            return self.poll_client(index);
         }
         // Many commands with an unknown outcome would make the checker's search too large.
         if store.group().unwrap().borrow().leader.is_none() && !world.rng.one_in(8) {
             return;
         }
+
         let rng = &mut world.rng;
         let revision = store.durable();
-        self.clients[at] = Some(if rng.one_in(3) {
+        self.clients[index] = Some(if rng.one_in(3) {
             let query = Query { at: Revision(0), ..traffic::query(rng, revision) };
             let wanted = query.clone();
             let reading = Box::pin(async move {
@@ -130,14 +131,15 @@ impl Clients {
             let call = self.begin(command.clone());
             Client::Writes(call, Box::pin(async move { store.command(command).await }))
         });
-        self.poll_client(at);
+
+        self.poll_client(index);
     }
 
-    fn poll_client(&mut self, at: usize) {
-        let Some(mut client) = self.clients[at].take() else { return };
+    fn poll_client(&mut self, index: usize) {
+        let Some(mut client) = self.clients[index].take() else { return };
         match &mut client {
             Client::Reads(called, query, reading) => match poll(reading.as_mut()) {
-                Poll::Pending => self.clients[at] = Some(client),
+                Poll::Pending => self.clients[index] = Some(client),
                 Poll::Ready(Err(_)) => {}
                 Poll::Ready(Ok((answer, revision))) => {
                     self.seen.count("reads");
@@ -147,7 +149,7 @@ impl Clients {
                 }
             },
             Client::Writes(call, writing) => match poll(writing.as_mut()) {
-                Poll::Pending => self.clients[at] = Some(client),
+                Poll::Pending => self.clients[index] = Some(client),
                 Poll::Ready(answer) => self.answered(*call, answer),
             },
         }
@@ -167,6 +169,7 @@ impl Clients {
                 return;
             }
         };
+
         self.seen.count("writes");
         self.calls[call].until = self.tick();
         let What::Write(_, answered) = &mut self.calls[call].what else { unreachable!() };
@@ -177,12 +180,13 @@ impl Clients {
     pub fn renew(&mut self, world: &mut Simulation, store: Store) {
         let alive = self.held.iter().rev().filter(|(_, held)| held.ended.is_none());
         let alive: Vec<_> = alive.map(|(id, _)| *id).take(3).collect();
-        let known = alive.get(world.rng.below(4) as usize).copied();
-        let id =
-            known.unwrap_or(LeaseId(RENEWED + (world.rng.draw() >> 48 | world.now << 16) as i64));
+        let existing = alive.get(world.rng.below(4) as usize).copied();
+        let id = existing
+            .unwrap_or(LeaseId(RENEWED + (world.rng.draw() >> 48 | world.now << 16) as i64));
         self.held.entry(id).or_default();
+
         let renewal = Box::pin(async move {
-            match known {
+            match existing {
                 Some(id) => Ok(store.lease_keep_alive(id).await?.is_some()),
                 None => store.lease_grant(id, 1).await.map(|_| true),
             }
@@ -224,27 +228,28 @@ impl Clients {
             self.watchers.push((store.watch(range.clone(), after), self.told.len()));
             return self.told.push(Told::new(range, after));
         }
-        let at = world.rng.below(WATCHERS as u64) as usize;
-        match self.drain(at) {
+
+        let index = world.rng.below(WATCHERS as u64) as usize;
+        match self.drain(index) {
             Ok(()) if !world.rng.one_in(5) => {}
             Ok(()) | Err(WatchError::Closed) => {
                 self.seen.count("resumed watches");
-                let Told { range, upto, .. } = &self.told[self.watchers[at].1];
-                self.watchers[at].0 = store.watch(range.clone(), *upto);
+                let Told { range, upto, .. } = &self.told[self.watchers[index].1];
+                self.watchers[index].0 = store.watch(range.clone(), *upto);
             }
             // The member installed a snapshot, or the watched revisions were compacted.
-            Err(WatchError::Compacted(_)) => drop(self.watchers.swap_remove(at)),
+            Err(WatchError::Compacted(_)) => drop(self.watchers.swap_remove(index)),
             Err(error) => panic!("{error}"),
         }
     }
 
-    fn drain(&mut self, at: usize) -> Result<(), WatchError> {
-        let (watch, told) = &mut self.watchers[at];
+    fn drain(&mut self, index: usize) -> Result<(), WatchError> {
+        let (watch, log_index) = &mut self.watchers[index];
         while let Some(batch) = next(watch)? {
             self.seen.count("batches of events");
-            self.told[*told].batch(batch).unwrap();
+            self.told[*log_index].batch(batch).unwrap();
         }
-        self.told[*told].progress(watch.progress()).unwrap();
+        self.told[*log_index].progress(watch.progress()).unwrap();
         Ok(())
     }
 
@@ -253,17 +258,20 @@ impl Clients {
         (0..CLIENTS).for_each(|at| self.poll_client(at));
         (0..self.watchers.len()).for_each(|at| _ = self.drain(at));
         self.look_at_renewals();
+
         for (id, Held { promised, ended, .. }) in &self.held {
             let is_kept = ended.is_none_or(|ended| ended >= *promised);
             assert!(is_kept, "{id:?} ended early, at {ended:?} and not at {promised}");
         }
-        self.note(What::Saw(self.told.iter().map(|told| told.upto).max().unwrap_or(Revision(0))));
+
+        self.note(What::Saw(self.told.iter().map(|log| log.upto).max().unwrap_or(Revision(0))));
         if super::is_replay() {
             self.calls.iter().for_each(|call| eprintln!("{call:?}"));
-            self.told.iter().for_each(|told| eprintln!("{told:?}"));
+            self.told.iter().for_each(|log| eprintln!("{log:?}"));
         }
+
         let last = check_from(self.first.clone(), &self.calls, &self.told, Past::Short);
-        last.unwrap_or_else(|why| panic!("no order of the calls explains it: {why}")).now().0
+        last.unwrap_or_else(|reason| panic!("no order of the calls explains it: {reason}")).now().0
     }
 }
 

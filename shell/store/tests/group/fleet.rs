@@ -88,17 +88,23 @@ fn shared(disk: &SimDisk) -> Arc<dyn Disk> {
 impl Fleet {
     /// The first `voters` machines begin a group together; the others are empty, and off.
     pub fn new(seed: u64, machines: usize, voters: usize) -> Self {
-        let machine = |at| Machine { url: format!("m{at}"), ..Machine::default() };
+        let machine = |index| Machine { url: format!("m{index}"), ..Machine::default() };
         let machines = (0..machines).map(machine).collect();
         let rng = Random(seed);
         let mut fleet = Self { rng, machines, names_addresses: false, clock: Arc::default() };
+
         let ids: Vec<u64> = (0..voters).map(|_| fleet.rng.draw()).collect();
         let first: Members =
             ids.iter().map(|id| (*id, Member { role: Role::Voter, priority: 0 })).collect();
-        let told = || ids.iter().zip(0..).map(|(id, at)| (*id, vec![format!("m{at}")])).collect();
-        for (at, member) in ids.iter().enumerate() {
-            fleet.open(at, (Identity { cluster: 7, member: *member }, first.clone(), told()));
+        let peer_urls =
+            || ids.iter().zip(0..).map(|(id, index)| (*id, vec![format!("m{index}")])).collect();
+        for (index, member) in ids.iter().enumerate() {
+            fleet.open(
+                index,
+                (Identity { cluster: 7, member: *member }, first.clone(), peer_urls()),
+            );
         }
+
         while fleet.running().any(|(_, process)| process.publishing.is_some()) {
             fleet.settle(ELECTION);
         }
@@ -138,8 +144,8 @@ impl Fleet {
 
     /// Starts a stopped machine. Returns the kind of start, or `None` if it is refused or fails. A
     /// machine without data joins through machine `join`.
-    pub fn start(&mut self, at: usize, join: Option<usize>) -> Option<Start> {
-        let Machine { disk, force, superseded, .. } = &self.machines[at];
+    pub fn start(&mut self, index: usize, join: Option<usize>) -> Option<Start> {
+        let Machine { disk, force, superseded, .. } = &self.machines[index];
         let disk = shared(disk);
         let is_superseded = superseded.is_some();
         let joins = join.is_some();
@@ -150,33 +156,36 @@ impl Fleet {
             has_site: true,
             ..StartOptions::default()
         };
+
         let start = plan_start(&*disk, options).unwrap();
         if matches!(start, Start::Bootstrap | Start::Refuse)
-            || start == Start::Force && self.has_rivals(at)
+            || start == Start::Force && self.has_rivals(index)
         {
             return None;
         }
+
         match prepare_start(&disk, &config(0), options) {
-            Err(OpenError::Io { .. }) if !self.machines[at].disk.healthy() => {
-                self.crash(at);
+            Err(OpenError::Io { .. }) if !self.machines[index].disk.healthy() => {
+                self.crash(index);
                 return None;
             }
             prepared => prepared.unwrap(),
         }
-        if !self.machines[at].disk.healthy() {
-            self.crash(at);
+        if !self.machines[index].disk.healthy() {
+            self.crash(index);
         }
+
         let admission = match start {
-            Start::Join => self.admit(at, &[self.machines[join?].url.clone()])?,
+            Start::Join => self.admit(index, &[self.machines[join?].url.clone()])?,
             Start::Rejoin => {
-                let mut urls = self.machines[at].superseded.as_ref()?.1.clone();
+                let mut urls = self.machines[index].superseded.as_ref()?.1.clone();
                 let named = self.machines.iter().filter(|_| self.names_addresses);
                 urls.extend(named.map(|machine| machine.url.clone()));
-                self.admit(at, &urls)?
+                self.admit(index, &urls)?
             }
             _ => Admission::default(),
         };
-        self.open(at, admission);
+        self.open(index, admission);
         Some(start)
     }
 
@@ -200,12 +209,14 @@ impl Fleet {
         let named = Named { name: format!("n{at}"), peer_urls: vec![machine.url.clone()] };
         let member = Member { priority: u8::from(!machine.is_follower), ..JOINER };
         let joiner = Joiner { id, has_joined: false, member, named, site: String::new() };
+
         urls.iter().find_map(|url| {
             // Skip a member without a leader, which would take ten seconds to refuse.
             let asked =
                 self.dial(at, url).filter(|at| self.process(*at).status().leader.is_some())?;
             let server = self.process(asked).server.clone();
             self.try_wait(server.admit(joiner.clone()))?.ok()?;
+
             let identity = Identity { cluster: server.cluster(), member: id };
             if let Some((old, _)) = self.machines[at].superseded.take() {
                 let new = &self.machines[at].disk;
@@ -213,12 +224,14 @@ impl Fleet {
                 let config = StoreConfig { identity, ..config(0) };
                 copy_shared_state(&shared(&old), &shared(new), &config, &epochs).unwrap();
             }
-            let told = server.members().into_iter().map(|member| (member.id, member.peer_ur_ls));
-            Some((identity, Members::new(), told.collect()))
+
+            let peer_urls =
+                server.members().into_iter().map(|member| (member.id, member.peer_ur_ls));
+            Some((identity, Members::new(), peer_urls.collect()))
         })
     }
 
-    fn open(&mut self, at: usize, (identity, members, told): Admission) {
+    fn open(&mut self, index: usize, (identity, members, initial_peers): Admission) {
         let wire = Wire::default();
         let group = GroupConfig {
             members,
@@ -229,22 +242,25 @@ impl Fleet {
             seed: self.rng.draw(),
             network: Arc::new(Line { from: 0, wire: wire.clone() }),
         };
-        let machine = &mut self.machines[at];
+
+        let machine = &mut self.machines[index];
         let config = StoreConfig { identity, ..config(0) };
         let opened = Store::simulated_member(&machine.disk, &self.clock, config, Some(group));
         let (store, pump) = opened.unwrap();
-        let name = format!("n{at}");
+
+        let name = format!("n{index}");
         let peer_urls = vec![machine.url.clone()];
         let server =
             EtcdServer::new(store.clone(), EtcdConfig { name, peer_urls, ..EtcdConfig::default() });
         let server = server.unwrap();
+
         let process = Process {
             store,
             server,
             pump,
             wire,
             book: AddressBook::default(),
-            told,
+            told: initial_peers,
             routes: BTreeMap::new(),
             publishing: None,
             superseded_by: None,
@@ -258,9 +274,10 @@ impl Fleet {
             self.running().map(|(at, it)| (at, it.recorded())).collect();
         for (from, recorded) in &known {
             let process = self.process(*from);
-            let mut told = Vec::new();
-            let own = process.store.identity();
+            let mut superseded = Vec::new();
+            let caller = process.store.identity();
             let mut routes = BTreeMap::new();
+
             for (to, receiver) in self.running().filter(|(to, _)| to != from) {
                 let Identity { cluster, member } = receiver.store.identity();
                 let mut book = process.book.clone();
@@ -268,30 +285,34 @@ impl Fleet {
                     book.configure([(member, vec![self.machines[to].url.clone()])].into());
                 }
                 let urls = book.candidates(member, recorded.get(&member).map_or(&[], |urls| urls));
+
                 let is_found = urls.iter().any(|url| self.dial(*from, url) == Some(to));
-                let is_known = known[&to].contains_key(&own.member) || receiver.store.began_epoch();
-                let is_asked = is_found && !is_known && cluster == own.cluster;
+                let is_known =
+                    known[&to].contains_key(&caller.member) || receiver.store.began_epoch();
+                let is_asked = is_found && !is_known && cluster == caller.cluster;
                 if is_asked && process.server.went_on_without(member) {
-                    told.push(to);
+                    superseded.push(to);
                 }
-                let is_welcome =
-                    is_known || receiver.status().leader.is_none_or(|leader| leader == own.member);
-                if is_found && is_welcome && cluster == own.cluster {
+
+                let is_welcome = is_known
+                    || receiver.status().leader.is_none_or(|leader| leader == caller.member);
+                if is_found && is_welcome && cluster == caller.cluster {
                     routes.insert(member, to);
                 }
             }
+
             let url = self.machines[*from].url.clone();
             let reached = BTreeSet::from_iter(routes.values());
             for (at, machine) in self.machines.iter_mut().enumerate() {
                 let Some(Process { book, superseded_by, .. }) = &mut machine.process else {
                     continue;
                 };
-                if told.contains(&at) {
+                if superseded.contains(&at) {
                     *superseded_by = Some(url.clone());
                 }
                 match reached.contains(&at) {
-                    true => book.announce(own.member, vec![url.clone()]),
-                    false => book.withdraw(own.member),
+                    true => book.announce(caller.member, vec![url.clone()]),
+                    false => book.withdraw(caller.member),
                 }
             }
             self.machines[*from].process.as_mut().unwrap().routes = routes;
@@ -301,8 +322,9 @@ impl Fleet {
     /// Steps a process. Returns whether it did any work.
     fn pump(&mut self, at: usize) -> bool {
         let Some(process) = &mut self.machines[at].process else { return false };
-        let did = process.pump.step() | process.pump.work();
-        let published = process.publishing.as_mut().filter(|_| did).map(|it| poll(it.as_mut()));
+        let has_worked = process.pump.step() | process.pump.work();
+        let published =
+            process.publishing.as_mut().filter(|_| has_worked).map(|it| poll(it.as_mut()));
         match published {
             Some(Poll::Ready(Ok(()))) => {
                 (process.publishing, process.told) = (None, BTreeMap::new())
@@ -310,6 +332,7 @@ impl Fleet {
             Some(Poll::Ready(Err(_))) => process.publish(),
             _ => {}
         }
+
         let frames = mem::take(&mut *Mutex::lock(&process.wire).unwrap());
         let process = self.process(at);
         for (_, to, frame) in frames {
@@ -323,7 +346,7 @@ impl Fleet {
                 );
             }
         }
-        did
+        has_worked
     }
 
     /// Stops the members that a newer epoch has superseded, and sets their data aside.

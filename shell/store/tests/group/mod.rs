@@ -51,6 +51,7 @@ fn seeds(seeds: Range<u64>, run: fn(u64) -> Seen) -> Seen {
             }
         }
     }
+
     eprintln!("{total:?}");
     assert!(failed.is_empty(), "seeds {failed:?} failed");
     total

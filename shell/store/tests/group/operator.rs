@@ -73,6 +73,7 @@ pub fn run(seed: u64) -> Seen {
         backup,
         seen,
     };
+
     for _ in 0..ACTIONS {
         run.jump_clock();
         run.act();
@@ -83,6 +84,7 @@ pub fn run(seed: u64) -> Seen {
         run.check();
         run.check_point_in_time();
     }
+
     run.end();
     run.seen
 }
@@ -142,12 +144,13 @@ impl Run {
         let leader = self.fleet.process(at);
         let time = now - self.clock_rng.below(3000);
         let past = leader.store.past();
-        let own = epoch(leader);
+        let leader_epoch = epoch(leader);
+
         match past.revision_at(time, now) {
             Ok(found) => {
                 let mut undone = self.revisions.range(found.next()..);
                 let lost = undone.find(|(revision, (epoch, written))| {
-                    *epoch == own && *written < time && **revision <= past.newest()
+                    *epoch == leader_epoch && *written < time && **revision <= past.newest()
                 });
                 assert_eq!(lost, None, "a restore to {time} undoes an earlier write");
                 self.seen.count("points in time");
@@ -178,23 +181,25 @@ impl Run {
     }
 
     /// Starts a machine that is off, with the flags that it had.
-    fn start(&mut self, at: usize) {
-        let machine = &self.fleet.machines[at];
+    fn start(&mut self, index: usize) {
+        let machine = &self.fleet.machines[index];
         let is_empty = machine.superseded.is_none() && !has_log(machine);
         if machine.process.is_some() {
             return;
         }
-        self.fleet.machines[at].force &= !is_empty;
-        let force = self.fleet.machines[at].force;
+
+        self.fleet.machines[index].force &= !is_empty;
+        let force = self.fleet.machines[index].force;
         let join = self.leader().filter(|_| is_empty);
-        let Some(start) = self.fleet.start(at, join) else { return };
-        let had_flag = std::mem::replace(&mut self.had_flag[at], force);
+        let Some(start) = self.fleet.start(index, join) else { return };
+
+        let had_flag = std::mem::replace(&mut self.had_flag[index], force);
         assert!(start != Start::Force || !had_flag, "a flag that was left on forces again");
         match start {
-            Start::Force => self.note("forced starts", at),
-            Start::Rejoin => self.note("rejoins", at),
-            Start::Join => self.note("joins by request", at),
-            Start::Resume if force => self.note("flags left on", at),
+            Start::Force => self.note("forced starts", index),
+            Start::Rejoin => self.note("rejoins", index),
+            Start::Join => self.note("joins by request", index),
+            Start::Resume if force => self.note("flags left on", index),
             _ => {}
         }
     }
@@ -208,51 +213,58 @@ impl Run {
         }
     }
 
-    fn force(&mut self, at: usize) {
-        if !self.members().any(|(other, _)| other == at) {
+    fn force(&mut self, index: usize) {
+        if !self.members().any(|(other, _)| other == index) {
             return;
         }
-        self.lose_others(at);
-        let had = contents(&self.fleet.process(at).store);
-        let members = self.fleet.process(at).status().members;
-        let is_left_on = self.had_flag[at];
-        self.fleet.crash(at);
-        self.fleet.machines[at].force = true;
+
+        self.lose_others(index);
+        let old_state = contents(&self.fleet.process(index).store);
+        let members = self.fleet.process(index).status().members;
+        let is_left_on = self.had_flag[index];
+
+        self.fleet.crash(index);
+        self.fleet.machines[index].force = true;
         if self.fleet.rng.one_in(3) {
-            self.fleet.machines[at].disk.crash_after(self.fleet.rng.below(10));
-            self.start(at);
-            self.fleet.crash(at);
+            self.fleet.machines[index].disk.crash_after(self.fleet.rng.below(10));
+            self.start(index);
+            self.fleet.crash(index);
         }
-        self.start(at);
-        if self.fleet.machines[at].process.is_none() {
-            self.note("refused forces", at);
-            self.fleet.machines[at].force = false;
+
+        self.start(index);
+        if self.fleet.machines[index].process.is_none() {
+            self.note("refused forces", index);
+            self.fleet.machines[index].force = false;
             return;
         }
-        self.fleet.machines[at].force = self.fleet.rng.one_in(2);
+
+        self.fleet.machines[index].force = self.fleet.rng.one_in(2);
         if !is_left_on {
-            self.inherit(at, &had, members);
+            self.inherit(index, &old_state, members);
         }
     }
 
-    fn promote(&mut self, at: usize) {
-        if !self.members().any(|(other, _)| other == at) {
+    fn promote(&mut self, index: usize) {
+        if !self.members().any(|(other, _)| other == index) {
             return;
         }
-        self.lose_others(at);
+
+        self.lose_others(index);
         self.fleet.settle(3 * ELECTION);
-        let Some(process) = &self.fleet.machines[at].process else { return };
+        let Some(process) = &self.fleet.machines[index].process else { return };
         let store = process.store.clone();
-        let had = contents(&process.store);
+        let old_state = contents(&process.store);
         let members = process.status().members;
+
         let rivals = Membership::new(members.clone()).other_voters(store.identity().member);
         let rivals = process.server.members().into_iter().filter(|it| rivals.contains(&it.id));
-        if rivals.flat_map(|it| it.peer_ur_ls).any(|url| self.fleet.dial(at, &url).is_some()) {
+        if rivals.flat_map(|it| it.peer_ur_ls).any(|url| self.fleet.dial(index, &url).is_some()) {
             return;
         }
+
         if let Some(Ok(_)) = self.fleet.try_wait(store.promote()) {
-            self.note("promotions by the operator", at);
-            self.inherit(at, &had, members);
+            self.note("promotions by the operator", index);
+            self.inherit(index, &old_state, members);
         }
     }
 
@@ -266,22 +278,25 @@ impl Run {
     }
 
     /// A new backup, or the last one again, is restored on one machine, while the others run on.
-    fn restore(&mut self, at: usize) {
+    fn restore(&mut self, index: usize) {
         let Some((_, source)) = self.members().next() else { return };
         let new = (source.store.etcd_snapshot().flatten().collect(), contents(&source.store));
-        let (file, had) = self.backup.take().filter(|_| self.fleet.rng.one_in(2)).unwrap_or(new);
-        self.fleet.wipe(at);
+        let (file, backed_up) =
+            self.backup.take().filter(|_| self.fleet.rng.one_in(2)).unwrap_or(new);
+
+        self.fleet.wipe(index);
         self.cluster += 1;
         let config =
             StoreConfig { identity: Identity { cluster: self.cluster, member: 1 }, ..config(0) };
         let mut items = read_etcd_snapshot(&file, HashCheck::Required).unwrap();
         advance_items(&mut items, self.fleet.clock.wall());
-        restore(Arc::new(self.fleet.machines[at].disk.clone()), &config, items).unwrap();
-        self.had_flag[at] = false;
-        self.start(at);
-        self.inherit(at, &had, Members::new());
-        self.backup = Some((file, had));
-        self.note("restores", at);
+        restore(Arc::new(self.fleet.machines[index].disk.clone()), &config, items).unwrap();
+
+        self.had_flag[index] = false;
+        self.start(index);
+        self.inherit(index, &backed_up, Members::new());
+        self.backup = Some((file, backed_up));
+        self.note("restores", index);
     }
 
     /// Asks the leader, or the member itself, to remove a machine's member, which keeps running.
@@ -309,9 +324,10 @@ impl Run {
     }
 
     /// Wipes a machine that is not a member of the newest group, and has it join.
-    fn replace(&mut self, at: usize) {
-        let Some(leader) = self.leader().filter(|leader| *leader != at) else { return };
-        let Some(process) = &self.fleet.machines[at].process else { return };
+    fn replace(&mut self, index: usize) {
+        let Some(leader) = self.leader().filter(|leader| *leader != index) else { return };
+        let Some(process) = &self.fleet.machines[index].process else { return };
+
         let identity = process.store.identity();
         let group = self.fleet.process(leader);
         let is_newer = identity.cluster == self.cluster && epoch(process) > epoch(group);
@@ -319,6 +335,7 @@ impl Run {
         if is_newer || is_member(&group.server, identity) {
             return;
         }
+
         // Its removal may not be committed yet. In another cluster, its id means a different
         // member.
         let is_out = identity.cluster != self.cluster
@@ -327,9 +344,9 @@ impl Run {
                 Some(Ok(()))
             );
         if is_out {
-            self.fleet.wipe(at);
-            self.had_flag[at] = false;
-            self.start(at);
+            self.fleet.wipe(index);
+            self.had_flag[index] = false;
+            self.start(index);
         }
     }
 
@@ -367,6 +384,7 @@ impl Run {
             self.fleet.settle(8 * ELECTION);
             self.check();
         }
+
         let leader = self.leader().unwrap_or_else(|| panic!("no leader: {}", self.describe()));
         let former = self.fleet.process(leader).server.former();
         let left_behind = self.left_behind.get(&epoch(self.fleet.process(leader)));
@@ -376,6 +394,7 @@ impl Run {
                 || left_behind.is_some_and(|members| members.contains_key(&id));
             assert!(!is_former, "machine {at} is not fenced: {}", self.describe());
         }
+
         // Removals that were cancelled may still happen.
         for _ in 0..4 {
             (0..MACHINES).for_each(|at| self.replace(at));
@@ -383,6 +402,7 @@ impl Run {
             self.fleet.settle(2 * CHECK);
         }
         self.check();
+
         let group = self.fleet.process(self.leader().unwrap());
         let state = contents(&group.store);
         for at in 0..MACHINES {
@@ -391,6 +411,7 @@ impl Run {
             assert!(process.is_some_and(is_in), "machine {at} is out: {}", self.describe());
             assert_eq!(contents(&self.fleet.process(at).store), state, "machine {at}");
         }
+
         for key in self.acknowledged.get(&epoch(group)).into_iter().flatten() {
             assert!(state.iter().any(|kv| kv.key == key), "{key:?} is lost");
         }

@@ -64,12 +64,14 @@ fn force_flag_left_enabled_loses_no_writes() {
     fleet.crash(2);
     write(&mut fleet, 0, "while it was away");
     (0..2).for_each(|at| fleet.crash(at));
+
     assert_eq!(fleet.start(2, None), Some(Start::Resume));
     fleet.start(0, None);
     // A write during the catch-up has an unknown outcome if the member needs a snapshot.
     fleet.settle(8 * ELECTION);
     write(&mut fleet, 2, "z");
     assert_eq!(keys(&fleet, 2), ["after", "before", "while it was away", "z"]);
+
     // The flag takes effect again after a start without it.
     fleet.crash(0);
     for (force, expected) in [(false, Start::Resume), (true, Start::Force)] {
@@ -105,6 +107,7 @@ fn only_one_of_two_forced_groups_remains() {
         assert_eq!(fleet.start(joiner, Some(founder)), Some(Start::Join));
         fleet.settle(8 * ELECTION);
     }
+
     [0, 2].into_iter().for_each(|at| _ = fleet.start(at, None));
     fleet.settle(12 * ELECTION);
     let is_running = |at: usize| fleet.machines[at].process.is_some();
@@ -115,18 +118,21 @@ fn only_one_of_two_forced_groups_remains() {
 fn cancelled_self_removal_keeps_the_member_record() {
     let mut fleet = Fleet::new(0, 3, 3);
     let server = fleet.process(0).server.clone();
-    let own = id(&fleet, 0);
-    assert!(poll(pin!(server.remove(own))).is_pending());
+    let member = id(&fleet, 0);
+    assert!(poll(pin!(server.remove(member))).is_pending());
     fleet.settle(3 * ELECTION);
-    assert!(fleet.process(1).server.begun().contains(&own), "an empty disk could take its place");
+    assert!(
+        fleet.process(1).server.begun().contains(&member),
+        "an empty disk could take its place"
+    );
 }
 
 #[test]
 fn member_that_starts_during_its_removal_is_not_a_former_member() {
     let mut fleet = Fleet::new(0, 3, 3);
     let server = fleet.process(1).server.clone();
-    let own = id(&fleet, 0);
-    let mut removal = pin!(server.remove(own));
+    let member = id(&fleet, 0);
+    let mut removal = pin!(server.remove(member));
     assert!(poll(removal.as_mut()).is_pending());
     fleet.crash(0);
     fleet.start(0, None);
@@ -144,9 +150,11 @@ fn new_epoch_fences_a_member_unless_its_removal_took_effect() {
         let removed = id(&fleet, 0);
         let kept = id(&fleet, 1);
         let [first, second] = [0, 1].map(|at| fleet.process(at).server.clone());
+
         fleet.wait(first.remove(removed)).unwrap();
         assert!(poll(pin!(second.remove(kept))).is_pending());
         fleet.settle(8 * ELECTION);
+
         (0..3).for_each(|at| fleet.crash(at));
         fleet.settle(3 * ELECTION);
         if is_forced {
@@ -157,6 +165,7 @@ fn new_epoch_fences_a_member_unless_its_removal_took_effect() {
             let store = fleet.process(3).store.clone();
             fleet.wait(store.promote()).unwrap();
         }
+
         write(&mut fleet, 3, "after");
         let server = fleet.process(3).server.clone();
         assert!(server.went_on_without(kept) && !server.went_on_without(removed));
@@ -195,11 +204,12 @@ fn group_promoted_by_an_older_build_serves_reads_with_one_member() {
 
 /// Changes a value in a stopped member's log, with checksums that hide it.
 fn corrupt(disk: &SimDisk, from: &[u8], to: &[u8]) {
-    let mut found = false;
+    let mut was_found = false;
     for (name, len) in disk.files().into_iter().filter(|(_, len)| *len > 64) {
         let mut file = disk.open(&name).unwrap();
         let mut bytes = vec![0; len as usize];
         file.read_at(0, &mut bytes).unwrap();
+
         let mut offset = 64;
         while let Some(size) = bytes.get(offset..offset + 4) {
             let size =
@@ -209,14 +219,15 @@ fn corrupt(disk: &SimDisk, from: &[u8], to: &[u8]) {
                 record[at..at + to.len()].copy_from_slice(to);
                 let crc = crc32fast::hash(&[&record[..4], &record[8..]].concat());
                 record[4..8].copy_from_slice(&crc.to_le_bytes());
-                found = true;
+                was_found = true;
             }
             offset += size;
         }
+
         file.write_at(0, &bytes).unwrap();
         file.sync_data().unwrap();
     }
-    assert!(found);
+    assert!(was_found);
 }
 
 /// A group of `voters` members, in which the first has a key that the others lack.
@@ -240,28 +251,32 @@ fn corrupt_member_stops_serving_but_still_votes() {
     let store = fleet.process(0).store.clone();
     assert!(matches!(fleet.wait(store.fresh()), Err(StoreError::Corrupt)));
     assert!(matches!(fleet.wait(store.command(put("k"))), Err(StoreError::Corrupt)));
+
     // It gives up leadership despite its priority.
-    let own = id(&fleet, 0);
+    let corrupt_id = id(&fleet, 0);
     let healthy = fleet.process(1).store.clone();
     let preferred = Member { role: Role::Voter, priority: 9 };
-    fleet.wait(healthy.change_member(own, Some(preferred))).unwrap();
-    assert!(fleet.wait(healthy.move_leader(own)).is_err());
+    fleet.wait(healthy.change_member(corrupt_id, Some(preferred))).unwrap();
+    assert!(fleet.wait(healthy.move_leader(corrupt_id)).is_err());
     fleet.settle(7 * ELECTION);
     for _ in 0..12 {
-        assert_ne!(fleet.process(1).status().leader, Some(own));
+        assert_ne!(fleet.process(1).status().leader, Some(corrupt_id));
         fleet.settle(ELECTION);
     }
+
     // A restart does not make it serve.
     fleet.crash(0);
     fleet.start(0, None);
     assert!(fleet.process(0).store.is_corrupt());
     fleet.crash(2);
     write(&mut fleet, 1, "with its vote");
+
     // It has the only complete log, so it leads until another member has caught up.
     fleet.crash(1);
     fleet.start(2, None);
     fleet.settle(15 * ELECTION);
     assert_eq!(fleet.process(0).status().leader, Some(id(&fleet, 2)));
+
     // Its replacement ends the alarm.
     fleet.start(1, None);
     fleet.wipe(0);
@@ -319,12 +334,14 @@ fn segment_with_a_corrupt_header_is_not_deleted() {
     let segments = |disk: &SimDisk| -> Vec<String> {
         disk.list().unwrap().into_iter().filter(|name| name.starts_with("log-")).collect()
     };
+
     let disk = world.node(1).disk.clone();
     while segments(&disk).len() < 2 {
         world.write(1).unwrap();
     }
     world.crash(1);
     let before = segments(&disk);
+
     disk.flip(&before[0], 20, 1);
     assert!(matches!(owner(&disk), Ok(Owner::Member(_))));
     assert!(world.open(1).is_err());
@@ -336,13 +353,13 @@ fn leader_of_a_new_epoch_can_be_demoted_to_a_follower() {
     let mut fleet = forced();
     bring_back(&mut fleet, &[0, 1]);
     let store = fleet.process(2).store.clone();
-    let own = id(&fleet, 2);
+    let leader = id(&fleet, 2);
     let follower = Member { role: Role::Learner, priority: 0 };
-    fleet.wait(store.change_member(own, Some(follower))).unwrap();
+    fleet.wait(store.change_member(leader, Some(follower))).unwrap();
     fleet.settle(8 * ELECTION);
     write(&mut fleet, 2, "z");
     let status = fleet.process(2).status();
-    assert!(status.members[&own] == follower && status.leader != Some(own), "{status:?}");
+    assert!(status.members[&leader] == follower && status.leader != Some(leader), "{status:?}");
 }
 
 #[test]
@@ -352,17 +369,20 @@ fn promotion_that_a_power_cut_interrupts_can_be_repeated() {
         write(&mut fleet, 2, "before");
         (0..2).for_each(|at| fleet.crash(at));
         fleet.settle(3 * ELECTION);
+
         fleet.machines[2].disk.crash_after(changes);
         let store = fleet.process(2).store.clone();
         fleet.wait_for(2 * ELECTION, store.promote());
         drop(store);
         fleet.crash(2);
+
         assert_eq!(fleet.start(2, None), Some(Start::Resume));
         fleet.settle(3 * ELECTION);
         let store = fleet.process(2).store.clone();
         if !store.began_epoch() {
             fleet.wait(store.promote()).unwrap();
         }
+
         write(&mut fleet, 2, "after");
         assert_eq!(keys(&fleet, 2), ["after", "before"], "cut at change {changes}");
         assert!(store.durable().0 > BUMP, "cut at change {changes}");

@@ -69,6 +69,7 @@ pub fn run(seed: u64) -> Seen {
         run.write_secret(at, secret);
         run.check();
     }
+
     run.end();
     run.seen
 }
@@ -89,12 +90,14 @@ impl Run {
         let fleet = Fleet::new(seed, SERVERS, SERVERS);
         let keys = keys::initial(0, &[0; 32]);
         fleet.clock.set_wall(START);
+
         let server =
             |()| Server { keys: keys.clone(), pki: TempDir::new().unwrap(), trusted: None };
         let servers = [(); SERVERS].map(server);
         let cas =
             split_certificates(&Authority::load_or_create(servers[0].pki.path()).unwrap().bundle());
         servers[1..].iter().for_each(|it| copy_ca(servers[0].pki.path(), it.pki.path()));
+
         let (next_ca, retired, has_forced, seen) = Default::default();
         let mut run = Self { fleet, servers, keys, cas, next_ca, retired, has_forced, seen };
         (0..SERVERS).for_each(|at| run.serve(at));
@@ -109,6 +112,7 @@ impl Run {
     fn act(&mut self) {
         let at = self.pick(SERVERS);
         let are_all_up = self.reachable().len() == SERVERS;
+
         match self.pick(20) {
             0..3 if are_all_up => self.stop(at),
             3..5 if are_all_up => self.fleet.machines[at].is_isolated = true,
@@ -157,6 +161,7 @@ impl Run {
         let store = self.fleet.process(at).store.clone();
         let standing =
             self.fleet.wait_for(ELECTION, store.standing(Vec::new())).and_then(Result::ok);
+
         let member = |member: knarr_etcd::Placed| {
             let status = standing.iter().flat_map(|it| &it.members).find(|it| it.id == member.id);
             let url = member.name.replace('n', "m");
@@ -165,6 +170,7 @@ impl Run {
             json!({"name": member.name, "role": "voter", "unreachable": !is_reached,
                 "late": status.map(|it| it.is_late)})
         };
+
         let members: Value =
             self.fleet.process(at).server.placed().into_iter().map(member).collect();
         !absent_members(&json!({"members": members})).is_empty()
@@ -211,6 +217,7 @@ impl Run {
             return;
         }
         let Some((secrets, published)) = self.read(at) else { return };
+
         let pki = self.servers[at].pki.path().to_owned();
         // Loading the CA completes a `switch`.
         self.bundle(at);
@@ -223,18 +230,21 @@ impl Run {
                 return self.note("starts without the CA", at);
             }
         }
-        let own = &self.servers[at].keys;
-        if !missing_keys(secrets.clone(), |kv| can_read(own, &kv)).is_empty() {
+
+        let server_keys = &self.servers[at].keys;
+        if !missing_keys(secrets.clone(), |kv| can_read(server_keys, &kv)).is_empty() {
             self.servers[at].keys = self.keys.clone();
             return self.note("starts without the key", at);
         }
-        let is_blind = !secrets.is_empty() && !secrets.iter().any(|kv| can_read(own, kv));
+        let is_blind = !secrets.is_empty() && !secrets.iter().any(|kv| can_read(server_keys, kv));
         assert!(!is_blind, "server {at} starts, and can read no Secret");
+
         let bundle = self.bundle(at);
         let trusted = self.indexes(&bundle);
         assert!(trusted.iter().all(|ca| *ca >= self.retired), "server {at} revives a retired CA");
         let signer = self.indexes(&published).first().copied();
         assert!(trusted.iter().copied().max() >= signer, "server {at} drops the signing CA");
+
         if self.put(at, BUNDLE, bundle) {
             self.retired = trusted.iter().copied().min().unwrap();
             self.servers[at].trusted = Some(trusted);
@@ -282,11 +292,13 @@ impl Run {
         if !reachable.contains(&at) {
             return;
         }
+
         let pki = self.servers[at].pki.path().to_owned();
         let new = self.cas.len() - 1;
         let others: Vec<_> =
             reachable.iter().flat_map(|at| self.servers[*at].trusted.clone()).collect();
         let signer = self.servers[at].trusted.as_ref().unwrap()[0];
+
         match ca::phase(&pki) {
             Phase::Idle if signer + 1 == new => {
                 fs::write(pki.join(ca::NEXT), &self.next_ca).unwrap()
@@ -317,6 +329,7 @@ impl Run {
                 .unwrap();
             }
         }
+
         self.servers[at].trusted = None;
         self.serve(at);
     }

@@ -68,6 +68,7 @@ fn part(seed: u64) -> bool {
     let far = world.store(FAR);
     let (last, shared) = far.read(|keyspace, at| (at, keyspace.index()));
     assert_eq!(world.wait(far.promote()).unwrap(), last);
+
     // The others still run, so there are two clusters until the partition heals.
     world.write(FAR).unwrap();
     world.write(1).unwrap();
@@ -75,10 +76,12 @@ fn part(seed: u64) -> bool {
     world.settle(1000);
     assert!((1..FAR).all(|id| world.status(id).is_superseded));
     assert!(matches!(world.write(1 + seed % 3), Err(StoreError::NoLeader)));
+
     let new = world.build(Learner);
     world.wait(far.change_member(new, Some(JOINER))).unwrap();
     let kept = world.inherit(1, new, &world.status(FAR));
     assert!(kept.is_none_or(|kept| kept == shared), "{kept:?} is not {shared}");
+
     world.start(new);
     world.write(FAR).unwrap();
     world.settle(500);
@@ -100,14 +103,17 @@ fn promotion_ends_only_the_watches_of_lost_revisions() {
     let far = world.store(FAR);
     let lost = world.store(1).durable();
     let last = far.durable();
+
     let watch = |after| far.watch(KeyRange::prefix(""), after);
     let mut level = watch(last);
     let mut ahead = watch(lost);
     assert!(next(&mut level).unwrap().is_none() && next(&mut ahead).unwrap().is_none());
+
     let mut waiting = pin!(far.command(traffic::marker()));
     assert!(poll(waiting.as_mut()).is_pending());
     world.wait(far.promote()).unwrap();
     world.wait(waiting).unwrap();
+
     assert!(next(&mut level).unwrap().unwrap().events[0].revision.0 > last.0 + BUMP);
     assert_eq!(ahead.progress(), lost);
     for mut watch in [ahead, watch(lost)] {
@@ -124,10 +130,12 @@ fn promotion_survives_a_crash_at_any_point() {
         let _ = world.wait(world.store(FAR).promote());
         world.crash(FAR);
         world.start(FAR);
+
         let far = world.store(FAR);
         let mut first = pin!(far.command(traffic::marker()));
         assert!(poll(first.as_mut()).is_pending());
         world.settle(3 * ELECTION);
+
         let is_torn = world.status(FAR).leader.is_none();
         let shared = if is_torn { world.wait(far.promote()).unwrap() } else { last };
         let Ok(Answer::Txn(first)) = world.wait(first) else { panic!("seed {seed}") };
@@ -192,6 +200,7 @@ fn any_member_can_remove_any_member() {
         let began = world.now;
         let request = tonic::Request::new(MemberRemoveRequest { id });
         let left = world.wait(servers[asked].1.member_remove(request)).unwrap().into_inner();
+
         assert_eq!(left.members.len(), 2);
         world.settle(ELECTION / 2);
         assert_ne!(world.leader(), id);
@@ -265,12 +274,14 @@ fn uncommitted_removal_leaves_no_member_without_a_record() {
     let mut start = pin!(server.publish());
     assert!(poll(removal.as_mut()).is_pending() && poll(start.as_mut()).is_pending());
     world.settle(ELECTION);
+
     // Only one follower gets the membership entry, and the next leader overwrites it.
     [leader, other].into_iter().for_each(|id| world.isolate(id));
     world.cut.remove(&(leader, other));
     assert!(poll(removal).is_pending());
     world.quiesce();
     assert!(poll(start.as_mut()).is_pending());
+
     world.crash(leader);
     world.settle(5 * ELECTION);
     world.cut.clear();
@@ -293,15 +304,15 @@ fn self_removal_requested_before_a_promotion_is_not_acknowledged_after_it() {
 #[test]
 fn removal_that_waits_across_a_promotion_leaves_the_member_fenced() {
     for is_marked in [false, true] {
-        let (mut world, [_, (own, server), (id, _)]) = servers();
+        let (mut world, [_, (promoted, server), (id, _)]) = servers();
         let mut removal = pin!(server.remove(id));
         assert!(poll(removal.as_mut()).is_pending());
         if is_marked {
             world.settle(ELECTION);
         }
-        world.isolate(own);
+        world.isolate(promoted);
         world.settle(3 * ELECTION);
-        world.wait(world.store(own).promote()).unwrap();
+        world.wait(world.store(promoted).promote()).unwrap();
         let result = world.wait(removal);
         assert!(server.went_on_without(id) && result.is_err(), "marked: {is_marked}");
     }
@@ -326,12 +337,14 @@ fn read_index_response_from_before_a_restart_is_ignored() {
     assert!(poll(pin!(world.store(other).fresh())).is_pending());
     world.pump(other);
     world.crash(other);
+
     let mut late = Vec::new();
     for id in [leader, other % 3 + 1, leader] {
         while world.deliver() {}
         world.pump(id);
         late.extend(world.wire.lock().unwrap().extract_if(.., |(_, to, _)| *to == other));
     }
+
     world.write(leader).unwrap();
     world.cut.insert((other, leader));
     world.start(other);
@@ -339,6 +352,7 @@ fn read_index_response_from_before_a_restart_is_ignored() {
     let mut read = pin!(store.fresh());
     assert!(poll(read.as_mut()).is_pending());
     world.pump(other);
+
     world.wire.lock().unwrap().extend(late);
     world.quiesce();
     assert!(poll(read).is_pending());
@@ -371,6 +385,7 @@ fn write_waits_only_for_its_own_sync() {
     let disk = world.node(leader).disk.clone();
     let before = [disk.syncs(), world.node(other).disk.syncs()];
     let woken = Arc::new(SyncsAtWake(disk, OnceLock::new()));
+
     let mut first = pin!(store.command(traffic::marker()));
     assert!(
         first.as_mut().poll(&mut Context::from_waker(&Waker::from(woken.clone()))).is_pending()
@@ -379,11 +394,13 @@ fn write_waits_only_for_its_own_sync() {
         world.pump(id);
         while world.deliver() {}
     }
+
     // The follower's response and the next write are handled in one turn.
     assert!(poll(pin!(store.command(traffic::marker()))).is_pending());
     world.pump(leader);
     assert!(matches!(poll(first), Poll::Ready(Ok(_))));
     assert_eq!(woken.1.get(), Some(&(before[0] + 1)));
+
     // Advancing the commit index costs a follower no sync.
     for id in [other, leader, other] {
         while world.deliver() {}
@@ -402,9 +419,11 @@ fn members_are_purged_one_by_one_through_power_cuts() {
             let txn = Txn { success: vec![put], ..Txn::default() };
             world.wait(world.store(1).command(Command::Txn(txn))).unwrap();
         }
+
         for id in 1..=3 {
             (0..3).for_each(|_| _ = world.write(id).unwrap());
             world.crash(id);
+
             let disk = world.node(id).disk.clone();
             let purged: Arc<dyn knarr_store::Disk> = Arc::new(disk.clone());
             disk.crash_after(seed);
@@ -416,10 +435,12 @@ fn members_are_purged_one_by_one_through_power_cuts() {
                 world.crash(id);
                 knarr_store::purge_history(&purged, &config(id)).unwrap();
             }
+
             assert!(!crate::backup::holds(&disk, b"plaintext"), "seed {seed}, member {id}");
             world.start(id);
             world.settle(5 * ELECTION);
         }
+
         world.write(1).unwrap();
         world.settle(ELECTION);
         assert!((2..=3).all(|id| world.state(id) == world.state(1)), "seed {seed}");
@@ -432,11 +453,13 @@ fn log_in_memory_is_limited_and_an_absent_follower_gets_a_new_checkpoint() {
         let (mut world, leader, absent) = three();
         world.crash(absent);
         world.settle(11 * ELECTION);
+
         for _ in 0..writes {
             world.write(leader).unwrap();
             world.settle(1);
             assert!(world.status(leader).log_bytes <= config(leader).raft_log_bytes);
         }
+
         world.start(absent);
         world.settle(3 * ELECTION);
         assert_eq!(world.state(absent), world.state(leader), "after {writes} writes");

@@ -124,6 +124,7 @@ impl Simulation {
             reads,
             versions: Versions::OWN,
         };
+
         for role in roles {
             let id = world.build(*role);
             world.node(id).first = world.members.clone();
@@ -208,8 +209,8 @@ impl Simulation {
 
     pub fn advance(&mut self, millis: u64) {
         for node in self.nodes.values() {
-            let own = |now| now * (100 - node.drift) / 100;
-            node.clock.advance(own(self.now + millis) - own(self.now));
+            let drifted = |now| now * (100 - node.drift) / 100;
+            node.clock.advance(drifted(self.now + millis) - drifted(self.now));
         }
         self.now += millis;
     }
@@ -227,6 +228,7 @@ impl Simulation {
         if self.cut.contains(&(from, to)) {
             return true;
         }
+
         let node = self.node(to);
         // Byte 0 is the frame kind (Raft), and byte 32 the message kind (snapshot).
         node.was_sent_state |= frame[0] == 0 && frame[32] == 8;
@@ -246,12 +248,14 @@ impl Simulation {
         if node.busy_until > self.now {
             return false;
         }
+
         let syncs = if node.sync_millis > 0 { node.disk.syncs() } else { 0 };
         let stepped = match &mut node.process {
             Some(Process::Store(_, pump)) => pump.step(),
             Some(Process::Witness(_, frames)) => !frames.is_empty(),
             None => false,
         };
+
         if stepped {
             self.vote(id);
             self.observe(id);
@@ -267,10 +271,12 @@ impl Simulation {
         let Some(store) = self.running(id) else { return };
         let group = store.group().unwrap();
         let status = group.borrow();
-        if let Some(why) = store.failure().filter(|_| !status.is_superseded) {
-            assert!(!self.nodes[&id].disk.healthy(), "member {id} has stopped: {why}");
+
+        if let Some(cause) = store.failure().filter(|_| !status.is_superseded) {
+            assert!(!self.nodes[&id].disk.healthy(), "member {id} has stopped: {cause}");
             return self.crash(id);
         }
+
         assert_eq!(store.check_status().alarms, BTreeMap::new(), "a false alarm at {id}");
         if status.leader == Some(id) {
             assert_eq!(*self.leaders.entry(status.term).or_insert(id), id, "two lead one term");
@@ -329,6 +335,7 @@ impl Simulation {
             let store = WitnessStore::open(disk, identity, ELECTION, clock.now())?;
             return Ok(Process::Witness(store, Vec::new()));
         }
+
         let group = GroupConfig {
             members: first.clone(),
             election_timeout: ELECTION,
@@ -381,9 +388,9 @@ impl Simulation {
     /// The replicated state, which must be equal on all members.
     pub fn state(&self, id: u64) -> impl PartialEq + std::fmt::Debug + use<> {
         self.store(id).read(|keyspace, at| {
-            let all = keyspace.range(&KeyRange::prefix(""), Revision(0), 0);
+            let kvs = keyspace.range(&KeyRange::prefix(""), Revision(0), 0);
             let leases: Vec<_> = keyspace.leases().map(|lease| lease.id).collect();
-            (at, all, leases, keyspace.settings().clone(), keyspace.compacted())
+            (at, kvs, leases, keyspace.settings().clone(), keyspace.compacted())
         })
     }
 }

@@ -66,8 +66,8 @@ fn read(called: u64, until: u64, key: &str, at: u64, kvs: Vec<KeyValue>) -> Call
 }
 
 fn told(events: &[(u64, &str, Option<KeyValue>, Option<KeyValue>)], upto: u64) -> Told {
-    let mut told = Told::new(KeyRange::prefix(""), Revision(1));
-    told.events = events
+    let mut log = Told::new(KeyRange::prefix(""), Revision(1));
+    log.events = events
         .iter()
         .cloned()
         .map(|(at, key, new, old)| Event {
@@ -77,18 +77,18 @@ fn told(events: &[(u64, &str, Option<KeyValue>, Option<KeyValue>)], upto: u64) -
             old,
         })
         .collect();
-    told.upto = Revision(upto);
-    told
+    log.upto = Revision(upto);
+    log
 }
 
 #[track_caller]
-fn holds(calls: &[Call], told: &[Told]) {
-    check(calls, told, Past::Kept).unwrap();
+fn holds(calls: &[Call], watch_logs: &[Told]) {
+    check(calls, watch_logs, Past::Kept).unwrap();
 }
 
 #[track_caller]
-fn fails(calls: &[Call], told: &[Told]) {
-    assert!(check(calls, told, Past::Kept).is_err());
+fn fails(calls: &[Call], watch_logs: &[Told]) {
+    assert!(check(calls, watch_logs, Past::Kept).is_err());
 }
 
 #[test]
@@ -193,16 +193,18 @@ fn checker_rejects_out_of_order_watch_batches() {
         next: Revision(next),
     };
     let fresh = || Told::new(KeyRange::prefix(""), Revision(1));
+
     assert_eq!(fresh().batch(batch(&[2, 3], 3)), Ok(()));
     assert!(fresh().batch(batch(&[3, 2], 3)).is_err(), "back");
     assert!(fresh().batch(batch(&[1], 3)).is_err(), "from before it began");
     assert!(fresh().batch(batch(&[2, 3], 2)).is_err(), "ahead of its own progress");
-    let mut told = fresh();
-    told.batch(batch(&[2], 2)).unwrap();
-    assert!(told.clone().batch(batch(&[2], 2)).is_err(), "twice, or a revision in two pieces");
-    told.progress(Revision(5)).unwrap();
-    assert!(told.clone().progress(Revision(4)).is_err(), "progress goes back");
-    assert!(told.batch(batch(&[5], 6)).is_err(), "after progress said there was none");
+
+    let mut log = fresh();
+    log.batch(batch(&[2], 2)).unwrap();
+    assert!(log.clone().batch(batch(&[2], 2)).is_err(), "twice, or a revision in two pieces");
+    log.progress(Revision(5)).unwrap();
+    assert!(log.clone().progress(Revision(4)).is_err(), "progress goes back");
+    assert!(log.batch(batch(&[5], 6)).is_err(), "after progress said there was none");
 }
 
 #[test]
@@ -221,11 +223,13 @@ fn checker_rejects_a_compaction_error_without_a_compaction() {
         call(called, called + 1, What::Gone(Revision(after), Revision(oldest)))
     };
     let with = |last| [&calls[..], &[last]].concat();
+
     holds(&with(gone(6, 1, 3)), &[]);
     // Compacted before the request; a revision that remains; a compaction that was never requested.
     fails(&with(gone(3, 1, 3)), &[]);
     fails(&with(gone(6, 2, 3)), &[]);
     fails(&with(gone(6, 0, 2)), &[]);
+
     let old = Query { at: Revision(2), ..Query::one("a") };
     let answer = |answer| with(call(6, 7, What::Read(old.clone(), answer, Revision(3))));
     holds(&answer(Err(ReadError::Compacted(Revision(3)))), &[]);
@@ -255,8 +259,10 @@ fn checker_rejects_a_wrong_historical_read() {
     let with = |what| [&calls[..], &[call(4, 5, what)]].concat();
     let old =
         |at, kvs: &[KeyValue]| with(What::Old(KeyRange::single("a"), Revision(at), kvs.to_vec()));
+
     holds(&old(2, from_ref(&x)), &[]);
     holds(&old(1, &[]), &[]);
+
     // The state of another revision; a missing key; a future revision.
     fails(&old(3, from_ref(&x)), &[]);
     fails(&old(2, &[]), &[]);
@@ -276,6 +282,7 @@ fn checker_rejects_auto_compaction_beyond_its_retention() {
         let auto = call(1, 5, What::Auto(Revision(2), kept));
         [&calls[..], &[auto, read.clone()]].concat()
     };
+
     holds(&kept(Some(1)), &[]);
     holds(&kept(Some(0)), &[]);
     holds(&kept(None), &[]);
@@ -292,6 +299,7 @@ fn checker_rejects_a_no_space_error_within_the_budget() {
         let refused = What::NoRoom(put(key, value), budget, Revision(floor));
         [wrote(0, 1, "a", "x", 2, None), call(2, 3, refused)]
     };
+
     fails(&full("b", "y", 2 * one, 3), &[]);
     holds(&full("b", "y", 2 * one - 1, 3), &[]);
     // With the history of the first write, the budget is exceeded.

@@ -96,10 +96,10 @@ impl Told {
 
     /// Whether the received events of a revision equal `events` within the watched range.
     fn agrees(&self, revision: Revision, events: &[Event]) -> bool {
-        let told = self.events.iter().filter(|event| event.revision == revision);
+        let received = self.events.iter().filter(|event| event.revision == revision);
         revision <= self.after
             || revision > self.upto
-            || events.iter().filter(|event| self.range.contains(&event.key)).eq(told)
+            || events.iter().filter(|event| self.range.contains(&event.key)).eq(received)
     }
 }
 
@@ -115,21 +115,21 @@ pub enum Past {
 }
 
 /// Finds a linearization, and returns the final state.
-pub fn check(calls: &[Call], told: &[Told], past: Past) -> Result<Model, String> {
-    check_from(Model::new(), calls, told, past)
+pub fn check(calls: &[Call], watch_logs: &[Told], past: Past) -> Result<Model, String> {
+    check_from(Model::new(), calls, watch_logs, past)
 }
 
 /// The same, for a history that begins with a state.
 pub fn check_from(
     model: Model,
     calls: &[Call],
-    told: &[Told],
+    watch_logs: &[Told],
     past: Past,
 ) -> Result<Model, String> {
     let done = vec![false; calls.len()];
     let tried = HashSet::new();
     let best = (0, String::new());
-    let mut search = Search { calls, told, past, model, done, begun: 0, tried, best };
+    let mut search = Search { calls, told: watch_logs, past, model, done, begun: 0, tried, best };
     if search.go() { Ok(search.model) } else { Err(search.best.1) }
 }
 
@@ -190,24 +190,27 @@ impl Search<'_> {
         if self.tried.len() == MOST_TRIED || !self.tried.insert(tried) {
             return false;
         }
+
         let horizon = self.horizon();
         let (certain, doubtful): (Vec<usize>, Vec<usize>) = (0..self.calls.len())
-            .filter(|&at| self.open(at, horizon))
-            .partition(|&at| self.must(at));
-        for at in certain.iter().copied().chain(doubtful) {
+            .filter(|&index| self.open(index, horizon))
+            .partition(|&index| self.must(index));
+
+        for index in certain.iter().copied().chain(doubtful) {
             let mark = self.model.mark();
             let begun = self.begun;
-            let step = self.linearize(at);
-            if matches!(step, Step::Moved) || matches!(step, Step::Idle) && self.must(at) {
-                self.put(at);
+            let step = self.linearize(index);
+            if matches!(step, Step::Moved) || matches!(step, Step::Idle) && self.must(index) {
+                self.put(index);
                 if self.go() {
                     return true;
                 }
-                self.done[at] = false;
+                self.done[index] = false;
                 self.begun = begun;
                 self.model.rewind(&mark);
             }
         }
+
         if let Some(&first) = certain.first() {
             self.stuck(first);
         }
@@ -278,6 +281,7 @@ impl Search<'_> {
     fn linearize(&mut self, at: usize) -> Step {
         let (now, _) = self.model.now();
         let aside = &self.model.aside;
+
         let fits = match &self.calls[at].what {
             What::Write(command, outcome) => return self.write(command, outcome.as_ref()),
             What::Auto(revision, kept) => {
@@ -304,6 +308,7 @@ impl Search<'_> {
                     }
             }
         };
+
         if fits { Step::Idle } else { Step::No }
     }
 
@@ -324,12 +329,14 @@ impl Search<'_> {
         {
             return Step::No;
         }
-        let right = outcome.is_none_or(|outcome| self.right(command, outcome));
+
+        let is_correct = outcome.is_none_or(|outcome| self.right(command, outcome));
         if outcome.is_none() {
             let _ = self.model.apply(command);
         }
         let moved = self.model.mark() != mark;
-        match right && self.seen(now) {
+
+        match is_correct && self.seen(now) {
             true if moved => Step::Moved,
             true => Step::Idle,
             false => {
@@ -354,7 +361,7 @@ impl Search<'_> {
     fn seen(&self, before: Revision) -> bool {
         let (now, _) = self.model.now();
         let first = self.model.events.partition_point(|event| event.revision <= before);
-        now == before || self.told.iter().all(|told| told.agrees(now, &self.model.events[first..]))
+        now == before || self.told.iter().all(|log| log.agrees(now, &self.model.events[first..]))
     }
 
     fn fingerprint(&self) -> u64 {
@@ -369,10 +376,10 @@ impl Search<'_> {
         hasher.finish()
     }
 
-    fn stuck(&mut self, at: usize) {
+    fn stuck(&mut self, index: usize) {
         let done = self.done.iter().filter(|done| **done).count();
         if done >= self.best.0 {
-            let call = &self.calls[at];
+            let call = &self.calls[index];
             let (now, state) = self.model.now();
             let state: Vec<_> = state.values().map(|kv| (&kv.key, kv.mod_revision)).collect();
             let aside = &self.model.aside;

@@ -45,5 +45,5 @@ fn txn_growth(state: &State, txn: &Txn) -> (usize, bool) {
         Op::Txn(nested) => txn_growth(state, nested),
         _ => (0, false),
     });
-    each.fold((0, false), |all, one| (all.0 + one.0, all.1 || one.1))
+    each.fold((0, false), |total, growth| (total.0 + growth.0, total.1 || growth.1))
 }

@@ -160,10 +160,12 @@ impl Run {
             },
             ..StoreConfig::default()
         };
+
         let disk = SimDisk::default();
         let clock = Arc::<SimClock>::default();
         let (store, pump) = Store::simulated(&disk, &clock, config.clone()).unwrap();
         disk.set_fault(lies);
+
         Self {
             rng,
             disk,
@@ -197,16 +199,18 @@ impl Run {
             self.step();
         }
         self.end();
-        if let Err(why) = check(&self.calls, &self.told, self.past) {
+
+        if let Err(reason) = check(&self.calls, &self.told, self.past) {
             if seeds::selected().is_some() {
                 self.calls.iter().for_each(|call| eprintln!("{call:?}"));
-                self.told.iter().for_each(|told| eprintln!("{told:?}"));
+                self.told.iter().for_each(|log| eprintln!("{log:?}"));
             }
-            panic!("no order of the calls explains it: {why}");
+            panic!("no order of the calls explains it: {reason}");
         }
+
         let mut hasher = DefaultHasher::new();
-        let told: Vec<_> = self.told.iter().map(|told| (told.upto, told.events.len())).collect();
-        (self.disk.trace(), format!("{:?}", self.calls), told).hash(&mut hasher);
+        let log: Vec<_> = self.told.iter().map(|log| (log.upto, log.events.len())).collect();
+        (self.disk.trace(), format!("{:?}", self.calls), log).hash(&mut hasher);
         (hasher.finish(), self.seen)
     }
 
@@ -242,33 +246,36 @@ impl Run {
     }
 
     fn client(&mut self) {
-        let at = self.rng.below(CLIENTS as u64) as usize;
-        match self.clients[at].take() {
+        let index = self.rng.below(CLIENTS as u64) as usize;
+        match self.clients[index].take() {
             // An abandoned request may still take effect.
             Some(_) if self.rng.one_in(30) => self.seen.unknown += 1,
-            Some((call, answering)) => self.poll(at, call, answering),
+            Some((call, answering)) => self.poll(index, call, answering),
             None => {
                 let now = self.clock.now();
                 let (revision, floor) = self.store.read(|keyspace, at| (at, keyspace.floor()));
-                self.floors[at] = floor;
+                self.floors[index] = floor;
                 let command = traffic::command(&mut self.rng, revision, now);
                 self.granting(&command, now);
+
                 let call = self.calls.len();
                 let called = self.tick();
                 let what = What::Write(command.clone(), None);
                 self.calls.push(Call { called, until: FOREVER, what });
+
                 let store = self.store.clone();
                 let answering = Box::pin(async move { store.command(command).await });
-                self.poll(at, call, answering);
+                self.poll(index, call, answering);
             }
         }
     }
 
-    fn poll(&mut self, at: usize, call: usize, mut answering: Answering) {
+    fn poll(&mut self, client: usize, call: usize, mut answering: Answering) {
         let Poll::Ready(answer) = poll(answering.as_mut()) else {
-            self.clients[at] = Some((call, answering));
+            self.clients[client] = Some((call, answering));
             return;
         };
+
         let outcome = match answer {
             Ok(answer) => Ok(answer),
             Err(StoreError::Refused(refusal)) => Err(refusal),
@@ -283,7 +290,7 @@ impl Run {
                 let what = &mut self.calls[call].what;
                 let What::Write(command, _) = what else { unreachable!() };
                 let budget = self.config.memory_bytes;
-                let floor = self.floors[at];
+                let floor = self.floors[client];
                 *what = What::NoRoom(command.clone(), budget, floor);
                 return;
             }
@@ -294,6 +301,7 @@ impl Run {
                 return;
             }
         };
+
         *(if outcome.is_ok() { &mut self.seen.answered } else { &mut self.seen.refused }) += 1;
         self.calls[call].until = self.tick();
         let What::Write(_, answered) = &mut self.calls[call].what else { unreachable!() };
@@ -316,12 +324,14 @@ impl Run {
         let before = self.clock.now();
         self.stepped = called;
         let stepped = self.pump.step();
+
         let now = self.clock.now();
         self.reached.push((before, self.store.durable()));
         self.notice_compaction();
-        for (&id, ends) in self.leases.iter_mut().filter(|(_, ends)| ends.at <= now) {
-            for _ in 0..std::mem::take(&mut ends.grants) {
-                ends.calls.push(self.calls.len());
+
+        for (&id, expiry) in self.leases.iter_mut().filter(|(_, expiry)| expiry.at <= now) {
+            for _ in 0..std::mem::take(&mut expiry.grants) {
+                expiry.calls.push(self.calls.len());
                 let what = What::Write(Command::LeaseRevoke { id }, None);
                 self.calls.push(Call { called, until: FOREVER, what });
                 self.seen.expiries += 1;
@@ -336,7 +346,8 @@ impl Run {
         if compacted == std::mem::replace(&mut self.compacted, compacted) {
             return;
         }
-        let told = |call: &Call| match &call.what {
+
+        let is_request = |call: &Call| match &call.what {
             What::Write(Command::Compact { revision }, _) => *revision == compacted,
             _ => false,
         };
@@ -347,11 +358,12 @@ impl Run {
                 let then = self.clock.now().saturating_sub(period);
                 let then = self.reached.iter().rev().find(|(at, _)| *at <= then);
                 let young = then.is_none_or(|(_, reached)| compacted > *reached);
-                assert!(!young || self.calls.iter().any(told), "compacted what was young");
+                assert!(!young || self.calls.iter().any(is_request), "compacted what was young");
                 None
             }
         };
-        self.seen.compacted_itself += u64::from(!self.calls.iter().any(told));
+
+        self.seen.compacted_itself += u64::from(!self.calls.iter().any(is_request));
         let called = self.stepped;
         let until = self.tick();
         self.calls.push(Call { called, until, what: What::Auto(compacted, kept) });
@@ -366,6 +378,7 @@ impl Run {
         let range = traffic::range(&mut self.rng);
         let past = self.store.past();
         let at = Revision(1 + self.rng.below(past.newest().0));
+
         let what = match past.state(&range, at) {
             Ok(state) => {
                 let held = |keyspace: &Keyspace, _| (keyspace.floor(), keyspace.compacted());
@@ -391,6 +404,7 @@ impl Run {
     fn read(&mut self) {
         let query = traffic::query(&mut self.rng, self.store.durable());
         let (mut answer, at) = self.store.read(|keyspace, at| (keyspace.query(&query), at));
+
         if answer.is_err() && self.archives() {
             // The revision is no longer in memory, but may be on disk.
             answer = match self.runtime.block_on(self.store.query(query.clone())) {
@@ -417,20 +431,22 @@ impl Run {
             unreachable!("keep-alives do not wait")
         };
         let alive = alive.unwrap().is_some();
+
         let now = self.clock.now();
         let time = self.time;
-        if let Some(ends) = self.leases.get_mut(&id) {
-            if !alive && ends.at <= now {
+        if let Some(expiry) = self.leases.get_mut(&id) {
+            if !alive && expiry.at <= now {
                 return;
             }
             if alive {
                 self.seen.kept_alive += 1;
-                ends.at = now + ends.ttl_millis;
+                expiry.at = now + expiry.ttl_millis;
                 // The lease is alive, so it did not expire before this time.
-                ends.grants += ends.calls.len() as u64;
-                ends.calls.drain(..).for_each(|call| self.calls[call].until = time);
+                expiry.grants += expiry.calls.len() as u64;
+                expiry.calls.drain(..).for_each(|call| self.calls[call].until = time);
             }
         }
+
         self.learn(What::Alive(id, alive));
     }
 
@@ -445,14 +461,16 @@ impl Run {
             };
             (traffic::range(&mut self.rng), after)
         });
-        let told = self.told.len();
+
+        let log_index = self.told.len();
         self.told.push(Told::new(range.clone(), after));
-        let shared = self.rng.one_in(2).then(|| (self.rng.below(2) as usize, told as u64));
+        let shared = self.rng.one_in(2).then(|| (self.rng.below(2) as usize, log_index as u64));
         let watch = match shared {
             None => self.store.watch(range, after),
             Some((bell, token)) => self.store.watch_with(range, after, &self.bells[bell], token),
         };
-        self.watchers.push(Watcher { watch, told, shared });
+
+        self.watchers.push(Watcher { watch, told: log_index, shared });
         // As real callers do, read the existing events before waiting for a notification.
         self.drain(self.watchers.len() - 1);
     }
@@ -512,22 +530,22 @@ impl Run {
 
     fn batch(&mut self, at: usize, batch: EventBatch) {
         self.seen.batches += 1;
-        let told = self.watchers[at].told;
-        self.told[told].batch(batch).unwrap();
-        self.saw(told);
+        let log_index = self.watchers[at].told;
+        self.told[log_index].batch(batch).unwrap();
+        self.saw(log_index);
     }
 
     fn progress(&mut self, at: usize) {
         let upto = self.watchers[at].watch.progress();
-        let told = self.watchers[at].told;
-        self.told[told].progress(upto).unwrap();
-        self.saw(told);
+        let log_index = self.watchers[at].told;
+        self.told[log_index].progress(upto).unwrap();
+        self.saw(log_index);
     }
 
     /// Records that a watcher has seen a revision, unless it is still at its start.
-    fn saw(&mut self, told: usize) {
-        let upto = self.told[told].upto;
-        if upto > self.told[told].after {
+    fn saw(&mut self, log_index: usize) {
+        let upto = self.told[log_index].upto;
+        if upto > self.told[log_index].after {
             self.learn(What::Saw(upto));
         }
     }
@@ -550,8 +568,8 @@ impl Run {
     fn close_watch(&mut self) {
         if !self.watchers.is_empty() {
             let at = self.rng.below(self.watchers.len() as u64) as usize;
-            let told = &self.told[self.watchers.swap_remove(at).told];
-            self.resume.push((told.range.clone(), told.upto));
+            let log = &self.told[self.watchers.swap_remove(at).told];
+            self.resume.push((log.range.clone(), log.upto));
         }
     }
 
@@ -592,12 +610,14 @@ impl Run {
             closed = poll(closing.as_mut()).is_ready();
         }
         assert!(closed, "nobody waits for a closed store");
+
         for at in 0..CLIENTS {
             if let Some((call, answering)) = self.clients[at].take() {
                 self.poll(at, call, answering);
             }
             assert!(self.clients[at].is_none(), "a closed store leaves somebody without an answer");
         }
+
         for at in (0..self.watchers.len()).rev() {
             if let Some((bell, _)) = self.watchers[at].shared {
                 let waiting = self.bells[bell].clone();
@@ -605,11 +625,13 @@ impl Run {
                 assert!(rung, "a closed store leaves a watch waiting");
             }
         }
+
         // Watches deliver their remaining events before they end.
         for _ in 0..2 {
             (0..self.watchers.len()).rev().for_each(|at| self.drain(at));
         }
         assert!(self.watchers.is_empty(), "a watch of a closed store goes on");
+
         if self.broken || !self.disk.healthy() {
             return self.cut();
         }
@@ -626,10 +648,12 @@ impl Run {
         // Damaged history files do not fail a start; the `damage` tests cover them.
         let flips = |(name, len): &(String, u64)| *len > 0 && !name.starts_with("hist-");
         let files: Vec<_> = files.into_iter().filter(flips).collect();
+
         let (name, len) = &files[self.rng.below(files.len() as u64) as usize];
         let offset = self.rng.below(*len) as usize;
         let mask = 1 << self.rng.below(8);
         self.disk.flip(name, offset, mask);
+
         match Store::simulated(&self.disk, &self.clock, self.config.clone()) {
             Ok(_) => self.seen.flips_harmless += 1,
             Err(OpenError::Corrupt { .. } | OpenError::TooNew { .. }) => {
@@ -645,12 +669,14 @@ impl Run {
         let now = self.tick();
         self.calls.iter_mut().for_each(|call| call.until = call.until.min(now));
         for watcher in std::mem::take(&mut self.watchers) {
-            let told = &self.told[watcher.told];
-            self.resume.push((told.range.clone(), told.upto));
+            let log = &self.told[watcher.told];
+            self.resume.push((log.range.clone(), log.upto));
         }
+
         self.bells.fill_with(Arc::default);
         self.broken = false;
         self.disk.set_capacity(FOREVER);
+
         loop {
             self.disk.set_fault(self.lies);
             if self.rng.one_in(4) {
@@ -668,8 +694,10 @@ impl Run {
                 Err(error) => panic!("does not open: {error}"),
             }
         }
+
         self.reached.push((self.clock.now(), self.store.durable()));
         self.notice_compaction();
+
         // A restart resets every lease to its full TTL.
         let now = self.clock.now();
         for ends in self.leases.values_mut() {
@@ -706,6 +734,7 @@ impl Run {
         while self.watchers.len() < 6 {
             self.open_watch();
         }
+
         // A full store can be emptied, and then accepts new keys.
         self.finish(traffic::nothing());
         self.clock.advance(1 << 40);
@@ -716,6 +745,7 @@ impl Run {
         assert!(
             matches!(&self.calls.last().unwrap().what, What::Leases(leases) if leases.is_empty())
         );
+
         for bell in 0..BELLS {
             while self.answer_bell(bell) {}
         }
@@ -726,12 +756,14 @@ impl Run {
                 None => self.drain(at),
             }
         }
+
         let now = self.store.read(|_, at| at);
         assert_eq!(self.store.durable(), now);
         for watcher in &self.watchers {
-            let told = &self.told[watcher.told];
-            assert!(told.upto >= now, "a watch of {:?} stands at {:?}", told.range, told.upto);
+            let log = &self.told[watcher.told];
+            assert!(log.upto >= now, "a watch of {:?} stands at {:?}", log.range, log.upto);
         }
+
         let query = Query::of(KeyRange::prefix(""));
         let (answer, at) = self.store.read(|keyspace, at| (keyspace.query(&query), at));
         self.learn(What::Read(query, answer, at));
