@@ -91,7 +91,8 @@ impl Limits {
     /// A rate has no burst, or a burst no rate.
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let config: Config = call.decode()?;
-        let configured = Some(config.configured).filter(|configured| *configured != Rates::default());
+        let configured =
+            Some(config.configured).filter(|configured| *configured != Rates::default());
         let rates = configured.or(config.runtime.bandwidth).unwrap_or_default();
         Ok(Self {
             ingress: limit(rates.ingress_rate, rates.ingress_burst)?,

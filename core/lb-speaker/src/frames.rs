@@ -173,8 +173,8 @@ impl Question {
     }
 }
 
-/// Gratuitous ARP or an unsolicited advertisement that maps an address to `local_mac`. ARP is sent as
-/// both a request and a reply, because some machines learn from only one.
+/// Gratuitous ARP or an unsolicited advertisement that maps an address to `local_mac`. ARP is sent
+/// as both a request and a reply, because some machines learn from only one.
 pub(crate) fn announcements(address: IpAddr, local_mac: Mac) -> Vec<Vec<u8>> {
     match address {
         IpAddr::V4(v4) => [REQUEST, REPLY]

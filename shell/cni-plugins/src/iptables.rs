@@ -513,7 +513,8 @@ impl Expressions {
     }
 
     fn match_(&mut self, family: Family, condition: &Match) {
-        let (source_offset, destination_offset) = if family == Family::V4 { (12, 16) } else { (8, 24) };
+        let (source_offset, destination_offset) =
+            if family == Family::V4 { (12, 16) } else { (8, 24) };
 
         match condition {
             Match::In(sense, name) => {

@@ -190,7 +190,12 @@ impl Router {
             }
 
             if let Err(error) = ended {
-                warn!(router = self.name, address = %self.peer.address, why = %error, "BGP session failed");
+                warn!(
+                    router = self.name,
+                    address = %self.peer.address,
+                    why = %error,
+                    "BGP session failed"
+                );
             }
             tokio::select! {
                 () = tokio::time::sleep(RETRY) => {}

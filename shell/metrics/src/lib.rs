@@ -17,8 +17,8 @@ pub use remote::{Scrape, of_data_plane, set_data_plane};
 /// The `Content-Type` of a page.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The `/metrics` page of a Kubernetes component: `measured`, which was measured for this scrape, what
-/// was recorded of `metrics`, and the metrics of every component.
+/// The `/metrics` page of a Kubernetes component: the values `measured` for this scrape, the
+/// recorded values of `metrics`, and the metrics that every component has.
 #[must_use]
 pub fn component_page(measured: String, metrics: &[&'static Metric]) -> String {
     let gates = PROCESS.get().map(|process| feature_gates_page(process.features));

@@ -96,8 +96,8 @@ fn pod_routes_are_unreachable_until_the_first_route_plan() {
     });
 }
 
-/// Sets up node `number` of two, with addresses in `wire` and a tunnel to the other node. Returns its
-/// Pod.
+/// Sets up node `number` of two, with addresses in `wire` and a tunnel to the other node. Returns
+/// its Pod.
 fn tunnel_end(node: &namespaces::Namespace, number: u8, wire: &str) -> namespaces::Namespace {
     let pod = namespaces::Namespace::new();
     node.attach([(

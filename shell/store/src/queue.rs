@@ -74,8 +74,8 @@ impl Queue {
     }
 
     /// Takes the only queued command for the sender to commit, together with the result of
-    /// `try_acquire`, unless the sender is busy. `did_work` says whether the caller did any work in this
-    /// turn.
+    /// `try_acquire`, unless the sender is busy. `did_work` says whether the caller did any work in
+    /// this turn.
     pub(crate) fn lone<T>(
         &self,
         did_work: bool,

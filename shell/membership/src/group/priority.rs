@@ -49,8 +49,8 @@ pub(crate) async fn warn_if_voter(store: Store) {
 
     if group.wait_for(shares_the_vote).await.is_ok() {
         warn!(
-            "this member has --follower, but is a voter: run `knarr sites demote {local_id:x}` once the \
-             other sites are back, or remove the flag"
+            "this member has --follower, but is a voter: run `knarr sites demote {local_id:x}` \
+             once the other sites are back, or remove the flag"
         );
     }
 }

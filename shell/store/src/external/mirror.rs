@@ -104,7 +104,11 @@ impl Mirror {
                 }
             };
 
-            tracing::warn!(member = %name, why = %reason, "etcd watch ended; trying another member");
+            tracing::warn!(
+                member = %name,
+                why = %reason,
+                "etcd watch ended; trying another member"
+            );
             peers.leave(turn);
 
             failures = if *self.announce.borrow() == start_revision { failures + 1 } else { 1 };

@@ -204,8 +204,8 @@ pub(super) fn state(
     }
 }
 
-/// Recovers or initializes a member's directory. `initial_members` holds a new group's members. Nothing is
-/// changed until the whole directory is known to be readable with these `versions`.
+/// Recovers or initializes a member's directory. `initial_members` holds a new group's members.
+/// Nothing is changed until the whole directory is known to be readable with these `versions`.
 pub(crate) fn recover(
     disk: Arc<dyn Disk>,
     config: &StoreConfig,
