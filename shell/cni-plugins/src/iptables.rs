@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use knarr_api_core::ip::Family;
 use knarr_cni_plugins_core::{Chain, Failure, IpNet, Match, Place, Rule, Sense, Table, Target};
+use knarr_net::nf_attributes::*;
 use knarr_net::nfnetlink::{
     F_ACK, F_APPEND, F_CREATE, F_DUMP, Messages, NetfilterError, Socket, attributes,
 };
@@ -52,34 +53,8 @@ const NF_DROP: i32 = 0;
 const NF_ACCEPT: i32 = 1;
 const NFT_JUMP: i32 = -3;
 const NFT_RETURN: i32 = -5;
-const NFTA_CHAIN_NAME: u16 = 3;
-const NFTA_CHAIN_HOOK: u16 = 4;
-const NFTA_CHAIN_TYPE: u16 = 7;
-const NFTA_HOOK_HOOKNUM: u16 = 1;
-const NFTA_HOOK_PRIORITY: u16 = 2;
-const NFTA_RULE_TABLE: u16 = 1;
-const NFTA_RULE_CHAIN: u16 = 2;
-const NFTA_RULE_HANDLE: u16 = 3;
-const NFTA_RULE_EXPRESSIONS: u16 = 4;
-const NFTA_RULE_COMPAT: u16 = 5;
-const NFTA_LIST_ELEM: u16 = 1;
-const NFTA_EXPR_NAME: u16 = 1;
-const NFTA_EXPR_DATA: u16 = 2;
-const NFTA_META_DREG: u16 = 1;
-const NFTA_META_KEY: u16 = 2;
-const NFTA_PAYLOAD_DREG: u16 = 1;
-const NFTA_PAYLOAD_BASE: u16 = 2;
-const NFTA_PAYLOAD_OFFSET: u16 = 3;
-const NFTA_PAYLOAD_LEN: u16 = 4;
-const NFTA_CMP_SREG: u16 = 1;
-const NFTA_CMP_OP: u16 = 2;
-const NFTA_CMP_DATA: u16 = 3;
-const NFTA_DATA_VALUE: u16 = 1;
-const NFTA_DATA_VERDICT: u16 = 2;
-const NFTA_IMMEDIATE_DREG: u16 = 1;
-const NFTA_IMMEDIATE_DATA: u16 = 2;
-const NFTA_VERDICT_CODE: u16 = 1;
-const NFTA_VERDICT_CHAIN: u16 = 2;
+const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
+const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
 
 /// A base chain: name, hook and priority.
 type Base = (&'static str, u32, i32);
@@ -132,15 +107,10 @@ impl Iptables {
     /// Creates missing chains and rules.
     pub(crate) fn ensure(&mut self, chains: &[Chain]) -> Result<(), Failure> {
         for (family, table, chains) in groups(chains) {
-            self.transact((family, table), |known, batch| {
+            self.transact((family, table), |present, batch| {
                 batch.make(&chains);
                 for chain in &chains {
-                    let have = |rule: &Rule| {
-                        let wanted = expressions(family, rule);
-                        let mut there = known.iter().filter(|known| known.chain == chain.name);
-                        there.any(|known| covers(&known.expressions, &wanted))
-                    };
-                    let missing = chain.rules.iter().filter(|rule| !have(rule));
+                    let missing = chain.rules.iter().filter(|rule| !has_rule(present, chain, rule));
                     missing.for_each(|rule| batch.add(chain, rule));
                 }
             })?;
@@ -167,14 +137,10 @@ impl Iptables {
     /// Fails with the first missing rule.
     pub(crate) fn check(&mut self, chains: &[Chain]) -> Result<(), Failure> {
         for (family, table, chains) in groups(chains) {
-            let known = self.rules(family, table).map_err(during("list rules"))?;
+            let present = self.rules(family, table).map_err(during("list rules"))?;
             for chain in &chains {
-                let have = |rule: &&Rule| {
-                    let wanted = expressions(family, rule);
-                    let mut there = known.iter().filter(|known| known.chain == chain.name);
-                    there.any(|known| covers(&known.expressions, &wanted))
-                };
-                if let Some(rule) = chain.rules.iter().find(|rule| !have(rule)) {
+                if let Some(rule) = chain.rules.iter().find(|rule| !has_rule(&present, chain, rule))
+                {
                     let program = chain.program();
                     let name = &chain.name;
                     return Err(format!("{program}: {name} lacks the rule {rule:?}").into());
@@ -188,17 +154,9 @@ impl Iptables {
     /// ignored.
     pub(crate) fn forget(&mut self, names: &[String]) -> Result<(), Failure> {
         for family in Family::ALL {
-            self.transact((family, Table::Nat), |known, batch| {
+            self.transact((family, Table::Nat), |present, batch| {
                 for name in names {
-                    let leads = |known: &&KernelRule| known.jump().as_deref() == Some(name);
-                    if known.iter().any(|known| known.chain == *name || leads(&known)) {
-                        let entries = known.iter().filter(leads);
-                        entries.for_each(|known| batch.delete(&known.chain, Some(known.handle)));
-                        batch.delete(name, None);
-                        batch.begin(DELETE_CHAIN, 0);
-                        batch.out.text(NFTA_CHAIN_NAME, name);
-                        batch.out.end();
-                    }
+                    delete_chain(batch, present, name);
                 }
             })?;
         }
@@ -230,24 +188,27 @@ impl Iptables {
     ) -> Result<(), Failure> {
         for _ in 0..ATTEMPTS {
             let generation = self.generation().map_err(during("read the ruleset generation"))?;
-            let known = self.rules(family, table).map_err(during("list rules"))?;
+            let present = self.rules(family, table).map_err(during("list rules"))?;
+
             let mut batch = Batch { family, table, out: Messages::default(), count: 0 };
             batch.out.begin(BATCH_BEGIN, 0, 0, SUBSYSTEM);
-            batch.out.put(1, &generation);
+            batch.out.put(NFNL_BATCH_GENID, &generation);
             batch.out.end();
-            fill(&known, &mut batch);
+            fill(&present, &mut batch);
+
             if batch.count == 0 {
                 // A dump during concurrent changes may miss rules.
-                let now = self.generation().map_err(during("read the ruleset generation"))?;
-                if now == generation {
+                let current = self.generation().map_err(during("read the ruleset generation"))?;
+                if current == generation {
                     return Ok(());
                 }
                 continue;
             }
+
             batch.out.end_batch(SUBSYSTEM);
             match self.socket.exchange(&batch.out, |_| {}) {
                 Err(NetfilterError::Refused(_, errno)) if errno.raw_os_error() == CHANGED => {}
-                done => return done.map_err(during("update nftables rules")),
+                result => return result.map_err(during("update nftables rules")),
             }
         }
         Err("update nftables rules: too many concurrent changes".into())
@@ -259,7 +220,7 @@ impl Iptables {
         ask.begin(SUBSYSTEM << 8 | GET_GENERATION, F_ACK, 0, 0);
         ask.end();
         self.socket.exchange(&ask, |bytes| {
-            let first = attributes(bytes).find(|(kind, _)| *kind == 1);
+            let first = attributes(bytes).find(|(kind, _)| *kind == NFTA_GEN_ID);
             found = first.map(|(_, value)| value.to_vec()).unwrap_or_default();
         })?;
         Ok(found)
@@ -276,6 +237,29 @@ impl Iptables {
             asked => asked.map(|()| found),
         }
     }
+}
+
+/// Deletes a chain and the rules that jump to it, unless none of the `present` rules refers to it.
+fn delete_chain(batch: &mut Batch, present: &[KernelRule], name: &str) {
+    let jumps_to_chain = |rule: &KernelRule| rule.jump().as_deref() == Some(name);
+    if !present.iter().any(|rule| rule.chain == name || jumps_to_chain(rule)) {
+        return;
+    }
+
+    for rule in present.iter().filter(|rule| jumps_to_chain(rule)) {
+        batch.delete(&rule.chain, Some(rule.handle));
+    }
+    batch.delete(name, None);
+
+    batch.begin(DELETE_CHAIN, 0);
+    batch.out.text(NFTA_CHAIN_NAME, name);
+    batch.out.end();
+}
+
+/// Whether one of the kernel's rules is this rule of a chain.
+fn has_rule(present: &[KernelRule], chain: &Chain, rule: &Rule) -> bool {
+    let wanted = expressions(chain.family, rule);
+    present.iter().any(|it| it.chain == chain.name && covers(&it.expressions, &wanted))
 }
 
 /// Chains by family and table, in their order.
@@ -323,16 +307,23 @@ impl KernelRule {
     }
 
     fn comment(&self) -> Option<String> {
-        let is_comment = |data: &&Vec<u8>| attribute(data, 1).is_some_and(|n| n == b"comment\0");
-        let all = self.expressions.iter().filter(|(name, _)| name == "match");
-        let data = all.map(|(_, data)| data).find(is_comment)?;
-        Some(read_text(attribute(data, 3)?))
+        let is_comment =
+            |data: &&Vec<u8>| attribute(data, NFTA_MATCH_NAME).is_some_and(|n| n == b"comment\0");
+        let matches = self.expressions.iter().filter(|(name, _)| name == "match");
+        let data = matches.map(|(_, data)| data).find(is_comment)?;
+        Some(read_text(attribute(data, NFTA_MATCH_INFO)?))
     }
 }
 
 /// Whether an attribute of an expression or a verdict is nested.
 fn nested(name: &str, kind: u16) -> bool {
-    matches!((name, kind), ("cmp", 3) | ("bitwise", 4 | 5) | ("immediate" | "verdict", 2))
+    matches!(
+        (name, kind),
+        ("cmp", NFTA_CMP_DATA)
+            | ("bitwise", NFTA_BITWISE_MASK | NFTA_BITWISE_XOR)
+            | ("immediate", NFTA_IMMEDIATE_DATA)
+            | ("verdict", NFTA_DATA_VERDICT)
+    )
 }
 
 /// Whether the kernel's rule matches the wanted one. The kernel reports extra attributes for some
@@ -365,7 +356,7 @@ impl Batch {
     fn begin(&mut self, kind: u16, flags: u16) {
         self.count += 1;
         self.out.begin(SUBSYSTEM << 8 | kind, flags, number(self.family), 0);
-        self.out.text(1, base(self.table).0);
+        self.out.text(NFTA_TABLE_NAME, base(self.table).0);
     }
 
     /// Creates the table, its base chains, and our missing chains.
@@ -373,6 +364,7 @@ impl Batch {
         let (_, purpose, hooks) = base(self.table);
         self.begin(NEW_TABLE, F_CREATE);
         self.out.end();
+
         for (name, hook, priority) in hooks {
             self.begin(NEW_CHAIN, F_CREATE);
             self.out.text(NFTA_CHAIN_NAME, name);
@@ -383,8 +375,10 @@ impl Batch {
             self.out.text(NFTA_CHAIN_TYPE, purpose);
             self.out.end();
         }
-        let own = chains.iter().filter(|chain| hooks.iter().all(|(name, ..)| *name != chain.name));
-        for chain in own {
+
+        let custom_chains =
+            chains.iter().filter(|chain| hooks.iter().all(|(name, ..)| *name != chain.name));
+        for chain in custom_chains {
             self.begin(NEW_CHAIN, F_CREATE);
             self.out.text(NFTA_CHAIN_NAME, &chain.name);
             self.out.end();
@@ -396,21 +390,22 @@ impl Batch {
         self.begin(NEW_RULE, F_CREATE | place);
         self.out.text(NFTA_RULE_CHAIN, &chain.name);
         self.out.nest(NFTA_RULE_EXPRESSIONS, |out| {
-            let mut all = expressions(self.family, rule);
+            let mut list = expressions(self.family, rule);
             // `iptables` expects a counter in every rule.
-            let target = all.pop();
-            all.push(("counter".into(), Vec::new()));
-            Expressions(all.into_iter().chain(target).collect()).write(out);
+            let target = list.pop();
+            list.push(("counter".into(), Vec::new()));
+            Expressions(list.into_iter().chain(target).collect()).write(out);
         });
-        let protocol = rule.matches.iter().find_map(|one| match one {
+
+        let protocol = rule.matches.iter().find_map(|condition| match condition {
             Match::Protocol(number) => Some(*number),
             _ => None,
         });
         if let Some(protocol) = protocol {
             // Some xtables matches need the protocol.
             self.out.nest(NFTA_RULE_COMPAT, |out| {
-                out.number(1, protocol.into());
-                out.number(2, 0);
+                out.number(NFTA_RULE_COMPAT_PROTO, protocol.into());
+                out.number(NFTA_RULE_COMPAT_FLAGS, 0);
             });
         }
         self.out.end();
@@ -429,10 +424,10 @@ impl Batch {
 pub(crate) struct Expressions(Vec<(String, Vec<u8>)>);
 
 fn expressions(family: Family, rule: &Rule) -> Vec<(String, Vec<u8>)> {
-    let mut all = Expressions(Vec::new());
-    rule.matches.iter().for_each(|one| all.match_(family, one));
-    all.target(family, &rule.target);
-    all.0
+    let mut list = Expressions(Vec::new());
+    rule.matches.iter().for_each(|condition| list.match_(family, condition));
+    list.target(family, &rule.target);
+    list.0
 }
 
 impl Expressions {
@@ -479,11 +474,11 @@ impl Expressions {
 
     fn mask(&mut self, mask: &[u8]) {
         self.put("bitwise", |out| {
-            out.number(1, REGISTER);
-            out.number(2, REGISTER);
-            out.number(3, u32::try_from(mask.len()).expect("at most 16"));
-            out.nest(4, |out| out.put(1, mask));
-            out.nest(5, |out| out.put(1, &vec![0; mask.len()]));
+            out.number(NFTA_BITWISE_SREG, REGISTER);
+            out.number(NFTA_BITWISE_DREG, REGISTER);
+            out.number(NFTA_BITWISE_LEN, u32::try_from(mask.len()).expect("at most 16"));
+            out.nest(NFTA_BITWISE_MASK, |out| out.put(NFTA_DATA_VALUE, mask));
+            out.nest(NFTA_BITWISE_XOR, |out| out.put(NFTA_DATA_VALUE, &vec![0; mask.len()]));
         });
     }
 
@@ -491,16 +486,17 @@ impl Expressions {
     fn address(&mut self, sense: Sense, offset: u32, net: IpNet) {
         let network = octets(net.network().network());
         let length = usize::from(net.prefix).div_ceil(8);
+
         match (net.prefix, net.prefix % 8) {
             (0, _) => {}
             (_, 0) => {
-                self.payload(1, offset, length);
+                self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length);
                 self.compare(sense, &network[..length]);
             }
             _ => {
-                let all = IpNet { prefix: net.prefix, address: ones(net.address) };
-                self.payload(1, offset, network.len());
-                self.mask(&octets(all.network().network()));
+                let netmask = IpNet { prefix: net.prefix, address: ones(net.address) };
+                self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, network.len());
+                self.mask(&octets(netmask.network().network()));
                 self.compare(sense, &network);
             }
         }
@@ -510,15 +506,17 @@ impl Expressions {
     fn extension(&mut self, (kind, name, revision): (&str, &str, u32), mut data: Vec<u8>) {
         data.resize(data.len().next_multiple_of(8), 0);
         self.put(kind, |out| {
-            out.text(1, name);
-            out.number(2, revision);
-            out.put(3, &data);
+            out.text(NFTA_MATCH_NAME, name);
+            out.number(NFTA_MATCH_REV, revision);
+            out.put(NFTA_MATCH_INFO, &data);
         });
     }
 
-    fn match_(&mut self, family: Family, one: &Match) {
-        let sides = if family == Family::V4 { (12, 16) } else { (8, 24) };
-        match one {
+    fn match_(&mut self, family: Family, condition: &Match) {
+        let (source_offset, destination_offset) =
+            if family == Family::V4 { (12, 16) } else { (8, 24) };
+
+        match condition {
             Match::In(sense, name) => {
                 self.meta(NFT_META_IIFNAME);
                 self.compare(*sense, format!("{name}\0").as_bytes());
@@ -531,10 +529,10 @@ impl Expressions {
                 self.meta(NFT_META_L4PROTO);
                 self.compare(Sense::Is, &[*number]);
             }
-            Match::Source(sense, net) => self.address(*sense, sides.0, *net),
-            Match::Destination(sense, net) => self.address(*sense, sides.1, *net),
+            Match::Source(sense, net) => self.address(*sense, source_offset, *net),
+            Match::Destination(sense, net) => self.address(*sense, destination_offset, *net),
             Match::Port(port) => {
-                self.payload(2, 2, 2);
+                self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2);
                 self.compare(Sense::Is, &port.to_be_bytes());
             }
             Match::Mark(bits) => {
@@ -551,8 +549,7 @@ impl Expressions {
             Match::Ports(ports) => self.extension(("match", "multiport", 1), multiport(ports)),
             Match::ToLocal => {
                 // Bit masks of source and destination address types; `RTN_LOCAL` is 2.
-                let data = [0, 0, 0, 0, 0, 0, 0, 0_u8];
-                let mut data = data.to_vec();
+                let mut data = vec![0; 8];
                 data[2..4].copy_from_slice(&(1_u16 << 2).to_ne_bytes());
                 self.extension(("match", "addrtype", 1), data);
             }

@@ -12,6 +12,7 @@ use tracing::info;
 
 use crate::host::HostNetwork;
 use crate::monitor::{KernelChange, Monitor, Subscription};
+use crate::nf_attributes::NFTA_TABLE_NAME;
 use crate::nfnetlink::{Message, Socket};
 use crate::nft::{INET, SUBSYSTEM};
 use crate::veth::{NetError, during};
@@ -20,6 +21,10 @@ use crate::{filter_legacy, filter_nft, ruleset};
 /// How often the tables of `iptables-legacy` are checked for changes.
 const LEGACY_POLL: Duration = Duration::from_secs(1);
 const NEW_CHAIN: u16 = SUBSYSTEM << 8 | 3;
+
+// From the Linux netfilter headers.
+const NFPROTO_IPV4: u8 = 2;
+const NFPROTO_IPV6: u8 = 10;
 
 /// The host's firewall, as far as it concerns one instance's links.
 #[derive(Clone, Debug)]
@@ -36,7 +41,7 @@ struct Pass {
 }
 
 fn firewall_change(message: &Message<'_>) -> Option<KernelChange> {
-    let table = ruleset::text(message.body.get(4..)?, 1);
+    let table = ruleset::text(message.body.get(4..)?, NFTA_TABLE_NAME);
     let is_foreign_chain = message.kind == NEW_CHAIN && !table.starts_with("knarr-");
     (table == filter_nft::TABLE || is_foreign_chain).then_some(KernelChange::Firewall)
 }
@@ -66,15 +71,17 @@ impl HostFirewall {
     fn edit(&self, presence: Presence) -> Pass {
         let mut pass = Pass::default();
         let mut socket = Socket::open().map_err(|error| error.to_string());
-        for place in Family::ALL.into_iter().flat_map(|f| FilterChain::ALL.map(|c| (f, c))) {
+
+        for target in Family::ALL.into_iter().flat_map(|f| FilterChain::ALL.map(|c| (f, c))) {
             let nft = socket.as_mut().map_err(|error| error.clone()).and_then(|socket| {
-                filter_nft::edit(socket, place, &self.links, presence).map_err(|e| e.to_string())
+                filter_nft::edit(socket, target, &self.links, presence).map_err(|e| e.to_string())
             });
-            let legacy = filter_legacy::edit(place, &self.links, presence);
+            let legacy = filter_legacy::edit(target, &self.links, presence);
+
             for (variant, edited) in [("nft", nft), ("legacy", legacy.map_err(|e| e.to_string()))] {
-                let program = filter_legacy::program(place.0);
-                let chain = place.1.name();
-                let chain = format!("chain {chain} of {program}-{variant}");
+                let (family, chain) = target;
+                let program = filter_legacy::program(family);
+                let chain = format!("chain {} of {program}-{variant}", chain.name());
                 match edited {
                     Ok(edited) => pass.edited.extend(edited.then_some(chain)),
                     Err(error) => drop(pass.failures.insert(format!("{chain}: {error}"))),
@@ -89,19 +96,20 @@ impl HostFirewall {
     fn foreign_drop_chains() -> Vec<String> {
         let hooks = [Hook::Input, Hook::Forward].map(|hook| Some(hook.row().0));
         let Ok(mut socket) = Socket::open() else { return Vec::new() };
-        let mut found = Vec::new();
-        for (word, family) in [("inet", INET), ("ip", 2), ("ip6", 10)] {
+
+        let mut names = Vec::new();
+        for (family_name, family) in [("inet", INET), ("ip", NFPROTO_IPV4), ("ip6", NFPROTO_IPV6)] {
             let chains = ruleset::chains(&mut socket, family).unwrap_or_default();
             for chain in chains.iter().filter(|chain| chain.drops && hooks.contains(&chain.hook)) {
                 let is_iptables = family != INET
                     && chain.table == filter_nft::TABLE
-                    && FilterChain::ALL.iter().any(|own| own.name() == chain.name);
+                    && FilterChain::ALL.iter().any(|built_in| built_in.name() == chain.name);
                 if !is_iptables && !chain.table.starts_with("firewalld") {
-                    found.push(format!("{word} {} {}", chain.table, chain.name));
+                    names.push(format!("{family_name} {} {}", chain.table, chain.name));
                 }
             }
         }
-        found
+        names
     }
 
     /// Adds the missing rules. Returns whether it added any, and warnings for the Node.
@@ -138,11 +146,13 @@ impl HostFirewall {
         let mut monitor = Monitor::new(subscription, firewall_change);
         let host = HostNetwork::current();
         let mut reported = BTreeSet::new();
+
         loop {
             let legacy = legacy_fingerprints();
-            let this = self.clone();
-            let pass = tokio::task::spawn_blocking(move || this.admit()).await;
+            let firewall = self.clone();
+            let pass = tokio::task::spawn_blocking(move || firewall.admit()).await;
             let (edited, warnings) = pass.map_err(during("edit the host firewall"))?;
+
             if edited {
                 monitor.count_repair();
             }
@@ -150,6 +160,7 @@ impl HostFirewall {
                 host.warn("HostFirewallBlocksPods", warning.clone());
             }
             reported = warnings;
+
             // After an edit `legacy` is stale, so one more pass follows.
             while tokio::time::timeout(LEGACY_POLL, monitor.next(|_| true)).await.is_err()
                 && !edited

@@ -83,6 +83,7 @@ impl OtherCas {
                 both.map_err(|_| unusable(&path, "must hold two certificates", RESTORE))?
             }
         };
+
         let path = dir.join(CLIENTS);
         let clients = match read_if_present(&path)?.map(|it| crate::only_certificates(&it)) {
             Some(text) if text.is_empty() => {
@@ -166,7 +167,10 @@ pub fn succeeds(ca: &str, trusted: &str) -> bool {
 /// Whether a CA in the bundle `trusted` was made to replace `ca`.
 pub fn precedes(ca: &str, trusted: &str) -> bool {
     let Ok(hash) = ca_hash(ca) else { return false };
-    split_certificates(trusted).iter().filter_map(|own| link(own)).any(|(old, _)| old == hash)
+    split_certificates(trusted)
+        .iter()
+        .filter_map(|candidate| link(candidate))
+        .any(|(old, _)| old == hash)
 }
 
 /// Creates the new CA, the same in each directory. One that exists is kept, that of the last
@@ -205,12 +209,14 @@ pub(crate) fn complete_switch(dir: &Path) -> Result<(), PkiError> {
     if phase(dir) != Phase::Switched || !dir.join(NEXT).exists() {
         return Ok(());
     }
+
     let ca = next(dir)?;
-    let own = ca_hash(&read(&dir.join("ca.crt"))?)?;
-    if own != ca_hash(&ca.certificate)? && own != ca_hash(&read(&dir.join(PREVIOUS))?)? {
+    let current = ca_hash(&read(&dir.join("ca.crt"))?)?;
+    if current != ca_hash(&ca.certificate)? && current != ca_hash(&read(&dir.join(PREVIOUS))?)? {
         let remedy = "move it away until `knarr certificate rotate-ca finish` has run here";
         return Err(unusable(&dir.join(NEXT), "is from a later rotation", remedy));
     }
+
     write_public(&dir.join("ca.crt"), ca.certificate.as_bytes())?;
     write_private(&dir.join("ca.key"), ca.key.as_bytes())?;
     remove_durably(dir, NEXT)
@@ -250,16 +256,18 @@ pub enum CatchUp {
 pub fn catch_up(dir: &Path, published: &str) -> Result<CatchUp, PkiError> {
     let [new] = &split_certificates(published)[..] else { return Ok(CatchUp::NotBehind) };
     let phase = phase(dir);
-    let own = read(&dir.join("ca.crt"))?;
-    let old = if phase == Phase::Switched { read(&dir.join(PREVIOUS))? } else { own.clone() };
+    let current = read(&dir.join("ca.crt"))?;
+    let old = if phase == Phase::Switched { read(&dir.join(PREVIOUS))? } else { current.clone() };
     if !succeeds(new, &old) {
         // After `switch`, the cluster may even have finished the next rotation.
-        return Ok(if succeeds(new, &own) { CatchUp::LacksKey } else { CatchUp::NotBehind });
+        return Ok(if succeeds(new, &current) { CatchUp::LacksKey } else { CatchUp::NotBehind });
     }
-    let held = if phase == Phase::Prepared { next(dir)?.certificate } else { own };
-    if ca_hash(&held)? != ca_hash(new)? {
+
+    let with_key = if phase == Phase::Prepared { next(dir)?.certificate } else { current };
+    if ca_hash(&with_key)? != ca_hash(new)? {
         return Ok(CatchUp::LacksKey);
     }
+
     switch(dir)?;
     finish(dir).map(|()| CatchUp::Finished)
 }
@@ -337,11 +345,11 @@ mod tests {
     #[test]
     fn prepared_ca_is_never_replaced_by_another() {
         let (child, _) = cluster();
-        let (own, _) = cluster();
-        prepare(&[own.path()]).unwrap();
-        let new = next(own.path()).unwrap();
-        prepare(&[child.path(), own.path()]).unwrap();
-        assert_eq!([next(child.path()).unwrap(), next(own.path()).unwrap()], [new.clone(), new]);
+        let (server, _) = cluster();
+        prepare(&[server.path()]).unwrap();
+        let new = next(server.path()).unwrap();
+        prepare(&[child.path(), server.path()]).unwrap();
+        assert_eq!([next(child.path()).unwrap(), next(server.path()).unwrap()], [new.clone(), new]);
     }
 
     #[test]
@@ -369,17 +377,20 @@ mod tests {
                 std::fs::copy(done.join(name), dir.join(name)).unwrap();
             }
         }
+
         prepare(&[switched, prepared, done]).unwrap();
         [switched, done].into_iter().for_each(|dir| switch(dir).unwrap());
         let both = bundle(switched);
         let foreign = tempfile::tempdir().unwrap();
         finish(done).unwrap();
         let new = bundle(done);
+
         for dir in [done, switched, prepared, idle] {
             for published in ["", &old, &both, &bundle(foreign.path())] {
                 assert_eq!(catch_up(dir, published).unwrap(), CatchUp::NotBehind);
             }
         }
+
         assert_eq!(catch_up(done, &new).unwrap(), CatchUp::NotBehind);
         assert_eq!(catch_up(idle, &new).unwrap(), CatchUp::LacksKey);
         for dir in [switched, prepared] {
