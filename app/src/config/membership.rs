@@ -179,9 +179,12 @@ fn parse_force(text: &str) -> Result<Force, String> {
 }
 
 /// Prints the effect of `--force-new-cluster` and prompts. Exits the process after a dry run.
-fn confirm_force(force: Force, effect: &str) -> Result<(), String> {
+fn confirm_force(force: Force, effect: &str) -> Result<(), knarr_membership::Error> {
     let flags = ConfirmFlags { yes: force == Force::Yes, dry_run: force == Force::DryRun };
-    if !flags.confirm(effect, Unattended::Proceed).map_err(|Fatal(why)| why)? {
+    if !flags
+        .confirm(effect, Unattended::Proceed)
+        .map_err(|Fatal(reason)| knarr_membership::Error::Cancelled(reason))?
+    {
         // Nothing has been started yet that would have to be shut down.
         std::process::exit(0);
     }

@@ -683,7 +683,9 @@ fn refused(error: &StoreError) -> Response {
     warn!(%error, "store request failed");
     let status = match error {
         StoreError::Refused(refusal) => Status::internal(refusal),
-        StoreError::Encryption(why) | StoreError::Etcd(why) => Status::internal(why),
+        StoreError::Encryption(why)
+        | StoreError::Etcd(why)
+        | StoreError::EtcdPermissionDenied(why) => Status::internal(why),
         StoreError::Unknown(_) => Status::new(Reason::ServerTimeout, error.to_string()),
         other => Status::new(Reason::ServiceUnavailable, other.to_string()),
     };

@@ -53,6 +53,28 @@ pub struct Joiner {
     pub site: String,
 }
 
+/// Why a member may not join.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    /// It has the state of a former member.
+    #[error("this member was removed from the cluster")]
+    Removed,
+    /// There is no group to join.
+    #[error("this store is not replicated: start it once with --force-new-cluster")]
+    NotReplicated,
+    /// It would replace a live voter.
+    #[error("{urls} is the URL of {member}, an active voting member: no other member can use it")]
+    UrlInUse {
+        /// The joiner's peer URLs.
+        urls: String,
+        /// The voter's name.
+        member: String,
+    },
+    /// The group could not be read or changed.
+    #[error(transparent)]
+    Store(#[from] knarr_store::StoreError),
+}
+
 /// A member and its site.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placed {
@@ -329,13 +351,13 @@ impl EtcdServer {
     ///
     /// # Errors
     /// The reason for the refusal.
-    pub async fn admit(&self, joiner: Joiner) -> Result<(), String> {
+    pub async fn admit(&self, joiner: Joiner) -> Result<(), JoinError> {
         let Joiner { id, has_joined, member, named, site } = joiner;
         let published = published_member(&self.store, id).unwrap_or_default();
         let record = pb::Member { id, name: named.name, peer_ur_ls: named.peer_urls, ..published };
 
         if !self.is_member(id) {
-            self.store.fresh().await.map_err(|error| error.to_string())?;
+            self.store.fresh().await?;
         }
         match self.is_member(id) {
             // A member that has not replayed its log yet asks without knowing its name and site.
@@ -344,37 +366,33 @@ impl EtcdServer {
             true if has_joined => {
                 let facts = facts(id, Some((&record, &site)));
                 if self.group_now().leader.is_some() {
-                    self.update_member(id, facts).await.map_err(|error| error.to_string())?;
+                    self.update_member(id, facts).await?;
                 }
                 return Ok(());
             }
             false if has_joined => {
-                return Err("this member was removed from the cluster".to_owned());
+                return Err(JoinError::Removed);
             }
             _ => {}
         }
 
         self.make_room(&record).await?;
-        self.write_settings(facts(id, Some((&record, &site))))
-            .await
-            .map_err(|error| error.to_string())?;
-        self.store.change_member(id, Some(member)).await.map_err(|error| error.to_string())?;
+        self.write_settings(facts(id, Some((&record, &site)))).await?;
+        self.store.change_member(id, Some(member)).await?;
         tracing::info!(name = record.name, site, role = ?member.role, "member {id:x} has joined");
         Ok(())
     }
 
     /// Whether the leader considers a member in sync.
-    async fn answers(&self, id: u64) -> Result<bool, String> {
-        let standing = self.store.standing(Vec::new()).await.map_err(|error| error.to_string())?;
+    async fn answers(&self, id: u64) -> Result<bool, JoinError> {
+        let standing = self.store.standing(Vec::new()).await?;
         Ok(standing.members.iter().any(|member| member.id == id && !member.is_late))
     }
 
     /// Removes the members that have a new member's URLs, unless they are responsive data voters.
-    async fn make_room(&self, new: &pb::Member) -> Result<(), String> {
+    async fn make_room(&self, new: &pb::Member) -> Result<(), JoinError> {
         let Some(group) = self.store.group() else {
-            return Err(
-                "this store is not replicated: start it once with --force-new-cluster".into()
-            );
+            return Err(JoinError::NotReplicated);
         };
 
         let members = group.borrow().members.clone();
@@ -385,13 +403,12 @@ impl EtcdServer {
 
             let is_voter = members.get(&old.id).is_some_and(|member| member.role == Role::Voter);
             if is_voter && self.answers(old.id).await? {
-                return Err(format!(
-                    "{} is the URL of {}, an active voting member: no other member can use it",
-                    new.peer_ur_ls.join(","),
-                    old.name
-                ));
+                return Err(JoinError::UrlInUse {
+                    urls: new.peer_ur_ls.join(","),
+                    member: old.name,
+                });
             }
-            self.remove(old.id).await.map_err(|error| error.to_string())?;
+            self.remove(old.id).await?;
         }
         Ok(())
     }

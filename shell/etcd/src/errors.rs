@@ -83,6 +83,7 @@ pub(crate) fn failed(error: StoreError) -> Status {
         // A group returns `Unknown` for a write whose outcome is not known.
         StoreError::Encryption(reason)
         | StoreError::Etcd(reason)
+        | StoreError::EtcdPermissionDenied(reason)
         | StoreError::Unreachable(reason)
         | StoreError::Unknown(reason) => Status::unavailable(format!("etcdserver: {reason}")),
     }

@@ -35,7 +35,7 @@ mod unary;
 mod watch;
 mod wire;
 
-pub use cluster::{Joiner, Placed};
+pub use cluster::{JoinError, Joiner, Placed};
 pub use http_endpoints::ETCD_VERSION;
 pub use keepalive::Keepalive;
 pub use serve::{Listener, serve, serve_pages};

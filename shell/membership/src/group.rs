@@ -693,7 +693,7 @@ pub struct MemberConfig {
     pub force_new_cluster: Force,
     /// Shows the effect of a forced start to the operator; an error cancels the start. Must not
     /// return after a dry run.
-    pub confirm: fn(Force, &str) -> Result<(), String>,
+    pub confirm: fn(Force, &str) -> Result<(), Error>,
     /// Interval of corruption checks; zero disables them.
     pub corrupt_check_time: Duration,
     /// The member's failure domain; empty if unset.

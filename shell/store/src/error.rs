@@ -92,6 +92,9 @@ pub enum StoreError {
     /// The external etcd rejected it with this message; nothing was written.
     #[error("etcd: {0}")]
     Etcd(Arc<str>),
+    /// The external etcd's user lacks a permission; nothing was written.
+    #[error("etcd: {0}")]
+    EtcdPermissionDenied(Arc<str>),
     /// The external etcd is unreachable; nothing was written.
     #[error("etcd is unreachable: {0}")]
     Unreachable(Arc<str>),

@@ -106,7 +106,7 @@ impl MemberConfig {
     }
 
     fn confirm(&self, effect: &str) -> Result<(), Error> {
-        (self.confirm)(self.force_new_cluster, effect).map_err(Error::Cancelled)
+        (self.confirm)(self.force_new_cluster, effect)
     }
 }
 

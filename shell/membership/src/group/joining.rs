@@ -58,7 +58,7 @@ async fn admit_newcomer(server: &Arc<EtcdServer>, newcomer: Newcomer) -> Result<
     match server.admit(Joiner { id, has_joined, member, named, site }).await {
         Ok(()) => {}
         Err(_) if has_joined && server.went_on_without(id) => return Err(Refusal::Superseded),
-        Err(reason) => return Err(Refusal::Because(reason)),
+        Err(error) => return Err(Refusal::Because(error.to_string())),
     }
 
     let group = server.group().map(|group| group.borrow().clone());

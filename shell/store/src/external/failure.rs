@@ -78,6 +78,9 @@ pub(crate) fn refusal(status: &Status) -> StoreError {
     let ours = REFUSALS.into_iter().find(|refusal| refusal.to_string().starts_with(text));
     match ours.filter(|_| !text.is_empty()) {
         Some(refusal) => StoreError::Refused(refusal),
+        None if status.code() == Code::PermissionDenied => {
+            StoreError::EtcdPermissionDenied(Arc::from(text))
+        }
         None => StoreError::Etcd(Arc::from(text)),
     }
 }

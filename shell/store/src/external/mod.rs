@@ -283,7 +283,7 @@ impl Link {
         let (key, range_end) = wire::named(&Scope::everything().range());
         let count_all = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
         match self.range(count_all).await {
-            Err(StoreError::Etcd(message)) if message.contains("permission denied") => Ok(true),
+            Err(StoreError::EtcdPermissionDenied(_)) => Ok(true),
             other => other.map(|_| false),
         }
     }
