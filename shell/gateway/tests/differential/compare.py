@@ -62,6 +62,13 @@ def start_backends() -> list[Host]:
         Host("web", web, {}, "proxy_pass http"),
         Host("small", web, {"proxy-body-size": "1m"}, "client_max_body_size 1m; proxy_pass http"),
         Host("rpc", backends.start_grpc(max_streams=100), rpc, grpc_pass),
+        # A route's long timeout also lets its clients pause for that long.
+        Host(
+            "default-timeouts",
+            backends.start_grpc(max_streams=100),
+            {"backend-protocol": "GRPC"},
+            "grpc_pass grpc",
+        ),
         Host("narrow", backends.start_grpc(max_streams=3), rpc, grpc_pass),
         Host(
             "ws",

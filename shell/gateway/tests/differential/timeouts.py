@@ -59,7 +59,7 @@ def slow_download(proxy: Proxy) -> bool:
 
 def unread_grpc_stream(proxy: Proxy) -> bool:
     script = Script()
-    with proxy.channel() as channel:
+    with proxy.channel("default-timeouts") as channel:
         _responses = open_call(channel, "feed", script.key.encode())
         return script.ended.wait(PATIENCE)
 
