@@ -45,6 +45,7 @@ pub mod registration;
 mod replica;
 mod request_scanner;
 mod response_rewrite;
+mod response_scanner;
 mod rewrite;
 mod route_rules;
 mod router;
@@ -82,8 +83,9 @@ pub use policies::{AltName, BackendTls};
 pub use prediction::{Effect, PredictionSettings, Problem, predict};
 pub use proxy_protocol::{ProxyHeader, proxy_header};
 pub use replica::{Replica, Topic};
-pub use request_scanner::{RequestScanner, Scanned, escape_target};
+pub use request_scanner::{RequestScanner, Scanned, escape_target, is_dropped_name};
 pub use response_rewrite::ResponseRewrite;
+pub use response_scanner::ResponseScanner;
 pub use rewrite::Rewrite;
 pub use router::{Backend, Decision, ExternalName, LocalPort, NoRoute, Port, Protocol, Router};
 pub use rule::{

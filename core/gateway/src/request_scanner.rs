@@ -182,6 +182,11 @@ fn is_droppable(line: &[u8]) -> bool {
 
 fn has_delimiter_in_name(line: &[u8]) -> bool {
     let name = &line[..memchr::memchr(b':', line).unwrap_or(0)];
+    is_dropped_name(name)
+}
+
+/// Whether a header's name has only visible characters, but is not a token, such as `x-a[b]`.
+pub fn is_dropped_name(name: &[u8]) -> bool {
     let mut unusual = name.iter().filter(|byte| !byte.is_ascii_alphanumeric() && **byte != b'-');
     unusual.any(|byte| DELIMITERS.contains(byte)) && name.iter().all(u8::is_ascii_graphic)
 }

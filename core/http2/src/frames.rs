@@ -2,8 +2,6 @@
 
 use alloc::vec::Vec;
 
-use crate::hpack::{self, Field};
-
 /// The HTTP/2 client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Most bytes of one header block's frames. After a larger block nothing is rewritten.
@@ -34,28 +32,33 @@ enum State {
     Transparent,
 }
 
+/// Changes the header blocks of one connection.
+pub(crate) trait BlockRewriter {
+    /// The block's replacement; `None` if it needs none, or is malformed.
+    fn rewrite(&mut self, block: &[u8]) -> Option<Vec<u8>>;
+}
+
 /// Rewrites the client's byte stream on one connection.
 #[derive(Debug)]
-pub struct AuthorityRewriter {
+pub(crate) struct Rewriter<B> {
     state: State,
     /// The frames of an incomplete header block, or an incomplete frame header.
     pub(crate) buffer: Vec<u8>,
-    field: Field,
+    pub(crate) blocks: B,
 }
 
-impl Default for AuthorityRewriter {
-    fn default() -> Self {
-        Self::of(Field::Authority)
+impl<B: BlockRewriter> Rewriter<B> {
+    pub(crate) fn new(blocks: B) -> Self {
+        Self { state: State::Preface(0), buffer: Vec::new(), blocks }
     }
-}
 
-impl AuthorityRewriter {
-    pub(crate) fn of(field: Field) -> Self {
-        Self { state: State::Preface(0), buffer: Vec::new(), field }
+    /// Whether it has stopped looking for header blocks.
+    pub(crate) fn is_transparent(&self) -> bool {
+        matches!(self.state, State::Transparent)
     }
 
     /// Consumes the client's next bytes, and appends those ready for the server to `output`.
-    pub fn push(&mut self, mut input: &[u8], output: &mut Vec<u8>) {
+    pub(crate) fn push(&mut self, mut input: &[u8], output: &mut Vec<u8>) {
         while !input.is_empty() {
             let wanted = match self.state {
                 State::Preface(seen) => PREFACE.len() - seen,
@@ -109,7 +112,7 @@ impl AuthorityRewriter {
         if self.buffer[start + 4] & END_HEADERS == 0 {
             return State::FrameHeader(self.buffer.len());
         }
-        if rewrite(&self.buffer, self.field, output).is_none() {
+        if rewrite(&self.buffer, &mut self.blocks, output).is_none() {
             output.extend(&self.buffer);
         }
         self.buffer.clear();
@@ -126,9 +129,9 @@ fn split_frame(frames: &[u8]) -> (&[u8], &[u8]) {
     frames[FRAME_HEADER..].split_at(payload_length(frames))
 }
 
-/// Writes the frames of one header block with the field replaced and without padding. Writes
+/// Writes the frames of one header block in its rewritten form and without padding. Writes
 /// nothing if the block needs no change or is malformed.
-fn rewrite(frames: &[u8], field: Field, output: &mut Vec<u8>) -> Option<()> {
+fn rewrite(frames: &[u8], blocks: &mut impl BlockRewriter, output: &mut Vec<u8>) -> Option<()> {
     let (flags, stream) = (frames[4], &frames[5..FRAME_HEADER]);
     let (mut first, mut rest) = split_frame(frames);
     if flags & PADDED != 0 {
@@ -143,9 +146,12 @@ fn rewrite(frames: &[u8], field: Field, output: &mut Vec<u8>) -> Option<()> {
         block.extend(fragment);
         rest = later;
     }
-    let payload = [priority, &hpack::replace(&block, field)?].concat();
-    let last = payload.len().div_ceil(MAX_PAYLOAD) - 1;
-    for (number, piece) in payload.chunks(MAX_PAYLOAD).enumerate() {
+    let payload = [priority, &blocks.rewrite(&block)?].concat();
+
+    // An empty block still needs its frame.
+    let last = payload.len().saturating_sub(1) / MAX_PAYLOAD;
+    let pieces = payload.chunks(MAX_PAYLOAD).chain(payload.is_empty().then_some(&[][..]));
+    for (number, piece) in pieces.enumerate() {
         let (kind, flags) = match number {
             0 => (HEADERS, flags & !(PADDED | END_HEADERS)),
             _ => (CONTINUATION, 0),

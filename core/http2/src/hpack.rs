@@ -1,16 +1,7 @@
 //! Walks a header block (RFC 7541) without decoding it.
-//!
-//! An authority is recognised by its name in the static table or by its literal name. A name taken
-//! from the dynamic table is not; encoders prefer the static entry, which is shorter.
 
 use alloc::vec::Vec;
 
-use crate::paths::{Escape, invalid_path};
-
-/// The index of `:authority` in the static table.
-const AUTHORITY: usize = 1;
-const AUTHORITY_NAME: &[u8] = b":authority";
-const AUTHORITY_NAME_HUFFMAN: &[u8] = b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f";
 /// How many Huffman codes there are of each length, from 1 bit on. The code is canonical, so this
 /// is enough to find where symbols end.
 const CODES_BY_LENGTH: [u32; 30] = [
@@ -33,24 +24,15 @@ const SYMBOLS: [u8; 256] = [
     253, 254, 2, 3, 4, 5, 6, 7, 8, 11, 12, 14, 15, 16, 17, 18, 19, 20, 21, 23, 24, 25, 26, 27, 28,
     29, 30, 31, 127, 220, 249, 10, 13, 22,
 ];
-/// The indexes of `:path` in the static table.
-const PATH: [usize; 2] = [4, 5];
-
-/// The field to replace.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Field {
-    Authority,
-    Path(Escape),
-}
 
 /// A string literal as it is encoded.
-enum Literal<'a> {
+pub(crate) enum Literal<'a> {
     Plain(&'a [u8]),
     Huffman(&'a [u8]),
 }
 
 impl Literal<'_> {
-    fn decode(&self) -> Option<Vec<u8>> {
+    pub(crate) fn decode(&self) -> Option<Vec<u8>> {
         match self {
             Self::Plain(bytes) => Some(bytes.to_vec()),
             Self::Huffman(bytes) => decode_huffman(bytes),
@@ -58,49 +40,71 @@ impl Literal<'_> {
     }
 }
 
-/// The block with the field's literal values replaced; `None` if there is none, or it is malformed.
-pub(crate) fn replace(block: &[u8], field: Field) -> Option<Vec<u8>> {
-    let (mut rest, mut copied, mut output) = (block, 0, Vec::new());
-    while let Some(first) = rest.first() {
-        let (prefix_bits, has_value) = match first {
-            0x80.. => (7, false), // indexed field
-            0x40.. => (6, true),  // literal with indexing
-            0x20.. => (5, false), // table size update
-            _ => (4, true),       // literal without indexing
-        };
-        let index = read_integer(&mut rest, prefix_bits)?;
-        if !has_value {
-            continue;
-        }
-        let is_authority = match index {
-            0 => matches!(
-                read_literal(&mut rest)?,
-                Literal::Plain(AUTHORITY_NAME) | Literal::Huffman(AUTHORITY_NAME_HUFFMAN)
-            ),
-            _ => index == AUTHORITY,
-        };
-        let start = block.len() - rest.len();
-        let value = read_literal(&mut rest)?;
-        let replacement = match field {
-            Field::Authority if is_authority => Some(b"x".repeat(value.decode()?.len())),
-            Field::Path(escape) if PATH.contains(&index) => {
-                let path = value.decode()?;
-                let is_indexed = *first >= 0x40;
-                escape(&path).map(|new| if is_indexed { invalid_path(path.len()) } else { new })
-            }
-            _ => None,
-        };
-        if let Some(replacement) = replacement {
-            output.extend(&block[copied..start]);
-            write_length(replacement.len(), &mut output);
-            output.extend(replacement);
-            copied = block.len() - rest.len();
+/// The kinds of instructions in a block (RFC 7541, section 6).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Representation {
+    Indexed,
+    WithIndexing,
+    SizeUpdate,
+    NeverIndexed,
+    WithoutIndexing,
+}
+
+impl Representation {
+    /// The pattern in its first byte, and the number of bits that follow it there.
+    pub(crate) fn prefix(self) -> (u8, u32) {
+        match self {
+            Self::Indexed => (0x80, 7),
+            Self::WithIndexing => (0x40, 6),
+            Self::SizeUpdate => (0x20, 5),
+            Self::NeverIndexed => (0x10, 4),
+            Self::WithoutIndexing => (0, 4),
         }
     }
-    (copied > 0).then(|| {
-        output.extend(&block[copied..]);
-        output
-    })
+}
+
+/// A header field or a table size update, as it is encoded.
+pub(crate) struct Field<'a> {
+    pub(crate) representation: Representation,
+    /// The index of the field or its name, 0 with a literal name; or the table's size.
+    pub(crate) index: usize,
+    pub(crate) name: Option<Literal<'a>>,
+    pub(crate) value: Option<Literal<'a>>,
+    /// The number of bytes that encode the value.
+    pub(crate) value_length: usize,
+    /// All bytes after the index.
+    literals: &'a [u8],
+}
+
+impl<'a> Field<'a> {
+    /// Consumes the first field; `None` if it is malformed.
+    pub(crate) fn read(rest: &mut &'a [u8]) -> Option<Self> {
+        let representation = match rest.first()? {
+            0x80.. => Representation::Indexed,
+            0x40.. => Representation::WithIndexing,
+            0x20.. => Representation::SizeUpdate,
+            0x10.. => Representation::NeverIndexed,
+            _ => Representation::WithoutIndexing,
+        };
+        let index = read_integer(rest, representation.prefix().1)?;
+        let after_index = *rest;
+
+        let is_literal =
+            !matches!(representation, Representation::Indexed | Representation::SizeUpdate);
+        let name = if is_literal && index == 0 { Some(read_literal(rest)?) } else { None };
+        let after_name = *rest;
+        let value = if is_literal { Some(read_literal(rest)?) } else { None };
+
+        let value_length = after_name.len() - rest.len();
+        let literals = &after_index[..after_index.len() - rest.len()];
+        Some(Self { representation, index, name, value, value_length, literals })
+    }
+
+    /// Writes it with this index.
+    pub(crate) fn write(&self, index: usize, output: &mut Vec<u8>) {
+        write_integer(self.representation.prefix(), index, output);
+        output.extend(self.literals);
+    }
 }
 
 /// Reads an integer of at most five bytes.
@@ -128,11 +132,18 @@ fn read_literal<'a>(rest: &mut &'a [u8]) -> Option<Literal<'a>> {
     Some(if is_huffman { Literal::Huffman(bytes) } else { Literal::Plain(bytes) })
 }
 
-/// Writes the length of a plain string.
-fn write_length(length: usize, output: &mut Vec<u8>) {
+/// Writes a string without Huffman coding.
+pub(crate) fn write_string(bytes: &[u8], output: &mut Vec<u8>) {
+    write_integer((0, 7), bytes.len(), output);
+    output.extend(bytes);
+}
+
+pub(crate) fn write_integer((pattern, bits): (u8, u32), value: usize, output: &mut Vec<u8>) {
     let low = |value: usize| value.to_le_bytes()[0] & 0x7f;
-    output.push(low(length.min(0x7f)));
-    let Some(mut rest) = length.checked_sub(0x7f) else { return };
+    let mask = (1 << bits) - 1;
+    output.push(pattern | low(value.min(mask)));
+
+    let Some(mut rest) = value.checked_sub(mask) else { return };
     while rest >= 0x80 {
         output.push(low(rest) | 0x80);
         rest >>= 7;

@@ -6,7 +6,7 @@
 //! client sends and replaces each authority by as many `x`. The length is kept so that the HPACK
 //! dynamic tables of both sides evict at the same moments; no table is needed here.
 //!
-//! [`PathRewriter`] repairs `:path` in the same way, for the gateway.
+//! [`RequestRewriter`] repairs `:path` and header names, for the gateway. It alone can fail.
 //!
 //! Nothing is validated: input that is not understood, or exceeds a limit, passes unchanged to the
 //! server, which judges it. Refused alternatives: a fork of `h2`; decoding and encoding all fields.
@@ -14,9 +14,11 @@
 
 extern crate alloc;
 
+mod authority;
 mod frames;
 mod hpack;
-mod paths;
+mod requests;
 
-pub use frames::{AuthorityRewriter, MAX_BUFFERED, PREFACE};
-pub use paths::{Escape, PathRewriter};
+pub use authority::AuthorityRewriter;
+pub use frames::{MAX_BUFFERED, PREFACE};
+pub use requests::{Repairs, RequestRewriter, Untranslatable};

@@ -9,8 +9,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use knarr_gateway_core::{Claim, RequestScanner, Scanned, escape_target};
-use knarr_http2_core::PathRewriter;
+use knarr_gateway_core::{Claim, RequestScanner, Scanned, escape_target, is_dropped_name};
+use knarr_http2_core::{Repairs, RequestRewriter, Untranslatable};
 use knarr_sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
@@ -24,6 +24,7 @@ const LINGER_PAUSE: Duration = Duration::from_secs(5);
 const LINGER_TOTAL: Duration = Duration::from_secs(30);
 /// A head of this size fits into the buffers that every connection has.
 const FREE_HEAD_BYTES: usize = 8 << 10;
+const REPAIRS: Repairs = Repairs { escape_path: escape_target, is_dropped: is_dropped_name };
 
 /// The state that a connection's stream, requests and timers share.
 #[derive(Default)]
@@ -90,7 +91,7 @@ pub(crate) struct ClientStream<S> {
     stream: S,
     activity: Arc<Mutex<Activity>>,
     /// Present in HTTP/2.
-    paths: Option<PathRewriter>,
+    rewriter: Option<RequestRewriter>,
     /// Bytes that are ready for hyper.
     output: Bytes,
     account: Account,
@@ -108,49 +109,47 @@ impl<S> ClientStream<S> {
         first: Vec<u8>,
         activity: Arc<Mutex<Activity>>,
         account: Account,
-    ) -> Self {
-        let mut paths = lock(&activity).is_http2.then(|| PathRewriter::new(escape_target));
-        let mut output = Vec::new();
-        match &mut paths {
-            Some(paths) => paths.push(&first, &mut output),
+    ) -> io::Result<Self> {
+        let mut rewriter = lock(&activity).is_http2.then(|| RequestRewriter::new(REPAIRS));
+        let mut output = Bytes::new();
+        match &mut rewriter {
+            Some(rewriter) => output = rewrite(rewriter, &first)?,
             None => lock(&activity).unscanned = first,
         }
 
-        Self {
+        Ok(Self {
             stream,
             activity,
-            paths,
-            output: output.into(),
+            rewriter,
+            output,
             account,
             head_allowance: FREE_HEAD_BYTES,
             head_slots: Vec::new(),
             linger: None,
-        }
+        })
     }
 
     /// Takes newly read bytes, and returns how many of them hyper gets in place.
-    fn filter(&mut self, read: &[u8]) -> usize {
-        if let Some(paths) = &mut self.paths {
-            let mut output = Vec::with_capacity(read.len());
-            paths.push(read, &mut output);
-            self.output = output.into();
-            return 0;
+    fn filter(&mut self, read: &[u8]) -> io::Result<usize> {
+        if let Some(rewriter) = &mut self.rewriter {
+            self.output = rewrite(rewriter, read)?;
+            return Ok(0);
         }
 
         let mut activity = lock(&self.activity);
         if !activity.unscanned.is_empty() {
             activity.unscanned.extend(read);
-            return 0;
+            return Ok(0);
         }
 
         let (unchanged, changed) = activity.scan(read);
         self.output = changed.into();
-        unchanged
+        Ok(unchanged)
     }
 
     fn charge_head(&mut self) -> io::Result<()> {
-        let size = match &self.paths {
-            Some(paths) => paths.buffer_size(),
+        let size = match &self.rewriter {
+            Some(rewriter) => rewriter.buffer_size(),
             None => lock(&self.activity).scanner.head_bytes(),
         };
 
@@ -160,6 +159,13 @@ impl<S> ClientStream<S> {
             self.head_allowance *= 2;
         }
         Ok(())
+    }
+}
+
+fn rewrite(rewriter: &mut RequestRewriter, read: &[u8]) -> io::Result<Bytes> {
+    match rewriter.push(read) {
+        Ok(output) => Ok(output.into()),
+        Err(Untranslatable) => Err(io::Error::other("a header block is malformed or too large")),
     }
 }
 
@@ -193,7 +199,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
                 return Poll::Ready(Ok(()));
             }
 
-            let unchanged = this.filter(&buffer.filled()[start..]);
+            let unchanged = this.filter(&buffer.filled()[start..])?;
             buffer.set_filled(start + unchanged);
             if unchanged > 0 {
                 return Poll::Ready(Ok(()));

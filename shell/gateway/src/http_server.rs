@@ -77,7 +77,7 @@ impl HttpServer {
 
         let account = Account::new(&self.proxy.pool.quotas, self.proxy.open.slot.holder);
         let stream = WriteTimeout::new(stream, self.stall_limit.clone());
-        let stream = ClientStream::new(stream, first, self.activity.clone(), account);
+        let stream = ClientStream::new(stream, first, self.activity.clone(), account)?;
         let stream = TokioIo::new(Filtered(stream, ShortReads));
         let server = self.clone();
         let service = service_fn(move |request| InFlight::new(&server, &request).answer(request));

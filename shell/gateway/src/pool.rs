@@ -26,6 +26,7 @@ use crate::body::{Error, RequestBody, TimedBody};
 use crate::buffers::ShortReads;
 use crate::client_certificates::Verifiers;
 use crate::dial::Target;
+use crate::dropped_headers::DroppedHeaders;
 use crate::limits::Permit;
 use crate::multiplexed::{Multiplexed, Stream};
 use crate::quotas::{Holder, Quotas, Slot};
@@ -242,6 +243,8 @@ impl Pool {
             return Ok(Sender::Http2(stream));
         }
 
+        let stream =
+            Filtered(stream.delaying_errors(), DroppedHeaders::new(endpoint.target.address));
         let (sender, connection) = http1::Builder::new()
             .max_headers(MAX_HEADER_COUNT)
             .max_buf_size(MAX_RESPONSE_HEADERS)
@@ -250,7 +253,7 @@ impl Pool {
             // These two are repaired (RFC 9112, 5), since ignoring them could change the framing.
             .allow_spaces_after_header_name_in_responses(true)
             .allow_obsolete_multiline_headers_in_responses(true)
-            .handshake(TokioIo::new(stream.delaying_errors()))
+            .handshake(TokioIo::new(stream))
             .await
             .map_err(failed)?;
         let task = tokio::spawn(connection.with_upgrades()).abort_handle();

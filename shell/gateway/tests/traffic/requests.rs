@@ -244,15 +244,15 @@ fn mirror_sees_the_end_of_a_chunked_body_only_if_it_is_complete() {
 }
 
 #[test]
-fn http2_path_that_cannot_be_escaped_gets_400_and_keeps_the_hpack_table() {
+fn http2_path_and_header_name_in_the_hpack_table_are_repaired() {
     let gateway = gateway(TO_ECHO, &[echo()]);
     let mut client = gateway.connect();
     client.write_all(frames::PREFACE).unwrap();
 
-    // The path `/?"` as a literal with indexing, and then as the table's first entry.
-    for (stream, path) in [(1, &b"\x44\x03/?\""[..]), (3, b"\xbe")] {
+    // The path `/?"` and the header `x-a[b]` as literals with indexing, and then as indexes.
+    for (stream, path) in [(1, &b"\x44\x03/?\"\x40\x06x-a[b]\x011"[..]), (3, b"\xbf\xbe")] {
         frames::get(&mut client, stream, path);
-        assert_eq!(frames::next(&mut client, frames::HEADERS)[0], frames::STATUS_400);
+        assert_eq!(frames::next(&mut client, frames::HEADERS)[0], frames::STATUS_200);
     }
 }
 

@@ -11,7 +11,6 @@ pub const GOAWAY: u8 = 7;
 /// Fields of HPACK's static table.
 pub const ROOT_PATH: u8 = 0x84;
 pub const STATUS_200: u8 = 0x88;
-pub const STATUS_400: u8 = 0x8c;
 
 pub fn send(client: &mut TcpStream, kind: u8, flags: u8, stream: u8, payload: &[u8]) {
     let header = [0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream];
