@@ -50,10 +50,12 @@ struct Name {
 /// The controller's objects, and what the proxy lacks of them.
 #[derive(Default)]
 pub struct Replica {
+    /// The objects as of the last commit.
     objects: BTreeMap<Id, Bytes>,
     /// The objects that a list in progress has not had yet.
     unlisted: BTreeSet<Id>,
-    changed: BTreeSet<Id>,
+    /// The changes since the last commit. `None` is a deletion.
+    pending: BTreeMap<Id, Option<Bytes>>,
     /// The confidential objects that the proxy may have.
     referenced: BTreeSet<Id>,
 }
@@ -68,12 +70,12 @@ impl Replica {
 
         match change {
             Change::Restarted(_) => {
-                self.unlisted.extend(self.objects.keys().filter(|id| id.0 == topic).cloned());
+                let known = self.objects.keys().chain(self.pending.keys());
+                self.unlisted.extend(known.filter(|id| id.0 == topic).cloned());
             }
             Change::Synced(_) => {
                 for id in self.unlisted.extract_if(.., |id| id.0 == topic) {
-                    self.objects.remove(&id);
-                    self.changed.insert(id);
+                    self.pending.insert(id, None);
                 }
             }
             Change::Put(object, _) | Change::Deleted(object, _) => {
@@ -82,27 +84,33 @@ impl Replica {
                 self.unlisted.remove(&id);
 
                 if matches!(change, Change::Deleted(..)) {
-                    self.objects.remove(&id);
+                    self.pending.insert(id, None);
                 } else if self.objects.get(&id) == Some(object) {
-                    return;
+                    self.pending.remove(&id);
                 } else {
                     // A received object would keep its whole read buffer alive.
-                    self.objects.insert(id.clone(), Bytes::copy_from_slice(object));
+                    self.pending.insert(id, Some(Bytes::copy_from_slice(object)));
                 }
-                self.changed.insert(id);
             }
         }
     }
 
-    /// Makes the next [`Self::changes`] complete, for a new proxy.
-    pub fn reset(&mut self) {
-        self.changed = self.objects.keys().cloned().collect();
-        self.referenced.clear();
+    /// The events that give a new proxy the state of the last [`Self::commit`].
+    pub fn committed(&self) -> Vec<(Topic, Change)> {
+        let disclosed = self.objects.keys().filter(|id| self.is_disclosed(id));
+        disclosed.map(|id| (id.0, self.event(id))).collect()
     }
 
     /// The events that bring the proxy up to date with `model`, as of its last [`Model::router`].
-    pub fn changes<C: Clone + PartialEq>(&mut self, model: &Model<C>) -> Vec<(Topic, Change)> {
-        let mut changed = core::mem::take(&mut self.changed);
+    pub fn commit<C: Clone + PartialEq>(&mut self, model: &Model<C>) -> Vec<(Topic, Change)> {
+        let mut changed: BTreeSet<Id> = self.pending.keys().cloned().collect();
+        for (id, object) in core::mem::take(&mut self.pending) {
+            match object {
+                Some(object) => self.objects.insert(id, object),
+                None => self.objects.remove(&id),
+            };
+        }
+
         // Endpoints change most often, and refer to nothing.
         let may_refer = changed.iter().any(|id| id.0 != Topic::Objects(Kind::EndpointSlice));
         changed.retain(|id| self.is_disclosed(id));

@@ -11,6 +11,7 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ffi::c_long;
+use std::fmt::Display;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use libmimalloc_sys::{
@@ -51,7 +52,7 @@ impl ByRole {
     pub fn use_huge_pages_if_large(&self) {
         // SAFETY: as in `give_back_soon`.
         unsafe {
-            if mi_option_get(ALLOW_THP) == 1 && anonymous_memory() > Some(LARGE_HEAP) {
+            if mi_option_get(ALLOW_THP) == 1 && anonymous_memory("self") > Some(LARGE_HEAP as u64) {
                 mi_option_set(ALLOW_THP, PURGE_WHOLE_HUGE_PAGES);
                 mi_option_set(PURGE_DELAY, LARGE_GIVE_BACK_MS);
                 let _ = disable_transparent_huge_pages(false);
@@ -60,11 +61,11 @@ impl ByRole {
     }
 }
 
-/// The resident anonymous memory of this process, in bytes.
-fn anonymous_memory() -> Option<usize> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+/// The resident anonymous memory of a process, in bytes. `process` is its ID, or `self`.
+pub fn anonymous_memory(process: impl Display) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
-    Some(line.split_whitespace().next()?.parse::<usize>().ok()? << 10)
+    Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
 /// `mi_option_purge_delay` of mimalloc 3, in milliseconds.
@@ -215,7 +216,7 @@ mod tests {
     #[test]
     fn freed_memory_is_returned_to_the_kernel() {
         let (server, layout) = (ByRole("pod-shim"), Layout::new::<[u64; 40]>());
-        let resident = || anonymous_memory().unwrap();
+        let resident = || anonymous_memory("self").unwrap();
         server.give_back_soon();
         // SAFETY: every allocated block is freed.
         unsafe {

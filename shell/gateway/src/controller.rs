@@ -49,19 +49,11 @@ impl Proxy {
         Self::Threads(sockets, current)
     }
 
-    /// Waits until [`Self::check`] is due. Cancel safe.
+    /// Waits until a check is due. Cancel safe.
     async fn due(&mut self) {
         match self {
             Self::Process(process) => process.due().await,
             _ => pending().await,
-        }
-    }
-
-    /// Returns whether it needs an update, to be restarted.
-    async fn check(&mut self) -> bool {
-        match self {
-            Self::Process(process) => process.check().await,
-            _ => false,
         }
     }
 
@@ -168,7 +160,10 @@ impl Controller {
                 () = statuses.next() => continue,
                 () = recorder.next(&mut model) => {}
                 Ok(()) = thumbprint.changed() => {}
-                () = self.proxy.due() => if !self.proxy.check().await { continue },
+                () = self.proxy.due() => {
+                    self.check_proxy(&listeners).await;
+                    continue;
+                }
             }
             if !model.is_synced() {
                 continue;
@@ -202,6 +197,16 @@ impl Controller {
             warn!(?topic, %error, "failed to decode an object; ignoring it");
         } else if let Proxy::Process(process) = &mut self.proxy {
             process.replica.apply(topic, change);
+        }
+    }
+
+    /// Replaces a failed proxy, whether or not the model is synced.
+    async fn check_proxy(&mut self, listeners: &Listeners) {
+        if let Proxy::Process(process) = &mut self.proxy
+            && process.check().await
+        {
+            let restarted = process.restart(listeners).await;
+            send_if_new(&self.is_serving, restarted.is_ok());
         }
     }
 

@@ -42,7 +42,7 @@ enum Request {
     },
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Commit {
     bound: BTreeSet<LocalPort>,
     taken: BTreeSet<LocalPort>,

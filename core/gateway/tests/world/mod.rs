@@ -259,7 +259,12 @@ impl Fixture {
 
     fn route(&mut self) {
         self.model.router();
-        for (topic, change) in self.replica.changes(&self.model) {
+        let changes = self.replica.commit(&self.model);
+        self.update_proxy(changes);
+    }
+
+    fn update_proxy(&mut self, changes: Vec<(Topic, Change)>) {
+        for (topic, change) in changes {
             self.proxy.apply_topic(topic, &change).unwrap();
 
             if let Topic::Objects(Kind::Secret | Kind::Credentials) = topic
@@ -279,10 +284,10 @@ impl Fixture {
     /// A new model, which sees all objects at once.
     fn restart(&mut self) {
         Self { model: self.model, proxy: self.proxy, secrets: self.secrets, .. } = Self::new();
-        self.replica.reset();
         self.history.iter().for_each(|(kind, change)| self.model.apply(*kind, change).unwrap());
         self.record.iter().for_each(|change| self.model.apply_record(change).unwrap());
-        self.route();
+        self.model.router();
+        self.update_proxy(self.replica.committed());
         self.model.statuses();
     }
 

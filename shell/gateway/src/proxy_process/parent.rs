@@ -2,12 +2,12 @@
 //! its memory limit. The listeners stay open meanwhile.
 
 use std::collections::BTreeSet;
-use std::fmt::Display;
 use std::io::{self, BufRead as _, BufReader, PipeReader, Read as _};
 use std::os::fd::AsFd as _;
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use knarr_allocator::anonymous_memory;
 use knarr_gateway_core::{Capacity, LocalPort, Model, Replica, Topic};
 use knarr_handover::{Channel, HANG_SECONDS, within};
 use knarr_reconcile_core::Change;
@@ -43,6 +43,8 @@ pub struct ProxyProcess {
     capacity: Capacity,
     program: ProxyProgram,
     pub(crate) replica: Replica,
+    /// That of the last update.
+    commit: Commit,
     running: Option<Running>,
     /// `None` until a proxy is first needed.
     started_at: Option<Instant>,
@@ -73,6 +75,7 @@ impl ProxyProcess {
             settings,
             program,
             replica: Replica::default(),
+            commit: Commit::default(),
             running: None,
             started_at: None,
             next_check: Instant::now(),
@@ -88,38 +91,40 @@ impl ProxyProcess {
         listeners: &Listeners,
         thumbprint: &str,
     ) -> io::Result<()> {
-        if self.running.is_none() && listeners.bound.is_empty() {
-            self.started_at = None;
-            self.replica.changes(model);
-            return Ok(());
-        }
-        if self.running.is_none() && self.started_at.is_some_and(|it| it.elapsed() < START_INTERVAL)
-        {
-            return Err(io::ErrorKind::NotConnected.into());
-        }
-
-        let commit = Commit {
+        let changes = self.replica.commit(model);
+        self.commit = Commit {
             bound: listeners.bound.keys().copied().collect(),
             taken: listeners.taken.clone(),
             dedicated_addresses: model.dedicated_addresses().clone().into_iter().collect(),
             thumbprint: thumbprint.to_owned(),
         };
-        let updated = async {
-            if self.running.is_none() {
-                self.running = Some(self.start().await?);
-            }
-            let running = self.running.as_mut().expect("it has just started");
 
-            let changes = self.replica.changes(model);
-            let seconds = HANG_SECONDS + (changes.len() / OBJECTS_PER_SECOND) as u32;
-            within(seconds, running.update(changes, listeners, commit)).await
+        let Some(running) = &mut self.running else { return self.restart(listeners).await };
+        let updated = running.update(changes, listeners, self.commit.clone()).await;
+        updated.inspect_err(|error| self.kill(error))
+    }
+
+    /// Starts a proxy with the state of the last update. The model may have changed since, and be
+    /// waiting for a list.
+    pub(crate) async fn restart(&mut self, listeners: &Listeners) -> io::Result<()> {
+        if listeners.bound.is_empty() {
+            self.started_at = None;
+            return Ok(());
+        }
+        if self.started_at.is_some_and(|it| it.elapsed() < START_INTERVAL) {
+            return Err(io::ErrorKind::NotConnected.into());
+        }
+
+        let restarted = async {
+            let started = self.start().await?;
+            let running = self.running.insert(started);
+            running.update(self.replica.committed(), listeners, self.commit.clone()).await
         };
-        updated.await.inspect_err(|error| self.kill(error))
+        restarted.await.inspect_err(|error| self.kill(error))
     }
 
     async fn start(&mut self) -> io::Result<Running> {
         self.started_at = Some(Instant::now());
-        self.replica.reset();
 
         let (channel, stdin) = Channel::pair()?;
         let (questions, stdout) = Channel::pair()?;
@@ -205,6 +210,16 @@ impl Running {
         listeners: &Listeners,
         commit: Commit,
     ) -> io::Result<()> {
+        let seconds = HANG_SECONDS + (changes.len() / OBJECTS_PER_SECOND) as u32;
+        within(seconds, self.send_update(changes, listeners, commit)).await
+    }
+
+    async fn send_update(
+        &mut self,
+        changes: Vec<(Topic, Change)>,
+        listeners: &Listeners,
+        commit: Commit,
+    ) -> io::Result<()> {
         for (topic, change) in changes {
             let (request, object) = match change {
                 Change::Put(object, _) => (Request::Put(topic), object),
@@ -250,13 +265,6 @@ async fn until_over_limit(pid: u32, limit: u64) -> io::Error {
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
-}
-
-/// The resident anonymous memory of a process, in bytes.
-fn anonymous_memory(process: impl Display) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
-    Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
 /// The proxy must not hold root's terminal or log file, so its lines pass through here.
