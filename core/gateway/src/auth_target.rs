@@ -4,7 +4,6 @@
 //! refuses such requests, and the Ingress's status reports the same conflict.
 
 use alloc::format;
-use alloc::string::String;
 use alloc::sync::Arc;
 
 use crate::checks::{Check, ExternalAuth};
@@ -13,6 +12,7 @@ use crate::router::{LocalPort, Router};
 use crate::rule::{Entry, RequestHead, Rule, WeightedBackend};
 use crate::steps::Steps;
 use crate::table::HostTable;
+use crate::warning::Warning;
 
 /// A rule that matches this path is a catch-all: a prefix `/`, a default backend or `/(.*)`.
 const UNRELATED_PATH: &str = "/unrelatedpath";
@@ -66,18 +66,19 @@ pub(crate) struct AuthProblem {
 }
 
 impl AuthProblem {
-    pub(crate) fn message(self) -> String {
+    pub(crate) fn warning(self) -> Warning {
+        let cause = format!(
+            "auth-url: {}; name the authentication service as SERVICE.NAMESPACE.svc (in another \
+             namespace with a ReferenceGrant), or add a rule for its path in this namespace",
+            self.conflict.cause()
+        );
+
         let effect = match self.conflict {
             Conflict::LongerForeignPath => "A shorter path gets the authentication requests",
-            _ if self.is_total => "Not served",
+            _ if self.is_total => return Warning::NotServed(cause),
             _ => "Some paths are not served",
         };
-        format!(
-            "{effect}: auth-url: {}; name the authentication service as \
-             SERVICE.NAMESPACE.svc (in another namespace with a ReferenceGrant), or add a rule \
-             for its path in this namespace",
-            self.conflict.cause()
-        )
+        Warning::PartlyServed(format!("{effect}: {cause}"))
     }
 }
 

@@ -59,6 +59,7 @@ mod status;
 mod steps;
 mod table;
 mod url_redirect;
+mod warning;
 
 pub use access::{Access, Denial};
 pub use acme::Challenges;
@@ -96,3 +97,4 @@ pub use secret::{HasCertificate, ReadKeyPair};
 pub use shared_hosts::{SHARED_HOSTS, SharedHosts};
 pub use status::StatusUpdate;
 pub use url_redirect::UrlRedirect;
+pub use warning::Warning;

@@ -7,7 +7,7 @@ mod replication;
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::string::{String, ToString};
+use alloc::string::ToString;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
@@ -32,6 +32,7 @@ use crate::rule::{Entry, Origin};
 use crate::secret::{HasCertificate, ReadKeyPair};
 use crate::status::{StatusUpdate, conditions};
 use crate::table::Terms;
+use crate::warning::Warning;
 use crate::{classes, clients, ingress, listeners, merge, policies};
 
 /// The gateway's configuration.
@@ -128,7 +129,7 @@ pub(crate) struct Offer<C> {
     /// Whether an Ingress has an `auth-url`.
     pub(crate) has_auth_url: bool,
     /// An Ingress's problems that only the gateway can detect.
-    pub(crate) warnings: Vec<String>,
+    pub(crate) warnings: Vec<Warning>,
 }
 
 impl<C> Default for Offer<C> {

@@ -16,10 +16,10 @@ use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Change;
 
 use crate::cluster::Kind;
-use crate::ingress::{IGNORED, SELF_SIGNED};
 use crate::model::{Config, Model};
 use crate::secret::{HasCertificate, ReadKeyPair};
 use crate::status::StatusUpdate;
+use crate::warning::Warning;
 
 /// The settings of the gateway that will run.
 #[derive(Debug)]
@@ -164,17 +164,13 @@ fn is_watched(object: &Value, kind: Kind) -> bool {
 fn of_ingress(ingress: &Value, update: &StatusUpdate) -> Vec<Problem> {
     let review = Review::of(ingress);
     let is_served = !update.status["loadBalancer"]["ingress"].is_null();
-    let of_gateway = update.warnings.iter().map(|warning| {
-        let effect = match is_served {
-            _ if warning.starts_with(SELF_SIGNED) => Effect::SelfSignedCertificate,
-            _ if warning.starts_with(IGNORED) => Effect::Warning,
-            true => Effect::PartlyServed,
-            false => Effect::NotServed,
-        };
-        let prefixes = ["Not served: ", SELF_SIGNED];
-        let cause = prefixes.iter().find_map(|prefix| warning.strip_prefix(prefix));
-        (effect, cause.unwrap_or(warning).to_string())
+    let effect = if is_served { Effect::PartlyServed } else { Effect::NotServed };
+    let of_gateway = update.warnings.iter().cloned().map(|warning| match warning {
+        Warning::SelfSigned(cause) => (Effect::SelfSignedCertificate, cause),
+        Warning::IgnoredMiddleware(cause) => (Effect::Warning, cause),
+        Warning::NotServed(cause) | Warning::PartlyServed(cause) => (effect, cause),
     });
+
     let refusal = review.refusal().map(|why| (Effect::NotServed, why));
     let ignored = review.warning().map(|why| (Effect::Warning, why));
     let all = of_gateway.chain(refusal).chain(ignored);

@@ -22,8 +22,8 @@ pub(crate) type Namespaces = BTreeSet<Box<str>>;
 #[derive(Debug, Default, PartialEq)]
 pub struct SharedHosts {
     entries: Vec<(Box<str>, Namespaces)>,
-    /// The first malformed entry. Such entries share nothing.
-    pub(crate) malformed: Option<String>,
+    /// The first malformed entry, and the reason. Such entries share nothing.
+    pub(crate) malformed: Option<(String, &'static str)>,
 }
 
 impl SharedHosts {
@@ -31,8 +31,8 @@ impl SharedHosts {
     pub fn parse(text: &str) -> Self {
         let words = text.split_whitespace();
         Self {
-            entries: words.clone().filter_map(parse_entry).collect(),
-            malformed: words.clone().find(|word| parse_entry(word).is_none()).map(String::from),
+            entries: words.clone().flat_map(parse_entry).collect(),
+            malformed: words.clone().find_map(|word| Some((word.into(), parse_entry(word).err()?))),
         }
     }
 
@@ -45,12 +45,18 @@ impl SharedHosts {
     }
 }
 
-fn parse_entry(word: &str) -> Option<(Box<str>, Namespaces)> {
-    let (host, list) = word.split_once('=')?;
+fn parse_entry(word: &str) -> Result<(Box<str>, Namespaces), &'static str> {
+    let (host, list) = word.split_once('=').ok_or("expected HOST=NAMESPACE,NAMESPACE")?;
     let namespaces: Namespaces = list.split(',').map(Box::from).collect();
 
-    let is_valid = dns1123_subdomain(host.strip_prefix("*.").unwrap_or(host)).is_ok()
-        && namespaces.len() > 1
-        && namespaces.iter().all(|namespace| dns1123_label(namespace).is_ok());
-    is_valid.then(|| (hostname(host), namespaces))
+    if dns1123_subdomain(host.strip_prefix("*.").unwrap_or(host)).is_err() {
+        return Err("its host is not a lower-case DNS name");
+    }
+    if namespaces.iter().any(|namespace| dns1123_label(namespace).is_err()) {
+        return Err("it has an empty or invalid namespace name");
+    }
+    if namespaces.len() < 2 {
+        return Err("it needs at least two namespaces, including the owner");
+    }
+    Ok((hostname(host), namespaces))
 }

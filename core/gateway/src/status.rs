@@ -2,7 +2,7 @@
 
 use alloc::borrow::ToOwned;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
 
 use knarr_api_core::names::GATEWAY_CONTROLLER;
@@ -10,7 +10,7 @@ use knarr_api_core::{ApiRequest, ObjectKey, PatchType, Resource};
 use knarr_json_core::{Map, Value, json};
 use knarr_reconcile_core::{Event, EventKind};
 
-use crate::ingress::SELF_SIGNED;
+use crate::warning::Warning;
 
 /// The warning condition for accepting unverified client certificates.
 pub(crate) const INSECURE: &str = "InsecureFrontendValidationMode";
@@ -61,22 +61,18 @@ pub struct StatusUpdate {
     /// The object's namespace and name.
     pub object: ObjectKey,
     pub(crate) status: Value,
-    /// The messages of Warning Events about the object.
-    pub warnings: Vec<String>,
+    /// The Warning Events about the object.
+    pub warnings: Vec<Warning>,
 }
 
 impl StatusUpdate {
     /// The Events for the warnings.
     pub fn events(&self, live: &Value) -> Vec<Event> {
         let (uid, ObjectKey { namespace, name }) = (&live["metadata"]["uid"], &self.object);
-        let event = |message: &String| Event {
+        let event = |warning: &Warning| Event {
             kind: EventKind::Warning,
-            reason: match message {
-                _ if message.starts_with("Not served") => "NotServed".into(),
-                _ if message.starts_with(SELF_SIGNED) => "SelfSignedCertificate".into(),
-                _ => "PartlyServed".into(),
-            },
-            message: format!("{message:.1000}"),
+            reason: warning.reason().into(),
+            message: format!("{:.1000}", warning.to_string()),
             regarding: json!({"apiVersion": live["apiVersion"], "kind": live["kind"],
                 "namespace": namespace, "name": name, "uid": uid}),
         };

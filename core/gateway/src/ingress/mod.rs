@@ -37,8 +37,7 @@ use crate::table::Terms;
 use references::Lookup;
 pub(crate) use references::referenced_kinds;
 use rules::Rules;
-pub(crate) use status::{SELF_SIGNED, StatusContext, outcome, status};
-pub(crate) use traefik::IGNORED;
+pub(crate) use status::{StatusContext, outcome, status};
 
 /// The entries of an Ingress by hostname.
 type Hosts = BTreeMap<Box<str>, Vec<Arc<Entry>>>;

@@ -18,6 +18,7 @@ use crate::objects::Metadata;
 use crate::router::ExternalName;
 use crate::rule::WeightedBackend;
 use crate::secret::Credentials;
+use crate::warning::Warning;
 
 /// The most warnings about one Ingress.
 const MAX_WARNINGS: usize = 5;
@@ -51,9 +52,13 @@ impl<'a, C: Clone + PartialEq> Lookup<'a, C> {
     }
 
     pub(super) fn warn(&mut self, message: String) {
+        self.add_warning(Warning::PartlyServed(message));
+    }
+
+    pub(super) fn add_warning(&mut self, warning: Warning) {
         let warnings = &mut self.offer.warnings;
-        if warnings.len() < MAX_WARNINGS && !warnings.contains(&message) {
-            warnings.push(message);
+        if warnings.len() < MAX_WARNINGS && !warnings.contains(&warning) {
+            warnings.push(warning);
         }
     }
 

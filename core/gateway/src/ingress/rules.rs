@@ -26,6 +26,7 @@ use crate::rewrite::Rewrite;
 use crate::rule::{
     Filters, HttpsRedirect, RouteName, Rule, Session, TextMatch, Transport, WeightedBackend,
 };
+use crate::warning::Warning;
 
 /// Paths for ACME's HTTP-01 challenge are neither redirected nor authenticated.
 const ACME: &str = "/.well-known/acme-challenge/";
@@ -87,7 +88,7 @@ impl<'a> Rules<'a> {
         let is_refused = review.is_refused() || !errors.is_empty();
         let access = |sources| if is_refused { Access::Refused } else { Access::of(sources) };
         // The causes of a refusal do not count towards the limit of warnings.
-        lookup.offer.warnings.splice(..0, errors.iter().map(|why| format!("Not served: {why}")));
+        lookup.offer.warnings.splice(..0, errors.iter().cloned().map(Warning::NotServed));
         let mut filters = filters(settings, lookup);
         chain.move_filters(&mut filters);
         let mut all_sources = chain.sources.clone();

@@ -14,9 +14,7 @@ use crate::model::{Claim, Config, Offer, Role};
 use crate::router::{Port, Protocol, Router};
 use crate::shared_hosts::{SHARED_HOSTS, SharedHosts};
 use crate::table::HostTable;
-
-/// The start of the warning about a host without a certificate.
-pub(crate) const SELF_SIGNED: &str = "Self-signed certificate: ";
+use crate::warning::Warning;
 
 /// The parts of a table that [`status`] depends on.
 pub(crate) fn outcome<C>(table: &HostTable<C>) -> (Vec<&str>, &BTreeSet<Key>, [bool; 2]) {
@@ -38,7 +36,7 @@ pub(crate) fn status<C>(
     offer: &Offer<C>,
     auth: Option<AuthProblem>,
     StatusContext { router, config, cluster, shared }: StatusContext<'_, C>,
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<Warning>,
 ) -> Value {
     let (mut is_served, mut problem) = (offer.claims.is_empty(), None);
     for ((host, port), claim) in offer.claims.iter().filter(|it| it.1.role != Role::Follower) {
@@ -53,13 +51,15 @@ pub(crate) fn status<C>(
     let is_canary = offer.claims.values().any(|claim| claim.role == Role::Canary);
     let unused = (!is_served).then_some(match is_canary {
         true => {
-            "Not served: a canary needs an Ingress in its namespace with the same host and \
+            "a canary needs an Ingress in its namespace with the same host and \
                  path, and with every access restriction that the canary has"
         }
-        false => "Not served: another namespace serves requests without a matching host",
+        false => "another namespace serves requests without a matching host",
     });
-    warnings.extend(offer.warnings.iter().cloned().chain(problem.or(unused.map(String::from))));
-    warnings.extend(auth.map(AuthProblem::message));
+    let unused = unused.map(|cause| Warning::NotServed(cause.into()));
+    warnings.extend(offer.warnings.iter().cloned());
+    warnings.extend(problem.map(Warning::PartlyServed).or(unused));
+    warnings.extend(auth.map(AuthProblem::warning));
     let is_bound = has_bound_port(offer, config, cluster, warnings);
     let is_refused = offer.is_refused || auth.is_some_and(|problem| problem.is_total) || !is_bound;
     warnings.extend(self_signed(offer, router, config).filter(|_| is_served && !is_refused));
@@ -69,7 +69,7 @@ pub(crate) fn status<C>(
 }
 
 /// Warns of the first host for which the Ingress asks for TLS, and that has no certificate.
-fn self_signed<C>(offer: &Offer<C>, router: &Router<C>, config: &Config) -> Option<String> {
+fn self_signed<C>(offer: &Offer<C>, router: &Router<C>, config: &Config) -> Option<Warning> {
     let mut claims = offer.claims.iter().filter(|(_, claim)| claim.role == Role::Primary);
     let ((host, _), _) = claims.find(|((host, port), claim)| {
         let table = router.host(*port, host);
@@ -84,10 +84,10 @@ fn self_signed<C>(offer: &Offer<C>, router: &Router<C>, config: &Config) -> Opti
         Some(key) => format!("create the Secret {key} of --default-ssl-certificate"),
         None => "set --default-ssl-certificate".into(),
     };
-    Some(format!(
-        "{SELF_SIGNED}{wildcard}{host} has no valid Secret of the type kubernetes.io/tls; name \
+    Some(Warning::SelfSigned(format!(
+        "{wildcard}{host} has no valid Secret of the type kubernetes.io/tls; name \
          one in spec.tls, or {default}"
-    ))
+    )))
 }
 
 /// Warns of each port that another program holds: requests there do not reach this gateway.
@@ -95,7 +95,7 @@ fn has_bound_port<C>(
     offer: &Offer<C>,
     config: &Config,
     cluster: &Cluster<C>,
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<Warning>,
 ) -> bool {
     let claims = offer.claims.iter().filter(|(_, claim)| claim.role != Role::Follower);
     let ports: BTreeSet<Port> = claims.map(|((_, (_, port)), _)| *port).collect();
@@ -106,11 +106,14 @@ fn has_bound_port<C>(
         || taken.iter().any(|port| cluster.is_bound_elsewhere(**port));
     warnings.extend(taken.iter().map(|(port, protocol)| {
         let scheme = if *protocol == Protocol::Http { "http" } else { "https" };
-        format!(
-            "{}: the gateway failed to bind port {port}; stop the program or cluster that uses it, \
-             or set --gateway-{scheme}-port",
-            if is_bound { "Partly served" } else { "Not served" }
-        )
+        let cause = format!(
+            "the gateway failed to bind port {port}; stop the program or cluster that uses it, or \
+             set --gateway-{scheme}-port"
+        );
+        match is_bound {
+            true => Warning::PartlyServed(format!("Partly served: {cause}")),
+            false => Warning::NotServed(cause),
+        }
     }));
     is_bound
 }
@@ -143,7 +146,7 @@ fn foreign_host(host: &str, namespace: &str, shared: &SharedHosts) -> String {
     );
 
     match &shared.malformed {
-        Some(entry) => format!("{message}, whose entry {entry:?} is malformed"),
+        Some((entry, reason)) => format!("{message}, whose entry {entry:?} is malformed: {reason}"),
         None => message,
     }
 }

@@ -22,9 +22,7 @@ use crate::middlewares::{Action, BasicAuthSpec, CustomHeaders, Middleware, id};
 use crate::path_steps::PathStep;
 use crate::rule::Filters;
 use crate::url_redirect::{UrlEdit, UrlRedirect, pattern};
-
-/// The start of the warning about an ignored Middleware or option.
-pub(crate) const IGNORED: &str = "Middleware ";
+use crate::warning::Warning;
 
 /// The combined effect of Middlewares.
 #[derive(Default)]
@@ -96,7 +94,9 @@ impl Chain {
                 }
             }
             Action::Ignored(name) => {
-                lookup.warn(format!("{IGNORED}{key} is ignored: knarr does not implement {name}"));
+                let message =
+                    format!("Middleware {key} is ignored: knarr does not implement {name}");
+                lookup.add_warning(Warning::IgnoredMiddleware(message));
             }
         }
         Ok(())
@@ -121,7 +121,8 @@ impl Chain {
             self.response_headers.entry(name.clone()).or_insert_with(|| value.clone());
         }
         if !headers.ignored.is_empty() {
-            lookup.warn(format!("{IGNORED}{key}: knarr ignores {}", headers.ignored.join(", ")));
+            let message = format!("Middleware {key}: knarr ignores {}", headers.ignored.join(", "));
+            lookup.add_warning(Warning::IgnoredMiddleware(message));
         }
         Ok(())
     }
