@@ -28,5 +28,6 @@ pub(crate) mod scheduler;
 pub(crate) mod service_route;
 pub(crate) mod storage;
 pub(crate) mod storage_classes;
+mod systemctl;
 pub(crate) mod virtual_ip;
 pub(crate) mod witness;

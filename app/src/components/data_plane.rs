@@ -3,6 +3,7 @@
 pub(crate) mod lifetime;
 pub(crate) mod program;
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -181,9 +182,21 @@ pub(crate) fn export_metrics(processes: &[&DataPlane]) {
         Box::pin(async move {
             let mut page = String::new();
             for socket in &*sockets {
-                page += &socket.metrics().await.unwrap_or_default();
+                page += &scrape(socket).await;
             }
             page
         })
     }));
+}
+
+/// A process's metrics, or none: its failure must not hide those of the other processes.
+async fn scrape(socket: &ControlSocket) -> String {
+    socket.metrics().await.unwrap_or_else(|error| {
+        // An idle gateway has no process, and the supervisor reports one that has ended.
+        if error.kind() != ErrorKind::NotFound {
+            let role = socket.role.name();
+            tracing::warn!(role, %error, "failed to scrape the data plane; omitting its metrics");
+        }
+        String::new()
+    })
 }

@@ -4,7 +4,6 @@
 //! the network is gone, and systemd would wait 90 seconds for those that ignore SIGTERM.
 
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use knarr_paths::NodePaths;
@@ -13,6 +12,7 @@ use tracing::warn;
 
 use crate::base::init;
 use crate::base::process::{self, ShutdownSignal};
+use crate::components::systemctl;
 
 /// Becomes true when Pods are to stop. Each node subscribes, and drops its receiver when done.
 pub(crate) type StopPods = watch::Sender<bool>;
@@ -68,7 +68,7 @@ fn is_shutdown() -> bool {
         return false;
     }
     // systemctl does not need D-Bus, which may have stopped already.
-    match Command::new("systemctl").arg("is-system-running").output() {
+    match systemctl::query(&["is-system-running"]) {
         Ok(output) => output.stdout.trim_ascii() == b"stopping",
         Err(error) => {
             warn!(%error, "failed to run systemctl; Pods keep running");

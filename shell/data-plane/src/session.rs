@@ -5,6 +5,7 @@ use std::os::fd::AsFd as _;
 use std::time::Duration;
 
 use knarr_handover::{Channel, Frame};
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::process::State;
@@ -107,7 +108,10 @@ impl<'a> Session<'a> {
 
     async fn metrics(&self) -> String {
         let (sender, proxy_page) = oneshot::channel();
-        self.state.scrapes.try_send(sender).ok();
+        // The queue is closed in the node's process, which has no proxy.
+        if let Err(TrySendError::Full(_)) = self.state.scrapes.try_send(sender) {
+            tracing::warn!("too many scrapes of the gateway's proxy; omitting its metrics");
+        }
 
         let proxy_page = proxy_page.await.unwrap_or_default();
         knarr_metrics::recorded(knarr_metrics::data_plane::ALL) + &proxy_page

@@ -2,21 +2,24 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use knarr_data_plane::{ControlSocket, Owner, Role};
 use knarr_data_plane_core::lifetime::{is_restarting, is_stopped, unit_of};
 use knarr_paths::NodePaths;
+use tracing::{info, warn};
 
 use super::program::is_earlier_release;
 use crate::base::fatal::Fatal;
 use crate::base::process::{self, Ending, ShutdownSignal};
-use crate::base::{init, pid_file, sd_notify};
+use crate::base::{init, pid_file, sd_notify, selection};
+use crate::components::systemctl;
 
 /// The checks that start a process are made at every so many calls of [`orphan_reason`].
 const SLOW_CHECK_EVERY: u64 = 10;
 /// Longer than a stopping process waits for its requests.
 pub(crate) const DRAIN_SECONDS: u32 = 12;
+const STILL_SERVING: &str =
+    "the data plane keeps serving traffic; the next start adopts it, and `knarr down` stops it";
 
 /// The directories of a process that supervises a data plane.
 pub(crate) struct Directories {
@@ -33,6 +36,10 @@ impl Directories {
 
         let gateway = self.data.iter().map(|data| ControlSocket::new(data, Role::Gateway));
         gateway.chain(nodes.map(|node| ControlSocket::new(&node.state, Role::Node))).collect()
+    }
+
+    fn is_running(&self) -> bool {
+        self.sockets().iter().any(ControlSocket::is_running)
     }
 
     fn is_used_by_another_process(&self) -> bool {
@@ -60,7 +67,7 @@ impl Directories {
         self,
         role: impl FnOnce(ShutdownSignal) -> F,
     ) -> Result<(), Fatal> {
-        let was_running = self.sockets().iter().any(ControlSocket::is_running);
+        let was_running = self.is_running();
 
         process::run_service(role, |ending| {
             let has_successor = match ending {
@@ -71,7 +78,13 @@ impl Directories {
                 Ending::Stopped => false,
             };
             let is_adopted = has_successor && !is_earlier_release(&process::own_path()?);
-            if is_adopted || self.is_used_by_another_process() {
+            if self.is_used_by_another_process() {
+                return Ok(());
+            }
+            if is_adopted {
+                if self.is_running() && !process::is_restarting() {
+                    info!("{}", selection::qualify(STILL_SERVING));
+                }
                 return Ok(());
             }
 
@@ -100,7 +113,8 @@ pub(super) fn orphan_reason(owner: &Owner, earlier_calls: u64) -> Option<&'stati
     if is_earlier_release(&owner.program) {
         return Some("an earlier release of knarr is installed");
     }
-    let properties = systemctl(&["show", "-p", "ActiveState,SubState,Job", owner.unit.as_ref()?])?;
+    let unit = owner.unit.as_ref()?;
+    let properties = ask_systemd(&["show", "-p", "ActiveState,SubState,Job", unit]).ok()?;
     is_stopped(&properties).then_some("knarr's service is stopped")
 }
 
@@ -117,17 +131,17 @@ fn own_unit() -> Option<String> {
 }
 
 fn has_restart_job(unit: &str) -> bool {
-    let jobs = systemctl(&["list-jobs", "--no-legend", "--full", unit]);
-    if jobs.is_none() {
-        tracing::warn!("failed to ask systemd whether this is a restart; stopping the data plane");
+    let jobs = ask_systemd(&["list-jobs", "--no-legend", "--full", unit]);
+    if let Err(error) = &jobs {
+        warn!(error, "failed to ask systemd whether this is a restart; stopping the data plane");
     }
-    jobs.is_some_and(|jobs| is_restarting(&jobs, unit))
+    jobs.is_ok_and(|jobs| is_restarting(&jobs, unit))
 }
 
-fn systemctl(args: &[&str]) -> Option<String> {
-    let mut command = Command::new("systemctl");
-    process::clear_own_variables(command.args(args));
-
-    let output = command.output().ok().filter(|output| output.status.success())?;
-    String::from_utf8(output.stdout).ok()
+fn ask_systemd(args: &[&str]) -> Result<String, String> {
+    let ended = systemctl::query(args)?;
+    if !ended.status.success() {
+        return Err(String::from_utf8_lossy(&ended.stderr).trim().to_owned());
+    }
+    Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
 }
