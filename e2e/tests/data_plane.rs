@@ -5,7 +5,7 @@ pub(crate) mod load;
 
 use std::fs;
 use std::io::Write as _;
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
@@ -121,6 +121,7 @@ fn no_request_fails_across_a_crash_a_restart_and_an_upgrade() {
 
         install(machine);
         assert!(knarr.end(Signal::USR2).success());
+        knarr.until_output("the data plane keeps serving traffic", 1);
         load.assert_no_failure("between two builds");
         knarr = up(machine, PUBLISH);
         until_replaced(machine, NODE, first[0]);
@@ -176,6 +177,34 @@ fn changed_setting_closes_only_its_port_and_ends_a_websocket_after_the_drain() {
         knarr.end(Signal::USR2);
         let _knarr = up(machine, "--publish 0.0.0.0:8081:81");
         assert!(listeners().contains("0.0.0.0:8081"));
+    });
+}
+
+#[test]
+fn predecessors_keep_serving_while_their_successors_fail_to_start() {
+    alone(|machine| {
+        let (mut knarr, load, _echo) = cluster_under_load(machine);
+        let first = processes(machine);
+        knarr.end(Signal::USR2);
+
+        // The node's successor cannot bind its new port, nor the gateway's its control socket.
+        let other_program = TcpListener::bind("127.0.0.1:8082").unwrap();
+        let obstacle = machine.path("data/data-plane-gateway.sock.new");
+        fs::create_dir(&obstacle).unwrap();
+        let knarr = machine.start(&format!("{UP} {PUBLISH} --publish 8082:81"));
+        knarr.until_output("failed to start the node", 1);
+        knarr.until_output("failed to create the data plane's socket", 3);
+
+        assert_follows_the_api(machine, "meanwhile");
+        load.assert_no_failure("while the successors fail");
+        assert_eq!(processes(machine), first);
+
+        drop(other_program);
+        fs::remove_dir(obstacle).unwrap();
+        knarr.line("Ready", |line| line.starts_with("Ready"));
+        until_replaced(machine, NODE, first[0]);
+        until_replaced(machine, PROXY, first[2]);
+        load.assert_no_failure("after the handover");
     });
 }
 

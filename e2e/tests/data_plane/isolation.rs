@@ -1,20 +1,38 @@
 //! The proxy's confinement and limits, and the supervision of the data plane's processes.
 
-use std::net::TcpListener;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
 use super::*;
 
+/// The addresses of a process's private, writable memory.
+fn writable_mappings(pid: i32) -> Vec<Range<u64>> {
+    let maps = fs::read_to_string(format!("/proc/{pid}/maps")).unwrap();
+    let addresses = |line: &str| {
+        let mut bounds = line.split(['-', ' ']).map(|it| u64::from_str_radix(it, 16).unwrap());
+        bounds.next().unwrap()..bounds.next().unwrap()
+    };
+
+    maps.lines().filter(|line| line.contains(" rw-p ")).map(addresses).collect()
+}
+
+/// Simulates a leak: makes the unused end of the allocator's arena resident.
+fn leak_memory(pid: i32, bytes: u64) {
+    let arena = writable_mappings(pid).into_iter().max_by_key(|it| it.end - it.start).unwrap();
+    assert!(arena.end - arena.start > 4 * bytes, "{arena:x?}");
+
+    // Another mapping may be merged with the arena's end. The process may be killed meanwhile.
+    let memory = fs::File::options().write(true).open(format!("/proc/{pid}/mem")).unwrap();
+    memory.write_all_at(&vec![0; bytes as usize], arena.end - 2 * bytes).ok();
+}
+
 /// Whether a process has these bytes in its writable memory.
 fn has_in_memory(pid: i32, wanted: &str) -> bool {
     let memory = fs::File::open(format!("/proc/{pid}/mem")).unwrap();
-    let maps = fs::read_to_string(format!("/proc/{pid}/maps")).unwrap();
 
-    maps.lines().filter(|line| line.contains(" rw-p ")).any(|line| {
-        let mut bounds = line.split(['-', ' ']).map(|it| u64::from_str_radix(it, 16).unwrap());
-        let start = bounds.next().unwrap();
+    writable_mappings(pid).into_iter().any(|Range { start, end }| {
         // The allocator uses only the beginning of its arena.
-        let mut bytes = vec![0; (bounds.next().unwrap() - start).min(128 << 20) as usize];
+        let mut bytes = vec![0; (end - start).min(128 << 20) as usize];
 
         memory.read_at(&mut bytes, start).ok();
         memchr::memmem::find(&bytes, wanted.as_bytes()).is_some()
@@ -107,6 +125,52 @@ fn api_answers_and_pods_stay_while_the_gateway_is_at_its_limits() {
             load.until_recovered(limit);
             assert_eq!(processes(machine), running);
         }
+
+        // The pools keep traffic below the memory limit, so only a leak exceeds it.
+        let [node, controller, proxy] = processes(machine);
+        leak_memory(proxy, 128 << 20);
+        knarr.until_output("bytes exceed --gateway-max-memory", 1);
+        until_replaced(machine, PROXY, proxy);
+
+        drop(Load::start("127.0.0.1", "http", PATIENCE));
+        assert_cluster_is_unharmed(machine, &pods);
+        assert_eq!(processes(machine)[..2], [node, controller]);
+    });
+}
+
+#[test]
+fn proxy_restarts_with_its_last_routes_while_a_kind_is_unsynced() {
+    alone(|machine| {
+        let mut server = machine.server();
+        let annotation = "--annotation nginx.ingress.kubernetes.io";
+        let redirect = format!("{annotation}/permanent-redirect=https://last.example");
+        machine.kubectl(&format!("create ingress web --rule /*=web:80 {redirect}"));
+        let redirects = || run("curl -m 5 --noproxy '*' -i 127.0.0.1").out.contains("last.example");
+        eventually(PATIENCE, "the route is served", || {
+            process(machine, PROXY).is_some() && redirects()
+        });
+
+        // Without the rule for core resources, open watches continue, and a new one is refused.
+        let patch = r#"[{"op":"remove","path":"/rules/1"}]"#;
+        machine.kubectl(&format!(
+            "patch clusterrole system:controller:gateway --type json -p {patch}"
+        ));
+        let headers = format!("{annotation}/custom-headers=default/headers");
+        machine.kubectl(&format!("create ingress new --rule new.example/*=web:80 {headers}"));
+        server.line("the refused watch", |line| {
+            line.contains("failed to start a watch") && line.contains("configmaps")
+        });
+        machine.kubectl("delete ingress web");
+
+        let assert_restarts = || {
+            let proxy = process(machine, PROXY).unwrap();
+            signal(proxy, Signal::KILL);
+            until_replaced(machine, PROXY, proxy);
+            eventually(PATIENCE, "the last route is served", redirects);
+        };
+        assert_restarts();
+        server.end(Signal::KILL);
+        assert_restarts();
     });
 }
 
