@@ -19,10 +19,11 @@ fn nft(script: &str) {
     Outcome::of(Command::new("nft").arg(script)).success();
 }
 
-/// Applies rules to all frames between the nodes.
+/// Applies rules to all frames between the nodes. They come before br_netfilter, which would show
+/// them the addresses after the first node's NAT, and not those on the wire.
 fn add_filter(name: &str, rules: &str) {
-    for hook in ["input", "output"] {
-        let chain = format!("type filter hook {hook} priority 0; {rules};");
+    for hook in ["prerouting", "output"] {
+        let chain = format!("type filter hook {hook} priority -300; {rules};");
         nft(&format!("table bridge {name} {{ chain {hook} {{ {chain} }}; }}"));
     }
 }
@@ -78,6 +79,11 @@ fn network_that_checks_addresses_is_crossed_by_the_tunnel() {
         nft("delete table bridge firewall");
         eventually(PATIENCE, "all routes use the tunnel", || tunnel_routes(machine) == 4);
         assert_pods_connect(machine);
+        eventually(PATIENCE, "the nodes report the tunnel", || {
+            !machine.knarr("why node/node-1 @kubeconfig").out.contains(remedy)
+        });
+        let check = machine.check_network("@kubeconfig").success();
+        assert!(check.contains("own address is expected"), "{check}");
 
         let monitor = Running::start("monitor", Command::new("ip").args(["monitor", "route"]));
         assert!(up.end(Signal::TERM).success());

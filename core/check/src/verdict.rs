@@ -61,6 +61,8 @@ pub struct Findings {
     pub node_port: u16,
     /// See [`crate::paths::notes`].
     pub path_notes: Vec<String>,
+    /// See [`crate::paths::tunnel_peers`].
+    pub tunnel_peers: BTreeMap<String, BTreeSet<IpAddr>>,
 }
 
 impl NodeInfo {
@@ -320,7 +322,10 @@ impl Findings {
         for (client, log) in self.pod_clients() {
             for node in self.ready_nodes() {
                 for ip in &node.addresses {
-                    let is_source = |ip| client.addresses.contains(&ip);
+                    let is_source = |source| {
+                        client.addresses.contains(&source)
+                            || self.is_expected_masquerade(&client.node, source, *ip)
+                    };
                     let path = format!("{} on {} to node {}", client.name, client.node, node.name);
                     why.extend(check_source_address(
                         log.answer(&format!("node/{ip}")),
@@ -331,6 +336,12 @@ impl Findings {
             }
         }
         why
+    }
+
+    /// Whether `source` is an address of `node`, and `destination` one of a tunnel's other end.
+    fn is_expected_masquerade(&self, node: &str, source: IpAddr, destination: IpAddr) -> bool {
+        self.tunnel_peers.get(node).is_some_and(|peers| peers.contains(&destination))
+            && self.host_clients().any(|(host, log)| host.node == node && log.own.contains(&source))
     }
 
     fn same_address(&self) -> Vec<String> {
@@ -479,6 +490,22 @@ mod tests {
     #[test]
     fn healthy_network_passes_all_checks() {
         assert_eq!(failing(&healthy()), [0; 0], "{:?}", healthy().verdicts());
+    }
+
+    #[test]
+    fn tunnel_excuses_only_the_masquerade_from_a_pod_to_the_other_node() {
+        for (target, seen_as, failed) in [
+            ("node/10.44.0.2", "10.44.0.1", &[][..]),
+            ("node/10.44.0.2", "192.0.2.1", &[6]),
+            ("node/10.44.0.1", "10.44.0.1", &[6]),
+            ("pod/server-1/10.42.2.2", "10.44.0.1", &[5, 7]),
+        ] {
+            let mut findings = healthy();
+            findings.tunnel_peers.insert("a".into(), [ip("10.44.0.2")].into());
+            findings.clients[0].1.got.insert(target.into(), seen_as.into());
+
+            assert_eq!(failing(&findings), failed, "{target} as {seen_as}");
+        }
     }
 
     #[test]

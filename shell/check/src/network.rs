@@ -96,6 +96,8 @@ impl Check {
         // Listed again, because a node that has just started had no probe results yet.
         let list = self.client.list(NODES, "", "").await?;
         findings.path_notes = knarr_check_core::paths::notes(&list);
+        findings.tunnel_peers =
+            knarr_check_core::paths::tunnel_peers(&list).map_err(CheckError::Cluster)?;
         Ok(findings)
     }
 

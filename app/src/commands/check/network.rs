@@ -76,6 +76,9 @@ fn report(findings: &Findings) -> Result<(), Fatal> {
     if failed > 0 {
         findings.path_notes.iter().for_each(|note| println!("note   {note}"));
     }
+    if findings.tunnel_peers.values().any(|peers| !peers.is_empty()) {
+        println!("note   with a tunnel, NAT from Pods to the other node's own address is expected");
+    }
 
     let skipped: Vec<&str> =
         findings.nodes.iter().filter(|node| !node.ready).map(|node| node.name.as_str()).collect();
