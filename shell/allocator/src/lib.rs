@@ -11,6 +11,7 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ffi::c_long;
+use std::fmt::Display;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use libmimalloc_sys::{
@@ -51,7 +52,7 @@ impl ByRole {
     pub fn use_huge_pages_if_large(&self) {
         // SAFETY: as in `give_back_soon`.
         unsafe {
-            if mi_option_get(ALLOW_THP) == 1 && anonymous_memory() > Some(LARGE_HEAP) {
+            if mi_option_get(ALLOW_THP) == 1 && anonymous_memory("self") > Some(LARGE_HEAP as u64) {
                 mi_option_set(ALLOW_THP, PURGE_WHOLE_HUGE_PAGES);
                 mi_option_set(PURGE_DELAY, LARGE_GIVE_BACK_MS);
                 let _ = disable_transparent_huge_pages(false);
@@ -60,11 +61,11 @@ impl ByRole {
     }
 }
 
-/// The resident anonymous memory of this process, in bytes.
-fn anonymous_memory() -> Option<usize> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+/// The resident anonymous memory of a process, in bytes. `process` is its ID, or `self`.
+pub fn anonymous_memory(process: impl Display) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
-    Some(line.split_whitespace().next()?.parse::<usize>().ok()? << 10)
+    Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
 /// `mi_option_purge_delay` of mimalloc 3, in milliseconds.
@@ -127,8 +128,7 @@ fn is_plain(size: usize, align: usize) -> bool {
 // mimalloc function may be freed by any other.
 unsafe impl GlobalAlloc for ByRole {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let size = layout.size();
-        let align = layout.align();
+        let (size, align) = (layout.size(), layout.align());
         // SAFETY: the caller's promises are passed on.
         unsafe {
             match (self.is_shim(), is_plain(size, align)) {
@@ -140,8 +140,7 @@ unsafe impl GlobalAlloc for ByRole {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        let size = layout.size();
-        let align = layout.align();
+        let (size, align) = (layout.size(), layout.align());
         // SAFETY: the caller's promises are passed on.
         unsafe {
             match (self.is_shim(), is_plain(size, align)) {
@@ -200,14 +199,12 @@ mod tests {
                 let zeroed = server.alloc_zeroed(layout);
                 assert!(slice::from_raw_parts(zeroed, size).iter().all(|&byte| byte == 0));
                 zeroed.write_bytes(7, size);
-
                 // Allocate several: some get a free block that is aligned by chance.
                 let others: Vec<*mut u8> = (0..20).map(|_| server.alloc(layout)).collect();
                 let grown = server.realloc(zeroed, layout, 2 * size + 1);
                 assert!(slice::from_raw_parts(grown, size).iter().all(|&byte| byte == 7));
                 let fits = |block: &*mut u8| block.addr().is_multiple_of(align);
                 assert!(others.iter().all(fits) && fits(&grown), "{size} {align}");
-
                 others.into_iter().for_each(|block| server.dealloc(block, layout));
                 let layout = Layout::from_size_align(2 * size + 1, align).unwrap();
                 server.dealloc(grown, layout);
@@ -218,18 +215,15 @@ mod tests {
     /// Without `give_back_soon` the memory would stay resident.
     #[test]
     fn freed_memory_is_returned_to_the_kernel() {
-        let server = ByRole("pod-shim");
-        let layout = Layout::new::<[u64; 40]>();
-        let resident = || anonymous_memory().unwrap();
+        let (server, layout) = (ByRole("pod-shim"), Layout::new::<[u64; 40]>());
+        let resident = || anonymous_memory("self").unwrap();
         server.give_back_soon();
-
         // SAFETY: every allocated block is freed.
         unsafe {
             let block = || server.alloc_zeroed(layout).cast::<[u64; 40]>();
             let blocks: Vec<_> = (0..100_000).map(|_| block()).collect();
             blocks.iter().for_each(|block| block.write([1; 40]));
             let full = resident();
-
             blocks.into_iter().for_each(|block| server.dealloc(block.cast(), layout));
             while resident() > full - (20 << 20) {
                 server.give_back();
