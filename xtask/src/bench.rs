@@ -111,7 +111,8 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     }
     let short = BENCHMARKS.iter().map(|(name, about, _)| (*name, *about));
     let known = short.chain(LONG.iter().map(|(name, about, ..)| (*name, *about)));
-    let (names, wanted) = (names(args), |name: &str| known.clone().any(|known| known.0 == name));
+    let names = names(args);
+    let wanted = |name: &str| known.clone().any(|known| known.0 == name);
     let is_known_flag = |arg: &&String| ["--knarr", "--json", "--count"].contains(&arg.as_str());
     let flags = args.iter().filter(|arg| arg.starts_with("--") && !is_known_flag(arg));
     let unknown = names.iter().copied().filter(|name| !wanted(name));
@@ -211,7 +212,8 @@ impl Row {
     fn new(name: impl Into<String>, unit: &'static str, mut samples: Vec<f64>) -> Self {
         samples.sort_by(f64::total_cmp);
         let at = |percent: usize| samples[(samples.len() - 1) * percent / 100];
-        let (min, max) = (Some(at(0)), Some(at(100)));
+        let min = Some(at(0));
+        let max = Some(at(100));
         let name = name.into();
         Self { name, unit, min, median: at(50), p90: at(90), max, target: None }
     }
@@ -253,7 +255,8 @@ fn ms(time: Duration) -> f64 {
 }
 
 fn start(site: &Site) -> Outcome<Vec<Row>> {
-    let (mut fresh, mut again) = (Vec::new(), Vec::new());
+    let mut fresh = Vec::new();
+    let mut again = Vec::new();
     for _ in 0..RUNS {
         let mut cluster = site.up()?;
         fresh.push(ms(cluster.ready));
@@ -319,7 +322,9 @@ fn pod_latency(site: &Site) -> Outcome<Vec<Row>> {
     site.import()?;
     let cluster = site.up()?;
     let mut pods = cluster.pods()?;
-    let (mut times, mut ends, mut rates) = (Vec::new(), Vec::new(), Vec::new());
+    let mut times = Vec::new();
+    let mut ends = Vec::new();
+    let mut rates = Vec::new();
     for n in 0..PODS_ONE_BY_ONE {
         let name = format!("one-{n}");
         let before = Instant::now();
@@ -394,7 +399,8 @@ fn proxy(_: &Site) -> Outcome<Vec<Row>> {
     let row = |(name, word, unit, target): (&str, _, _, _)| -> Outcome<Row> {
         let (median, p90) = percentiles(&text, word).ok_or(format!("no figures: {text}"))?;
         let factor = if unit == "µs" { 1e3 } else { 1.0 };
-        let (median, p90) = (median * factor, p90 * factor);
+        let median = median * factor;
+        let p90 = p90 * factor;
         Ok(Row { name: name.into(), unit, min: None, median, p90, max: None, target })
     };
     rows.into_iter().map(row).collect()
@@ -436,7 +442,8 @@ fn dns(_: &Site) -> Outcome<Vec<Row>> {
     };
     let mut rows = Vec::new();
     for server in ["knarr", "unbound"] {
-        let (rate, cpu) = (figure(server, "rate")? / 1e3, figure(server, "cpu")?);
+        let rate = figure(server, "rate")? / 1e3;
+        let cpu = figure(server, "cpu")?;
         rows.push(row(&format!("DNS queries, {server}"), "k/s", rate, rate));
         rows.push(row(&format!("CPU per query, {server}"), "µs", cpu, cpu));
         let (p50, p90) = percentiles(&text, server).ok_or(format!("no figures: {text}"))?;

@@ -31,7 +31,8 @@ pub(crate) fn generate(tree: &Path) -> Result<(), String> {
     let minor = constant(&base, "DefaultKubeBinaryVersion").and_then(minor);
     let minor = minor.ok_or("DefaultKubeBinaryVersion is not in component-base/version")?;
     let list = "test/compatibility_lifecycle/reference/versioned_feature_list.yaml";
-    let (list, go) = (read(&tree.join(list))?, read(&tree.join("pkg/features/kube_features.go"))?);
+    let list = read(&tree.join(list))?;
+    let go = read(&tree.join("pkg/features/kube_features.go"))?;
     let table = render(&list, &go, minor, &read(Path::new(OUTPUT))?)?;
     fs::write(OUTPUT, table).map_err(|error| format!("{OUTPUT}: {error}"))
 }

@@ -48,7 +48,8 @@ pub(crate) fn check(root: &Path) -> Vec<String> {
         Err(error) => return vec![format!("failed to load the API schema: {error}")],
     };
     let declarations = fs::read_to_string(root.join(DECLARATIONS)).unwrap_or_default();
-    let (mut checker, mut broken) = (Checker::new(schema, &declarations), Vec::new());
+    let mut checker = Checker::new(schema, &declarations);
+    let mut broken = Vec::new();
     for file in ["app", "core", "shell"].iter().flat_map(|dir| rust_files(&root.join(dir))) {
         let name = file.strip_prefix(root).unwrap_or(&file).display().to_string();
         if name.contains("/src/") && !name.contains("/tests/") && !name.ends_with("tests.rs") {

@@ -239,7 +239,8 @@ fn archive(tree: &Tree, config: Value, name: &str) -> io::Result<Vec<u8>> {
     let mut layout = Tree::default();
     let media = |what: &str| format!("application/vnd.oci.image.{what}");
     let mut blob = |what: &str, bytes: Vec<u8>| {
-        let (digest, size) = (sha(&bytes), bytes.len());
+        let digest = sha(&bytes);
+        let size = bytes.len();
         layout.file(&format!("blobs/sha256/{digest}"), 0o644, bytes);
         json!({"mediaType": media(what), "digest": format!("sha256:{digest}"), "size": size})
     };

@@ -68,7 +68,9 @@ fn print_left_out<'a>(groups: impl Iterator<Item = &'a str>) {
 impl Suite<'_> {
     /// Runs the due groups and one more, each if it is expected to end within `minutes`.
     fn run_due(&self, minutes: f64) -> Result<(), String> {
-        let (began, mut ran, mut unfit) = (Instant::now(), Vec::new(), Vec::new());
+        let began = Instant::now();
+        let mut ran = Vec::new();
+        let mut unfit = Vec::new();
         let mut errors = Vec::new();
         for (name, reason) in due::select(self.root, &self.table)? {
             if began.elapsed().as_secs_f64() / 60.0 + self.table.groups[name].minutes > minutes {

@@ -21,7 +21,8 @@ pub(crate) fn check(root: &Path) -> Vec<String> {
 
 fn check_crate(dir: &Path) -> Vec<String> {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
-    let (manifest, main) = (read(&dir.join("Cargo.toml")), read(&dir.join("tests/main.rs")));
+    let manifest = read(&dir.join("Cargo.toml"));
+    let main = read(&dir.join("tests/main.rs"));
     let mut broken = Vec::new();
     for path in children(&dir.join("tests")) {
         let name = path.file_stem().unwrap_or_default().to_string_lossy();

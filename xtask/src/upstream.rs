@@ -78,7 +78,8 @@ fn gate_rows(table: &str) -> Rows {
 }
 
 fn kind_rows(table: &str) -> Rows {
-    let (mut rows, mut resource) = (Rows::new(), String::new());
+    let mut rows = Rows::new();
+    let mut resource = String::new();
     for (name, rest) in lines(table) {
         if name.starts_with('/') {
             rows.insert(format!("{resource}{name}"), rest.to_owned());
@@ -91,7 +92,9 @@ fn kind_rows(table: &str) -> Rows {
 }
 
 fn field_rows(table: &str) -> Rows {
-    let (mut rows, mut package, mut owner) = (Rows::new(), "", String::new());
+    let mut rows = Rows::new();
+    let mut package = "";
+    let mut owner = String::new();
     for line in table.lines() {
         if let Some(name) = line.strip_prefix("package ") {
             package = name;

@@ -72,7 +72,8 @@ pub(crate) async fn run(flags: AgentFlags, shutdown: ShutdownSignal) -> Result<(
     preflight::preflight(&flags.node.paths(), is_embedded, &flags.cluster_cidr).await?;
     let shutdown = if flags.end_with_stdin { or_end_of_stdin(shutdown) } else { shutdown };
     let (shutdown, stop_pods) = node_shutdown::after_pods(shutdown, is_embedded);
-    let (server, mut stopped) = (flags.server.clone(), shutdown.clone());
+    let server = flags.server.clone();
+    let mut stopped = shutdown.clone();
 
     let data_plane = start_data_plane(&flags.node, &shutdown)?;
     tokio::spawn(sd_notify::watchdog_of_process());

@@ -68,9 +68,12 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     };
     tokio::spawn(sd_notify::watchdog(plane.server.clone()));
     print_line(if flags.nodes == 1 { "Starting the node …" } else { "Starting the nodes …" });
-    let (name, readiness) = (first_node::name(&flags)?, Readiness::new(&plane.server).await?);
-    let (mut names, mut further) = (vec![name.clone()], None);
-    let (progress, stop_further) = (watch::Sender::new(Progress::Joining), stop_pods.clone());
+    let name = first_node::name(&flags)?;
+    let readiness = Readiness::new(&plane.server).await?;
+    let mut names = vec![name.clone()];
+    let mut further = None;
+    let progress = watch::Sender::new(Progress::Joining);
+    let stop_further = stop_pods.clone();
     let others = async {
         progress.subscribe().wait_for(|it| *it != Progress::Joining).await.ok();
         let mut children = Vec::new();
@@ -83,7 +86,8 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
         let supervise =
             nodes::supervise(children, fail, shutdown.clone(), stop_further.subscribe());
         further = Some(tokio::spawn(supervise));
-        let (ready, servers) = (readiness.wait(&names, failed).await?, servers.all_ready().await?);
+        let ready = readiness.wait(&names, failed).await?;
+        let servers = servers.all_ready().await?;
         tokio::join!(data_plane.ready(), plane.wait_for_gateway());
         mark_control_plane(&plane.server, &names[0]).await;
         started::when_ready(&flags, &plane).await;
@@ -219,7 +223,8 @@ async fn choose_addresses(
     if online.reason().is_some() || is_new && has_route {
         return Ok((None, local_nodes, None));
     }
-    let (server, node_ip) = (&mut flags.server, &mut flags.node.node_ip);
+    let server = &mut flags.server;
+    let node_ip = &mut flags.node.node_ip;
     let given =
         node_ip.iter().copied().chain(server.advertise_address).chain([server.bind_address]);
     if let Some(given) = { given }.find(|ip| !ip.is_unspecified() && !ip.is_loopback()) {
@@ -268,7 +273,8 @@ fn list(all: &[(&str, &[String])]) -> String {
 fn print_ready(flags: &UpFlags, plane: &ControlPlane, all: &[(&str, &[String])], began: Instant) {
     let seconds = began.elapsed().as_secs_f64();
     let kubeconfig = started::kubeconfig(flags);
-    let (kubeconfig, cluster) = (kubeconfig.display(), selection::node_flags());
+    let kubeconfig = kubeconfig.display();
+    let cluster = selection::node_flags();
     let ready = format!("Ready: {}{} ({seconds:.2} s)", list(all), plane.admin_url);
     print_line(&ready);
     sd_notify::ready(&ready);
@@ -276,7 +282,8 @@ fn print_ready(flags: &UpFlags, plane: &ControlPlane, all: &[(&str, &[String])],
     if journal::is_stderr() {
         return print_line(selection::qualify("To use kubectl, run `sudo knarr kubeconfig`"));
     }
-    let (context, is_rootless) = (flags.server.cluster_name(), selection::is_rootless());
+    let context = flags.server.cluster_name();
+    let is_rootless = selection::is_rootless();
     print_line(format_args!("context: {context}\nkubeconfig: {kubeconfig}"));
     // A rootless node's paths are not the host's.
     if !is_rootless {

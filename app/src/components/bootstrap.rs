@@ -101,7 +101,8 @@ async fn remove_disabled(client: &Client, disabled: &[AddOn]) -> Result<(), Clie
         if !disabled.contains(&add_on) {
             continue;
         }
-        let (resource, key) = (Resource::new(version, plural), ObjectKey::new(namespace, name));
+        let resource = Resource::new(version, plural);
+        let key = ObjectKey::new(namespace, name);
         match client.get(resource, &key).await {
             Ok(live) if add_on.owns(&live) => {
                 token::delete(client, resource, &key).await?;

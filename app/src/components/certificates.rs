@@ -211,7 +211,8 @@ mod tests {
     #[test]
     fn partially_written_new_ca_is_not_a_rotation_step() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (dir, file) = (dir.path(), dir.path().join(rotation::NEXT));
+        let file = dir.path().join(rotation::NEXT);
+        let dir = dir.path();
         Authority::load_or_create(dir).expect("a CA");
         rotation::prepare(&[dir]).expect("prepared");
         assert!(has_taken_step(dir, Phase::Idle) && !has_taken_step(dir, Phase::Prepared));

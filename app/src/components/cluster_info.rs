@@ -127,7 +127,8 @@ pub(crate) async fn publish_discovery(
     let object = json!({"apiVersion": "v1", "kind": "ConfigMap",
         "metadata": {"name": "cluster-info"}, "data": {"kubeconfig": kubeconfig.to_string()}});
     let path = CONFIG_MAPS.object_path(&ObjectKey::new("kube-public", "cluster-info"), "");
-    let (target, body) = (format!("{path}?fieldManager=knarr"), object.to_string().into());
+    let target = format!("{path}?fieldManager=knarr");
+    let body = object.to_string().into();
     match client.send(Method::Patch, &target, "application/apply-patch+yaml", body).await {
         Err(error) if error.is(Reason::Conflict) => Ok(()),
         result => result.map(drop),

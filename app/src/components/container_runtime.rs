@@ -93,7 +93,8 @@ impl Peers for Nodes {
 }
 
 fn serve(socket: PathBuf, cri: &Cri, shutdown: ShutdownSignal) -> impl Future<Output = ()> + use<> {
-    let (runtime, images) = (Arc::downgrade(&cri.runtime), Arc::downgrade(&cri.images));
+    let runtime = Arc::downgrade(&cri.runtime);
+    let images = Arc::downgrade(&cri.images);
     async move {
         if let Err(error) = knarr_cri::serve(&socket, runtime, images, shutdown).await {
             warn!(socket = %socket.display(), %error, "failed to serve CRI");

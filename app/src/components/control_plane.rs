@@ -93,7 +93,8 @@ impl ControlPlane {
         local_nodes: &LocalNodes,
         mut shutdown: ShutdownSignal,
     ) -> Result<Option<Self>, Fatal> {
-        let (mut store, note) = (None, knarr_os::paths::superseded(&config.data_dir));
+        let mut store = None;
+        let note = knarr_os::paths::superseded(&config.data_dir);
         let is_rejoining = note.exists();
         let start = Self::start_with(config, local_nodes, shutdown.clone(), &mut store);
         let Some(started) = process::unless_shutdown(shutdown.clone(), start).await else {
@@ -123,7 +124,8 @@ impl ControlPlane {
         opened: &mut Option<knarr_store::Store>,
     ) -> Result<Self, Fatal> {
         let (listeners, port) = listen(config, local_nodes).await?;
-        let (advertise, data) = (config.advertise, config.data_dir.as_path());
+        let advertise = config.advertise;
+        let data = config.data_dir.as_path();
         let url_of = |ip: IpAddr| format!("https://{}", SocketAddr::new(ip, port));
         let ranges = Ranges::check(&config.service_cidrs, &config.cluster_cidrs, advertise)?;
         check_data_dir(config, &ranges)?;
@@ -137,7 +139,8 @@ impl ControlPlane {
         let authority = catch_up(config, &store, authority).await?;
         let ca_rotation =
             (knarr_os::paths::pki(data), rotation::phase(&knarr_os::paths::pki(data)));
-        let (url, endpoint) = (url_of(advertise), url_of(config.virtual_ip.unwrap_or(advertise)));
+        let url = url_of(advertise);
+        let endpoint = url_of(config.virtual_ip.unwrap_or(advertise));
         let admin_url = config.host_address.map_or_else(|| endpoint.clone(), url_of);
         let urls = Urls { own: url.clone(), endpoint: admin_url.clone() };
         let own =
@@ -204,7 +207,8 @@ impl ControlPlane {
         // Manifests act as an administrator's `kubectl apply`, so RBAC does not limit them.
         let client =
             self.server.clone().client(User::new(knarr_manifests::USER, &["system:masters"]));
-        let (restored, mut shutdown) = (self.restored.clone(), shutdown.clone());
+        let restored = self.restored.clone();
+        let mut shutdown = shutdown.clone();
         self.tasks.spawn(async move {
             tokio::select! {
                 () = knarr_manifests::run(dir, client, host_name, restored) => {}
@@ -249,7 +253,8 @@ impl ControlPlane {
         let chain = certificates::ca_chain(&self.ca_rotation.0, self.authority());
         let bundle = self.authority().bundle() + &chain;
         let config = controller_manager::config(&bundle, &self.cluster_cidrs, controllers);
-        let (server, signer) = (self.server.clone(), self.authority().signer());
+        let server = self.server.clone();
+        let signer = self.authority().signer();
         let store = self.server.store().clone();
         let blocked_at = Arc::new(move || store.blocked_at().map(|revision| revision.0));
         let lease = Lease::new(controller_manager::LEASE, holder.clone());
@@ -264,7 +269,8 @@ impl ControlPlane {
         let manager = move || {
             controller_manager::in_process(&server, signer.clone(), config.clone(), &gauges)
         };
-        let (store, end) = (self.server.store().clone(), shutdown.clone());
+        let store = self.server.store().clone();
+        let end = shutdown.clone();
         self.tasks.spawn(async move {
             storage::until_voter(&store, end.clone()).await;
             controller_manager::run_leading(client, lease, end, manager).await;
@@ -295,7 +301,8 @@ impl ControlPlane {
         let access = MetricsAccess { ca: self.authority().for_clients(), ..Default::default() };
         let subject =
             health::Subject { lease, gauges: gauges.clone(), client: client.clone(), access };
-        let (serving, mut shutdown) = (health::bind(address, subject).await?, shutdown.clone());
+        let serving = health::bind(address, subject).await?;
+        let mut shutdown = shutdown.clone();
         self.tasks.spawn(async move {
             tokio::select! {
                 () = serving => {}
@@ -346,7 +353,8 @@ impl ControlPlane {
             }
         });
 
-        let (server, mut restored) = (Arc::downgrade(&self.server), self.restored.clone());
+        let server = Arc::downgrade(&self.server);
+        let mut restored = self.restored.clone();
         tokio::spawn(async move {
             while let Some(server) = server.upgrade() {
                 knarr_gateway::serve_classes(&bootstrap_client(server.clone()), &classes).await;

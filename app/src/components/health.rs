@@ -111,7 +111,8 @@ pub(crate) async fn bind(
 
 async fn serve(listener: Option<Listener>, server: Arc<Server>) {
     let Some(listener) = listener else { return std::future::pending().await };
-    let (listener, mut connections) = (listener.await, JoinSet::new());
+    let listener = listener.await;
+    let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
@@ -166,7 +167,8 @@ impl Server {
     }
 
     async fn check(&self, peer: Peer, head: &hyper::http::request::Parts) -> Result<(), Refusal> {
-        let (client, path) = (&self.subject.client, head.uri.path());
+        let client = &self.subject.client;
+        let path = head.uri.path();
         if is_health_check(path) {
             return Ok(());
         }

@@ -77,7 +77,8 @@ impl NodeBootstrap {
         mut node: PreparedNode,
         shutdown: ShutdownSignal,
     ) -> Result<(), Fatal> {
-        let (client, certificates) = (node.informers.client().clone(), node.certificates.clone());
+        let client = node.informers.client().clone();
+        let certificates = node.certificates.clone();
         let mut tasks = JoinSet::new();
         let servers = self.identity.known_servers();
         node.config.tunnel_servers = Some(servers.subscribe());
@@ -205,7 +206,8 @@ impl PreparedNode {
     /// The configuration of network policies, and the records that they and DNS keep if they run.
     fn policies_and_facts(&self) -> (PoliciesConfig, FactSources) {
         let runs = |add_on| !self.disabled.contains(&add_on);
-        let (node_name, instance) = (self.config.name.clone(), self.config.instance.clone());
+        let node_name = self.config.name.clone();
+        let instance = self.config.instance.clone();
         let drops = DropLog::new(&instance);
         let facts = FactSources {
             pods: Some(self.data_plane.pods.clone()),
@@ -223,7 +225,8 @@ impl PreparedNode {
         let (policies, facts) = self.policies_and_facts();
         let serves_dns = self.serves_dns();
         let runs_policies = !self.disabled.contains(&AddOn::NetworkPolicy);
-        let (instance, services) = (self.config.instance.clone(), self.service_cidrs.clone());
+        let instance = self.config.instance.clone();
+        let services = self.service_cidrs.clone();
         let informers = self.informers.clone();
         let mut tasks = JoinSet::new();
         tasks.spawn(service_route::route_services(instance, services, self.addresses()));

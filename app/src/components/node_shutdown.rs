@@ -23,7 +23,8 @@ pub(crate) fn after_pods(
     mut shutdown: ShutdownSignal,
     has_embedded_runtime: bool,
 ) -> (ShutdownSignal, StopPods) {
-    let ((send, delayed), stop_pods) = (watch::channel(false), StopPods::new(false));
+    let (send, delayed) = watch::channel(false);
+    let stop_pods = StopPods::new(false);
     let stop = stop_pods.clone();
     // The containers of an external runtime outlive the container that knarr runs in.
     let ends_with_init = init::is_child() && has_embedded_runtime;

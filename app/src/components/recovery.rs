@@ -55,7 +55,8 @@ pub(crate) fn check_complete(data: &Path) -> Result<(), Fatal> {
 
 /// Refuses a cluster whose CA is missing. With a new one, no node or kubeconfig would work.
 pub(crate) fn check_ca(data: &Path) -> Result<(), Fatal> {
-    let (pki, permit) = (knarr_os::paths::pki(data), data.join(NEW_CA));
+    let pki = knarr_os::paths::pki(data);
+    let permit = data.join(NEW_CA);
     if pki.join("ca.key").exists() || permit.exists() || !knarr_os::paths::store(data).exists() {
         return Ok(());
     }

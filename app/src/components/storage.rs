@@ -256,7 +256,8 @@ async fn restart_after_restore(rolled_back: impl Future<Output = bool>) {
 fn config(etcd: &ExternalEtcd) -> ExternalConfig {
     let theirs = format!("/{}/", etcd.prefix.trim_matches('/'));
     let schema = Arc::new(Schema::builtin());
-    let (canonical, outgoing) = (canonical(schema.clone()), outgoing(schema));
+    let canonical = canonical(schema.clone());
+    let outgoing = outgoing(schema);
     ExternalConfig {
         endpoints: etcd.endpoints.clone(),
         tls: etcd.tls.clone(),

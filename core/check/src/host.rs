@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn unset_or_rewound_clock_is_a_warning() {
-        let (now, hour) = (EARLIEST_TIME, Duration::from_secs(3600));
+        let now = EARLIEST_TIME;
+        let hour = Duration::from_secs(3600);
         assert_eq!(clock(now, Some(now - hour)).severity, Severity::Ok);
         assert_eq!(clock(now, Some(now + hour)).severity, Severity::Warning);
         assert_eq!(clock(Duration::ZERO, None).severity, Severity::Warning);

@@ -112,7 +112,8 @@ impl ClientLog {
         let mut log = Self::default();
         for line in text.lines() {
             let mut words = line.splitn(3, ' ');
-            let (verb, word) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+            let verb = words.next().unwrap_or_default();
+            let word = words.next().unwrap_or_default();
             let rest = words.next().unwrap_or_default().trim().to_owned();
             match verb {
                 "own" => log.own.extend(address(word)),

@@ -118,10 +118,18 @@ impl<C> Router<C> {
         let host = auth.url.host.as_deref().unwrap_or(head.host);
         let port = self.auth_port(auth, arrival, host).filter(|_| !auth.is_service)?;
         let table = self.host(port, host)?;
-        let (path, method) = (&*auth.url.path, &*auth.method);
+        let path = &*auth.url.path;
+        let method = &*auth.method;
         let header = &|name: &str| (head.header)(name);
-        let (client, is_https) = (head.client, auth.url.is_https);
-        let request = RequestHead { client, is_https, host, path, query: "", method, header };
+        let request = RequestHead {
+            client: head.client,
+            is_https: auth.url.is_https,
+            host,
+            path,
+            query: "",
+            method,
+            header,
+        };
         Some((table, table.best_match(&request, &Steps::default())?.0))
     }
 
@@ -137,14 +145,24 @@ impl<C> Router<C> {
 
     /// The problem with an Ingress's `auth-url`, for its status.
     pub(crate) fn auth_problem(&self, offer: &Offer<C>) -> Option<AuthProblem> {
-        let (mut failure, mut warning, mut is_total) = (None, None, true);
+        let mut failure = None;
+        let mut warning = None;
+        let mut is_total = true;
         for ((name, port), claim) in offer.claims.iter().filter(|it| it.1.role != Role::Canary) {
             let Some(table) = self.ports.get(port).and_then(|all| all.get(name)) else { continue };
             let is_wildcard = name.is_empty() || name.starts_with('.');
             let host = &format!("{}{name}", if is_wildcard { "_" } else { "" });
-            let (client, header) = ([0; 4].into(), &|_: &str| None);
-            let (is_https, path, query) = (true, "/", "");
-            let head = RequestHead { client, is_https, host, path, query, method: "GET", header };
+            let client = [0; 4].into();
+            let header = &|_: &str| None;
+            let head = RequestHead {
+                client,
+                is_https: true,
+                host,
+                path: "/",
+                query: "",
+                method: "GET",
+                header,
+            };
             for (entry, check) in &table.protected {
                 if entry.rank.origin.object != claim.origin.object {
                     continue;
@@ -166,7 +184,8 @@ impl<C> Router<C> {
     ) -> Option<Conflict> {
         let Check::External(auth) = check else { return None };
         let (table, target) = self.auth_rule(auth, arrival, head)?;
-        let (path, steps) = (&*auth.url.path, Steps::default());
+        let path = &*auth.url.path;
+        let steps = Steps::default();
         let length = |entry: &Entry| entry.ingress_path.as_ref().map_or(0, |it| it.0.len());
         let mut longer = table.foreign.iter().filter(|it| length(it) > length(target));
         longer.any(|it| it.path.matches(path, &steps)).then_some(Conflict::LongerForeignPath)

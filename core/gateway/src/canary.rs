@@ -34,7 +34,8 @@ impl Canary {
             None => keyword(&value),
         });
         by_header.or_else(|| {
-            let (name, cookies) = (self.cookie.as_deref()?, (head.header)("cookie")?);
+            let name = self.cookie.as_deref()?;
+            let cookies = (head.header)("cookie")?;
             let mut pairs =
                 cookies.split([';', ',']).filter_map(|pair| pair.trim().split_once('='));
             keyword(pairs.find(|(key, _)| *key == name)?.1)

@@ -187,8 +187,8 @@ mod tests {
     /// nginx's documentation of `limit_req`: `burst` requests beyond the rate are served at once.
     #[test]
     fn rate_limit_admits_the_burst_and_then_the_rate() {
-        let (rate, second) =
-            (Rate { interval: Duration::from_secs(1), burst: 5 }, Duration::from_secs);
+        let rate = Rate { interval: Duration::from_secs(1), burst: 5 };
+        let second = Duration::from_secs;
         let mut empty_at = Duration::ZERO;
         let mut admitted = |now| {
             let mut admit = || rate.admit(empty_at, second(now)).map(|next| empty_at = next);

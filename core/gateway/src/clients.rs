@@ -61,7 +61,8 @@ pub(crate) fn find<C: Clone + PartialEq>(
     references: &mut BTreeSet<Id>,
 ) -> ResolvedClientTls {
     let Some(validation) = wanted(gateway, port) else { return ResolvedClientTls::default() };
-    let (mut authorities, mut problem) = (String::new(), None);
+    let mut authorities = String::new();
+    let mut problem = None;
     for reference in &validation.ca_certificate_refs {
         match authority(gateway, reference, cluster, references) {
             Ok(text) => authorities.push_str(text),

@@ -353,7 +353,8 @@ impl<C: Clone + PartialEq> Cluster<C> {
         kind: Kind,
         change: &Change,
     ) -> Result<Vec<Key>, serde_json::Error> {
-        let (read_key_pair, has_certificate) = (self.read_key_pair, self.has_certificate);
+        let read_key_pair = self.read_key_pair;
+        let has_certificate = self.has_certificate;
         match kind {
             Kind::Service | Kind::EndpointSlice => {
                 let resource =

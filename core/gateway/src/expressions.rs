@@ -90,7 +90,8 @@ impl Expression {
     pub(crate) fn replace(&self, text: &str, replacement: &str) -> Option<String> {
         let mut captures = self.regex.create_captures();
         self.regex.captures(text, &mut captures);
-        let (whole, pattern) = (captures.get_group(1)?, captures.pattern()?);
+        let whole = captures.get_group(1)?;
+        let pattern = captures.pattern()?;
         let append = |at: usize, to: &mut String| {
             let span = captures.get_group(at.min(MAX_INGRESS_GROUPS + 1) + 1);
             to.push_str(span.map_or("", |span| &text[span.range()]));
@@ -109,7 +110,8 @@ impl Expression {
         let config = config.hybrid(false).dfa(false).backtrack(false);
         let regex = Regex::builder().configure(config).build(&whole);
         let regex = regex.map_err(|error| format!("{text}: {error}"))?;
-        let (mut prefix, folds) = (String::new(), folds(&tree));
+        let mut prefix = String::new();
+        let folds = folds(&tree);
         add_prefix(&tree, &mut prefix);
         if folds && !prefix.is_ascii() {
             prefix.clear();
@@ -446,7 +448,8 @@ mod tests {
             "[a-bd-eg-hj-km-np-qs-tв-гж-зл-м]{50}",
         ] {
             let expression = Expression::new(text).unwrap_or_else(|why| panic!("{why}"));
-            let (takes, weight) = (expression.regex.memory_usage(), weigh(text));
+            let takes = expression.regex.memory_usage();
+            let weight = weigh(text);
             assert!(takes <= weight, "{text}: {takes} of {weight}");
         }
         for large in
@@ -483,7 +486,8 @@ mod tests {
         assert!(!slow.fits(&"/".repeat(64 << 10), &steps) && !steps.are_left());
         assert!(!slow.fits("/a", &steps), "there are none left");
         // A long cookie, and many short paths.
-        let (canary, picture) = (expression(".*canary=yes.*"), expression(r".*\.(png|jpe?g)"));
+        let canary = expression(".*canary=yes.*");
+        let picture = expression(r".*\.(png|jpe?g)");
         let steps = Steps::default();
         assert!(canary.fits(&format!("{}; canary=yes", "a".repeat(8 << 10)), &steps));
         assert!((0..100).all(|_| !picture.fits("/a/picture/of/somebody.gif", &steps)));

@@ -196,7 +196,8 @@ pub(crate) fn find_set<C: Clone + PartialEq>(
     config: &Config,
     own: Option<IpAddr>,
 ) -> ResolvedListenerSet<C> {
-    let (namespace, key) = (&*set.metadata.namespace, gateway.metadata.key());
+    let namespace = &*set.metadata.namespace;
+    let key = gateway.metadata.key();
     let mut references: BTreeSet<Id> = [(Kind::Namespace, Key::new("", namespace))].into();
     let refused = |accepted, programmed, message: &str, references| {
         let accepted = Condition::bad("Accepted", accepted, message);

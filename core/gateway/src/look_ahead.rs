@@ -44,7 +44,9 @@ pub(crate) fn split(pattern: &str) -> (String, Vec<LookAhead<String>>) {
 }
 
 fn try_split(pattern: &str) -> Option<(String, Vec<LookAhead<String>>)> {
-    let (mut main, mut literal, mut found) = (String::new(), String::new(), Vec::new());
+    let mut main = String::new();
+    let mut literal = String::new();
+    let mut found = Vec::new();
     let mut rest = pattern.strip_prefix('^').unwrap_or(pattern);
     while rest.contains("(?!") || rest.contains("(?=") {
         let is_negative = rest.starts_with("(?!");
@@ -83,7 +85,8 @@ fn fixed_token(text: &str) -> Option<&str> {
 
 /// The characters of a pattern that are neither escaped nor in a class, with their offsets.
 fn syntax(pattern: &str) -> impl Iterator<Item = (usize, char)> {
-    let (mut is_escaped, mut is_in_class) = (false, false);
+    let mut is_escaped = false;
+    let mut is_in_class = false;
     pattern.char_indices().filter(move |(_, letter)| {
         let is_syntax = !is_escaped && !is_in_class;
         if !is_escaped && matches!(letter, '[' | ']') {

@@ -135,7 +135,8 @@ fn action(name: &str, options: &Value, namespace: &str) -> Result<Action, String
         "chain" => chain(options, namespace),
         "headers" => headers(options),
         "addPrefix" | "replacePath" | "stripPrefix" => {
-            let (step, (length, count)) = (path_step(name, options), MAX_PATH);
+            let step = path_step(name, options);
+            let (length, count) = MAX_PATH;
             let why = || format!("{name} needs valid paths: at most {count} of {length} bytes");
             step.map(Arc::new).map(Action::Path).ok_or_else(why)
         }

@@ -379,7 +379,8 @@ impl<C: Clone + PartialEq> Model<C> {
 
     /// An object's claims and its status.
     fn offer(&mut self, (kind, key): &Id) -> (Offer<C>, Option<Value>) {
-        let (cluster, config) = (&self.cluster, &self.config);
+        let cluster = &self.cluster;
+        let config = &self.config;
         match kind {
             Kind::Ingress => {
                 let Some(ingress) = cluster.ingresses.get(key) else { return Default::default() };
@@ -445,7 +446,8 @@ impl<C: Clone + PartialEq> Model<C> {
         let origin = metadata.origin();
         for listener in all.iter().filter(|listener| !listener.is_conflicted()) {
             let Some(protocol) = listener.protocol else { continue };
-            let (host, port) = (&listener.hostname, (listener.port, protocol));
+            let host = &listener.hostname;
+            let port = (listener.port, protocol);
             let claimant = Claimant::new(host, port, &metadata.namespace, Some(gateway.clone()));
             // A listener without a hostname claims nothing: only routes can claim a whole port.
             if !host.is_empty() {
@@ -453,9 +455,14 @@ impl<C: Clone + PartialEq> Model<C> {
             }
             if listener.is_served {
                 let port = (listener.address, (self.config.port(listener.port), protocol));
-                let (origin, terms) = (origin.clone(), listener.terms());
-                let claim =
-                    Claim { claimant, role: Role::Primary, origin, terms, entries: Vec::new() };
+                let terms = listener.terms();
+                let claim = Claim {
+                    claimant,
+                    role: Role::Primary,
+                    origin: origin.clone(),
+                    terms,
+                    entries: Vec::new(),
+                };
                 offer.claims.insert((host.clone(), port), claim);
             }
         }
@@ -500,7 +507,8 @@ impl<C: Clone + PartialEq> Model<C> {
         let set = self.cluster.listener_sets.get(key)?;
         let id = (Kind::ListenerSet, key.clone());
         self.cluster.listeners.get(&id)?;
-        let (gateway, generation) = (set.gateway(), set.metadata.generation);
+        let gateway = set.gateway();
+        let generation = set.metadata.generation;
         let own = self.assigned.get(&gateway).copied();
         let gateway = self.cluster.gateways.get(&gateway)?;
         let found = listeners::find_set(set, gateway, &self.cluster, &self.config, own);

@@ -31,8 +31,8 @@ impl Metadata {
     }
 
     pub(crate) fn route_name(&self, kind: &'static str) -> RouteName {
-        let (namespace, name) = (self.namespace.as_str().into(), self.name.as_str().into());
-        RouteName { kind, namespace, name, is_logged: true }
+        let namespace = self.namespace.as_str().into();
+        RouteName { kind, namespace, name: self.name.as_str().into(), is_logged: true }
     }
 
     pub(crate) fn origin(&self) -> Arc<Origin> {

@@ -251,7 +251,8 @@ impl Owners {
         if !self.is_unrecorded {
             return None;
         }
-        let (maps, key) = (Kind::ConfigMap.resource(), ObjectKey::new(RECORD.0, RECORD.1));
+        let maps = Kind::ConfigMap.resource();
+        let key = ObjectKey::new(RECORD.0, RECORD.1);
         let mut map = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"claims": text},
             "metadata": {"namespace": RECORD.0, "name": RECORD.1}});
         let Some(record) = self.record() else {

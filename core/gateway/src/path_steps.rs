@@ -23,7 +23,8 @@ impl PathStep {
     /// The rewritten path, and the request headers that record the original. `None` if it would
     /// have a dot segment, as `/app../secret` does without `/app`.
     pub fn apply(all: &[Arc<Self>], path: &str) -> Option<(String, Vec<(&'static str, String)>)> {
-        let (mut path, mut headers) = (String::from(path), Vec::new());
+        let mut path = String::from(path);
+        let mut headers = Vec::new();
         for step in all {
             path = step.rewrite(&path, &mut headers);
             if !path.is_empty() && !path.starts_with('/') {

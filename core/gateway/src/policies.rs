@@ -90,8 +90,13 @@ pub(crate) fn settings<C: Clone + PartialEq>(
         let dns = name.hostname.clone().filter(|name| !name.is_empty()).map(AltName::Dns);
         dns.or(name.uri.clone().map(AltName::Uri))
     });
-    let (hostname, names) = (spec.hostname.clone(), names.collect());
-    Ok(BackendTls { hostname, authorities: authorities.into(), names, ..BackendTls::default() })
+    let names = names.collect();
+    Ok(BackendTls {
+        hostname: spec.hostname.clone(),
+        authorities: authorities.into(),
+        names,
+        ..BackendTls::default()
+    })
 }
 
 /// The status of a policy, for each Gateway whose routes lead to its Services.

@@ -45,7 +45,8 @@ impl Rewrite {
 
     /// The value of `X-Forwarded-Prefix`, if it depends on the request.
     pub fn forwarded_prefix(&self, from: &Place<'_>) -> Option<String> {
-        let (prefix, groups) = (self.forwarded_prefix.as_ref()?, self.groups(from.path));
+        let prefix = self.forwarded_prefix.as_ref()?;
+        let groups = self.groups(from.path);
         Some(prefix.expand(|variable| value(variable, &groups, from)))
     }
 

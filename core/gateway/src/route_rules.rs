@@ -110,7 +110,8 @@ impl Rules {
         let matches = if spec.matches.is_empty() { &everything } else { &spec.matches[..] };
         let matches: Vec<_> = matches.iter().map(|wanted| matched(wanted, expressions)).collect();
         let rule = matches.iter().find_map(|one| one.as_ref().err().cloned()).map_or(rule, Err);
-        let (origin, served) = (context.route.metadata.origin(), rule.clone().unwrap_or_default());
+        let origin = context.route.metadata.origin();
+        let served = rule.clone().unwrap_or_default();
         for (of_rule, (path, conditions)) in matches.into_iter().flatten().enumerate() {
             let entry = Entry::new(path, conditions, (&origin, (at, of_rule)), served.clone());
             self.entries.push(Arc::new(entry));

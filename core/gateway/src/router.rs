@@ -300,8 +300,8 @@ impl<C> Router<C> {
         }
         let (rule, prefix) = found.ok_or(NoRoute::NotFound)?;
         if !head.is_https && self.redirects_to_https(port.0, head.host, table, rule) {
-            let (rule, checks) = (to_https(rule), Vec::new());
-            return Ok(Decision { rule, prefix, checks, backend: None });
+            let rule = to_https(rule);
+            return Ok(Decision { rule, prefix, checks: Vec::new(), backend: None });
         }
         if port.1.1 == Protocol::Http && rule.https_redirect == HttpsRedirect::Exempt {
             checks.retain(|check| !matches!(**check, Check::Certificate(_)));

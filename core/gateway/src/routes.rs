@@ -151,7 +151,8 @@ impl<C: Clone + PartialEq> Context<'_, C> {
         let port = (listener.address, (self.config.port(listener.port), protocol));
         let origin = self.route.metadata.origin();
         for host in hosts {
-            let (namespace, gateway) = (&owner.1.namespace, self.cluster.gateway_of(owner));
+            let namespace = &owner.1.namespace;
+            let gateway = self.cluster.gateway_of(owner);
             let claimant = Claimant::new(host, (listener.port, protocol), namespace, gateway);
             offer.names.insert(claimant.clone(), origin.clone());
             if !listener.is_served {

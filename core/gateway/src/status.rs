@@ -68,7 +68,8 @@ pub struct StatusUpdate {
 impl StatusUpdate {
     /// The Events for the warnings.
     pub fn events(&self, live: &Value) -> Vec<Event> {
-        let (uid, ObjectKey { namespace, name }) = (&live["metadata"]["uid"], &self.object);
+        let uid = &live["metadata"]["uid"];
+        let ObjectKey { namespace, name } = &self.object;
         let event = |warning: &Warning| Event {
             kind: EventKind::Warning,
             reason: warning.reason().into(),
@@ -150,7 +151,8 @@ mod tests {
     use super::*;
 
     fn update(live: &Value, status: Value) -> Option<Value> {
-        let (resource, object) = (Resource::new("v1", "pods"), ObjectKey::new("a", "b"));
+        let resource = Resource::new("v1", "pods");
+        let object = ObjectKey::new("a", "b");
         let update = StatusUpdate { warnings: Vec::new(), resource, object, status };
         update.request(live, "now").map(|request| request.body.expect("a patch")["status"].clone())
     }

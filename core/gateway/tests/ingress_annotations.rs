@@ -56,7 +56,8 @@ fn plain_http_does_not_bypass_client_certificate_checks() {
         let other = ingress("h", &["/other", challenge], &[]);
         world_of(&[("a", ingress("h", &["/"], &annotations)), ("a", other)])
     };
-    let (required, optional) = (with_mode("on"), with_mode("optional"));
+    let required = with_mode("on");
+    let optional = with_mode("optional");
     assert_eq!(required.ask("GET", "http://h/other"), "308");
     assert_eq!(required.ask("GET", &format!("http://h{challenge}")), SERVED);
     // The check replaces the client's own `ssl-client-*` headers.
@@ -87,7 +88,8 @@ fn ssl_redirect_does_not_cross_hosts_or_namespaces() {
 
 #[test]
 fn auth_url_is_self_referential_only_on_the_same_host_and_port() {
-    let (http, https) = ((80, Protocol::Http), (443, Protocol::Tls));
+    let http = (80, Protocol::Http);
+    let https = (443, Protocol::Tls);
     let open = || ("a", to("sso", ingress("open.example", &["/"], &[])));
     for (url, expected) in [
         ("http://open.example/auth", true),
@@ -155,7 +157,8 @@ fn auth_url_is_refused_until_its_path_has_a_rule_in_the_namespace() {
     let dotted = |ingress: &Value| ingress.to_string().replace("\"h\"", "\"h.example\"");
     for site in &sites {
         for url in ["http://$host/app/oauth2/auth", "http://h.example/app/oauth2/auth"] {
-            let (mut world, proxy) = (world_of(&[]), dotted(&oauth2("h", "/app/oauth2/auth")));
+            let mut world = world_of(&[]);
+            let proxy = dotted(&oauth2("h", "/app/oauth2/auth"));
             let ask = |world: &Fixture| world.ask("GET", "http://h.example/app/admin/users/all");
             let admin = dotted(&protected("h", "/app/admin/users", url));
             world.line(&format!("ingress a/site {}", dotted(site)));
@@ -256,7 +259,8 @@ fn nginx_configuration_in_an_annotation_refuses_the_ingress() {
         assert_eq!(world.ask("GET", "http://h/"), "503", "{name}");
     }
     for name in ["mirror-target", "upstream-vhost", "x-forwarded-prefix", "rewrite-target"] {
-        let (key, value) = (format!("nginx.ingress.kubernetes.io/{name}"), text);
+        let key = format!("nginx.ingress.kubernetes.io/{name}");
+        let value = text;
         let review = knarr_ingress_annotations_core::Review::new([(&*key, value)]);
         assert!(review.refusal().or(review.warning()).is_some(), "{name}");
     }
@@ -364,7 +368,8 @@ fn auth_url_outside_the_cluster_is_reported_without_external_ranges() {
 
 #[test]
 fn host_without_tls_leaves_port_443_to_a_load_balancer_service() {
-    let (mut world, https) = (world_of(&[("a", ingress("h", &["/"], &[]))]), (443, Protocol::Tls));
+    let mut world = world_of(&[("a", ingress("h", &["/"], &[]))]);
+    let https = (443, Protocol::Tls);
     let balancer = "service b/s {type: LoadBalancer, ports: [{port: 443, protocol: TCP}]}";
     world.line("service b/internal [{port: 443, protocol: TCP}]");
     assert!(world.listens(https));

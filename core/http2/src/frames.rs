@@ -88,7 +88,8 @@ impl<B: BlockRewriter> Rewriter<B> {
 
     fn begin_frame(&mut self, start: usize, output: &mut Vec<u8>) -> State {
         let header = &self.buffer[start..];
-        let (length, kind) = (payload_length(header), header[3]);
+        let length = payload_length(header);
+        let kind = header[3];
         let end = self.buffer.len() + length;
         let is_fragment = match start {
             0 => kind == HEADERS,
@@ -132,7 +133,8 @@ fn split_frame(frames: &[u8]) -> (&[u8], &[u8]) {
 /// Writes the frames of one header block in its rewritten form and without padding. Writes
 /// nothing if the block needs no change or is malformed.
 fn rewrite(frames: &[u8], blocks: &mut impl BlockRewriter, output: &mut Vec<u8>) -> Option<()> {
-    let (flags, stream) = (frames[4], &frames[5..FRAME_HEADER]);
+    let flags = frames[4];
+    let stream = &frames[5..FRAME_HEADER];
     let (mut first, mut rest) = split_frame(frames);
     if flags & PADDED != 0 {
         let (padding, padded) = first.split_first()?;

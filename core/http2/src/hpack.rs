@@ -154,7 +154,10 @@ pub(crate) fn write_integer((pattern, bits): (u8, u32), value: usize, output: &m
 /// Decodes a Huffman-coded string; `None` if its padding is wrong or it has EOS.
 fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
     // `first` is the lowest code with as many bits as `code` has.
-    let (mut code, mut first, mut bits, mut shorter_codes) = (0_u32, 0_u32, 0, 0);
+    let mut code = 0_u32;
+    let mut first = 0_u32;
+    let mut bits = 0;
+    let mut shorter_codes = 0;
     let mut symbols = Vec::with_capacity(bytes.len() * 8 / 5);
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1)) {
         code = code << 1 | u32::from(bit);

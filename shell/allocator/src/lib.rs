@@ -128,7 +128,8 @@ fn is_plain(size: usize, align: usize) -> bool {
 // mimalloc function may be freed by any other.
 unsafe impl GlobalAlloc for ByRole {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let (size, align) = (layout.size(), layout.align());
+        let size = layout.size();
+        let align = layout.align();
         // SAFETY: the caller's promises are passed on.
         unsafe {
             match (self.is_shim(), is_plain(size, align)) {
@@ -140,7 +141,8 @@ unsafe impl GlobalAlloc for ByRole {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        let (size, align) = (layout.size(), layout.align());
+        let size = layout.size();
+        let align = layout.align();
         // SAFETY: the caller's promises are passed on.
         unsafe {
             match (self.is_shim(), is_plain(size, align)) {
@@ -215,7 +217,8 @@ mod tests {
     /// Without `give_back_soon` the memory would stay resident.
     #[test]
     fn freed_memory_is_returned_to_the_kernel() {
-        let (server, layout) = (ByRole("pod-shim"), Layout::new::<[u64; 40]>());
+        let server = ByRole("pod-shim");
+        let layout = Layout::new::<[u64; 40]>();
         let resident = || anonymous_memory("self").unwrap();
         server.give_back_soon();
         // SAFETY: every allocated block is freed.

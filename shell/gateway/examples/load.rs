@@ -83,7 +83,9 @@ fn nginx(dir: &Path, name: &str, http: &str) -> Outcome<Server> {
 /// The gateway, in a process of its own: `load serve DIR`.
 fn serve(dir: &Path) -> Outcome<()> {
     let file = |name| -> Outcome<String> { Ok(STANDARD.encode(fs::read(dir.join(name))?)) };
-    let (cert, key, [http, https]) = (file("cert.pem")?, file("key.pem")?, OURS);
+    let cert = file("cert.pem")?;
+    let key = file("key.pem")?;
+    let [http, https] = OURS;
     let mut model = Model::new(Config::default(), read_key_pair, has_certificate);
     let objects = [
         (
@@ -235,8 +237,10 @@ fn compare(dir: &PathBuf, rounds: usize) -> Outcome<()> {
                 let tls = (at == 1).then_some(&tls);
                 let times = runtime.block_on(round(ports[at], tls))?;
                 let rate = times.len() as f64 / (server.time() - before);
-                let (p50, p99) = (times[times.len() / 2], times[times.len() * 99 / 100]);
-                let (p50, p99) = (p50.as_micros(), p99.as_micros());
+                let p50 = times[times.len() / 2];
+                let p99 = times[times.len() * 99 / 100];
+                let p50 = p50.as_micros();
+                let p99 = p99.as_micros();
                 println!("{who} {what}: rate {rate:.0} p50 {p50} p99 {p99}");
             }
         }

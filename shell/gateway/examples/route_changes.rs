@@ -43,7 +43,8 @@ fn ask(connection: &mut BufReader<TcpStream>, at: usize) -> String {
 
 /// Alternates requests between the changing route and another one. Returns their number.
 fn load(stream: TcpStream) -> usize {
-    let (mut connection, mut asked) = (BufReader::new(stream), 0);
+    let mut connection = BufReader::new(stream);
+    let mut asked = 0;
     while let at @ ..ROUTES = CHANGING.load(Ordering::Relaxed) {
         ask(&mut connection, if asked % 2 == 0 { at } else { asked % ROUTES });
         asked += 1;
@@ -52,7 +53,8 @@ fn load(stream: TcpStream) -> usize {
 }
 
 fn main() {
-    let (gateway, new) = (Gateway::new(), echo());
+    let gateway = Gateway::new();
+    let new = echo();
     gateway.service("old", &[echo()]);
     gateway.service("new", &[new]);
     (0..ROUTES).for_each(|at| put(&gateway, at, "old"));

@@ -36,7 +36,8 @@ impl Observation {
         };
         let (method, uri, host) = *request;
         let host = uri.host().or_else(|| host.as_ref()?.to_str().ok());
-        let (path, status) = (uri.path(), status.as_u16());
+        let path = uri.path();
+        let status = status.as_u16();
         info!(
             %client, %method, host, path, status, seconds, kind, namespace, name,
             "gateway request"

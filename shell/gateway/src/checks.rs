@@ -46,7 +46,8 @@ impl Proxy {
         verdict: &Verdict,
         head: &mut Parts,
     ) -> Result<Admission, Rejection> {
-        let (mut admission, checks) = (Admission::default(), &verdict.decision.checks);
+        let mut admission = Admission::default();
+        let checks = &verdict.decision.checks;
         for check in checks {
             match &**check {
                 Check::Limit(_) => admission.limit(check, self)?,

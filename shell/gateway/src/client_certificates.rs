@@ -27,7 +27,8 @@ pub(crate) struct Verifiers(Mutex<Vec<(Weak<str>, Verifier)>>);
 
 impl Verifiers {
     fn get(&self, authorities: &Arc<str>) -> Verifier {
-        let (mut known, key) = (lock(&self.0), Arc::downgrade(authorities));
+        let mut known = lock(&self.0);
+        let key = Arc::downgrade(authorities);
         if let Some((_, verifier)) = known.iter().find(|(other, _)| other.ptr_eq(&key)) {
             return verifier.clone();
         }

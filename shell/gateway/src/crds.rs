@@ -34,7 +34,8 @@ impl Description {
 
 /// The CRDs, with descriptions in their served versions.
 pub(crate) fn unpack() -> Vec<Value> {
-    let (mut crds, rows) = (without_descriptions(), descriptions());
+    let mut crds = without_descriptions();
+    let rows = descriptions();
     for (kind, root) in crds.iter_mut().flat_map(served_schemas) {
         for row in rows.iter().filter(|row| row.applies_to(&kind)) {
             if let Some(field) = row.field(root) {
@@ -93,7 +94,8 @@ mod tests {
         let mut schemas: Vec<_> = crds.iter_mut().flat_map(served_schemas).collect();
         for row in descriptions() {
             for kinds in row.kinds.split(',') {
-                let (row, mut found) = (Description { kinds, ..row }, false);
+                let row = Description { kinds, ..row };
+                let mut found = false;
                 for (kind, root) in schemas.iter_mut().filter(|(kind, _)| row.applies_to(kind)) {
                     let text = row.field(root).and_then(|field| field["description"].as_str());
                     assert_eq!(text, Some(row.text), "{kind}.{}", row.path);

@@ -80,9 +80,13 @@ pub(crate) async fn serve(
             && let Ok(of_port) = quotas.udp_port_flows.acquire(Holder::Port(port.1.0))
             && let Ok(socket) = target.udp()
         {
-            let (endpoint, used) = (target.address, Notify::new());
-            let flow =
-                Arc::new(Flow { client, endpoint, socket, used, _slots: [of_client, of_port] });
+            let flow = Arc::new(Flow {
+                client,
+                endpoint: target.address,
+                socket,
+                used: Notify::new(),
+                _slots: [of_client, of_port],
+            });
             flows.insert(
                 client,
                 (flow.clone(), tasks.spawn(forward_replies(flow, listener.clone()))),

@@ -113,7 +113,8 @@ impl Proxy {
             Arc::new(Rule { backends: vec![auth.backend.clone()], transport, ..Rule::default() });
         let decision = Decision { rule, prefix: 0, checks: Vec::new(), backend: None };
         let backend = find_backend(&router, Some(&auth.backend));
-        let (method, turn) = (request.method().clone(), self.pool.next_sample().1);
+        let method = request.method().clone();
+        let turn = self.pool.next_sample().1;
         Ok(Verdict { host, method, decision, turn, chosen: Some(0), backend })
     }
 }

@@ -47,7 +47,8 @@ pub(crate) fn admit(limit: &RateLimit, address: IpAddr) -> Result<Option<Permit>
     if !limit.applies_to(address) {
         return Ok(None);
     }
-    let (client, now) = ((limit.route.clone(), address), EPOCH.elapsed());
+    let client = (limit.route.clone(), address);
+    let now = EPOCH.elapsed();
     let mut state = lock(&STATE);
     let in_flight = state.requests.get(&client).copied().unwrap_or(0);
     if limit.connections.is_some_and(|most| in_flight >= most) {

@@ -549,7 +549,9 @@ impl Proxy {
 
     /// Completes when the connection's client certificate validation changes.
     fn outdated(&self) -> impl Future<Output = ()> + use<> {
-        let (handshake, port, current) = (self.handshake.clone(), self.port, self.current.clone());
+        let handshake = self.handshake.clone();
+        let port = self.port;
+        let current = self.current.clone();
         let mut routed = self.open.routed.clone();
         async move {
             let Some(handshake) = handshake else { return std::future::pending().await };

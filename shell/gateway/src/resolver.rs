@@ -62,7 +62,8 @@ impl Resolver {
         });
         if !known.contains_key(host) {
             let slot = self.quota.acquire(Holder::Namespace(namespace))?;
-            let ((send, lookup), name) = (watch::channel(None), host.to_owned());
+            let (send, lookup) = watch::channel(None);
+            let name = host.to_owned();
             tokio::spawn(async move {
                 send.send_replace(Some(lookups::lookup(name).await));
             });

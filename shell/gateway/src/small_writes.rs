@@ -33,7 +33,8 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for SmallWrites<W> {
         if buffers.iter().map(|buffer| buffer.len()).sum::<usize>() > MAX_JOINED {
             return Pin::new(&mut self.0).poll_write_vectored(cx, buffers);
         }
-        let (mut joined, mut length) = ([0; MAX_JOINED], 0);
+        let mut joined = [0; MAX_JOINED];
+        let mut length = 0;
         for buffer in buffers {
             joined[length..][..buffer.len()].copy_from_slice(buffer);
             length += buffer.len();

@@ -362,7 +362,8 @@ fn route_change_takes_effect_immediately_among_1000_routes() {
 /// Creates a CA, writes a client's certificate and key to the file `client`, and returns the CA as
 /// PEM.
 fn authority(dir: &Path, client: &str) -> String {
-    let (key, client_key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let key = KeyPair::generate().unwrap();
+    let client_key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = params.self_signed(&key).unwrap().pem();

@@ -66,8 +66,9 @@ impl Site {
 
     /// Starts a cluster with more flags.
     pub(super) fn up_with(&self, flags: &str) -> Outcome<Cluster<'_>> {
-        let (started, ready) = (Instant::now(), Duration::ZERO);
-        let mut cluster = Cluster { site: self, flags: flags.to_owned(), started, ready };
+        let started = Instant::now();
+        let mut cluster =
+            Cluster { site: self, flags: flags.to_owned(), started, ready: Duration::ZERO };
         cluster.launch()?;
         Ok(cluster)
     }
@@ -140,7 +141,8 @@ impl Cluster<'_> {
 
     /// Total and anonymous PSS of all knarr processes, shims included, in MB.
     pub(super) fn memory(&self) -> Outcome<(f64, f64)> {
-        let (mut all, mut anonymous) = (0.0, 0.0);
+        let mut all = 0.0;
+        let mut anonymous = 0.0;
         for process in self.processes()? {
             // The shim of a deleted Pod may exit at any time.
             let rollup = fs::read_to_string(process.join("smaps_rollup"));

@@ -15,11 +15,13 @@ const ROUNDS: usize = 20;
 const DEBIAN: &str = "/usr/lib/cni";
 
 pub(super) fn cni(site: &Site) -> Outcome<Vec<Row>> {
-    let (ours, netns) = (site.dir.join("cni"), site.dir.join("cni-netns"));
+    let ours = site.dir.join("cni");
+    let netns = site.dir.join("cni-netns");
     run(Command::new(&site.knarr).args(["cni", "install"]).arg(&ours), "")?;
     File::create(&netns)?;
     run(Command::new("unshare").arg(format!("--net={}", netns.display())).arg("true"), "")?;
-    let (mut knarr, mut debian) = (Vec::new(), Vec::new());
+    let mut knarr = Vec::new();
+    let mut debian = Vec::new();
     for _ in 0..ROUNDS {
         knarr.push(round(site, &ours, &netns)?);
         debian.push(round(site, DEBIAN.as_ref(), &netns)?);

@@ -23,17 +23,20 @@ pub(super) fn containers(site: &Site, count: usize) -> Outcome<Vec<Row>> {
     }
     let cluster = site.up_with(&format!("--nodes {nodes}"))?;
     let mut watch = cluster.pods()?;
-    let (free, (own, _), started) = (available_memory()?, cluster.memory()?, Instant::now());
+    let free = available_memory()?;
+    let (own, _) = cluster.memory()?;
+    let started = Instant::now();
     let path = "/apis/apps/v1/namespaces/default/deployments";
     cluster.connect()?.send("POST", path, &deployment(pods).to_string())?;
     watch.all_ready(pods)?;
     let time = started.elapsed();
     let processes = cluster.processes()?;
     let knarr_ticks = || processes.iter().filter_map(|dir| process::ticks(dir).ok()).sum::<f64>();
-    let (knarr_before, machine_before) = (knarr_ticks(), process::machine_ticks()?);
+    let knarr_before = knarr_ticks();
+    let machine_before = process::machine_ticks()?;
     std::thread::sleep(IDLE);
-    let (machine, knarr) =
-        (process::machine_ticks()? - machine_before, knarr_ticks() - knarr_before);
+    let machine = process::machine_ticks()? - machine_before;
+    let knarr = knarr_ticks() - knarr_before;
     let percent = |ticks: f64| vec![ticks * 100.0 / process::TICKS / IDLE.as_secs_f64()];
     let kilobytes = |megabytes: f64| vec![megabytes * 1e3 / count];
     Ok(vec![

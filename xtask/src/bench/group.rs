@@ -44,7 +44,8 @@ impl Drop for Group {
 impl Group {
     fn start(program: impl Fn() -> Command, site: &Site, name: &str, port: u16) -> Outcome<Self> {
         // Each member has a client port, a peer port and an advertised relay port.
-        let (peer, told) = (|n: u16| port + 10 + n, |n: u16| port + 20 + n);
+        let peer = |n: u16| port + 10 + n;
+        let told = |n: u16| port + 20 + n;
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let all: Vec<String> = (0..MEMBERS).map(|n| format!("m{n}={}", url(told(n)))).collect();
         let mut group = Self { members: Vec::new(), port };
@@ -159,9 +160,11 @@ pub(super) fn group(site: &Site) -> Outcome<Vec<Row>> {
         rows.extend(rows_of(&format!("put to a group {clients} × 256 B"), &turns, time));
     }
     let mut floor = Floor::start(site, 2700)?;
-    let (mut floors, mut ratios) = (Vec::new(), Vec::new());
+    let mut floors = Vec::new();
+    let mut ratios = Vec::new();
     for _ in 0..TURNS {
-        let (floor, write) = (floor.measure()?, knarr.load(1)?["ops_per_second"].as_f64());
+        let floor = floor.measure()?;
+        let write = knarr.load(1)?["ops_per_second"].as_f64();
         floors.push(floor);
         ratios.push(1e3 / write.unwrap_or_default() / floor);
     }
@@ -181,7 +184,8 @@ impl Floor {
         let file = fs::File::create(site.dir.join("floor"))?;
         relay(port, port + 1)?;
         thread::spawn(move || -> io::Result<()> {
-            let ((mut stream, _), mut message) = (listener.accept()?, [0; 256]);
+            let (mut stream, _) = listener.accept()?;
+            let mut message = [0; 256];
             loop {
                 stream.read_exact(&mut message)?;
                 file.write_all_at(&message, 0)?;
@@ -219,7 +223,8 @@ fn relay(from: u16, to: u16) -> io::Result<()> {
 
 /// Copies one direction of a connection. It adds latency without limiting throughput.
 fn delay(from: &TcpStream, to: &TcpStream) -> io::Result<()> {
-    let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
+    let mut from = from.try_clone()?;
+    let mut to = to.try_clone()?;
     to.set_nodelay(true)?;
     let (send, arriving) = mpsc::channel::<(Instant, Vec<u8>)>();
     thread::spawn(move || {

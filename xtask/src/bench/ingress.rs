@@ -42,7 +42,8 @@ pub(super) fn ingress(site: &Site, count: usize) -> Outcome<Vec<Row>> {
 }
 
 fn objects() -> [(&'static str, Value); 4] {
-    let (metadata, labels) = (json!({"name": "web"}), json!({"app": "web"}));
+    let metadata = json!({"name": "web"});
+    let labels = json!({"app": "web"});
     let container = json!({"name": "nginx", "image": "docker.io/library/nginx:1",
         "args": ["-c", "/config/nginx.conf"],
         "volumeMounts": [{"name": "config", "mountPath": "/config"}],
@@ -80,7 +81,8 @@ fn roll(mut api: Connection, mut events: Events, stop: &AtomicBool) -> Outcome<u
         rollouts += 1;
         let annotations = json!({"rollout": rollouts.to_string()});
         let patch = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
-        let (kind, path) = ("application/merge-patch+json", format!("{DEPLOYMENTS}/web"));
+        let kind = "application/merge-patch+json";
+        let path = format!("{DEPLOYMENTS}/web");
         let patched = api.send_as(kind, "PATCH", &path, &patch.to_string())?;
         let generation =
             serde_json::from_slice::<Value>(&patched)?["metadata"]["generation"].as_u64();
@@ -102,7 +104,10 @@ fn rolled_out(events: &mut Events, generation: u64) -> Outcome<()> {
 }
 
 fn load(cluster: &Cluster<'_>, count: usize) -> Outcome<Vec<Row>> {
-    let (mut sent, mut failed, mut memory, started) = (0, 0, Vec::new(), Instant::now());
+    let mut sent = 0;
+    let mut failed = 0;
+    let mut memory = Vec::new();
+    let started = Instant::now();
     while sent < count {
         let arguments = ["-t1", "-c64", "--timeout", "10s", "-d", RUN_SECONDS, URL];
         let output = Command::new("wrk").args(arguments).output();

@@ -84,7 +84,8 @@ impl Kubectls<'_> {
         command.env("HOME", self.site.dir.join(format!("home-{side}")));
         let start = Instant::now();
         let mut process = Process::run(self.site, "kubectl", &mut command)?;
-        let (mut output, mut memory) = (process.stdout()?, None);
+        let mut output = process.stdout()?;
+        let mut memory = None;
         while io::copy(&mut (&mut output).take(SAMPLE_INTERVAL), &mut io::sink())?
             == SAMPLE_INTERVAL
         {
@@ -105,9 +106,11 @@ impl Kubectls<'_> {
         rounds: usize,
         words: impl Fn(usize, usize) -> String,
     ) -> Outcome<Vec<Row>> {
-        let (mut times, mut peaks) = (Vec::new(), Vec::new());
+        let mut times = Vec::new();
+        let mut peaks = Vec::new();
         for round in 0..rounds {
-            let (ours, theirs) = (self.run(0, &words(0, round))?, self.run(1, &words(1, round))?);
+            let ours = self.run(0, &words(0, round))?;
+            let theirs = self.run(1, &words(1, round))?;
             times.push((ours.0, theirs.0));
             peaks.extend(ours.1.zip(theirs.1));
         }
@@ -137,7 +140,8 @@ fn template() -> Value {
 
 /// A ConfigMap or a Deployment, as a YAML document.
 fn manifest(n: usize) -> String {
-    let (name, template) = (format!("app-{n}"), template());
+    let name = format!("app-{n}");
+    let template = template();
     let object = match n % 2 {
         0 => json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name},
             "data": {"text": "x".repeat(200)}}),

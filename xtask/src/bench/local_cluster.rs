@@ -53,7 +53,8 @@ pub(super) fn local_cluster(site: &Site) -> Outcome<Vec<Row>> {
             let said = String::from_utf8_lossy(&output.stderr);
             output.status.success().then_some(()).ok_or(format!("knarr {line}: {said}").into())
         };
-        let (mut created, mut deleted) = (Vec::new(), Vec::new());
+        let mut created = Vec::new();
+        let mut deleted = Vec::new();
         for _ in 0..RUNS {
             let began = Instant::now();
             knarr("create cluster -p 9090:30080")?;

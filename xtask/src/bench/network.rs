@@ -78,7 +78,9 @@ pub(super) fn network(site: &Site) -> Outcome<Vec<Row>> {
     };
     let _servers = [serve("b")?, serve("c")?];
     let address = service(&cluster, &addresses[1])?;
-    let (mut near, mut served, mut far) = (Vec::new(), Vec::new(), Vec::new());
+    let mut near = Vec::new();
+    let mut served = Vec::new();
+    let mut far = Vec::new();
     for _ in 0..ROUNDS {
         near.push(round("a", &addresses[1])?);
         served.push(round("a", &address)?);

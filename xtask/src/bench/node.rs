@@ -51,11 +51,14 @@ fn figures(site: &Site, whose: &str, flags: &str) -> Outcome<Vec<Row>> {
     // The server may have closed the idle connection.
     pods = cluster.pods()?;
     pods.delete_all(IDLE)?;
-    let (mut starts, mut slowest, mut together) = (Vec::new(), Vec::new(), Vec::new());
+    let mut starts = Vec::new();
+    let mut slowest = Vec::new();
+    let mut together = Vec::new();
     for round in 0..ROUNDS {
         let mut times = Vec::new();
         for n in 0..ONE_BY_ONE {
-            let (name, before) = (format!("one-{round}-{n}"), Instant::now());
+            let name = format!("one-{round}-{n}");
+            let before = Instant::now();
             pods.create(&name)?;
             pods.running(&name)?;
             times.push(ms(before.elapsed()));

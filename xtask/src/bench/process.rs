@@ -34,7 +34,8 @@ impl Process {
 
     /// Starts an API server on its own store, and waits until it is ready.
     pub(super) fn api_server(site: &Site, data: &Path, port: u16) -> Outcome<Self> {
-        let (data, port) = (format!("--data-dir={}", data.display()), port.to_string());
+        let data = format!("--data-dir={}", data.display());
+        let port = port.to_string();
         let words = [&*data, "--bind-address", "127.0.0.1", "--secure-port", &port];
         let mut server = Self::start(site, "kube-apiserver", &words)?;
         let mut lines = BufReader::new(server.0.stdout.take().expect("stdout is piped"));

@@ -56,7 +56,8 @@ fn push(site: &Site) -> Outcome<()> {
         );
         sh(&site.dir, &script)?;
     }
-    let (rows, names) = (layers.join(","), layers.join(" ").replace('"', ""));
+    let rows = layers.join(",");
+    let names = layers.join(" ").replace('"', "");
     let script = format!(
         r#"ids=$(for l in {names}; do
           printf ',"sha256:%s"' "$(sha256sum $l | cut -d' ' -f1)"; done)
@@ -82,7 +83,8 @@ pub(super) fn pull(site: &Site) -> Outcome<Vec<Row>> {
     let mut registry = Command::new("docker-registry");
     let _registry = daemon(registry.args(["serve", &place("registry.yml")]), "listening on")?;
     push(site)?;
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
     for _ in 0..RUNS {
         let began = Instant::now();
         site.run(&format!("images pull {IMAGE} @root"))?;

@@ -88,11 +88,12 @@ impl Server {
             connection.send("GET", "/version", "")?;
             Ok(connection)
         };
-        let (step, mut clients) =
-            (clients, (0..clients).map(connect).collect::<Outcome<Vec<_>>>()?);
+        let step = clients;
+        let mut clients = (0..clients).map(connect).collect::<Outcome<Vec<_>>>()?;
         let cpu =
             || self.etcd.iter().chain([&self.process]).map(Process::cpu).sum::<Outcome<f64>>();
-        let (before, request) = (cpu()?, &request);
+        let before = cpu()?;
+        let request = &request;
         thread::scope(|scope| {
             let clients = clients.iter_mut().enumerate().map(|(first, client)| {
                 let mut share = (first..count).step_by(step);

@@ -28,7 +28,10 @@ const EVENTS: &str = "/api/v1/namespaces/default/events?limit=1";
 pub(super) fn scheduler(site: &Site) -> Outcome<Vec<Row>> {
     let mut rows = alone(1_000, 100.0)?;
     rows.extend(alone(5_000, 333.0)?);
-    let (mut rates, mut times, mut all, mut shares) = (vec![], vec![], vec![], vec![]);
+    let mut rates = vec![];
+    let mut times = vec![];
+    let mut all = vec![];
+    let mut shares = vec![];
     for _ in 0..ROUNDS {
         let round = through_the_api(site)?;
         rates.push(round.rate);
@@ -79,7 +82,8 @@ fn through_the_api(site: &Site) -> Outcome<Round> {
     let config = data.join("scheduler.kubeconfig").display().to_string();
     let scheduler = Process::start(site, "kube-scheduler", &["--kubeconfig", &config])?;
     let first = until(|scheduled| scheduled > 0)?;
-    let (begin, before) = (Instant::now(), [server.cpu()?, scheduler.cpu()?]);
+    let begin = Instant::now();
+    let before = [server.cpu()?, scheduler.cpu()?];
     let last = until(|scheduled| scheduled >= PODS)?;
     let bound = begin.elapsed();
     while recorded(&mut connection)? < PODS {
@@ -88,7 +92,8 @@ fn through_the_api(site: &Site) -> Outcome<Round> {
         }
         thread::sleep(Duration::from_millis(20));
     }
-    let (all, after) = (begin.elapsed(), [server.cpu()?, scheduler.cpu()?]);
+    let all = begin.elapsed();
+    let after = [server.cpu()?, scheduler.cpu()?];
     let [theirs, ours] = [after[0] - before[0], after[1] - before[1]];
     drop((scheduler, server));
     fs::remove_dir_all(data)?;

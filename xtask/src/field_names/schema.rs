@@ -21,7 +21,9 @@ pub(crate) type Types = BTreeMap<String, Vec<(String, String)>>;
 
 /// Parses `types.txt`.
 pub(crate) fn types(text: &str) -> Types {
-    let (mut package, mut current, mut types) = ("", String::new(), Types::new());
+    let mut package = "";
+    let mut current = String::new();
+    let mut types = Types::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let words: Vec<&str> = line.split_whitespace().collect();
         match (line.starts_with(' '), &words[..]) {

@@ -63,7 +63,8 @@ fn after_character(rest: &str) -> &str {
 }
 
 fn string<'a>(source: &mut &'a str) -> Token<'a> {
-    let (content, mut is_escaped) = (&source[1..], false);
+    let content = &source[1..];
+    let mut is_escaped = false;
     let end = content.bytes().position(|byte| {
         let is_end = byte == b'"' && !is_escaped;
         is_escaped = byte == b'\\' && !is_escaped;

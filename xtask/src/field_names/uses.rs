@@ -29,7 +29,8 @@ pub(super) enum Use<'a> {
 pub(super) fn find<'a>(tokens: &[Token<'a>], callee: &str, uses: &mut Vec<Use<'a>>) {
     let mut at = 0;
     while at < tokens.len() {
-        let (previous, rest) = (tokens[..at].last(), &tokens[at..]);
+        let previous = tokens[..at].last();
+        let rest = &tokens[at..];
         let mut length = 1;
         match rest {
             [Punct('#'), Group('[', attribute), ..] if is_cfg_test(attribute) => {
@@ -104,7 +105,8 @@ fn step<'t, 'a>(tokens: &'t [Token<'a>]) -> Option<(&'t [Token<'a>], &'t [Token<
 
 /// Collects a chain such as `["a"][0].get("b")`, and returns its number of tokens.
 fn chain<'a>(tokens: &[Token<'a>], uses: &mut Vec<Use<'a>>) -> usize {
-    let (mut path, mut rest) = (Vec::new(), tokens);
+    let mut path = Vec::new();
+    let mut rest = tokens;
     while let Some((expression, after)) = step(rest) {
         path.push(key(expression));
         find(expression, "", uses);

@@ -89,7 +89,8 @@ pub(crate) fn run(flags: &SecurityFlags, parser: &dyn CommandLines) -> Result<()
     if subjects.is_empty() {
         subjects.push(planned(flags, parser)?);
     }
-    let (mut facts, mut sources) = (Facts::default(), Vec::new());
+    let mut facts = Facts::default();
+    let mut sources = Vec::new();
     for subject in &subjects {
         sources.push(subject.inspect(&mut facts)?);
     }
@@ -131,7 +132,8 @@ fn describe(source: &Value) -> String {
 /// The processes that use the directories. A default directory counts only beside the other
 /// default, as it may belong to another cluster.
 fn running(place: &InstanceFlags, parser: &dyn CommandLines) -> Result<Vec<Subject>, Fatal> {
-    let (has_data, has_root) = (place.data_dir != *DEFAULT_DATA_DIR, place.root_dir != *"/");
+    let has_data = place.data_dir != *DEFAULT_DATA_DIR;
+    let has_root = place.root_dir != *"/";
     let data = (has_data || !has_root).then(|| place.data_dir.clone());
     let node = (has_root || !has_data).then(|| NodePaths::new(&place.root_dir).pid_dir());
     let mut subjects = Vec::new();
@@ -311,8 +313,10 @@ async fn read_cluster(client: &Readable<Client>) -> Cluster {
 }
 
 async fn read_list(client: &Readable<Client>, list: List) -> Readable<Vec<Value>> {
-    let (client, what) = (client.as_ref()?, format!("list the {}", list.resource.plural));
-    let (mut objects, mut token) = (Vec::new(), String::new());
+    let client = client.as_ref()?;
+    let what = format!("list the {}", list.resource.plural);
+    let mut objects = Vec::new();
+    let mut token = String::new();
     loop {
         let query = format!("limit={PAGE_SIZE}&continue={token}&{}", list.query);
         let page = request(&what, client.list(list.resource, "", &query)).await?;

@@ -18,7 +18,8 @@ use crate::local::instance;
 
 /// `knarr check upgrade`: whether this version can take over the state on this machine.
 pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
-    let (data, node) = (&place.data_dir, knarr_os::paths::NodePaths::new(&place.root_dir).state);
+    let data = &place.data_dir;
+    let node = knarr_os::paths::NodePaths::new(&place.root_dir).state;
     let mut found: Vec<_> = [data, &node].into_iter().filter(|dir| dir.exists()).collect();
     found.dedup();
     if found.is_empty() {

@@ -27,7 +27,8 @@ pub(super) fn of<C: Clone + PartialEq>(
     lookup: &mut Lookup<'_, C>,
 ) -> (Vec<Arc<Check>>, Vec<String>) {
     let settings = &review.settings;
-    let (mut checks, mut errors) = (Vec::from_iter(limit(settings, route)), Vec::new());
+    let mut checks = Vec::from_iter(limit(settings, route));
+    let mut errors = Vec::new();
     let mode = settings.auth_tls_verify_client.unwrap_or(VerifyClient::On);
     if let Some(secret) = settings.auth_tls_secret.as_ref().filter(|_| mode != VerifyClient::Off) {
         // An unreadable CA fails closed: it also rejects the clients of the host's other Ingresses.

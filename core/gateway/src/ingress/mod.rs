@@ -146,7 +146,8 @@ impl Ingress {
         cluster: &Cluster<C>,
         expressions: &mut Expressions,
     ) -> Offer<C> {
-        let (review, origin) = (self.review(), self.metadata.origin());
+        let review = self.review();
+        let origin = self.metadata.origin();
         let mut lookup = Lookup::new(&self.metadata, config, cluster, expressions);
         let rules = Rules::new(self, &review, &mut lookup);
         let hosts = self.entries(&origin, &review, &rules, &mut lookup);
@@ -185,14 +186,18 @@ impl Ingress {
         entries: Vec<Arc<Entry>>,
         review: &Review,
     ) -> [(Port, Claim<C>); 2] {
-        let (http, https) = ((80, Protocol::Http), (443, Protocol::Tls));
+        let http = (80, Protocol::Http);
+        let https = (443, Protocol::Tls);
         let has_https = !self.spec.tls.is_empty()
             || secure.is_passthrough
             || secure.check.is_some()
             || review.settings.force_ssl_redirect == Some(true)
             || !review.traefik.serves_http();
-        let (check, alias_of) = (secure.check.clone(), secure.alias_of.clone());
-        let plain = Terms { check, alias_of, ..Terms::default() };
+        let plain = Terms {
+            check: secure.check.clone(),
+            alias_of: secure.alias_of.clone(),
+            ..Terms::default()
+        };
         // An Ingress without an entry point is refused, and keeps its paths at both ports.
         let is_refused = !review.traefik.serves_http() && !review.traefik.serves_https();
         let claim = |port: Port, terms, is_primary: bool, is_served: bool| {
@@ -290,7 +295,8 @@ impl Ingress {
         rules: &Rules<'_>,
         lookup: &mut Lookup<'_, C>,
     ) -> Hosts {
-        let (mut hosts, asks_for_regex) = (Hosts::new(), self.asks_for_regex());
+        let mut hosts = Hosts::new();
+        let asks_for_regex = self.asks_for_regex();
         let entry = |path, at, rule| Entry::new(path, Conditions::default(), (origin, at), rule);
         let fallback = |rule| {
             let mut entry = entry(PathMatch::prefix("/"), (usize::MAX, 0), rule);
@@ -367,8 +373,8 @@ fn guard_only(entry: &Entry) -> Option<Arc<Entry>> {
 fn slash_redirect(entry: &Entry, rules: &Rules<'_>) -> Option<Arc<Entry>> {
     let PathMatch::Location { path, .. } = &entry.path else { return None };
     let path = path.strip_suffix('/').filter(|path| !path.is_empty())?.into();
-    let (path, position) =
-        (PathMatch::Location { path, is_exact: true }, (&entry.rank.origin, (0, 0)));
+    let path = PathMatch::Location { path, is_exact: true };
+    let position = (&entry.rank.origin, (0, 0));
     let mut redirect = Entry::new(path, Conditions::default(), position, rules.slash_redirect());
     redirect.rank.is_default = true;
     Some(Arc::new(redirect))

@@ -25,7 +25,8 @@ const MAX_WARNINGS: usize = 5;
 
 /// The kinds that must be watched for these annotations.
 pub(crate) fn referenced_kinds(review: &Review) -> impl Iterator<Item = Kind> + use<> {
-    let (settings, has_middlewares) = (&review.settings, !review.traefik.middlewares.is_empty());
+    let settings = &review.settings;
+    let has_middlewares = !review.traefik.middlewares.is_empty();
     let secrets = [&settings.auth_secret, &settings.auth_tls_secret, &settings.proxy_ssl_secret];
     let secrets =
         (has_middlewares || secrets.iter().any(|it| it.is_some())).then_some(Kind::Credentials);

@@ -38,7 +38,8 @@ pub(crate) fn status<C>(
     StatusContext { router, config, cluster, shared }: StatusContext<'_, C>,
     warnings: &mut Vec<Warning>,
 ) -> Value {
-    let (mut is_served, mut problem) = (offer.claims.is_empty(), None);
+    let mut is_served = offer.claims.is_empty();
+    let mut problem = None;
     for ((host, port), claim) in offer.claims.iter().filter(|it| it.1.role != Role::Follower) {
         let table = router.ports.get(port).and_then(|hosts| hosts.get(host));
         let own = table.filter(|table| table.serves(&claim.claimant.namespace));

@@ -158,7 +158,8 @@ fn find<'a, C: Clone + PartialEq>(
     lookup: &mut Lookup<'a, C>,
 ) -> Result<&'a Middleware, String> {
     lookup.offer.references.insert((Kind::Middleware, Key::new("", id)));
-    let (cluster, own) = (lookup.cluster, lookup.metadata.namespace.as_str());
+    let cluster = lookup.cluster;
+    let own = lookup.metadata.namespace.as_str();
     let namespaces = id.match_indices('-').map(|(at, _)| &id[..at]);
     let is_own = namespaces.clone().any(|namespace| namespace == own);
     let mut found = namespaces

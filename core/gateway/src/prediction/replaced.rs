@@ -45,7 +45,8 @@ fn of_object<C>(
 }
 
 fn traefik(object: &Value) -> Option<(Effect, String)> {
-    let (group, spec) = (group(text(object, "/apiVersion")), &object["spec"]);
+    let group = group(text(object, "/apiVersion"));
+    let spec = &object["spec"];
     let (effect, message) = match (group, text(object, "/kind")) {
         (GROUP, "Gateway") if spec["gatewayClassName"] == "traefik" => {
             (Effect::NotServed, "its class is Traefik's; set spec.gatewayClassName to knarr")

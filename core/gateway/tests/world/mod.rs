@@ -116,7 +116,9 @@ fn conditions(all: &Value) -> String {
     let one = |condition: &Value| {
         assert_eq!(condition["observedGeneration"], GENERATION, "{condition}");
         let text = |key: &str| condition[key].as_str().unwrap().to_owned();
-        let (kind, status, reason) = (text("type"), text("status"), text("reason"));
+        let kind = text("type");
+        let status = text("status");
+        let reason = text("reason");
         if kind == "PartiallyInvalid" {
             format!("{kind}={status}({reason}: {})", text("message"))
         } else if reason == kind {
@@ -410,8 +412,9 @@ impl Fixture {
             Err(NoRoute::Denied(Denial::Source)) => return "403".to_owned(),
             Err(NoRoute::Denied(Denial::Refused)) => return "503".to_owned(),
         };
-        let (authority, prefix) = (host, decision.prefix);
-        let place = Place { method, scheme, host, authority, port, path, prefix, query };
+        let authority = host;
+        let place =
+            Place { method, scheme, host, authority, port, path, prefix: decision.prefix, query };
         if let Some((code, url)) = UrlRedirect::find(&decision.rule.redirects, &place).unwrap() {
             return format!("{code} {url}");
         }

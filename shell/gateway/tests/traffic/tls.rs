@@ -100,7 +100,8 @@ fn listener(port: u16, hostname: &str, protocol: &str, mode: &str) -> Value {
 
 /// A gateway that serves `h` by HTTPS, and its port.
 fn https(own: &Identity) -> (Gateway, u16) {
-    let (gateway, port) = (Gateway::new(), free_port());
+    let gateway = Gateway::new();
+    let port = free_port();
     gateway.tell(Kind::Secret, "own", own.secret());
     gateway.tell(Kind::Gateway, "g", listener(port, "h", "HTTPS", "Terminate"));
     gateway.service("echo", &[echo()]);
@@ -110,7 +111,9 @@ fn https(own: &Identity) -> (Gateway, u16) {
 
 #[test]
 fn backend_tls_policy_verifies_the_ca_and_name() {
-    let (gateway, right, wrong) = (Gateway::new(), Identity::new(), Identity::new());
+    let gateway = Gateway::new();
+    let right = Identity::new();
+    let wrong = Identity::new();
     let own = Identity::self_signed();
     gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
     for (shown, trusted, names, code) in [
@@ -139,7 +142,8 @@ fn backend_tls_policy_verifies_the_ca_and_name() {
 
 #[test]
 fn tls_routes_support_terminate_and_passthrough() {
-    let (own, of_endpoint) = (Identity::new(), Identity::new());
+    let own = Identity::new();
+    let of_endpoint = Identity::new();
     let (gateway, port) = https(&own);
     gateway.put(Kind::TlsRoute, "r", &route(TO_ECHO));
     gateway.tell(Kind::Gateway, "g", listener(port, "h", "TLS", "Terminate"));
@@ -154,7 +158,8 @@ fn tls_routes_support_terminate_and_passthrough() {
 
 #[test]
 fn open_connection_survives_a_certificate_change() {
-    let (old, new) = (Identity::new(), Identity::new());
+    let old = Identity::new();
+    let new = Identity::new();
     let (gateway, port) = https(&old);
     let mut open = old.client(port);
     ask(&mut open).unwrap();
@@ -166,7 +171,8 @@ fn open_connection_survives_a_certificate_change() {
 
 #[test]
 fn certificate_from_another_namespace_cannot_hijack_a_listener() {
-    let (own, hostile) = (Identity::new(), Identity::new());
+    let own = Identity::new();
+    let hostile = Identity::new();
     let (gateway, port) = https(&own);
     let stolen = secret(&own.certificate.pem(), &hostile.key);
     for secret in [hostile.secret(), stolen, secret(DAMAGED, &hostile.key)] {
@@ -185,7 +191,8 @@ fn certificate_from_another_namespace_cannot_hijack_a_listener() {
 fn listeners_and_clients_may_have_x509_v1_certificates() {
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../pki/tests/openssl");
     let read = |name: &str| std::fs::read_to_string(format!("{dir}/{name}")).unwrap();
-    let (gateway, port) = (Gateway::new(), free_port());
+    let gateway = Gateway::new();
+    let port = free_port();
     serve_tls(&gateway);
     let [certificate, key] = ["v1.crt", "leaf.key"].map(|name| STANDARD.encode(read(name)));
     gateway.tell(Kind::Secret, "own", json!({"data": {"tls.crt": certificate, "tls.key": key}}));

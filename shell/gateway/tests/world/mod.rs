@@ -171,7 +171,9 @@ impl Gateway {
 
     /// Like [`Self::call`], with any HTTP method.
     pub fn http2(&self, method: &str, path: &str, body: &str) -> (String, Option<String>) {
-        let (port, path, body) = (self.port("http"), path.to_owned(), body.to_owned());
+        let port = self.port("http");
+        let path = path.to_owned();
+        let body = body.to_owned();
         self.runtime.block_on(async move {
             let stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
             let io = TokioIo::new(stream);
@@ -247,7 +249,8 @@ pub fn echo() -> SocketAddr {
 
 /// Reads one response from a connection that stays open.
 pub fn read_answer(reader: &mut impl BufRead) -> String {
-    let (mut answer, mut length) = (String::new(), 0);
+    let mut answer = String::new();
+    let mut length = 0;
     loop {
         let mut line = String::new();
         reader.read_line(&mut line).unwrap();

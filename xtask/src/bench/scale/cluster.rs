@@ -54,7 +54,8 @@ impl<'a> Cluster<'a> {
         deadline: Instant,
         mut is_done: impl FnMut(&Self) -> Outcome<bool>,
     ) -> Outcome<bool> {
-        let (started, mut printed) = (Instant::now(), Instant::now());
+        let started = Instant::now();
+        let mut printed = Instant::now();
         while !is_done(self)? {
             if Instant::now() > deadline {
                 return Ok(false);
@@ -87,12 +88,14 @@ impl<'a> Cluster<'a> {
         if self.until(step, deadline, |it| Ok(creator.is_finished()? && is_done(&it.hollow)))? {
             return Ok(());
         }
-        let (nodes, objects) = (self.hollow.sum(|it| it.nodes), creator.progress());
+        let nodes = self.hollow.sum(|it| it.nodes);
+        let objects = creator.progress();
         Err(format!("time limit in {step}: {nodes} nodes, {objects}").into())
     }
 
     fn progress(&self) -> Outcome<String> {
-        let (hollow, cpu) = (&self.hollow, self.cpu_since(Cpu::default())?);
+        let hollow = &self.hollow;
+        let cpu = self.cpu_since(Cpu::default())?;
         Ok(format!(
             "{} nodes, {} Pods Running, {} Services, {} watches, CPU {:.0} s (hollow {:.0} s), \
              peak RSS {:.0} MB (hollow {:.0} MB), Lease p50 {} p99 {} ms, {} errors{}",

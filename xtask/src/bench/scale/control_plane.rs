@@ -181,7 +181,9 @@ fn start_etcd(site: &Site, n: u16) -> Outcome<Process> {
     let peer = |n: u16| format!("http://127.0.0.1:{}", 2380 + 10 * n);
     let all: Vec<String> = (0..ETCD_MEMBERS).map(|n| format!("m{n}={}", peer(n))).collect();
     let program = std::env::var("KNARR_ETCD").unwrap_or_else(|_| "etcd".to_owned());
-    let (mut command, name, url) = (Command::new(&program), format!("etcd-{n}"), etcd_url(n));
+    let mut command = Command::new(&program);
+    let name = format!("etcd-{n}");
+    let url = etcd_url(n);
     command.arg("--data-dir").arg(site.dir.join(DIR).join(&name));
     command.args(["--name", &format!("m{n}"), "--initial-cluster", &all.join(",")]);
     command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);

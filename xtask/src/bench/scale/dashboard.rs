@@ -84,7 +84,8 @@ impl Dashboard {
     /// The time until the page's main part shows the `expected` words, and until all parts have
     /// loaded.
     pub(super) fn load(&self, path: &str, query: &str, expected: &str) -> Outcome<[Duration; 2]> {
-        let (started, url) = (Instant::now(), format!("{}/data{path}", self.origin));
+        let started = Instant::now();
+        let url = format!("{}/data{path}", self.origin);
         let frame = curl(&self.session, &[&format!("{url}?{query}")])?;
         let names = frame.split("data-part=\"").skip(1).filter_map(|it| it.split('"').next());
         let load = |name| {

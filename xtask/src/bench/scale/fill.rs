@@ -105,9 +105,11 @@ fn fill(
     limit: Duration,
     figures: &mut Figures,
 ) -> Outcome<()> {
-    let (objects, pods) = (load.workloads(), load.pods());
+    let objects = load.workloads();
+    let pods = load.pods();
     cluster.hollow.latencies = Latencies::default();
-    let (started, before) = (Instant::now(), cluster.cpu_since(Cpu::default())?);
+    let started = Instant::now();
+    let before = cluster.cpu_since(Cpu::default())?;
     let all_running = |hollow: &Hollow| hollow.sum(|it| it.pods_running) >= pods;
     let result = cluster.create("load", objects, started + limit, all_running);
     let running = cluster.hollow.sum(|it| it.pods_running);

@@ -84,8 +84,10 @@ impl Hollow {
             ("hollow", nodes - zone_nodes, if zone_nodes > 0 { ZONES - 1 } else { 3 }, "198.18"),
             ("silent", zone_nodes, 1, "198.19"),
         ];
-        let (kubeconfig, pki) = (control_plane.write_kubeconfig()?, control_plane.pki());
-        let ((send, lines), mut members) = (channel(), Vec::new());
+        let kubeconfig = control_plane.write_kubeconfig()?;
+        let pki = control_plane.pki();
+        let (send, lines) = channel();
+        let mut members = Vec::new();
         for (name, nodes, zones, network) in processes.into_iter().filter(|it| it.1 > 0) {
             let mut command = Command::new(&site.knarr);
             command.args(["hollow", "--mode", options.mode(), "--name-prefix", name]).args([
@@ -115,7 +117,8 @@ impl Hollow {
                 break;
             };
             member.latest = serde_json::from_str(&line)?;
-            let (all, report) = (&mut self.latencies, &member.latest);
+            let all = &mut self.latencies;
+            let report = &member.latest;
             all.lease.add(&report.lease);
             all.requests.add(&report.requests);
             all.endpoint_propagation.add(&report.endpoint_propagation);

@@ -104,7 +104,8 @@ fn name(index: usize) -> String {
 /// A quarter of the Pods in Deployments of 250, a quarter in 30 and the rest in 5. The sizes are
 /// interleaved, so that a run that ends early has had the same mix.
 fn replicas(pods: usize) -> Vec<usize> {
-    let (large, medium) = (pods / 4 / 250, pods / 4 / 30);
+    let large = pods / 4 / 250;
+    let medium = pods / 4 / 30;
     let rest = pods - large * 250 - medium * 30;
     let groups = [(250, large), (30, medium), (5, rest / 5), (rest % 5, 1)];
     let spread = |(size, count): (usize, usize)| (0..count).map(move |n| (n * pods / count, size));
@@ -171,7 +172,8 @@ impl Creator {
     pub(super) fn start(admin: &Admin, objects: Vec<Object>) -> Self {
         let queue = Arc::new(Queue { objects, next: AtomicUsize::new(0) });
         let spawn = |_| {
-            let (queue, admin) = (queue.clone(), admin.clone());
+            let queue = queue.clone();
+            let admin = admin.clone();
             thread::spawn(move || queue.create(&admin).map_err(|error| error.to_string()))
         };
         let threads = (0..CONNECTIONS).map(spawn).collect();

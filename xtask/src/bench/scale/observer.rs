@@ -32,7 +32,8 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(super) fn watch<O: Observer>(admin: &Admin, observer: O) -> Outcome<Arc<Mutex<O>>> {
     let mut version = Some(current_version(admin, O::PATH)?);
     let observer = Arc::new(Mutex::new(observer));
-    let (admin, weak) = (admin.clone(), Arc::downgrade(&observer));
+    let admin = admin.clone();
+    let weak = Arc::downgrade(&observer);
     thread::spawn(move || {
         while follow(&admin, &weak, &mut version).is_err() && weak.strong_count() > 0 {
             thread::sleep(RECONNECT_DELAY);
@@ -92,7 +93,8 @@ pub(super) struct Victim {
 impl Victim {
     pub(super) fn of(pod: &Value) -> Self {
         let metadata = &pod["metadata"];
-        let (namespace, name) = (text(&metadata["namespace"]), text(&metadata["name"]));
+        let namespace = text(&metadata["namespace"]);
+        let name = text(&metadata["name"]);
         let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
         Self { path, app: text(&metadata["labels"]["app"]) }
     }

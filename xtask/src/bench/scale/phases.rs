@@ -139,7 +139,8 @@ impl Run<'_, '_> {
         let (objects, slices) = self.load.services(self.cluster.nodes, before[0]);
         let services = objects.len();
         let mut creator = Creator::start(&self.cluster.control_plane.admin(), objects);
-        let (started, mut times) = (Instant::now(), [None; 3]);
+        let started = Instant::now();
+        let mut times = [None; 3];
         let result = self.cluster.until("services", started + self.duration, |cluster| {
             let now = had(&cluster.hollow);
             let reached = [
@@ -215,7 +216,9 @@ impl Run<'_, '_> {
         let reopened = |it: &Report| it.watch_resumes + it.watch_relists;
         let before = self.cluster.hollow.sum(reopened);
         self.table.count("watches before", self.cluster.hollow.sum(|it| it.watches));
-        let (killed, mut ready, mut resumed) = (Instant::now(), None, None);
+        let killed = Instant::now();
+        let mut ready = None;
+        let mut resumed = None;
         self.cluster.control_plane.restart()?;
         let result = self.cluster.until("restart", killed + self.duration, |cluster| {
             if cluster.control_plane.became_ready()? {
@@ -241,7 +244,8 @@ impl Run<'_, '_> {
     /// Stops one zone's nodes for the phase's duration, and then lets them recover.
     fn zone(&mut self) -> Outcome<()> {
         let nodes = observer::watch(&self.cluster.control_plane.admin(), Nodes::default())?;
-        let (silent, stopped) = (self.cluster.hollow.zone_nodes, Instant::now());
+        let silent = self.cluster.hollow.zone_nodes;
+        let stopped = Instant::now();
         self.cluster.hollow.signal_zone("STOP")?;
         let result = self.cluster.observe("zone", self.duration);
         self.traffic.stop();
@@ -261,8 +265,10 @@ impl Run<'_, '_> {
     }
 
     fn add_evictions(&mut self, nodes: &Nodes, stopped: Instant) {
-        let (not_ready, tainted) = (nodes.became_not_ready.values(), nodes.tainted.values());
-        let (first, last) = (not_ready.clone().min(), not_ready.max());
+        let not_ready = nodes.became_not_ready.values();
+        let tainted = nodes.tainted.values();
+        let first = not_ready.clone().min();
+        let last = not_ready.max();
         let span = tainted.clone().min().zip(tainted.max()).map(|(first, last)| *last - *first);
         let intervals = nodes.tainted.len().saturating_sub(1) as f64;
         let rate = span.filter(|_| intervals > 0.0).map(|span| intervals / span.as_secs_f64());
@@ -279,8 +285,10 @@ impl Run<'_, '_> {
 
     /// Adds the figures that all phases have.
     fn add_latencies(&mut self) {
-        let (table, hollow) = (&mut self.table, &self.cluster.hollow);
-        let (latencies, calls) = (&hollow.latencies, lock(&self.traffic.calls));
+        let table = &mut self.table;
+        let hollow = &self.cluster.hollow;
+        let latencies = &hollow.latencies;
+        let calls = lock(&self.traffic.calls);
         table.p99("single-object calls of nodes", &latencies.requests);
         table.p99("single-object calls of the admin", &calls.latency);
         table.count("failed calls of the admin", calls.failures);

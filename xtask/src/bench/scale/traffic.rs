@@ -74,7 +74,8 @@ impl Traffic {
         let pods = observer::watch(&self.admin, pods)?;
         for n in 0..DELETE_THREADS {
             let pods = pods.clone();
-            let (interval, offset) = (DELETE_INTERVAL * DELETE_THREADS, DELETE_INTERVAL * n);
+            let interval = DELETE_INTERVAL * DELETE_THREADS;
+            let offset = DELETE_INTERVAL * n;
             self.every(interval, offset, move |caller| delete_pod(caller, &pods));
         }
         Ok(pods)
@@ -91,8 +92,10 @@ impl Traffic {
         offset: Duration,
         step: impl Fn(&mut Caller) + Send + 'static,
     ) {
-        let (admin, calls) = (self.admin.clone(), self.calls.clone());
-        let (is_stopped, mut next) = (self.is_stopped.clone(), Instant::now() + offset);
+        let admin = self.admin.clone();
+        let calls = self.calls.clone();
+        let is_stopped = self.is_stopped.clone();
+        let mut next = Instant::now() + offset;
         thread::spawn(move || {
             let mut caller = Caller { admin, calls, connection: None };
             loop {
@@ -126,7 +129,8 @@ impl Caller {
         body: impl FnOnce() -> String,
     ) -> Outcome<()> {
         let sent = self.take_connection().and_then(|mut connection| {
-            let (body, started) = (body(), Instant::now());
+            let body = body();
+            let started = Instant::now();
             connection.send_as(kind, method, path, &body)?;
             lock(&self.calls).latency.record(started.elapsed());
             self.connection = Some(connection);
@@ -157,7 +161,8 @@ fn probe_patch() -> String {
 
 /// The Running Pods of some namespaces, in random order.
 fn victims(admin: &Admin, load: &Load) -> Outcome<Vec<Victim>> {
-    let (mut connection, mut all) = (admin.connect()?, Vec::new());
+    let mut connection = admin.connect()?;
+    let mut all = Vec::new();
     for namespace in load.sample_namespaces(VICTIM_NAMESPACES) {
         let query = "fieldSelector=status.phase%3DRunning";
         let path = format!("/api/v1/namespaces/{namespace}/pods?{query}");

@@ -55,8 +55,10 @@ fn objects(past: &Past, prefix: &'static str) -> Result<Vec<Value>, Fatal> {
 
 /// One warning for each affected object in the store of a data directory, which may be in use.
 pub(crate) fn warnings(data: &Path) -> Result<Vec<String>, Fatal> {
-    let (past, mut warnings) = (history::past(data)?, Vec::new());
-    let (classes, ports) = (objects(&past, "/registry/ingressclasses/")?, reserved_ports(&past)?);
+    let past = history::past(data)?;
+    let mut warnings = Vec::new();
+    let classes = objects(&past, "/registry/ingressclasses/")?;
+    let ports = reserved_ports(&past)?;
     let is_foreign = |ingress: &Value| {
         classes.iter().any(|class| {
             class["metadata"]["name"] == ingress_annotations::class(ingress)
@@ -143,7 +145,8 @@ mod tests {
             let api_version = format!("apiextensions.k8s.io/{version}");
             lost_schema(&json!({"apiVersion": api_version, "spec": spec}))
         };
-        let (bare, whole) = (json!([{"name": "v1"}]), json!([{"name": "v1", "schema": {}}]));
+        let bare = json!([{"name": "v1"}]);
+        let whole = json!([{"name": "v1", "schema": {}}]);
         assert!(warning("v1", json!({"versions": bare})).unwrap().contains("lost its schema"));
         let spec = json!({"versions": whole, "conversion": {"strategy": "Webhook"}});
         assert!(warning("v1", spec).unwrap().contains("conversion webhook"));
