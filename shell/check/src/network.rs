@@ -5,7 +5,6 @@
 //! namespace, which [`Check::clean_up`] deletes.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::time::Duration;
 
 use knarr_api_core::json::{items, text};
@@ -27,23 +26,14 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 const CLEANUP_POLL: Duration = Duration::from_millis(200);
 
 /// Why the check has no result.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum CheckError {
     /// An API request failed.
+    #[error("{0}")]
     Api(ClientError),
     /// A Pod failed or the time ran out; the message has the Pods' states.
+    #[error("{0}")]
     Cluster(String),
-}
-
-impl std::error::Error for CheckError {}
-
-impl fmt::Display for CheckError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Api(error) => error.fmt(f),
-            Self::Cluster(why) => f.write_str(why),
-        }
-    }
 }
 
 impl From<ClientError> for CheckError {

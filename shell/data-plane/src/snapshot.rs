@@ -16,6 +16,7 @@ use knarr_api_core::Resource;
 use knarr_data_plane_core::{EndpointFilter, LocalPods};
 use knarr_gostd_core::fnv::fnv64a;
 use knarr_informer::{ENDPOINT_SLICES, Informers};
+use knarr_os::files::{Durability, replace_file_with};
 use knarr_reconcile_core::Change;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -179,11 +180,13 @@ impl Writer {
 /// Replaces a file, or else removes it: its addresses may be out of date.
 fn replace(file: &Path, text: &[u8]) -> io::Result<()> {
     let new = file.with_extension("new");
-    let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new);
+    let result = replace_file_with(file, &new, Durability::Volatile, |new| {
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(true).mode(0o600);
+        options.open(new)?.write_all(text)
+    });
 
-    let result = opened.and_then(|mut it| it.write_all(text)).and_then(|()| fs::rename(&new, file));
     if result.is_err() {
-        fs::remove_file(&new).ok();
         fs::remove_file(file).ok();
     }
     result

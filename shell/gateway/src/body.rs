@@ -133,16 +133,9 @@ impl TimedBody {
 }
 
 /// The error of a body that the pool `buffered_bytes` has cut off.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("the gateway's buffers are full")]
 pub(crate) struct BuffersFull;
-
-impl std::fmt::Display for BuffersFull {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("the gateway's buffers are full")
-    }
-}
-
-impl std::error::Error for BuffersFull {}
 
 pub(crate) enum RequestBody {
     /// Streamed from the client, and copied to any mirrors. Boxed, because each backend connection
