@@ -10,13 +10,26 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
+use knarr_components::data_plane::lifetime::Directories;
+use knarr_components::node_shutdown;
+use knarr_config::etcd::EtcdFlags;
+use knarr_config::etcd::sources::CommandLine;
+use knarr_config::kubelet_standalone::KubeletFlags;
+use knarr_config::local::UpFlags;
+use knarr_config::named_clusters::Caller;
+use knarr_config::server::ServerFlags;
+use knarr_config::settings::{Completed, environment};
+use knarr_config::tls::TlsFlags;
+use knarr_config::{node_components, upstream_flags};
+use knarr_import::ImportFlags;
+use knarr_local_cluster::detach;
 use knarr_os::paths::NodePaths;
+use knarr_process::fatal::Fatal;
+use knarr_process::log_filter::LogFilter;
+use knarr_process::logging::{self, LogFormat};
+use knarr_process::version::VERSION;
+use knarr_process::{init, pid_file, process, selection, umask};
 
-use crate::base::fatal::Fatal;
-use crate::base::log_filter::LogFilter;
-use crate::base::logging::{self, LogFormat};
-use crate::base::version::VERSION;
-use crate::base::{init, pid_file, process, selection, umask};
 use crate::commands::agent::{self, AgentFlags};
 use crate::commands::backup::{self, BackupFlags};
 use crate::commands::certificate::{self, CertificateFlags};
@@ -30,7 +43,6 @@ use crate::commands::encryption::{self, EncryptionFlags};
 use crate::commands::gateway::{self, GatewayRoleFlags};
 use crate::commands::hollow::{self, HollowFlags};
 use crate::commands::images::{self, ImagesCommand, ImagesFlags};
-use crate::commands::import::{self, ImportFlags};
 use crate::commands::kube_apiserver::{self, ApiServerFlags};
 use crate::commands::kube_controller_manager::{self, ControllerManagerFlags};
 use crate::commands::kube_proxy::{self, ProxyFlags};
@@ -51,18 +63,6 @@ use crate::commands::upgrade::{self, UpgradeFlags};
 use crate::commands::version::{self, VersionFlags};
 use crate::commands::why::{self, WhyFlags};
 use crate::commands::{etcd, kubelet, server, up};
-use crate::components::data_plane::lifetime::Directories;
-use crate::components::node_shutdown;
-use crate::config::etcd::EtcdFlags;
-use crate::config::etcd::sources::CommandLine;
-use crate::config::kubelet_standalone::KubeletFlags;
-use crate::config::local::UpFlags;
-use crate::config::named_clusters::Caller;
-use crate::config::server::ServerFlags;
-use crate::config::settings::{Completed, environment};
-use crate::config::tls::TlsFlags;
-use crate::config::{node_components, upstream_flags};
-use crate::local::detach;
 
 /// Kubernetes v1.36 in one binary.
 #[derive(Debug, Parser)]
@@ -265,8 +265,13 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
     dispatch(cli.command, cli.config).map(|()| ExitCode::SUCCESS)
 }
 
+/// The whole command tree.
+pub fn command() -> clap::Command {
+    Cli::command()
+}
+
 /// The command `knarr agent`, with the global flags.
-pub(crate) fn agent_command() -> clap::Command {
+pub fn agent_command() -> clap::Command {
     let root = Cli::command();
     let agent = root.find_subcommand("agent").expect("it is a subcommand");
     agent.clone().args(root.get_arguments())
@@ -398,7 +403,7 @@ fn dispatch(command: Command, config: Option<PathBuf>) -> Result<(), Fatal> {
         Command::Certificate(flags) => certificate::run(&flags),
         Command::Encryption(flags) => process::run(|_| encryption::run(flags)),
         Command::Manifests(flags) => process::run(|_| manifests::run(flags)),
-        Command::Import(flags) => import::run(flags, Cli::command()),
+        Command::Import(flags) => knarr_import::run(flags, Cli::command()),
         Command::Token(flags) => process::run(|_| token::run(flags)),
         Command::Images(flags) => {
             // `docker save` would not work in the user namespace.

@@ -14,7 +14,6 @@ pub(crate) mod etcd;
 pub(crate) mod gateway;
 pub(crate) mod hollow;
 pub(crate) mod images;
-pub(crate) mod import;
 pub(crate) mod kube_apiserver;
 pub(crate) mod kube_controller_manager;
 pub(crate) mod kube_proxy;

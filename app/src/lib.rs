@@ -4,20 +4,18 @@
 //! config → base`. `cargo xtask tidy` checks this.
 #![allow(clippy::print_stdout, reason = "commands print their results")]
 
-mod base;
 mod cli;
 mod commands;
-mod components;
-mod config;
-mod local;
 
 use std::process::ExitCode;
 
-use crate::base::fatal::Fatal;
-use crate::base::process::{ALLOCATOR, POD_SHIM};
-use crate::base::{init, logging, sd_notify, selection};
+use knarr_components::data_plane;
+use knarr_process::fatal::Fatal;
+use knarr_process::process::{ALLOCATOR, POD_SHIM};
+use knarr_process::{init, logging, sd_notify, selection};
+
+pub use crate::cli::{agent_command, command};
 use crate::commands::{cni, kubectl};
-use crate::components::data_plane;
 
 /// How the binary is linked to the C library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +35,7 @@ pub fn run(linkage: Linkage) -> ExitCode {
     }
     if raw.get(1).is_some_and(|arg| arg == knarr_rootless::SUBCOMMAND) {
         logging::LogSettings::new(1, Default::default(), logging::LogFormat::Text).apply();
-        return local::rootless::main(&raw[2..]);
+        return knarr_local_cluster::rootless::main(&raw[2..]);
     }
     if linkage == Linkage::Static {
         knarr_net::use_builtin_nss();

@@ -3,7 +3,6 @@
 
 use std::process::ExitCode;
 
-mod app_layers;
 mod bench;
 mod doc_links;
 mod feature_gates;

@@ -49,8 +49,9 @@ const FORBIDDEN_EDGES: &[(&str, &str, &str)] = &[
     ("shell/kubelet", "knarr-images", "a node knows images by CRI"),
     ("shell/kubelet", "knarr-net", "a node knows the network of Pods by CRI"),
     ("shell/kubelet", "knarr-cni", "a node knows the network of Pods by CRI"),
-    ("shell/membership", "clap", "flags become typed configuration in app/src/config"),
-    ("shell/backup", "clap", "flags become typed configuration in app/src/config"),
+    ("shell/membership", "clap", "flags become typed configuration in shell/config"),
+    ("shell/components", "clap", "flags become typed configuration in shell/config"),
+    ("shell/backup", "clap", "flags become typed configuration in shell/config"),
     ("shell/dashboard", "knarr-store", "the dashboard is an ordinary API client"),
     ("shell/client", "knarr-store", "only the API server touches the store"),
     ("shell/client", "knarr-apiserver", "every component would be rebuilt with the API server"),
@@ -93,7 +94,6 @@ fn check(root: &Path) -> Vec<String> {
         let name = source.strip_prefix(root).unwrap_or(&source).display().to_string();
         check_source(&name, &text, &mut broken);
     }
-    broken.extend(crate::app_layers::check(root));
     broken.extend(crate::test_layout::check(root));
     broken.extend(crate::unimplemented_fields::check(root));
     broken.extend(crate::field_names::check(root));

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::{fs, iter, process};
 
 use clap::CommandFactory as _;
+use knarr_config::etcd::sources::CommandLine;
+use knarr_config::{node_components, upstream_flags};
 use knarr_json_core::Value;
 
 use super::{Cli, help, other_tools};
-use crate::config::etcd::sources::CommandLine;
-use crate::config::{node_components, upstream_flags};
 
 /// The arguments of each knarr command in a script. No argument may contain a space.
 fn command_lines(script: &str) -> Vec<Vec<String>> {

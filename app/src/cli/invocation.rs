@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 
 use clap::{CommandFactory as _, Parser as _};
+use knarr_config::named_clusters::Caller;
+use knarr_config::security::is_credential;
+use knarr_config::settings::{Completed, environment};
+use knarr_process::fatal::Fatal;
+use knarr_process::invocation::Invocation;
 
 use super::{Cli, Command};
-use crate::base::fatal::Fatal;
-use crate::base::invocation::Invocation;
 use crate::commands::check::security::{CommandLines, Role};
 use crate::commands::support_bundle::redact;
-use crate::config::named_clusters::Caller;
-use crate::config::security::is_credential;
-use crate::config::settings::{Completed, environment};
 
 /// The invocation of a merged command line. `typed` is the command line before the merge.
 pub(super) fn of(completed: &Completed, typed: &[String]) -> Invocation {

@@ -1,8 +1,7 @@
 //! The commands and flags that people know from kind, k3d, k3s and kubectl.
 
 use clap::error::{ContextKind, ErrorKind};
-
-use crate::config::k3s;
+use knarr_config::k3s;
 
 /// Commands of other tools, and what to run instead.
 const ALTERNATIVES: [(&[&str], &str); 11] = [

@@ -6,9 +6,9 @@ use std::fs;
 use std::path::Path;
 
 use clap::{Arg, Command, CommandFactory as _};
+use knarr_config::settings::{FILE, RENAMED};
 
 use crate::cli::{Cli, help};
-use crate::config::settings::{FILE, RENAMED};
 
 /// Escapes text for a Markdown paragraph or table cell, and joins its lines.
 fn escape(text: &str) -> String {

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
+use knarr_local_cluster::rootless;
+use knarr_process::fatal::Fatal;
+use knarr_process::selection::is_rootless;
 use knarr_rootless::Machine;
 
 use super::Command;
-use crate::base::fatal::Fatal;
-use crate::base::selection::is_rootless;
 use crate::commands::check::{CheckCommand, CheckFlags};
-use crate::local::rootless;
 
 /// Enters the namespaces that a command needs, or adapts it to them. Call it before any thread
 /// exists.

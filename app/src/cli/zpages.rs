@@ -4,10 +4,10 @@
 //! authentication. So each shows only the flags that its own subcommand has.
 
 use clap::{Arg, ArgMatches, Command, FromArgMatches as _};
+use knarr_config::feature_gates::FeatureGates;
 use knarr_metrics::zpages::{Component, Flags, Process};
 
 use crate::commands::support_bundle::redact;
-use crate::config::feature_gates::FeatureGates;
 
 /// Upstream's replacement for a secret value.
 const CLASSIFIED: &str = "CLASSIFIED";

@@ -6,25 +6,24 @@ use std::time::Duration;
 use clap::Args;
 use knarr_api_core::ip::Cidr;
 use knarr_client::Backoff;
+use knarr_components::data_plane::{self, DataPlane};
+use knarr_components::kubelet::{NodeBootstrap, PreparedNode, node_name};
+use knarr_components::node_identity::token_reader;
+use knarr_components::node_shutdown::{self, StopPods};
+use knarr_components::preflight;
+use knarr_config::kubelet::NodeFlags;
+use knarr_config::monitoring::MonitoringFlags;
 use knarr_informer::KnownServers;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::token::{JoinToken, TokenSource};
 use knarr_node_identity::{Identity, NO_TOKEN, hashes, is_own_cluster, stored_ca};
+use knarr_process::address::RestartWhen;
+use knarr_process::fatal::Fatal;
+use knarr_process::output::print_line;
+use knarr_process::parse::duration;
+use knarr_process::process::{ShutdownSignal, or_end_of_stdin};
+use knarr_process::{pid_file, sd_notify, state_format, version_skew};
 use tracing::warn;
-
-use crate::base::address::RestartWhen;
-use crate::base::fatal::Fatal;
-use crate::base::output::print_line;
-use crate::base::parse::duration;
-use crate::base::process::{ShutdownSignal, or_end_of_stdin};
-use crate::base::{pid_file, sd_notify, state_format, version_skew};
-use crate::components::data_plane::{self, DataPlane};
-use crate::components::kubelet::{NodeBootstrap, PreparedNode, node_name};
-use crate::components::node_identity::token_reader;
-use crate::components::node_shutdown::{self, StopPods};
-use crate::components::preflight;
-use crate::config::kubelet::NodeFlags;
-use crate::config::monitoring::MonitoringFlags;
 
 /// Part of the TLS error for a server of another cluster.
 const OTHER_CA: &str = "CA is not the one";

@@ -14,15 +14,15 @@ use knarr_backup::history;
 use knarr_backup::in_place::effect;
 use knarr_backup::s3::Object;
 use knarr_backup::volumes::{self, Warnings};
+use knarr_config::backup::{EncryptFlags, S3Flags};
 use knarr_os::clock::now;
+use knarr_process::fatal::Fatal;
+use knarr_process::version::KUBERNETES;
+use knarr_process::{process, version_skew};
 use knarr_store::mvcc::KeyRange;
 use knarr_store::{EtcdSnapshot, Past};
 
-use crate::base::fatal::Fatal;
-use crate::base::version::KUBERNETES;
-use crate::base::{process, version_skew};
 use crate::commands::images::progress::Bar;
-use crate::config::backup::{EncryptFlags, S3Flags};
 
 /// How many files are named in each warning.
 const MAX_NAMED: usize = 10;

@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
+use knarr_config::instance::InstanceFlags;
 use knarr_json_core::json;
 use knarr_os::paths::NodePaths;
 use knarr_pki::Validity;
+use knarr_process::fatal::Fatal;
+use knarr_process::output::Format;
+use knarr_process::process;
 
-use crate::base::fatal::Fatal;
-use crate::base::output::Format;
-use crate::base::process;
 use crate::commands::certificate::rotate::RotateFlags;
-use crate::config::instance::InstanceFlags;
 
 const DAY: i64 = 24 * 3600;
 /// The expiry warning threshold, in days. A running server or node renews its certificates earlier.

@@ -6,13 +6,13 @@ pub(crate) mod security;
 mod upgrade;
 
 use clap::{Args, Subcommand};
+use knarr_config::instance::InstanceFlags;
+use knarr_process::fatal::Fatal;
+use knarr_process::process;
 
-use crate::base::fatal::Fatal;
-use crate::base::process;
 use crate::commands::check::host::HostFlags;
 use crate::commands::check::network::{NetworkFlags, ProbeFlags};
 use crate::commands::check::security::{CommandLines, SecurityFlags};
-use crate::config::instance::InstanceFlags;
 
 /// Flags of `knarr check`.
 #[derive(Clone, Debug, Args)]

@@ -6,8 +6,7 @@ use std::{fs, io};
 
 use clap::{Args, Subcommand};
 use knarr_cni_plugins::PLUGINS;
-
-use crate::base::fatal::Fatal;
+use knarr_process::fatal::Fatal;
 
 /// Flags of `knarr cni`.
 #[derive(Debug, Args)]

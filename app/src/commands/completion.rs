@@ -4,8 +4,7 @@ use std::io::{self, Write as _};
 
 use clap::Args;
 use clap_complete::Shell;
-
-use crate::base::fatal::Fatal;
+use knarr_process::fatal::Fatal;
 
 /// Flags of `knarr completion`.
 #[derive(Clone, Debug, Args)]

@@ -5,10 +5,10 @@ use std::process::{Command, Stdio};
 use clap::Args;
 use knarr_dashboard::Dashboard;
 use knarr_diagnosis_core::quoted;
+use knarr_process::fatal::Fatal;
+use knarr_process::output::print_line;
+use knarr_process::process::ShutdownSignal;
 
-use crate::base::fatal::Fatal;
-use crate::base::output::print_line;
-use crate::base::process::ShutdownSignal;
 use crate::commands::why::ClusterFlags;
 
 /// Flags of `knarr dashboard`.

@@ -4,15 +4,14 @@ use std::path::PathBuf;
 
 use clap::Args;
 use knarr_api_core::ip::Cidr;
+use knarr_components::cluster_info::ClusterInfo;
+use knarr_components::connection::connect;
+use knarr_components::dns::{PORT, addresses, config};
+use knarr_config::dns::DnsFlags;
 use knarr_informer::Informers;
 use knarr_os::paths::NodePaths;
-
-use crate::base::fatal::Fatal;
-use crate::base::process::ShutdownSignal;
-use crate::components::cluster_info::ClusterInfo;
-use crate::components::connection::connect;
-use crate::components::dns::{PORT, addresses, config};
-use crate::config::dns::DnsFlags;
+use knarr_process::fatal::Fatal;
+use knarr_process::process::ShutdownSignal;
 
 /// Flags of `knarr dns`.
 #[derive(Clone, Debug, Args)]

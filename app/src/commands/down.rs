@@ -1,12 +1,11 @@
 //! `knarr down`: stops a cluster's processes, and optionally its containers.
 
+use knarr_config::instance::InstanceFlags;
+use knarr_local_cluster::instance::{nodes, stop, stop_containers};
 use knarr_os::paths::NodePaths;
+use knarr_process::fatal::Fatal;
+use knarr_process::selection::is_rootless;
 use knarr_rootless::Machine;
-
-use crate::base::fatal::Fatal;
-use crate::base::selection::is_rootless;
-use crate::config::instance::InstanceFlags;
-use crate::local::instance::{nodes, stop, stop_containers};
 
 /// Flags of `knarr down`.
 #[derive(Clone, Debug, clap::Args)]

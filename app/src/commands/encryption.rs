@@ -12,17 +12,17 @@ use knarr_api_core::{Method, Reason, encoded};
 use knarr_apiserver::config_hash;
 use knarr_client::discovery::{self, Served};
 use knarr_client::{Client, PatchType};
+use knarr_components::storage::random_bytes;
+use knarr_config::storage::own_encryption_file;
 use knarr_encryption_core::{Configuration, rotation};
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
+use knarr_process::confirm::{ConfirmFlags, Unattended};
+use knarr_process::fatal::Fatal;
+use knarr_process::parse::read_file;
 use knarr_yaml_core::Document;
 
-use crate::base::confirm::{ConfirmFlags, Unattended};
-use crate::base::fatal::Fatal;
-use crate::base::parse::read_file;
 use crate::commands::token::{Cluster, ClusterFlags};
-use crate::components::storage::random_bytes;
-use crate::config::storage::own_encryption_file;
 
 /// A server reloads its file every five seconds.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(20);

@@ -3,20 +3,19 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use knarr_components::etcd::{list, listen, listen_and_serve};
+use knarr_components::{recovery, witness};
+use knarr_config::etcd::{EtcdFlags, MetricsLevel};
 use knarr_etcd::{ETCD_VERSION, EtcdConfig, EtcdServer, serve_pages};
 use knarr_membership::group::{MemberConfig, OpenStore, Opened};
 use knarr_membership::url::ListenUrl;
+use knarr_process::fatal::Fatal;
+use knarr_process::output::print_line;
+use knarr_process::process::{ShutdownSignal, unless_shutdown};
+use knarr_process::{sd_notify, state_format};
 use knarr_store::group::{Owner, owner};
 use knarr_store::{RealDisk, Store, StoreConfig, SystemClock};
 use tracing::info;
-
-use crate::base::fatal::Fatal;
-use crate::base::output::print_line;
-use crate::base::process::{ShutdownSignal, unless_shutdown};
-use crate::base::{sd_notify, state_format};
-use crate::components::etcd::{list, listen, listen_and_serve};
-use crate::components::{recovery, witness};
-use crate::config::etcd::{EtcdFlags, MetricsLevel};
 
 /// Runs the store and serves the etcd API until shutdown.
 pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {

@@ -3,13 +3,12 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use knarr_components::connection::connect;
+use knarr_config::gateway::{GatewayFlags, GatewaySettings};
 use knarr_gateway::{Controller, Proxy};
 use knarr_handover::Phase;
-
-use crate::base::fatal::Fatal;
-use crate::base::process::ShutdownSignal;
-use crate::components::connection::connect;
-use crate::config::gateway::{GatewayFlags, GatewaySettings};
+use knarr_process::fatal::Fatal;
+use knarr_process::process::ShutdownSignal;
 
 /// Flags of `knarr gateway`.
 #[derive(Clone, Debug, Args)]

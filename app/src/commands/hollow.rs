@@ -8,13 +8,12 @@ use knarr_api_core::ip::Cidr;
 use knarr_hollow::HollowConfig;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_pki::Signed;
+use knarr_process::fatal::Fatal;
+use knarr_process::output::print_line;
+use knarr_process::parse;
+use knarr_process::process::ShutdownSignal;
+use knarr_process::version::VERSION;
 use rustix::process::{Resource, getrlimit};
-
-use crate::base::fatal::Fatal;
-use crate::base::output::print_line;
-use crate::base::parse;
-use crate::base::process::ShutdownSignal;
-use crate::base::version::VERSION;
 
 /// File descriptors that the process needs besides one connection per node.
 const SPARE_FILES: u64 = 256;

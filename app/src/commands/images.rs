@@ -17,17 +17,18 @@ use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::cri::Image;
 use knarr_oci_core::reference::Reference;
 use knarr_os::paths::NodePaths;
+use knarr_process::fatal::Fatal;
+use knarr_process::output::Format;
+use knarr_process::{host_loopback, process};
 
-use crate::base::fatal::Fatal;
-use crate::base::output::Format;
-use crate::base::{host_loopback, process};
 use crate::commands::images::progress::{Bar, Display};
 use crate::commands::images::sources::Source;
 pub(crate) use crate::commands::images::sources::Sources;
+use knarr_config::container_runtime::default_registries_file;
+use knarr_config::credential_providers;
+use knarr_local_cluster::imported_images;
+
 use crate::commands::images::stores::Stores;
-use crate::config::container_runtime::default_registries_file;
-use crate::config::credential_providers;
-use crate::local::imported_images;
 
 /// Stands for the name of an image that has none, as in Docker.
 const UNNAMED: &str = "<none>";

@@ -2,13 +2,12 @@
 //! scheduler.
 
 use clap::Args;
-
-use crate::base::fatal::Fatal;
-use crate::base::process::ShutdownSignal;
-use crate::components::certificates::LocalNodes;
-use crate::components::control_plane::{ControlPlane, report_ready};
-use crate::config::pki::ExistingPkiFlags;
-use crate::config::server::ServerFlags;
+use knarr_components::certificates::LocalNodes;
+use knarr_components::control_plane::{ControlPlane, report_ready};
+use knarr_config::pki::ExistingPkiFlags;
+use knarr_config::server::ServerFlags;
+use knarr_process::fatal::Fatal;
+use knarr_process::process::ShutdownSignal;
 
 /// Flags of `knarr kube-apiserver`.
 #[derive(Clone, Debug, Args)]

@@ -9,20 +9,19 @@ use clap::Args;
 use jiff::Timestamp;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::{Client, retry};
+use knarr_components::connection::{connect, lease_holder, load};
+use knarr_components::controller_manager::{LEASE, config, discover, run_leading};
+use knarr_components::health::{self, Subject};
+use knarr_config::component::ComponentFlags;
+use knarr_config::controller_manager::{ClusterFlags, ControllerFlags};
+use knarr_config::monitoring::CONTROLLER_MANAGER_PORT;
 use knarr_controller_manager::{ControllerManager, Gauges};
 use knarr_json_core::json;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_os::clock::{now, sleep_until};
+use knarr_process::fatal::Fatal;
+use knarr_process::process::ShutdownSignal;
 use tracing::warn;
-
-use crate::base::fatal::Fatal;
-use crate::base::process::ShutdownSignal;
-use crate::components::connection::{connect, lease_holder, load};
-use crate::components::controller_manager::{LEASE, config, discover, run_leading};
-use crate::components::health::{self, Subject};
-use crate::config::component::ComponentFlags;
-use crate::config::controller_manager::{ClusterFlags, ControllerFlags};
-use crate::config::monitoring::CONTROLLER_MANAGER_PORT;
 
 const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
 /// The lifetime of the controllers' tokens, as upstream.

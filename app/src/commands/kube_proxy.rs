@@ -8,20 +8,19 @@ use clap::Args;
 use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::{Cidr, NoCidr};
 use knarr_client::Client;
+use knarr_components::connection::connect;
+use knarr_components::health;
+use knarr_config::feature_gates::FeatureGates;
+use knarr_config::monitoring::{InUse, ListenAddress, PROXY_HEALTH_PORT, PROXY_METRICS_PORT};
 use knarr_informer::Informers;
 use knarr_kube_proxy::{Listener, ProxyConfig, ProxyListeners, replace_upstream};
 use knarr_kube_proxy_core::NodeTable;
 use knarr_kube_proxy_core::primary::primary_addresses;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_os::paths::NodePaths;
-
-use crate::base::address::host_name;
-use crate::base::fatal::Fatal;
-use crate::base::process::ShutdownSignal;
-use crate::components::connection::connect;
-use crate::components::health;
-use crate::config::feature_gates::FeatureGates;
-use crate::config::monitoring::{InUse, ListenAddress, PROXY_HEALTH_PORT, PROXY_METRICS_PORT};
+use knarr_process::address::host_name;
+use knarr_process::fatal::Fatal;
+use knarr_process::process::ShutdownSignal;
 
 const HEALTHZ: &str = "0.0.0.0:10256";
 const METRICS: &str = "127.0.0.1:10249";

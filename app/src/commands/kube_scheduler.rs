@@ -3,16 +3,15 @@
 use std::sync::Arc;
 
 use clap::Args;
+use knarr_components::connection::{connect, lease_holder, load};
+use knarr_components::health::{self, Subject};
+use knarr_components::scheduler::{LEASE, run_leading};
+use knarr_config::component::ComponentFlags;
+use knarr_config::monitoring::SCHEDULER_PORT;
+use knarr_config::scheduler::SchedulerFlags;
 use knarr_controller_manager::Gauges;
-
-use crate::base::fatal::Fatal;
-use crate::base::process::ShutdownSignal;
-use crate::components::connection::{connect, lease_holder, load};
-use crate::components::health::{self, Subject};
-use crate::components::scheduler::{LEASE, run_leading};
-use crate::config::component::ComponentFlags;
-use crate::config::monitoring::SCHEDULER_PORT;
-use crate::config::scheduler::SchedulerFlags;
+use knarr_process::fatal::Fatal;
+use knarr_process::process::ShutdownSignal;
 
 /// Flags of `knarr kube-scheduler`.
 #[derive(Clone, Debug, Args)]

@@ -4,10 +4,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::Args;
-
-use crate::base::fatal::Fatal;
-use crate::base::kubeconfig::{KubeconfigOwner, install, passwd};
-use crate::config::instance::InstanceFlags;
+use knarr_config::instance::InstanceFlags;
+use knarr_process::fatal::Fatal;
+use knarr_process::kubeconfig::{KubeconfigOwner, install, passwd};
 
 /// Flags of `knarr kubeconfig`.
 #[derive(Clone, Debug, Args)]

@@ -7,9 +7,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-
-use crate::base::fatal::Fatal;
-use crate::base::version::VERSION;
+use knarr_process::fatal::Fatal;
+use knarr_process::version::VERSION;
 
 const NAME: &str = "kubectl";
 

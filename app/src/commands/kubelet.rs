@@ -1,10 +1,10 @@
 //! `knarr kubelet`: runs only the kubelet, with upstream's flags and files.
 
-use crate::base::fatal::Fatal;
-use crate::base::process::ShutdownSignal;
-use crate::components::kubelet_standalone;
-use crate::components::preflight;
-use crate::config::kubelet_standalone::KubeletFlags;
+use knarr_components::kubelet_standalone;
+use knarr_components::preflight;
+use knarr_config::kubelet_standalone::KubeletFlags;
+use knarr_process::fatal::Fatal;
+use knarr_process::process::ShutdownSignal;
 
 pub(crate) async fn run(flags: KubeletFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     preflight::require_root()?;

@@ -4,8 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use clap::Args;
-
-use crate::base::fatal::Fatal;
+use knarr_process::fatal::Fatal;
 
 /// Flags of `knarr man`.
 #[derive(Clone, Debug, Args)]

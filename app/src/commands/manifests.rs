@@ -5,9 +5,9 @@ use knarr_api_core::json::items;
 use knarr_api_core::{Resource, encoded};
 use knarr_json_core::json;
 use knarr_manifests_core::{LABEL, NAMESPACE, State, Status};
+use knarr_process::fatal::Fatal;
+use knarr_process::output::Format;
 
-use crate::base::fatal::Fatal;
-use crate::base::output::Format;
 use crate::commands::token::ClusterFlags;
 
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");

@@ -3,23 +3,22 @@
 use std::fs;
 use std::path::Path;
 
+use knarr_config::container_runtime::cni_config;
+use knarr_config::instance::InstanceFlags;
 use knarr_kube_proxy_core::RoutePlan;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kubelet::DISK_CHECK_FILE;
+use knarr_local_cluster::instance::{nodes, pid_dirs, require_access, stop, stop_containers};
 use knarr_net::Network;
 use knarr_os::paths::NodePaths;
+use knarr_process::confirm::{ConfirmFlags, Unattended};
+use knarr_process::fatal::Fatal;
+use knarr_process::pid_file::lock;
+use knarr_process::selection::is_rootless;
+use knarr_process::{kubeconfig, log_file};
 use knarr_rootless::Machine;
 use knarr_store::{OpenError, RealDisk};
 use tracing::warn;
-
-use crate::base::confirm::{ConfirmFlags, Unattended};
-use crate::base::fatal::Fatal;
-use crate::base::pid_file::lock;
-use crate::base::selection::is_rootless;
-use crate::base::{kubeconfig, log_file};
-use crate::config::container_runtime::cni_config;
-use crate::config::instance::InstanceFlags;
-use crate::local::instance::{nodes, pid_dirs, require_access, stop, stop_containers};
 
 /// Flags of `knarr reset`.
 #[derive(Clone, Debug, clap::Args)]
@@ -44,13 +43,13 @@ const SERVER_ENTRIES: [&str; 6] = [
     "store/LOCK",
     "admin.kubeconfig",
     "member.sock",
-    crate::components::recovery::INCOMPLETE,
+    knarr_components::recovery::INCOMPLETE,
     TOMBSTONE,
 ];
 /// The files that a data directory can have before any of those exists.
 const EARLY_ENTRIES: [&str; 8] = [
     "pid",
-    crate::base::invocation::FILE,
+    knarr_process::invocation::FILE,
     "format",
     "pki",
     "chosen.yaml",

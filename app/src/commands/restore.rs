@@ -13,16 +13,16 @@ use knarr_backup::history::Selection;
 use knarr_backup::in_place::effect::Effect;
 use knarr_backup::in_place::{self, PREVIEW};
 use knarr_backup::{history, volumes};
+use knarr_components::recovery;
+use knarr_config::backup::{DecryptFlags, S3Flags};
+use knarr_import::new_store::{self, NewStoreFlags};
 use knarr_membership::socket::{Request, ask};
+use knarr_process::confirm::{ConfirmFlags, Unattended};
+use knarr_process::fatal::Fatal;
 use knarr_store::mvcc::{Item, Mark, Revision};
 use knarr_store::{HashCheck, Past, read_etcd_snapshot};
 
-use crate::base::confirm::{ConfirmFlags, Unattended};
-use crate::base::fatal::Fatal;
 use crate::commands::images::progress::Bar;
-use crate::commands::store::new_store::{self, NewStoreFlags};
-use crate::components::recovery;
-use crate::config::backup::{DecryptFlags, S3Flags};
 
 /// The command name recorded in the marker of an incomplete data directory.
 const COMMAND: &str = "restore";

@@ -1,15 +1,14 @@
 //! `knarr server`: runs a control plane without a node, or a witness.
 
 use knarr_api_core::ip::Family;
-
-use crate::base::address::RestartWhen;
-use crate::base::fatal::Fatal;
-use crate::base::process::{self, ShutdownSignal};
-use crate::components::certificates::LocalNodes;
-use crate::components::control_plane::{ControlPlane, report_ready};
-use crate::components::data_plane::{self, DataPlane};
-use crate::components::witness;
-use crate::config::server::ServerFlags;
+use knarr_components::certificates::LocalNodes;
+use knarr_components::control_plane::{ControlPlane, report_ready};
+use knarr_components::data_plane::{self, DataPlane};
+use knarr_components::witness;
+use knarr_config::server::ServerFlags;
+use knarr_process::address::RestartWhen;
+use knarr_process::fatal::Fatal;
+use knarr_process::process::{self, ShutdownSignal};
 
 /// Runs a control plane, or a witness, until shutdown.
 pub(crate) async fn run(flags: ServerFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {

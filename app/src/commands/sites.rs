@@ -12,11 +12,11 @@ use knarr_client::{Client, Method};
 use knarr_json_core::Value;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::socket::Request;
+use knarr_process::fatal::Fatal;
+use knarr_process::kubeconfig;
+use knarr_process::output::Format;
+use knarr_process::selection;
 
-use crate::base::fatal::Fatal;
-use crate::base::kubeconfig;
-use crate::base::output::Format;
-use crate::base::selection;
 use crate::commands::sites::member::{ask, check_refusal};
 use crate::commands::sites::promote::PromoteFlags;
 use crate::commands::sites::remove::RemoveFlags;

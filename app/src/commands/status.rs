@@ -5,19 +5,18 @@ use std::time::Duration;
 
 use clap::Args;
 use knarr_client::Client;
+use knarr_config::instance::InstanceFlags;
+use knarr_config::named_clusters::{Caller, Cluster};
 use knarr_data_plane::{ControlSocket, Role};
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
-
-use crate::base::fatal::Fatal;
-use crate::base::output::Format;
-use crate::base::pid_file::{is_hidden, running};
-use crate::base::{kubeconfig, process, selection};
-use crate::config::instance::InstanceFlags;
-use crate::config::named_clusters::{Caller, Cluster};
-use crate::local::instance::nodes;
-use crate::local::ports::{self, GatewayPorts};
-use crate::local::readiness::{NODES, is_ready};
+use knarr_local_cluster::instance::nodes;
+use knarr_local_cluster::ports::{self, GatewayPorts};
+use knarr_local_cluster::readiness::{NODES, is_ready};
+use knarr_process::fatal::Fatal;
+use knarr_process::output::Format;
+use knarr_process::pid_file::{is_hidden, running};
+use knarr_process::{kubeconfig, process, selection};
 
 /// Timeout for listing the nodes.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,22 +2,21 @@
 
 mod history;
 mod import;
-pub(crate) mod new_store;
 mod purge;
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use knarr_components::recovery;
+use knarr_import::new_store::{
+    self, NewStoreFlags, effect, print_undo, read, read_file, restore_items,
+};
+use knarr_process::confirm::{ConfirmFlags, Unattended};
+use knarr_process::fatal::Fatal;
 
-use crate::base::confirm::{ConfirmFlags, Unattended};
-use crate::base::fatal::Fatal;
 use crate::commands::store::history::HistoryCommand;
 use crate::commands::store::import::ImportFlags;
-use crate::commands::store::new_store::{
-    NewStoreFlags, effect, print_undo, read, read_file, restore_items,
-};
 use crate::commands::store::purge::PurgeFlags;
-use crate::components::recovery;
 
 /// Flags of `knarr store`.
 #[derive(Clone, Debug, Args)]

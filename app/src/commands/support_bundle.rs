@@ -15,16 +15,15 @@ use flate2::write::GzEncoder;
 use jiff::Timestamp;
 use knarr_api_core::Resource;
 use knarr_client::Client;
+use knarr_config::instance::InstanceFlags;
+use knarr_config::settings;
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_os::paths::NodePaths;
+use knarr_process::fatal::Fatal;
+use knarr_process::log_file;
+use knarr_process::version::{self, KUBERNETES};
 use tar::{Builder, Header};
-
-use crate::base::fatal::Fatal;
-use crate::base::log_file;
-use crate::base::version::{self, KUBERNETES};
-use crate::config::instance::InstanceFlags;
-use crate::config::settings;
 
 /// Flags of `knarr support-bundle`.
 #[derive(Clone, Debug, clap::Args)]

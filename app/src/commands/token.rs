@@ -19,11 +19,10 @@ use knarr_membership::token::{
 };
 use knarr_os::clock::now;
 use knarr_pki::rotation::{self, Phase};
-
-use crate::base::address;
-use crate::base::fatal::Fatal;
-use crate::base::output::Format;
-use crate::base::parse::duration_or_zero;
+use knarr_process::address;
+use knarr_process::fatal::Fatal;
+use knarr_process::output::Format;
+use knarr_process::parse::duration_or_zero;
 
 /// Flags of `knarr token`.
 #[derive(Clone, Debug, Args)]

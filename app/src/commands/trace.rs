@@ -4,8 +4,8 @@ use clap::Args;
 use knarr_diagnosis::Connection;
 use knarr_diagnosis_core::HOST;
 use knarr_json_core::json;
+use knarr_process::fatal::Fatal;
 
-use crate::base::fatal::Fatal;
 use crate::commands::why::DiagnosisFlags;
 
 /// Flags of `knarr trace`.

@@ -7,25 +7,24 @@ use std::time::{Duration, Instant};
 use knarr_api_core::ObjectKey;
 use knarr_apiserver::Server;
 use knarr_client::PatchType;
+use knarr_components::certificates::LocalNodes;
+use knarr_components::control_plane::{ControlPlane, bootstrap_client};
+use knarr_components::data_plane::{self, DataPlane};
+use knarr_components::node_shutdown;
+use knarr_config::local::UpFlags;
 use knarr_json_core::json;
+use knarr_local_cluster::first_node::{self, FirstNode, Progress};
+use knarr_local_cluster::nodes::{self, NodeNetwork};
+use knarr_local_cluster::readiness::{NODES, Readiness};
+use knarr_local_cluster::servers::{self, Servers};
+use knarr_local_cluster::{detach, host_access, ports, started};
+use knarr_process::address::{RestartWhen, default_source};
+use knarr_process::fatal::Fatal;
+use knarr_process::output::print_line;
+use knarr_process::process::ShutdownSignal;
+use knarr_process::{journal, log_file, pid_file, sd_notify, selection, state_format};
 use tokio::sync::watch;
 use tracing::warn;
-
-use crate::base::address::{RestartWhen, default_source};
-use crate::base::fatal::Fatal;
-use crate::base::output::print_line;
-use crate::base::process::ShutdownSignal;
-use crate::base::{journal, log_file, pid_file, sd_notify, selection, state_format};
-use crate::components::certificates::LocalNodes;
-use crate::components::control_plane::{ControlPlane, bootstrap_client};
-use crate::components::data_plane::{self, DataPlane};
-use crate::components::node_shutdown;
-use crate::config::local::UpFlags;
-use crate::local::first_node::{self, FirstNode, Progress};
-use crate::local::nodes::{self, NodeNetwork};
-use crate::local::readiness::{NODES, Readiness};
-use crate::local::servers::{self, Servers};
-use crate::local::{detach, host_access, ports, started};
 
 /// The startup time limit. It is shorter than the unit's `TimeoutStartSec`, after which systemd
 /// would stop the API server too.

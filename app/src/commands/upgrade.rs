@@ -12,6 +12,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use knarr_config::instance::InstanceFlags;
+use knarr_process::confirm::{ConfirmFlags, Unattended};
+use knarr_process::fatal::Fatal;
+use knarr_process::output::print_line;
+use knarr_process::parse::duration;
+use knarr_process::selection;
 use knarr_upgrade::{Installation, Package, Source, Staging, Trust, program, systemd};
 use knarr_upgrade_core::Version;
 use knarr_upgrade_core::plan::{Downgrade, Record, is_needed};
@@ -20,13 +26,7 @@ use rustix::fs::Mode;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::services::Services;
-use crate::base::confirm::{ConfirmFlags, Unattended};
-use crate::base::fatal::Fatal;
-use crate::base::output::print_line;
-use crate::base::parse::duration;
-use crate::base::selection;
 use crate::commands::version::architecture;
-use crate::config::instance::InstanceFlags;
 
 /// Flags of `knarr upgrade`.
 #[derive(Clone, Debug, Args)]

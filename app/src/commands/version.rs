@@ -2,11 +2,10 @@
 
 use clap::Args;
 use knarr_json_core::json;
-
-use crate::base::fatal::Fatal;
-use crate::base::output::Format;
-use crate::base::state_format;
-use crate::base::version::{COMMIT, KUBERNETES, VERSION};
+use knarr_process::fatal::Fatal;
+use knarr_process::output::Format;
+use knarr_process::state_format;
+use knarr_process::version::{COMMIT, KUBERNETES, VERSION};
 
 /// Flags of `knarr version`.
 #[derive(Clone, Debug, Args)]

@@ -11,10 +11,9 @@ use knarr_client::Client;
 use knarr_diagnosis::Cluster;
 use knarr_diagnosis_core::{Code, Finding, Limits, Selection, Target, connection, denied, why};
 use knarr_json_core::Value;
-
-use crate::base::fatal::Fatal;
-use crate::base::kubeconfig;
-use crate::base::output::Format;
+use knarr_process::fatal::Fatal;
+use knarr_process::kubeconfig;
+use knarr_process::output::Format;
 
 /// A first argument that is followed by a denial message.
 const DENIED: &str = "denied";

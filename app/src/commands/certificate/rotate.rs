@@ -8,15 +8,15 @@ use clap::{Args, ValueEnum};
 use knarr_api_core::json::{items, text};
 use knarr_client::Client;
 use knarr_client::discovery;
+use knarr_components::cluster_info::ClusterInfo;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::server_token::ca_state;
 use knarr_node_identity::{ISSUER, TRUSTED, hashes};
 use knarr_pki::rotation::{self, Phase};
+use knarr_process::fatal::Fatal;
+use knarr_process::parse::duration;
 
-use crate::base::fatal::Fatal;
-use crate::base::parse::duration;
 use crate::commands::token::{Cluster, ClusterFlags};
-use crate::components::cluster_info::ClusterInfo;
 
 const POLL: Duration = Duration::from_millis(250);
 const RESTART_TIMEOUT: Duration = Duration::from_mins(2);

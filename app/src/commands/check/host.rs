@@ -8,16 +8,15 @@ use knarr_api_core::ip::Cidr;
 use knarr_check::host::{
     Finding, Severity, bridge_netfilter, firewall, mount_propagation, node, overlaps, port,
 };
+use knarr_config::instance::InstanceFlags;
 use knarr_json_core::json;
+use knarr_local_cluster::rootless;
 use knarr_os::paths::NodePaths;
+use knarr_process::fatal::Fatal;
+use knarr_process::output::Format;
+use knarr_process::pid_file;
 use knarr_rootless::Machine;
 use rustix::fs::Access;
-
-use crate::base::fatal::Fatal;
-use crate::base::output::Format;
-use crate::base::pid_file;
-use crate::config::instance::InstanceFlags;
-use crate::local::rootless;
 
 /// The settings of `knarr up` that the checks depend on.
 #[derive(Clone, Debug, Args)]

@@ -10,9 +10,8 @@ use knarr_check_core::objects::Target;
 use knarr_client::Client;
 use knarr_images::OWN_IMAGE;
 use knarr_kubeconfig::Kubeconfig;
-
-use crate::base::fatal::Fatal;
-use crate::base::process::ShutdownSignal;
+use knarr_process::fatal::Fatal;
+use knarr_process::process::ShutdownSignal;
 
 /// Flags of `knarr check network`.
 #[derive(Clone, Debug, Args)]

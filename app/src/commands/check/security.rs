@@ -9,23 +9,23 @@ use clap::Args;
 use knarr_api_core::json::{items, text};
 use knarr_api_core::{ClientError, Method, encoded};
 use knarr_client::Client;
+use knarr_config::instance::InstanceFlags;
+use knarr_config::local::UpFlags;
+use knarr_config::security::{HashedFile, Inspector};
+use knarr_config::server::ServerFlags;
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_os::paths::NodePaths;
+use knarr_process::fatal::Fatal;
+use knarr_process::invocation::Invocation;
+use knarr_process::output::Format;
+use knarr_process::pid_file;
 use knarr_security_check_core::cluster::{Cluster, LISTS, List};
 use knarr_security_check_core::facts::{Facts, Readable};
 use knarr_security_check_core::files::Kind;
 use knarr_security_check_core::{Report, Status, checks};
 
-use crate::base::fatal::Fatal;
-use crate::base::invocation::Invocation;
-use crate::base::output::Format;
-use crate::base::pid_file;
 use crate::commands::agent::AgentFlags;
-use crate::config::instance::InstanceFlags;
-use crate::config::local::UpFlags;
-use crate::config::security::{HashedFile, Inspector};
-use crate::config::server::ServerFlags;
 
 const DEFAULT_DATA_DIR: &str = "/var/lib/knarr";
 /// The exit status if no check failed, but one lacks a fact.

@@ -5,16 +5,15 @@ mod objects;
 use std::path::Path;
 
 use knarr_backup::history;
+use knarr_config::instance::InstanceFlags;
+use knarr_local_cluster::instance;
+use knarr_process::fatal::Fatal;
+use knarr_process::state_format;
+use knarr_process::version::VERSION;
+use knarr_process::version_skew::{check, file};
 use knarr_store::ReadDisk;
 use knarr_store::group::consensus::Versions;
 use knarr_store::group::{Owner, owner};
-
-use crate::base::fatal::Fatal;
-use crate::base::state_format;
-use crate::base::version::VERSION;
-use crate::base::version_skew::{check, file};
-use crate::config::instance::InstanceFlags;
-use crate::local::instance;
 
 /// `knarr check upgrade`: whether this version can take over the state on this machine.
 pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {

@@ -4,12 +4,12 @@ use std::fs::File;
 use std::io::Seek as _;
 
 use knarr_images::{Imported, LoadOptions, Store};
+use knarr_local_cluster::imported_images;
+use knarr_process::fatal::Fatal;
 
-use crate::base::fatal::Fatal;
 use crate::commands::images::progress::Bar;
 use crate::commands::images::sources::{Source, Sources};
 use crate::commands::images::stores::Stores;
-use crate::local::imported_images;
 
 /// Imports each source on every node, and stops at the first failure.
 pub(super) fn run(stores: &Stores, sources: Sources, name: Option<&str>) -> Result<(), Fatal> {

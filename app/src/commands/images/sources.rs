@@ -10,8 +10,8 @@ use std::process::{Child, Command, Stdio};
 
 use knarr_images::Limits;
 use knarr_oci_core::reference::Reference;
+use knarr_process::fatal::Fatal;
 
-use crate::base::fatal::Fatal;
 use crate::commands::images::progress::Bar;
 
 /// The engines in the order in which they are asked, with the arguments that write an archive.

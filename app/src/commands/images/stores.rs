@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use knarr_images::Store;
 use knarr_os::paths::NodePaths;
+use knarr_process::fatal::Fatal;
+use knarr_process::state_format;
 
-use crate::base::fatal::Fatal;
-use crate::base::state_format;
 use crate::commands::images::sources::is_id;
 
 pub(super) struct NodeStore {

@@ -4,8 +4,7 @@ use std::path::Path;
 
 use knarr_json_core::Value;
 use knarr_membership::socket::{self, Request};
-
-use crate::base::fatal::Fatal;
+use knarr_process::fatal::Fatal;
 
 /// Converts a response with a `refused` field to an error.
 pub(crate) fn check_refusal(answer: &Value) -> Result<(), Fatal> {

@@ -10,9 +10,9 @@ use clap::Args;
 use knarr_json_core::Value;
 use knarr_membership::group::UNDO;
 use knarr_membership::socket::Request;
+use knarr_process::confirm::ConfirmFlags;
+use knarr_process::fatal::Fatal;
 
-use crate::base::confirm::ConfirmFlags;
-use crate::base::fatal::Fatal;
 use crate::commands::sites::member::{ask, check_refusal};
 
 const EFFECT: &str = "This member becomes the only one of its group, in a new epoch. When other \

@@ -10,9 +10,9 @@ use knarr_json_core::Value;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::socket::Request;
 use knarr_membership::{default_tokens, server_token};
+use knarr_process::confirm::{ConfirmFlags, Unattended};
+use knarr_process::fatal::Fatal;
 
-use crate::base::confirm::{ConfirmFlags, Unattended};
-use crate::base::fatal::Fatal;
 use crate::commands::sites::member::{ask, check_refusal};
 
 /// Flags of `knarr sites remove` and `knarr sites demote`.

@@ -8,9 +8,8 @@ use clap::{Args, Subcommand, ValueEnum};
 use knarr_backup::history::{Encoding, ManagedFields, diff, log, past, show};
 use knarr_diagnosis_core::{StoreKey, TargetError, store_keys};
 use knarr_json_core::Value;
+use knarr_process::fatal::Fatal;
 use knarr_store::mvcc::KeyRange;
-
-use crate::base::fatal::Fatal;
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum HistoryCommand {

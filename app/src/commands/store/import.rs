@@ -7,18 +7,17 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use knarr_apiserver_core::{Report, Takeover, everything};
+use knarr_components::recovery;
 use knarr_etcdpb::etcdserverpb::SnapshotRequest;
 use knarr_etcdpb::etcdserverpb::maintenance_client::MaintenanceClient;
+use knarr_import::new_store::{
+    NewStoreFlags, begin, finish, read, read_file, state, summary, write,
+};
+use knarr_process::fatal::Fatal;
+use knarr_process::process;
 use knarr_schema_core::Schema;
 use knarr_store::external::Tls;
 use tonic::transport::Channel;
-
-use crate::base::fatal::Fatal;
-use crate::base::process;
-use crate::commands::store::new_store::{
-    NewStoreFlags, begin, finish, read, read_file, state, summary, write,
-};
-use crate::components::recovery;
 
 /// Minimum interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

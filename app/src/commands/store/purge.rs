@@ -12,13 +12,12 @@ use knarr_apiserver_core::everything;
 use knarr_backup::history;
 use knarr_backup::in_place::ENCRYPTED;
 use knarr_backup::in_place::effect::resource;
+use knarr_process::confirm::{ConfirmFlags, Unattended};
+use knarr_process::fatal::Fatal;
+use knarr_process::state_format;
 use knarr_store::group::{Owner, owner};
 use knarr_store::mvcc::{KeyRange, KeyValue};
 use knarr_store::{Disk, OpenError, ReadDisk, RealDisk, StoreConfig, purge_history};
-
-use crate::base::confirm::{ConfirmFlags, Unattended};
-use crate::base::fatal::Fatal;
-use crate::base::state_format;
 
 /// Flags of `knarr store purge-history`.
 #[derive(Clone, Debug, Args)]

@@ -2,7 +2,7 @@
 
 use knarr_json_core::Value;
 
-pub(crate) use crate::config::settings::is_secret_flag;
+pub(crate) use knarr_config::settings::is_secret_flag;
 
 /// Fields of objects that are left out, wherever they occur.
 const FIELDS: [&str; 9] = [

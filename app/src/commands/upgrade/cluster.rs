@@ -10,20 +10,19 @@ use std::time::Duration;
 use jiff::Timestamp;
 use knarr_api_core::ObjectKey;
 use knarr_client::Client;
+use knarr_config::instance::InstanceFlags;
+use knarr_config::named_clusters::Caller;
 use knarr_json_core::Value;
 use knarr_kubeconfig::Kubeconfig;
+use knarr_local_cluster::instance::pid_dirs;
+use knarr_local_cluster::readiness::{LEASES, NODE_LEASES, NODES, is_ready, not_ready};
 use knarr_membership::socket::{self, Request};
 use knarr_os::paths::NodePaths;
+use knarr_process::fatal::Fatal;
+use knarr_process::{pid_file, version_skew};
 use knarr_upgrade::program;
 use knarr_upgrade_core::{Error, Version};
 use tokio::time::timeout;
-
-use crate::base::fatal::Fatal;
-use crate::base::{pid_file, version_skew};
-use crate::config::instance::InstanceFlags;
-use crate::config::named_clusters::Caller;
-use crate::local::instance::pid_dirs;
-use crate::local::readiness::{LEASES, NODE_LEASES, NODES, is_ready, not_ready};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 

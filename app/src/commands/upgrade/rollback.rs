@@ -1,13 +1,13 @@
 //! Goes back to the previous release, after a failed upgrade or with `knarr upgrade --rollback`.
 //! The state is not restored, so no write is lost.
 
+use knarr_process::fatal::Fatal;
+use knarr_process::output::print_line;
 use knarr_upgrade::{Installation, program, systemd};
 use knarr_upgrade_core::plan::Record;
 
 use super::services::Services;
 use super::{UpgradeFlags, cluster, confirm};
-use crate::base::fatal::Fatal;
-use crate::base::output::print_line;
 
 /// `knarr upgrade --rollback`.
 pub(super) async fn run(flags: &UpgradeFlags, installation: &Installation) -> Result<(), Fatal> {

@@ -5,18 +5,18 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use knarr_components::data_plane::program::is_outdated;
+use knarr_config::instance::InstanceFlags;
 use knarr_data_plane::{ControlSocket, Role};
 use knarr_os::paths::NodePaths;
+use knarr_process::fatal::Fatal;
+use knarr_process::output::print_line;
 use knarr_upgrade::{Installation, systemd};
 use knarr_upgrade_core::plan::Record;
 use knarr_upgrade_core::service::{AGENT, Restart, SERVER, UNITS, Unit};
 use knarr_upgrade_core::{Error, group};
 
 use super::{UpgradeFlags, cluster};
-use crate::base::fatal::Fatal;
-use crate::base::output::print_line;
-use crate::components::data_plane::program::is_outdated;
-use crate::config::instance::InstanceFlags;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -6,10 +6,9 @@ use knarr_backup::history;
 use knarr_ingress_annotations_core as ingress_annotations;
 use knarr_json_core::Value;
 use knarr_network_api_core::reserved_ports::ReservedPorts;
+use knarr_process::fatal::Fatal;
 use knarr_store::Past;
 use knarr_store::mvcc::KeyRange;
-
-use crate::base::fatal::Fatal;
 
 /// Why an object needs attention before an upgrade.
 type Check = fn(&Value, &ReservedPorts) -> Option<String>;

@@ -1,0 +1,123 @@
+//! Configures the controller manager, and runs it under leader election.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::json::items;
+use knarr_api_core::{Catalog, Feature, Features, Method, Reason, Resource};
+use knarr_apiserver::Server;
+use knarr_client::{Client, ClientError};
+use knarr_controller_manager::{ControllerManager, Gauges, Lease, lead};
+use knarr_controllers_core::selection::Origin;
+use knarr_pki::Signer;
+use knarr_process::process::ShutdownSignal;
+use knarr_reconcile_core::{Config, KindRow};
+
+use crate::connection::user;
+
+pub const USER: &str = "system:kube-controller-manager";
+pub const LEASE: &str = "kube-controller-manager";
+
+/// Completes `base` with the cluster's CA, Pod ranges and kinds.
+pub fn config(root_ca: &str, cluster_cidrs: &[Cidr], base: Config) -> Config {
+    Config {
+        root_ca: root_ca.to_owned(),
+        cluster_cidrs: cluster_cidrs.iter().map(ToString::to_string).collect(),
+        kinds: kinds(base.features),
+        ..base
+    }
+}
+
+/// Completes `config` with what a remote API server serves: its optional resources are added, and
+/// the kinds that it lacks are removed, or the garbage collector would wait for them for ever.
+pub async fn discover(client: &Client, mut config: Config) -> Result<Config, ClientError> {
+    let mut served = BTreeSet::new();
+    let all = kinds(Features::ALL);
+    for version in all.iter().map(|row| row.resource.api_version).collect::<BTreeSet<_>>() {
+        let path = format!("/{}/{version}", if version == "v1" { "api" } else { "apis" });
+        let list =
+            match client.send(Method::Get, &path, "application/json", Default::default()).await {
+                Err(error) if error.is(Reason::NotFound) => continue,
+                answer => {
+                    serde_json::from_slice::<knarr_json_core::Value>(&answer?).unwrap_or_default()
+                }
+            };
+        let names = items(&list, "/resources").filter_map(|resource| resource["name"].as_str());
+        served.extend(names.map(|name| (version, name.to_owned())));
+    }
+    let is_served = |version, plural: &str| served.contains(&(version, plural.to_owned()));
+    for (plural, _, api) in Feature::RESOURCES {
+        config.features = config.features.with(api, is_served(Feature::API_VERSION, plural));
+    }
+    config.kinds = kinds(config.features);
+    config.kinds.retain(|row| is_served(row.resource.api_version, row.resource.plural));
+    Ok(config)
+}
+
+/// Every built-in kind that can be watched and deleted, each at one version.
+fn kinds(features: Features) -> Vec<KindRow> {
+    let catalog = Catalog::enabled(features);
+    let mut seen = BTreeSet::new();
+    let mut rows = Vec::new();
+    for kind in catalog.kinds() {
+        let usable = ["list", "watch", "delete"].iter().all(|verb| kind.serves(verb));
+        // Events are stored once and served under two groups.
+        let twin = kind.group == "events.k8s.io";
+        if usable && !twin && seen.insert(kind.group_resource().to_string()) {
+            rows.push(KindRow {
+                kind: kind.kind.clone(),
+                resource: Resource {
+                    api_version: kind.api_version().leak(),
+                    plural: kind.plural.clone().leak(),
+                },
+                namespaced: kind.namespaced(),
+            });
+        }
+    }
+    rows
+}
+
+/// A controller manager that calls the API server in-process.
+pub(crate) fn in_process(
+    server: &Arc<Server>,
+    signer: Arc<Signer>,
+    config: Config,
+    gauges: &Arc<Gauges>,
+) -> ControllerManager {
+    let of = server.clone();
+    ControllerManager {
+        controllers: knarr_controllers_core::all(&config),
+        watcher: server.clone().client(user(USER)).named(LEASE),
+        config,
+        signer: Some(signer),
+        client_of: Box::new(move |name| of.clone().client(user(name)).named(LEASE)),
+        gauges: gauges.clone(),
+    }
+}
+
+/// The controllers that are part of upstream's API server. As there, each server runs them, with
+/// its own privileges.
+pub(crate) fn of_api_server(client: Client, config: Config) -> ControllerManager {
+    let config = self::config("", &[], config);
+    let mut controllers = knarr_controllers_core::all(&config);
+    controllers.retain(|row| Origin::of(row.name) == Origin::ApiServer);
+    ControllerManager {
+        controllers,
+        watcher: client.clone(),
+        config,
+        signer: None,
+        client_of: Box::new(move |_| client.clone()),
+        gauges: Arc::default(),
+    }
+}
+
+/// Runs the controller manager while its lease is held.
+pub async fn run_leading(
+    client: Client,
+    lease: Option<Lease>,
+    shutdown: ShutdownSignal,
+    manager: impl Fn() -> ControllerManager,
+) {
+    lead(client, lease, shutdown, |stop| knarr_controller_manager::run(manager(), stop)).await;
+}

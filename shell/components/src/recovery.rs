@@ -1,0 +1,174 @@
+//! Keeps a server from starting on a data directory that was restored incompletely, and from
+//! reusing revisions on one that was copied.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use knarr_process::fatal::Fatal;
+use knarr_process::parse::read_optional;
+use knarr_store::group::{KNOWS_ADVANCE, agreed};
+use knarr_store::mvcc::{Command, KeyRange};
+use knarr_store::{Clock as _, Store, SystemClock};
+use tracing::{info, warn};
+
+/// Exists while a command creates the store, and holds that command's name.
+pub const INCOMPLETE: &str = "restore-incomplete";
+/// Allows the next start to create a CA although the store holds a cluster.
+pub const NEW_CA: &str = "new-ca";
+/// Every server with its own CA has written this key.
+pub(super) const NODE_CONFIG: &str = "/registry/configmaps/kube-system/knarr-node-config";
+
+/// The command that was interrupted while it created this data directory.
+pub fn interrupted(data: &Path) -> Result<Option<String>, Fatal> {
+    Ok(read_optional(&data.join(INCOMPLETE))?)
+}
+
+/// Removes a marker file durably.
+pub fn remove_marker(data: &Path, name: &str) -> Result<(), Fatal> {
+    let file = data.join(name);
+    match fs::remove_file(&file).and_then(|()| fs::File::open(data)?.sync_all()) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(Fatal(format!("failed to remove {}: {error}", file.display())))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses the remains of an interrupted restore or import.
+pub fn check_complete(data: &Path) -> Result<(), Fatal> {
+    interrupted(data)?.map_or(Ok(()), |command| {
+        let command = match knarr_membership::is_blank(&data.join(INCOMPLETE)) {
+            true => "a restore or an import".to_owned(),
+            false => format!("`knarr {command}`"),
+        };
+        Err(Fatal(format!(
+            "{command} was interrupted in {}: run it again. If you have replaced the \
+             directory's contents since, remove {} instead",
+            data.display(),
+            data.join(INCOMPLETE).display()
+        )))
+    })
+}
+
+/// Refuses a cluster whose CA is missing. With a new one, no node or kubeconfig would work.
+pub(crate) fn check_ca(data: &Path) -> Result<(), Fatal> {
+    let pki = knarr_os::paths::pki(data);
+    let permit = data.join(NEW_CA);
+    if pki.join("ca.key").exists() || permit.exists() || !knarr_os::paths::store(data).exists() {
+        return Ok(());
+    }
+    // Opening the store reports why it is unreadable.
+    let Ok(past) = knarr_backup::history::past(data) else { return Ok(()) };
+    if past.state(&KeyRange::single(NODE_CONFIG), past.newest())?.kvs.is_empty() {
+        return Ok(());
+    }
+    // Release 0.2.0 and earlier started on such a store, also after `knarr store restore`.
+    if !origin(data).try_exists()? {
+        warn!(pki = %pki.display(), "the cluster's CA is missing; creating a new one");
+        return Ok(());
+    }
+    Err(Fatal(format!(
+        "{} is missing, but the store holds a cluster: copy {} from another server or a backup. If \
+         the keys are lost, run `touch {}` to get a new CA, and join all nodes again",
+        pki.join("ca.key").display(),
+        pki.display(),
+        permit.display()
+    )))
+}
+
+/// The file that records the [`fingerprint`] of a store. A copy of it no longer matches.
+fn origin(data: &Path) -> PathBuf {
+    knarr_os::paths::store(data).join("origin")
+}
+
+/// Identifies the store's lock file, which is never replaced: by its creation time, or by its inode
+/// number on a file system without one.
+fn fingerprint(data: &Path) -> Result<String, Fatal> {
+    let lock = fs::metadata(knarr_os::paths::store(data).join("LOCK"))?;
+    let created = lock.created().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
+    Ok(created.map_or(lock.ino().to_string(), |at| at.as_nanos().to_string()))
+}
+
+/// Makes the first start of a control plane treat a new store as a copy.
+pub fn mark_as_copy(data: &Path) -> Result<(), Fatal> {
+    Ok(knarr_pki::write_public(&origin(data), b"snapshot")?)
+}
+
+/// Advances the revision if the store is a copy: clients may have seen later revisions of the
+/// original, and would resume their watches without a relist.
+pub(crate) async fn advance_if_copied(store: &Store, data: &Path) -> Result<(), Fatal> {
+    let own = fingerprint(data)?;
+    let recorded = read_optional(&origin(data))?;
+    if recorded.as_ref() == Some(&own) {
+        return Ok(());
+    }
+    if recorded.is_some() {
+        let version = store.read(|state, _| agreed(state));
+        let is_outdated = store.group().is_some_and(|group| {
+            version.map_or(group.borrow().members.len() > 1, |it| it < KNOWS_ADVANCE)
+        });
+        if is_outdated {
+            warn!("the store is a copy, but its group cannot skip revisions: restart all nodes");
+        } else {
+            let revision = store.durable().after_recovery(SystemClock::default().wall());
+            if let Err(error) = store.command(Command::Advance { revision }).await {
+                // The origin stays as it is, so the next start tries again.
+                warn!(%error, "failed to advance a copied store; restart all nodes");
+                return Ok(());
+            }
+            info!(revision = revision.0, "the store is a copy; advanced its revision");
+        }
+    }
+    // A full disk must not keep the API from starting.
+    if let Err(error) = knarr_pki::write_public(&origin(data), own.as_bytes()) {
+        warn!(%error, "failed to record the store's origin");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use knarr_store::mvcc::BUMP;
+    use knarr_store::{RealDisk, StoreConfig};
+
+    use super::*;
+
+    #[test]
+    fn unreadable_marker_does_not_count_as_a_complete_restore() {
+        let dir = tempfile::tempdir().unwrap();
+        let marker = dir.path().join(INCOMPLETE);
+        check_complete(dir.path()).unwrap();
+
+        fs::write(&marker, b"\xff").unwrap();
+        assert!(check_complete(dir.path()).unwrap_err().0.contains("was interrupted"));
+
+        fs::remove_file(&marker).unwrap();
+        fs::create_dir(&marker).unwrap();
+        assert!(check_complete(dir.path()).unwrap_err().0.contains("failed to read"));
+    }
+
+    #[tokio::test]
+    async fn failed_advance_does_not_stop_a_start_and_is_repeated_by_the_next() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path();
+        let disk = Arc::new(RealDisk::open(knarr_os::paths::store(data)).unwrap());
+        let clock = Arc::new(SystemClock::default());
+        let open = || Store::open(disk.clone(), clock.clone(), StoreConfig::default()).unwrap();
+        let closed = open();
+        closed.close().await;
+        mark_as_copy(data).unwrap();
+        advance_if_copied(&closed, data).await.unwrap();
+
+        let store = open();
+        assert!(store.durable().0 < BUMP);
+        advance_if_copied(&store, data).await.unwrap();
+        let advanced = store.durable();
+        assert!(advanced.0 > BUMP);
+        advance_if_copied(&store, data).await.unwrap();
+        assert_eq!(store.durable(), advanced);
+    }
+}

@@ -1,0 +1,130 @@
+//! Encryption and S3 flags of `knarr backup` and `knarr restore`, and a server's backup schedule.
+
+use std::path::{Path, PathBuf};
+
+use age::Encryptor;
+use clap::Args;
+use knarr_backup::encryption::{Keys, encryptor, read_keys};
+use knarr_backup::s3::Object;
+use knarr_backup::series::Series;
+use knarr_cron_core::Schedule;
+use knarr_process::fatal::Fatal;
+
+/// The default of `--backup-dir`, in the data directory.
+const DEFAULT_DIR: &str = "backups";
+
+/// Backup encryption flags.
+#[derive(Clone, Debug, Args)]
+pub struct EncryptFlags {
+    /// Encrypt to this age public key (age1…, from `age-keygen`). May be repeated.
+    #[arg(long, value_name = "KEY", conflicts_with = "passphrase_file")]
+    recipient: Vec<String>,
+    /// Encrypt with the passphrase in this file.
+    #[arg(long, value_name = "FILE")]
+    passphrase_file: Option<PathBuf>,
+}
+
+/// Backup decryption flags.
+#[derive(Clone, Debug, Args)]
+pub struct DecryptFlags {
+    /// Decrypt with the age private keys in this file.
+    #[arg(long, value_name = "FILE")]
+    identity_file: Option<PathBuf>,
+    /// Decrypt with the passphrase in this file.
+    #[arg(long, value_name = "FILE")]
+    passphrase_file: Option<PathBuf>,
+}
+
+impl EncryptFlags {
+    /// Returns `None` if the backup is not to be encrypted.
+    pub fn encryptor(&self) -> Result<Option<Encryptor>, Fatal> {
+        Ok(encryptor(&self.recipient, self.passphrase_file.as_deref())?)
+    }
+}
+
+impl DecryptFlags {
+    pub fn keys(&self) -> Result<Keys, Fatal> {
+        Ok(read_keys(self.identity_file.as_deref(), self.passphrase_file.as_deref())?)
+    }
+}
+
+/// S3 flags.
+#[derive(Clone, Debug, Args)]
+pub struct S3Flags {
+    /// URL of an S3-compatible server [default: AWS].
+    ///
+    /// Credentials and region come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN
+    /// and AWS_REGION.
+    #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL")]
+    endpoint_url: Option<String>,
+}
+
+impl S3Flags {
+    /// Returns `None` unless `file` is an `s3://` URL.
+    pub fn object(&self, file: &Path) -> Result<Option<Object>, Fatal> {
+        Ok(Object::named(&file.to_string_lossy(), self.endpoint_url.as_deref())?)
+    }
+}
+
+/// Flags of scheduled backups.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Scheduled backups")]
+pub struct ScheduleFlags {
+    /// Back up on this cron schedule in UTC, such as "0 */12 * * *" or "@every 6h".
+    #[arg(long, value_name = "CRON", value_parser = Schedule::parse)]
+    #[arg(conflicts_with = "etcd_servers")]
+    backup_schedule: Option<Schedule>,
+    /// Destination: a directory, or s3://BUCKET/FOLDER [default: DATA_DIR/backups].
+    #[arg(long, value_name = "DIR", requires = "backup_schedule")]
+    backup_dir: Option<String>,
+    /// Number of this server's scheduled backups to keep.
+    #[arg(long, default_value_t = 5, value_name = "COUNT", requires = "backup_schedule")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    backup_retention: u16,
+    /// Encrypt scheduled backups to this age public key. May be repeated.
+    #[arg(long, value_name = "KEY", requires = "backup_schedule")]
+    backup_recipient: Vec<String>,
+    /// URL of an S3-compatible server [default: AWS_ENDPOINT_URL, or AWS].
+    #[arg(long, value_name = "URL", requires = "backup_dir")]
+    backup_endpoint_url: Option<String>,
+}
+
+/// The configuration of scheduled backups.
+pub struct BackupSchedule {
+    pub schedule: Schedule,
+    pub series: Series,
+    pub retention: usize,
+    /// The flags of `knarr backup`.
+    pub arguments: Vec<String>,
+}
+
+impl ScheduleFlags {
+    /// The local directories that may hold backups. The default one may have earlier backups.
+    pub fn directories(&self, data_dir: &Path) -> Vec<PathBuf> {
+        let given = self.backup_dir.iter().filter(|dir| !dir.contains("://"));
+        given.map(PathBuf::from).chain([data_dir.join(DEFAULT_DIR)]).collect()
+    }
+
+    /// `server` distinguishes this server's backups from others at the same destination.
+    pub fn config(&self, data_dir: &Path, server: &str) -> Result<Option<BackupSchedule>, Fatal> {
+        let Some(schedule) = self.backup_schedule.clone() else { return Ok(None) };
+        encryptor(&self.backup_recipient, None)?;
+        let default = || data_dir.join(DEFAULT_DIR).display().to_string();
+        let destination = self.backup_dir.clone().unwrap_or_else(default);
+        if destination.contains("://") && !destination.starts_with("s3://") {
+            return Err(Fatal("--backup-dir takes a directory, or s3://BUCKET/FOLDER".into()));
+        }
+        let endpoint = self.backup_endpoint_url.clone();
+        let endpoint = endpoint.or_else(|| std::env::var("AWS_ENDPOINT_URL").ok());
+        let mut arguments = vec![format!("--data-dir={}", data_dir.display())];
+        arguments.extend(self.backup_recipient.iter().map(|key| format!("--recipient={key}")));
+        arguments.extend(endpoint.iter().map(|url| format!("--endpoint-url={url}")));
+        let series = Series::new(&destination, server, endpoint);
+        Ok(Some(BackupSchedule {
+            schedule,
+            series,
+            retention: self.backup_retention.into(),
+            arguments,
+        }))
+    }
+}

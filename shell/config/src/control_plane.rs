@@ -1,0 +1,145 @@
+//! Converts a control plane's flags to typed configuration.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use knarr_api_core::ip::Cidr;
+use knarr_apiserver_core::bootstrap::AddOn;
+use knarr_network_api_core::ip_pool::AddressRange;
+use knarr_process::address::{host_name, own_address};
+use knarr_process::fatal::Fatal;
+use knarr_process::selection;
+
+use crate::apiserver::ApiServerLoader;
+use crate::backup::BackupSchedule;
+use crate::etcd::EtcdEndpoint;
+use crate::monitoring::ComponentAddresses;
+use crate::named_clusters::{self, Owner};
+use crate::pki::ExistingPkiFlags;
+use crate::server::ServerFlags;
+use crate::storage::Backend;
+
+/// The configuration of a control plane's store and API server.
+pub struct ControlPlaneConfig {
+    pub data_dir: PathBuf,
+    /// The cluster's name in kubeconfigs.
+    pub cluster_name: String,
+    /// Determines the name of the API server's identity Lease.
+    pub host_name: String,
+    pub bind: SocketAddr,
+    /// Where a rootless cluster also listens, in the host's network namespace.
+    pub host_address: Option<IpAddr>,
+    pub advertise: IpAddr,
+    /// Whether `advertise` is the default route's address, and not a configured one.
+    pub is_advertise_detected: bool,
+    pub virtual_ip: Option<IpAddr>,
+    /// Additional DNS names and IP addresses for the serving certificate.
+    pub tls_sans: Vec<String>,
+    /// Not yet validated: see [`Ranges::check`](crate::ranges::Ranges::check).
+    pub service_cidrs: Vec<Cidr>,
+    /// Not yet validated, like `service_cidrs`. Unknown, and empty, in an existing cluster.
+    pub cluster_cidrs: Vec<Cidr>,
+    /// The addresses of the default IPPool; if empty, the pool is not written.
+    pub load_balancer_ranges: Vec<AddressRange>,
+    pub backend: Backend,
+    /// The configured listen and advertise peer URLs.
+    pub peer_urls: Vec<String>,
+    pub etcd_endpoint: EtcdEndpoint,
+    pub apiserver: ApiServerLoader,
+    pub certificate_check_interval: Duration,
+    pub disabled: Vec<AddOn>,
+}
+
+/// The tasks that use files of the server's machine. A child server of `up --servers` has none.
+pub struct HostTasks {
+    pub manifests: Option<PathBuf>,
+    pub backups: Option<BackupSchedule>,
+}
+
+/// The configuration of the controller manager and the scheduler in a server's process.
+pub struct ControllersConfig {
+    pub controllers: knarr_reconcile_core::Config,
+    pub scheduling: knarr_scheduler_core::Configuration,
+    pub addresses: ComponentAddresses,
+}
+
+impl ControlPlaneConfig {
+    /// An address at which other processes of this machine reach the API server.
+    pub fn listen_address(&self) -> IpAddr {
+        match self.bind.ip() {
+            any if any.is_unspecified() => std::net::Ipv4Addr::LOCALHOST.into(),
+            bound => bound,
+        }
+    }
+}
+
+impl ServerFlags {
+    pub fn controllers(&self) -> ControllersConfig {
+        let mut controllers = self.controllers.config(self.features());
+        controllers.controllers.extend(self.add_ons.controllers());
+        ControllersConfig {
+            controllers,
+            scheduling: self.scheduler.in_process(),
+            addresses: self.monitoring.addresses(),
+        }
+    }
+
+    /// `root` is that of the node in the same process.
+    pub fn host_tasks(&self, root: Option<&Path>) -> Result<HostTasks, Fatal> {
+        let parts = [self.cluster_name(), host_name(), self.backend.group.site.clone()];
+        let server = parts.join("-");
+        Ok(HostTasks {
+            manifests: self.add_ons.manifests(root, &self.data_dir),
+            backups: self.backups.config(&self.data_dir, server.trim_end_matches('-'))?,
+        })
+    }
+
+    /// The name of the cluster and of its context in kubeconfig files.
+    pub fn cluster_name(&self) -> String {
+        let owner = if selection::is_rootless() { Owner::User } else { Owner::Root };
+        named_clusters::context(owner, self.name.as_deref())
+    }
+
+    /// `--advertise-address`, else the bind address, else that of the default route.
+    pub fn advertise(&self) -> IpAddr {
+        self.advertise_address.unwrap_or_else(|| own_address(self.bind_address))
+    }
+
+    /// Fails for a witness, which has no control plane.
+    pub fn control_plane(&self) -> Result<ControlPlaneConfig, Fatal> {
+        self.control_plane_with(ExistingPkiFlags::default())
+    }
+
+    /// As [`Self::control_plane`], for a server that may be part of an existing cluster.
+    pub fn control_plane_with(
+        &self,
+        existing: ExistingPkiFlags,
+    ) -> Result<ControlPlaneConfig, Fatal> {
+        if self.backend.is_witness() {
+            return Err(Fatal("--witness is only supported by `knarr server`".into()));
+        }
+        crate::k3s::refuse_data_dir(&self.data_dir)?;
+        Ok(ControlPlaneConfig {
+            data_dir: self.data_dir.clone(),
+            cluster_name: self.cluster_name(),
+            host_name: host_name(),
+            bind: SocketAddr::new(self.bind_address, self.secure_port),
+            host_address: self.host_address,
+            advertise: self.advertise(),
+            is_advertise_detected: self.advertise_address.is_none()
+                && self.bind_address.is_unspecified(),
+            virtual_ip: self.virtual_ip,
+            tls_sans: self.tls_san.clone(),
+            service_cidrs: self.service_cluster_ip_range.clone(),
+            cluster_cidrs: if existing.is_set() { Vec::new() } else { self.cluster_cidr.clone() },
+            load_balancer_ranges: self.service_addresses.load_balancer_ip_range.clone(),
+            backend: self.backend.config(&self.retention),
+            peer_urls: self.backend.peer_urls().collect(),
+            etcd_endpoint: self.etcd.endpoint(),
+            apiserver: ApiServerLoader::new(self, existing),
+            certificate_check_interval: self.certificate_check_interval,
+            disabled: self.add_ons.disabled(),
+        })
+    }
+}

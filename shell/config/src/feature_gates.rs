@@ -1,0 +1,171 @@
+//! `--feature-gates`, for every component: a gate of upstream's is switchable, or is accepted only
+//! with the value that describes knarr ([`FeatureGate`]).
+
+use clap::error::ErrorKind;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use knarr_api_core::{Feature, FeatureGate, Features, GateState};
+
+const ID: &str = "feature_gates";
+
+/// The value of `--feature-gates`. Several flag groups of a command may flatten it; they share one
+/// flag.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FeatureGates {
+    pub enabled: Features,
+}
+
+impl FeatureGates {
+    /// Whether a command has the flag.
+    pub fn is_flag_of(command: &Command) -> bool {
+        command.get_arguments().any(|arg| arg.get_id() == ID)
+    }
+}
+
+impl Args for FeatureGates {
+    fn augment_args(command: Command) -> Command {
+        if Self::is_flag_of(&command) {
+            return command;
+        }
+        let help = "Feature gates to enable or disable";
+        let names = Feature::GATES.map(|(name, _)| name).join(", ");
+        let more = "Other gates of Kubernetes are accepted with the value that knarr implements.";
+        let arg = Arg::new(ID).long("feature-gates").value_name("NAME=BOOL").value_delimiter(',');
+        let arg = arg.help(help).long_help(format!("{help}.\n\nSwitchable: {names}. {more}"));
+        command.arg(arg.action(ArgAction::Append).value_parser(parse).help_heading("Features"))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for FeatureGates {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let entries = matches.get_many::<Entry>(ID).into_iter().flatten().flatten();
+        let enabled = entries.fold(Features::default(), |all, (gate, on)| all.with(*gate, *on));
+        if enabled.has(Feature::ClusterTrustBundleProjection)
+            && !enabled.has(Feature::ClusterTrustBundle)
+        {
+            let why = "--feature-gates: ClusterTrustBundleProjection needs ClusterTrustBundle=true";
+            return Err(clap::Error::raw(ErrorKind::ValueValidation, why));
+        }
+        Ok(Self { enabled })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+/// A switchable gate with its value; `None` for an entry that changes nothing.
+type Entry = Option<(Feature, bool)>;
+
+/// Splits `[kube:]NAME=BOOL`.
+pub fn split(entry: &str) -> Result<(&str, bool), String> {
+    let (name, value) = entry.split_once('=').ok_or("expected NAME=true or NAME=false")?;
+    let name = name.trim();
+    Ok((name.strip_prefix("kube:").unwrap_or(name), go_bool(value)?))
+}
+
+/// A boolean as Go's `strconv.ParseBool` reads it.
+pub(crate) fn go_bool(text: &str) -> Result<bool, String> {
+    match text.trim() {
+        "1" | "t" | "T" | "true" | "True" | "TRUE" => Ok(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Ok(false),
+        _ => Err("the value must be true or false".to_owned()),
+    }
+}
+
+fn gates() -> impl Iterator<Item = FeatureGate> {
+    FeatureGate::all().filter(|gate| gate.state != GateState::Marker)
+}
+
+fn parse(entry: &str) -> Result<Entry, String> {
+    if entry.trim().is_empty() {
+        return Ok(None);
+    }
+    let (name, is_enabled) = split(entry)?;
+    let state = gates().find(|gate| gate.name == name).map(|gate| gate.state);
+    let why = match (name, state, is_enabled) {
+        (_, Some(GateState::Switchable(feature)), _) => return Ok(Some((feature, is_enabled))),
+        (_, Some(GateState::Present), false) => "knarr always has this feature",
+        (_, Some(GateState::Missing), true) => "knarr does not implement this feature",
+        (_, Some(_), _) | ("AllAlpha", _, false) => return Ok(None),
+        ("AllAlpha", ..) => "knarr implements few alpha features, so set gates by name",
+        ("AllBeta", ..) => "knarr cannot switch most beta features, so set gates by name",
+        _ => {
+            let hint = knarr_gostd_core::spelling::nearest(name, gates().map(|gate| gate.name));
+            let hint = hint.map(|known| format!("; did you mean {known}?")).unwrap_or_default();
+            return Err(format!("unrecognized feature gate: {name}{hint}"));
+        }
+    };
+    Err(format!("{name} cannot be {is_enabled}: {why}; remove the entry"))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    fn refusal(entry: &str) -> String {
+        parse(entry).expect_err(entry)
+    }
+
+    #[test]
+    fn fixed_feature_gate_accepts_only_its_fixed_value() {
+        for entry in ["", "SidecarContainers=true", "kube:KMSv1=0", "BtreeWatchCache=false"] {
+            assert_eq!(parse(entry), Ok(None), "{entry}");
+        }
+        assert!(refusal("SidecarContainers=false").contains("always"));
+        assert!(refusal("MemoryQoS=true").contains("does not implement"));
+        assert!(refusal("ContainerCheckpoint=true").contains("does not implement"));
+        assert!(refusal("PodCertificateProjection=true").contains("unrecognized"));
+        assert!(refusal("AllAlpha=true").contains("by name"));
+        assert!(refusal("AllBeta=true").contains("by name"));
+        assert!(refusal("ClusterTrustBundel=true").ends_with("did you mean ClusterTrustBundle?"));
+        assert!(refusal("ClusterTrustBundle").contains("NAME=true"));
+        assert!(refusal("ClusterTrustBundle=yes").contains("true or false"));
+    }
+
+    #[test]
+    fn names_that_differ_from_upstream_list_are_accepted() {
+        for name in
+            ["AllAlpha", "CustomCPUCFSQuotaPeriod", "RuntimeClassInImageCriApi", "WatchListClient"]
+        {
+            assert_eq!(parse(&format!("{name}=false")), Ok(None), "{name}");
+        }
+    }
+
+    #[test]
+    fn every_component_accepts_feature_gates() {
+        let parse = |command: &str, gates: &str| {
+            knarr::command()
+                .try_get_matches_from(format!("knarr {command} --feature-gates {gates}").split(' '))
+        };
+        for command in [
+            "up",
+            "server",
+            "agent --server https://s",
+            "kube-apiserver",
+            "kube-controller-manager",
+            "kube-scheduler",
+            "kube-proxy",
+        ] {
+            assert!(parse(command, "PodCertificateRequest=true").is_ok(), "{command}");
+            assert!(parse(command, "ClusterTrustBundleProjection=true").is_err(), "{command}");
+        }
+        let gates = "ClusterTrustBundle=true,PodCertificateRequest=true,ClusterTrustBundle=false";
+        let up: crate::local::UpFlags =
+            crate::test_support::parse(["knarr", "up", "--feature-gates", gates]).unwrap();
+        let expected = Features::default().with(Feature::PodCertificateRequest, true);
+        assert_eq!(up.server.feature_gates.enabled, expected);
+        assert_eq!(up.node.feature_gates.enabled, expected);
+        assert!(expected.has(Feature::ApiResponseCompression));
+        let gates = "APIResponseCompression=false";
+        let up: crate::local::UpFlags =
+            crate::test_support::parse(["knarr", "up", "--feature-gates", gates]).unwrap();
+        assert!(!up.server.feature_gates.enabled.has(Feature::ApiResponseCompression));
+    }
+}

@@ -1,0 +1,145 @@
+//! Where the clusters of a machine are: root's in `/var/lib`, and a user's in `$XDG_DATA_HOME`.
+//!
+//! Each owner has a default cluster in the directory `knarr`, and named ones in `knarr-NAME`.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use knarr_process::kubeconfig;
+use knarr_process::selection::ROOTLESS_VARIABLE;
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+
+const MACHINE: &str = "/var/lib";
+const PREFIX: &str = "knarr-";
+/// A directory with one of these holds a control plane or a node, and not only images.
+const CLUSTER_ENTRIES: [&str; 7] =
+    ["chosen.yaml", "store", "pki", "LOCK", "pid", "node", "runtime"];
+
+/// Who a cluster belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Owner {
+    Root,
+    User,
+}
+
+/// The directory with one owner's clusters.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Home {
+    pub base: PathBuf,
+    pub owner: Owner,
+}
+
+/// A cluster's place, whether or not it exists.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Cluster {
+    pub home: Home,
+    /// `None` for the default cluster.
+    pub name: Option<String>,
+}
+
+/// The user who runs a command, and the clusters that it could mean.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    pub own: Home,
+    /// Root's clusters for an ordinary user, and for root those of the user who ran `sudo`.
+    pub other: Option<Home>,
+    /// The default configuration file for an ordinary user's clusters.
+    pub user_config: PathBuf,
+    /// Whether the user may write a directory.
+    pub(crate) can_write: fn(&Path) -> bool,
+    /// Reads the name of kubectl's current context.
+    pub(crate) current_context: fn() -> Option<String>,
+}
+
+impl Caller {
+    /// Call this before entering a user namespace.
+    pub fn of_this_process() -> Self {
+        let machine = Home { base: MACHINE.into(), owner: Owner::Root };
+        let user = |base| Home { base, owner: Owner::User };
+        let is_root =
+            rustix::process::geteuid().is_root() && std::env::var_os(ROOTLESS_VARIABLE).is_none();
+        let (own, other) = match is_root {
+            true => (machine, kubeconfig::sudo_home().map(|it| user(it.join(".local/share")))),
+            false => (user(xdg_dir("XDG_DATA_HOME", ".local/share")), Some(machine)),
+        };
+        let user_config = xdg_dir("XDG_CONFIG_HOME", ".config").join("knarr/config.yaml");
+        Self { own, other, user_config, can_write, current_context: kubeconfig::current_context }
+    }
+
+    pub fn is_root(&self) -> bool {
+        self.own.owner == Owner::Root
+    }
+}
+
+/// The XDG Base Directory Specification ignores a relative path.
+fn xdg_dir(variable: &str, default: &str) -> PathBuf {
+    let path = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let home = || path("HOME").or_else(kubeconfig::own_home).unwrap_or("/nonexistent".into());
+    path(variable).unwrap_or_else(|| home().join(default))
+}
+
+fn can_write(dir: &Path) -> bool {
+    // In a rootless cluster's namespaces, /var/lib/knarr is the node's own.
+    match std::env::var_os(ROOTLESS_VARIABLE) {
+        Some(data_dir) => dir.starts_with(data_dir),
+        None => accessat(CWD, dir, Access::WRITE_OK, AtFlags::EACCESS).is_ok(),
+    }
+}
+
+impl Home {
+    pub fn cluster(&self, name: Option<&str>) -> Cluster {
+        Cluster { home: self.clone(), name: name.map(str::to_owned) }
+    }
+
+    /// The existing clusters: the default one, and then the others by name.
+    pub fn clusters(&self) -> Vec<Cluster> {
+        let entries = fs::read_dir(&self.base).into_iter().flatten().flatten();
+        let dirs = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        let names = dirs.filter_map(|dir| Some(dir.strip_prefix(PREFIX)?.to_owned()));
+        let mut names: Vec<_> = names.filter(|name| is_valid_name(name)).map(Some).collect();
+        names.sort();
+        let all = [None].into_iter().chain(names).map(|name| self.cluster(name.as_deref()));
+        all.filter(Cluster::has_state).collect()
+    }
+}
+
+pub(crate) fn is_valid_name(name: &str) -> bool {
+    knarr_api_core::names::dns1123_label(name).is_ok()
+}
+
+/// A cluster's name in kubeconfigs. Root's and a user's share a file, so they never have the same.
+pub fn context(owner: Owner, name: Option<&str>) -> String {
+    let prefix = if owner == Owner::Root { "" } else { "rootless-" };
+    name.map_or(format!("{prefix}knarr"), |name| format!("{prefix}{PREFIX}{name}"))
+}
+
+impl Cluster {
+    /// Its data directory.
+    pub fn dir(&self) -> PathBuf {
+        self.home.base.join(context(Owner::Root, self.name.as_deref()))
+    }
+
+    pub fn context(&self) -> String {
+        context(self.home.owner, self.name.as_deref())
+    }
+
+    /// Its name in messages and tables.
+    pub fn label(&self) -> &str {
+        self.name.as_deref().unwrap_or("(default)")
+    }
+
+    /// A named cluster exists with its directory, so that an interrupted reset can be repeated.
+    pub fn exists(&self) -> bool {
+        if self.name.is_some() { self.dir().is_dir() } else { self.has_state() }
+    }
+
+    /// A directory that this user cannot search counts.
+    fn has_state(&self) -> bool {
+        let dir = self.dir();
+        let is_there = |entry: &&str| match fs::symlink_metadata(dir.join(entry)) {
+            Ok(_) => true,
+            Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+        };
+        dir.is_dir() && CLUSTER_ENTRIES.iter().any(is_there)
+    }
+}

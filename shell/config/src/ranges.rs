@@ -1,0 +1,171 @@
+//! Validates the Pod, Service and node addresses.
+
+use std::net::IpAddr;
+
+use knarr_api_core::ip::{Cidr, Class, Family};
+use knarr_process::fatal::Fatal;
+
+use crate::server::ServerFlags;
+
+/// The shortest prefix of an IPv6 Service range, as in KEP-1880.
+const SMALLEST_V6_PREFIX: u8 = 64;
+
+/// The validated ranges: one per IP family, the primary family first.
+pub struct Ranges {
+    pub services: Vec<Cidr>,
+    pub pods: Vec<Cidr>,
+}
+
+impl Ranges {
+    /// Rejects unusable or overlapping ranges, and an unusable advertise address.
+    pub fn check(
+        service_cidrs: &[Cidr],
+        cluster_cidrs: &[Cidr],
+        advertise: IpAddr,
+    ) -> Result<Self, Fatal> {
+        let services = services(service_cidrs)?;
+        let pods = if cluster_cidrs.is_empty() { Vec::new() } else { pods(cluster_cidrs)? };
+        check_disjoint(&services, &pods)?;
+        for (flag, ranges) in [("service-cluster-ip-range", &services), ("cluster-cidr", &pods)] {
+            if let Some(range) = ranges.iter().find(|range| range.contains(advertise)) {
+                return Err(Fatal(format!(
+                    "--{flag} {range} contains this machine's own address {advertise}: choose a \
+                     range outside the host network"
+                )));
+            }
+        }
+        // Loopback is fine for a control plane that only this machine talks to.
+        let class = Class::of(advertise);
+        if let Some(why) = class.unusable().filter(|_| class != Class::Loopback) {
+            return Err(Fatal(format!("--advertise-address {advertise} cannot be used: {why}")));
+        }
+        Ok(Self { services, pods })
+    }
+}
+
+impl ServerFlags {
+    /// The ranges of Pods and of Services, unchecked.
+    pub fn ranges(&self) -> Vec<Cidr> {
+        [&self.cluster_cidr[..], &self.service_cluster_ip_range].concat()
+    }
+}
+
+/// Rejects a Service range that overlaps a Pod range.
+pub(crate) fn check_disjoint(services: &[Cidr], pods: &[Cidr]) -> Result<(), Fatal> {
+    let mut pairs = services.iter().flat_map(|service| pods.iter().map(move |pod| (service, pod)));
+    match pairs.find(|(service, pod)| service.overlaps(pod)) {
+        None => Ok(()),
+        Some((service, pod)) => Err(Fatal(format!(
+            "--service-cluster-ip-range {service} and --cluster-cidr {pod} overlap: choose \
+             disjoint ranges"
+        ))),
+    }
+}
+
+/// Requires one usable range, or one of each IP family.
+fn usable(flag: &str, ranges: &[Cidr]) -> Result<Vec<Cidr>, Fatal> {
+    if let Some(why) = ranges.iter().find_map(Cidr::unusable) {
+        return Err(Fatal(format!("--{flag}: {why}")));
+    }
+    match ranges {
+        [_] => {}
+        [a, b] if a.family() != b.family() => {}
+        _ => return Err(Fatal(format!("--{flag} takes one range, or one of each IP family"))),
+    }
+    Ok(ranges.to_vec())
+}
+
+fn services(ranges: &[Cidr]) -> Result<Vec<Cidr>, Fatal> {
+    let flag = "service-cluster-ip-range";
+    for range in ranges {
+        let largest = if range.family() == Family::V6 { SMALLEST_V6_PREFIX } else { 8 };
+        if range.prefix() < largest || range.nth(11).is_none() {
+            return Err(Fatal(format!(
+                "--{flag} {range}: must have between 16 and 2^{} addresses",
+                range.family().bits() - largest
+            )));
+        }
+    }
+    usable(flag, ranges)
+}
+
+/// Rejects a `--node-ip` that cannot be reached, by the same rules as upstream's kubelet.
+pub fn node_ips(given: &[IpAddr]) -> Result<(), Fatal> {
+    reachable("node-ip", given)
+}
+
+/// Validates `--node-external-ip`.
+pub fn external_ips(given: &[IpAddr]) -> Result<(), Fatal> {
+    if given.len() > 2 || matches!(given, [one, other] if one.is_ipv4() == other.is_ipv4()) {
+        return Err(Fatal("--node-external-ip takes one address per IP family".to_owned()));
+    }
+    reachable("node-external-ip", given)
+}
+
+fn reachable(flag: &str, given: &[IpAddr]) -> Result<(), Fatal> {
+    let why = |address: &IpAddr| Some((*address, Class::of(*address).unusable()?));
+    match given.iter().find_map(why) {
+        Some((address, why)) => Err(Fatal(format!("--{flag} {address} cannot be used: {why}"))),
+        None => Ok(()),
+    }
+}
+
+/// Validates `--cluster-cidr`.
+pub fn pods(ranges: &[Cidr]) -> Result<Vec<Cidr>, Fatal> {
+    usable("cluster-cidr", ranges)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    fn check(line: &str) -> Result<(), String> {
+        let words = ["knarr", "server"].into_iter().chain(line.split_whitespace());
+        let flags: crate::server::ServerFlags =
+            crate::test_support::parse(words).map_err(|error| error.to_string())?;
+        let own = "192.168.7.1".parse().expect("an address");
+        Ranges::check(&flags.service_cluster_ip_range, &flags.cluster_cidr, own)
+            .map(drop)
+            .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn unroutable_node_ips_are_rejected() {
+        let own = |text: &str| text.parse::<IpAddr>().expect("an address");
+        assert!(node_ips(&[]).is_ok());
+        assert!(node_ips(&["192.168.7.1", "2001:db8::1", "100.64.0.1"].map(own)).is_ok());
+        let wrong = ["127.0.0.1", "::1", "0.0.0.0", "224.0.0.9", "169.254.1.1", "fe80::1"];
+        for text in wrong.into_iter().chain(["255.255.255.255", "240.0.0.1"]) {
+            let refused = node_ips(&[own(text)]).expect_err(text).to_string();
+            assert!(refused.contains(text), "{refused}");
+        }
+    }
+
+    #[test]
+    fn invalid_cluster_and_service_cidrs_are_rejected_with_a_reason() {
+        assert_eq!(check(""), Ok(()));
+        assert_eq!(
+            check("--cluster-cidr 10.42.0.0/16,fd42::/48 --service-cidr fd43::/108"),
+            Ok(())
+        );
+        for (line, why) in [
+            ("--service-cidr 240.0.0.0/16", "class E"),
+            ("--service-cidr 127.8.0.0/16", "loopback"),
+            ("--cluster-cidr 224.1.0.0/16", "class D"),
+            ("--cluster-cidr 169.254.0.0/16", "link-local"),
+            ("--cluster-cidr 0.0.0.0/8", "unspecified addresses"),
+            ("--cluster-cidr 10.43.128.0/17", "overlap"),
+            ("--cluster-cidr 192.168.0.0/16", "this machine's own address"),
+            ("--cluster-cidr 10.1.0.0/16,10.2.0.0/16", "one of each IP family"),
+            ("--service-cidr fd43::/40", "between 16 and 2^64"),
+            ("--service-cidr 10.43.0.0/30", "between 16 and"),
+            ("--service-cidr 10.43.0.0/33", "must be a valid CIDR"),
+            ("--service-node-port-range 5-1", "not above the last"),
+        ] {
+            let refused = check(line).expect_err(line);
+            assert!(refused.contains(why), "{line}: {refused}");
+        }
+    }
+}

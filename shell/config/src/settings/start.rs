@@ -1,0 +1,301 @@
+//! The settings that `knarr up` takes from its cluster: remembered flags, kind's or k3d's file, and
+//! allocated ports and ranges.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use clap::{ArgAction, Command};
+use knarr_process::fatal::Fatal;
+use knarr_process::state_file;
+
+use super::cluster_file::{ClusterFile, REGISTRIES};
+use super::select::Selected;
+use super::{Line, NO_VALUE, RENAMED, Setting, Settings, flag, format_flag, with_current_names};
+use crate::allocations::{Allocator, GATEWAY_PORTS, create_data_dir};
+use crate::local::UpFlags;
+use crate::remembered::{self, Flags, ONE_OFF, Remembered, is_secret};
+
+/// The plan for one start.
+#[derive(Debug, Default)]
+pub struct Start {
+    /// What to remember afterwards; `None` for a cluster that remembers nothing.
+    pub remembered: Option<Remembered>,
+    /// The path and text of kind's or k3d's file, for child processes.
+    pub(super) cluster_file: Option<String>,
+    /// The flags to add to the command line.
+    flags: Flags,
+    allocator: Option<Allocator>,
+    registries: Option<String>,
+    data_dir: PathBuf,
+}
+
+impl Start {
+    pub(super) fn new(
+        line: &Line<'_>,
+        selected: &Selected,
+        file: Option<ClusterFile>,
+        hints: &mut Vec<String>,
+    ) -> Result<Self, Fatal> {
+        let data_dir = std::path::absolute(&selected.data_dir)?;
+        let mut given = remembered::given(line.root, line.args);
+        let mut state = match Remembered::read(&data_dir)? {
+            None => first_state(&given, selected, file.is_some())?,
+            state => state,
+        };
+        forget(line.command, given.get("forget").map_or(&[], Vec::as_slice), &mut state, hints)?;
+        let mut this = Self { data_dir, ..Self::default() };
+        let Some(mut state) = state else { return Ok(this) };
+        let is_pipe = |values: &Vec<String>| !values.iter().all(|it| Path::new(it).is_file());
+        let is_open = |name: &String| line.value(name).is_none() && !given.contains_key(name);
+        state.from_file.retain(|_, _| file.is_none());
+        let mut used = state.all();
+        used.retain(|name, _| is_open(name) || name == "config" && file.is_some());
+        hints.extend(describe(line.command, &used)?);
+        if let Some(mut file) = file {
+            state.from_file = file.flags(line.root, &this.data_dir)?;
+            hints.extend(file.warnings());
+            // A file that is given again overrides earlier command lines.
+            state.flags.retain(|name, _| !state.from_file.contains_key(name));
+            used.extend(state.from_file.clone().into_iter().filter(|(name, _)| is_open(name)));
+            (this.cluster_file, this.registries) = (Some(file.text), file.translation.registries);
+        }
+        given.retain(|name, it| name != "config" || this.cluster_file.is_none() && !is_pipe(it));
+        state.flags.extend(given);
+        let secrets = state.all().into_iter().filter(|(name, values)| is_secret(name, values));
+        hints.extend(
+            secrets.map(|(name, _)| format!("--{name} is not remembered: it may be secret")),
+        );
+        state.retain(|name, values| !ONE_OFF.contains(&name) && !is_secret(name, values));
+        Ok(Self { remembered: Some(state), flags: used, ..this })
+    }
+
+    /// The remembered configuration file.
+    pub(super) fn config(&mut self) -> Option<String> {
+        self.flags.remove("config")?.pop()
+    }
+
+    /// The cluster's settings, which override those of the configuration `files`.
+    pub(super) fn settings(
+        &mut self,
+        line: &Line<'_>,
+        selected: &Selected,
+        files: &Settings,
+    ) -> Result<Settings, Fatal> {
+        self.allocator = selected.allocations.clone().map(|(cluster, dir)| {
+            // A named cluster's API port and ranges override the machine's configuration.
+            let is_gateway = |name: &str| GATEWAY_PORTS.iter().any(|row| row.0 == name);
+            let configured = files.keys().filter(|name| cluster.name.is_none() || is_gateway(name));
+            let given = line.own.values.keys().chain(line.env.keys()).chain(self.flags.keys());
+            let mut fixed: BTreeSet<String> = given.chain(configured).cloned().collect();
+            // `chosen.yaml` keeps the old flag names, so that earlier releases can read it.
+            for (old, _) in
+                RENAMED.into_iter().filter(|(_, new)| fixed.contains(*new)).collect::<Vec<_>>()
+            {
+                fixed.insert(old.to_owned());
+            }
+            Allocator { cluster, dir, fixed }
+        });
+        let allocated = self.allocator.as_ref().map(Allocator::existing).transpose()?;
+        let origin = format!("the cluster in {}", self.data_dir.display());
+        let allocated = allocated.into_iter().flatten();
+        let allocated = allocated.map(|(name, value)| (name, Setting::one(value, origin.clone())));
+        let mut settings = with_current_names(allocated.collect());
+        for (name, values) in &self.flags {
+            let values = words(line.command, name, values).into_iter().map(Into::into).collect();
+            let origin = format!("the cluster's flags (`--forget {name}` drops a remembered one)");
+            settings.insert(name.clone(), Setting { values, origin });
+        }
+        Ok(settings)
+    }
+
+    /// Writes what the start needs. Returns flags for the newly allocated values.
+    pub fn prepare(&self, flags: &UpFlags) -> Result<Vec<String>, Fatal> {
+        let published: Vec<u16> = flags.node.publish.iter().map(|port| port.host_port).collect();
+        let allocated = self.allocator.as_ref().map(|it| it.allocate(&published)).transpose()?;
+        if let Some(text) = &self.registries {
+            create_data_dir(&self.data_dir)?;
+            state_file::update_private(&self.data_dir.join(REGISTRIES), text.as_bytes())?;
+        }
+        let allocated = allocated.into_iter().flatten();
+        Ok(allocated.map(|(name, value)| format!("--{name}={value}")).collect())
+    }
+}
+
+/// The state of a cluster that has remembered nothing so far; `None` if it stays so. An existing
+/// cluster of root may be started by a systemd unit, which decides its flags.
+fn first_state(
+    given: &Flags,
+    selected: &Selected,
+    has_file: bool,
+) -> Result<Option<Remembered>, Fatal> {
+    let is_new = !has_run(&selected.data_dir) || given.contains_key("server-number");
+    let is_created = given.contains_key("kind-syntax");
+    let is_local = selected.allocations.is_some();
+    if has_file && !is_new && !is_local {
+        let why = "the default cluster exists, and a cluster file would change it for good: set \
+                   --name for a new cluster";
+        return Err(Fatal(why.to_owned()));
+    }
+    let remembers = match is_new {
+        true => is_created || has_file || is_local,
+        false => is_local && (is_created || has_file || selected.selection.rootless.is_some()),
+    };
+    Ok(remembers.then(|| Remembered { is_disposable: is_created && is_new, ..Default::default() }))
+}
+
+/// A server with an external etcd has no store, but has a CA.
+fn has_run(data_dir: &Path) -> bool {
+    knarr_os::paths::store(data_dir).exists() || knarr_os::paths::pki(data_dir).exists()
+}
+
+fn forget(
+    up: &Command,
+    names: &[String],
+    state: &mut Option<Remembered>,
+    hints: &mut Vec<String>,
+) -> Result<(), Fatal> {
+    let known = state.as_ref().map(Remembered::all).unwrap_or_default();
+    for name in names.iter().map(|name| name.trim_start_matches('-')) {
+        if name != "all" && !known.contains_key(name) {
+            flag(up, name).ok_or_else(|| Fatal(format!("--forget: there is no flag --{name}")))?;
+            hints.push(format!("--forget has no effect on --{name}, which is not remembered"));
+        }
+        state.iter_mut().for_each(|state| state.retain(|own, _| name != "all" && own != name));
+    }
+    Ok(())
+}
+
+/// A flag's values as it takes them on a command line.
+fn words(up: &Command, name: &str, values: &[String]) -> Vec<String> {
+    let single = flag(up, name).filter(|flag| !matches!(flag.get_action(), ArgAction::Append));
+    match single.and_then(|flag| flag.get_value_delimiter()) {
+        _ if values.is_empty() => vec![NO_VALUE.to_owned()],
+        Some(delimiter) => vec![values.join(&delimiter.to_string())],
+        None => values.to_vec(),
+    }
+}
+
+/// Remembered flags as the words of a command line.
+fn command_line(up: &Command, used: &Flags) -> Result<Vec<String>, Fatal> {
+    let mut all = Vec::new();
+    for (name, values) in used {
+        let flag = flag(up, name).ok_or_else(|| {
+            Fatal(format!("this version lacks the remembered flag --{name}: add --forget {name}"))
+        })?;
+        all.extend(words(up, name, values).iter().filter_map(|it| format_flag(flag, name, it)));
+    }
+    Ok(all)
+}
+
+/// The hint of `knarr backup` about the remembered flags, if there are any.
+pub(super) fn missing_from_backup(root: &Command, data_dir: &Path) -> Option<String> {
+    let up = root.find_subcommand("up")?;
+    let state = Remembered::read(data_dir).transpose()?;
+    let rest = match state.and_then(|state| command_line(up, &state.all())) {
+        Ok(all) if all.is_empty() => return None,
+        Ok(all) => format!("after a restore, start it with {}", all.join(" ")),
+        Err(Fatal(why)) => why,
+    };
+    Some(format!("the cluster's remembered flags are not in the backup; {rest}"))
+}
+
+/// The hint about the remembered flags that a start uses.
+fn describe(up: &Command, used: &Flags) -> Result<Option<String>, Fatal> {
+    let all = command_line(up, used)?;
+    let hint = format!("using the remembered flags {} (--forget FLAG drops one)", all.join(" "));
+    Ok((!all.is_empty()).then_some(hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use clap::Parser as _;
+
+    use super::super::tests::{caller, complete};
+    use super::*;
+    use crate::named_clusters::Owner;
+
+    /// Runs a start of root's up to readiness. Returns the flags that were added, and the hints.
+    fn start(base: &Path, flags: &str) -> Result<(String, String), String> {
+        let dir = base.join("root/knarr");
+        let caller = caller(base, Owner::Root);
+        let completed = complete(&format!("up --data-dir={} {flags}", dir.display()), &caller)?;
+        knarr::command().try_get_matches_from(&completed.args).unwrap();
+        fs::create_dir_all(knarr_os::paths::store(&dir)).unwrap();
+        completed.start.unwrap().remembered.iter().for_each(|it| it.write(&dir).unwrap());
+        let added = completed.args[2..].iter().take_while(|arg| !arg.starts_with("--data-dir"));
+        Ok((added.cloned().collect::<Vec<_>>().join(" "), completed.hints.join("\n")))
+    }
+
+    #[test]
+    fn created_cluster_remembers_replaces_and_forgets_flags() {
+        let base = tempfile::tempdir().unwrap();
+        let added = |flags| start(base.path(), flags).unwrap();
+        let first = "--kind-syntax -d --wait 1s -v 2 --nodes 2 -p 1:2 -p 3:4 --selinux \
+                     --manifests-dir m --audit-policy-file /p --audit-log-path - \
+                     --initial-cluster-token hunter2";
+        assert!(added(first).1.contains("--initial-cluster-token is not remembered"));
+        let manifests = std::path::absolute("m").unwrap();
+        let all = format!(
+            "--audit-log-path=- --audit-policy-file=/p --manifests-dir={} --nodes=2 \
+             --publish=1:2 --publish=3:4 --selinux",
+            manifests.display()
+        );
+        let (flags, hints) = added("");
+        assert!(flags == all && hints.contains(&all), "{flags}\n{hints}");
+        let second = "-p 5:6 --forget selinux,manifests-dir,audit-log-path,audit-policy-file";
+        assert_eq!(added(second).0, "--nodes=2");
+        assert_eq!(added("").0, "--nodes=2 --publish=5:6");
+        assert!(start(base.path(), "--forget nodse").unwrap_err().contains("no flag --nodse"));
+        assert_eq!(added("--forget all"), (String::new(), String::new()));
+    }
+
+    #[test]
+    fn default_cluster_of_a_plain_up_never_remembers() {
+        let base = tempfile::tempdir().unwrap();
+        for flags in ["--nodes 2", "--kind-syntax --nodes 3", ""] {
+            assert_eq!(start(base.path(), flags).unwrap().0, "", "{flags}");
+        }
+        let file = base.path().join("kind.yaml");
+        fs::write(&file, "apiVersion: kind.x-k8s.io/v1alpha4\nkind: Cluster").unwrap();
+        let refused = start(base.path(), &format!("--config={}", file.display())).unwrap_err();
+        assert!(refused.contains("the default cluster exists"), "{refused}");
+    }
+
+    #[test]
+    fn named_cluster_of_a_release_remembers_only_after_create_cluster() {
+        let base = tempfile::tempdir().unwrap();
+        fs::create_dir_all(knarr_os::paths::store(&base.path().join("root/knarr-a"))).unwrap();
+        let remembered = |line| {
+            complete(line, &caller(base.path(), Owner::Root)).unwrap().start.unwrap().remembered
+        };
+        assert_eq!(remembered("up --name a --nodes 2"), None);
+        assert!(!remembered("up --name a --kind-syntax").unwrap().is_disposable);
+    }
+
+    #[test]
+    fn cluster_file_is_checked_at_once_and_remembered() {
+        let base = tempfile::tempdir().unwrap();
+        let file = base.path().join("k3d.yaml");
+        let with = |args: &[&str]| {
+            let args: Vec<_> = args.iter().map(|arg| format!("{{arg: {arg}}}")).collect();
+            let options = format!("options: {{k3s: {{extraArgs: [{}]}}}}", args.join(", "));
+            let head = "apiVersion: k3d.io/v1alpha5\nkind: Simple\nagents: 1";
+            fs::write(&file, format!("{head}\n{options}")).unwrap();
+            start(base.path(), &format!("--config={}", file.display()))
+        };
+        let errors = with(&["--docker", "--data-dir=/a", "--node-label=a b=c"]).unwrap_err();
+        for word in ["`docker`", "--data-dir", "--per-node", "warning: "] {
+            assert!(errors.contains(word), "{errors}");
+        }
+        let expected = "--disable=pod-network --ingress-classes=traefik --ingress-classes=nginx \
+                        --max-pods=7 --nodes=2 --storage-classes=standard";
+        assert_eq!(
+            with(&["--flannel-backend=none", "--kubelet-arg=max-pods=7"]).unwrap().0,
+            expected
+        );
+        fs::remove_file(&file).unwrap();
+        assert_eq!(start(base.path(), "").unwrap().0, expected);
+    }
+}

@@ -1,0 +1,158 @@
+//! The host ports of a cluster on this machine: the gateway's, and those of `--publish`.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::Path;
+
+use knarr_apiserver_core::bootstrap::AddOn;
+use knarr_components::data_plane::DataPlane;
+use knarr_config::local::UpFlags;
+use knarr_config::publish::Published;
+use knarr_process::fatal::Fatal;
+use knarr_process::output::print_line;
+use knarr_process::{sd_notify, selection};
+use serde::{Deserialize, Serialize};
+
+use crate::nodes::NodeNetwork;
+
+/// The gateway's ports at the last start, for `knarr status`.
+const RECORD: &str = "gateway-ports.json";
+/// The same for `--publish`.
+const PUBLISHED_RECORD: &str = "published-ports.json";
+
+/// The host ports of Ingresses; 0 for one that is disabled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GatewayPorts {
+    pub http: u16,
+    pub https: u16,
+}
+
+impl GatewayPorts {
+    /// `None` if the gateway is disabled.
+    fn of(flags: &UpFlags) -> Option<Self> {
+        let gateway = &flags.server.gateway;
+        let ports = Self { http: gateway.gateway_http_port, https: gateway.gateway_https_port };
+        let is_disabled = flags.server.add_ons.disabled().contains(&AddOn::Gateway);
+        (!is_disabled && (ports.http, ports.https) != (0, 0)).then_some(ports)
+    }
+
+    pub fn recorded(data_dir: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(data_dir.join(RECORD)).ok()?).ok()
+    }
+
+    /// The URLs of Ingresses. A published port that leads to the gateway takes precedence.
+    fn urls(self, published: &[Published]) -> String {
+        let schemes = [("http", 80, self.http), ("https", 443, self.https)];
+        let urls =
+            schemes.into_iter().filter(|it| it.2 != 0).map(|(scheme, usual, own)| match published
+                .iter()
+                .find(|it| [usual, own].contains(&it.port))
+            {
+                Some(it) if it.address.is_some_and(|ip| !ip.is_unspecified()) => {
+                    format!("{scheme}://{}", it.on_host())
+                }
+                found => format!("{scheme}://localhost:{}", found.map_or(own, |it| it.host_port)),
+            });
+        urls.collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// Records the ports for `knarr status`.
+pub fn record(flags: &UpFlags) -> Result<(), Fatal> {
+    let dir = &flags.server.data_dir;
+    let ports = GatewayPorts::of(flags);
+    if GatewayPorts::recorded(dir) != ports {
+        knarr_pki::write_public(&dir.join(RECORD), &serde_json::to_vec(&ports)?)?;
+    }
+    let published = serde_json::to_vec(&flags.node.publish)?;
+    if serde_json::to_vec(&recorded_published(dir))? != published {
+        knarr_pki::write_public(&dir.join(PUBLISHED_RECORD), &published)?;
+    }
+    Ok(())
+}
+
+/// The published ports at the last start.
+pub fn recorded_published(data_dir: &Path) -> Vec<Published> {
+    let bytes = fs::read(data_dir.join(PUBLISHED_RECORD)).unwrap_or_default();
+    serde_json::from_slice(&bytes).unwrap_or_default()
+}
+
+/// A line for the gateway and one for the published ports, where they exist.
+pub fn describe(gateway: Option<GatewayPorts>, published: &[Published]) -> Vec<String> {
+    let all: Vec<_> =
+        published.iter().map(|it| format!("{} -> {}", it.on_host(), it.port)).collect();
+    let ports = (!all.is_empty()).then(|| format!("published ports: {}", all.join(", ")));
+    let ingress = gateway.map(|ports| format!("Ingress: {}", ports.urls(published)));
+    ingress.into_iter().chain(ports).collect()
+}
+
+/// Prints the cluster's ports on the host, except the default cluster's default ones.
+pub fn print(flags: &UpFlags) {
+    let published = &flags.node.publish;
+    let is_plain = flags.server.name.is_none() && published.is_empty();
+    let usual = is_plain.then_some(GatewayPorts { http: 80, https: 443 });
+    let gateway = GatewayPorts::of(flags).filter(|ports| Some(*ports) != usual);
+    let registry = flags.registry.port().map(|port| format!("registry: localhost:{port}"));
+    describe(gateway, published).into_iter().chain(registry).for_each(print_line);
+}
+
+/// Makes the node of a rootless cluster hold the gateway's ports on the host from its start, so
+/// that other users' clusters are not given them. Warns of those that are taken.
+pub fn reserve_gateway_ports(flags: &mut UpFlags, data_plane: &DataPlane) {
+    let Some(ports) = GatewayPorts::of(flags).filter(|_| selection::is_rootless()) else { return };
+    for (scheme, port) in [("http", ports.http), ("https", ports.https)] {
+        if port == 0 {
+            continue;
+        }
+        flags.node.gateway_ports.push(port);
+        if !data_plane.socket.is_running()
+            && let Err(error) = knarr_net::listen_on_host((Ipv4Addr::LOCALHOST, port).into())
+        {
+            sd_notify::warning(&format!(
+                "failed to listen on 127.0.0.1:{port} for Ingresses: {error}; restart with another \
+                 --gateway-{scheme}-port"
+            ));
+        }
+    }
+}
+
+/// Finds the nodes that `--publish` names. Drops a mapping of the gateway's own port, such as
+/// `80:80`: the gateway serves it on all of the host's addresses, and could not bind it otherwise.
+pub fn resolve(flags: &mut UpFlags, network: Option<&NodeNetwork>) {
+    if let Some(GatewayPorts { http, https }) = GatewayPorts::of(flags)
+        && !selection::is_rootless()
+    {
+        let own = [(http, 80), (http, http), (https, 443), (https, https)];
+        for it in flags.node.publish.extract_if(.., |it| own.contains(&(it.host_port, it.port))) {
+            if it.address.is_some_and(|it| !it.is_unspecified()) || it.node > Some(1) {
+                tracing::warn!(
+                    "ignoring the address and node in --publish for port {}: the gateway serves \
+                     it, on all addresses; use --name or another host port",
+                    it.host_port
+                );
+            }
+        }
+    }
+    for published in &mut flags.node.publish {
+        let child = published.node.filter(|number| *number > 1).zip(network);
+        published.node_address = child.map(|(number, network)| network.addresses(number)[0]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ingress_url_has_the_published_port_that_leads_to_the_gateway() {
+        let gateway = Some(GatewayPorts { http: 8081, https: 8443 });
+        let published = ["8080:80", "0.0.0.0:81:30081"].map(|it| Published::parse(it).unwrap());
+        let expected = [
+            "Ingress: http://localhost:8080, https://localhost:8443",
+            "published ports: localhost:8080 -> 80, 0.0.0.0:81 -> 30081",
+        ];
+        assert_eq!(describe(gateway, &published), expected);
+        let own = "Ingress: http://localhost:8081, https://localhost:8443";
+        assert_eq!(describe(gateway, &[]), [own]);
+    }
+}

@@ -1,0 +1,287 @@
+//! The runtime around a command: allocator, signal handling, the shutdown signal and self-restart.
+
+use std::future::Future;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use knarr_apiserver_core::PLATFORM;
+use knarr_metrics::{component, set};
+use rustix::process::{Pid, Resource, Rlimit, WaitOptions, getrlimit, setrlimit, waitpid};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
+use signal_hook::flag;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{Notify, watch};
+
+use crate::fatal::Fatal;
+use crate::{sd_notify, selection};
+
+/// The subcommand under which the binary starts itself as the shim of a Pod.
+pub const POD_SHIM: &str = "pod-shim";
+/// The limit of open files that the systemd units set. Containers inherit it.
+const OPEN_FILES: u64 = 1 << 20;
+/// In an unoptimised build, Tokio's 2 MiB do not hold a request with the deepest CEL expression.
+/// Only the pages that a thread touches take memory.
+const WORKER_STACK_BYTES: usize = 8 << 20;
+
+static RESTART: Notify = Notify::const_new();
+
+static IS_RESTARTING: AtomicBool = AtomicBool::new(false);
+static IS_PARENT_ENDING: AtomicBool = AtomicBool::new(false);
+
+/// How long a restart waits for the role to drain. Acknowledged writes are durable regardless.
+const RESTART_DRAIN: Duration = Duration::from_secs(10);
+/// How often free memory is returned to the kernel and inherited children are reaped.
+pub const TIDY_EVERY: Duration = Duration::from_secs(1);
+
+#[global_allocator]
+pub static ALLOCATOR: knarr_allocator::ByRole = knarr_allocator::ByRole(POD_SHIM);
+
+/// Becomes true once, when all components must shut down.
+pub type ShutdownSignal = watch::Receiver<bool>;
+
+/// Runs a step of a start. Returns `None` if shutdown cancels it.
+pub async fn unless_shutdown<T>(
+    mut shutdown: ShutdownSignal,
+    step: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        _ = shutdown.wait_for(|shutdown| *shutdown) => None,
+        result = step => Some(result),
+    }
+}
+
+/// Also signals shutdown at the end of standard input, that is, when the parent process is gone.
+pub fn or_end_of_stdin(mut shutdown: ShutdownSignal) -> ShutdownSignal {
+    let (send, both) = watch::channel(false);
+    let send = Arc::new(send);
+    let ended = send.clone();
+    std::thread::spawn(move || {
+        std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).ok();
+        IS_PARENT_ENDING.store(true, Ordering::SeqCst);
+        ended.send_replace(true);
+    });
+    tokio::spawn(async move {
+        shutdown.wait_for(|shutdown| *shutdown).await.ok();
+        send.send_replace(true);
+    });
+    both
+}
+
+/// Makes SIGINT and SIGTERM run `clean_up` on another thread, and then exit with a shell's status
+/// for the signal. For commands that do not use [`run`].
+pub fn clean_up_on_signal(clean_up: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let _context = runtime.enter();
+    let kinds = [SignalKind::interrupt(), SignalKind::terminate()];
+    let mut interrupt = signal(kinds[0])?;
+    let mut terminate = signal(kinds[1])?;
+    std::thread::spawn(move || {
+        let kind = runtime.block_on(async {
+            tokio::select! {
+                _ = interrupt.recv() => kinds[0],
+                _ = terminate.recv() => kinds[1],
+            }
+        });
+        clean_up();
+        std::process::exit(128 + kind.as_raw_value());
+    });
+    Ok(())
+}
+
+/// Keeps this process's `KNARR_*` settings and its service manager from applying to a child.
+pub fn clear_own_variables(child: &mut Command) {
+    let names = std::env::vars_os().map(|(name, _)| name);
+    let own = names.filter(|name| name.as_encoded_bytes().starts_with(b"KNARR_"));
+    let selecting = [selection::ROOTLESS_VARIABLE, selection::FILE_VARIABLE];
+    for name in own.chain(sd_notify::VARIABLES.into_iter().chain(selecting).map(Into::into)) {
+        child.env_remove(name);
+    }
+}
+
+/// Raises the open file limit to [`OPEN_FILES`], or as far as the hard limit allows.
+fn raise_open_files_limit() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let hard = maximum.unwrap_or(u64::MAX);
+    let raise = |soft: u64| {
+        setrlimit(Resource::Nofile, Rlimit { current: Some(soft), maximum: Some(soft.max(hard)) })
+    };
+    if current.is_some_and(|soft| soft < OPEN_FILES)
+        && let Err(error) = raise(OPEN_FILES).or_else(|_| raise(hard))
+    {
+        tracing::warn!(%error, "failed to raise the open file limit");
+    }
+}
+
+/// Drains the role and runs the same command line again, under the same PID.
+pub fn restart() {
+    RESTART.notify_one();
+}
+
+/// Whether the drain is for [`restart`].
+pub fn is_restarting() -> bool {
+    IS_RESTARTING.load(Ordering::Relaxed)
+}
+
+/// The path of the binary. After an upgrade, it names the new one.
+pub fn own_path() -> std::io::Result<PathBuf> {
+    Ok(std::env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").into())
+}
+
+fn exec_again() -> Result<(), Fatal> {
+    let path = own_path()?;
+    let error =
+        Command::new(&path).args(std::env::args_os().skip(1)).envs(selection::variables()).exec();
+    Err(Fatal(format!("failed to restart {}: {error}", path.display())))
+}
+
+/// The children from before a [`restart`], such as shims, which nothing else waits for.
+fn inherited_children() -> Vec<Pid> {
+    let list = std::fs::read_to_string("/proc/thread-self/children").unwrap_or_default();
+    list.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect()
+}
+
+/// Runs `role` on a Tokio runtime until it returns. SIGINT and SIGTERM set its shutdown signal.
+pub fn run<F: Future<Output = Result<(), Fatal>>>(
+    role: impl FnOnce(ShutdownSignal) -> F,
+) -> Result<(), Fatal> {
+    run_with_exec(role, &[SIGINT, SIGTERM], |_| Ok(()), exec_again)
+}
+
+/// Why a role has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// By [`restart`] or SIGUSR2; or it is a child node, whose parent decides.
+    Restart,
+    /// By SIGTERM, which a service manager also sends for a restart.
+    Terminated,
+    /// By an error.
+    Failed,
+    /// By SIGINT or SIGHUP, or by itself.
+    Stopped,
+}
+
+/// As [`run`], for a role whose children outlive it. SIGHUP and SIGUSR2 set its shutdown signal
+/// too, and `at_end` is called before the process exits or restarts.
+pub fn run_service<F: Future<Output = Result<(), Fatal>>>(
+    role: impl FnOnce(ShutdownSignal) -> F,
+    at_end: impl Fn(Ending) -> Result<(), Fatal>,
+) -> Result<(), Fatal> {
+    let mut signals = vec![SIGINT, SIGTERM, SIGUSR2];
+    signals.extend((is_ignored(SIGHUP) == Some(false)).then_some(SIGHUP));
+    run_with_exec(role, &signals, at_end, exec_again)
+}
+
+/// Whether this process was started with a signal ignored, as by `nohup`.
+fn is_ignored(signal: i32) -> Option<bool> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    Some(u64::from_str_radix(mask.trim(), 16).ok()? >> (signal - 1) & 1 == 1)
+}
+
+/// `last_signal` is 0 without one.
+fn ending(last_signal: i32, result: &Result<(), Fatal>) -> Ending {
+    match last_signal {
+        _ if IS_PARENT_ENDING.load(Ordering::SeqCst) => Ending::Restart,
+        SIGUSR2 => Ending::Restart,
+        SIGTERM => Ending::Terminated,
+        0 if result.is_err() => Ending::Failed,
+        _ => Ending::Stopped,
+    }
+}
+
+fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
+    role: impl FnOnce(ShutdownSignal) -> F,
+    shutdown_signals: &[i32],
+    at_end: impl Fn(Ending) -> Result<(), Fatal>,
+    exec: fn() -> Result<(), Fatal>,
+) -> Result<(), Fatal> {
+    // Tokio reports a signal later than its handler runs, and not at all once the role has
+    // returned. A restart would lose such a signal.
+    let last_signal = Arc::new(AtomicUsize::new(0));
+    let is_in_exec = Arc::new(AtomicBool::new(false));
+    raise_open_files_limit();
+    let minor = knarr_api_core::kubernetes_version!(minor).to_string();
+    let build = [super::version::VERSION, "1", &minor, "", "rustc", "", "clean", "", PLATFORM];
+    set(component::kubernetes_build_info, &build, 1.0);
+    let mut children = inherited_children();
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    let runtime = runtime.thread_stack_size(WORKER_STACK_BYTES).enable_all().build()?;
+    let result = runtime.block_on(async {
+        let (send, shutdown) = watch::channel(false);
+        let mut received = tokio::task::JoinSet::new();
+        for &number in shutdown_signals {
+            let mut stream = signal(SignalKind::from_raw(number))?;
+            received.spawn(async move { stream.recv().await });
+            flag::register_usize(number, last_signal.clone(), number as usize)?;
+            flag::register_conditional_shutdown(number, 0, is_in_exec.clone())?;
+        }
+        let restart = async {
+            RESTART.notified().await;
+            IS_RESTARTING.store(true, Ordering::Relaxed);
+            send.send_replace(true);
+            tokio::time::sleep(RESTART_DRAIN).await;
+        };
+        let signals = async {
+            tokio::select! {
+                _ = received.join_next() => {}
+                () = restart => return,
+            }
+            IS_RESTARTING.store(false, Ordering::Relaxed);
+            sd_notify::stopping();
+            send.send_replace(true);
+            std::future::pending::<()>().await;
+        };
+        let tidy = async {
+            loop {
+                tokio::time::sleep(TIDY_EVERY).await;
+                ALLOCATOR.give_back();
+                ALLOCATOR.use_huge_pages_if_large();
+                children.retain(|pid| matches!(waitpid(Some(*pid), WaitOptions::NOHANG), Ok(None)));
+            }
+        };
+        tokio::select! {
+            result = role(shutdown) => result,
+            () = signals => Ok(()),
+            () = tidy => Ok(()),
+        }
+    });
+
+    let last_signal = || last_signal.load(Ordering::SeqCst) as i32;
+    if !is_restarting() || last_signal() != 0 {
+        // No task may start a child after `at_end`.
+        drop(runtime);
+        let ended = at_end(ending(last_signal(), &result));
+        return result.and(ended);
+    }
+
+    at_end(Ending::Restart)?;
+    is_in_exec.store(true, Ordering::SeqCst);
+    if last_signal() == 0 { exec() } else { at_end(ending(last_signal(), &result)).and(result) }
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::sys::signal::{Signal, raise};
+
+    use super::*;
+
+    #[test]
+    fn sigterm_at_the_end_of_the_drain_cancels_a_restart() {
+        let role = |mut shutdown: ShutdownSignal| async move {
+            restart();
+            shutdown.wait_for(|shutdown| *shutdown).await.unwrap();
+            raise(Signal::SIGTERM).unwrap();
+            Ok(())
+        };
+        let at_end = |ending| {
+            assert_eq!(ending, Ending::Terminated);
+            Ok(())
+        };
+        run_with_exec(role, &[SIGTERM], at_end, || Err(Fatal("restarted".into()))).unwrap();
+    }
+}

@@ -1,0 +1,180 @@
+//! Enforces upstream's version skew policy, before any state is changed.
+
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use knarr_api_core::ip::Cidr;
+use knarr_apiserver_core::Method;
+use knarr_client::Client;
+use knarr_json_core::{Value, json};
+use knarr_kubeconfig::Kubeconfig;
+
+use crate::fatal::Fatal;
+use crate::parse::read_optional;
+use crate::state_file;
+use crate::state_format;
+use crate::version::KUBERNETES;
+
+/// A kubelet may be this many minor versions behind its API server.
+const NODE_SKEW: u32 = 3;
+
+/// The record of a control plane's last start.
+pub fn file(data: &Path) -> PathBuf {
+    data.join("last-start.json")
+}
+
+/// The minor version in `v1.36.2+knarr0.1.0`.
+fn minor(version: &str) -> Option<u32> {
+    version.trim_start_matches('v').strip_prefix("1.")?.split(['.', '+', '-']).next()?.parse().ok()
+}
+
+/// Rejects a downgrade, a skipped minor version, and a changed Service range.
+pub fn check(data: &Path, services: &[Cidr]) -> Result<(), Fatal> {
+    state_format::check(data)?;
+    let Some(text) = read_optional(&file(data))? else { return Ok(()) };
+    // Every start rewrites the file, so a power cut may leave it empty.
+    if text.trim_matches('\0').is_empty() {
+        tracing::warn!(file = %file(data).display(), "skipping the version check: empty file");
+        return Ok(());
+    }
+    let last: Value = serde_json::from_str(&text).map_err(|error| {
+        let file = file(data);
+        Fatal(format!("{}: {error}; delete it to skip the version check", file.display()))
+    })?;
+    let before = last["version"].as_str().unwrap_or_default();
+    check_upgrade(before, KUBERNETES).map_err(|why| {
+        Fatal(format!("the state in {} was written by Kubernetes {before}: {why}", data.display()))
+    })?;
+    let range = last["services"].as_str().unwrap_or_default();
+    match services.first().map(ToString::to_string) {
+        Some(wanted) if !range.is_empty() && wanted != range => Err(Fatal(format!(
+            "--service-cluster-ip-range {wanted}: existing Services have cluster IPs in {range}, \
+             which cannot be changed; start with that range, or create a new cluster after `knarr \
+             reset`"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// The configuration files that the last start read.
+pub fn files(data: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let text = read_optional(&file(data))?.unwrap_or_default();
+    let last: Value = serde_json::from_str(&text).unwrap_or_default();
+    Ok(knarr_json_core::from_value(last["files"].clone()).unwrap_or_default())
+}
+
+/// Records the version and Service range for [`check`], and the configuration files for backups.
+pub fn record_start(data: &Path, services: &[Cidr], files: &[PathBuf]) -> Result<(), Fatal> {
+    let range = services.first().map(ToString::to_string);
+    let files: Vec<_> = files.iter().map(|file| file.to_string_lossy()).collect();
+    let text = json!({"version": KUBERNETES, "services": range, "files": files}).to_string();
+    Ok(state_file::update_public(&file(data), text.as_bytes())?)
+}
+
+/// A control plane goes up by one minor version at a time, and never down.
+fn check_upgrade(before: &str, now: &str) -> Result<(), String> {
+    let (Some(old), Some(new)) = (minor(before), minor(now)) else { return Ok(()) };
+    if new < old {
+        return Err(format!(
+            "downgrading to {now} is not supported; use a knarr for v1.{old}, or restore a backup \
+             (`knarr restore`)"
+        ));
+    }
+    if new > old + 1 {
+        let next = old + 1;
+        return Err(format!(
+            "upgrading to {now} would skip a minor version; upgrade to v1.{next} first"
+        ));
+    }
+    Ok(())
+}
+
+/// Rejects a node version that the API server does not support. The first of the `configs` that
+/// may read `/version` is used; if none may, the check is skipped with a warning.
+pub async fn check_node(configs: &[Kubeconfig]) -> Result<(), Fatal> {
+    let mut error = String::new();
+    for config in configs {
+        match server_version(config).await {
+            Ok(version) => {
+                return check_skew(&version, KUBERNETES).map_err(|why| {
+                    Fatal(format!("the API server {} runs {version}: {why}", config.server))
+                });
+            }
+            Err(why) => error = why,
+        }
+    }
+    tracing::warn!(%error, "skipping the version skew check: failed to read /version");
+    Ok(())
+}
+
+async fn server_version(config: &Kubeconfig) -> Result<String, String> {
+    let client = Client::connect(config).map_err(|error| error.to_string())?;
+    let answer = client.send(Method::Get, "/version", "application/json", Bytes::new()).await;
+    let body = answer.map_err(|error| error.to_string())?;
+    let version: Value = serde_json::from_slice(&body).unwrap_or_default();
+    Ok(version["gitVersion"].as_str().unwrap_or_default().to_owned())
+}
+
+fn check_skew(server: &str, node: &str) -> Result<(), String> {
+    let (Some(theirs), Some(own)) = (minor(server), minor(node)) else { return Ok(()) };
+    if own > theirs {
+        return Err(format!(
+            "a node ({node}) must not be newer than its API server; upgrade the API server first"
+        ));
+    }
+    if own + NODE_SKEW < theirs {
+        return Err(format!(
+            "a node ({node}) must be at most {NODE_SKEW} minor versions older than its API \
+             server; upgrade the node"
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_skew_follows_upstream_policy() {
+        for (before, now, allowed) in [
+            ("v1.36.0", "v1.36.2", true),
+            ("v1.36.9", "v1.36.2", true),
+            ("v1.35.1", "v1.36.2", true),
+            ("v1.34.1", "v1.36.2", false),
+            ("v1.37.0", "v1.36.2", false),
+        ] {
+            assert_eq!(check_upgrade(before, now).is_ok(), allowed, "{before} to {now}");
+        }
+        for (server, allowed) in
+            [("v1.36.0", true), ("v1.39.4", true), ("v1.40.0", false), ("v1.35.0+k3s1", false)]
+        {
+            assert_eq!(check_skew(server, "v1.36.2").is_ok(), allowed, "{server}");
+        }
+    }
+
+    #[test]
+    fn changed_service_cidr_is_rejected() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let ranges = |texts: &[&str]| -> Vec<Cidr> {
+            texts.iter().map(|text| text.parse().expect("a range")).collect()
+        };
+        let first = ranges(&["10.43.0.0/16"]);
+        check(dir.path(), &first).expect("nothing was there");
+        record_start(dir.path(), &first, &[]).expect("written");
+        check(dir.path(), &first).expect("the same");
+        check(dir.path(), &ranges(&["10.43.0.0/16", "fd43::/108"])).expect("one more family");
+        let refused = check(dir.path(), &ranges(&["10.50.0.0/16"])).expect_err("another").0;
+        assert!(refused.contains("10.50.0.0/16") && refused.contains("10.43.0.0/16"), "{refused}");
+    }
+
+    /// A backup would lack the files that the record names, such as the encryption keys.
+    #[test]
+    fn unreadable_record_of_the_last_start_is_an_error() {
+        let data = tempfile::tempdir().unwrap();
+        assert!(files(data.path()).unwrap().is_empty());
+
+        std::fs::create_dir(file(data.path())).unwrap();
+        assert!(files(data.path()).is_err() && check(data.path(), &[]).is_err());
+    }
+}
