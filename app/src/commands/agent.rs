@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use knarr_api_core::ip::Cidr;
 use knarr_client::Backoff;
+use knarr_client::FetchCaError;
 use knarr_components::data_plane::{self, DataPlane};
 use knarr_components::kubelet::{NodeBootstrap, PreparedNode, node_name};
 use knarr_components::node_identity::token_reader;
@@ -25,8 +26,6 @@ use knarr_process::process::{ShutdownSignal, or_end_of_stdin};
 use knarr_process::{pid_file, sd_notify, state_format, version_skew};
 use tracing::warn;
 
-/// Part of the TLS error for a server of another cluster.
-const OTHER_CA: &str = "CA is not the one";
 const FIRST_RETRY: Duration = Duration::from_millis(250);
 const LONGEST_RETRY: Duration = Duration::from_secs(6);
 
@@ -176,36 +175,41 @@ async fn cluster_ca(
         (None, None) => Vec::new(),
     };
 
+    let Some((hash, other_hashes)) = hashes.split_first() else {
+        return Err(Fatal(NO_TOKEN.to_owned()));
+    };
+
     let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
     loop {
-        match fetch_ca(servers, &hashes).await {
+        let error = match fetch_ca(servers, hash, other_hashes).await {
             Ok(ca) => return Ok(stored.unwrap_or(ca)),
-            Err(why) if hashes.len() == 1 && why.0.contains(OTHER_CA) => return Err(why),
-            Err(Fatal(why)) if stored.is_some() && data_plane.may_be_running() => {
-                warn!("{why}; running Pods are served from the last known state meanwhile");
-                sd_notify::degraded(&why);
-            }
-            Err(why) => return Err(why),
+            Err(error) => error,
+        };
+
+        let message = format!(
+            "failed to connect to {servers}: {error}; check --server, that the server runs, and \
+             that the token is from its `knarr token create`"
+        );
+        let is_other_cluster = other_hashes.is_empty() && matches!(error, FetchCaError::OtherCa(_));
+        if is_other_cluster || stored.is_none() || !data_plane.may_be_running() {
+            return Err(Fatal(message));
         }
+
+        warn!("{message}; running Pods are served from the last known state meanwhile");
+        sd_notify::degraded(&message);
         backoff.sleep().await;
     }
 }
 
-/// The servers' CA, if it has one of these hashes.
-async fn fetch_ca(servers: &str, hashes: &[String]) -> Result<String, Fatal> {
-    let mut why = NO_TOKEN.to_owned();
-    for hash in hashes {
-        match knarr_client::fetch_ca(servers, hash).await {
-            Ok(ca) => return Ok(ca),
-            Err(error) => {
-                why = format!(
-                    "failed to connect to {servers}: {error}; check --server, that the server \
-                     runs, and that the token is from its `knarr token create`"
-                );
-            }
+/// The servers' CA, if it has one of these hashes. There are several during a CA rotation.
+async fn fetch_ca(servers: &str, hash: &str, others: &[String]) -> Result<String, FetchCaError> {
+    let mut result = knarr_client::fetch_ca(servers, hash).await;
+    for hash in others {
+        if result.is_err() {
+            result = knarr_client::fetch_ca(servers, hash).await;
         }
     }
-    Err(Fatal(why))
+    result
 }
 
 /// Refuses a token that no server could accept, without repeating it.

@@ -373,15 +373,33 @@ const JSON: &str = "application/json";
 /// `User-Agent` of a program that has no name of its own.
 const AGENT: &str = "knarr";
 
+/// Why [`fetch_ca`] failed.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchCaError {
+    /// A server belongs to another cluster.
+    #[error(transparent)]
+    OtherCa(ClientError),
+    /// No server answered. A retry may succeed.
+    #[error(transparent)]
+    Unreachable(#[from] ClientError),
+}
+
 /// Fetches a server's CA as PEM, verified against the hash from a join token.
 ///
 /// # Errors
 /// The server is unreachable, or its CA does not match.
-pub async fn fetch_ca(server: &str, hash: &str) -> Result<String, ClientError> {
+pub async fn fetch_ca(server: &str, hash: &str) -> Result<String, FetchCaError> {
     let unknown = |error: PkiError| ClientError::Unknown(error.to_string());
     let (tls, ca) = knarr_pki::pinned_config(hash).map_err(unknown)?;
     let connections = Connections::new(&tls, &Default::default()).map_err(unknown)?;
     let remote = Remote::new(Servers::new(server), Session::anonymous(connections));
-    remote.send(Method::Get, "/version", (JSON, AGENT), Bytes::new()).await?;
-    ca.get().cloned().ok_or_else(|| ClientError::Unknown("TLS handshake timed out".to_owned()))
+
+    if let Err(error) = remote.send(Method::Get, "/version", (JSON, AGENT), Bytes::new()).await {
+        let saw_other_ca = ca.saw_other_ca.load(std::sync::atomic::Ordering::Relaxed);
+        return Err(if saw_other_ca { FetchCaError::OtherCa(error) } else { error.into() });
+    }
+    ca.pem
+        .get()
+        .cloned()
+        .ok_or_else(|| ClientError::Unknown("TLS handshake timed out".to_owned()).into())
 }

@@ -53,6 +53,7 @@ from_source!(
     TlsError,
     TokenError,
     knarr_backup::Error,
+    knarr_client::FetchCaError,
     serde_json::Error,
     base64::DecodeError
 );

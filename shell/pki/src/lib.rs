@@ -23,7 +23,7 @@ pub use authority::{
     request_for_key, self_signed,
 };
 pub use chain::is_signed_by;
-pub use pinned::{ca_hash, pinned_config};
+pub use pinned::{PinnedCa, ca_hash, pinned_config};
 pub use rsa::check_key_pair;
 pub use sec1::to_sec1;
 pub use signer::Signer;

@@ -1,6 +1,7 @@
 //! CA pinning for first contact with a cluster: the server sends its CA, which is verified against
 //! the hash in the join token. Nothing is sent before that check passes.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use knarr_gostd_core::hex;
@@ -26,11 +27,20 @@ fn hash(der: &[u8]) -> String {
     hex::encode(&Sha256::digest(der))
 }
 
+/// The results of a pinned client's handshakes.
+#[derive(Debug, Default)]
+pub struct PinnedCa {
+    /// The CA, once a handshake has succeeded.
+    pub pem: OnceLock<String>,
+    /// Whether a server has presented another CA.
+    pub saw_other_ca: AtomicBool,
+}
+
 /// Accepts a server whose CA has the hash `wanted`, and stores that CA.
 #[derive(Debug)]
 struct Pinned {
     wanted: String,
-    ca: Arc<OnceLock<String>>,
+    ca: Arc<PinnedCa>,
 }
 
 impl ServerPolicy for Pinned {
@@ -43,13 +53,14 @@ impl ServerPolicy for Pinned {
     ) -> Result<(), Error> {
         let ca = chain.last().filter(|ca| hash(ca) == self.wanted);
         let ca = ca.ok_or_else(|| {
+            self.ca.saw_other_ca.store(true, Ordering::Relaxed);
             Error::General("the server's CA is not the one that the join token names".to_owned())
         })?;
 
         let mut roots = Roots::empty();
         roots.add(ca.clone())?;
         roots.verify_server(leaf, &[], name, now)?;
-        self.ca.get_or_init(|| pem(ca));
+        self.ca.pem.get_or_init(|| pem(ca));
         Ok(())
     }
 }
@@ -62,13 +73,12 @@ fn pem(der: &[u8]) -> String {
     format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
-/// A client that accepts only the server whose CA has this hash; the cell holds the CA's PEM once
-/// a handshake has succeeded.
+/// A client that accepts only the server whose CA has this hash.
 ///
 /// # Errors
 /// When TLS cannot be set up.
-pub fn pinned_config(hash: &str) -> Result<(ClientConfig, Arc<OnceLock<String>>), PkiError> {
-    let ca = Arc::new(OnceLock::new());
+pub fn pinned_config(hash: &str) -> Result<(ClientConfig, Arc<PinnedCa>), PkiError> {
+    let ca = Arc::new(PinnedCa::default());
     let policy = Pinned { wanted: hash.to_ascii_lowercase(), ca: ca.clone() };
     let config = client_config_with_policy(policy, None).map_err(material)?;
     Ok((config, ca))
@@ -104,7 +114,7 @@ mod tests {
             client.read_tls(&mut bytes.as_slice()).expect("from memory");
             client.process_new_packets()?;
         }
-        Ok(ca.get().cloned())
+        Ok(ca.pem.get().cloned())
     }
 
     #[test]
