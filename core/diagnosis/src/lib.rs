@@ -76,7 +76,6 @@ mod volumes;
 mod workloads;
 
 use alloc::format;
-use alloc::string::String;
 
 use knarr_api_core::Resource;
 pub(crate) use knarr_api_core::json::{items, text};

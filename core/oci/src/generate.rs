@@ -10,7 +10,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use crate::cri::{
-    ContainerConfig, LinuxContainerSecurityContext, Mount, MountPropagation, NamespaceMode,
+    ContainerConfig, LinuxContainerSecurityContext, Mount, MountPropagation,
     PodSandboxConfig, SecurityProfile,
 };
 use crate::image::ImageConfig;

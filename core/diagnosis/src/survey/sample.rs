@@ -1,7 +1,6 @@
 //! Selects the objects that a survey checks: a large cluster has too many to read them all.
 
 use alloc::format;
-use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
