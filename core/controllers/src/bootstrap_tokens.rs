@@ -19,6 +19,7 @@ use knarr_reconcile_core::{
 };
 use sha2::Sha256;
 
+use crate::api;
 use crate::fields::CONFIG_MAPS;
 use crate::service_account_tokens::SECRETS;
 
@@ -33,8 +34,8 @@ pub fn signer() -> Controller {
         name: "bootstrap-signer-controller",
         user: "system:serviceaccount:kube-system:bootstrap-signer",
         watches: Vec::from([
-            Watch::new(CONFIG_MAPS, Wake::With(signed_by)),
-            Watch::new(SECRETS, Wake::With(signed_by)),
+            Watch::new(CONFIG_MAPS, Wake::With(key_of_cluster_info)),
+            Watch::new(SECRETS, Wake::With(key_of_cluster_info)),
         ]),
         reconcile: sign,
     }
@@ -43,9 +44,10 @@ pub fn signer() -> Controller {
 /// Deletes expired tokens.
 pub fn cleaner() -> Controller {
     let token = |_: &InformerCache, delta: &Delta<'_>| {
-        let token = delta.new.filter(|row| Token::of(row).is_some());
-        token.map(|row| Key::new(SECRETS, row.key.clone())).into_iter().collect()
+        let token = delta.new.filter(|secret| Token::of(secret).is_some());
+        token.map(|secret| Key::new(SECRETS, secret.key.clone())).into_iter().collect()
     };
+
     Controller {
         name: "token-cleaner-controller",
         user: "system:serviceaccount:kube-system:token-cleaner",
@@ -58,10 +60,10 @@ fn cluster_info() -> ObjectKey {
     ObjectKey::new("kube-public", "cluster-info")
 }
 
-fn signed_by(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let matters = |row: &CachedObject| match delta.resource {
-        SECRETS => Token::of(row).is_some(),
-        _ => *row.key == cluster_info(),
+fn key_of_cluster_info(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let matters = |object: &CachedObject| match delta.resource {
+        SECRETS => Token::of(object).is_some(),
+        _ => *object.key == cluster_info(),
     };
     delta.rows().any(matters).then(|| Key::new(CONFIG_MAPS, cluster_info())).into_iter().collect()
 }
@@ -70,10 +72,10 @@ fn signed_by(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 struct Token(Value);
 
 impl Token {
-    fn of(row: &CachedObject) -> Option<Self> {
-        let is_token = row.key.namespace == "kube-system"
-            && row.field(&["type"]) == "bootstrap.kubernetes.io/token";
-        is_token.then(|| Self(row.field(&["data"])))
+    fn of(secret: &CachedObject) -> Option<Self> {
+        let is_token = secret.key.namespace == "kube-system"
+            && secret.field(&["type"]) == "bootstrap.kubernetes.io/token";
+        is_token.then(|| Self(secret.field(&["data"])))
     }
 
     fn get(&self, key: &str) -> String {
@@ -107,35 +109,42 @@ fn signature(content: &str, id: &str, secret: &str) -> String {
     format!("{header}..{}", URL_SAFE_NO_PAD.encode(mac.finalize().into_bytes()))
 }
 
-fn sign(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(CONFIG_MAPS, &key.object) else { return Plan::none() };
-    let mut tree = row.tree();
-    let old = tree["data"].clone();
+fn sign(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(config_map) = cache.get(CONFIG_MAPS, &key.object) else { return Plan::none() };
+    let mut tree = config_map.tree();
+    let old = api::ConfigMap(&tree).data().clone();
     let Some(content) = old["kubeconfig"].as_str() else { return Plan::none() };
+
     let data = tree["data"].as_object_mut().expect("it has a key");
     data.retain(|key, _| !key.starts_with(SIGNATURE));
+
     let mut next_expiry = None;
-    for secret in view.in_namespace(SECRETS, "kube-system") {
-        if let Some(token) = Token::of(secret).filter(|it| it.signs(&secret.key.name, ctx.now)) {
+    for secret in cache.in_namespace(SECRETS, "kube-system") {
+        if let Some(token) =
+            Token::of(secret).filter(|token| token.signs(&secret.key.name, ctx.now))
+        {
             let id = token.get("token-id");
             let jws = signature(content, &id, &token.get("token-secret"));
             data.insert(format!("{SIGNATURE}{id}"), jws.into());
             next_expiry = next_expiry.into_iter().chain(token.time_left(ctx.now)).min();
         }
     }
-    let write = (tree["data"] != old).then(|| Write::put_exact(CONFIG_MAPS, row, "", tree));
-    next_expiry.into_iter().fold(Plan::writes(write.into_iter().collect()), Plan::again_after)
+
+    let write = (tree["data"] != old).then(|| Write::put_exact(CONFIG_MAPS, config_map, "", tree));
+    Plan { retry_after: next_expiry, ..Plan::writes(write.into_iter().collect()) }
 }
 
-fn clean(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(SECRETS, &key.object).filter(|row| !row.meta.deleting()) else {
+fn clean(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(secret) = cache.get(SECRETS, &key.object).filter(|secret| !secret.meta.deleting())
+    else {
         return Plan::none();
     };
-    let token = Token::of(row).filter(|token| token.get("auth-extra-groups") != SERVER_GROUP);
+
+    let token = Token::of(secret).filter(|token| token.get("auth-extra-groups") != SERVER_GROUP);
     match token.and_then(|token| token.time_left(ctx.now)) {
         None => Plan::none(),
         Some(Duration::ZERO) => {
-            Plan::writes([Write::delete(SECRETS, row).if_unchanged(row)].into())
+            Plan::writes([Write::delete(SECRETS, secret).if_unchanged(secret)].into())
         }
         Some(left) => Plan::none().again_after(left),
     }

@@ -6,10 +6,9 @@ use core::time::Duration;
 
 use jiff::Timestamp;
 use knarr_api_core::Resource;
-use knarr_json_core::Value;
 use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
 
-use crate::fields::{items, text, time};
+use crate::api;
 
 const CSRS: Resource = Resource::new("certificates.k8s.io/v1", "certificatesigningrequests");
 const ANSWERED: Duration = Duration::from_secs(3600);
@@ -25,31 +24,34 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(CSRS, &key.object).filter(|row| !row.meta.deleting()) else {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(csr) = cache.get(CSRS, &key.object).filter(|csr| !csr.meta.deleting()) else {
         return Plan::none();
     };
-    let Some(end) = deletion_time(&row.tree()) else { return Plan::none() };
+    let Some(end) = deletion_time(api::CertificateSigningRequest(&csr.tree())) else {
+        return Plan::none();
+    };
     match Duration::try_from(end.duration_since(ctx.now)) {
         Ok(left) if !left.is_zero() => Plan::none().again_after(left),
-        _ => Plan::writes([Write::delete(CSRS, row).if_unchanged(row)].into()),
+        _ => Plan::writes([Write::delete(CSRS, csr).if_unchanged(csr)].into()),
     }
 }
 
 /// When a CertificateSigningRequest is due for deletion.
-fn deletion_time(request: &Value) -> Option<Timestamp> {
-    let issued = !text(request, "/status/certificate").is_empty();
-    let after = |condition: &Value| {
-        let life = match text(condition, "/type") {
+fn deletion_time(request: api::CertificateSigningRequest<'_>) -> Option<Timestamp> {
+    if request.status().conditions().is_empty() {
+        return request.metadata().creation_timestamp()?.checked_add(PENDING).ok();
+    }
+
+    let is_issued = !request.status().certificate().is_empty();
+    let due_times = request.status().conditions().filter_map(|condition| {
+        let retention = match condition.type_() {
             "Denied" | "Failed" => ANSWERED,
-            "Approved" if issued => ANSWERED,
+            "Approved" if is_issued => ANSWERED,
             "Approved" => PENDING,
             _ => return None,
         };
-        time(text(condition, "/lastUpdateTime"))?.checked_add(life).ok()
-    };
-    if items(request, "/status/conditions").next().is_some() {
-        return items(request, "/status/conditions").filter_map(after).min();
-    }
-    time(text(request, "/metadata/creationTimestamp"))?.checked_add(PENDING).ok()
+        condition.last_update_time()?.checked_add(retention).ok()
+    });
+    due_times.min()
 }

@@ -19,7 +19,8 @@ use knarr_reconcile_core::{
 };
 use knarr_x509_core::pkcs10::Request;
 
-use crate::fields::{int, items, stamp, text};
+use crate::api;
+use crate::fields::stamp;
 
 const CSRS: Resource = Resource::new("certificates.k8s.io/v1", "certificatesigningrequests");
 const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
@@ -41,54 +42,67 @@ fn controller(
 
 /// Approves kubelet client certificates.
 pub fn client_approver() -> Controller {
-    controller("certificatesigningrequest-approving-controller", |view, key, ctx| {
-        approve_for(KUBELET_CLIENT, view, key, ctx).unwrap_or_else(Plan::none)
+    controller("certificatesigningrequest-approving-controller", |cache, key, ctx| {
+        approve_for(KUBELET_CLIENT, cache, key, ctx).unwrap_or_else(Plan::none)
     })
 }
 
 /// Approves kubelet serving certificates. That is safe only with the cluster's own CA, which signs
 /// them under a name that Pods and users do not trust.
 pub fn serving_approver() -> Controller {
-    controller("kubelet-serving-approver", |view, key, ctx| {
-        approve_for(KUBELET_SERVING, view, key, ctx).unwrap_or_else(Plan::none)
+    controller("kubelet-serving-approver", |cache, key, ctx| {
+        approve_for(KUBELET_SERVING, cache, key, ctx).unwrap_or_else(Plan::none)
     })
 }
 
 /// Signs approved requests.
 pub fn signer() -> Controller {
-    controller("certificatesigningrequest-signing-controller", |view, key, ctx| {
-        let approved = pending(view, key).filter(|(_, tree, _)| has(tree, "Approved"));
-        let Some((row, tree, pem)) = approved else { return Plan::none() };
+    controller("certificatesigningrequest-signing-controller", |cache, key, ctx| {
+        let Some((cached_csr, tree, pem)) = pending(cache, key) else { return Plan::none() };
+        let csr = api::CertificateSigningRequest(&tree);
+        if !has_condition(csr, "Approved") {
+            return Plan::none();
+        }
+
         let request = Request::from_pem(&pem);
-        sign(row, &tree, pem, request, ctx)
+        sign(cached_csr, csr, pem, request, ctx)
     })
 }
 
-fn has(tree: &Value, condition: &str) -> bool {
-    items(tree, "/status/conditions").any(|c| c["type"] == condition && c["status"] != "False")
+fn has_condition(csr: api::CertificateSigningRequest<'_>, kind: &str) -> bool {
+    csr.status()
+        .conditions()
+        .any(|condition| condition.type_() == kind && condition.status() != "False")
 }
 
 /// Looks up a CSR that is not denied, failed, issued or terminating. Returns its cache entry, the
 /// parsed object and its PEM request.
-fn pending<'a>(view: &'a InformerCache, key: &Key) -> Option<(&'a CachedObject, Value, String)> {
-    let row = view.get(CSRS, &key.object).filter(|row| !row.meta.deleting())?;
-    let tree = row.tree();
-    let issued = !text(&tree, "/status/certificate").is_empty();
-    let pem = pem(&tree).filter(|_| !issued && !has(&tree, "Denied") && !has(&tree, "Failed"))?;
-    Some((row, tree, pem))
-}
-
-fn approve_for(signer: &str, view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Option<Plan> {
-    let (row, tree, pem) = pending(view, key)?;
-    if has(&tree, "Approved") || tree["spec"]["signerName"] != signer {
+fn pending<'a>(cache: &'a InformerCache, key: &Key) -> Option<(&'a CachedObject, Value, String)> {
+    let cached_csr = cache.get(CSRS, &key.object).filter(|csr| !csr.meta.deleting())?;
+    let tree = cached_csr.tree();
+    let csr = api::CertificateSigningRequest(&tree);
+    let is_issued = !csr.status().certificate().is_empty();
+    if is_issued || has_condition(csr, "Denied") || has_condition(csr, "Failed") {
         return None;
     }
-    let approval = approval(&tree, &Request::from_pem(&pem)?)?;
-    Some(approve(row, tree, &approval, ctx))
+
+    let pem = pem(csr)?;
+    Some((cached_csr, tree, pem))
 }
 
-fn pem(tree: &Value) -> Option<String> {
-    String::from_utf8(STANDARD.decode(text(tree, "/spec/request")).ok()?).ok()
+fn approve_for(signer: &str, cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Option<Plan> {
+    let (cached_csr, tree, pem) = pending(cache, key)?;
+    let csr = api::CertificateSigningRequest(&tree);
+    if has_condition(csr, "Approved") || csr.spec().signer_name() != signer {
+        return None;
+    }
+
+    let approval = approval(csr, &Request::from_pem(&pem)?)?;
+    Some(approve(cached_csr, tree, &approval, ctx))
+}
+
+fn pem(csr: api::CertificateSigningRequest<'_>) -> Option<String> {
+    String::from_utf8(STANDARD.decode(csr.spec().request()).ok()?).ok()
 }
 
 /// A subresource whose `create` permission approves a request, and the approval's message.
@@ -110,23 +124,28 @@ enum Approval {
 /// Whether a request can be approved automatically. Upstream leaves kubelet serving certificates to
 /// administrators, who can verify their names and addresses. knarr's API servers verify a node by
 /// its name, so a certificate for that name alone is approved.
-fn approval(tree: &Value, request: &Request) -> Option<Approval> {
-    let user = text(tree, "/spec/username");
-    let itself = user == request.common_name;
-    let signer = text(tree, "/spec/signerName");
-    fault(tree, signer, request).map_or(Some(()), |_| None)?;
+fn approval(csr: api::CertificateSigningRequest<'_>, request: &Request) -> Option<Approval> {
+    let user = csr.spec().username();
+    let is_for_requester = user == request.common_name;
+    let signer = csr.spec().signer_name();
+    if validation_error(csr, signer, request).is_some() {
+        return None;
+    }
+
     match signer {
-        KUBELET_CLIENT if itself => Some(Approval::Review(&[SELF_NODE_CLIENT, NODE_CLIENT])),
+        KUBELET_CLIENT if is_for_requester => {
+            Some(Approval::Review(&[SELF_NODE_CLIENT, NODE_CLIENT]))
+        }
         KUBELET_CLIENT => Some(Approval::Review(&[NODE_CLIENT])),
-        KUBELET_SERVING if itself && is_node(tree) && names_itself(request) => {
+        KUBELET_SERVING if is_for_requester && is_node(csr) && names_itself(request) => {
             Some(Approval::Given("Auto approving self kubelet serving certificate."))
         }
         _ => None,
     }
 }
 
-fn is_node(tree: &Value) -> bool {
-    items(tree, "/spec/groups").any(|group| group == "system:nodes")
+fn is_node(csr: api::CertificateSigningRequest<'_>) -> bool {
+    csr.spec().groups().any(|group| group == "system:nodes")
 }
 
 /// Whether the certificate's only SAN is the node's name, which may be an IP address.
@@ -138,39 +157,54 @@ fn names_itself(request: &Request) -> bool {
 }
 
 /// Validates a request for its signer, with upstream's messages in upstream's order.
-fn fault(tree: &Value, signer: &str, request: &Request) -> Option<String> {
-    let mut usages: Vec<&str> = items(tree, "/spec/usages").filter_map(Value::as_str).collect();
+fn validation_error(
+    csr: api::CertificateSigningRequest<'_>,
+    signer: &str,
+    request: &Request,
+) -> Option<String> {
+    let mut usages: Vec<&str> = csr.spec().usages().collect();
     usages.sort_unstable();
     usages.dedup();
     if signer == CLIENT {
-        return client_usages_fault(&usages);
+        return client_usages_error(&usages);
     }
-    let serves = signer == KUBELET_SERVING;
-    let nameless = request.dns_names.is_empty() && request.addresses.is_empty();
-    let node = request.common_name.starts_with("system:node:");
-    let own = if serves { "server auth" } else { "client auth" };
-    let mut all = ["digital signature", "key encipherment", own];
-    all.sort_unstable();
-    let others = usages.iter().filter(|usage| **usage != "key encipherment");
-    let fits = usages.iter().all(|usage| all.contains(usage)) && others.count() == 2;
-    let usages = (!fits, format!("usages did not match [{}]", all.join(" ")));
-    let name = (!node, "subject common name does not begin with system:node:".to_owned());
-    let mut rules = Vec::from(
-        [
-            (request.organizations != ["system:nodes"], "subject organization is not system:nodes"),
-            (serves && nameless, "DNS or IP subjectAltName is required"),
-            (!serves && !request.dns_names.is_empty(), "DNS subjectAltNames are not allowed"),
-            (request.emails > 0, "Email subjectAltNames are not allowed"),
-            (!serves && !request.addresses.is_empty(), "IP subjectAltNames are not allowed"),
-            (request.other_names > 0, "URI subjectAltNames are not allowed"),
-        ]
-        .map(|(broken, why)| (broken, why.to_owned())),
-    );
-    rules.extend(if serves { [usages, name] } else { [name, usages] });
-    rules.into_iter().find_map(|(broken, why)| broken.then_some(why))
+
+    let is_serving = signer == KUBELET_SERVING;
+    let has_dns_names = !request.dns_names.is_empty();
+    let has_addresses = !request.addresses.is_empty();
+    let rules = [
+        (request.organizations != ["system:nodes"], "subject organization is not system:nodes"),
+        (is_serving && !has_dns_names && !has_addresses, "DNS or IP subjectAltName is required"),
+        (!is_serving && has_dns_names, "DNS subjectAltNames are not allowed"),
+        (request.emails > 0, "Email subjectAltNames are not allowed"),
+        (!is_serving && has_addresses, "IP subjectAltNames are not allowed"),
+        (request.other_names > 0, "URI subjectAltNames are not allowed"),
+    ];
+    if let Some((_, message)) = rules.into_iter().find(|(is_broken, _)| *is_broken) {
+        return Some(message.to_owned());
+    }
+
+    let name_error = (!request.common_name.starts_with("system:node:"))
+        .then(|| "subject common name does not begin with system:node:".to_owned());
+    if is_serving {
+        kubelet_usages_error(&usages, "server auth").or(name_error)
+    } else {
+        name_error.or(kubelet_usages_error(&usages, "client auth"))
+    }
 }
 
-fn client_usages_fault(usages: &[&str]) -> Option<String> {
+/// Requires `purpose` and "digital signature", and also allows "key encipherment".
+fn kubelet_usages_error(usages: &[&str], purpose: &str) -> Option<String> {
+    let mut allowed = ["digital signature", "key encipherment", purpose];
+    allowed.sort_unstable();
+
+    let is_valid = usages.contains(&purpose)
+        && usages.contains(&"digital signature")
+        && usages.iter().all(|usage| allowed.contains(usage));
+    (!is_valid).then(|| format!("usages did not match [{}]", allowed.join(" ")))
+}
+
+fn client_usages_error(usages: &[&str]) -> Option<String> {
     let known = ["client auth", "digital signature", "key encipherment"];
     if let Some(usage) = usages.iter().find(|usage| !known.contains(usage)) {
         return Some(format!("invalid usage for client certificate: {usage}"));
@@ -190,7 +224,7 @@ fn access_review(csr: &Value, subresource: &str) -> Ask {
     }))
 }
 
-fn approve(row: &CachedObject, mut tree: Value, approval: &Approval, ctx: &Ctx<'_>) -> Plan {
+fn approve(csr: &CachedObject, mut tree: Value, approval: &Approval, ctx: &Ctx<'_>) -> Plan {
     let message = match approval {
         Approval::Given(message) => message,
         Approval::Review(permissions) => {
@@ -198,56 +232,62 @@ fn approve(row: &CachedObject, mut tree: Value, approval: &Approval, ctx: &Ctx<'
                 permissions.iter().map(|(name, _)| access_review(&tree, name)).collect();
             let Some(statuses) = ctx.answers_to(&reviews) else { return Plan::ask(reviews) };
 
-            match permissions.iter().zip(statuses).find(|(_, status)| status["allowed"] == true) {
-                Some(((_, message), _)) => message,
-                // The permission may be granted later.
-                None => return Plan::none().again_after(DENIED),
-            }
+            let granted =
+                statuses.iter().position(|status| api::SubjectAccessReviewStatus(status).allowed());
+            // The permission may be granted later.
+            let Some(granted) = granted else { return Plan::none().again_after(DENIED) };
+            let (_, message) = &permissions[granted];
+            message
         }
     };
 
     let now = stamp(ctx);
     let condition = json!({"type": "Approved", "status": "True", "reason": "AutoApproved",
         "message": message, "lastUpdateTime": now, "lastTransitionTime": now});
-    let mut conditions: Vec<Value> = items(&tree, "/status/conditions").cloned().collect();
+
+    let mut conditions = api::CertificateSigningRequest(&tree).status().conditions().to_vec();
     conditions.push(condition);
     tree["status"]["conditions"] = conditions.into();
-    Plan::writes([Write::put_exact(CSRS, row, "approval", tree)].into())
+    Plan::writes([Write::put_exact(CSRS, csr, "approval", tree)].into())
 }
 
 /// Signs an approved request, or marks it Failed if its signer does not allow it.
 fn sign(
-    row: &CachedObject,
-    tree: &Value,
+    cached_csr: &CachedObject,
+    csr: api::CertificateSigningRequest<'_>,
     request_pem: String,
     request: Option<Request>,
     ctx: &Ctx<'_>,
 ) -> Plan {
-    let signer = text(tree, "/spec/signerName");
+    let signer = csr.spec().signer_name();
     let usage = match signer {
         KUBELET_SERVING => Usage::Server,
         CLIENT | KUBELET_CLIENT => Usage::Client,
         _ => return Plan::none(),
     };
-    let fault = match request {
-        Some(request) => fault(tree, signer, &request),
+
+    let error = match request {
+        Some(request) => validation_error(csr, signer, &request),
         None => Some("the request cannot be read".into()),
     };
-    if let Some(message) = fault {
+    if let Some(message) = error {
         let now = stamp(ctx);
-        let mut conditions: Vec<Value> = items(tree, "/status/conditions").cloned().collect();
+        let mut conditions = csr.status().conditions().to_vec();
         conditions.push(json!({"type": "Failed", "status": "True", "message": message,
             "reason": "SignerValidationFailure", "lastUpdateTime": now,
             "lastTransitionTime": now}));
-        let write = Write::status(CSRS, row, &json!({"conditions": conditions}));
+        let write = Write::status(CSRS, cached_csr, &json!({"conditions": conditions}));
         return Plan::writes(write.into_iter().collect());
     }
+
     let longest = ctx.config.signing_duration.map_or(LONGEST, |longest| longest.as_secs());
-    let asked = int(tree, "/spec/expirationSeconds").map(i64::unsigned_abs);
-    let seconds = asked.map_or(longest, |asked| asked.max(SHORTEST).min(longest));
+    let requested = csr.spec().expiration_seconds().map(i64::unsigned_abs);
+    let seconds = requested.map_or(longest, |requested| requested.max(SHORTEST).min(longest));
+
     let ask = Ask::Certificate { request_pem, usage, seconds };
     let Some(pem) = ctx.answer(&ask) else { return Plan::ask([ask].into()) };
+
     let certificate = STANDARD.encode(pem.as_str().unwrap_or_default());
-    let write = Write::status(CSRS, row, &json!({"certificate": certificate}));
+    let write = Write::status(CSRS, cached_csr, &json!({"certificate": certificate}));
     Plan::writes(write.into_iter().collect())
 }

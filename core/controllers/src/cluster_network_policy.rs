@@ -21,7 +21,9 @@ use knarr_reconcile_core::{
 
 use crate::facts::{BY_CONTROLLER, BY_LABEL, Node};
 use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, PODS, SERVICES};
-use crate::network_policy::{MAX_ENDPOINTS, Policy, addresses, groups, has_names, put, size};
+use crate::network_policy::{
+    MAX_ENDPOINTS, Policy, add_address, addresses, groups, has_names, size,
+};
 use crate::slices::Group;
 
 const KIND: &str = "ClusterNetworkPolicy";
@@ -34,11 +36,11 @@ pub fn controller() -> Controller {
         watches: Vec::from([
             // Watches all custom kinds, because this CRD may not be installed.
             Watch::new(CUSTOM_KINDS, Wake::With(itself)),
-            Watch::new(PODS, Wake::With(of_pod)).with_indexes(&[BY_LABEL]),
-            Watch::new(NAMESPACES, Wake::With(of_namespace)),
-            Watch::new(NODES, Wake::With(of_node)),
+            Watch::new(PODS, Wake::With(keys_of_pod)).with_indexes(&[BY_LABEL]),
+            Watch::new(NAMESPACES, Wake::With(keys_of_namespace)),
+            Watch::new(NODES, Wake::With(keys_of_node)),
             Watch::new(SERVICES, Wake::Nobody),
-            Watch::new(ENDPOINT_SLICES, Wake::With(of_slice)).with_indexes(&[BY_CONTROLLER]),
+            Watch::new(ENDPOINT_SLICES, Wake::With(keys_of_slice)).with_indexes(&[BY_CONTROLLER]),
         ]),
         reconcile,
     }
@@ -51,90 +53,94 @@ fn itself(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     }
 }
 
-fn key(row: &CachedObject) -> Key {
-    Key::new(CLUSTER_NETWORK_POLICIES, row.key.clone())
+fn key(policy: &CachedObject) -> Key {
+    Key::new(CLUSTER_NETWORK_POLICIES, policy.key.clone())
 }
 
-/// The policies with a peer that matches `is_other`.
-fn with(view: &InformerCache, is_other: impl Fn(&Peer) -> bool) -> Vec<Key> {
-    let policies = view.all(CLUSTER_NETWORK_POLICIES);
-    let policies = policies
-        .filter(|row| row.facts::<ClusterNetworkPolicy>().peers().any(|(_, peer)| is_other(peer)));
+/// The policies with a peer that matches `is_affected`.
+fn policies_with_peer(cache: &InformerCache, is_affected: impl Fn(&Peer) -> bool) -> Vec<Key> {
+    let policies = cache.all(CLUSTER_NETWORK_POLICIES);
+    let policies = policies.filter(|policy| {
+        policy.facts::<ClusterNetworkPolicy>().peers().any(|(_, peer)| is_affected(peer))
+    });
     policies.map(key).collect()
 }
 
-fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    if !delta.differs(|row| (&row.meta.labels, addresses(row))) {
+fn keys_of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    if !delta.differs(|pod| (&pod.meta.labels, addresses(pod))) {
         return Vec::new();
     }
-    with(view, |peer| match peer {
-        Peer::Pods(peers) => delta.rows().any(|row| peers.pods.matches_map(&row.meta.labels)),
+    policies_with_peer(cache, |peer| match peer {
+        Peer::Pods(peers) => delta.rows().any(|pod| peers.pods.matches_map(&pod.meta.labels)),
         Peer::Nodes(_) | Peer::Network(_) => false,
     })
 }
 
-fn of_namespace(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    match delta.differs(|row| &row.meta.labels) {
-        true => with(view, |peer| matches!(peer, Peer::Pods(_))),
+fn keys_of_namespace(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    match delta.differs(|namespace| &namespace.meta.labels) {
+        true => policies_with_peer(cache, |peer| matches!(peer, Peer::Pods(_))),
         false => Vec::new(),
     }
 }
 
-fn of_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    match delta.differs(|row| (&row.meta.labels, &Node::of(row).addresses)) {
-        true => with(view, |peer| matches!(peer, Peer::Nodes(_))),
+fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    match delta.differs(|node| (&node.meta.labels, &Node::of(node).addresses)) {
+        true => policies_with_peer(cache, |peer| matches!(peer, Peer::Nodes(_))),
         false => Vec::new(),
     }
 }
 
-fn of_slice(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let owners = delta.rows().filter_map(|row| row.meta.controller());
+fn keys_of_slice(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let owners = delta.rows().filter_map(|slice| slice.meta.controller());
     let mut owners = owners.filter(|owner| *owner.kind == *KIND);
     let key = |name: &str| Key::new(CLUSTER_NETWORK_POLICIES, ObjectKey::new("", name));
     owners.next().map(|owner| key(&owner.name)).into_iter().collect()
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let resource = CLUSTER_NETWORK_POLICIES;
-    let Some(row) = view.get(resource, &key.object) else { return Plan::none() };
-    let policy = row.facts::<ClusterNetworkPolicy>();
-    let by_port = has_names(policy.egress.iter().flat_map(|rule| &rule.ports));
+    let Some(cached_policy) = cache.get(resource, &key.object) else { return Plan::none() };
+    let policy = cached_policy.facts::<ClusterNetworkPolicy>();
+    let has_named_ports = has_names(policy.egress.iter().flat_map(|rule| &rule.ports));
     let peers: BTreeMap<&str, &Peer> = policy.peers().collect();
-    let mut left = MAX_ENDPOINTS;
-    let mut wanted = BTreeMap::new();
+
+    let mut endpoints_left = MAX_ENDPOINTS;
+    let mut groups_by_peer = BTreeMap::new();
     for (id, peer) in peers {
         let groups = match peer {
-            Peer::Pods(peers) => groups(view, "", peers, by_port),
+            Peer::Pods(peers) => groups(cache, "", peers, has_named_ports),
             Peer::Nodes(peers) => {
-                let nodes = view.all(NODES);
-                nodes_as_groups(nodes.filter(|row| peers.nodes.matches_map(&row.meta.labels)))
+                let nodes = cache.all(NODES);
+                nodes_as_groups(nodes.filter(|node| peers.nodes.matches_map(&node.meta.labels)))
             }
             Peer::Network(_) => Vec::new(),
         };
-        let Some(rest) = left.checked_sub(size(&groups)) else {
+
+        let Some(rest) = endpoints_left.checked_sub(size(&groups)) else {
             let message = "the policy has too many Pod peers: its current version is not enforced";
-            return Plan::none().with_event(event(row, "NetworkPolicyTooLarge", message));
+            return Plan::none().with_event(event(cached_policy, "NetworkPolicyTooLarge", message));
         };
-        left = rest;
-        wanted.insert(id, groups);
+        endpoints_left = rest;
+        groups_by_peer.insert(id, groups);
     }
-    let slices = Policy { row, resource, kind: KIND, namespace: SLICES_IN };
-    let plan = slices.sync_slices(view, &[Family::V4], wanted, ctx);
+
+    let slices = Policy { object: cached_policy, resource, kind: KIND, namespace: SLICES_IN };
+    let plan = slices.sync_slices(cache, &[Family::V4], groups_by_peer, ctx);
     match &policy.not_kept {
-        Some(what) => plan.with_event(event(row, "NetworkPolicyNotKept", what)),
+        Some(what) => plan.with_event(event(cached_policy, "NetworkPolicyNotKept", what)),
         None => plan,
     }
 }
 
 fn nodes_as_groups<'a>(nodes: impl Iterator<Item = &'a CachedObject>) -> Vec<Group> {
     let mut groups = Vec::new();
-    for address in nodes.flat_map(|row| &Node::of(row).addresses) {
-        put(&mut groups, Family::of(*address), &json!([]), &address.to_string());
+    for address in nodes.flat_map(|node| &Node::of(node).addresses) {
+        add_address(&mut groups, Family::of(*address), &json!([]), &address.to_string());
     }
     groups
 }
 
-fn event(row: &CachedObject, reason: &'static str, message: &str) -> Event {
+fn event(policy: &CachedObject, reason: &'static str, message: &str) -> Event {
     let version = CLUSTER_NETWORK_POLICIES.api_version;
-    Event::about(row, version, KIND, EventKind::Warning, reason, message)
+    Event::about(policy, version, KIND, EventKind::Warning, reason, message)
 }

@@ -9,7 +9,8 @@ use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
-use crate::fields::{CLUSTER_ROLES, items};
+use crate::api;
+use crate::fields::CLUSTER_ROLES;
 
 /// Finds the roles whose JSON mentions `aggregationRule`, all under the empty index value.
 const AGGREGATED: Index = Index {
@@ -33,38 +34,41 @@ pub fn controller() -> Controller {
     }
 }
 
-fn selectors(tree: &Value) -> Vec<LabelSelector> {
-    let selectors = items(tree, "/aggregationRule/clusterRoleSelectors");
-    selectors.filter_map(LabelSelector::from_object).collect()
+fn selectors(role: api::ClusterRole<'_>) -> Vec<LabelSelector> {
+    let selectors = role.aggregation_rule().cluster_role_selectors();
+    selectors.filter_map(|selector| LabelSelector::from_object(selector.json())).collect()
 }
 
 /// Any role may match any aggregation rule, and aggregated roles are few, so all are queued.
-fn aggregates(view: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
-    let all = view.by_index(CLUSTER_ROLES, &AGGREGATED, "");
-    all.map(|role| Key::new(CLUSTER_ROLES, role.key.clone())).collect()
+fn aggregates(cache: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
+    let roles = cache.by_index(CLUSTER_ROLES, &AGGREGATED, "");
+    roles.map(|role| Key::new(CLUSTER_ROLES, role.key.clone())).collect()
 }
 
-fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(CLUSTER_ROLES, &key.object) else { return Plan::none() };
-    let tree = row.tree();
-    let selectors = selectors(&tree);
+fn reconcile(cache: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
+    let Some(aggregate) = cache.get(CLUSTER_ROLES, &key.object) else { return Plan::none() };
+    let tree = aggregate.tree();
+    let selectors = selectors(api::ClusterRole(&tree));
     if selectors.is_empty() {
         return Plan::none();
     }
+
     let mut rules: Vec<Value> = Vec::new();
     for selector in &selectors {
-        let found =
-            |role: &&CachedObject| role.key != row.key && selector.matches_map(&role.meta.labels);
-        for role in view.all(CLUSTER_ROLES).filter(found) {
-            for rule in items(&role.tree(), "/rules") {
+        let is_selected = |role: &&CachedObject| {
+            role.key != aggregate.key && selector.matches_map(&role.meta.labels)
+        };
+        for role in cache.all(CLUSTER_ROLES).filter(is_selected) {
+            for rule in api::ClusterRole(&role.tree()).rules().json() {
                 if !rules.contains(rule) {
                     rules.push(rule.clone());
                 }
             }
         }
     }
-    if items(&tree, "/rules").eq(&rules) {
+
+    if api::ClusterRole(&tree).rules().json() == rules {
         return Plan::none();
     }
-    Plan::writes([Write::patch_exact(CLUSTER_ROLES, row, json!({"rules": rules}))].into())
+    Plan::writes([Write::patch_exact(CLUSTER_ROLES, aggregate, json!({"rules": rules}))].into())
 }

@@ -10,6 +10,7 @@ use knarr_json_core::json;
 use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
 use sha2::{Digest as _, Sha256};
 
+use crate::api;
 use crate::fields::NAMESPACES;
 
 const BUNDLES: Resource = Resource::new(Feature::API_VERSION, "clustertrustbundles");
@@ -32,27 +33,30 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(cache: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
     let ca = &ctx.config.root_ca;
     if ca.is_empty() {
         return Plan::none();
     }
+
     let hash: String = Sha256::digest(ca)[..12].iter().map(|byte| format!("{byte:02x}")).collect();
     let name = format!("{PREFIX}{hash}");
     let spec = json!({"signerName": SIGNER, "trustBundle": ca});
-    let Some(row) = view.get(BUNDLES, &ObjectKey::new("", &*name)) else {
+
+    let Some(cached_bundle) = cache.get(BUNDLES, &ObjectKey::new("", &*name)) else {
         let bundle = json!({"apiVersion": BUNDLES.api_version, "kind": "ClusterTrustBundle",
             "metadata": {"name": name}, "spec": spec});
         return Plan::writes([Write::create(BUNDLES, "", bundle)].into());
     };
-    let mut bundle = row.tree();
-    if bundle["spec"] != spec {
+
+    let mut bundle = cached_bundle.tree();
+    if *api::ClusterTrustBundle(&bundle).spec().json() != spec {
         bundle["spec"] = spec;
-        return Plan::writes([Write::put_exact(BUNDLES, row, "", bundle)].into());
+        return Plan::writes([Write::put_exact(BUNDLES, cached_bundle, "", bundle)].into());
     }
-    let others = view.all(BUNDLES).filter(|row| {
-        let is_deleted = || row.tree()["metadata"]["deletionTimestamp"].is_string();
-        row.key.name.starts_with(PREFIX) && row.key.name != name && !is_deleted()
+
+    let outdated = cache.all(BUNDLES).filter(|other| {
+        other.key.name.starts_with(PREFIX) && other.key.name != name && !other.meta.deleting()
     });
-    Plan::writes(others.map(|row| Write::delete(BUNDLES, row)).collect())
+    Plan::writes(outdated.map(|other| Write::delete(BUNDLES, other)).collect())
 }

@@ -6,14 +6,15 @@ use alloc::vec::Vec;
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::Ctx;
 
+use crate::api;
 use crate::fields::stamp;
 
 pub(crate) fn find<'a>(conditions: &'a [Value], kind: &str) -> Option<&'a Value> {
-    conditions.iter().find(|condition| condition["type"] == kind)
+    conditions.iter().find(|condition| api::Condition(condition).type_() == kind)
 }
 
 pub(crate) fn remove(conditions: &mut Vec<Value>, kind: &str) {
-    conditions.retain(|condition| condition["type"] != kind);
+    conditions.retain(|condition| api::Condition(condition).type_() != kind);
 }
 
 /// A condition whose last transition is now.
@@ -35,6 +36,7 @@ pub(crate) fn set(conditions: &mut Vec<Value>, mut condition: Value) {
         }
         condition["lastTransitionTime"] = old["lastTransitionTime"].clone();
     }
+
     remove(conditions, &kind);
     conditions.push(condition);
 }

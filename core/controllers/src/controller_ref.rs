@@ -11,8 +11,8 @@ use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{CachedObject, Ctx, Delta, InformerCache, Key, Plan, Wake, Write};
 
 use crate::facts::{ORPHANS, Pod, Workload, controlled_by, selected, selecting};
-use crate::job;
 use crate::live_read::unless_confirmed;
+use crate::{api, job};
 
 /// An owner reference that names `owner` as the controller.
 pub(crate) fn controller_reference(api_version: &str, kind: &str, owner: &CachedObject) -> Value {
@@ -22,7 +22,7 @@ pub(crate) fn controller_reference(api_version: &str, kind: &str, owner: &Cached
 
 /// A workload that controls objects through owner references.
 pub(crate) struct Owner<'a> {
-    pub(crate) row: &'a CachedObject,
+    pub(crate) object: &'a CachedObject,
     pub(crate) api_version: &'static str,
     pub(crate) kind: &'static str,
     pub(crate) selector: &'a LabelSelector,
@@ -31,7 +31,7 @@ pub(crate) struct Owner<'a> {
 impl Owner<'_> {
     /// Its controller owner reference.
     pub(crate) fn reference(&self) -> Value {
-        controller_reference(self.api_version, self.kind, self.row)
+        controller_reference(self.api_version, self.kind, self.object)
     }
 
     /// The finalizer that the objects have while it controls them.
@@ -48,7 +48,7 @@ impl Owner<'_> {
     }
 
     fn release(&self, resource: Resource, object: &CachedObject) -> Write {
-        let reference = json!({"$patch": "delete", "uid": self.row.meta.uid});
+        let reference = json!({"$patch": "delete", "uid": self.object.meta.uid});
         let mut metadata = json!({"ownerReferences": [reference]});
         if let Some(finalizer) = self.finalizer() {
             metadata["$deleteFromPrimitiveList/finalizers"] = json!([finalizer]);
@@ -65,34 +65,37 @@ impl Owner<'_> {
         ctx: &Ctx<'_>,
     ) -> Plan {
         let is_alive = |live: &Value| {
-            let metadata = &live["metadata"];
-            metadata["uid"] == *self.row.meta.uid && metadata["deletionTimestamp"].is_null()
+            let metadata = api::Object(live).metadata();
+            metadata.uid() == Some(&self.object.meta.uid) && !metadata.is_terminating()
         };
-        unless_confirmed(ctx, resource, &self.row.key, is_alive)
+        unless_confirmed(ctx, resource, &self.object.key, is_alive)
             .unwrap_or_else(|| Plan::writes(writes))
     }
 
     /// The objects that it controls, and the writes that adopt and release others. Finished or
-    /// terminating objects (`settled`) are neither adopted nor released.
+    /// terminating objects (`is_settled`) are neither adopted nor released.
     pub(crate) fn claim<'v>(
         &self,
-        view: &'v InformerCache,
+        cache: &'v InformerCache,
         resource: Resource,
-        settled: impl Fn(&CachedObject) -> bool,
+        is_settled: impl Fn(&CachedObject) -> bool,
     ) -> (Vec<&'v CachedObject>, Vec<Write>) {
-        let (mut claimed, mut writes) = (Vec::new(), Vec::new());
-        for row in controlled_by(view, resource, &self.row.meta.uid) {
-            if self.selector.matches_map(&row.meta.labels) {
-                claimed.push(row);
-            } else if !self.row.meta.deleting() && !settled(row) {
-                writes.push(self.release(resource, row));
+        let mut claimed = Vec::new();
+        let mut writes = Vec::new();
+
+        for object in controlled_by(cache, resource, &self.object.meta.uid) {
+            if self.selector.matches_map(&object.meta.labels) {
+                claimed.push(object);
+            } else if !self.object.meta.deleting() && !is_settled(object) {
+                writes.push(self.release(resource, object));
             }
         }
-        if !self.row.meta.deleting() {
-            let namespace = &self.row.key.namespace;
-            let orphans = selected(view, resource, &ORPHANS, namespace, self.selector);
-            let wanted = orphans.filter(|row| !row.meta.deleting() && !settled(row));
-            writes.extend(wanted.map(|row| self.adopt(resource, row)));
+
+        if !self.object.meta.deleting() {
+            let namespace = &self.object.key.namespace;
+            let orphans = selected(cache, resource, &ORPHANS, namespace, self.selector);
+            let adoptable = orphans.filter(|object| !object.meta.deleting() && !is_settled(object));
+            writes.extend(adoptable.map(|object| self.adopt(resource, object)));
         }
         (claimed, writes)
     }
@@ -102,18 +105,20 @@ impl Owner<'_> {
 pub(crate) fn keys_of_pod(
     resource: Resource,
     kind: &'static str,
-    view: &InformerCache,
+    cache: &InformerCache,
     delta: &Delta<'_>,
 ) -> Vec<Key> {
-    let counted = |row| {
-        let pod = Pod::of(row);
-        let owned = (&row.meta.owner_references, &row.meta.labels, &row.meta.finalizers);
-        (pod.phase, pod.ready, &pod.node, row.meta.deleting(), owned)
+    let counted_fields = |object| {
+        let pod = Pod::of(object);
+        let ownership =
+            (&object.meta.owner_references, &object.meta.labels, &object.meta.finalizers);
+        (pod.phase, pod.ready, &pod.node, object.meta.deleting(), ownership)
     };
-    if !delta.differs(counted) {
+
+    if !delta.differs(counted_fields) {
         return Vec::new();
     }
-    keys_of_dependent(resource, kind, view, delta)
+    keys_of_dependent(resource, kind, cache, delta)
 }
 
 /// The keys for a changed object: its controller, if that is of this kind, or the workloads that

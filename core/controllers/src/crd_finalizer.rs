@@ -16,9 +16,9 @@ use knarr_reconcile_core::{
     Wake, Watch, Write, error_message,
 };
 
-use crate::conditions;
-use crate::fields::{is_same_object, items, text};
+use crate::fields::is_same_object;
 use crate::live_read::unless_confirmed;
+use crate::{api, conditions};
 
 const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 /// The first delay before a list that failed is tried again.
@@ -31,7 +31,7 @@ pub fn controller() -> Controller {
         // Upstream does this in the API server. Only the garbage collector may delete every kind.
         user: "system:serviceaccount:kube-system:generic-garbage-collector",
         watches: Vec::from([
-            Watch::new(DEFINITIONS, Wake::With(concerned)),
+            Watch::new(DEFINITIONS, Wake::With(keys_of_crd)),
             Watch::new(CUSTOM_KINDS, Wake::With(last_of_kind)),
         ]),
         reconcile,
@@ -40,26 +40,28 @@ pub fn controller() -> Controller {
 
 /// The CRDs to reconcile after a change: the CRD itself if it is new or terminating, and others in
 /// its group with a name conflict. A conflicting CRD's status update does not queue it.
-fn concerned(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let key = |row: &CachedObject| Key::new(DEFINITIONS, row.key.clone());
+fn keys_of_crd(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let key = |crd: &CachedObject| Key::new(DEFINITIONS, crd.key.clone());
     let latest = delta.latest();
-    let own = delta.old.is_none() || latest.meta.deleting();
-    let mut keys: Vec<Key> = own.then(|| key(latest)).into_iter().collect();
-    let names = |row: &CachedObject| row.tree()["status"]["acceptedNames"].clone();
-    if delta.old.is_some() && delta.differs(names) {
-        let group =
-            |row: &CachedObject| row.key.name.split_once('.').map(|(_, group)| group.into());
-        let same: Option<String> = group(latest);
-        let others = view.all(DEFINITIONS).filter(|row| group(row) == same && waits(&row.tree()));
-        keys.extend(others.map(key));
+    let is_new_or_terminating = delta.old.is_none() || latest.meta.deleting();
+    let mut keys: Vec<Key> = is_new_or_terminating.then(|| key(latest)).into_iter().collect();
+
+    let accepted_names = |crd: &CachedObject| crd.field(&["status", "acceptedNames"]);
+    if delta.old.is_some() && delta.differs(accepted_names) {
+        let same_group = cache.all(DEFINITIONS).filter(|crd| group_of(crd) == group_of(latest));
+        keys.extend(same_group.filter(|crd| has_name_conflict(&crd.tree())).map(key));
     }
     keys
 }
 
+fn group_of(crd: &CachedObject) -> Option<&str> {
+    crd.key.name.split_once('.').map(|(_, group)| group)
+}
+
 /// The key of the CRD whose last object was deleted.
-fn last_of_kind(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn last_of_kind(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let Resource { plural, .. } = delta.resource;
-    if delta.new.is_some() || view.all(delta.resource).next().is_some() {
+    if delta.new.is_some() || cache.all(delta.resource).next().is_some() {
         return Vec::new();
     }
     let name = format!("{plural}.{}", delta.resource.group());
@@ -67,105 +69,147 @@ fn last_of_kind(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 fn is_true(definition: &Value, kind: &str) -> bool {
-    items(definition, "/status/conditions")
-        .any(|condition| condition["type"] == kind && condition["status"] == "True")
+    api::CustomResourceDefinition(definition)
+        .status()
+        .conditions()
+        .any(|condition| condition.type_() == kind && condition.status() == "True")
 }
 
-fn waits(definition: &Value) -> bool {
-    items(definition, "/status/conditions")
-        .any(|condition| condition["type"] == "NamesAccepted" && condition["status"] == "False")
+fn has_name_conflict(definition: &Value) -> bool {
+    api::CustomResourceDefinition(definition)
+        .status()
+        .conditions()
+        .any(|condition| condition.type_() == "NamesAccepted" && condition.status() == "False")
 }
 
 /// Whether no other CRD of its group holds one of its names. Without this check, a conflicting CRD
 /// would be rewritten in a loop.
-fn names_are_free(view: &InformerCache, row: &CachedObject, tree: &Value) -> bool {
-    let names = |of: &Value| -> [Vec<String>; 2] {
-        let word = |name: &str| of[name].as_str().map(String::from);
-        let short = items(of, "/shortNames").filter_map(Value::as_str).map(String::from);
-        let resources = ["plural", "singular"].into_iter().filter_map(word).chain(short);
-        [resources.collect(), ["kind", "listKind"].into_iter().filter_map(word).collect()]
-    };
-    let wanted = names(&tree["spec"]["names"]);
-    let others = view.all(DEFINITIONS).filter(|other| other.key != row.key);
-    let others = others.map(|other| other.tree());
-    let mut others = others.filter(|other| other["spec"]["group"] == tree["spec"]["group"]);
+fn names_are_free(cache: &InformerCache, crd: &CachedObject, tree: &Value) -> bool {
+    let spec = api::CustomResourceDefinition(tree).spec();
+    let mut others = cache.all(DEFINITIONS).filter(|other| other.key != crd.key);
     !others.any(|other| {
-        let held = names(&other["status"]["acceptedNames"]);
-        wanted.iter().zip(&held).any(|(want, held)| want.iter().any(|name| held.contains(name)))
+        let other = other.tree();
+        let other = api::CustomResourceDefinition(&other);
+        other.spec().group() == spec.group()
+            && names_overlap(spec.names(), other.status().accepted_names())
     })
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(DEFINITIONS, &key.object) else { return Plan::none() };
-    let tree = row.tree();
-    match row.meta.deleting() {
-        true if row.meta.has_finalizer(CLEANUP) => clean_up(view, row, &tree, ctx),
-        false if waits(&tree) && names_are_free(view, row, &tree) => {
+fn names_overlap(
+    wanted: api::CustomResourceDefinitionNames<'_>,
+    held: api::CustomResourceDefinitionNames<'_>,
+) -> bool {
+    resource_names(wanted).any(|name| resource_names(held).any(|other| other == name))
+        || kind_names(wanted).any(|name| kind_names(held).any(|other| other == name))
+}
+
+fn resource_names(names: api::CustomResourceDefinitionNames<'_>) -> impl Iterator<Item = &str> {
+    [names.plural(), names.singular()].into_iter().flatten().chain(names.short_names())
+}
+
+fn kind_names(names: api::CustomResourceDefinitionNames<'_>) -> impl Iterator<Item = &str> {
+    [names.kind(), names.list_kind()].into_iter().flatten()
+}
+
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(crd) = cache.get(DEFINITIONS, &key.object) else { return Plan::none() };
+    let tree = crd.tree();
+
+    match crd.meta.deleting() {
+        true if crd.meta.has_finalizer(CLEANUP) => clean_up(cache, crd, &tree, ctx),
+        false if has_name_conflict(&tree) && names_are_free(cache, crd, &tree) => {
             let mut tree = tree;
             if let Some(conditions) = tree["status"]["conditions"].as_array_mut() {
-                conditions.retain(|condition| condition["type"] != "NamesAccepted");
+                conditions::remove(conditions, "NamesAccepted");
             }
-            Plan::writes([Write::put_exact(DEFINITIONS, row, "status", tree)].into())
+            Plan::writes([Write::put_exact(DEFINITIONS, crd, "status", tree)].into())
         }
         _ => Plan::none(),
     }
 }
 
 /// Deletes a CRD's objects, and removes its finalizer once none is left.
-fn clean_up(view: &InformerCache, row: &CachedObject, tree: &Value, ctx: &Ctx<'_>) -> Plan {
-    let (group, plural) = (text(tree, "/spec/group"), text(tree, "/spec/names/plural"));
-    let same = |resource: &Resource| resource.plural == plural && resource.group() == group;
-    let kind = ctx.config.kinds.iter().map(|kind| kind.resource).find(same);
-    let Some(resource) = kind.filter(|_| is_true(tree, "Established")) else {
-        return let_go(row, tree, ctx, "NeverEstablished", "resource was never established");
+fn clean_up(cache: &InformerCache, crd: &CachedObject, tree: &Value, ctx: &Ctx<'_>) -> Plan {
+    let spec = api::CustomResourceDefinition(tree).spec();
+    let is_its_resource = |resource: &Resource| {
+        Some(resource.plural) == spec.names().plural() && resource.group() == spec.group()
     };
-    let report = |reason: &str, message: &str| {
-        let conditions = with_condition(tree, ctx, "True", reason, message);
-        let status = Write::status(DEFINITIONS, row, &json!({"conditions": conditions}));
-        Plan::writes(status.into_iter().collect())
+    let kind = ctx.config.kinds.iter().map(|kind| kind.resource).find(is_its_resource);
+    let Some(resource) = kind.filter(|_| is_true(tree, "Established")) else {
+        return remove_finalizer(
+            crd,
+            tree,
+            ctx,
+            "NeverEstablished",
+            "resource was never established",
+        );
     };
 
-    if view.all(resource).next().is_none() {
-        let list = Ask::Any { resource, namespace: "".into() };
-        let Some(answer) = ctx.answer(&list) else { return Plan::try_ask([list].into()) };
-        return match error_message(answer) {
-            Some(error) => {
-                report("InstanceDeletionFailed", &format!("could not list instances: {error}"))
-                    .back_off(FIRST_RETRY)
-            }
-            None if !answer.is_null() => Plan::view_is_behind(),
-            None => let_go(row, tree, ctx, "InstanceDeletionCompleted", "removed all instances"),
-        };
+    if cache.all(resource).next().is_none() {
+        return finalize(resource, crd, tree, ctx);
     }
 
-    let doomed = view.all(resource).filter(|object| !object.meta.deleting());
-    let deletions: Vec<Write> = doomed.map(|object| Write::delete(resource, object)).collect();
+    let remaining = cache.all(resource).filter(|object| !object.meta.deleting());
+    let deletions: Vec<Write> = remaining.map(|object| Write::delete(resource, object)).collect();
     // If its finalizer was removed by hand, the objects may be those of a new CRD by now.
-    let is_same = |live: &Value| is_same_object(live, row);
+    let is_same = |live: &Value| is_same_object(live, crd);
     if !deletions.is_empty()
-        && let Some(plan) = unless_confirmed(ctx, DEFINITIONS, &row.key, is_same)
+        && let Some(plan) = unless_confirmed(ctx, DEFINITIONS, &crd.key, is_same)
     {
         return plan;
     }
 
-    let status = match ctx.refused.filter(|_| !deletions.is_empty()) {
-        Some(error) => {
-            report("InstanceDeletionFailed", &format!("could not issue all deletes: {error}"))
-        }
-        None => report("InstanceDeletionInProgress", "CustomResource deletion is in progress"),
+    let status = if let Some(error) = ctx.refused
+        && !deletions.is_empty()
+    {
+        let message = format!("could not issue all deletes: {error}");
+        report(crd, tree, ctx, "InstanceDeletionFailed", &message)
+    } else {
+        let message = "CustomResource deletion is in progress";
+        report(crd, tree, ctx, "InstanceDeletionInProgress", message)
     };
     Plan::writes(deletions).after_independent(status)
 }
 
-fn let_go(row: &CachedObject, tree: &Value, ctx: &Ctx<'_>, reason: &str, message: &str) -> Plan {
+/// Removes the finalizer once a live list confirms that no object is left: the cache may lag.
+fn finalize(resource: Resource, crd: &CachedObject, tree: &Value, ctx: &Ctx<'_>) -> Plan {
+    let list = Ask::Any { resource, namespace: "".into() };
+    let Some(answer) = ctx.answer(&list) else { return Plan::try_ask([list].into()) };
+
+    if let Some(error) = error_message(answer) {
+        let message = format!("could not list instances: {error}");
+        return report(crd, tree, ctx, "InstanceDeletionFailed", &message).back_off(FIRST_RETRY);
+    }
+    if !answer.is_null() {
+        return Plan::view_is_behind();
+    }
+    remove_finalizer(crd, tree, ctx, "InstanceDeletionCompleted", "removed all instances")
+}
+
+/// Sets the condition Terminating to True.
+fn report(crd: &CachedObject, tree: &Value, ctx: &Ctx<'_>, reason: &str, message: &str) -> Plan {
+    let conditions = with_condition(tree, ctx, "True", reason, message);
+    let status = Write::status(DEFINITIONS, crd, &json!({"conditions": conditions}));
+    Plan::writes(status.into_iter().collect())
+}
+
+fn remove_finalizer(
+    crd: &CachedObject,
+    tree: &Value,
+    ctx: &Ctx<'_>,
+    reason: &str,
+    message: &str,
+) -> Plan {
     let conditions = with_condition(tree, ctx, "False", reason, message);
-    let status = Write::status(DEFINITIONS, row, &json!({"conditions": conditions}));
-    let others = row.meta.finalizers.iter().filter(|finalizer| *finalizer != CLEANUP);
+    let status = Write::status(DEFINITIONS, crd, &json!({"conditions": conditions}));
+
+    let others = crd.meta.finalizers.iter().filter(|finalizer| *finalizer != CLEANUP);
     let others: Vec<&String> = others.collect();
-    let body = json!({"metadata": {"uid": &*row.meta.uid, "finalizers": others}});
-    let (object, form) = ((*row.key).clone(), PatchType::Merge);
-    let free = Write::Patch { resource: DEFINITIONS, object, subresource: "", form, body };
-    Plan::writes(status.into_iter().collect()).then([free].into())
+    let body = json!({"metadata": {"uid": &*crd.meta.uid, "finalizers": others}});
+    let object = (*crd.key).clone();
+    let form = PatchType::Merge;
+    let patch = Write::Patch { resource: DEFINITIONS, object, subresource: "", form, body };
+    Plan::writes(status.into_iter().collect()).then([patch].into())
 }
 
 fn with_condition(
@@ -175,9 +219,9 @@ fn with_condition(
     reason: &str,
     message: &str,
 ) -> Vec<Value> {
-    let mut all: Vec<Value> = items(tree, "/status/conditions").cloned().collect();
+    let mut new_conditions = api::CustomResourceDefinition(tree).status().conditions().to_vec();
     let mut condition = conditions::new(ctx, "Terminating", status, reason, message);
     condition.as_object_mut().map(|condition| condition.remove("lastUpdateTime"));
-    conditions::set(&mut all, condition);
-    all
+    conditions::set(&mut new_conditions, condition);
+    new_conditions
 }

@@ -20,9 +20,10 @@ use knarr_reconcile_core::{
 };
 use serde::Deserialize;
 
+use crate::api;
 use crate::controller_ref::{Owner, keys_of_dependent, keys_of_pod};
 use crate::facts::{BY_CONTROLLER, Node, ORPHANS, Phase, Pod, Selects, Workload};
-use crate::fields::{CONTROLLER_REVISIONS, DAEMON_SETS, NODES, PODS, int, items, text};
+use crate::fields::{CONTROLLER_REVISIONS, DAEMON_SETS, NODES, PODS, omit_zero};
 use crate::history::{History, REVISION_HASH, Revision};
 
 const GENERATION: &str = "deprecated.daemonset.template.generation";
@@ -51,7 +52,7 @@ pub fn controller() -> Controller {
             Watch::new(DAEMON_SETS, Wake::Itself).with_indexes(&[Workload::BY_SELECTOR]),
             Watch::new(
                 PODS,
-                Wake::With(|view, delta| keys_of_pod(DAEMON_SETS, "DaemonSet", view, delta)),
+                Wake::With(|cache, delta| keys_of_pod(DAEMON_SETS, "DaemonSet", cache, delta)),
             )
             .with_indexes(&[BY_CONTROLLER, ORPHANS]),
             Watch::new(NODES, Wake::With(keys_of_node)),
@@ -68,18 +69,20 @@ pub fn controller() -> Controller {
 }
 
 /// The DaemonSets for which a node's eligibility has changed.
-fn keys_of_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if !delta.differs(|node| (&node.meta.labels, &Node::of(node).taints)) {
         return Vec::new();
     }
+
     let changes_fit = |set: &CachedObject| {
         let mut spec = set.field(&["spec", "template", "spec"]);
-        tolerate(&mut spec);
-        let placement = Placement::new(&spec);
+        add_daemon_tolerations(&mut spec);
+        let placement = Placement::new(api::PodSpec(&spec));
         delta.differs(|node| placement.fit(node))
     };
+
     let is_update = delta.old.is_some() && delta.new.is_some();
-    let affected = view.all(DAEMON_SETS).filter(|set| !is_update || changes_fit(set));
+    let affected = cache.all(DAEMON_SETS).filter(|set| !is_update || changes_fit(set));
     affected.map(|set| Key::new(DAEMON_SETS, set.key.clone())).collect()
 }
 
@@ -102,48 +105,60 @@ struct Placement {
 }
 
 impl Placement {
-    fn new(spec: &Value) -> Self {
-        let own = items(spec, "/tolerations").filter_map(|t| Toleration::deserialize(t).ok());
+    fn new(spec: api::PodSpec<'_>) -> Self {
+        let tolerations = spec
+            .tolerations()
+            .filter_map(|toleration| Toleration::deserialize(toleration.json()).ok());
         Self {
-            node_name: text(spec, "/nodeName").to_owned(),
+            node_name: spec.node_name().to_owned(),
             affinity: RequiredNodeAffinity::new(
-                &spec["nodeSelector"],
-                &spec["affinity"]["nodeAffinity"],
+                spec.node_selector(),
+                spec.affinity().node_affinity().json(),
             ),
-            tolerations: own.collect(),
+            tolerations: tolerations.collect(),
         }
     }
 
     fn fit(&self, node: &CachedObject) -> Fit {
         let labels = |key: &str| node.meta.labels.get(key).map(String::as_str);
-        let is_named = self.node_name.is_empty() || self.node_name == node.key.name;
-        if !is_named || !self.affinity.matches(&node.key.name, labels) {
+        let name_matches = self.node_name.is_empty() || self.node_name == node.key.name;
+        if !name_matches || !self.affinity.matches(&node.key.name, labels) {
             return Fit::No;
         }
-        let repelled = |effect: &str| {
-            let mut taints = Node::of(node).taints.iter().filter(|taint| taint.effect == effect);
-            taints.any(|taint| {
-                !self.tolerations.iter().any(|one| one.tolerates(&taint.key, &taint.value, effect))
-            })
-        };
-        match (repelled("NoExecute"), repelled("NoSchedule")) {
-            (true, _) => Fit::No,
-            (false, true) => Fit::MayStay,
-            (false, false) => Fit::Runs,
+
+        if !self.tolerates(node, "NoExecute") {
+            Fit::No
+        } else if !self.tolerates(node, "NoSchedule") {
+            Fit::MayStay
+        } else {
+            Fit::Runs
         }
+    }
+
+    /// Whether it tolerates all of a node's taints that have this effect.
+    fn tolerates(&self, node: &CachedObject, effect: &str) -> bool {
+        let mut taints = Node::of(node).taints.iter().filter(|taint| taint.effect == effect);
+        taints.all(|taint| {
+            let mut tolerations = self.tolerations.iter();
+            tolerations.any(|toleration| toleration.tolerates(&taint.key, &taint.value, effect))
+        })
     }
 }
 
 /// Adds the daemon tolerations to a Pod spec. They replace those that have a time limit.
-fn tolerate(spec: &mut Value) {
-    let on_host = (spec["hostNetwork"] == true).then_some(ON_HOST_NETWORK);
-    let mut tolerations: Vec<Value> = items(spec, "/tolerations").cloned().collect();
+fn add_daemon_tolerations(spec: &mut Value) {
+    let on_host = api::PodSpec(spec).host_network().then_some(ON_HOST_NETWORK);
+    let mut tolerations = api::PodSpec(spec).tolerations().to_vec();
+
     for (key, effect) in TOLERATED.into_iter().chain(on_host) {
         let unlimited = json!({"key": key, "operator": "Exists", "effect": effect});
-        let same = |one: &Value| {
-            one["key"] == key && one["effect"] == effect && one["operator"] == "Exists"
+        let same = |toleration: &Value| {
+            let toleration = api::Toleration(toleration);
+            toleration.key() == key
+                && toleration.effect() == effect
+                && toleration.operator() == "Exists"
         };
-        match tolerations.iter_mut().find(|one| same(one)) {
+        match tolerations.iter_mut().find(|toleration| same(toleration)) {
             Some(toleration) => *toleration = unlimited,
             None => tolerations.push(unlimited),
         }
@@ -152,78 +167,89 @@ fn tolerate(spec: &mut Value) {
 }
 
 /// The node that a Pod is bound to, or targets by affinity.
-fn target(pod: &CachedObject) -> String {
+fn target_node(pod: &CachedObject) -> String {
     let node = &Pod::of(pod).node;
     if !node.is_empty() {
         return (**node).to_owned();
     }
+
     let tree = pod.tree();
-    let terms = "/spec/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution\
-                 /nodeSelectorTerms";
-    let mut fields = items(&tree, terms).flat_map(|term| items(term, "/matchFields"));
-    let named = fields.find(|field| field["key"] == NODE_NAME && field["operator"] == "In");
-    named.map_or("", |field| text(field, "/values/0")).to_owned()
+    let affinity = api::Pod(&tree).spec().affinity().node_affinity();
+    let terms =
+        affinity.required_during_scheduling_ignored_during_execution().node_selector_terms();
+    let mut fields = terms.flat_map(|term| term.match_fields());
+    let by_name = fields.find(|field| field.key() == NODE_NAME && field.operator() == "In");
+    by_name.and_then(|field| field.values().next()).unwrap_or_default().to_owned()
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(DAEMON_SETS, &key.object) else { return Plan::none() };
-    let Some(selector) = Workload::of(row).selector.as_ref().filter(|s| !s.is_empty()) else {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(cached_set) = cache.get(DAEMON_SETS, &key.object) else { return Plan::none() };
+    let Some(selector) = Workload::of(cached_set).selector.as_ref().filter(|s| !s.is_empty())
+    else {
         return Plan::none();
     };
-    let owner = Owner { row, api_version: "apps/v1", kind: "DaemonSet", selector };
-    let (pods, mut claims) = owner.claim(view, PODS, |_| false);
-    let (history, more) = History::read(view, &owner);
-    claims.extend(more);
+
+    let owner = Owner { object: cached_set, api_version: "apps/v1", kind: "DaemonSet", selector };
+    let (pods, mut claims) = owner.claim(cache, PODS, |_| false);
+    let (history, revision_claims) = History::read(cache, &owner);
+    claims.extend(revision_claims);
     if !claims.is_empty() {
         return owner.apply_claims(DAEMON_SETS, claims, ctx);
     }
-    if row.meta.deleting() {
+    if cached_set.meta.deleting() {
         return Plan::none();
     }
-    let mut tree = row.tree();
-    let update = match history.update(&owner, &tree, ctx) {
+
+    let mut tree = cached_set.tree();
+    let stored = api::DaemonSet(&tree);
+    let update = match history.update(&owner, stored.metadata(), stored.spec().template(), ctx) {
         Ok(update) => update,
         Err(plan) => return *plan,
     };
-    tolerate(&mut tree["spec"]["template"]["spec"]);
-    let placement = Placement::new(&tree["spec"]["template"]["spec"]);
-    let mut by_node: BTreeMap<String, Vec<&CachedObject>> = BTreeMap::new();
-    for pod in pods {
-        by_node.entry(target(pod)).or_default().push(pod);
-    }
-    // Bound Pods first, then the oldest.
-    let age = |pod: &CachedObject| (Pod::of(pod).node.is_empty(), pod.meta.creation_timestamp);
-    for pods in by_node.values_mut() {
-        pods.sort_by(|a, b| age(a).cmp(&age(b)).then_with(|| a.key.cmp(&b.key)));
-    }
-    let set = Set { view, ctx, row, tree: &tree, owner, placement, by_node, update };
-    let plan = set.manage();
-    if plan.has_requests() {
-        return plan.first_if_refused(ctx, || set.status());
-    }
-    let (roll, wait) = (set.roll(), plan.retry_after);
-    if roll.has_requests() {
-        return roll.first_if_refused(ctx, || set.status());
-    }
-    let mut writes: Vec<Write> = set.status().into_iter().collect();
-    let hashes: Vec<&str> = set.pods().filter_map(set_hash).collect();
-    let is_live = |one: &Revision<'_>| hashes.contains(&one.hash());
-    writes.extend(history.truncate(&tree, |old| old.name() != update.name(), is_live));
-    let wait = wait.into_iter().chain(set.next_available()).min();
-    Plan { retry_after: wait, ..Plan::writes(writes) }
+
+    add_daemon_tolerations(&mut tree["spec"]["template"]["spec"]);
+    let daemon_set = api::DaemonSet(&tree);
+    let placement = Placement::new(daemon_set.spec().template().spec());
+    let by_node = pods_by_node(pods);
+    let set = DaemonSetSync {
+        cache,
+        ctx,
+        object: cached_set,
+        daemon_set,
+        owner,
+        placement,
+        by_node,
+        update,
+    };
+    set.plan(&history)
 }
 
-fn set_hash(pod: &CachedObject) -> Option<&str> {
+/// Groups Pods by their target node: bound Pods first, then the oldest.
+fn pods_by_node(pods: Vec<&CachedObject>) -> BTreeMap<String, Vec<&CachedObject>> {
+    let mut by_node: BTreeMap<String, Vec<&CachedObject>> = BTreeMap::new();
+    for pod in pods {
+        by_node.entry(target_node(pod)).or_default().push(pod);
+    }
+
+    for pods in by_node.values_mut() {
+        pods.sort_by_key(|&pod| {
+            (Pod::of(pod).node.is_empty(), pod.meta.creation_timestamp, &pod.key)
+        });
+    }
+    by_node
+}
+
+fn revision_hash(pod: &CachedObject) -> Option<&str> {
     pod.meta.labels.get(REVISION_HASH).map(String::as_str)
 }
 
 /// A DaemonSet and its Pods during one reconcile.
-struct Set<'a> {
-    view: &'a InformerCache,
+struct DaemonSetSync<'a> {
+    cache: &'a InformerCache,
     ctx: &'a Ctx<'a>,
-    row: &'a CachedObject,
+    object: &'a CachedObject,
     /// Includes the daemon tolerations.
-    tree: &'a Value,
+    daemon_set: api::DaemonSet<'a>,
     owner: Owner<'a>,
     placement: Placement,
     /// Its Pods by bound or targeted node.
@@ -231,28 +257,51 @@ struct Set<'a> {
     update: &'a Revision<'a>,
 }
 
-impl<'a> Set<'a> {
+impl<'a> DaemonSetSync<'a> {
+    /// Plans the first pending step: one Pod per node, the rollout, or the status and history.
+    fn plan(&self, history: &History<'_>) -> Plan {
+        let pod_changes = self.manage();
+        if pod_changes.has_requests() {
+            return pod_changes.first_if_refused(self.ctx, || self.status());
+        }
+
+        let rollout = self.roll();
+        if rollout.has_requests() {
+            return rollout.first_if_refused(self.ctx, || self.status());
+        }
+
+        let limit = self.daemon_set.spec().revision_history_limit();
+        let hashes: Vec<&str> = self.pods().filter_map(revision_hash).collect();
+        let is_old = |revision: &Revision<'_>| revision.name() != self.update.name();
+        let is_live = |revision: &Revision<'_>| hashes.contains(&revision.hash());
+        let mut writes = Vec::from_iter(self.status());
+        writes.extend(history.truncate(limit, is_old, is_live));
+
+        let retry_after = pod_changes.retry_after.into_iter().chain(self.next_available()).min();
+        Plan { retry_after, ..Plan::writes(writes) }
+    }
+
     fn pods(&self) -> impl Iterator<Item = &'a CachedObject> {
         self.by_node.values().flatten().copied()
     }
 
-    fn on(&self, node: &str) -> &[&'a CachedObject] {
+    fn pods_on(&self, node: &str) -> &[&'a CachedObject] {
         self.by_node.get(node).map_or(&[], Vec::as_slice)
     }
 
     /// The node's Pods that are not terminating.
     fn alive_on(&self, node: &str) -> impl Iterator<Item = &'a CachedObject> {
-        self.on(node).iter().copied().filter(|pod| !pod.meta.deleting())
+        self.pods_on(node).iter().copied().filter(|pod| !pod.meta.deleting())
     }
 
     fn is_updated(&self, pod: &CachedObject) -> bool {
-        set_hash(pod) == Some(self.update.hash())
+        revision_hash(pod) == Some(self.update.hash())
     }
 
     /// The time until a Pod is available; `None` if it is not ready.
     fn available_in(&self, pod: &CachedObject) -> Option<SignedDuration> {
         let ready = Pod::of(pod).ready?;
-        match int(self.tree, "/spec/minReadySeconds").unwrap_or(0) {
+        match self.daemon_set.spec().min_ready_seconds().unwrap_or(0) {
             0 => Some(SignedDuration::ZERO),
             wait => {
                 let at = ready.since?.saturating_add(SignedDuration::from_secs(wait)).ok()?;
@@ -270,13 +319,14 @@ impl<'a> Set<'a> {
         Duration::try_from(waits.filter(SignedDuration::is_positive).min()?).ok()
     }
 
-    fn pod(&self, node: &str, at: u64) -> Value {
-        let mut template = self.tree["spec"]["template"].clone();
+    fn new_pod(&self, node: &str, at: u64) -> Value {
+        let mut template = self.daemon_set.spec().template().json().clone();
         let labels = &mut template["metadata"]["labels"];
         labels[REVISION_HASH] = self.update.hash().into();
-        if let Some(generation) = self.tree["metadata"]["annotations"].get(GENERATION) {
+        if let Some(generation) = self.daemon_set.metadata().annotations().get(GENERATION) {
             labels[POD_GENERATION] = generation.clone();
         }
+
         let fields = json!([{"key": NODE_NAME, "operator": "In", "values": [node]}]);
         let required = json!({"nodeSelectorTerms": [{"matchFields": fields}]});
         let affinity = &mut template["spec"]["affinity"]["nodeAffinity"];
@@ -285,9 +335,14 @@ impl<'a> Set<'a> {
     }
 
     /// Deletes and creates Pods. A deletion may free the quota that a creation needs.
-    fn act(&self, mut plan: Plan, nodes: &[&str], surplus: Vec<&CachedObject>) -> Plan {
+    fn create_and_delete(
+        &self,
+        mut plan: Plan,
+        nodes: &[&str],
+        surplus: Vec<&CachedObject>,
+    ) -> Plan {
         if !nodes.is_empty() {
-            let pods = (0..).zip(nodes).map(|(at, node)| self.pod(node, at));
+            let pods = (0..).zip(nodes).map(|(at, node)| self.new_pod(node, at));
             plan = self.owner.create_pods(plan, pods);
         }
         plan.after_independent(self.owner.delete_pods(Plan::none(), surplus))
@@ -295,35 +350,40 @@ impl<'a> Set<'a> {
 
     /// Creates missing Pods and deletes excess ones.
     fn manage(&self) -> Plan {
-        let (mut plan, mut missing, mut surplus) = (Plan::none(), Vec::new(), Vec::new());
-        for node in self.view.all(NODES) {
+        let mut plan = Plan::none();
+        let mut missing = Vec::new();
+        let mut surplus = Vec::new();
+
+        for node in self.cache.all(NODES) {
             let name = node.key.name.as_str();
             match self.placement.fit(node) {
-                Fit::Runs if self.on(name).is_empty() => missing.push(name),
+                Fit::Runs if self.pods_on(name).is_empty() => missing.push(name),
                 Fit::No => surplus.extend(self.alive_on(name)),
                 fit => {
-                    let (ended, running): (Vec<&CachedObject>, Vec<&CachedObject>) =
+                    let (finished, running): (Vec<&CachedObject>, Vec<&CachedObject>) =
                         self.alive_on(name).partition(|pod| Pod::of(pod).finished());
-                    for pod in ended {
+                    for pod in finished {
                         plan = self.replace(plan, pod, name, &mut surplus);
                     }
                     if running.is_empty() && fit == Fit::Runs && self.surges() {
                         missing.push(name);
                     }
-                    surplus.extend(self.too_many(&running));
+                    surplus.extend(self.excess_pods(&running));
                 }
             }
         }
+
         // Pods that target a deleted node are never scheduled, and no other controller deletes
         // them.
-        let is_lost = |pod: &&CachedObject| {
-            let node = target(pod);
+        let targets_deleted_node = |pod: &&CachedObject| {
+            let node = target_node(pod);
             Pod::of(pod).node.is_empty()
                 && !pod.meta.deleting()
-                && self.view.get(NODES, &knarr_api_core::ObjectKey::new("", node)).is_none()
+                && self.cache.get(NODES, &knarr_api_core::ObjectKey::new("", node)).is_none()
         };
-        surplus.extend(self.pods().filter(is_lost));
-        self.act(plan, &missing, surplus)
+        surplus.extend(self.pods().filter(targets_deleted_node));
+
+        self.create_and_delete(plan, &missing, surplus)
     }
 
     /// Deletes a terminated Pod, so that it is replaced.
@@ -334,7 +394,8 @@ impl<'a> Set<'a> {
         node: &str,
         surplus: &mut Vec<&'a CachedObject>,
     ) -> Plan {
-        let (namespace, name) = (&pod.key.namespace, &pod.key.name);
+        let namespace = &pod.key.namespace;
+        let name = &pod.key.name;
         if Pod::of(pod).phase == Phase::Succeeded {
             surplus.push(pod);
             let pod = format!("succeeded daemon pod {namespace}/{name}");
@@ -345,11 +406,13 @@ impl<'a> Set<'a> {
                 message,
             ));
         }
-        let age = pod.meta.creation_timestamp.map(|made| self.ctx.now.duration_since(made));
+
+        let age = pod.meta.creation_timestamp.map(|created| self.ctx.now.duration_since(created));
         let left = RETRY_AFTER.saturating_sub(age.unwrap_or(RETRY_AFTER));
         if let Some(left) = Duration::try_from(left).ok().filter(|left| !left.is_zero()) {
             return plan.again_after(left);
         }
+
         surplus.push(pod);
         let message = format!(
             "Found failed daemon pod {namespace}/{name} on node {node}, will try to kill it"
@@ -359,10 +422,15 @@ impl<'a> Set<'a> {
 
     /// Updates the status, if it changed.
     fn status(&self) -> Option<Write> {
-        let [mut desired, mut current, mut misplaced, mut ready, mut updated, mut available] =
-            [0; 6];
-        for node in self.view.all(NODES) {
-            let first = self.on(&node.key.name).first();
+        let mut desired = 0;
+        let mut current = 0;
+        let mut misplaced = 0;
+        let mut ready = 0;
+        let mut updated = 0;
+        let mut available = 0;
+
+        for node in self.cache.all(NODES) {
+            let first = self.pods_on(&node.key.name).first();
             match (self.placement.fit(node), first) {
                 (Fit::Runs, None) => desired += 1,
                 (Fit::Runs, Some(pod)) => {
@@ -376,17 +444,17 @@ impl<'a> Set<'a> {
                 (_, None) => {}
             }
         }
-        let some = |number: i64| if number == 0 { Value::Null } else { number.into() };
+
         let status = json!({
             "currentNumberScheduled": current,
             "numberMisscheduled": misplaced,
             "desiredNumberScheduled": desired,
             "numberReady": ready,
-            "observedGeneration": int(self.tree, "/metadata/generation"),
-            "updatedNumberScheduled": some(updated),
-            "numberAvailable": some(available),
-            "numberUnavailable": some(desired - available),
+            "observedGeneration": self.daemon_set.metadata().generation(),
+            "updatedNumberScheduled": omit_zero(updated),
+            "numberAvailable": omit_zero(available),
+            "numberUnavailable": omit_zero(desired - available),
         });
-        Write::status(DAEMON_SETS, self.row, &status)
+        Write::status(DAEMON_SETS, self.object, &status)
     }
 }

@@ -19,7 +19,7 @@ use knarr_reconcile_core::{
 
 use crate::controller_ref::Owner;
 use crate::facts::{BY_CONTROLLER, ORPHANS, Pod, Selects, Workload, selecting};
-use crate::fields::{DEPLOYMENTS, PODS, REPLICA_SETS, int};
+use crate::fields::{DEPLOYMENTS, PODS, REPLICA_SETS};
 use model::{Deployment, Rollout};
 
 /// The controller's definition.
@@ -29,66 +29,77 @@ pub fn controller() -> Controller {
         user: "system:serviceaccount:kube-system:deployment-controller",
         watches: Vec::from([
             Watch::new(DEPLOYMENTS, Wake::Itself).with_indexes(&[Workload::BY_SELECTOR]),
-            Watch::new(REPLICA_SETS, Wake::With(of_changed_set))
+            Watch::new(REPLICA_SETS, Wake::With(keys_of_changed_set))
                 .with_indexes(&[BY_CONTROLLER, ORPHANS]),
-            Watch::new(PODS, Wake::With(of_pod)).with_indexes(&[BY_CONTROLLER]),
+            Watch::new(PODS, Wake::With(keys_of_pod)).with_indexes(&[BY_CONTROLLER]),
         ]),
         reconcile,
     }
 }
 
-fn of_changed_set(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    delta.rows().flat_map(|set| of_set(view, set)).collect()
+fn keys_of_changed_set(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    delta.rows().flat_map(|set| keys_of_set(cache, set)).collect()
 }
 
 /// The key of a ReplicaSet's Deployment, or those of the Deployments that could adopt it.
-fn of_set(view: &InformerCache, set: &CachedObject) -> Vec<Key> {
+fn keys_of_set(cache: &InformerCache, set: &CachedObject) -> Vec<Key> {
     match set.meta.controller() {
         Some(owner) if *owner.kind == *"Deployment" => {
             let object = ObjectKey::new(&*set.key.namespace, &*owner.name);
             [Key::new(DEPLOYMENTS, object)].into()
         }
         Some(_) => Vec::new(),
-        None => selecting::<Workload>(view, DEPLOYMENTS, set),
+        None => selecting::<Workload>(cache, DEPLOYMENTS, set),
     }
 }
 
 /// Only the Recreate strategy waits for Pods to terminate.
-fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let pod = delta.latest();
     let Some(owner) = pod.meta.controller().filter(|owner| *owner.kind == *"ReplicaSet") else {
         return Vec::new();
     };
-    if delta.new.is_some() && !(Pod::of(pod).finished() && delta.differs(|row| Pod::of(row).phase))
-    {
+
+    let has_just_finished = Pod::of(pod).finished() && delta.differs(|pod| Pod::of(pod).phase);
+    if delta.new.is_some() && !has_just_finished {
         return Vec::new();
     }
-    let set = view.get(REPLICA_SETS, &ObjectKey::new(&*pod.key.namespace, &*owner.name));
-    let mut keys = set.map(|set| of_set(view, set)).unwrap_or_default();
+
+    let set = cache.get(REPLICA_SETS, &ObjectKey::new(&*pod.key.namespace, &*owner.name));
+    let mut keys = set.map(|set| keys_of_set(cache, set)).unwrap_or_default();
     keys.retain(|key| {
-        view.get(DEPLOYMENTS, &key.object).is_some_and(|row| Workload::of(row).recreates)
+        cache.get(DEPLOYMENTS, &key.object).is_some_and(|object| Workload::of(object).recreates)
     });
     keys
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(DEPLOYMENTS, &key.object) else { return Plan::none() };
-    let deployment = Deployment::read(row, ctx);
-    let Some(selector) = LabelSelector::from_object(&deployment.tree["spec"]["selector"]) else {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(cached_deployment) = cache.get(DEPLOYMENTS, &key.object) else { return Plan::none() };
+    let deployment = Deployment::read(cached_deployment, ctx);
+    let Some(selector) = LabelSelector::from_object(deployment.view().spec().selector().json())
+    else {
         return Plan::none();
     };
     if selector.is_empty() {
-        return selects_all(&deployment);
+        return warn_of_empty_selector(&deployment);
     }
-    let owner = Owner { row, api_version: "apps/v1", kind: "Deployment", selector: &selector };
-    let (rows, claims) = owner.claim(view, REPLICA_SETS, |_| false);
+
+    let owner = Owner {
+        object: cached_deployment,
+        api_version: "apps/v1",
+        kind: "Deployment",
+        selector: &selector,
+    };
+    let (replica_sets, claims) = owner.claim(cache, REPLICA_SETS, |_| false);
     if !claims.is_empty() {
         return owner.apply_claims(DEPLOYMENTS, claims, ctx);
     }
-    let mut rollout = Rollout::new(deployment, rows, owner.reference());
-    if row.meta.deleting() {
+
+    let mut rollout = Rollout::new(deployment, replica_sets, owner.reference());
+    if cached_deployment.meta.deleting() {
         return rollout.plain_status();
     }
+
     if let Some(plan) = rollout.paused_condition().or_else(|| rollout.record_revision()) {
         return plan;
     }
@@ -96,16 +107,16 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         return rollout.scale();
     }
     match rollout.deployment.rolling {
-        true => rollout.roll(view),
-        false => rollout.recreate(view),
+        true => rollout.roll(cache),
+        false => rollout.recreate(cache),
     }
 }
 
 /// An empty selector would conflict with every other workload. Validation refuses it on creation.
-fn selects_all(deployment: &Deployment<'_>) -> Plan {
-    let generation = int(&deployment.tree, "/metadata/generation");
+fn warn_of_empty_selector(deployment: &Deployment<'_>) -> Plan {
+    let generation = deployment.view().metadata().generation();
     let status = json!({"observedGeneration": generation});
-    let Some(write) = Write::status(DEPLOYMENTS, deployment.row, &status) else {
+    let Some(write) = Write::status(DEPLOYMENTS, deployment.object, &status) else {
         return Plan::none();
     };
     let message = "This deployment is selecting all pods. A non-empty selector is required.";

@@ -17,14 +17,14 @@ use knarr_reconcile_core::{
     InformerCache, Key, Owner, Plan, Wake, Watch, Write, error_message,
 };
 
-use crate::disruption_target;
 use crate::facts::{
     BY_CONTROLLER, BY_LABEL, Pod, Selects, Workload, controlled_by, selected, selecting,
 };
 use crate::fields::{
     DEPLOYMENTS, DISRUPTION_BUDGETS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS,
-    drop_missing, int, scaled_up, stamp, text, time,
+    drop_missing, scaled_up, stamp, text, time,
 };
+use crate::{api, conditions, disruption_target};
 
 /// A Pod in `disruptedPods` that is not deleted within this time counts as healthy again.
 const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_secs(120);
@@ -38,9 +38,9 @@ const POD_STATUS: Resource = Resource::new("v1", "pods/status");
 /// Finds the budgets with an empty selector, by namespace.
 const SELECTS_ALL: Index = Index {
     name: "selects all",
-    values: |row| {
-        let empty = Workload::of(row).selector.iter().filter(|selector| selector.is_empty());
-        empty.map(|_| row.key.namespace.clone()).collect()
+    values: |budget| {
+        let empty = Workload::of(budget).selector.iter().filter(|selector| selector.is_empty());
+        empty.map(|_| budget.key.namespace.clone()).collect()
     },
 };
 
@@ -66,16 +66,17 @@ pub fn controller() -> Controller {
 
 /// The keys of the budgets that select a Pod, when it is added or deleted or its health, labels or
 /// owners change. If several budgets select it, also the Pod's own key.
-fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let counted = |pod| {
-        let row: &CachedObject = pod;
-        let meta = &row.meta;
-        (&meta.labels, &meta.owner_references, Pod::of(row).ready.is_some(), meta.deleting())
+fn keys_of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let counted_fields = |pod| {
+        let is_ready = Pod::of(pod).ready.is_some();
+        let meta = &pod.meta;
+        (&meta.labels, &meta.owner_references, is_ready, meta.deleting())
     };
-    if !delta.differs(counted) {
+    if !delta.differs(counted_fields) {
         return Vec::new();
     }
-    let mut keys: Vec<Key> = delta.rows().flat_map(|pod| budgets_of(view, pod)).collect();
+
+    let mut keys: Vec<Key> = delta.rows().flat_map(|pod| budgets_of(cache, pod)).collect();
     keys.sort();
     keys.dedup();
     if keys.len() > 1 {
@@ -104,22 +105,23 @@ fn keys_of_workload(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 
     let owners = controlled_by(cache, REPLICA_SETS, &workload.meta.uid).chain([workload]);
     let pods = owners.flat_map(|owner| controlled_by(cache, PODS, &owner.meta.uid));
+    // Pods with equal labels have the same budgets.
     let mut label_sets = BTreeSet::new();
     let distinct = pods.filter(|pod| label_sets.insert(&pod.meta.labels));
     distinct.flat_map(|pod| budgets_of(cache, pod)).collect()
 }
 
-fn budgets_of(view: &InformerCache, pod: &CachedObject) -> Vec<Key> {
-    let mut keys = selecting::<Workload>(view, DISRUPTION_BUDGETS, pod);
-    let all = view.by_index(DISRUPTION_BUDGETS, &SELECTS_ALL, &pod.key.namespace);
-    keys.extend(all.map(|budget| Key::new(DISRUPTION_BUDGETS, budget.key.clone())));
+fn budgets_of(cache: &InformerCache, pod: &CachedObject) -> Vec<Key> {
+    let mut keys = selecting::<Workload>(cache, DISRUPTION_BUDGETS, pod);
+    let match_all = cache.by_index(DISRUPTION_BUDGETS, &SELECTS_ALL, &pod.key.namespace);
+    keys.extend(match_all.map(|budget| Key::new(DISRUPTION_BUDGETS, budget.key.clone())));
     keys
 }
 
 /// The Event for a Pod that several budgets select, and that therefore cannot be evicted.
-fn multiple_budgets(view: &InformerCache, key: &Key) -> Option<Event> {
-    let pod = view.get(PODS, &key.object)?;
-    let budgets = budgets_of(view, pod);
+fn multiple_budgets(cache: &InformerCache, key: &Key) -> Option<Event> {
+    let pod = cache.get(PODS, &key.object)?;
+    let budgets = budgets_of(cache, pod);
     let first = &budgets.iter().min().filter(|_| budgets.len() > 1)?.object.name;
     let ObjectKey { namespace, name } = &*pod.key;
     let message = format!(
@@ -130,27 +132,34 @@ fn multiple_budgets(view: &InformerCache, key: &Key) -> Option<Event> {
     Some(Event::about(pod, "v1", "Pod", EventKind::Warning, reason, message))
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     if key.resource == PODS {
-        return multiple_budgets(view, key).into_iter().fold(Plan::none(), Plan::with_event);
+        return multiple_budgets(cache, key).into_iter().fold(Plan::none(), Plan::with_event);
     }
     if key.resource == POD_STATUS {
-        let Some(pod) = view.get(PODS, &key.object) else { return Plan::none() };
+        let Some(pod) = cache.get(PODS, &key.object) else { return Plan::none() };
         return disruption_target::reset_if_stale(pod, ctx);
     }
-    let Some(row) = view.get(DISRUPTION_BUDGETS, &key.object) else { return Plan::none() };
-    if row.meta.deleting() {
+
+    let Some(cached_budget) = cache.get(DISRUPTION_BUDGETS, &key.object) else {
+        return Plan::none();
+    };
+    if cached_budget.meta.deleting() {
         return Plan::none();
     }
-    let namespace = &row.key.namespace;
+
+    let namespace = &cached_budget.key.namespace;
     // An empty selector selects all Pods of the namespace, an absent one none.
-    let pods: Vec<&CachedObject> = match &Workload::of(row).selector {
+    let pods: Vec<&CachedObject> = match &Workload::of(cached_budget).selector {
         None => Vec::new(),
-        Some(selector) if selector.is_empty() => view.in_namespace(PODS, namespace).collect(),
-        Some(selector) => selected(view, PODS, &BY_LABEL, namespace, selector).collect(),
+        Some(selector) if selector.is_empty() => cache.in_namespace(PODS, namespace).collect(),
+        Some(selector) => selected(cache, PODS, &BY_LABEL, namespace, selector).collect(),
     };
-    let budget = Budget { view, row, tree: row.tree(), ctx, pods };
-    match budget.expected() {
+
+    let tree = cached_budget.tree();
+    let budget =
+        Budget { cache, object: cached_budget, pdb: api::PodDisruptionBudget(&tree), ctx, pods };
+    match budget.expected_counts() {
         Ok((expected, desired)) => {
             let mut plan = budget.status(expected, desired);
             // A write is followed by another reconcile, which would repeat the Event.
@@ -173,12 +182,14 @@ enum Unknown {
 
 /// The object whose scale counts for a Pod: its controller, or its ReplicaSet's Deployment.
 /// During a rollout the ReplicaSets add up to more or fewer replicas than the Deployment has.
-fn scaled_owner<'a>(view: &'a InformerCache, pod: &'a CachedObject) -> Option<&'a Owner> {
+fn scaled_owner<'a>(cache: &'a InformerCache, pod: &'a CachedObject) -> Option<&'a Owner> {
     let owner = pod.meta.controller()?;
-    let replica_set = view.get(REPLICA_SETS, &ObjectKey::new(&*pod.key.namespace, &*owner.name));
-    let above =
+    let replica_set = cache.get(REPLICA_SETS, &ObjectKey::new(&*pod.key.namespace, &*owner.name));
+    let set_owner =
         replica_set.filter(|set| set.meta.uid == owner.uid).and_then(|set| set.meta.controller());
-    above.filter(|it| &*it.api_version == "apps/v1" && &*it.kind == "Deployment").or(Some(owner))
+    set_owner
+        .filter(|parent| &*parent.api_version == "apps/v1" && &*parent.kind == "Deployment")
+        .or(Some(owner))
 }
 
 /// Why the scale of a Pod's controller was not found.
@@ -194,56 +205,61 @@ fn no_scale(resource: Resource, pod: &CachedObject) -> String {
 }
 
 struct Budget<'a> {
-    view: &'a InformerCache,
-    row: &'a CachedObject,
-    tree: Value,
+    cache: &'a InformerCache,
+    object: &'a CachedObject,
+    pdb: api::PodDisruptionBudget<'a>,
     ctx: &'a Ctx<'a>,
     pods: Vec<&'a CachedObject>,
 }
 
 impl Budget<'_> {
     /// The expected and the desired healthy Pod counts.
-    fn expected(&self) -> Result<(i64, i64), Unknown> {
-        let spec = &self.tree["spec"];
-        if let Some(most) = spec.get("maxUnavailable").filter(|most| !most.is_null()) {
+    fn expected_counts(&self) -> Result<(i64, i64), Unknown> {
+        let spec = self.pdb.spec();
+        if !spec.max_unavailable().is_null() {
             let scale = self.scale()?;
-            return Ok((scale, (scale - scaled_up(most, scale)).max(0)));
+            return Ok((scale, (scale - scaled_up(spec.max_unavailable(), scale)).max(0)));
         }
-        match &spec["minAvailable"] {
-            Value::String(least) => {
+
+        match spec.min_available() {
+            percentage @ Value::String(_) => {
                 let scale = self.scale()?;
-                Ok((scale, scaled_up(&least.as_str().into(), scale)))
+                Ok((scale, scaled_up(percentage, scale)))
             }
             // Neither limit is set: no Pod is expected, so none may be evicted (as upstream).
             Value::Null => Ok((0, 0)),
-            least => Ok((self.pods.len() as i64, least.as_i64().unwrap_or(0))),
+            min_available => Ok((self.pods.len() as i64, min_available.as_i64().unwrap_or(0))),
         }
     }
 
     /// The total scale of the Pods' controllers.
     fn scale(&self) -> Result<i64, Unknown> {
+        // Each controller by UID, with one of its Pods for the error message.
         let mut owners: BTreeMap<&str, (&Owner, &CachedObject)> = BTreeMap::new();
         for pod in &self.pods {
-            if let Some(owner) = scaled_owner(self.view, pod) {
+            if let Some(owner) = scaled_owner(self.cache, pod) {
                 owners.entry(&owner.uid).or_insert((owner, pod));
             }
         }
-        let resources = owners.values().map(|(owner, _)| self.resource(owner));
-        let resources: Vec<Resource> = resources.collect::<Result<_, _>>()?;
-        let asks = owners.values().zip(&resources).map(|((owner, _), resource)| {
-            let object = ObjectKey::new(&*self.row.key.namespace, &*owner.name);
-            Ask::Get { resource: *resource, object, subresource: "scale" }
-        });
-        let asks: Vec<Ask> = asks.collect();
+
+        let mut asks = Vec::new();
+        let mut targets = Vec::new();
+        for (owner, pod) in owners.into_values() {
+            let resource = self.resource(owner)?;
+            let object = ObjectKey::new(&*self.object.key.namespace, &*owner.name);
+            asks.push(Ask::Get { resource, object, subresource: "scale" });
+            targets.push((resource, pod));
+        }
         let Some(scales) = self.ctx.answers_to(&asks) else { return Err(Unknown::Asks(asks)) };
+
         let mut total = 0;
-        for (((_, pod), resource), scale) in owners.values().zip(resources).zip(scales) {
+        for ((resource, pod), scale) in targets.into_iter().zip(scales) {
             if let Some(error) = error_message(scale) {
                 return Err(Unknown::Failed(error.into()));
             }
             // A Scale omits zero replicas.
-            let zero = (scale["kind"] == "Scale").then_some(0);
-            let replicas = int(scale, "/spec/replicas").or(zero);
+            let zero = (api::Scale(scale).kind() == "Scale").then_some(0);
+            let replicas = api::Scale(scale).spec().replicas().or(zero);
             total += replicas.ok_or_else(|| Unknown::Failed(no_scale(resource, pod)))?;
         }
         Ok(total)
@@ -256,13 +272,13 @@ impl Budget<'_> {
 
     /// The unexpired entries of `disruptedPods`.
     fn disrupted(&self) -> Vec<(&str, SignedDuration)> {
-        let noted = self.tree["status"]["disruptedPods"].as_object().into_iter().flatten();
-        let noted = noted.filter_map(|(name, at)| {
+        let recorded = self.pdb.status().disrupted_pods().as_object().into_iter().flatten();
+        let recorded = recorded.filter_map(|(name, at)| {
             let pod = self.pods.iter().find(|pod| pod.key.name == *name)?;
             let left = DELETION_TIMEOUT - self.ctx.now.duration_since(time(at.as_str()?)?);
             (!pod.meta.deleting() && left.is_positive()).then_some((name.as_str(), left))
         });
-        noted.collect()
+        recorded.collect()
     }
 
     fn status(&self, expected: i64, desired: i64) -> Plan {
@@ -274,24 +290,28 @@ impl Budget<'_> {
         };
         let healthy = self.pods.iter().filter(is_healthy).count() as i64;
         let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
+
         let mut status = json!({
             "currentHealthy": healthy,
             "desiredHealthy": desired,
             "expectedPods": expected,
             "disruptionsAllowed": allowed,
-            "observedGeneration": int(&self.tree, "/metadata/generation"),
+            "observedGeneration": self.pdb.metadata().generation(),
         });
-        let noted = &self.tree["status"]["disruptedPods"];
+
+        let recorded = self.pdb.status().disrupted_pods();
         for (name, _) in &disrupted {
-            status["disruptedPods"][name] = noted[name].clone();
+            status["disruptedPods"][name] = recorded[name].clone();
         }
-        drop_missing(&mut status["disruptedPods"], noted);
+        drop_missing(&mut status["disruptedPods"], recorded);
         status["conditions"] = match allowed {
             0 => self.conditions("False", "InsufficientPods", ""),
             _ => self.conditions("True", "SufficientPods", ""),
         };
-        let write = Write::status(DISRUPTION_BUDGETS, self.row, &status);
+
+        let write = Write::status(DISRUPTION_BUDGETS, self.object, &status);
         let plan = Plan::writes(write.into_iter().collect());
+
         let next = disrupted.into_iter().map(|(_, left)| left).min();
         match next.and_then(|left| Duration::try_from(left).ok()) {
             Some(left) => plan.again_after(left),
@@ -303,7 +323,7 @@ impl Budget<'_> {
     fn fail(&self, why: &str) -> Plan {
         let conditions = self.conditions("False", "SyncFailed", why);
         let status = json!({"disruptionsAllowed": 0, "conditions": conditions});
-        let write = Write::status(DISRUPTION_BUDGETS, self.row, &status);
+        let write = Write::status(DISRUPTION_BUDGETS, self.object, &status);
         let message = format!("Failed to calculate the number of expected pods: {why}");
         let event = self.event(EventKind::Warning, "CalculateExpectedPodCountFailed", message);
         let plan = Plan::writes(write.into_iter().collect()).with_event(event);
@@ -319,12 +339,14 @@ impl Budget<'_> {
         if self.pods.is_empty() {
             return Some(self.event(EventKind::Normal, "NoPods", "No matching pods found".into()));
         }
-        let spec = &self.tree["spec"];
-        let needs_scale = !spec["maxUnavailable"].is_null() || spec["minAvailable"].is_string();
+
+        let spec = self.pdb.spec();
+        let needs_scale = !spec.max_unavailable().is_null() || spec.min_available().is_string();
         if !needs_scale || self.pods.iter().all(|pod| pod.meta.controller().is_some()) {
             return None;
         }
-        let selector = Workload::of(self.row).selector.as_ref()?;
+
+        let selector = Workload::of(self.object).selector.as_ref()?;
         let message = format!(
             "Pods selected by this PodDisruptionBudget (selector: {selector}) were found to be \
              unmanaged. As a result, the status of the PDB cannot be calculated correctly, which \
@@ -335,27 +357,33 @@ impl Budget<'_> {
     }
 
     fn event(&self, kind: EventKind, reason: &'static str, message: String) -> Event {
-        Event::about(self.row, "policy/v1", "PodDisruptionBudget", kind, reason, message)
+        Event::about(self.object, "policy/v1", "PodDisruptionBudget", kind, reason, message)
     }
 
     fn conditions(&self, status: &str, reason: &str, message: &str) -> Value {
-        let old = &self.tree["status"]["conditions"];
-        let old = old.as_array().into_iter().flatten();
-        let (ours, mut others): (Vec<Value>, Vec<Value>) =
-            old.cloned().partition(|one| one["type"] == "DisruptionAllowed");
-        let since = ours.first().filter(|one| one["status"] == status);
-        let since = since.map(|one| text(one, "/lastTransitionTime").to_string());
+        let mut conditions = self.pdb.status().conditions().to_vec();
+        let old = conditions::find(&conditions, "DisruptionAllowed");
+        let since = match old {
+            Some(old) if api::Condition(old).status() == status => {
+                text(old, "/lastTransitionTime").to_string()
+            }
+            _ => stamp(self.ctx),
+        };
+
         // A failed sync does not advance `status.observedGeneration`.
         let generation = match reason {
-            "SyncFailed" => int(&self.tree, "/status/observedGeneration"),
-            _ => int(&self.tree, "/metadata/generation"),
+            "SyncFailed" => self.pdb.status().observed_generation(),
+            _ => self.pdb.metadata().generation(),
         };
+
         let mut condition = json!({"type": "DisruptionAllowed", "status": status, "reason": reason,
-            "message": message, "lastTransitionTime": since.unwrap_or_else(|| stamp(self.ctx))});
+            "message": message, "lastTransitionTime": since});
         if let Some(generation) = generation {
             condition["observedGeneration"] = generation.into();
         }
-        others.push(condition);
-        others.into()
+
+        conditions::remove(&mut conditions, "DisruptionAllowed");
+        conditions.push(condition);
+        conditions.into()
     }
 }

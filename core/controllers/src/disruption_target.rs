@@ -3,12 +3,13 @@
 use core::time::Duration;
 
 use jiff::SignedDuration;
+use knarr_api_core::json::elements;
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{CachedObject, Ctx, Plan, Write};
 
-use crate::conditions;
 use crate::facts::Pod;
-use crate::fields::{PODS, items, stamp, text, time};
+use crate::fields::{PODS, stamp};
+use crate::{api, conditions};
 
 const TYPE: &str = "DisruptionTarget";
 /// The age at which the condition is reset, if no deletion has followed.
@@ -51,24 +52,25 @@ pub(crate) fn reset_if_stale(pod: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     }
 
     let old_conditions = pod.field(&["status", "conditions"]);
-    let old = conditions::find(old_conditions.as_array().map_or(&[], |list| list), TYPE);
+    let old = conditions::find(old_conditions.as_array().map_or(&[], |list| list), TYPE)
+        .map(api::PodCondition);
     // The kubelet may take any time to stop a Pod.
-    let Some(old) = old.filter(|old| old["reason"] != "TerminationByKubelet") else {
+    let Some(old) = old.filter(|old| old.reason() != "TerminationByKubelet") else {
         return Plan::none();
     };
 
-    let since = time(text(old, "/lastTransitionTime")).unwrap_or_default();
+    let since = old.last_transition_time().unwrap_or_default();
     if let Ok(left) = Duration::try_from(STALE_AFTER - ctx.now.duration_since(since))
         && !left.is_zero()
     {
         return Plan::none().again_after(left);
     }
 
-    let reset = |old: &Value| match old["type"] == TYPE {
+    let reset = |old: &Value| match api::PodCondition(old).type_() == TYPE {
         true => condition(pod, "False", ctx),
         false => old.clone(),
     };
-    let new_conditions: Value = items(&old_conditions, "").map(reset).collect();
+    let new_conditions: Value = elements(&old_conditions).map(reset).collect();
     let write = Write::status(PODS, pod, &json!({"conditions": new_conditions}));
     Plan::writes(write.into_iter().collect())
 }

@@ -11,14 +11,15 @@ use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
 };
 
+use crate::api;
 use crate::facts::{BY_LABEL, BY_NODE, Selects, Service, selecting};
-use crate::fields::{ENDPOINT_SLICES, NODES, PODS, SERVICES, items, text};
+use crate::fields::{ENDPOINT_SLICES, NODES, PODS, SERVICES};
 use crate::service_selector::{
     Backend, backends, endpoint_port, is_headless, max_backends, services_of,
 };
 use crate::slices::{
-    BY_SERVICE, Group, MANAGED_BY, Owned, SERVICE_NAME, keys_of_slice, limit_size, managed_slices,
-    reconcile as settle, truncated,
+    BY_SERVICE, Group, MANAGED_BY, SERVICE_NAME, SliceSet, keys_of_slice, limit_size,
+    managed_slices, reconcile as reconcile_slices, truncated,
 };
 use crate::topology_hints::{self, BY_CAPACITY, BY_TOPOLOGY_MODE, ZONE};
 
@@ -46,122 +47,141 @@ pub fn controller() -> Controller {
 }
 
 /// A new node, or a change of its zone, queues the Services of its Pods.
-fn on_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let hinted = topology_hints::concerned(view, delta);
+fn on_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let hinted = topology_hints::concerned(cache, delta);
     if !delta.differs(|node| node.meta.labels.get(ZONE)) {
         return hinted;
     }
-    let pods = view.by_index(PODS, &BY_NODE, &delta.latest().key.name);
-    pods.flat_map(|pod| selecting::<Service>(view, SERVICES, pod)).chain(hinted).collect()
+    let pods = cache.by_index(PODS, &BY_NODE, &delta.latest().key.name);
+    pods.flat_map(|pod| selecting::<Service>(cache, SERVICES, pod)).chain(hinted).collect()
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(SERVICES, &key.object) else { return Plan::none() };
-    if !Service::of(row).has_backends() {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(cached_service) = cache.get(SERVICES, &key.object) else { return Plan::none() };
+    if !Service::of(cached_service).has_backends() {
         return Plan::none();
     }
-    let service = row.tree();
-    let families: Vec<Family> = items(&service, "/spec/ipFamilies")
-        .filter_map(|family| Family::parse(family.as_str()?))
-        .collect();
-    let mut groups: Vec<Group> = Vec::new();
-    let mut pods = backends(view, row);
-    for pod in pods.by_ref().take(max_backends(&service)) {
-        let node = view.get(NODES, &ObjectKey::new("", pod.node()));
-        if node.is_none() && service["spec"]["publishNotReadyAddresses"] != true {
-            continue;
-        }
-        let ports = ports(&service, &pod);
-        for family in &families {
-            let addresses = pod.of_family(*family);
-            if addresses.is_empty() {
-                continue;
-            }
-            let endpoint = endpoint(&service, row, &pod, node, addresses);
-            let same = |group: &&mut Group| group.family == *family && group.ports == ports;
-            match groups.iter_mut().find(same) {
-                Some(group) => group.endpoints.push(endpoint),
-                None => groups.push(Group {
-                    family: *family,
-                    ports: ports.clone(),
-                    endpoints: Vec::from([endpoint]),
-                }),
-            }
-        }
-    }
-    let existing = managed_slices(view, &row.key, MANAGER);
-    let labels = labels(&service, row);
-    let owned = Owned {
-        owner: row,
-        namespace: &row.key.namespace,
+
+    let tree = cached_service.tree();
+    let service = api::Service(&tree);
+    let families: Vec<Family> = service.spec().ip_families().filter_map(Family::parse).collect();
+
+    let mut pods = backends(cache, cached_service);
+    let pods_within_limit = pods.by_ref().take(max_backends(service));
+    let mut groups = group_endpoints(cache, cached_service, service, &families, pods_within_limit);
+    let has_excess_pods = pods.next().is_some();
+
+    let existing = managed_slices(cache, &cached_service.key, MANAGER);
+    let labels = labels(service, cached_service);
+    let slice_set = SliceSet {
+        owner: cached_service,
+        namespace: &cached_service.key.namespace,
         resource: SERVICES,
         kind: "Service",
         labels,
         annotations: Value::Null,
-        pods: Some(view),
+        pods: Some(cache),
         seed: ctx.seed,
     };
-    let hinted = families.iter().filter(|_| Service::of(row).wants_hints);
-    let excess = pods.next().map(|_| truncated(row, "Service", "ports times Pods exceed 262144"));
-    let mut events = Vec::from_iter(limit_size(&owned, &mut groups).or(excess));
-    events.extend(hinted.filter_map(|it| add_hints(view, row, *it, &mut groups)));
 
-    let message = format!("Error updating Endpoint Slices for Service {}: ", row.key);
+    let excess = has_excess_pods
+        .then(|| truncated(cached_service, "Service", "ports times Pods exceed 262144"));
+    let mut events = Vec::from_iter(limit_size(&slice_set, &mut groups).or(excess));
+    if Service::of(cached_service).wants_hints {
+        for family in &families {
+            events.extend(add_hints(cache, cached_service, *family, &mut groups));
+        }
+    }
+
+    let message = format!("Error updating Endpoint Slices for Service {}: ", cached_service.key);
     let reason = "FailedToUpdateEndpointSlices";
-    let on_refusal = Some(Event::about(row, "v1", "Service", EventKind::Warning, reason, message));
-    Plan { events, on_refusal, ..settle(&owned, &families, &existing, groups) }
+    let on_refusal =
+        Some(Event::about(cached_service, "v1", "Service", EventKind::Warning, reason, message));
+    Plan { events, on_refusal, ..reconcile_slices(&slice_set, &families, &existing, groups) }
+}
+
+/// The endpoints of Pods, by family and ports.
+fn group_endpoints<'a>(
+    cache: &InformerCache,
+    cached_service: &CachedObject,
+    service: api::Service<'_>,
+    families: &[Family],
+    pods: impl Iterator<Item = Backend<'a>>,
+) -> Vec<Group> {
+    let mut groups = Vec::new();
+    for pod in pods {
+        let node = cache.get(NODES, &ObjectKey::new("", pod.node()));
+        if node.is_none() && !service.spec().publish_not_ready_addresses() {
+            continue;
+        }
+
+        let ports = ports(service, &pod);
+        for family in families {
+            let addresses = pod.of_family(*family);
+            if !addresses.is_empty() {
+                let endpoint = endpoint(service, cached_service, &pod, node, addresses);
+                Group::add(&mut groups, *family, &ports, endpoint);
+            }
+        }
+    }
+    groups
 }
 
 /// Adds topology aware hints to the endpoints of a family, or returns the Event that says why it
 /// cannot.
 fn add_hints(
-    view: &InformerCache,
-    row: &CachedObject,
+    cache: &InformerCache,
+    service: &CachedObject,
     family: Family,
     groups: &mut [Group],
 ) -> Option<Event> {
     let groups = groups.iter_mut().filter(|group| group.family == family);
     let endpoints = groups.flat_map(|group| &mut group.endpoints);
-    let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] == true);
-    let why = topology_hints::add(view, ready.collect()).err()?;
+    let ready =
+        endpoints.filter(|endpoint| api::Endpoint(endpoint).conditions().ready() == Some(true));
+    let why = topology_hints::add(cache, ready.collect()).err()?;
+
+    let reason = "TopologyAwareHintsDisabled";
     let why = format!("{why}, addressType: {}", family.word());
-    Some(Event::about(row, "v1", "Service", EventKind::Warning, "TopologyAwareHintsDisabled", why))
+    Some(Event::about(service, "v1", "Service", EventKind::Warning, reason, why))
 }
 
-fn ports(service: &Value, pod: &Backend<'_>) -> Value {
-    let ports = items(service, "/spec/ports");
+fn ports(service: api::Service<'_>, pod: &Backend<'_>) -> Value {
+    let ports = service.spec().ports();
     ports.filter_map(|port| Some(endpoint_port(port, pod.port(port)?))).collect()
 }
 
 /// The Service's labels, with those for the service name and the manager.
-fn labels(service: &Value, row: &CachedObject) -> Value {
-    let mut labels = json!(*row.meta.labels);
+fn labels(service: api::Service<'_>, cached_service: &CachedObject) -> Value {
+    let mut labels = json!(*cached_service.meta.labels);
     for reserved in [SERVICE_NAME, MANAGED_BY, HEADLESS] {
         labels.as_object_mut().map(|labels| labels.remove(reserved));
     }
     if is_headless(service) {
         labels[HEADLESS] = "".into();
     }
-    labels[SERVICE_NAME] = row.key.name.as_str().into();
+    labels[SERVICE_NAME] = cached_service.key.name.as_str().into();
     labels[MANAGED_BY] = MANAGER.into();
     labels
 }
 
 fn endpoint(
-    service: &Value,
-    row: &CachedObject,
+    service: api::Service<'_>,
+    cached_service: &CachedObject,
     pod: &Backend<'_>,
     node: Option<&CachedObject>,
     addresses: Vec<alloc::string::String>,
 ) -> Value {
-    let (serving, terminating) = (pod.ready(), pod.terminating());
-    let published = service["spec"]["publishNotReadyAddresses"] == true;
-    let ready = published || serving && !terminating;
+    let serving = pod.ready();
+    let terminating = pod.terminating();
+    let publishes_not_ready = service.spec().publish_not_ready_addresses();
+    let ready = publishes_not_ready || serving && !terminating;
     let mut endpoint = json!({
         "addresses": addresses,
         "conditions": {"ready": ready, "serving": serving, "terminating": terminating},
         "targetRef": pod.target(),
     });
+
     if !pod.node().is_empty() {
         endpoint["nodeName"] = pod.node().into();
     }
@@ -169,11 +189,12 @@ fn endpoint(
     if let Some(zone) = zone {
         endpoint["zone"] = zone.as_str().into();
     }
-    if let Some(name) = pod.hostname(row) {
+    if let Some(name) = pod.hostname(cached_service) {
         endpoint["hostname"] = name.into();
     }
+
     if ready
-        && !Service::of(row).wants_hints
+        && !Service::of(cached_service).wants_hints
         && let Some(hints) = hints(service, pod, zone.map(ToString::to_string))
     {
         endpoint["hints"] = hints;
@@ -182,10 +203,15 @@ fn endpoint(
 }
 
 /// The endpoint's hints for `trafficDistribution` (KEP-4444, KEP-3015).
-fn hints(service: &Value, pod: &Backend<'_>, zone: Option<alloc::string::String>) -> Option<Value> {
-    let wish = text(service, "/spec/trafficDistribution");
-    let by_node = wish == "PreferSameNode" && !pod.node().is_empty();
-    let by_zone = matches!(wish, "PreferClose" | "PreferSameZone" | "PreferSameNode");
+fn hints(
+    service: api::Service<'_>,
+    pod: &Backend<'_>,
+    zone: Option<alloc::string::String>,
+) -> Option<Value> {
+    let distribution = service.spec().traffic_distribution();
+    let by_node = distribution == "PreferSameNode" && !pod.node().is_empty();
+    let by_zone = matches!(distribution, "PreferClose" | "PreferSameZone" | "PreferSameNode");
+
     let mut hints = json!({});
     if let Some(zone) = zone.filter(|_| by_zone) {
         hints["forZones"] = json!([{"name": zone}]);

@@ -11,11 +11,12 @@ use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
 };
 
+use crate::api;
 use crate::facts::Service;
-use crate::fields::{ENDPOINT_SLICES, ENDPOINTS, SERVICES, items, text};
+use crate::fields::{ENDPOINT_SLICES, ENDPOINTS, SERVICES};
 use crate::slices::{
-    BY_SERVICE, Group, MANAGED_BY, Owned, SERVICE_NAME, delete_slice, keys_of_slice, limit_size,
-    managed_slices, reconcile as settle, truncated,
+    BY_SERVICE, Group, MANAGED_BY, SERVICE_NAME, SliceSet, delete_slice, keys_of_slice, limit_size,
+    managed_slices, reconcile as reconcile_slices, truncated,
 };
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
@@ -45,33 +46,37 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let existing = managed_slices(view, &key.object, MANAGER);
-    let Some(row) = view.get(ENDPOINTS, &key.object) else {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let existing = managed_slices(cache, &key.object, MANAGER);
+    let Some(cached_endpoints) = cache.get(ENDPOINTS, &key.object) else {
         // The garbage collector deletes the slices that had an owner.
         let orphans = existing.into_iter().filter(|slice| slice.meta.owner_references.is_empty());
         return Plan::writes(orphans.map(delete_slice).collect());
     };
 
-    let tree = row.tree();
-    let service = view.get(SERVICES, &key.object);
-    let wanted = service.is_some_and(|service| Service::of(service).selector.is_none())
-        && row.meta.labels.get(SKIP).is_none_or(|skip| skip != "true")
-        && tree["metadata"]["annotations"].get(ELECTION).is_none();
-    if !wanted {
+    let tree = cached_endpoints.tree();
+    let endpoints = api::Endpoints(&tree);
+    let service = cache.get(SERVICES, &key.object);
+    let is_mirrored = service.is_some_and(|service| Service::of(service).selector.is_none())
+        && cached_endpoints.meta.labels.get(SKIP).is_none_or(|skip| skip != "true")
+        && endpoints.metadata().annotations().get(ELECTION).is_none();
+    if !is_mirrored {
         return Plan::writes(existing.into_iter().map(delete_slice).collect());
     }
-    let mut labels = json!(*row.meta.labels);
-    labels[SERVICE_NAME] = row.key.name.as_str().into();
+
+    let mut labels = json!(*cached_endpoints.meta.labels);
+    labels[SERVICE_NAME] = cached_endpoints.key.name.as_str().into();
     labels[MANAGED_BY] = MANAGER.into();
-    let mut annotations = tree["metadata"]["annotations"].clone();
+
+    let mut annotations = endpoints.metadata().annotations().clone();
     if let Some(annotations) = annotations.as_object_mut() {
         annotations.remove(crate::slices::LAST_CHANGE_TRIGGER_TIME);
         annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
     }
-    let owned = Owned {
-        owner: row,
-        namespace: &row.key.namespace,
+
+    let slice_set = SliceSet {
+        owner: cached_endpoints,
+        namespace: &cached_endpoints.key.namespace,
         resource: ENDPOINTS,
         kind: "Endpoints",
         labels,
@@ -79,49 +84,46 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         pods: None,
         seed: ctx.seed,
     };
-    let mut groups = groups(&tree);
-    let excess = items(&tree, "/subsets").nth(MAX_SUBSETS);
-    let excess = excess.map(|_| truncated(row, "Endpoints", "there are over 1000 subsets"));
-    let events = limit_size(&owned, &mut groups).or(excess);
-    let events = events.into_iter().chain(too_many_addresses(row, &tree));
-    events.fold(settle(&owned, &[], &existing, groups), Plan::with_event)
+
+    let mut groups = groups(endpoints);
+    let excess = endpoints.subsets().nth(MAX_SUBSETS);
+    let excess =
+        excess.map(|_| truncated(cached_endpoints, "Endpoints", "there are over 1000 subsets"));
+    let events = limit_size(&slice_set, &mut groups).or(excess);
+    let events = events.into_iter().chain(too_many_addresses(cached_endpoints, endpoints));
+    events.fold(reconcile_slices(&slice_set, &[], &existing, groups), Plan::with_event)
 }
 
 /// The Event for subsets with more than [`MAX_MIRRORED`] addresses.
-fn too_many_addresses(endpoints: &CachedObject, tree: &Value) -> Option<Event> {
-    let excess = |subset: &Value| {
-        let addresses = items(subset, "/addresses").chain(items(subset, "/notReadyAddresses"));
+fn too_many_addresses(
+    cached_endpoints: &CachedObject,
+    endpoints: api::Endpoints<'_>,
+) -> Option<Event> {
+    let excess = |subset: api::EndpointSubset<'_>| {
+        let addresses = subset.addresses().chain(subset.not_ready_addresses());
         addresses.count().saturating_sub(MAX_MIRRORED)
     };
-    let skipped: usize = items(tree, "/subsets").map(excess).sum();
+    let skipped: usize = endpoints.subsets().map(excess).sum();
 
     let message = format!(
         "A max of {MAX_MIRRORED} addresses can be mirrored to EndpointSlices per Endpoints \
          subset. {skipped} addresses were skipped"
     );
     let reason = "TooManyAddressesToMirror";
-    (skipped > 0)
-        .then(|| Event::about(endpoints, "v1", "Endpoints", EventKind::Warning, reason, message))
+    (skipped > 0).then(|| {
+        Event::about(cached_endpoints, "v1", "Endpoints", EventKind::Warning, reason, message)
+    })
 }
 
-fn groups(endpoints: &Value) -> Vec<Group> {
+fn groups(endpoints: api::Endpoints<'_>) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
-    for subset in items(endpoints, "/subsets").take(MAX_SUBSETS) {
-        let ports: Value = items(subset, "/ports").map(port).collect();
-        let ready = items(subset, "/addresses").map(|address| (address, true));
-        let others = items(subset, "/notReadyAddresses").map(|address| (address, false));
-        for (address, ready) in ready.chain(others).take(MAX_MIRRORED) {
-            let Ok(ip) = text(address, "/ip").parse::<IpAddr>() else { continue };
-            let (family, endpoint) = (Family::of(ip), endpoint(address, ip, ready));
-            let same = |group: &&mut Group| group.family == family && group.ports == ports;
-            match groups.iter_mut().find(same) {
-                Some(group) => group.endpoints.push(endpoint),
-                None => groups.push(Group {
-                    family,
-                    ports: ports.clone(),
-                    endpoints: Vec::from([endpoint]),
-                }),
-            }
+    for subset in endpoints.subsets().take(MAX_SUBSETS) {
+        let ports: Value = subset.ports().json().iter().map(port).collect();
+        let ready = subset.addresses().map(|address| (address, true));
+        let not_ready = subset.not_ready_addresses().map(|address| (address, false));
+        for (address, ready) in ready.chain(not_ready).take(MAX_MIRRORED) {
+            let Ok(ip) = address.ip().parse::<IpAddr>() else { continue };
+            Group::add(&mut groups, Family::of(ip), &ports, endpoint(address.json(), ip, ready));
         }
     }
     groups

@@ -11,9 +11,10 @@ use knarr_reconcile_core::{
     Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
+use crate::api;
 use crate::controller_ref::controller_reference;
 use crate::facts::{BY_VOLUME_CLAIM, Pod};
-use crate::fields::{PERSISTENT_VOLUME_CLAIMS as CLAIMS, PODS, items, text};
+use crate::fields::{PERSISTENT_VOLUME_CLAIMS as CLAIMS, PODS, copy_labels_and_annotations};
 
 /// The controller's definition.
 pub fn controller() -> Controller {
@@ -34,49 +35,51 @@ fn pod_with_claims(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The keys of the Pods whose claim was deleted.
-fn keys_of_claim(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_claim(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let Some(gone) = delta.old.filter(|_| delta.new.is_none()) else { return Vec::new() };
     let claim = format!("{}/{}", gone.key.namespace, gone.key.name);
-    let pods = view.by_index(PODS, &BY_VOLUME_CLAIM, &claim);
+    let pods = cache.by_index(PODS, &BY_VOLUME_CLAIM, &claim);
     pods.map(|pod| Key::new(PODS, pod.key.clone())).collect()
 }
 
-fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(PODS, &key.object).filter(|row| !row.meta.deleting()) else {
+fn reconcile(cache: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
+    let Some(pod) = cache.get(PODS, &key.object).filter(|pod| !pod.meta.deleting()) else {
         return Plan::none();
     };
-    let pod = row.tree();
-    let owner = controller_reference("v1", "Pod", row);
-    let event = |why| Event::about(row, "v1", "Pod", EventKind::Warning, "FailedBinding", why);
+
+    let tree = pod.tree();
+    let ObjectKey { namespace, name: pod_name } = &*pod.key;
+    let owner = controller_reference("v1", "Pod", pod);
+    let event = |why| Event::about(pod, "v1", "Pod", EventKind::Warning, "FailedBinding", why);
+
     let mut writes = Vec::new();
-    for volume in items(&pod, "/spec/volumes").filter(|volume| volume["ephemeral"].is_object()) {
-        let volume_name = text(volume, "/name");
-        let name = ephemeral_claim(&row.key.name, volume_name);
-        match view.get(CLAIMS, &ObjectKey::new(&*row.key.namespace, &*name)) {
-            None => writes.push(claim(volume, &name, &owner, &row.key.namespace)),
-            Some(found) if found.meta.controller().is_some_and(|o| *o.uid == *row.meta.uid) => {}
-            Some(_) => {
-                let ObjectKey { namespace, name: pod } = &*row.key;
-                return Plan::none().with_event(event(format!(
-                    "ephemeral volume {volume_name}: PVC {namespace}/{name} was not created for \
-                     pod {namespace}/{pod} (pod is not owner)"
-                )));
-            }
+    let volumes = api::Pod(&tree).spec().volumes();
+    for volume in volumes.filter(|volume| volume.ephemeral().json().is_object()) {
+        let volume_name = volume.name();
+        let name = ephemeral_claim(pod_name, volume_name);
+        let Some(claim) = cache.get(CLAIMS, &ObjectKey::new(namespace, &*name)) else {
+            writes.push(create_claim(volume, &name, &owner, namespace));
+            continue;
+        };
+
+        if claim.meta.controller().is_none_or(|controller| controller.uid != pod.meta.uid) {
+            return Plan::none().with_event(event(format!(
+                "ephemeral volume {volume_name}: PVC {namespace}/{name} was not created for \
+                 pod {namespace}/{pod_name} (pod is not owner)"
+            )));
         }
     }
+
     let refusal = event("ephemeral volume: create PVC: ".into());
     Plan { on_refusal: Some(refusal), ..Plan::writes(writes) }
 }
 
-fn claim(volume: &Value, name: &str, owner: &Value, namespace: &str) -> Write {
-    let template = &volume["ephemeral"]["volumeClaimTemplate"];
+fn create_claim(volume: api::Volume<'_>, name: &str, owner: &Value, namespace: &str) -> Write {
+    let template = volume.ephemeral().volume_claim_template();
     let mut metadata = json!({"name": name, "namespace": namespace, "ownerReferences": [owner]});
-    for part in ["labels", "annotations"] {
-        if let Some(value) = template["metadata"].get(part) {
-            metadata[part] = value.clone();
-        }
-    }
+    copy_labels_and_annotations(template.metadata(), &mut metadata);
+
     let object = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata,
-        "spec": template["spec"]});
+        "spec": template.spec().json()});
     Write::create(CLAIMS, namespace, object)
 }

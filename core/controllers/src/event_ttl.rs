@@ -25,19 +25,20 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(EVENTS, &key.object).filter(|row| !row.meta.deleting()) else {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(event) = cache.get(EVENTS, &key.object).filter(|event| !event.meta.deleting()) else {
         return Plan::none();
     };
-    let age = last_observed(row).map(|at| ctx.now.duration_since(at)).unwrap_or_default();
+
+    let age = last_observed(event).map(|at| ctx.now.duration_since(at)).unwrap_or_default();
     let age = Duration::try_from(age).unwrap_or_default();
     match ctx.config.event_ttl.unwrap_or(TTL).checked_sub(age) {
         Some(left) if !left.is_zero() => Plan::none().again_after(left),
-        _ => Plan::writes([Write::delete(EVENTS, row).if_unchanged(row)].into()),
+        _ => Plan::writes([Write::delete(EVENTS, event).if_unchanged(event)].into()),
     }
 }
 
-fn last_observed(row: &CachedObject) -> Option<Timestamp> {
-    let times = TIMESTAMP_FIELDS.iter().filter_map(|path| row.field(path).as_str()?.parse().ok());
-    times.chain(row.meta.creation_timestamp).max()
+fn last_observed(event: &CachedObject) -> Option<Timestamp> {
+    let times = TIMESTAMP_FIELDS.iter().filter_map(|path| event.field(path).as_str()?.parse().ok());
+    times.chain(event.meta.creation_timestamp).max()
 }

@@ -3,11 +3,13 @@
 use alloc::string::{String, ToString};
 
 use jiff::Timestamp;
-use knarr_api_core::Resource;
 pub(crate) use knarr_api_core::json::{items, text};
+use knarr_api_core::{ObjectKey, Resource};
 use knarr_gostd_core::fnv::fnv32a;
 use knarr_json_core::Value;
 use knarr_reconcile_core::{CachedObject, Ctx};
+
+use crate::api;
 
 pub(crate) const NODES: Resource = Resource::new("v1", "nodes");
 pub(crate) const PODS: Resource = Resource::new("v1", "pods");
@@ -41,13 +43,22 @@ pub(crate) const RESOURCE_CLAIM_TEMPLATES: Resource =
 pub(crate) const CLUSTER_ROLES: Resource =
     Resource::new("rbac.authorization.k8s.io/v1", "clusterroles");
 
-/// The number at a JSON pointer.
-pub(crate) fn int(tree: &Value, pointer: &str) -> Option<i64> {
-    tree.pointer(pointer).and_then(Value::as_i64)
+/// Orders objects by age, the oldest first, and then by name.
+pub(crate) fn creation_order(object: &CachedObject) -> (Option<Timestamp>, &ObjectKey) {
+    (object.meta.creation_timestamp, &object.key)
+}
+
+/// Copies a template's labels and annotations into the metadata of a new object.
+pub(crate) fn copy_labels_and_annotations(template: api::ObjectMeta<'_>, metadata: &mut Value) {
+    for field in ["labels", "annotations"] {
+        if let Some(value) = template.json().get(field) {
+            metadata[field] = value.clone();
+        }
+    }
 }
 
 /// A status count, omitted if it is zero, as upstream.
-pub(crate) fn count(number: i64) -> Value {
+pub(crate) fn omit_zero(number: i64) -> Value {
     if number == 0 { Value::Null } else { number.into() }
 }
 
@@ -63,7 +74,8 @@ pub(crate) fn timestamp(time: Timestamp) -> String {
 
 /// Whether a live read returned the cached object. One that was imported from etcd may lack a UID.
 pub(crate) fn is_same_object(live: &Value, cached: &CachedObject) -> bool {
-    !live.is_null() && text(live, "/metadata/uid") == &*cached.meta.uid
+    let live_uid = api::Object(live).metadata().uid().unwrap_or_default();
+    !live.is_null() && live_uid == &*cached.meta.uid
 }
 
 /// Parses a time in the API's format.

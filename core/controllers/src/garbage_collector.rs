@@ -9,6 +9,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use knarr_api_core::json::elements;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
@@ -16,8 +17,9 @@ use knarr_reconcile_core::{
     InformerCache, Key, KindRow, Owner, Plan, Wake, Watch, Write,
 };
 
+use crate::api;
 use crate::facts::BY_OWNER;
-use crate::fields::{NAMESPACES, items, text, time};
+use crate::fields::NAMESPACES;
 
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
@@ -28,10 +30,11 @@ const UNKNOWN_KIND_RETRY: Duration = Duration::from_secs(1);
 /// Finds terminating objects that wait for their dependents, by UID.
 const WAITING: Index = Index {
     name: "waiting",
-    values: |row| {
-        let waits = [FOREGROUND, ORPHAN].iter().any(|finalizer| row.meta.has_finalizer(finalizer));
-        let waits = waits && row.meta.deleting();
-        if waits { [row.meta.uid.to_string()].into() } else { Vec::new() }
+    values: |object| {
+        let waits =
+            [FOREGROUND, ORPHAN].iter().any(|finalizer| object.meta.has_finalizer(finalizer));
+        let waits = waits && object.meta.deleting();
+        if waits { [object.meta.uid.to_string()].into() } else { Vec::new() }
     },
 };
 
@@ -43,7 +46,7 @@ pub fn controller(resources: &[Resource]) -> Controller {
         watches: resources
             .iter()
             .chain([&CUSTOM_KINDS])
-            .map(|resource| Watch::new(*resource, Wake::With(concerned)))
+            .map(|resource| Watch::new(*resource, Wake::With(keys_of_change)))
             .map(|watch| watch.with_indexes(&[BY_OWNER, WAITING]))
             .collect(),
         reconcile,
@@ -52,89 +55,121 @@ pub fn controller(resources: &[Resource]) -> Controller {
 
 /// The keys for a change: the object, its owners if they may wait for it, and its dependents if it
 /// is deleted.
-fn concerned(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_change(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let mut keys = Vec::new();
-    if !delta.differs(|row| (&row.meta.owner_references, &row.meta.finalizers, row.meta.deleting()))
-    {
+    if !delta.differs(|object| {
+        (&object.meta.owner_references, &object.meta.finalizers, object.meta.deleting())
+    }) {
         return keys;
     }
-    let key = |(resource, row): (Resource, &CachedObject)| Key::new(resource, row.key.clone());
-    let row = delta.latest();
-    if !row.meta.owner_references.is_empty() || !row.meta.finalizers.is_empty() {
-        keys.push(key((delta.resource, row)));
+
+    let key =
+        |(resource, object): (Resource, &CachedObject)| Key::new(resource, object.key.clone());
+    let object = delta.latest();
+    if !object.meta.owner_references.is_empty() || !object.meta.finalizers.is_empty() {
+        keys.push(key((delta.resource, object)));
     }
-    for owner in delta.rows().flat_map(|row| &*row.meta.owner_references) {
-        keys.extend(view.everywhere(&WAITING, &owner.uid).map(key));
+
+    for owner in delta.rows().flat_map(|object| &*object.meta.owner_references) {
+        keys.extend(cache.everywhere(&WAITING, &owner.uid).map(key));
     }
-    if delta.new.is_none_or(|row| row.meta.deleting()) {
-        keys.extend(dependents(view, row).map(key));
+
+    if delta.new.is_none_or(|object| object.meta.deleting()) {
+        keys.extend(dependents(cache, object).map(key));
     }
     keys
 }
 
 /// The objects of every kind that have an owner reference to this one.
 fn dependents<'a>(
-    view: &'a InformerCache,
-    row: &CachedObject,
+    cache: &'a InformerCache,
+    object: &CachedObject,
 ) -> impl Iterator<Item = (Resource, &'a CachedObject)> {
-    view.everywhere(&BY_OWNER, &row.meta.uid)
+    cache.everywhere(&BY_OWNER, &object.meta.uid)
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let resource = key.resource;
-    let Some(row) = view.get(resource, &key.object) else { return Plan::none() };
-    match row.meta.deleting() {
-        true if !row.meta.finalizers.is_empty() && is_starting(view, ctx) => Plan::view_is_behind(),
-        true if row.meta.has_finalizer(ORPHAN) => orphan(view, resource, row),
-        true if row.meta.has_finalizer(FOREGROUND) => wait_for_dependents(view, resource, row),
-        true => Plan::none(),
-        false => {
-            let mut plan = follow_owners(view, resource, row, ctx);
-            if plan.asks.is_empty() {
-                plan.events.extend(invalid_namespace(view, row, ctx));
-            }
-            plan
+    let Some(object) = cache.get(resource, &key.object) else { return Plan::none() };
+
+    if !object.meta.deleting() {
+        let mut plan = collect(cache, resource, object, ctx);
+        if plan.asks.is_empty() {
+            plan.events.extend(invalid_namespace(cache, object, ctx));
         }
+        return plan;
+    }
+
+    if !object.meta.finalizers.is_empty() && is_starting(cache, ctx) {
+        Plan::view_is_behind()
+    } else if object.meta.has_finalizer(ORPHAN) {
+        orphan(cache, resource, object)
+    } else if object.meta.has_finalizer(FOREGROUND) {
+        wait_for_dependents(cache, resource, object)
+    } else {
+        Plan::none()
     }
 }
 
+fn is_in_foreground_deletion(object: &CachedObject) -> bool {
+    object.meta.deleting() && object.meta.has_finalizer(FOREGROUND)
+}
+
 /// The Event for an object's first reference to an owner in another namespace.
-fn invalid_namespace(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Option<Event> {
-    let namespace = &row.key.namespace;
-    let is_elsewhere = |owner: &&Owner| {
-        let Some(kind) = kind_of(owner, ctx).filter(|kind| kind.namespaced) else { return false };
-        let is_in = |namespace: &str| {
-            let found = view.get(kind.resource, &ObjectKey::new(namespace, &*owner.name));
-            found.is_some_and(|found| found.meta.uid == owner.uid)
-        };
-        // Skip the search for old namespaced objects. With a cross-namespace owner they would have
-        // been collected already, so their owner was simply deleted.
-        view.watches(kind.resource)
-            && !is_in(namespace)
-            && (namespace.is_empty() || is_recently_written(row, ctx))
-            && view.all(NAMESPACES).any(|other| is_in(&other.key.name))
-    };
+fn invalid_namespace(cache: &InformerCache, object: &CachedObject, ctx: &Ctx<'_>) -> Option<Event> {
+    let namespace = &object.key.namespace;
+    let mut owners = object.meta.owner_references.iter().take(MAX_OWNERS_SEARCHED);
     let Owner { api_version, kind, name, uid, .. } =
-        row.meta.owner_references.iter().take(MAX_OWNERS_SEARCHED).find(is_elsewhere)?;
+        owners.find(|owner| is_in_other_namespace(cache, object, owner, ctx))?;
+
     let message = alloc::format!(
         "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}] \
          does not exist in namespace {namespace:?}"
     );
-    let (tree, reason) = (row.tree(), "OwnerRefInvalidNamespace");
-    let (version, kind) = (text(&tree, "/apiVersion"), text(&tree, "/kind"));
-    Some(Event::about(row, version, kind, EventKind::Warning, reason, message))
+    let reason = "OwnerRefInvalidNamespace";
+    let tree = object.tree();
+    let dependent = api::Object(&tree);
+    Some(Event::about(
+        object,
+        dependent.api_version(),
+        dependent.kind(),
+        EventKind::Warning,
+        reason,
+        message,
+    ))
 }
 
-fn is_recently_written(row: &CachedObject, ctx: &Ctx<'_>) -> bool {
-    let managers = row.field(&["metadata", "managedFields"]);
-    let times = items(&managers, "").filter_map(|entry| time(text(entry, "/time")));
-    times.chain(row.meta.creation_timestamp).any(|at| ctx.now.duration_since(at).as_secs() < 60)
+fn is_in_other_namespace(
+    cache: &InformerCache,
+    dependent: &CachedObject,
+    owner: &Owner,
+    ctx: &Ctx<'_>,
+) -> bool {
+    let Some(kind) = kind_of(owner, ctx).filter(|kind| kind.namespaced) else { return false };
+    let is_in = |namespace: &str| {
+        let found = cache.get(kind.resource, &ObjectKey::new(namespace, &*owner.name));
+        found.is_some_and(|found| found.meta.uid == owner.uid)
+    };
+
+    // Skip the search for old namespaced objects. With a cross-namespace owner they would have
+    // been collected already, so their owner was simply deleted.
+    let namespace = &dependent.key.namespace;
+    cache.watches(kind.resource)
+        && !is_in(namespace)
+        && (namespace.is_empty() || is_recently_written(dependent, ctx))
+        && cache.all(NAMESPACES).any(|other| is_in(&other.key.name))
+}
+
+fn is_recently_written(object: &CachedObject, ctx: &Ctx<'_>) -> bool {
+    let managers = object.field(&["metadata", "managedFields"]);
+    let times = elements(&managers).filter_map(|entry| api::ManagedFieldsEntry(entry).time());
+    times.chain(object.meta.creation_timestamp).any(|at| ctx.now.duration_since(at).as_secs() < 60)
 }
 
 /// Whether dependents may be missing from the cache, because a custom or aggregated resource has
 /// not been listed yet. A resource that cannot be listed blocks only for a limited time.
-fn is_starting(view: &InformerCache, ctx: &Ctx<'_>) -> bool {
-    let is_unlisted = |kind: &KindRow| view.watches(kind.resource) && !view.synced(kind.resource);
+fn is_starting(cache: &InformerCache, ctx: &Ctx<'_>) -> bool {
+    let is_unlisted = |kind: &KindRow| cache.watches(kind.resource) && !cache.synced(kind.resource);
     ctx.now.duration_since(ctx.since).as_secs() < 30 && ctx.config.kinds.iter().any(is_unlisted)
 }
 
@@ -157,134 +192,165 @@ fn locate_owner(owner: &Owner, namespace: &str, ctx: &Ctx<'_>) -> Option<(Resour
 
 /// The state of an owner.
 #[derive(Clone, Copy, PartialEq)]
-enum State {
+enum OwnerState {
     /// The owner exists, or cannot be checked.
-    Solid,
+    Present,
     /// The owner is in foreground deletion.
     Waiting,
     /// The cache has no object with the owner's UID.
     Gone,
 }
 
-fn state(view: &InformerCache, row: &CachedObject, owner: &Owner, ctx: &Ctx<'_>) -> State {
-    let Some((resource, key)) = locate_owner(owner, &row.key.namespace, ctx) else {
-        return State::Solid;
+fn owner_state(
+    cache: &InformerCache,
+    object: &CachedObject,
+    owner: &Owner,
+    ctx: &Ctx<'_>,
+) -> OwnerState {
+    let Some((resource, key)) = locate_owner(owner, &object.key.namespace, ctx) else {
+        return OwnerState::Present;
     };
-    if !view.watches(resource) {
-        return State::Solid;
+    if !cache.watches(resource) {
+        return OwnerState::Present;
     }
-    match view.get(resource, &key).filter(|live| live.meta.uid == owner.uid) {
-        None => State::Gone,
-        Some(live) => {
-            let waits = live.meta.deleting() && live.meta.has_finalizer(FOREGROUND);
-            if waits { State::Waiting } else { State::Solid }
-        }
+
+    match cache.get(resource, &key).filter(|live| live.meta.uid == owner.uid) {
+        None => OwnerState::Gone,
+        Some(live) if is_in_foreground_deletion(live) => OwnerState::Waiting,
+        Some(_) => OwnerState::Present,
     }
 }
 
 /// Deletes an object whose owners are all gone or in foreground deletion. If a live owner remains,
 /// only removes the references to the others.
-fn follow_owners(
-    view: &InformerCache,
+fn collect(
+    cache: &InformerCache,
     resource: Resource,
-    row: &CachedObject,
+    object: &CachedObject,
     ctx: &Ctx<'_>,
 ) -> Plan {
-    let owners = &row.meta.owner_references;
-    let states: Vec<State> = owners.iter().map(|owner| state(view, row, owner, ctx)).collect();
-    let any = |wanted: State| states.contains(&wanted);
-    if owners.is_empty() || states.iter().all(|state| *state == State::Solid) {
+    let owners = &object.meta.owner_references;
+    let states: Vec<OwnerState> =
+        owners.iter().map(|owner| owner_state(cache, object, owner, ctx)).collect();
+    let has_owner = |wanted: OwnerState| states.contains(&wanted);
+    if owners.is_empty() || states.iter().all(|state| *state == OwnerState::Present) {
         // A CRD or an aggregated API may define an owner's kind later.
         let has_unknown_kind = owners.iter().any(|owner| kind_of(owner, ctx).is_none());
         return Plan { back_off: has_unknown_kind.then_some(UNKNOWN_KIND_RETRY), ..Plan::none() };
     }
-    let gone = owners.iter().zip(&states).filter(|(_, state)| **state == State::Gone);
+
+    let gone = owners.iter().zip(&states).filter(|(_, state)| **state == OwnerState::Gone);
     let gone: Vec<&Owner> = gone.map(|(owner, _)| owner).collect();
-    let places = gone.iter().filter_map(|owner| locate_owner(owner, &row.key.namespace, ctx));
-    let asks: Vec<Ask> = places.map(|(resource, object)| Ask::get(resource, object)).collect();
-    let Some(answers) = ctx.answers_to(&asks) else { return Plan::ask(asks) };
-    let is_there = |(owner, live): (&&Owner, &&Value)| live["metadata"]["uid"] == *owner.uid;
-    if gone.iter().zip(&answers).any(is_there) {
-        return Plan::view_is_behind();
+    if let Some(plan) = unless_confirmed_gone(&gone, &object.key.namespace, ctx) {
+        return plan;
     }
-    if any(State::Solid) {
-        let write = retain_owners(resource, row, |at, _| states[at] == State::Solid);
+
+    if has_owner(OwnerState::Present) {
+        let write = retain_owners(resource, object, |at, _| states[at] == OwnerState::Present);
         return Plan::writes([write].into());
     }
-    let depended_on = dependents(view, row).next().is_some();
-    let is_leaving = |row: &CachedObject| row.meta.deleting() && row.meta.has_finalizer(FOREGROUND);
+
     let blocks = owners.iter().any(|owner| owner.block_owner_deletion);
     // Breaks an ownership cycle, in which foreground deletion would never end.
-    if any(State::Waiting) && blocks && dependents(view, row).any(|(_, row)| is_leaving(row)) {
-        let write = change_owners(resource, row, |_, mut owner| {
+    if has_owner(OwnerState::Waiting)
+        && blocks
+        && dependents(cache, object).any(|(_, object)| is_in_foreground_deletion(object))
+    {
+        let write = change_owners(resource, object, |_, mut owner| {
             owner["blockOwnerDeletion"] = false.into();
             Some(owner)
         });
         return Plan::writes([write].into());
     }
-    let policy = match any(State::Waiting) {
-        true if depended_on => "Foreground",
-        _ if row.meta.has_finalizer(ORPHAN) => "Orphan",
-        _ if row.meta.has_finalizer(FOREGROUND) => "Foreground",
-        _ => "Background",
+
+    let has_dependents = dependents(cache, object).next().is_some();
+    let policy = if has_owner(OwnerState::Waiting) && has_dependents {
+        "Foreground"
+    } else {
+        default_policy(object)
     };
-    Plan::writes([delete(resource, row, policy)].into())
+    Plan::writes([delete(resource, object, policy)].into())
+}
+
+/// The propagation policy that an object's finalizers ask for.
+fn default_policy(object: &CachedObject) -> &'static str {
+    if object.meta.has_finalizer(ORPHAN) {
+        "Orphan"
+    } else if object.meta.has_finalizer(FOREGROUND) {
+        "Foreground"
+    } else {
+        "Background"
+    }
+}
+
+/// The plan to return instead of a write; `None` once live reads confirm that the owners are gone.
+fn unless_confirmed_gone(owners: &[&Owner], namespace: &str, ctx: &Ctx<'_>) -> Option<Plan> {
+    let locations = owners.iter().filter_map(|owner| locate_owner(owner, namespace, ctx));
+    let asks: Vec<Ask> = locations.map(|(resource, key)| Ask::get(resource, key)).collect();
+    let Some(answers) = ctx.answers_to(&asks) else { return Some(Plan::ask(asks)) };
+
+    let any_exists = owners
+        .iter()
+        .zip(answers)
+        .any(|(owner, live)| api::Object(live).metadata().uid() == Some(&owner.uid));
+    any_exists.then(Plan::view_is_behind)
 }
 
 /// Deletes with a resourceVersion precondition, because the object may just have got another owner.
-fn delete(resource: Resource, row: &CachedObject, policy: &str) -> Write {
-    Write::delete_with(resource, row, json!({"propagationPolicy": policy})).if_unchanged(row)
+fn delete(resource: Resource, object: &CachedObject, policy: &str) -> Write {
+    Write::delete_with(resource, object, json!({"propagationPolicy": policy})).if_unchanged(object)
 }
 
 fn retain_owners(
     resource: Resource,
-    row: &CachedObject,
+    object: &CachedObject,
     keep: impl Fn(usize, &Owner) -> bool,
 ) -> Write {
-    let owners = &row.meta.owner_references;
-    change_owners(resource, row, |at, owner| keep(at, &owners[at]).then_some(owner))
+    let owners = &object.meta.owner_references;
+    change_owners(resource, object, |at, owner| keep(at, &owners[at]).then_some(owner))
 }
 
 /// Changes or drops each of the owner references.
 fn change_owners(
     resource: Resource,
-    row: &CachedObject,
+    object: &CachedObject,
     change: impl Fn(usize, Value) -> Option<Value>,
 ) -> Write {
-    let tree = row.tree();
-    let all = tree["metadata"]["ownerReferences"].as_array().cloned().unwrap_or_default();
-    let kept = all.into_iter().enumerate();
+    let tree = object.tree();
+    let references = api::Object(&tree).metadata().owner_references().to_vec();
+    let kept = references.into_iter().enumerate();
     let kept: Vec<Value> = kept.filter_map(|(at, owner)| change(at, owner)).collect();
     let list = if kept.is_empty() { Value::Null } else { kept.into() };
-    Write::patch_exact(resource, row, json!({"metadata": {"ownerReferences": list}}))
+    Write::patch_exact(resource, object, json!({"metadata": {"ownerReferences": list}}))
 }
 
 /// Removes the dependents' owner references, then the orphan finalizer.
-fn orphan(view: &InformerCache, resource: Resource, row: &CachedObject) -> Plan {
-    let writes = dependents(view, row).map(|(resource, dependent)| {
-        retain_owners(resource, dependent, |_, owner| owner.uid != row.meta.uid)
+fn orphan(cache: &InformerCache, resource: Resource, object: &CachedObject) -> Plan {
+    let writes = dependents(cache, object).map(|(resource, dependent)| {
+        retain_owners(resource, dependent, |_, owner| owner.uid != object.meta.uid)
     });
     let writes: Vec<Write> = writes.collect();
     match writes.is_empty() {
-        true => Plan::writes([drop_finalizer(resource, row, ORPHAN)].into()),
+        true => Plan::writes([drop_finalizer(resource, object, ORPHAN)].into()),
         false => Plan::writes(writes),
     }
 }
 
 /// Removes the foreground finalizer once no blocking dependent is left.
-fn wait_for_dependents(view: &InformerCache, resource: Resource, row: &CachedObject) -> Plan {
-    let holds = |dependent: &CachedObject| {
+fn wait_for_dependents(cache: &InformerCache, resource: Resource, object: &CachedObject) -> Plan {
+    let blocks_deletion = |dependent: &CachedObject| {
         let mut owners = dependent.meta.owner_references.iter();
-        owners.any(|owner| owner.uid == row.meta.uid && owner.block_owner_deletion)
+        owners.any(|owner| owner.uid == object.meta.uid && owner.block_owner_deletion)
     };
-    match dependents(view, row).any(|(_, dependent)| holds(dependent)) {
+    match dependents(cache, object).any(|(_, dependent)| blocks_deletion(dependent)) {
         true => Plan::none(),
-        false => Plan::writes([drop_finalizer(resource, row, FOREGROUND)].into()),
+        false => Plan::writes([drop_finalizer(resource, object, FOREGROUND)].into()),
     }
 }
 
-fn drop_finalizer(resource: Resource, row: &CachedObject, finalizer: &str) -> Write {
-    let kept: Vec<&String> = row.meta.finalizers.iter().filter(|f| *f != finalizer).collect();
+fn drop_finalizer(resource: Resource, object: &CachedObject, finalizer: &str) -> Write {
+    let kept: Vec<&String> =
+        object.meta.finalizers.iter().filter(|name| *name != finalizer).collect();
     let list = if kept.is_empty() { Value::Null } else { json!(kept) };
-    Write::patch_exact(resource, row, json!({"metadata": {"finalizers": list}}))
+    Write::patch_exact(resource, object, json!({"metadata": {"finalizers": list}}))
 }

@@ -12,6 +12,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use knarr_api_core::json::elements;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
@@ -19,7 +20,8 @@ use knarr_reconcile_core::{
     InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
-use crate::fields::{ENDPOINTS, JOBS, NAMESPACES, SERVICE_ACCOUNTS, items, text};
+use crate::api;
+use crate::fields::{ENDPOINTS, JOBS, NAMESPACES, SERVICE_ACCOUNTS};
 use job::{Action, BINDING_PREFIX, Run};
 pub use spec::review;
 use spec::{Inputs, secret_names};
@@ -51,11 +53,11 @@ pub fn controller() -> Controller {
         user: "system:serviceaccount:kube-system:helm-controller",
         watches: Vec::from([
             // Watches all custom kinds, because these CRDs may not be installed.
-            Watch::new(CUSTOM_KINDS, Wake::With(of_custom)),
+            Watch::new(CUSTOM_KINDS, Wake::With(keys_of_custom)),
             owned(JOBS),
             owned(SERVICE_ACCOUNTS),
-            Watch::new(SECRETS, Wake::With(of_secret)),
-            Watch::new(BINDINGS, Wake::With(of_binding)),
+            Watch::new(SECRETS, Wake::With(keys_of_secret)),
+            Watch::new(BINDINGS, Wake::With(keys_of_binding)),
             Watch::new(ENDPOINTS, Wake::Nobody),
             Watch::new(NAMESPACES, Wake::Nobody),
         ]),
@@ -63,65 +65,76 @@ pub fn controller() -> Controller {
     }
 }
 
-fn of_custom(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_custom(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let is_helm = [CHARTS, CONFIGS].contains(&delta.resource);
     is_helm.then(|| Key::new(CHARTS, delta.latest().key.clone())).into_iter().collect()
 }
 
 /// The charts that own a Secret, or read values from it.
-fn of_secret(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_secret(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let secret = &delta.latest().key;
-    let all = [CHARTS, CONFIGS].into_iter().flat_map(|it| view.in_namespace(it, &secret.namespace));
-    let readers = all.filter(|row| {
-        secret_names(&row.field(&["spec", "valuesSecrets"])).any(|name| name == secret.name)
+    let candidates = [CHARTS, CONFIGS]
+        .into_iter()
+        .flat_map(|resource| cache.in_namespace(resource, &secret.namespace));
+    let readers = candidates.filter(|object| {
+        secret_names(&object.field(&["spec", "valuesSecrets"])).any(|name| name == secret.name)
     });
-    let owners = Wake::Controller(CHARTS, KIND).keys(view, delta);
-    readers.map(|row| Key::new(CHARTS, row.key.clone())).chain(owners).collect()
+    let owners = Wake::Controller(CHARTS, KIND).keys(cache, delta);
+    readers.map(|object| Key::new(CHARTS, object.key.clone())).chain(owners).collect()
 }
 
-fn of_binding(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_binding(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let chart = delta.latest().key.name.strip_prefix(BINDING_PREFIX);
     let chart = chart.and_then(|chart| chart.split_once(':'));
     Vec::from_iter(chart.map(|(namespace, name)| Key::new(CHARTS, ObjectKey::new(namespace, name))))
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(CHARTS, &key.object) else { return unbind(view, &key.object, ctx) };
-    let chart = Chart { view, ctx, row, tree: row.tree() };
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(cached_chart) = cache.get(CHARTS, &key.object) else {
+        return unbind(cache, &key.object, ctx);
+    };
+    let chart = Chart { cache, ctx, object: cached_chart, tree: cached_chart.tree() };
+
     let annotations = &chart.tree["metadata"]["annotations"];
     let is_foreign = annotations.get("helmcharts.helm.cattle.io/unmanaged").is_some()
         || annotations
             .get("helmcharts.cattle.io/managed-by")
-            .is_some_and(|it| it != "helm-controller");
+            .is_some_and(|manager| manager != "helm-controller");
     if is_foreign {
-        return chart.release();
+        return chart.stop_managing();
     }
-    if row.meta.has_finalizer(FOREIGN_FINALIZER) {
+    if cached_chart.meta.has_finalizer(FOREIGN_FINALIZER) {
         let why = format!(
             "left to k3s's helm-controller; if that is gone, remove the finalizer \
              {FOREIGN_FINALIZER}"
         );
-        return chart.release().with_event(chart.event(EventKind::Warning, "NotInstalled", why));
+        return chart.stop_managing().with_event(chart.event(
+            EventKind::Warning,
+            "NotInstalled",
+            why,
+        ));
     }
-    let namespace = &row.key.namespace;
+
+    let namespace = &cached_chart.key.namespace;
     let is_allowed = match &ctx.config.helm.namespaces[..] {
         [] => *namespace == DEFAULT_NAMESPACE,
-        allowed => allowed.iter().any(|it| it == "*" || it == namespace),
+        allowed => allowed.iter().any(|name| name == "*" || name == namespace),
     };
-    match (is_allowed, row.meta.deleting()) {
-        (false, true) => chart.release(),
-        (false, false) if row.meta.has_finalizer(FINALIZER) => chart.release(),
-        (false, false) => Plan::writes(chart.refusal(&format!(
-            "its Job would have cluster-admin, and {namespace} is not in --helm-namespaces"
-        ))),
-        (true, true) => chart.uninstall(),
-        (true, false) => chart.install(),
+    if is_allowed {
+        return if cached_chart.meta.deleting() { chart.uninstall() } else { chart.install() };
     }
+
+    if cached_chart.meta.deleting() || cached_chart.meta.has_finalizer(FINALIZER) {
+        return chart.stop_managing();
+    }
+    let why =
+        format!("its Job would have cluster-admin, and {namespace} is not in --helm-namespaces");
+    Plan::writes(chart.refused_status(&why))
 }
 
 /// Deletes the binding of a chart that is gone. It cannot have a namespaced owner.
-fn unbind(view: &InformerCache, chart: &ObjectKey, ctx: &Ctx<'_>) -> Plan {
-    let Some(binding) = view.get(BINDINGS, &job::binding_key(chart)) else { return Plan::none() };
+fn unbind(cache: &InformerCache, chart: &ObjectKey, ctx: &Ctx<'_>) -> Plan {
+    let Some(binding) = cache.get(BINDINGS, &job::binding_key(chart)) else { return Plan::none() };
     // The cache of a custom kind may not have synced.
     let ask = Ask::get(CHARTS, chart.clone());
     match ctx.answer(&ask) {
@@ -133,9 +146,9 @@ fn unbind(view: &InformerCache, chart: &ObjectKey, ctx: &Ctx<'_>) -> Plan {
 
 /// A HelmChart during a reconcile.
 struct Chart<'a> {
-    view: &'a InformerCache,
+    cache: &'a InformerCache,
     ctx: &'a Ctx<'a>,
-    row: &'a CachedObject,
+    object: &'a CachedObject,
     tree: Value,
 }
 
@@ -150,8 +163,11 @@ enum Progress {
 impl Progress {
     fn of(job: &CachedObject) -> Self {
         let conditions = job.field(&["status", "conditions"]);
-        let has =
-            |kind| items(&conditions, "").any(|it| it["type"] == kind && it["status"] == "True");
+        let has = |kind| {
+            elements(&conditions)
+                .map(api::JobCondition)
+                .any(|condition| condition.type_() == kind && condition.status() == "True")
+        };
         match (has("Complete"), has("Failed")) {
             (true, _) => Self::Complete,
             (_, true) => Self::Failed,
@@ -164,31 +180,41 @@ impl Chart<'_> {
     fn install(&self) -> Plan {
         let problems = review(&self.tree);
         if !problems.is_empty() {
-            let job = self.job(Action::Install).filter(|it| Progress::of(it) == Progress::Running);
-            let plan = job.map_or_else(|| Plan::writes(self.revoke()), |job| self.stop(job));
-            return plan.then(self.refusal(&problems.join("; ")));
+            let job =
+                self.job(Action::Install).filter(|job| Progress::of(job) == Progress::Running);
+            let plan = job.map_or_else(|| Plan::writes(self.revoke_access()), |job| self.stop(job));
+            return plan.then(self.refused_status(&problems.join("; ")));
         }
-        if !self.row.meta.has_finalizer(FINALIZER) {
+
+        if !self.object.meta.has_finalizer(FINALIZER) {
             return self.set_finalizer(true);
         }
+
         // Deleting that CRD deletes the HelmChartConfig, which must not undo its values.
         if self.is_gone(DEFINITIONS, "helmchartconfigs.helm.cattle.io") {
             return Plan::none().again_after(WITHOUT_CRD);
         }
-        let config = self.view.get(CONFIGS, &self.row.key).map(|row| row.field(&["spec"]));
+
+        let config =
+            self.cache.get(CONFIGS, &self.object.key).map(|config| config.field(&["spec"]));
         let inputs = Inputs::new(&self.tree, config.unwrap_or_default());
         let run = Run::new(self, Action::Install, &inputs);
-        let applied = self.tree["metadata"]["annotations"][APPLIED].as_str().unwrap_or_default();
-        let is_applied = applied == run.hash;
+        let applied_hash =
+            self.tree["metadata"]["annotations"][APPLIED].as_str().unwrap_or_default();
+        let is_applied = applied_hash == run.hash;
+
         let job = self.job(Action::Install);
         let is_current = job.map_or(is_applied, |job| run.is_run_by(job));
         if !is_current && let Some(plan) = self.confirm_config(&inputs) {
             return plan;
         }
+
         match job {
-            None if is_applied => Plan::writes(self.revoke()).then(self.job_status(&run, None)),
+            None if is_applied => {
+                Plan::writes(self.revoke_access()).then(self.job_status(&run, None))
+            }
             // Until the new Job completes, the release may match neither the old nor the new hash.
-            None if !applied.is_empty() => self.annotate(""),
+            None if !applied_hash.is_empty() => self.annotate(""),
             None => self.start(&run),
             Some(job) if !is_current => self.stop(job),
             Some(job) if Progress::of(job) == Progress::Complete && !is_applied => {
@@ -202,7 +228,7 @@ impl Chart<'_> {
     /// Reads the HelmChartConfig live: a run without its values could undo them. `None` if the
     /// cache is right.
     fn confirm_config(&self, inputs: &Inputs<'_>) -> Option<Plan> {
-        let ask = Ask::get(CONFIGS, (*self.row.key).clone());
+        let ask = Ask::get(CONFIGS, (*self.object.key).clone());
         match self.ctx.answer(&ask) {
             None => Some(Plan::ask([ask].into())),
             Some(live) => (live["spec"] != inputs.config).then(Plan::view_is_behind),
@@ -210,77 +236,92 @@ impl Chart<'_> {
     }
 
     fn uninstall(&self) -> Plan {
-        let meta = &self.row.meta;
+        let meta = &self.object.meta;
         // No Job can start in a terminating namespace, and deleting the CRD must not delete data.
         if !meta.has_finalizer(FINALIZER)
             || meta.has_finalizer("orphan")
-            || self.is_gone(NAMESPACES, &self.row.key.namespace)
+            || self.is_gone(NAMESPACES, &self.object.key.namespace)
             || self.is_gone(DEFINITIONS, "helmcharts.helm.cattle.io")
         {
-            return self.release();
+            return self.stop_managing();
         }
+
         // The garbage collector would delete a new Job.
         if meta.has_finalizer("foregroundDeletion") {
             return Plan::none();
         }
+
         let inputs = Inputs::new(&self.tree, Value::Null);
         let run = Run::new(self, Action::Delete, &inputs);
         match (self.job(Action::Install), self.job(Action::Delete)) {
             (Some(job), _) => self.stop(job),
             (None, None) => self.start(&run),
             (None, Some(job)) if !run.is_run_by(job) => self.stop(job),
-            (None, Some(job)) if Progress::of(job) == Progress::Complete => self.release(),
+            (None, Some(job)) if Progress::of(job) == Progress::Complete => self.stop_managing(),
             (None, Some(job)) => self.follow(&run, job),
         }
     }
 
     /// Whether a cluster-scoped object is missing or terminating.
     fn is_gone(&self, resource: Resource, name: &str) -> bool {
-        self.view.get(resource, &ObjectKey::new("", name)).is_none_or(|row| row.meta.deleting())
+        self.cache
+            .get(resource, &ObjectKey::new("", name))
+            .is_none_or(|object| object.meta.deleting())
     }
 
     fn owned(&self, resource: Resource) -> impl Iterator<Item = &CachedObject> {
-        let all = self.view.in_namespace(resource, &self.row.key.namespace);
-        all.filter(|row| row.meta.controller().is_some_and(|owner| owner.uid == self.row.meta.uid))
+        let objects = self.cache.in_namespace(resource, &self.object.key.namespace);
+        objects.filter(|object| {
+            object.meta.controller().is_some_and(|owner| owner.uid == self.object.meta.uid)
+        })
     }
 
     fn job(&self, action: Action) -> Option<&CachedObject> {
-        let name = action.job_name(&self.row.key.name);
+        let name = action.job_name(&self.object.key.name);
         self.owned(JOBS).find(|job| job.key.name == name)
     }
 
     /// Creates what a Job needs and lacks.
-    fn grant(&self, run: &Run<'_>) -> Vec<Write> {
-        let key = &*self.row.key;
-        let lacks = |resource, object: &Value| {
-            !self.owned(resource).any(|row| row.key.name == text(object, "/metadata/name"))
-        };
-        let own = [(SECRETS, run.secret()), (SERVICE_ACCOUNTS, run.service_account())];
-        let own = own.into_iter().filter(|(resource, object)| lacks(*resource, object));
-        let own = own.map(|(resource, object)| Write::create(resource, &key.namespace, object));
-        let mut writes: Vec<Write> = own.collect();
+    fn grant_access(&self, run: &Run<'_>) -> Vec<Write> {
+        let key = &*self.object.key;
+        let mut writes = Vec::new();
+        for (resource, object) in
+            [(SECRETS, run.secret()), (SERVICE_ACCOUNTS, run.service_account())]
+        {
+            let name = api::Object(&object).metadata().name();
+            if !self.owned(resource).any(|existing| existing.key.name == name) {
+                writes.push(Write::create(resource, &key.namespace, object));
+            }
+        }
+
         // The binding follows the account, so that it never names someone else's.
-        if writes.is_empty() && self.view.get(BINDINGS, &job::binding_key(key)).is_none() {
+        if writes.is_empty() && self.cache.get(BINDINGS, &job::binding_key(key)).is_none() {
             writes.push(Write::create(BINDINGS, "", run.binding()));
         }
         writes
     }
 
     /// Deletes what only a running Job needs.
-    fn revoke(&self) -> Vec<Write> {
-        let binding = self.view.get(BINDINGS, &job::binding_key(&self.row.key));
-        let of = |resource| self.owned(resource).map(move |row| Write::delete(resource, row));
-        let binding = binding.map(|row| Write::delete(BINDINGS, row));
-        binding.into_iter().chain(of(SERVICE_ACCOUNTS)).chain(of(SECRETS)).collect()
+    fn revoke_access(&self) -> Vec<Write> {
+        let binding = self.cache.get(BINDINGS, &job::binding_key(&self.object.key));
+        let delete_owned =
+            |resource| self.owned(resource).map(move |object| Write::delete(resource, object));
+        let binding = binding.map(|object| Write::delete(BINDINGS, object));
+        binding
+            .into_iter()
+            .chain(delete_owned(SERVICE_ACCOUNTS))
+            .chain(delete_owned(SECRETS))
+            .collect()
     }
 
     fn start(&self, run: &Run<'_>) -> Plan {
-        let stale = self.owned(SECRETS).filter(|row| row.key.name != run.secret_name());
-        let mut writes = Vec::from_iter(stale.map(|row| Write::delete(SECRETS, row)));
-        writes.extend(self.grant(run));
+        let stale = self.owned(SECRETS).filter(|object| object.key.name != run.secret_name());
+        let mut writes = Vec::from_iter(stale.map(|object| Write::delete(SECRETS, object)));
+        writes.extend(self.grant_access(run));
+
         let mut plan = Plan::writes(writes);
         if !plan.has_requests() {
-            let job = Write::create(JOBS, &self.row.key.namespace, run.job());
+            let job = Write::create(JOBS, &self.object.key.namespace, run.job());
             let message = format!("Running helm in Job {}", run.job_name());
             plan = plan.then_reported(job, self.event(EventKind::Normal, "ApplyJob", message));
         }
@@ -298,50 +339,60 @@ impl Chart<'_> {
 
     fn follow(&self, run: &Run<'_>, job: &CachedObject) -> Plan {
         let progress = Progress::of(job);
-        let writes = if progress == Progress::Running { self.grant(run) } else { self.revoke() };
+        let writes = if progress == Progress::Running {
+            self.grant_access(run)
+        } else {
+            self.revoke_access()
+        };
         let failure = (progress == Progress::Failed).then_some("its Job has failed");
         Plan::writes(writes).then(self.job_status(run, failure))
     }
 
     /// Stops managing the chart, and leaves its release as it is.
-    fn release(&self) -> Plan {
-        let finalizer = self.row.meta.has_finalizer(FINALIZER).then(|| self.set_finalizer(false));
-        Plan::writes(self.revoke()).then(finalizer.unwrap_or_default().stages.concat())
+    fn stop_managing(&self) -> Plan {
+        let finalizer =
+            self.object.meta.has_finalizer(FINALIZER).then(|| self.set_finalizer(false));
+        Plan::writes(self.revoke_access()).then(finalizer.unwrap_or_default().stages.concat())
     }
 
     fn set_finalizer(&self, is_set: bool) -> Plan {
-        let others = self.row.meta.finalizers.iter().filter(|it| *it != FINALIZER).cloned();
-        let all: Vec<String> = others.chain(is_set.then(|| FINALIZER.to_string())).collect();
-        self.patch_metadata(json!({"finalizers": all}))
+        let others = self.object.meta.finalizers.iter().filter(|name| *name != FINALIZER).cloned();
+        let finalizers: Vec<String> = others.chain(is_set.then(|| FINALIZER.to_string())).collect();
+        self.patch_metadata(json!({"finalizers": finalizers}))
     }
 
-    fn annotate(&self, applied: &str) -> Plan {
-        self.patch_metadata(json!({"annotations": {APPLIED: applied}}))
+    fn annotate(&self, applied_hash: &str) -> Plan {
+        self.patch_metadata(json!({"annotations": {APPLIED: applied_hash}}))
     }
 
     fn patch_metadata(&self, metadata: Value) -> Plan {
-        Plan::writes([Write::patch_exact(CHARTS, self.row, json!({"metadata": metadata}))].into())
+        Plan::writes(
+            [Write::patch_exact(CHARTS, self.object, json!({"metadata": metadata}))].into(),
+        )
     }
 
     /// The status with k3s's conditions.
     fn job_status(&self, run: &Run<'_>, failure: Option<&str>) -> Vec<Write> {
-        let message =
-            format!("Applying HelmChart using Job {}/{}", self.row.key.namespace, run.job_name());
+        let message = format!(
+            "Applying HelmChart using Job {}/{}",
+            self.object.key.namespace,
+            run.job_name()
+        );
         let created = json!({"type": "JobCreated", "status": "True",
             "reason": "Job created", "message": message});
         let failed = failed_condition(failure.map(|why| ("Job failed", why)));
         let status = json!({"jobName": run.job_name(), "conditions": [created, failed]});
-        Write::status(CHARTS, self.row, &status).into_iter().collect()
+        Write::status(CHARTS, self.object, &status).into_iter().collect()
     }
 
-    fn refusal(&self, why: &str) -> Vec<Write> {
+    fn refused_status(&self, why: &str) -> Vec<Write> {
         let created = json!({"type": "JobCreated", "status": "False"});
         let status = json!({"conditions": [created, failed_condition(Some(("Refused", why)))]});
-        Write::status(CHARTS, self.row, &status).into_iter().collect()
+        Write::status(CHARTS, self.object, &status).into_iter().collect()
     }
 
     fn event(&self, kind: EventKind, reason: &'static str, message: impl Into<String>) -> Event {
-        Event::about(self.row, API_VERSION, KIND, kind, reason, message)
+        Event::about(self.object, API_VERSION, KIND, kind, reason, message)
     }
 }
 

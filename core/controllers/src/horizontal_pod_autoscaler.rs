@@ -17,8 +17,9 @@ use knarr_reconcile_core::{
     Wake, Watch, Write, error_message,
 };
 
+use crate::api;
 use crate::facts::{BY_LABEL, selected};
-use crate::fields::{PODS, int, items, stamp, text};
+use crate::fields::{PODS, stamp};
 
 mod behavior;
 mod metrics;
@@ -49,21 +50,31 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let row = view.get(AUTOSCALERS, &key.object).filter(|row| !row.meta.deleting());
-    let Some(row) = row else { return Plan::none() };
-    let history = History::of(row);
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let autoscaler =
+        cache.get(AUTOSCALERS, &key.object).filter(|autoscaler| !autoscaler.meta.deleting());
+    let Some(autoscaler) = autoscaler else { return Plan::none() };
+
+    let history = History::of(autoscaler);
     // The controller's own status write must not cause another sync.
-    let rest = history.looked + PERIOD - ctx.now.as_second();
-    if (1..=PERIOD).contains(&rest) {
-        return Plan::none().again_after(Duration::from_secs(rest.unsigned_abs()));
+    let seconds_left = history.looked + PERIOD - ctx.now.as_second();
+    if (1..=PERIOD).contains(&seconds_left) {
+        return Plan::none().again_after(Duration::from_secs(seconds_left.unsigned_abs()));
     }
 
     let rescale = ctx.soft_state.and_then(Rescale::decode);
-    let unrecorded = rescale.filter(|rescale| rescale.is_missing_from(row, &history));
-    let look = Look { row, view, ctx, history, unrecorded, tree: row.tree(), events: Vec::new() };
+    let unrecorded = rescale.filter(|rescale| rescale.is_missing_from(autoscaler, &history));
+    let sync = AutoscalerSync {
+        object: autoscaler,
+        cache,
+        ctx,
+        history,
+        unrecorded,
+        tree: autoscaler.tree(),
+        events: Vec::new(),
+    };
     // The period also limits the back-off after a query that times out.
-    look.run().again_after(Duration::from_secs(PERIOD.unsigned_abs()))
+    sync.run().again_after(Duration::from_secs(PERIOD.unsigned_abs()))
 }
 
 /// Why a sync ended without a replica count.
@@ -88,9 +99,9 @@ impl Target<'_> {
     }
 }
 
-struct Look<'a> {
-    row: &'a CachedObject,
-    view: &'a InformerCache,
+struct AutoscalerSync<'a> {
+    object: &'a CachedObject,
+    cache: &'a InformerCache,
     ctx: &'a Ctx<'a>,
     history: History,
     /// The last rescale that was attempted, until a status update succeeds.
@@ -100,14 +111,19 @@ struct Look<'a> {
     events: Vec<Event>,
 }
 
-impl<'a> Look<'a> {
+impl<'a> AutoscalerSync<'a> {
+    fn view(&self) -> api::HorizontalPodAutoscaler<'_> {
+        api::HorizontalPodAutoscaler(&self.tree)
+    }
+
     fn run(mut self) -> Plan {
         if let Some(why) = self.ctx.refused {
             let message =
                 format!("the HPA controller was unable to update the target scale: {why}");
-            self.condition("AbleToScale", "False", "FailedUpdateScale", &message);
+            self.set_condition("AbleToScale", "False", "FailedUpdateScale", &message);
             return self.finish(Plan::none());
         }
+
         match self.decide() {
             Ok(plan) => self.finish(plan),
             Err(Stop::Ask(asks)) => Plan { soft_state: self.soft_state(), ..Plan::try_ask(asks) },
@@ -121,67 +137,86 @@ impl<'a> Look<'a> {
 
     /// Scales the target if its size differs from the desired one.
     fn decide(&mut self) -> Result<Plan, Stop> {
-        let target = self.target()?;
-        let current = int(target.scale, "/spec/replicas").unwrap_or(0);
-        if let Some(applied) = self.unrecorded.as_ref().filter(|it| it.replicas == current) {
+        let target = self.read_target()?;
+        let current = api::Scale(target.scale).spec().replicas().unwrap_or(0);
+        // The target has the size of the last rescale, so only its status update was lost.
+        if let Some(applied) =
+            self.unrecorded.as_ref().filter(|rescale| rescale.replicas == current)
+        {
             self.history = applied.history.clone();
         }
         self.history.begin(self.ctx.now, current);
 
         self.tree["status"]["currentReplicas"] = current.into();
         self.tree["status"]["currentMetrics"] = Value::Null;
-        let bound = |pointer| int(&self.tree, pointer).unwrap_or(1);
-        let (least, most) = (bound("/spec/minReplicas"), bound("/spec/maxReplicas"));
-        let (wanted, reason) = if current == 0 && !self.may_scale_from_zero(least) {
-            let message = "scaling is disabled since the replica count of the target is zero";
-            self.condition("ScalingActive", "False", "ScalingDisabled", message);
-            self.remove_disabled_condition();
-            (0, String::new())
-        } else if current > most {
-            (most, "Current number of replicas above Spec.MaxReplicas".to_string())
-        } else if (1..least).contains(&current) {
-            (least, BELOW_MINIMUM.to_string())
-        } else {
-            let proposal = self.measure(&target, current)?;
-            let reason = match proposal.replicas.cmp(&current) {
-                Ordering::Greater => format!("{} above target", proposal.metric),
-                _ if current == 0 => BELOW_MINIMUM.to_string(),
-                _ => "All metrics below target".to_string(),
-            };
-            // When scaling from zero, the scaling policies may allow fewer than `minReplicas`.
-            let wanted = self.normalize(Bounds { least, most }, current, proposal.replicas);
-            (wanted.max(least), reason)
-        };
 
-        self.tree["status"]["desiredReplicas"] = wanted.into();
-        if wanted == current {
+        let (desired, reason) = self.desired_replicas(&target, current)?;
+
+        self.tree["status"]["desiredReplicas"] = desired.into();
+        if desired == current {
             return Ok(Plan::none());
         }
-        Ok(self.rescale(target, current, wanted, &reason))
+        Ok(self.rescale(target, current, desired, &reason))
+    }
+
+    /// The desired size, and the reason for the Event of a rescale.
+    fn desired_replicas(
+        &mut self,
+        target: &Target<'a>,
+        current: i64,
+    ) -> Result<(i64, String), Stop> {
+        let min = self.view().spec().min_replicas().unwrap_or(1);
+        let max = self.view().spec().max_replicas().unwrap_or(1);
+
+        if current == 0 && !self.may_scale_from_zero(min) {
+            let message = "scaling is disabled since the replica count of the target is zero";
+            self.set_condition("ScalingActive", "False", "ScalingDisabled", message);
+            self.remove_disabled_condition();
+            return Ok((0, String::new()));
+        }
+        if current > max {
+            return Ok((max, "Current number of replicas above Spec.MaxReplicas".to_string()));
+        }
+        if (1..min).contains(&current) {
+            return Ok((min, BELOW_MINIMUM.to_string()));
+        }
+
+        let proposal = self.measure(target, current)?;
+        let reason = match proposal.replicas.cmp(&current) {
+            Ordering::Greater => format!("{} above target", proposal.metric),
+            _ if current == 0 => BELOW_MINIMUM.to_string(),
+            _ => "All metrics below target".to_string(),
+        };
+
+        // When scaling from zero, the scaling policies may allow fewer than `minReplicas`.
+        let desired = self.normalize(Bounds { min, max }, current, proposal.replicas);
+        Ok((desired.max(min), reason))
     }
 
     /// Updates the target's scale, and records that in the status and the history.
-    fn rescale(&mut self, target: Target<'_>, current: i64, wanted: i64, reason: &str) -> Plan {
-        let message = format!("the HPA controller was able to update the target scale to {wanted}");
-        self.condition("AbleToScale", "True", "SucceededRescale", &message);
-        self.record_scaled_to_zero(wanted);
+    fn rescale(&mut self, target: Target<'_>, current: i64, desired: i64, reason: &str) -> Plan {
+        let message =
+            format!("the HPA controller was able to update the target scale to {desired}");
+        self.set_condition("AbleToScale", "True", "SucceededRescale", &message);
+        self.record_scaled_to_zero(desired);
         self.tree["status"]["lastScaleTime"] = stamp(self.ctx).into();
 
-        self.history.scaled(self.ctx.now, &self.tree["spec"]["behavior"], wanted - current);
+        let behavior = api::HorizontalPodAutoscaler(&self.tree).spec().behavior();
+        self.history.record_scale_event(self.ctx.now, behavior, desired - current);
         self.history.looked = self.ctx.now.as_second();
         self.unrecorded = Some(Rescale {
-            autoscaler_uid: self.row.meta.uid.to_string(),
-            replicas: wanted,
+            autoscaler_uid: self.object.meta.uid.to_string(),
+            replicas: desired,
             history: self.history.clone(),
         });
 
-        let message = format!("New size: {wanted}; reason: {reason}");
+        let message = format!("New size: {desired}; reason: {reason}");
         let refused =
             self.event(EventKind::Warning, "FailedRescale", format!("{message}; error: "));
         let rescaled = self.event(EventKind::Normal, "SuccessfulRescale", message);
 
         let mut scale = target.scale.clone();
-        scale["spec"]["replicas"] = wanted.into();
+        scale["spec"]["replicas"] = desired.into();
         let Target { resource, object, .. } = target;
         let write = Write::Put { resource, object, subresource: "scale", body: scale };
         Plan { on_refusal: Some(refused), ..Plan::none().then_reported(write, rescaled) }
@@ -193,25 +228,26 @@ impl<'a> Look<'a> {
 
     /// Whether there is an Object or External metric, which has a value even without Pods.
     fn has_object_or_external_metric(&self) -> bool {
-        items(&self.tree, "/spec/metrics")
-            .any(|metric| ["Object", "External"].contains(&text(metric, "/type")))
+        self.view().spec().metrics().any(|metric| ["Object", "External"].contains(&metric.type_()))
     }
 
-    fn may_scale_from_zero(&self, least: i64) -> bool {
-        let is_set = |one: &Value| one["type"] == SCALED_TO_ZERO && one["status"] == "True";
+    fn may_scale_from_zero(&self, min: i64) -> bool {
+        let is_set = |condition: api::HorizontalPodAutoscalerCondition<'_>| {
+            condition.type_() == SCALED_TO_ZERO && condition.status() == "True"
+        };
         self.has_scale_to_zero()
-            && items(&self.tree, "/status/conditions").any(is_set)
-            && (least != 0 || self.has_object_or_external_metric())
+            && self.view().status().conditions().any(is_set)
+            && (min != 0 || self.has_object_or_external_metric())
     }
 
     /// Updates the condition `ScaledToZero` after a rescale.
     fn record_scaled_to_zero(&mut self, replicas: i64) {
         if replicas == 0 && self.has_object_or_external_metric() {
             let message = "the HPA controller scaled the workload to zero";
-            self.condition(SCALED_TO_ZERO, "True", "ScaledToZero", message);
+            self.set_condition(SCALED_TO_ZERO, "True", "ScaledToZero", message);
         } else {
             let message = "the HPA controller did not scale the workload to zero";
-            self.condition(SCALED_TO_ZERO, "False", "NotScaledToZero", message);
+            self.set_condition(SCALED_TO_ZERO, "False", "NotScaledToZero", message);
         }
         self.remove_disabled_condition();
     }
@@ -221,69 +257,85 @@ impl<'a> Look<'a> {
         if !self.has_scale_to_zero()
             && let Some(conditions) = self.tree["status"]["conditions"].as_array_mut()
         {
-            conditions.retain(|one| one["type"] != SCALED_TO_ZERO);
+            crate::conditions::remove(conditions, SCALED_TO_ZERO);
         }
     }
 
-    fn target(&mut self) -> Result<Target<'a>, Stop> {
-        let wanted = self.tree["spec"]["scaleTargetRef"].clone();
-        let [api_version, kind, name] =
-            ["/apiVersion", "/kind", "/name"].map(|field| text(&wanted, field));
-        let why = match self.ctx.config.resource(api_version, kind) {
-            Some(resource) => {
-                let object = ObjectKey::new(&*self.row.key.namespace, name);
-                let ask = Target::ask(resource, &object);
-                match self.ctx.answer(&ask) {
-                    None => return Err(Stop::Ask([ask].into())),
-                    Some(Value::Null) => format!("{resource} {name:?} not found"),
-                    Some(scale) => match error_message(scale) {
-                        Some(error) => error.into(),
-                        None => {
-                            let message =
-                                "the HPA controller was able to get the target's current scale";
-                            self.condition("AbleToScale", "True", "SucceededGetScale", message);
-                            return Ok(Target { resource, object, scale });
-                        }
-                    },
-                }
-            }
-            None => {
-                let group = api_version.split_once('/').map_or("", |(group, _)| group);
-                format!("no matches for kind {kind:?} in group {group:?}")
-            }
+    fn read_target(&mut self) -> Result<Target<'a>, Stop> {
+        let reference = self.view().spec().scale_target_ref();
+        let api_version = reference.api_version();
+        let kind = reference.kind();
+        let name = reference.name();
+        let Some(resource) = self.ctx.config.resource(api_version, kind) else {
+            let group = api_version.split_once('/').map_or("", |(group, _)| group);
+            let why = format!("no matches for kind {kind:?} in group {group:?}");
+            return Err(self.fail_to_get_scale(why));
         };
+
+        let object = ObjectKey::new(&*self.object.key.namespace, name);
+        let ask = Target::ask(resource, &object);
+        let Some(scale) = self.ctx.answer(&ask) else { return Err(Stop::Ask([ask].into())) };
+        if scale.is_null() {
+            let why = format!("{resource} {name:?} not found");
+            return Err(self.fail_to_get_scale(why));
+        }
+        if let Some(error) = error_message(scale) {
+            return Err(self.fail_to_get_scale(error.into()));
+        }
+
+        let message = "the HPA controller was able to get the target's current scale";
+        self.set_condition("AbleToScale", "True", "SucceededGetScale", message);
+        Ok(Target { resource, object, scale })
+    }
+
+    fn fail_to_get_scale(&mut self, why: String) -> Stop {
         let message =
             format!("the HPA controller was unable to get the target's current scale: {why}");
-        self.condition("AbleToScale", "False", "FailedGetScale", &message);
+        self.set_condition("AbleToScale", "False", "FailedGetScale", &message);
         self.events.push(self.event(EventKind::Warning, "FailedGetScale", why));
-        Err(Stop::Failed)
+        Stop::Failed
     }
 
     /// The highest proposal of all metrics.
     fn measure(&mut self, target: &Target<'a>, current: i64) -> Result<Proposal, Stop> {
         let selector = self.selector(target)?;
-        let namespace = &*self.row.key.namespace;
-        let specs: Vec<Value> = items(&self.tree, "/spec/metrics").cloned().collect();
+        let namespace = &*self.object.key.namespace;
+        let specs = self.view().spec().metrics().to_vec();
         let metrics: Vec<Metric<'_>> = specs.iter().map(Metric::of).collect();
+
+        // Answers last for one round, so the scale is read again with the metrics.
         let mut asks = Vec::from([Target::ask(target.resource, &target.object)]);
-        let paths =
-            metrics.iter().map(|one| one.path(namespace, &selector, self.view, self.ctx.config));
+        let paths = metrics
+            .iter()
+            .map(|metric| metric.path(namespace, &selector, self.cache, self.ctx.config));
         asks.extend(paths.map(Ask::Path));
         let Some(answers) = self.ctx.answers_to(&asks) else { return Err(Stop::Ask(asks)) };
-        let pods = selected(self.view, PODS, &BY_LABEL, namespace, &selector);
+
+        let pods = selected(self.cache, PODS, &BY_LABEL, namespace, &selector);
         let calculator = Calculator {
             pods: pods.map(Pod::of).collect(),
             current,
-            observed: int(target.scale, "/status/replicas").unwrap_or(0),
-            behavior: &self.tree["spec"]["behavior"],
+            observed: api::Scale(target.scale).status().replicas().unwrap_or(0),
+            behavior: self.view().spec().behavior(),
             now: self.ctx.now,
         };
         let results = metrics.iter().zip(&answers[1..]);
         let results: Vec<_> = results
             .map(|(metric, answer)| metric.propose(namespace, answer, &calculator))
             .collect();
+        self.pick_highest(&metrics, results, current)
+    }
 
-        let (mut highest, mut statuses, mut failures) = (None::<Proposal>, Vec::new(), Vec::new());
+    /// Records each metric's result in the status, and returns the highest proposal.
+    fn pick_highest(
+        &mut self,
+        metrics: &[Metric<'_>],
+        results: Vec<Result<(Proposal, Value), String>>,
+        current: i64,
+    ) -> Result<Proposal, Stop> {
+        let mut highest = None::<Proposal>;
+        let mut statuses = Vec::new();
+        let mut failures = Vec::new();
         for (metric, result) in metrics.iter().zip(results) {
             match result {
                 Ok((proposal, status)) => {
@@ -301,113 +353,133 @@ impl<'a> Look<'a> {
             }
         }
         self.tree["status"]["currentMetrics"] = statuses.into();
+
         // Never scales down while a metric is unavailable, as it might propose more.
-        let known = highest.filter(|one| failures.is_empty() || one.replicas >= current);
+        let known = highest.filter(|highest| failures.is_empty() || highest.replicas >= current);
         let Some(proposal) = known else {
             let Some((metric, why)) = failures.first() else { return Err(Stop::Failed) };
             let message = format!("the HPA was unable to compute the replica count: {why}");
-            self.condition("ScalingActive", "False", &metric.reason(), &message);
+            self.set_condition("ScalingActive", "False", &metric.reason(), &message);
             let message = format!(
                 "invalid metrics ({} invalid out of {}), first error is: {}",
                 failures.len(),
                 metrics.len(),
                 metric.failure(why)
             );
-            return Err(self.failed(message));
+            return Err(self.fail(message));
         };
+
         let message = format!(
             "the HPA was able to successfully calculate a replica count from {}",
             proposal.metric
         );
-        self.condition("ScalingActive", "True", "ValidMetricFound", &message);
+        self.set_condition("ScalingActive", "True", "ValidMetricFound", &message);
         Ok(proposal)
     }
 
     /// The target's Pod selector. Fails if another autoscaler selects the same Pods.
     fn selector(&mut self, target: &Target<'a>) -> Result<LabelSelector, Stop> {
-        let written = text(target.scale, "/status/selector");
-        let selector = match LabelSelector::parse(written) {
+        let selector_text = api::Scale(target.scale).status().selector();
+        let selector = match LabelSelector::parse(selector_text) {
             Ok(selector) if !selector.is_empty() => selector,
             Ok(_) => {
-                let (message, why) =
-                    ("the HPA target's scale is missing a selector", "selector is required");
-                self.condition("ScalingActive", "False", "InvalidSelector", message);
+                let message = "the HPA target's scale is missing a selector";
+                let why = "selector is required";
+                self.set_condition("ScalingActive", "False", "InvalidSelector", message);
                 self.events.push(self.event(EventKind::Warning, "SelectorRequired", why));
-                return Err(self.failed(why.to_string()));
+                return Err(self.fail(why.to_string()));
             }
             Err(why) => {
                 let why = format!(
                     "couldn't convert selector into a corresponding internal selector object: {why}"
                 );
-                return Err(self.unusable("InvalidSelector", why));
+                return Err(self.reject_selector("InvalidSelector", why));
             }
         };
-        self.history.selector = written.to_string();
-        let namespace = &*self.row.key.namespace;
-        let pods: Vec<&CachedObject> =
-            selected(self.view, PODS, &BY_LABEL, namespace, &selector).collect();
-        let rivals = self.view.in_namespace(AUTOSCALERS, namespace).filter(|row| {
-            let selector = LabelSelector::parse(&History::of(row).selector);
-            let selector = selector.ok().filter(|selector| !selector.is_empty());
-            row.key == self.row.key
-                || selector
-                    .is_some_and(|one| pods.iter().any(|pod| one.matches_map(&pod.meta.labels)))
-        });
-        let rivals: Vec<String> =
-            rivals.map(|row| format!("{{{} {namespace}}}", row.key.name)).collect();
-        if rivals.len() > 1 {
-            let rivals = rivals.join(" ");
-            let why =
-                format!("pods by selector {written} are controlled by multiple HPAs: [{rivals}]");
-            return Err(self.unusable("AmbiguousSelector", why));
+
+        self.history.selector = selector_text.to_string();
+        let autoscalers = self.autoscalers_of_pods(&selector);
+        if autoscalers.len() > 1 {
+            let autoscalers = autoscalers.join(" ");
+            let why = format!(
+                "pods by selector {selector_text} are controlled by multiple HPAs: [{autoscalers}]"
+            );
+            return Err(self.reject_selector("AmbiguousSelector", why));
         }
         Ok(selector)
     }
 
-    fn unusable(&mut self, reason: &'static str, why: String) -> Stop {
-        self.condition("ScalingActive", "False", reason, &why);
-        self.events.push(self.event(EventKind::Warning, reason, &*why));
-        self.failed(why)
+    /// This autoscaler and the others that select any of these Pods, each as `{NAME NAMESPACE}`.
+    fn autoscalers_of_pods(&self, selector: &LabelSelector) -> Vec<String> {
+        let namespace = &*self.object.key.namespace;
+        let pods: Vec<&CachedObject> =
+            selected(self.cache, PODS, &BY_LABEL, namespace, selector).collect();
+        let selects_any = |other: &CachedObject| {
+            let Ok(selector) = LabelSelector::parse(&History::of(other).selector) else {
+                return false;
+            };
+            !selector.is_empty() && pods.iter().any(|pod| selector.matches_map(&pod.meta.labels))
+        };
+
+        self.cache
+            .in_namespace(AUTOSCALERS, namespace)
+            .filter(|other| other.key == self.object.key || selects_any(other))
+            .map(|other| format!("{{{} {namespace}}}", other.key.name))
+            .collect()
     }
 
-    fn failed(&mut self, why: String) -> Stop {
+    fn reject_selector(&mut self, reason: &'static str, why: String) -> Stop {
+        self.set_condition("ScalingActive", "False", reason, &why);
+        self.events.push(self.event(EventKind::Warning, reason, &*why));
+        self.fail(why)
+    }
+
+    fn fail(&mut self, why: String) -> Stop {
         self.events.push(self.event(EventKind::Warning, "FailedComputeMetricsReplicas", why));
         Stop::Failed
     }
 
     /// Applies stabilization, rate limits and bounds to the proposal.
-    fn normalize(&mut self, bounds: Bounds, current: i64, wanted: i64) -> i64 {
-        let behavior = self.tree["spec"]["behavior"].clone();
+    fn normalize(&mut self, bounds: Bounds, current: i64, desired: i64) -> i64 {
+        let behavior = self.view().spec().behavior().json().clone();
+        let behavior = api::HorizontalPodAutoscalerBehavior(&behavior);
         let now = self.ctx.now;
-        let (stable, (reason, message)) = self.history.stabilize(now, &behavior, current, wanted);
-        self.condition("AbleToScale", "True", reason, message);
+
+        let (stable, (reason, message)) = self.history.stabilize(now, behavior, current, desired);
+        self.set_condition("AbleToScale", "True", reason, message);
+
         let (replicas, (reason, message)) =
-            self.history.limit(now, &behavior, bounds, current, stable);
+            self.history.limit(now, behavior, bounds, current, stable);
         let limited = if replicas == stable { "False" } else { "True" };
-        self.condition("ScalingLimited", limited, reason, message);
-        self.history.recommend(now, &behavior, wanted);
+        self.set_condition("ScalingLimited", limited, reason, message);
+
+        self.history.record_recommendation(now, behavior, desired);
         replicas
     }
 
     fn event(&self, kind: EventKind, reason: &'static str, message: impl Into<String>) -> Event {
-        let (version, name) = ("autoscaling/v2", "HorizontalPodAutoscaler");
-        Event::about(self.row, version, name, kind, reason, message)
+        let version = "autoscaling/v2";
+        let name = "HorizontalPodAutoscaler";
+        Event::about(self.object, version, name, kind, reason, message)
     }
 
     /// Sets a condition in place.
-    fn condition(&mut self, kind: &str, status: &str, reason: &str, message: &str) {
+    fn set_condition(&mut self, kind: &str, status: &str, reason: &str, message: &str) {
         let now = stamp(self.ctx);
         let conditions = &mut self.tree["status"]["conditions"];
         if !conditions.is_array() {
             *conditions = json!([]);
         }
-        let Some(all) = conditions.as_array_mut() else { return };
-        let at = all.iter().position(|one| one["type"] == kind).unwrap_or_else(|| {
-            all.push(json!({"type": kind}));
-            all.len() - 1
-        });
-        let condition = &mut all[at];
-        if condition["status"] != status {
+        let Some(list) = conditions.as_array_mut() else { return };
+
+        let at =
+            list.iter().position(|old| api::Condition(old).type_() == kind).unwrap_or_else(|| {
+                list.push(json!({"type": kind}));
+                list.len() - 1
+            });
+
+        let condition = &mut list[at];
+        if api::Condition(condition).status() != status {
             condition["lastTransitionTime"] = now.into();
         }
         condition["status"] = status.into();
@@ -417,19 +489,25 @@ impl<'a> Look<'a> {
 
     /// Appends the status update to the plan, if the status changed.
     fn finish(mut self, plan: Plan) -> Plan {
-        let shown = |tree: &Value| {
-            let status = tree["status"].as_object().into_iter().flatten();
-            let status = status.filter(|(_, value)| !value.is_null() && **value != 0);
-            status.map(|(field, value)| (field.clone(), value.clone())).collect::<Vec<_>>()
-        };
-        let changed =
-            shown(&self.tree) != shown(&self.row.tree()) || self.history != History::of(self.row);
+        let changed = stored_status(&self.tree) != stored_status(&self.object.tree())
+            || self.history != History::of(self.object);
         let plan = Plan { soft_state: self.soft_state(), events: self.events, ..plan };
         if !changed {
             return plan;
         }
+
         self.history.looked = self.ctx.now.as_second();
         self.history.write(&mut self.tree);
-        plan.then([Write::put_exact(AUTOSCALERS, self.row, "status", self.tree)].into())
+        plan.then([Write::put_exact(AUTOSCALERS, self.object, "status", self.tree)].into())
     }
+}
+
+/// The status fields that the API server stores: it omits null and zero.
+fn stored_status(autoscaler: &Value) -> Vec<(&str, &Value)> {
+    let status = api::HorizontalPodAutoscaler(autoscaler).status().json();
+    let fields = status.as_object().into_iter().flatten();
+    fields
+        .filter(|(_, value)| !value.is_null() && **value != 0)
+        .map(|(name, value)| (name.as_str(), value))
+        .collect()
 }

@@ -22,11 +22,11 @@ use knarr_reconcile_core::{
     Write,
 };
 
-use crate::conditions;
 use crate::controller_ref::{Owner, keys_of_pod};
 use crate::facts::{BY_CONTROLLER, ORPHANS, Pod, Selects, Workload};
-use crate::fields::{JOBS, PODS, int, items, stamp, text, time};
+use crate::fields::{JOBS, PODS, omit_zero, stamp};
 use crate::pods::LONGEST_PREFIX;
+use crate::{api, conditions};
 use backoff::{Backoff, remaining_delay};
 use indexes::Indexes;
 use pod::{Failure, JobPod};
@@ -43,10 +43,10 @@ const MAX_UNCOUNTED: usize = 500;
 /// Finds the Pods that are not counted yet, by their Job's namespace and name.
 const BY_JOB: Index = Index {
     name: "job",
-    values: |row| {
-        let job = row.meta.controller().filter(|owner| *owner.kind == *"Job");
-        let job = job.filter(|_| row.meta.has_finalizer(FINALIZER));
-        job.map(|job| format!("{}/{}", row.key.namespace, job.name)).into_iter().collect()
+    values: |pod| {
+        let job = pod.meta.controller().filter(|owner| *owner.kind == *"Job");
+        let job = job.filter(|_| pod.meta.has_finalizer(FINALIZER));
+        job.map(|job| format!("{}/{}", pod.key.namespace, job.name)).into_iter().collect()
     },
 };
 
@@ -63,11 +63,11 @@ pub fn controller() -> Controller {
     }
 }
 
-fn keys(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let mut keys = keys_of_pod(JOBS, "Job", view, delta);
+fn keys(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let mut keys = keys_of_pod(JOBS, "Job", cache, delta);
     // Container restarts count towards the back-off limit.
     if keys.is_empty() && delta.differs(|pod| Pod::of(pod).total_restarts) {
-        keys = Wake::Controller(JOBS, "Job").keys(view, delta);
+        keys = Wake::Controller(JOBS, "Job").keys(cache, delta);
     }
 
     let orphan = delta.new.filter(|pod| is_tracked_orphan(pod));
@@ -81,70 +81,86 @@ fn is_tracked_orphan(pod: &CachedObject) -> bool {
 }
 
 /// Whether a Job is Complete or Failed.
-pub(crate) fn is_finished(tree: &Value) -> bool {
-    let ended = |one: &Value| {
-        (one["type"] == "Complete" || one["type"] == "Failed") && one["status"] == "True"
-    };
-    items(tree, "/status/conditions").any(ended)
+pub(crate) fn is_finished(job: api::Job<'_>) -> bool {
+    job.status().conditions().any(|condition| {
+        matches!(condition.type_(), "Complete" | "Failed") && condition.status() == "True"
+    })
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     if key.resource == PODS {
-        let orphan = view.get(PODS, &key.object).filter(|pod| is_tracked_orphan(pod));
+        let orphan = cache.get(PODS, &key.object).filter(|pod| is_tracked_orphan(pod));
         // A Job may have adopted it since.
         let write = orphan.and_then(|pod| Some(release(&JobPod::new(pod))?.if_unchanged(pod)));
         return Plan::writes(write.into_iter().collect());
     }
-    let job = view.get(JOBS, &key.object);
-    // The Pods of a deleted Job are never counted, even if a new Job has its name.
-    let left = view.by_index(PODS, &BY_JOB, &key.object.to_string());
-    let left = left.filter(|pod| {
-        let is_of =
-            |job: &CachedObject| pod.meta.controller().is_some_and(|own| own.uid == job.meta.uid);
-        !job.is_some_and(is_of)
-    });
-    let left: Vec<Write> = left.filter_map(|pod| release(&JobPod::new(pod))).collect();
-    if !left.is_empty() {
-        return Plan { soft_state: ctx.soft_state.cloned(), ..Plan::writes(left) };
+
+    let cached_job = cache.get(JOBS, &key.object);
+    let releases = release_pods_of_deleted_job(cache, key, cached_job);
+    if !releases.is_empty() {
+        return Plan { soft_state: ctx.soft_state.cloned(), ..Plan::writes(releases) };
     }
-    let Some(row) = job else { return Plan::none() };
-    let Some(selector) = &Workload::of(row).selector else { return Plan::none() };
-    let tree = row.tree();
-    if ![CONTROLLER, ""].contains(&text(&tree, "/spec/managedBy")) {
+
+    let Some(cached_job) = cached_job else { return Plan::none() };
+    let Some(selector) = &Workload::of(cached_job).selector else { return Plan::none() };
+    let tree = cached_job.tree();
+    let view = api::Job(&tree);
+    if ![CONTROLLER, ""].contains(&view.spec().managed_by()) {
         return Plan::none();
     }
-    let owner = Owner { row, api_version: "batch/v1", kind: "Job", selector };
-    let (pods, claims) = owner.claim(view, PODS, |pod| JobPod::new(pod).facts.finished());
+
+    let owner = Owner { object: cached_job, api_version: "batch/v1", kind: "Job", selector };
+    let (pods, claims) = owner.claim(cache, PODS, |pod| JobPod::new(pod).facts.finished());
     if !claims.is_empty() {
         let soft_state = ctx.soft_state.cloned();
         return Plan { soft_state, ..owner.apply_claims(JOBS, claims, ctx) };
     }
+
     let pods: Vec<JobPod<'_>> = pods.into_iter().map(JobPod::new).collect();
-    if row.meta.deleting() || is_finished(&tree) {
+    if cached_job.meta.deleting() || is_finished(view) {
         return Plan::writes(pods.iter().filter_map(release).collect());
     }
 
-    let job = Job::new(row, &tree, ctx, owner, pods);
-    Plan { soft_state: Some(job.backoff.to_state(&row.meta.uid)), ..job.act() }
+    let job = Job::new(cached_job, view, ctx, owner, pods);
+    Plan { soft_state: Some(job.backoff.to_state(&cached_job.meta.uid)), ..job.plan() }
+}
+
+/// The Pods of a deleted Job are never counted, even if a `current` Job has its name.
+fn release_pods_of_deleted_job(
+    cache: &InformerCache,
+    key: &Key,
+    current: Option<&CachedObject>,
+) -> Vec<Write> {
+    let current_uid = current.map(|job| &job.meta.uid);
+    let is_current = |pod: &CachedObject| {
+        pod.meta.controller().is_some_and(|owner| Some(&owner.uid) == current_uid)
+    };
+
+    let pods = cache.by_index(PODS, &BY_JOB, &key.object.to_string());
+    pods.filter(|pod| !is_current(pod)).filter_map(|pod| release(&JobPod::new(pod))).collect()
 }
 
 /// Removes the tracking finalizer from a counted Pod.
 fn release(pod: &JobPod<'_>) -> Option<Write> {
     let body = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}});
-    pod.is_tracked().then(|| Write::patch(PODS, pod.row, "", body))
+    pod.is_tracked().then(|| Write::patch(PODS, pod.object, "", body))
 }
 
 /// Why a Job ends: the type, reason and message of its condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct End {
+struct Outcome {
     succeeded: bool,
     reason: String,
     message: String,
 }
 
-impl End {
-    fn new(succeeded: bool, reason: &str, message: &str) -> Self {
-        Self { succeeded, reason: reason.into(), message: message.into() }
+impl Outcome {
+    fn success(reason: &str, message: &str) -> Self {
+        Self { succeeded: true, reason: reason.into(), message: message.into() }
+    }
+
+    fn failure(reason: &str, message: &str) -> Self {
+        Self { succeeded: false, reason: reason.into(), message: message.into() }
     }
 
     /// The interim condition that is set until the last Pod has terminated.
@@ -155,12 +171,12 @@ impl End {
 
 /// A Job and its Pods during one reconcile.
 struct Job<'a> {
-    row: &'a CachedObject,
-    tree: &'a Value,
+    object: &'a CachedObject,
+    view: api::Job<'a>,
     ctx: &'a Ctx<'a>,
     owner: Owner<'a>,
     pods: Vec<JobPod<'a>>,
-    rules: Vec<Value>,
+    rules: Vec<api::PodFailurePolicyRule<'a>>,
     /// `None` if the first success completes the Job.
     completions: Option<i64>,
     indexed: bool,
@@ -178,9 +194,9 @@ struct Tally {
     uncounted_succeeded: Vec<String>,
     uncounted_failed: Vec<String>,
     completed: Indexes,
-    given_up: Indexes,
+    failed_indexes: Indexes,
     /// UIDs of Pods whose finalizer may be removed.
-    settled: BTreeSet<String>,
+    releasable: BTreeSet<String>,
     /// The last failed Pod of each index. It keeps its finalizer until its replacement, which
     /// inherits the failure count, exists.
     last_failed: BTreeMap<i64, String>,
@@ -188,45 +204,41 @@ struct Tally {
 
 impl<'a> Job<'a> {
     fn new(
-        row: &'a CachedObject,
-        tree: &'a Value,
+        cached_job: &'a CachedObject,
+        view: api::Job<'a>,
         ctx: &'a Ctx<'a>,
         owner: Owner<'a>,
         pods: Vec<JobPod<'a>>,
     ) -> Self {
         let mut job = Self {
-            row,
-            tree,
+            object: cached_job,
+            view,
             ctx,
             owner,
             pods,
-            rules: items(tree, "/spec/podFailurePolicy/rules").cloned().collect(),
-            completions: int(tree, "/spec/completions"),
-            indexed: tree["spec"]["completionMode"] == "Indexed",
-            suspended: tree["spec"]["suspend"] == true,
+            rules: view.spec().pod_failure_policy().rules().collect(),
+            completions: view.spec().completions(),
+            indexed: view.spec().completion_mode() == "Indexed",
+            suspended: view.spec().suspend(),
             tally: Tally::default(),
-            backoff: Backoff::from_state(ctx.soft_state, &row.meta.uid),
+            backoff: Backoff::from_state(ctx.soft_state, &cached_job.meta.uid),
         };
         job.tally = job.count();
 
-        let tracked = job.pods.iter().filter(|pod| pod.is_tracked() && job.is_valid(pod));
+        let tracked = job.pods.iter().filter(|pod| pod.is_tracked() && job.has_valid_index(pod));
         let ended = tracked.filter(|pod| pod.has_succeeded() || job.has_failed(pod));
         let ended: Vec<JobPod<'a>> = ended.copied().collect();
         job.backoff.record(&ended);
         job
     }
 
-    fn number(&self, pointer: &str) -> i64 {
-        int(self.tree, pointer).unwrap_or(0)
-    }
-
     fn limit_per_index(&self) -> Option<i64> {
-        int(self.tree, "/spec/backoffLimitPerIndex")
+        self.view.spec().backoff_limit_per_index()
     }
 
     /// Whether a Pod is replaced only once it has fully terminated.
     fn replaces_failed_only(&self) -> bool {
-        self.tree["spec"]["podReplacementPolicy"] == "Failed" || !self.rules.is_empty()
+        self.view.spec().pod_replacement_policy() == "Failed" || !self.rules.is_empty()
     }
 
     /// A terminating Pod counts as failed unless the Job waits for it, because it may never reach
@@ -236,51 +248,56 @@ impl<'a> Job<'a> {
             || !self.replaces_failed_only() && pod.is_terminating()
     }
 
-    fn is_valid(&self, pod: &JobPod<'_>) -> bool {
+    fn has_valid_index(&self, pod: &JobPod<'_>) -> bool {
         let completions = self.completions.unwrap_or(0);
         !self.indexed || pod.index().is_some_and(|index| index < completions)
     }
 
-    /// Records newly terminated Pods, and moves the UIDs of released Pods into the counters.
-    fn count(&self) -> Tally {
+    /// The tally in the status, with the UIDs of released Pods moved into the counters.
+    fn stored_tally(&self) -> Tally {
+        let status = self.view.status();
+        let tracked: BTreeSet<&str> = self
+            .pods
+            .iter()
+            .filter(|pod| pod.is_tracked())
+            .map(|pod| &*pod.object.meta.uid)
+            .collect();
+        let is_tracked = |uid: &String| tracked.contains(uid.as_str());
+
+        let uncounted = status.uncounted_terminated_pods();
+        let (uncounted_succeeded, released_succeeded): (Vec<_>, Vec<_>) =
+            uncounted.succeeded().map(String::from).partition(is_tracked);
+        let (uncounted_failed, released_failed): (Vec<_>, Vec<_>) =
+            uncounted.failed().map(String::from).partition(is_tracked);
+
         let completions = self.completions.unwrap_or(0);
-        let indexes =
-            |field: &str| Indexes::parse(text(self.tree, &format!("/status/{field}")), completions);
-        let tracked: BTreeSet<&str> =
-            self.pods.iter().filter(|pod| pod.is_tracked()).map(|pod| &*pod.row.meta.uid).collect();
-        let listed = |list: &str| -> (Vec<String>, i64) {
-            let uids = self.tree["status"]["uncountedTerminatedPods"][list].as_array();
-            let uids = uids.into_iter().flatten();
-            let uids = uids.filter_map(|uid| uid.as_str().map(String::from));
-            let (left, gone): (Vec<_>, Vec<_>) = uids.partition(|uid| tracked.contains(&**uid));
-            (left, gone.len() as i64)
-        };
-        let (succeeded, failed) = (listed("succeeded"), listed("failed"));
-        let mut tally = Tally {
-            succeeded: self.number("/status/succeeded") + succeeded.1,
-            failed: self.number("/status/failed") + failed.1,
-            uncounted_succeeded: succeeded.0,
-            uncounted_failed: failed.0,
-            completed: indexes("completedIndexes"),
-            given_up: indexes("failedIndexes"),
+        Tally {
+            succeeded: status.succeeded() + released_succeeded.len() as i64,
+            failed: status.failed() + released_failed.len() as i64,
+            uncounted_succeeded,
+            uncounted_failed,
+            completed: Indexes::parse(status.completed_indexes(), completions),
+            failed_indexes: Indexes::parse(status.failed_indexes(), completions),
             ..Tally::default()
-        };
-        let (mut completed, mut given_up) = (BTreeSet::new(), BTreeSet::new());
+        }
+    }
+
+    /// Adds the newly terminated Pods to the stored tally.
+    fn count(&self) -> Tally {
+        let mut tally = self.stored_tally();
+
+        let mut completed = BTreeSet::new();
+        let mut failed_indexes = BTreeSet::new();
         for pod in self.pods.iter().filter(|pod| pod.is_tracked()) {
             if pod.has_succeeded() {
-                match pod.index().filter(|_| self.indexed && self.is_valid(pod)) {
-                    Some(index) => drop(completed.insert(index)),
-                    None if self.indexed => {}
-                    None if !tally.add(true, pod) => continue,
-                    None => {}
-                }
-                tally.settled.insert((*pod.row.meta.uid).into());
+                self.count_success(pod, &mut tally, &mut completed);
             } else if self.has_failed(pod) {
-                self.count_failure(pod, &mut tally, &mut given_up);
+                self.count_failure(pod, &mut tally, &mut failed_indexes);
             }
         }
+
         tally.completed = tally.completed.with(&completed);
-        tally.given_up = tally.given_up.with(&given_up);
+        tally.failed_indexes = tally.failed_indexes.with(&failed_indexes);
         if self.indexed {
             tally.succeeded = tally.completed.len();
         }
@@ -290,87 +307,116 @@ impl<'a> Job<'a> {
         tally
     }
 
-    fn count_failure(&self, pod: &JobPod<'_>, tally: &mut Tally, given_up: &mut BTreeSet<i64>) {
-        let failure = pod.judge(&self.rules);
-        if failure != Failure::Ignored && self.is_valid(pod) && !tally.add(false, pod) {
+    fn count_success(&self, pod: &JobPod<'_>, tally: &mut Tally, completed: &mut BTreeSet<i64>) {
+        if self.indexed {
+            completed.extend(pod.index().filter(|_| self.has_valid_index(pod)));
+        } else if !tally.add_uncounted(pod) {
             return;
         }
-        tally.settled.insert((*pod.row.meta.uid).into());
+        tally.releasable.insert((*pod.object.meta.uid).into());
+    }
+
+    fn count_failure(
+        &self,
+        pod: &JobPod<'_>,
+        tally: &mut Tally,
+        failed_indexes: &mut BTreeSet<i64>,
+    ) {
+        let failure = pod.apply_failure_policy(&self.rules);
+        let counts = failure != Failure::Ignored;
+        if counts && self.has_valid_index(pod) && !tally.add_uncounted(pod) {
+            // The list is full, so the Pod keeps its finalizer for a later reconcile.
+            return;
+        }
+        tally.releasable.insert((*pod.object.meta.uid).into());
+
         let Some((limit, index)) = self.limit_per_index().zip(pod.index()) else { return };
-        let exhausted = failure != Failure::Ignored && pod.failures_before()[0] >= limit;
-        if self.is_valid(pod) && (exhausted || failure == Failure::FailsIndex) {
-            given_up.insert(index);
+        let [earlier_failures, _ignored] = pod.failures_before();
+        let exhausted = counts && earlier_failures >= limit;
+        if self.has_valid_index(pod) && (exhausted || failure == Failure::FailsIndex) {
+            failed_indexes.insert(index);
         }
     }
 
+    /// Fills [`Tally::last_failed`], for the unfinished indexes without an active Pod.
     fn retain_last_failures(&self, tally: &mut Tally) {
         let active: BTreeSet<i64> =
             self.pods.iter().filter(|pod| pod.is_active()).filter_map(JobPod::index).collect();
+
         let mut last: BTreeMap<i64, (i64, &JobPod<'_>)> = BTreeMap::new();
         for pod in self.pods.iter().filter(|pod| pod.is_tracked() && self.has_failed(pod)) {
-            let Some(index) = pod.index().filter(|_| self.is_valid(pod)) else { continue };
-            let is_over = tally.completed.contains(index) || tally.given_up.contains(index);
+            let Some(index) = pod.index().filter(|_| self.has_valid_index(pod)) else { continue };
+            let is_over = tally.completed.contains(index) || tally.failed_indexes.contains(index);
+            if is_over || active.contains(&index) {
+                continue;
+            }
+
+            // The last Pod of an index is the one with the most earlier failures.
             let failures = pod.failures_before().iter().sum();
-            if !is_over
-                && !active.contains(&index)
-                && last.get(&index).is_none_or(|(most, _)| *most <= failures)
-            {
+            if last.get(&index).is_none_or(|(max, _)| *max <= failures) {
                 last.insert(index, (failures, pod));
             }
         }
+
         for (index, (_, pod)) in last {
-            tally.settled.remove(&*pod.row.meta.uid);
-            tally.last_failed.insert(index, (*pod.row.meta.uid).into());
+            tally.releasable.remove(&*pod.object.meta.uid);
+            tally.last_failed.insert(index, (*pod.object.meta.uid).into());
         }
     }
 
     /// The interim condition from an earlier reconcile.
-    fn decided(&self) -> Option<End> {
-        let all: Vec<Value> = items(self.tree, "/status/conditions").cloned().collect();
+    fn recorded_outcome(&self) -> Option<Outcome> {
         ["SuccessCriteriaMet", "FailureTarget"].into_iter().find_map(|kind| {
-            let found = conditions::find(&all, kind).filter(|one| one["status"] == "True")?;
-            let word = |field: &str| text(found, field);
-            Some(End::new(kind == "SuccessCriteriaMet", word("/reason"), word("/message")))
+            let condition =
+                self.view.status().conditions().find(|condition| condition.type_() == kind)?;
+            (condition.status() == "True").then(|| Outcome {
+                succeeded: kind == "SuccessCriteriaMet",
+                reason: condition.reason().into(),
+                message: condition.message().into(),
+            })
         })
     }
 
     /// Whether the Job should finish, and why.
-    fn end(&self) -> Option<End> {
-        self.decided().or_else(|| self.failure()).or_else(|| self.success())
+    fn outcome(&self) -> Option<Outcome> {
+        self.recorded_outcome().or_else(|| self.failure()).or_else(|| self.success())
     }
 
-    fn failure(&self) -> Option<End> {
-        let rules = self.pods.iter().filter(|pod| self.has_failed(pod));
-        let mut rules = rules.map(|pod| pod.judge(&self.rules));
-        if let Some(Failure::FailsJob(why)) = rules.find(|one| matches!(one, Failure::FailsJob(_)))
-        {
-            return Some(End::new(false, "PodFailurePolicy", &why));
+    fn failure(&self) -> Option<Outcome> {
+        for pod in self.pods.iter().filter(|pod| self.has_failed(pod)) {
+            if let Failure::FailsJob(why) = pod.apply_failure_policy(&self.rules) {
+                return Some(Outcome::failure("PodFailurePolicy", &why));
+            }
         }
+
         let failed = self.tally.failed + self.tally.uncounted_failed.len() as i64;
-        let limit = int(self.tree, "/spec/backoffLimit").unwrap_or(6);
+        let limit = self.view.spec().backoff_limit().unwrap_or(6);
         if failed > limit || self.restarts_too_often(limit) {
             let why = "Job has reached the specified backoff limit";
-            return Some(End::new(false, "BackoffLimitExceeded", why));
+            return Some(Outcome::failure("BackoffLimitExceeded", why));
         }
+
         if self.left_until_deadline().is_some_and(|left| !left.is_positive()) {
             let why = "Job was active longer than specified deadline";
-            return Some(End::new(false, "DeadlineExceeded", why));
+            return Some(Outcome::failure("DeadlineExceeded", why));
         }
-        let (given_up, completed) = (self.tally.given_up.len(), self.tally.completed.len());
-        if self.limit_per_index().is_none() || given_up == 0 {
+
+        let failed_indexes = self.tally.failed_indexes.len();
+        let completed = self.tally.completed.len();
+        if self.limit_per_index().is_none() || failed_indexes == 0 {
             return None;
         }
-        if int(self.tree, "/spec/maxFailedIndexes").is_some_and(|most| given_up > most) {
+        if self.view.spec().max_failed_indexes().is_some_and(|max| failed_indexes > max) {
             let why = "Job has exceeded the specified maximal number of failed indexes";
-            return Some(End::new(false, "MaxFailedIndexesExceeded", why));
+            return Some(Outcome::failure("MaxFailedIndexesExceeded", why));
         }
-        let all = given_up + completed >= self.completions.unwrap_or(0);
-        all.then(|| End::new(false, "FailedIndexes", "Job has failed indexes"))
+        let is_every_index_finished = failed_indexes + completed >= self.completions.unwrap_or(0);
+        is_every_index_finished.then(|| Outcome::failure("FailedIndexes", "Job has failed indexes"))
     }
 
     /// Container restarts count towards the back-off limit too.
     fn restarts_too_often(&self, limit: i64) -> bool {
-        if text(self.tree, "/spec/template/spec/restartPolicy") != "OnFailure" {
+        if self.view.spec().template().spec().restart_policy() != "OnFailure" {
             return false;
         }
         let running = self.pods.iter().filter(|pod| !pod.facts.finished());
@@ -379,18 +425,19 @@ impl<'a> Job<'a> {
     }
 
     fn left_until_deadline(&self) -> Option<SignedDuration> {
-        let seconds = int(self.tree, "/spec/activeDeadlineSeconds").filter(|_| !self.suspended)?;
-        let start = time(text(self.tree, "/status/startTime"))?;
+        let seconds = self.view.spec().active_deadline_seconds().filter(|_| !self.suspended)?;
+        let start = self.view.status().start_time()?;
         Some(SignedDuration::from_secs(seconds) - self.ctx.now.duration_since(start))
     }
 
-    fn success(&self) -> Option<End> {
-        let mut rules = items(self.tree, "/spec/successPolicy/rules").enumerate();
-        let met = rules.find(|(_, rule)| self.indexed && self.is_met(rule));
+    fn success(&self) -> Option<Outcome> {
+        let mut rules = self.view.spec().success_policy().rules().enumerate();
+        let met = rules.find(|(_, rule)| self.indexed && self.is_met(*rule));
         if let Some((at, _)) = met {
             let why = format!("Matched rules at index {at}");
-            return Some(End::new(true, "SuccessPolicy", &why));
+            return Some(Outcome::success("SuccessPolicy", &why));
         }
+
         let succeeded = self.succeeded();
         let enough = match self.completions {
             Some(completions) => succeeded >= completions,
@@ -398,13 +445,13 @@ impl<'a> Job<'a> {
         };
         let none_runs = !self.pods.iter().any(JobPod::is_active);
         let why = "Reached expected number of succeeded pods";
-        (enough && none_runs).then(|| End::new(true, "CompletionsReached", why))
+        (enough && none_runs).then(|| Outcome::success("CompletionsReached", why))
     }
 
-    fn is_met(&self, rule: &Value) -> bool {
+    fn is_met(&self, rule: api::SuccessPolicyRule<'_>) -> bool {
         let completed = &self.tally.completed;
-        let count = int(rule, "/succeededCount");
-        let Some(wanted) = rule["succeededIndexes"].as_str() else {
+        let count = rule.succeeded_count();
+        let Some(wanted) = rule.succeeded_indexes() else {
             return count.is_some_and(|count| completed.len() >= count);
         };
         let wanted = Indexes::parse(wanted, self.completions.unwrap_or(0));
@@ -412,79 +459,102 @@ impl<'a> Job<'a> {
         common > 0 && (common == wanted.len() || count.is_some_and(|count| common >= count))
     }
 
+    fn count_pods(&self, predicate: impl Fn(&JobPod<'_>) -> bool) -> i64 {
+        self.pods.iter().filter(|pod| predicate(pod)).count() as i64
+    }
+
     fn succeeded(&self) -> i64 {
         self.tally.succeeded + self.tally.uncounted_succeeded.len() as i64
     }
 
     /// Plans the first pending step: count Pods, remove finalizers, finish, or manage active Pods.
-    fn act(mut self) -> Plan {
-        let end = self.end();
-        if let Some(end) = &end {
-            self.settle_all(end);
+    fn plan(mut self) -> Plan {
+        let outcome = self.outcome();
+        if let Some(outcome) = &outcome {
+            self.release_all(outcome);
         }
-        let status = self.status(end.as_ref());
+
+        let status = self.status(outcome.as_ref());
         let released =
-            self.pods.iter().filter(|pod| self.tally.settled.contains(&*pod.row.meta.uid));
+            self.pods.iter().filter(|pod| self.tally.releasable.contains(&*pod.object.meta.uid));
         let released: Vec<Write> = released.filter_map(release).collect();
         let mut plan = Plan::writes(status.into_iter().collect()).then(released);
+
         if let Some(wait) =
             self.left_until_deadline().and_then(|left| Duration::try_from(left).ok())
         {
             plan = plan.again_after(wait);
         }
-        let Some(end) = end else {
-            if self.has_turned() {
-                let (reason, message) = match self.suspended {
-                    true => ("Suspended", "Job suspended"),
-                    false => ("Resumed", "Job resumed"),
-                };
-                plan = plan.with_event(self.owner.event(EventKind::Normal, reason, message.into()));
-            }
-            let manage = self.manage();
-            // Write the status first. After a rejected write, retry in the same plan, so that
-            // status updates cannot postpone the retry.
-            let waits = plan.has_requests() && self.ctx.refused.is_none();
-            return if waits { plan } else { joined(plan, manage) };
-        };
+
+        match outcome {
+            None => self.keep_running(plan),
+            Some(outcome) => self.wind_down(plan, &outcome),
+        }
+    }
+
+    /// Adds the creation or deletion of Pods to the plan of a Job that goes on.
+    fn keep_running(&self, mut plan: Plan) -> Plan {
+        if self.is_suspension_changed() {
+            let (reason, message) = match self.suspended {
+                true => ("Suspended", "Job suspended"),
+                false => ("Resumed", "Job resumed"),
+            };
+            plan = plan.with_event(self.owner.event(EventKind::Normal, reason, message.into()));
+        }
+
+        // Write the status first. After a rejected write, retry in the same plan, so that
+        // status updates cannot postpone the retry.
+        if plan.has_requests() && self.ctx.refused.is_none() {
+            return plan;
+        }
+        append_plan(plan, self.manage_pods())
+    }
+
+    /// Once `plan` has nothing left to write, deletes the active Pods and then finishes the Job.
+    fn wind_down(&self, plan: Plan, outcome: &Outcome) -> Plan {
         if plan.has_requests() {
             return plan;
         }
+
         let active: Vec<&CachedObject> =
-            self.pods.iter().filter(|p| p.is_active()).map(|p| p.row).collect();
+            self.pods.iter().filter(|pod| pod.is_active()).map(|pod| pod.object).collect();
         if !active.is_empty() {
             return self.owner.delete_pods(plan, active);
         }
-        if self.pods.iter().any(JobPod::is_terminating) { plan } else { self.finish(&end) }
+        if self.pods.iter().any(JobPod::is_terminating) { plan } else { self.finish(outcome) }
     }
 
     /// Releases all Pods of a finishing Job. Unfinished ones count as failed, unless the Job
     /// succeeded.
-    fn settle_all(&mut self, end: &End) {
+    fn release_all(&mut self, outcome: &Outcome) {
         for pod in self.pods.iter().filter(|pod| pod.is_tracked()) {
-            if !end.succeeded && !pod.has_succeeded() && self.is_valid(pod) {
-                let ignored = pod.facts.finished() && pod.judge(&self.rules) == Failure::Ignored;
-                if !ignored && !self.tally.add(false, pod) {
+            if !outcome.succeeded && !pod.has_succeeded() && self.has_valid_index(pod) {
+                let ignored = pod.facts.finished()
+                    && pod.apply_failure_policy(&self.rules) == Failure::Ignored;
+                if !ignored && !self.tally.add_uncounted(pod) {
                     continue;
                 }
             }
-            self.tally.settled.insert((*pod.row.meta.uid).into());
+            self.tally.releasable.insert((*pod.object.meta.uid).into());
         }
     }
 
     /// Sets the terminal condition.
-    fn finish(&self, end: &End) -> Plan {
-        let kind = if end.succeeded { "Complete" } else { "Failed" };
-        let mut all: Vec<Value> = items(self.tree, "/status/conditions").cloned().collect();
-        all.push(self.condition(kind, "True", &end.reason, &end.message));
-        let mut change = json!({"conditions": all});
-        let (event, reason, message) = match end.succeeded {
+    fn finish(&self, outcome: &Outcome) -> Plan {
+        let kind = if outcome.succeeded { "Complete" } else { "Failed" };
+        let mut conditions = self.view.status().conditions().to_vec();
+        conditions.push(self.condition(kind, "True", &outcome.reason, &outcome.message));
+        let mut change = json!({"conditions": conditions});
+
+        let (event, reason, message) = match outcome.succeeded {
             true => {
                 change["completionTime"] = stamp(self.ctx).into();
                 (EventKind::Normal, "Completed", "Job completed")
             }
-            false => (EventKind::Warning, static_reason(&end.reason), end.message.as_str()),
+            false => (EventKind::Warning, static_reason(&outcome.reason), outcome.message.as_str()),
         };
-        let plan = Plan::writes(Write::status(JOBS, self.row, &change).into_iter().collect());
+
+        let plan = Plan::writes(Write::status(JOBS, self.object, &change).into_iter().collect());
         plan.with_event(self.owner.event(event, reason, message.into()))
     }
 
@@ -495,91 +565,100 @@ impl<'a> Job<'a> {
     }
 
     /// Whether the Job was suspended or resumed since the last status update.
-    fn has_turned(&self) -> bool {
-        let suspended = |one: &Value| one["type"] == "Suspended" && one["status"] == "True";
-        items(self.tree, "/status/conditions").any(suspended) != self.suspended
+    fn is_suspension_changed(&self) -> bool {
+        let suspended = |condition: api::JobCondition<'_>| {
+            condition.type_() == "Suspended" && condition.status() == "True"
+        };
+        self.view.status().conditions().any(suspended) != self.suspended
     }
 
     /// The new conditions and start time.
-    fn conditions(&self, end: Option<&End>) -> (Vec<Value>, Value) {
-        let mut all: Vec<Value> = items(self.tree, "/status/conditions").cloned().collect();
-        let mut start = self.tree["status"]["startTime"].clone();
+    fn conditions(&self, outcome: Option<&Outcome>) -> (Vec<Value>, Value) {
+        let mut conditions = self.view.status().conditions().to_vec();
+        let mut start = self.view.status().json()["startTime"].clone();
         if start.is_null() && !self.suspended {
             start = stamp(self.ctx).into();
         }
-        if let Some(end) = end {
-            if conditions::find(&all, end.interim()).is_none() {
-                all.push(self.condition(end.interim(), "True", &end.reason, &end.message));
+
+        if let Some(outcome) = outcome {
+            if conditions::find(&conditions, outcome.interim()).is_none() {
+                conditions.push(self.condition(
+                    outcome.interim(),
+                    "True",
+                    &outcome.reason,
+                    &outcome.message,
+                ));
             }
-            return (all, start);
+            return (conditions, start);
         }
-        if self.has_turned() {
+
+        if self.is_suspension_changed() {
             let (status, reason, message) = match self.suspended {
                 true => ("True", "JobSuspended", "Job suspended"),
                 false => ("False", "JobResumed", "Job resumed"),
             };
-            conditions::remove(&mut all, "Suspended");
-            all.push(self.condition("Suspended", status, reason, message));
+            conditions::remove(&mut conditions, "Suspended");
+            conditions.push(self.condition("Suspended", status, reason, message));
             start = if self.suspended { Value::Null } else { stamp(self.ctx).into() };
         }
-        (all, start)
+        (conditions, start)
     }
 
-    fn status(&self, end: Option<&End>) -> Option<Write> {
-        let count = |wanted: &dyn Fn(&JobPod<'_>) -> bool| {
-            self.pods.iter().filter(|pod| wanted(pod)).count() as i64
-        };
-        let some = |number: i64| if number == 0 { Value::Null } else { number.into() };
-        let list = |uids: &[String]| if uids.is_empty() { Value::Null } else { json!(uids) };
-        let shown = |indexes: &Indexes| match indexes.to_string() {
-            empty if empty.is_empty() => Value::Null,
-            indexes => indexes.into(),
-        };
-        let (conditions, start) = self.conditions(end);
+    fn status(&self, outcome: Option<&Outcome>) -> Option<Write> {
+        let uid_list = |uids: &[String]| if uids.is_empty() { Value::Null } else { json!(uids) };
+
+        let (conditions, start) = self.conditions(outcome);
         let tally = &self.tally;
         let mut status = json!({
             "conditions": if conditions.is_empty() { Value::Null } else { conditions.into() },
             "startTime": start,
-            "active": some(count(&|pod| pod.is_active())),
-            "ready": count(&|pod| pod.is_active() && pod.facts.ready.is_some()),
-            "terminating": count(&|pod| pod.is_terminating()),
-            "succeeded": some(tally.succeeded),
-            "failed": some(tally.failed),
+            "active": omit_zero(self.count_pods(|pod| pod.is_active())),
+            "ready": self.count_pods(|pod| pod.is_active() && pod.facts.ready.is_some()),
+            "terminating": self.count_pods(|pod| pod.is_terminating()),
+            "succeeded": omit_zero(tally.succeeded),
+            "failed": omit_zero(tally.failed),
             "uncountedTerminatedPods": {
-                "succeeded": list(&tally.uncounted_succeeded),
-                "failed": list(&tally.uncounted_failed),
+                "succeeded": uid_list(&tally.uncounted_succeeded),
+                "failed": uid_list(&tally.uncounted_failed),
             },
         });
+
         if self.indexed {
-            status["completedIndexes"] = shown(&tally.completed);
+            let indexes = tally.completed.to_string();
+            status["completedIndexes"] =
+                if indexes.is_empty() { Value::Null } else { indexes.into() };
         }
         if self.limit_per_index().is_some() {
-            status["failedIndexes"] = tally.given_up.to_string().into();
+            status["failedIndexes"] = tally.failed_indexes.to_string().into();
         }
-        Write::status(JOBS, self.row, &status)
+        Write::status(JOBS, self.object, &status)
     }
 
     /// Creates or deletes Pods until the desired number is active.
-    fn manage(&self) -> Plan {
+    fn manage_pods(&self) -> Plan {
         let active: Vec<&JobPod<'_>> = self.pods.iter().filter(|pod| pod.is_active()).collect();
-        let parallelism = int(self.tree, "/spec/parallelism").unwrap_or(1);
+        let parallelism = self.view.spec().parallelism().unwrap_or(1);
         let wanted = match self.completions {
             _ if self.suspended => 0,
             Some(completions) => parallelism.min(completions - self.succeeded()).max(0),
+            // Without `completions`, no Pod starts after the first success.
             None if self.succeeded() > 0 => active.len() as i64,
             None => parallelism,
         };
+
         let surplus = self.surplus(&active, wanted);
         if !surplus.is_empty() {
+            // Without their finalizers, these Pods do not count as failed.
             let released = surplus.iter().filter_map(|pod| release(pod)).collect();
-            let rows = surplus.iter().map(|pod| pod.row);
-            return self.owner.delete_pods(Plan::writes(released), rows);
+            let objects = surplus.iter().map(|pod| pod.object);
+            return self.owner.delete_pods(Plan::writes(released), objects);
         }
-        let ending = match self.replaces_failed_only() {
+
+        let terminating = match self.replaces_failed_only() {
             true => self.pods.iter().filter(|pod| pod.is_terminating()).count() as i64,
             false => 0,
         };
-        match usize::try_from(wanted - ending - active.len() as i64) {
+        match usize::try_from(wanted - terminating - active.len() as i64) {
             Ok(missing @ 1..) => self.create(missing, &active),
             _ => Plan::none(),
         }
@@ -587,29 +666,32 @@ impl<'a> Job<'a> {
 
     /// The excess Pods to delete: duplicates of an index first, then the least advanced Pods.
     fn surplus<'p>(&self, active: &[&'p JobPod<'a>], wanted: i64) -> Vec<&'p JobPod<'a>> {
-        let mut left: Vec<&JobPod<'_>> = active.to_vec();
+        let mut candidates: Vec<&JobPod<'_>> = active.to_vec();
         let progress = |pod: &JobPod<'_>| {
             (!pod.facts.node.is_empty(), pod.facts.phase, pod.facts.ready.is_some())
         };
-        left.sort_by(|a, b| {
-            let by_age = b.row.meta.creation_timestamp.cmp(&a.row.meta.creation_timestamp);
+        candidates.sort_by(|a, b| {
+            let by_age = b.object.meta.creation_timestamp.cmp(&a.object.meta.creation_timestamp);
             progress(a).cmp(&progress(b)).then(by_age)
         });
+
         let mut surplus = Vec::new();
         if self.indexed {
+            // In reverse order, so that the most advanced Pod of each index stays.
             let mut seen = BTreeSet::new();
-            left.reverse();
-            left.retain(|pod| {
-                let keeps = self.is_valid(pod) && seen.insert(pod.index());
-                if !keeps {
+            candidates.reverse();
+            candidates.retain(|pod| {
+                let is_kept = self.has_valid_index(pod) && seen.insert(pod.index());
+                if !is_kept {
                     surplus.push(*pod);
                 }
-                keeps
+                is_kept
             });
-            left.reverse();
+            candidates.reverse();
         }
-        let more = active.len() as i64 - wanted - surplus.len() as i64;
-        surplus.extend(left.into_iter().take(usize::try_from(more).unwrap_or(0)));
+
+        let excess = active.len() as i64 - wanted - surplus.len() as i64;
+        surplus.extend(candidates.into_iter().take(usize::try_from(excess).unwrap_or(0)));
         surplus
     }
 
@@ -618,37 +700,45 @@ impl<'a> Job<'a> {
         if !per_index && let Some(wait) = self.backoff.remaining(self.ctx.now) {
             return Plan::none().again_after(wait);
         }
-        let mut template = self.tree["spec"]["template"].clone();
-        let finalizers = &mut template["metadata"]["finalizers"];
-        let mut all = finalizers.as_array().cloned().unwrap_or_default();
-        if !all.iter().any(|one| one == FINALIZER) {
-            all.push(FINALIZER.into());
+
+        let mut template = self.view.spec().template().json().clone();
+        let mut finalizers = api::PodTemplateSpec(&template).metadata().finalizers().to_vec();
+        if !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
+            finalizers.push(FINALIZER.into());
         }
-        *finalizers = all.into();
+        template["metadata"]["finalizers"] = finalizers.into();
+
         if !self.indexed {
             let pods = (0..missing as u64).map(|at| self.owner.random_pod(&template, self.ctx, at));
             return self.owner.create_pods(Plan::none(), pods);
         }
         add_index_variable(&mut template);
+        self.create_indexed(&template, missing, active)
+    }
+
+    /// Creates Pods for the lowest free indexes, except those that are in back-off.
+    fn create_indexed(&self, template: &Value, missing: usize, active: &[&JobPod<'_>]) -> Plan {
         let mut taken: BTreeSet<i64> = active.iter().filter_map(|pod| pod.index()).collect();
         if self.replaces_failed_only() {
             taken.extend(
                 self.pods.iter().filter(|pod| pod.is_terminating()).filter_map(JobPod::index),
             );
         }
-        let taken = self.tally.completed.and(&self.tally.given_up).with(&taken);
+        let taken = self.tally.completed.union(&self.tally.failed_indexes).with(&taken);
         let free = taken.missing(missing, self.completions.unwrap_or(0));
+
         let waits: BTreeMap<i64, Duration> =
             free.iter().filter_map(|index| Some((*index, self.backoff_of(*index)?))).collect();
-        let now: Vec<i64> = free.into_iter().filter(|index| !waits.contains_key(index)).collect();
+        let due: Vec<i64> = free.into_iter().filter(|index| !waits.contains_key(index)).collect();
         let plan = match waits.values().min() {
             Some(wait) => Plan::none().again_after(*wait),
             None => Plan::none(),
         };
-        if now.is_empty() {
+
+        if due.is_empty() {
             return plan;
         }
-        let pods = (0..).zip(now).map(|(at, index)| self.indexed_pod(&template, index, at));
+        let pods = (0..).zip(due).map(|(at, index)| self.indexed_pod(template, index, at));
         self.owner.create_pods(plan, pods)
     }
 
@@ -657,12 +747,13 @@ impl<'a> Job<'a> {
         let text = index.to_string();
         template["metadata"]["labels"][INDEX] = text.as_str().into();
         template["metadata"]["annotations"][INDEX] = text.as_str().into();
-        let name = &self.row.key.name;
+        let name = &self.object.key.name;
         template["spec"]["hostname"] = format!("{name}-{index}").into();
+
         if self.limit_per_index().is_some() {
             let last = self.last_failure(index);
             let [mut failures, mut ignored] = last.map_or([0, 0], |pod| pod.failures_before());
-            match last.map(|pod| pod.judge(&self.rules)) {
+            match last.map(|pod| pod.apply_failure_policy(&self.rules)) {
                 Some(Failure::Ignored) => ignored += 1,
                 Some(_) => failures += 1,
                 None => {}
@@ -682,7 +773,7 @@ impl<'a> Job<'a> {
 
     fn last_failure(&self, index: i64) -> Option<&JobPod<'a>> {
         let uid = self.tally.last_failed.get(&index)?;
-        self.pods.iter().find(|pod| *pod.row.meta.uid == **uid)
+        self.pods.iter().find(|pod| *pod.object.meta.uid == **uid)
     }
 
     fn backoff_of(&self, index: i64) -> Option<Duration> {
@@ -694,17 +785,21 @@ impl<'a> Job<'a> {
 
 impl Tally {
     /// Records a terminated Pod as uncounted. Returns false if the list is full.
-    fn add(&mut self, succeeded: bool, pod: &JobPod<'_>) -> bool {
-        let uid: String = (*pod.row.meta.uid).into();
-        let noted = self.uncounted_succeeded.len() + self.uncounted_failed.len();
-        let known = self.uncounted_succeeded.contains(&uid) || self.uncounted_failed.contains(&uid);
-        if !known && noted < MAX_UNCOUNTED {
-            let list =
-                if succeeded { &mut self.uncounted_succeeded } else { &mut self.uncounted_failed };
-            list.push(uid);
+    fn add_uncounted(&mut self, pod: &JobPod<'_>) -> bool {
+        let uid: String = (*pod.object.meta.uid).into();
+        if self.uncounted_succeeded.contains(&uid) || self.uncounted_failed.contains(&uid) {
             return true;
         }
-        known
+        if self.uncounted_succeeded.len() + self.uncounted_failed.len() >= MAX_UNCOUNTED {
+            return false;
+        }
+
+        if pod.has_succeeded() {
+            self.uncounted_succeeded.push(uid);
+        } else {
+            self.uncounted_failed.push(uid);
+        }
+        true
     }
 }
 
@@ -717,17 +812,18 @@ fn static_reason(reason: &str) -> &'static str {
         "FailedIndexes",
         "PodFailurePolicy",
     ];
-    REASONS.into_iter().find(|known| *known == reason).unwrap_or("Failed")
+    REASONS.into_iter().find(|is_listed| *is_listed == reason).unwrap_or("Failed")
 }
 
 fn add_index_variable(template: &mut Value) {
     let field = format!("metadata.labels['{INDEX}']");
     let variable = json!({"name": INDEX_VARIABLE, "valueFrom": {"fieldRef": {"fieldPath": field}}});
+
     for list in ["/spec/initContainers", "/spec/containers"] {
         let containers = template.pointer_mut(list).and_then(Value::as_array_mut);
         for container in containers.into_iter().flatten() {
-            let mut env: Vec<Value> = items(container, "/env").cloned().collect();
-            if !env.iter().any(|one| one["name"] == INDEX_VARIABLE) {
+            let mut env = api::Container(container).env().to_vec();
+            if !env.iter().any(|existing| api::EnvVar(existing).name() == INDEX_VARIABLE) {
                 env.push(variable.clone());
                 container["env"] = env.into();
             }
@@ -735,7 +831,7 @@ fn add_index_variable(template: &mut Value) {
     }
 }
 
-fn joined(mut first: Plan, second: Plan) -> Plan {
+fn append_plan(mut first: Plan, second: Plan) -> Plan {
     first.stages.extend(second.stages);
     first.events.extend(second.events);
     first.write_events.extend(second.write_events);

@@ -17,10 +17,12 @@ use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
-use crate::fields::{CONFIG_MAPS, PODS, SERVICE_ACCOUNTS, items, text};
+use crate::api;
+use crate::fields::{CONFIG_MAPS, PODS, SERVICE_ACCOUNTS};
 use crate::service_account_tokens::{SECRETS, token};
 
 const TRACKING: [&str; 2] = ["kube-system", "kube-apiserver-legacy-service-account-token-tracking"];
+const TRACKED_SINCE: &str = "since";
 const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
 const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -41,34 +43,40 @@ pub fn controller() -> Controller {
 }
 
 /// Checks each token once a day.
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(SECRETS, &key.object).filter(|row| !row.meta.deleting()) else {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(cached_secret) =
+        cache.get(SECRETS, &key.object).filter(|secret| !secret.meta.deleting())
+    else {
         return Plan::none();
     };
+
     let today = Offset::UTC.to_datetime(ctx.now).date();
     let year_ago = today.saturating_sub(365.days());
-    let secret = row.tree();
-    let is_young = row.meta.creation_timestamp.is_none_or(|created| {
+    let tree = cached_secret.tree();
+    let secret = api::Secret(&tree);
+    let is_young = cached_secret.meta.creation_timestamp.is_none_or(|created| {
         ctx.now.duration_since(created) <= SignedDuration::from_hours(365 * 24)
     });
-    let label = |name: &str| secret["metadata"]["labels"][name].as_str();
+
+    let label = |name: &str| secret.metadata().labels()[name].as_str();
     // An unparsable date counts as today.
-    let used = label(LAST_USED).map(|used| date(used).unwrap_or(today));
+    let last_used = label(LAST_USED).map(|last_used| date(last_used).unwrap_or(today));
     let is_unused = !is_young
-        && tracked_since(view).is_some_and(|since| since < year_ago)
-        && used.is_none_or(|used| used < year_ago)
-        && is_listed(view, row, &secret)
-        && !is_mentioned(view, row);
+        && tracked_since(cache).is_some_and(|since| since < year_ago)
+        && last_used.is_none_or(|last_used| last_used < year_ago)
+        && is_listed(cache, cached_secret, secret)
+        && !is_mentioned(cache, cached_secret);
+
     let write = match label(INVALID_SINCE).and_then(date) {
         _ if !is_unused => None,
         None => {
             let labels = json!({INVALID_SINCE: today.to_string()});
             Some(
-                Write::patch(SECRETS, row, "", json!({"metadata": {"labels": labels}}))
-                    .if_unchanged(row),
+                Write::patch(SECRETS, cached_secret, "", json!({"metadata": {"labels": labels}}))
+                    .if_unchanged(cached_secret),
             )
         }
-        Some(since) => (since < year_ago).then(|| delete(row)),
+        Some(since) => (since < year_ago).then(|| delete(cached_secret)),
     };
     Plan::writes(write.into_iter().collect()).again_after(DAY)
 }
@@ -78,31 +86,33 @@ fn date(text: &str) -> Option<Date> {
 }
 
 /// Since when the use of legacy tokens is tracked.
-fn tracked_since(view: &InformerCache) -> Option<Date> {
+fn tracked_since(cache: &InformerCache) -> Option<Date> {
     let [namespace, name] = TRACKING;
-    let tracking = view.get(CONFIG_MAPS, &ObjectKey::new(namespace, name))?;
-    date(text(&tracking.tree(), "/data/since"))
+    let tracking = cache.get(CONFIG_MAPS, &ObjectKey::new(namespace, name))?;
+    date(api::ConfigMap(&tracking.tree()).data()[TRACKED_SINCE].as_str()?)
 }
 
 /// Whether the ServiceAccount lists the Secret. User-created tokens are not listed, and are kept.
-fn is_listed(view: &InformerCache, row: &CachedObject, secret: &Value) -> bool {
-    let of = |name: &str| {
-        let annotation = &secret["metadata"]["annotations"][name];
-        annotation.as_str().unwrap_or_default()
+fn is_listed(cache: &InformerCache, cached_secret: &CachedObject, secret: api::Secret<'_>) -> bool {
+    let annotation =
+        |name: &str| secret.metadata().annotations()[name].as_str().unwrap_or_default();
+    let account = annotation("kubernetes.io/service-account.name");
+    let account =
+        cache.get(SERVICE_ACCOUNTS, &ObjectKey::new(&*cached_secret.key.namespace, account));
+    let uid = annotation("kubernetes.io/service-account.uid");
+    let Some(account) = account.filter(|account| uid.is_empty() || *account.meta.uid == *uid)
+    else {
+        return false;
     };
-    let account = of("kubernetes.io/service-account.name");
-    let account = view.get(SERVICE_ACCOUNTS, &ObjectKey::new(&*row.key.namespace, account));
-    let uid = of("kubernetes.io/service-account.uid");
-    account.is_some_and(|account| {
-        let is_same = uid.is_empty() || *account.meta.uid == *uid;
-        is_same && items(&account.tree(), "/secrets").any(|one| one["name"] == *row.key.name)
-    })
+
+    let tree = account.tree();
+    api::ServiceAccount(&tree).secrets().any(|listed| listed.name() == cached_secret.key.name)
 }
 
 /// Whether the Secret's name occurs anywhere in a Pod's spec.
-fn is_mentioned(view: &InformerCache, row: &CachedObject) -> bool {
-    let mut pods = view.in_namespace(PODS, &row.key.namespace);
-    pods.any(|pod| has_text(&pod.tree()["spec"], &row.key.name))
+fn is_mentioned(cache: &InformerCache, secret: &CachedObject) -> bool {
+    let mut pods = cache.in_namespace(PODS, &secret.key.namespace);
+    pods.any(|pod| has_text(api::Pod(&pod.tree()).spec().json(), &secret.key.name))
 }
 
 fn has_text(tree: &Value, wanted: &str) -> bool {
@@ -115,6 +125,6 @@ fn has_text(tree: &Value, wanted: &str) -> bool {
 }
 
 /// Deletes with a resourceVersion precondition, because a use of the token updates it.
-fn delete(row: &CachedObject) -> Write {
-    Write::delete_with(SECRETS, row, json!({})).if_unchanged(row)
+fn delete(secret: &CachedObject) -> Write {
+    Write::delete_with(SECRETS, secret, json!({})).if_unchanged(secret)
 }

@@ -4,6 +4,7 @@
 
 extern crate alloc;
 
+mod api;
 pub mod attach_detach;
 pub mod bootstrap_tokens;
 pub mod certificate_cleaner;
@@ -77,10 +78,11 @@ use knarr_reconcile_core::{Config, Controller};
 /// All controllers. The garbage collector and the namespace controller watch one version of each
 /// kind in `config.kinds` that can be watched and deleted.
 pub fn all(config: &Config) -> Vec<Controller> {
-    let every: Vec<_> = config.kinds.iter().map(|kind| kind.resource).collect();
+    let resources: Vec<_> = config.kinds.iter().map(|kind| kind.resource).collect();
     let namespaced = config.kinds.iter().filter(|kind| kind.namespaced);
     let namespaced: Vec<_> = namespaced.map(|kind| kind.resource).collect();
-    let mut all = Vec::from([
+
+    let mut controllers = Vec::from([
         attach_detach::controller(),
         bootstrap_tokens::cleaner(),
         bootstrap_tokens::signer(),
@@ -106,7 +108,7 @@ pub fn all(config: &Config) -> Vec<Controller> {
         endpoints::controller(),
         ephemeral_volume::controller(),
         event_ttl::controller(),
-        garbage_collector::controller(&every),
+        garbage_collector::controller(&resources),
         helm::controller(),
         horizontal_pod_autoscaler::controller(),
         ingress_annotations::controller(),
@@ -140,14 +142,15 @@ pub fn all(config: &Config) -> Vec<Controller> {
         volume_protection::claims(),
         volume_protection::volumes(),
     ]);
-    all.extend(gated(config.features));
-    all.retain(|row| selection::is_enabled(row.name, &config.controllers));
-    all
+
+    controllers.extend(gated(config.features));
+    controllers.retain(|controller| selection::is_enabled(controller.name, &config.controllers));
+    controllers
 }
 
 /// The controllers whose feature gate is enabled and whose resource is served.
 fn gated(features: Features) -> impl Iterator<Item = Controller> {
-    let all = [
+    let controllers = [
         (
             [Feature::ClusterTrustBundle, Feature::ClusterTrustBundleApi],
             cluster_trust_bundle_publisher::controller(),
@@ -157,7 +160,9 @@ fn gated(features: Features) -> impl Iterator<Item = Controller> {
             pod_certificate_request_cleaner::controller(),
         ),
     ];
-    let enabled =
-        all.into_iter().filter(move |(needs, _)| needs.iter().all(|it| features.has(*it)));
+
+    let enabled = controllers
+        .into_iter()
+        .filter(move |(needs, _)| needs.iter().all(|feature| features.has(*feature)));
     enabled.map(|(_, controller)| controller)
 }

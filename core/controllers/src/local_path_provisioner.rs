@@ -31,11 +31,11 @@ use knarr_reconcile_core::{
 
 use self::on_node::PROVISIONING;
 use self::removal::BY_RELEASED_VOLUME;
+use crate::api;
 use crate::csi::without_finalizer;
 use crate::facts::{BY_VOLUME_CLAIM, Phase, Pod};
 use crate::fields::{
-    NODES, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS,
-    STORAGE_CLASSES, items, text,
+    NODES, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS, STORAGE_CLASSES,
 };
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -72,28 +72,29 @@ fn has_started(pod: &CachedObject) -> bool {
     let facts = Pod::of(pod);
     let has_container = || {
         let tree = pod.tree();
-        let lists = ["/status/initContainerStatuses", "/status/containerStatuses"];
-        lists
-            .iter()
-            .flat_map(|list| items(&tree, list))
-            .any(|c| !text(c, "/containerID").is_empty())
+        let status = api::Pod(&tree).status();
+        let mut containers = status.init_container_statuses().chain(status.container_statuses());
+        containers.any(|container| !container.container_id().is_empty())
     };
     !facts.claims.is_empty() && (facts.phase == Phase::Running || has_container())
 }
 
 /// Removes the [`UNUSED`] mark of a claim's volume once a Pod has run on it.
-fn mark_used(view: &InformerCache, claim: &CachedObject, volume: &CachedObject) -> Plan {
-    let mut pods = view.by_index(PODS, &BY_VOLUME_CLAIM, &claim.key.to_string());
+fn mark_used(cache: &InformerCache, claim: &CachedObject, volume: &CachedObject) -> Plan {
+    let mut pods = cache.by_index(PODS, &BY_VOLUME_CLAIM, &claim.key.to_string());
     if annotation(volume, UNUSED).is_empty() || !pods.any(has_started) {
         return Plan::none();
     }
     let mut tree = volume.tree();
-    tree["metadata"]["annotations"].as_object_mut().map(|all| all.remove(UNUSED));
+    tree["metadata"]["annotations"].as_object_mut().map(|annotations| annotations.remove(UNUSED));
     Plan::writes([Write::put_exact(VOLUMES, volume, "", tree)].into())
 }
 
-fn annotation(row: &CachedObject, name: &str) -> String {
-    row.tree()["metadata"]["annotations"][name].as_str().unwrap_or_default().to_owned()
+fn annotation(object: &CachedObject, name: &str) -> String {
+    api::Object(&object.tree()).metadata().annotations()[name]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 fn is_ours(volume: &CachedObject) -> bool {
@@ -106,106 +107,141 @@ fn hostname(node: &CachedObject) -> &str {
 
 /// The [`hostname`] of a volume's node.
 fn host_of(volume: &CachedObject) -> String {
-    let host = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";
-    text(&volume.tree(), host).to_owned()
+    let tree = volume.tree();
+    let affinity = api::PersistentVolume(&tree).spec().node_affinity().required();
+    let term = affinity.node_selector_terms().next();
+    let host = term.and_then(|term| term.match_expressions().next()?.values().next());
+    host.unwrap_or_default().to_owned()
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(key.resource, &key.object) else { return Plan::none() };
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(object) = cache.get(key.resource, &key.object) else { return Plan::none() };
     match key.resource {
-        VOLUMES => removal::reconcile(view, row),
-        _ => provision(view, row, ctx),
+        VOLUMES => removal::reconcile(cache, object),
+        _ => provision(cache, object, ctx),
     }
 }
 
-fn provision(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
-    let claim = row.facts::<PersistentVolumeClaim>();
-    let name = format!("pvc-{}", row.meta.uid);
-    if let Some(volume) = view.get(VOLUMES, &ObjectKey::new("", &*name)) {
-        return on_node::finish(row, mark_used(view, row, volume));
+fn provision(cache: &InformerCache, cached_claim: &CachedObject, ctx: &Ctx<'_>) -> Plan {
+    let claim = cached_claim.facts::<PersistentVolumeClaim>();
+    let name = format!("pvc-{}", cached_claim.meta.uid);
+    if let Some(volume) = cache.get(VOLUMES, &ObjectKey::new("", &*name)) {
+        return on_node::finish(cached_claim, mark_used(cache, cached_claim, volume));
     }
+
     let is_wanted = &*claim.provisioner == PROVISIONER && claim.volume.is_empty();
-    if !is_wanted || row.meta.deleting() {
-        return on_node::abandon(view, row, &name);
+    if !is_wanted || cached_claim.meta.deleting() {
+        return on_node::abandon(cache, cached_claim, &name);
     }
+
     let class = claim.class.as_deref().unwrap_or_default();
-    let Some(class) = view.get(STORAGE_CLASSES, &ObjectKey::new("", class)) else {
+    let Some(class) = cache.get(STORAGE_CLASSES, &ObjectKey::new("", class)) else {
         return Plan::none();
     };
     if claim.selected_node.is_empty() {
         return match class.facts::<StorageClass>().waits() {
             true => Plan::none(),
-            false => failure(row, "the StorageClass needs volumeBindingMode WaitForFirstConsumer"),
+            false => failure(
+                cached_claim,
+                "the StorageClass needs volumeBindingMode WaitForFirstConsumer",
+            ),
         };
     }
-    let node = view.get(NODES, &ObjectKey::new("", &*claim.selected_node));
+
+    let node = cache.get(NODES, &ObjectKey::new("", &*claim.selected_node));
     let Some(node) = node.filter(|node| !annotation(node, VOLUMES_DIR).is_empty()) else {
         let why = format!("node {:?} has no directory for local volumes", claim.selected_node);
-        return reschedule(row, failure(row, &why));
+        return reschedule(cached_claim, failure(cached_claim, &why));
     };
     // After a restore the node may still have to remove an earlier directory of this name.
     if removal::is_requested(node, &name) {
         return Plan::none().again_after(on_node::POLL);
     }
-    let request = match request(view, row, (class, node), name) {
+
+    let request = match volume_request(cache, cached_claim, class, node, name) {
         Ok(Some(request)) => request,
         Ok(None) => {
             let text = "Assuming an external populator will provision the volume".to_owned();
-            return Plan::none().with_event(event(row, EventKind::Normal, "Provisioning", text));
+            return Plan::none().with_event(event(
+                cached_claim,
+                EventKind::Normal,
+                "Provisioning",
+                text,
+            ));
         }
         // The claim stays with a node that may hold a part of its volume.
-        Err(why) if row.meta.has_finalizer(PROVISIONING) => {
-            return failure(row, &why).back_off(on_node::FIRST_RETRY);
+        Err(why) if cached_claim.meta.has_finalizer(PROVISIONING) => {
+            return failure(cached_claim, &why).back_off(on_node::FIRST_RETRY);
         }
-        Err(why) => return reschedule(row, failure(row, &why)),
+        Err(why) => return reschedule(cached_claim, failure(cached_claim, &why)),
     };
-    let CreateVolume { name, node_path, source, .. } = &request;
+    create_volume(cached_claim, class, node, &request, ctx)
+}
+
+/// Creates the PersistentVolume. A clone or a volume with a `nodePath` first needs its directory.
+fn create_volume(
+    claim: &CachedObject,
+    class: &CachedObject,
+    node: &CachedObject,
+    request: &CreateVolume,
+    ctx: &Ctx<'_>,
+) -> Plan {
+    let CreateVolume { name, node_path, source, .. } = request;
     if node_path.is_none() && source.is_none() {
         let path = format!("{}/{name}", annotation(node, VOLUMES_DIR));
-        let mut volume = volume(row, class, node, (name, &path));
+        let mut volume = new_volume(claim, class, node, name, &path);
         volume["metadata"]["annotations"][UNUSED] = "true".into();
-        return provisioned(row, class, volume);
+        return publish_volume(claim, class, volume);
     }
-    match on_node::create(row, &node.key.name, &request, ctx) {
+
+    match on_node::create(claim, &node.key.name, request, ctx) {
         ControlFlow::Continue(path) => {
-            provisioned(row, class, volume(row, class, node, (name, &path)))
+            publish_volume(claim, class, new_volume(claim, class, node, name, &path))
         }
         ControlFlow::Break(plan) => plan,
     }
 }
 
 /// The volume that a claim needs; `None` if a populator provides it.
-fn request(
-    view: &InformerCache,
-    row: &CachedObject,
-    (class, node): (&CachedObject, &CachedObject),
+fn volume_request(
+    cache: &InformerCache,
+    cached_claim: &CachedObject,
+    class: &CachedObject,
+    node: &CachedObject,
     name: String,
 ) -> Result<Option<CreateVolume>, String> {
-    let claim = row.facts::<PersistentVolumeClaim>();
+    let claim = cached_claim.facts::<PersistentVolumeClaim>();
     if &*claim.terms.volume_mode != "Filesystem" {
         return Err("only volumeMode Filesystem is supported".to_owned());
     }
+
     let node_path = class.facts::<StorageClass>().parameters.get(NODE_PATH);
     let node_path = node_path.filter(|path| !path.is_empty()).cloned();
     if !node_path.as_deref().is_none_or(is_node_path) {
         return Err(format!("{NODE_PATH} must be an absolute path below /, without \"..\""));
     }
+
     // An empty volume in place of another source would look like lost data.
-    let tree = row.tree();
-    let other = ["dataSourceRef", "dataSource"].map(|field| &tree["spec"][field]);
-    match other.into_iter().find(|it| it.is_object() && claim.clone_source.is_none()) {
-        Some(other)
-            if ["VolumeSnapshot", "PersistentVolumeClaim"].contains(&text(other, "/kind")) =>
-        {
-            Err("only a claim in the same namespace is supported as a data source".to_owned())
+    let tree = cached_claim.tree();
+    let spec = api::PersistentVolumeClaim(&tree).spec();
+    let source_kind = if spec.data_source_ref().json().is_object() {
+        Some(spec.data_source_ref().kind())
+    } else {
+        spec.data_source().json().is_object().then(|| spec.data_source().kind())
+    };
+    match source_kind.filter(|_| claim.clone_source.is_none()) {
+        Some("VolumeSnapshot" | "PersistentVolumeClaim") => {
+            return Err(
+                "only a claim in the same namespace is supported as a data source".to_owned()
+            );
         }
-        Some(_) => Ok(None),
-        None => {
-            let source = on_node::clone_source(view, row, node)?;
-            let size = claim.terms.size.unsigned_abs();
-            Ok(Some(CreateVolume { name, size, node_path, source }))
-        }
+        Some(_) => return Ok(None),
+        None => {}
     }
+
+    let source = on_node::clone_source(cache, cached_claim, node)?;
+    let size = claim.terms.size.unsigned_abs();
+    Ok(Some(CreateVolume { name, size, node_path, source }))
 }
 
 fn event(claim: &CachedObject, kind: EventKind, reason: &'static str, message: String) -> Event {
@@ -223,35 +259,45 @@ fn reschedule(claim: &CachedObject, plan: Plan) -> Plan {
         true => without_finalizer(claim, PROVISIONING),
         false => claim.tree(),
     };
-    tree["metadata"]["annotations"].as_object_mut().map(|all| all.remove(SELECTED_NODE));
+    tree["metadata"]["annotations"]
+        .as_object_mut()
+        .map(|annotations| annotations.remove(SELECTED_NODE));
     plan.then([Write::put_exact(CLAIMS, claim, "", tree)].into())
 }
 
 /// Creates a claim's volume, and warns of the class's parameters that had no effect.
-fn provisioned(claim: &CachedObject, class: &CachedObject, volume: Value) -> Plan {
-    let done = format!("Successfully provisioned volume {}", text(&volume, "/metadata/name"));
+fn publish_volume(claim: &CachedObject, class: &CachedObject, volume: Value) -> Plan {
+    let done = format!(
+        "Successfully provisioned volume {}",
+        api::PersistentVolume(&volume).metadata().name()
+    );
     let done = event(claim, EventKind::Normal, "ProvisioningSucceeded", done);
     let plan = Plan::writes([Write::create(VOLUMES, "", volume)].into()).with_event(done);
+
     let parameters = class.facts::<StorageClass>().parameters.keys().map(String::as_str);
     let ignored: Vec<&str> = parameters.filter(|name| *name != NODE_PATH).collect();
     if ignored.is_empty() {
         return plan;
     }
-    let (class, ignored) = (&class.key.name, ignored.join(", "));
+    let class = &class.key.name;
+    let ignored = ignored.join(", ");
     let why = format!("StorageClass {class} supports only {NODE_PATH}; ignored: {ignored}");
     plan.with_event(event(claim, EventKind::Warning, "UnsupportedParameters", why))
 }
 
-fn volume(
-    row: &CachedObject,
+fn new_volume(
+    cached_claim: &CachedObject,
     class: &CachedObject,
     node: &CachedObject,
-    (name, path): (&str, &str),
+    name: &str,
+    path: &str,
 ) -> Value {
-    let (claim, class_tree) = (row.tree(), class.tree());
-    let ObjectKey { namespace, name: claim_name } = &*row.key;
+    let claim = cached_claim.tree();
+    let class_tree = class.tree();
+    let ObjectKey { namespace, name: claim_name } = &*cached_claim.key;
     let term = json!({"matchExpressions": [{"key": HOSTNAME, "operator": "In",
         "values": [hostname(node)]}]});
+
     json!({"apiVersion": "v1", "kind": "PersistentVolume",
     "metadata": {"name": name, "annotations": {PROVISIONED_BY: PROVISIONER}},
     "spec": {
@@ -261,7 +307,7 @@ fn volume(
         "persistentVolumeReclaimPolicy": class_tree["reclaimPolicy"],
         "storageClassName": class.key.name,
         "claimRef": {"apiVersion": "v1", "kind": "PersistentVolumeClaim",
-            "namespace": namespace, "name": claim_name, "uid": row.meta.uid},
+            "namespace": namespace, "name": claim_name, "uid": cached_claim.meta.uid},
         "local": {"path": path},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
     }})

@@ -17,7 +17,8 @@ use knarr_reconcile_core::{
     Plan, Wake, Watch, Write, error_message,
 };
 
-use crate::fields::{NAMESPACES, PODS, is_same_object, items, stamp};
+use crate::api;
+use crate::fields::{NAMESPACES, PODS, is_same_object, stamp};
 use crate::namespace_aggregated::{Content, aggregated_versions, delete_content};
 use crate::service_account::namespace_of;
 
@@ -35,12 +36,13 @@ const POLL: Duration = Duration::from_secs(1);
 pub fn controller(resources: &[Resource]) -> Controller {
     let content = resources.iter().filter(|resource| **resource != NAMESPACES);
     let content = content.chain([&CUSTOM_KINDS]);
-    let content = content.map(|resource| Watch::new(*resource, Wake::With(of_leaving)));
+    let content = content.map(|resource| Watch::new(*resource, Wake::With(key_of_terminating)));
     let mut watches = Vec::from([
         Watch::new(NAMESPACES, Wake::Itself),
-        Watch::new(API_SERVICES, Wake::With(of_api_service)),
+        Watch::new(API_SERVICES, Wake::With(keys_of_api_service)),
     ]);
     watches.extend(content);
+
     Controller {
         name: "namespace-controller",
         user: "system:serviceaccount:kube-system:namespace-controller",
@@ -51,27 +53,31 @@ pub fn controller(resources: &[Resource]) -> Controller {
 
 /// Queues a terminating namespace when an object is added, when an object is held by finalizers,
 /// and when the last object of a resource is deleted. Other deletions do not queue it.
-fn of_leaving(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn key_of_terminating(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = namespace_of(delta.latest());
-    let leaving = view.get(NAMESPACES, &key.object).is_some_and(|ns| ns.meta.deleting());
-    let left = || view.in_namespace(delta.resource, &key.object.name).next().is_some();
+    let terminating =
+        cache.get(NAMESPACES, &key.object).is_some_and(|namespace| namespace.meta.deleting());
+    let remaining = || cache.in_namespace(delta.resource, &key.object.name).next().is_some();
     let matters = || match (delta.old, delta.new) {
         (None, _) => true,
         (Some(old), Some(new)) => old.meta.finalizers != new.meta.finalizers,
-        (Some(_), None) => !left(),
+        (Some(_), None) => !remaining(),
     };
-    if leaving && matters() { Vec::from([key]) } else { Vec::new() }
+    if terminating && matters() { Vec::from([key]) } else { Vec::new() }
 }
 
 /// Queues terminating namespaces, which a recovered or removed aggregated API may unblock.
-fn of_api_service(view: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
-    let leaving = view.all(NAMESPACES).filter(|row| row.meta.deleting());
-    leaving.map(|row| Key { resource: NAMESPACES, object: row.key.clone() }).collect()
+fn keys_of_api_service(cache: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
+    let terminating = cache.all(NAMESPACES).filter(|namespace| namespace.meta.deleting());
+    terminating
+        .map(|namespace| Key { resource: NAMESPACES, object: namespace.key.clone() })
+        .collect()
 }
 
 fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(namespace) = cache.get(NAMESPACES, &key.object) else { return Plan::none() };
     let Some(deleted) = namespace.meta.deletion_timestamp else { return Plan::none() };
+
     // A timestamp in the future is from a clock that is off, and must not delay the deletion.
     let age = Duration::try_from(ctx.now.duration_since(deleted)).unwrap_or(GRACE_PERIOD);
     if age < GRACE_PERIOD {
@@ -104,45 +110,51 @@ fn deletes_objects(plan: &Plan) -> bool {
 /// Deletes the next part of a namespace's content, or finalizes it.
 fn next_step(cache: &InformerCache, namespace: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let name = &namespace.key.name;
-    let remote = aggregated_versions(cache);
+    let aggregated = aggregated_versions(cache);
     let resources: Vec<Resource> = ctx
         .config
         .kinds
         .iter()
         .filter(|kind| kind.namespaced && cache.watches(kind.resource))
         .map(|kind| kind.resource)
-        .filter(|resource| !remote.iter().any(|version| version == resource.api_version))
+        .filter(|resource| !aggregated.iter().any(|version| version == resource.api_version))
         .collect();
-    let left: Vec<(Resource, &CachedObject)> = resources
+    let remaining: Vec<(Resource, &CachedObject)> = resources
         .iter()
-        .flat_map(|resource| cache.in_namespace(*resource, name).map(|row| (*resource, row)))
+        .flat_map(|resource| cache.in_namespace(*resource, name).map(|object| (*resource, object)))
         .collect();
 
     // Pods are deleted first, so that NetworkPolicies and the like protect them to the end.
-    let pods_left = left.iter().any(|(resource, _)| *resource == PODS);
-    let turn = |resource: Resource| !pods_left || resource == PODS;
-    let doomed = left.iter().filter(|(resource, row)| turn(*resource) && !row.meta.deleting());
-    let writes: Vec<Write> = doomed.map(|(resource, row)| Write::delete(*resource, row)).collect();
+    let pods_left = remaining.iter().any(|(resource, _)| *resource == PODS);
+    let is_due = |resource: Resource| !pods_left || resource == PODS;
+    let to_delete =
+        remaining.iter().filter(|(resource, object)| is_due(*resource) && !object.meta.deleting());
+    let writes: Vec<Write> =
+        to_delete.map(|(resource, object)| Write::delete(*resource, object)).collect();
     if let Some(plan) = delete_collections(&writes, name, ctx) {
         return plan;
     }
 
-    let mut uncached = match pods_left || !writes.is_empty() {
-        true => Content::default(),
-        false => match delete_content(&remote, name, ctx) {
-            Ok(content) => content,
-            Err(asks) => return Plan::ask(asks),
-        },
+    if !writes.is_empty() {
+        let failures = Vec::from_iter(ctx.refused.map(String::from));
+        let status =
+            report(namespace, &remaining, &Content { failures, ..Content::default() }, ctx);
+        return Plan::writes(writes).after_independent(status);
+    }
+    if pods_left {
+        return report(namespace, &remaining, &Content::default(), ctx);
+    }
+
+    // The objects of aggregated APIs come last.
+    let uncached = match delete_content(&aggregated, name, ctx) {
+        Ok(content) => content,
+        Err(asks) => return Plan::ask(asks),
     };
-    if left.is_empty() && uncached.is_empty() {
+    if remaining.is_empty() && uncached.is_empty() {
         return finalize(namespace, &resources, uncached, ctx);
     }
 
-    if !writes.is_empty() {
-        uncached.failures.extend(ctx.refused.map(String::from));
-        return Plan::writes(writes).after_independent(report(namespace, &left, &uncached, ctx));
-    }
-    let plan = report(namespace, &left, &uncached, ctx);
+    let plan = report(namespace, &remaining, &uncached, ctx);
     match (uncached.is_empty(), uncached.has_deleted) {
         (true, _) => plan,
         (false, true) => plan.again_after(POLL),
@@ -157,7 +169,7 @@ fn report(
     uncached: &Content,
     ctx: &Ctx<'_>,
 ) -> Plan {
-    let status = json!({"conditions": conditions(namespace, cached, uncached, ctx)});
+    let status = json!({"conditions": conditions(namespace, causes(cached, uncached), ctx)});
     Plan::writes(Write::status(NAMESPACES, namespace, &status).into_iter().collect())
 }
 
@@ -184,7 +196,7 @@ fn finalize(
     ctx: &Ctx<'_>,
 ) -> Plan {
     let mut tree = namespace.tree();
-    let finalizers: Vec<Value> = items(&tree, "/spec/finalizers").cloned().collect();
+    let finalizers = api::Namespace(&tree).spec().finalizers().to_vec();
     if !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
         return report(namespace, &[], &uncached, ctx);
     }
@@ -200,7 +212,7 @@ fn finalize(
         if let Some(error) = error_message(answer) {
             uncached.failures.push(error.into());
         } else if !answer.is_null() {
-            let finalizers = items(answer, "/metadata/finalizers").filter_map(Value::as_str);
+            let finalizers = api::Object(answer).metadata().finalizers();
             let finalizers = finalizers.map(String::from).collect();
             uncached.objects.push((resource_name(*resource), finalizers));
         }
@@ -209,7 +221,7 @@ fn finalize(
         return report(namespace, &[], &uncached, ctx).back_off(POLL);
     }
 
-    tree["spec"]["finalizers"] = finalizers.into_iter().filter(|it| it != FINALIZER).collect();
+    tree["spec"]["finalizers"] = finalizers.into_iter().filter(|name| name != FINALIZER).collect();
     Plan::writes([Write::put_exact(NAMESPACES, namespace, "finalize", tree)].into())
 }
 
@@ -218,42 +230,52 @@ fn resource_name(resource: Resource) -> String {
     format!("{}.{}", resource.plural, resource.group())
 }
 
-/// The conditions about remaining content, with upstream's messages.
-fn conditions(
-    row: &CachedObject,
-    left: &[(Resource, &CachedObject)],
-    aggregated: &Content,
-    ctx: &Ctx<'_>,
-) -> Vec<Value> {
-    let cached =
-        left.iter().map(|(resource, row)| (resource_name(*resource), row.meta.finalizers.clone()));
+/// The causes of each of [`CONDITIONS`], with upstream's messages.
+fn causes(remaining: &[(Resource, &CachedObject)], aggregated: &Content) -> [Vec<String>; 5] {
+    let cached = remaining
+        .iter()
+        .map(|(resource, object)| (resource_name(*resource), object.meta.finalizers.clone()));
     let cached: Vec<(String, Vec<String>)> = cached.collect();
     let is_cached = |name: &String| cached.iter().any(|(cached, _)| cached == name);
     let others = aggregated.objects.iter().filter(|(name, _)| !is_cached(name));
-    let (mut by_resource, mut by_finalizer) = (BTreeMap::new(), BTreeMap::new());
+
+    let mut by_resource = BTreeMap::new();
+    let mut by_finalizer = BTreeMap::new();
     for (name, finalizers) in cached.iter().chain(others) {
         *by_resource.entry(name).or_insert(0) += 1;
         for finalizer in finalizers {
             *by_finalizer.entry(finalizer).or_insert(0) += 1;
         }
     }
-    let causes: [Vec<String>; 5] = [
+
+    [
         aggregated.undiscovered.clone(),
         Vec::new(),
         aggregated.failures.clone(),
-        by_resource.iter().map(|(r, n)| format!("{r} has {n} resource instances")).collect(),
-        by_finalizer.iter().map(|(f, n)| format!("{f} in {n} resource instances")).collect(),
-    ];
-    let mut all: Vec<Value> = CONDITIONS.iter().zip(causes).map(condition).collect();
-    let tree = row.tree();
-    for condition in &mut all {
-        let mut old = items(&tree, "/status/conditions");
-        let old = old
-            .find(|old| old["type"] == condition["type"] && old["status"] == condition["status"]);
+        by_resource
+            .iter()
+            .map(|(resource, count)| format!("{resource} has {count} resource instances"))
+            .collect(),
+        by_finalizer
+            .iter()
+            .map(|(finalizer, count)| format!("{finalizer} in {count} resource instances"))
+            .collect(),
+    ]
+}
+
+fn conditions(namespace: &CachedObject, causes: [Vec<String>; 5], ctx: &Ctx<'_>) -> Vec<Value> {
+    let mut conditions: Vec<Value> = CONDITIONS.iter().zip(causes).map(condition).collect();
+
+    // A condition whose status is unchanged keeps its transition time.
+    let tree = namespace.tree();
+    for condition in &mut conditions {
+        let new = api::NamespaceCondition(condition);
+        let mut stored = api::Namespace(&tree).status().conditions();
+        let old = stored.find(|old| old.type_() == new.type_() && old.status() == new.status());
         condition["lastTransitionTime"] =
-            old.map_or_else(|| stamp(ctx).into(), |old| old["lastTransitionTime"].clone());
+            old.map_or_else(|| stamp(ctx).into(), |old| old.json()["lastTransitionTime"].clone());
     }
-    all
+    conditions
 }
 
 /// A condition type, with its reason and message when false and when true. `COUNT` stands for the
@@ -288,11 +310,15 @@ const CONDITIONS: [Condition; 5] = [
     ),
 ];
 
-fn condition(((kind, fine, [reason, message]), causes): (&Condition, Vec<String>)) -> Value {
-    let message = message.replace("COUNT", &format!("{}", causes.len()));
-    match causes.is_empty() {
-        true => json!({"type": kind, "status": "False", "reason": fine[0], "message": fine[1]}),
-        false => json!({"type": kind, "status": "True", "reason": reason,
-            "message": format!("{message}: {}", causes.join(", "))}),
+fn condition((definition, causes): (&Condition, Vec<String>)) -> Value {
+    let (kind, when_false, when_true) = definition;
+    if causes.is_empty() {
+        let [reason, message] = when_false;
+        return json!({"type": kind, "status": "False", "reason": reason, "message": message});
     }
+
+    let [reason, summary] = when_true;
+    let summary = summary.replace("COUNT", &format!("{}", causes.len()));
+    let message = format!("{summary}: {}", causes.join(", "));
+    json!({"type": kind, "status": "True", "reason": reason, "message": message})
 }

@@ -11,7 +11,8 @@ use knarr_reconcile_core::{
     API_SERVICES, Ask, Ctx, InformerCache, aggregated_version, error_message, resources_with,
 };
 
-use crate::fields::{items, text};
+use crate::api;
+use crate::fields::items;
 
 /// Objects of one resource that are deleted at a time.
 const BATCH: usize = 100;
@@ -45,32 +46,39 @@ impl Content {
 
     fn delete_all(&mut self, ctx: &Ctx<'_>, name: &str, path: &str) {
         let list = self.ask(ctx, Ask::Path(path.into()));
-        self.failures.extend(failure(name, list).filter(|_| list["code"] != 404));
-        for object in items(list, "/items") {
-            let finalizers = items(object, "/metadata/finalizers").filter_map(Value::as_str);
-            self.objects.push((name.into(), finalizers.map(String::from).collect()));
+        self.failures.extend(failure(name, list).filter(|_| !is_not_found(list)));
+        let objects = items(list, "/items").map(|object| api::Object(object).metadata());
+        for metadata in objects.clone() {
+            self.objects.push((name.into(), metadata.finalizers().map(String::from).collect()));
         }
-        let is_ours = |target: &String| target.rsplit_once('/').is_some_and(|it| it.0 == path);
-        let deletions = ctx.answers.iter().filter(|it| matches!(&it.0, Ask::Delete(_)));
-        let mut is_done = false;
-        for (ask, answer) in deletions {
-            is_done = true;
-            if matches!(ask, Ask::Delete(target) if is_ours(target)) {
-                let failed = failure(name, answer).filter(|_| answer["code"] != 404);
-                self.has_deleted |= failure(name, answer).is_none();
-                self.failures.extend(failed);
+
+        let mut has_sent_batch = false;
+        for (ask, answer) in ctx.answers {
+            let Ask::Delete(target) = ask else { continue };
+            has_sent_batch = true;
+            if target.rsplit_once('/').is_some_and(|(collection, _)| collection == path) {
+                let error = failure(name, answer);
+                self.has_deleted |= error.is_none();
+                self.failures.extend(error.filter(|_| !is_not_found(answer)));
             }
         }
+
         // Delete one batch per reconcile.
-        let live = items(list, "/items").filter(|it| it["metadata"]["deletionTimestamp"].is_null());
-        let names = live.take(if is_done { 0 } else { BATCH }).map(|it| text(it, "/metadata/name"));
-        self.asks.extend(names.map(|name| Ask::Delete(format!("{path}/{}", encoded(name)))));
+        if !has_sent_batch {
+            let live = objects.filter(|metadata| !metadata.is_terminating());
+            for metadata in live.take(BATCH) {
+                self.asks.push(Ask::Delete(format!("{path}/{}", encoded(metadata.name()))));
+            }
+        }
     }
 }
 
 /// The `group/version` of each aggregated API that stores objects.
-pub(crate) fn aggregated_versions(view: &InformerCache) -> Vec<String> {
-    view.all(API_SERVICES).filter_map(|row| aggregated_version(&row.tree())).collect()
+pub(crate) fn aggregated_versions(cache: &InformerCache) -> Vec<String> {
+    cache
+        .all(API_SERVICES)
+        .filter_map(|api_service| aggregated_version(&api_service.tree()))
+        .collect()
 }
 
 /// Discovers, lists and deletes. Returns the requests to make while any is unanswered.
@@ -83,19 +91,25 @@ pub(crate) fn delete_content(
     for version in versions {
         let list = content.ask(ctx, Ask::Path(format!("/apis/{version}")));
         content.undiscovered.extend(failure(version, list));
+
         let group = version.split('/').next().unwrap_or_default();
         for resource in resources_with(list, &["list", "delete"]) {
             if resource["namespaced"] == true {
-                let plural = text(resource, "/name");
+                let plural = resource["name"].as_str().unwrap_or_default();
                 let path = format!("/apis/{version}/namespaces/{namespace}/{plural}");
                 content.delete_all(ctx, &format!("{plural}.{group}"), &path);
             }
         }
     }
+
     match ctx.answers_to(&content.asks) {
         Some(_) => Ok(content),
         None => Err(content.asks),
     }
+}
+
+fn is_not_found(answer: &Value) -> bool {
+    api::Status(answer).code() == Some(404)
 }
 
 fn failure(subject: &str, answer: &Value) -> Option<String> {

@@ -25,7 +25,9 @@ use crate::facts::{
     BY_CONTROLLER, BY_LABEL, Pod, Service, controlled_by, label_words, selector_word,
 };
 use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, PODS, SERVICES};
-use crate::slices::{Group, MAX_ENDPOINTS as SLICE_ENDPOINTS, Owned, reconcile as settle};
+use crate::slices::{
+    Group, MAX_ENDPOINTS as SLICE_ENDPOINTS, SliceSet, reconcile as reconcile_slices,
+};
 
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "network-policy-controller.knarr.io";
@@ -41,20 +43,21 @@ const PEER_SIZE: usize = 16;
 /// Finds policies by a peer's first required label.
 const BY_PEER: Index = Index {
     name: "peer",
-    values: |row| {
+    values: |policy| {
         let word = |peers: &PodPeers| match peers.namespaces {
-            None => selector_word(&row.key.namespace, &peers.pods),
+            None => selector_word(&policy.key.namespace, &peers.pods),
             Some(_) => selector_word(ANYWHERE, &peers.pods),
         };
-        let words: BTreeSet<String> = row.facts::<NetworkPolicy>().pod_peers().map(word).collect();
+        let words: BTreeSet<String> =
+            policy.facts::<NetworkPolicy>().pod_peers().map(word).collect();
         words.into_iter().collect()
     },
 };
 /// Finds policies with peers in other namespaces.
 const ACROSS: Index = Index {
     name: "across namespaces",
-    values: |row| {
-        let mut peers = row.facts::<NetworkPolicy>().pod_peers();
+    values: |policy| {
+        let mut peers = policy.facts::<NetworkPolicy>().pod_peers();
         peers.any(|peers| peers.namespaces.is_some()).then(String::new).into_iter().collect()
     },
 };
@@ -70,53 +73,53 @@ pub fn controller() -> Controller {
                 ACROSS,
                 gateway::MAY_SELECT,
             ]),
-            Watch::new(PODS, Wake::With(of_pod)).with_indexes(&[BY_LABEL]),
-            Watch::new(NAMESPACES, Wake::With(of_namespace)),
-            Watch::new(SERVICES, Wake::With(of_gateway)),
-            Watch::new(NODES, Wake::With(of_gateway)).with_indexes(&[gateway::HOSTS]),
-            Watch::new(ENDPOINT_SLICES, Wake::With(of_slice)).with_indexes(&[BY_CONTROLLER]),
+            Watch::new(PODS, Wake::With(keys_of_pod)).with_indexes(&[BY_LABEL]),
+            Watch::new(NAMESPACES, Wake::With(keys_of_namespace)),
+            Watch::new(SERVICES, Wake::With(keys_of_gateway)),
+            Watch::new(NODES, Wake::With(keys_of_gateway)).with_indexes(&[gateway::HOSTS]),
+            Watch::new(ENDPOINT_SLICES, Wake::With(keys_of_slice)).with_indexes(&[BY_CONTROLLER]),
         ]),
         reconcile,
     }
 }
 
 /// The keys of the policies whose peers may select a Pod, before or after its change.
-fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    if !delta.differs(|row| (&row.meta.labels, addresses(row))) {
+fn keys_of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    if !delta.differs(|pod| (&pod.meta.labels, addresses(pod))) {
         return Vec::new();
     }
-    let words = delta.rows().flat_map(|row| {
-        let here = label_words(&row.key.namespace, row);
-        here.into_iter().chain(label_words(ANYWHERE, row))
+    let words = delta.rows().flat_map(|pod| {
+        let here = label_words(&pod.key.namespace, pod);
+        here.into_iter().chain(label_words(ANYWHERE, pod))
     });
     let words: BTreeSet<String> = words.collect();
-    let policies = words.iter().flat_map(|word| view.by_index(NETWORK_POLICIES, &BY_PEER, word));
+    let policies = words.iter().flat_map(|word| cache.by_index(NETWORK_POLICIES, &BY_PEER, word));
     keys(policies)
 }
 
 /// The policies that select namespaces, when one's labels have changed.
-fn of_namespace(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    match delta.differs(|row| &row.meta.labels) {
-        true => keys(view.by_index(NETWORK_POLICIES, &ACROSS, "")),
+fn keys_of_namespace(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    match delta.differs(|namespace| &namespace.meta.labels) {
+        true => keys(cache.by_index(NETWORK_POLICIES, &ACROSS, "")),
         false => Vec::new(),
     }
 }
 
 /// The policies that may select the gateway, when its addresses may have changed.
-fn of_gateway(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_gateway(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     match gateway::may_move(delta) {
-        true => keys(view.by_index(NETWORK_POLICIES, &gateway::MAY_SELECT, "")),
+        true => keys(cache.by_index(NETWORK_POLICIES, &gateway::MAY_SELECT, "")),
         false => Vec::new(),
     }
 }
 
-fn of_slice(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let owner = Wake::Controller(NETWORK_POLICIES, "NetworkPolicy").keys(view, delta);
-    [owner, of_gateway(view, delta)].concat()
+fn keys_of_slice(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let owner = Wake::Controller(NETWORK_POLICIES, "NetworkPolicy").keys(cache, delta);
+    [owner, keys_of_gateway(cache, delta)].concat()
 }
 
 fn keys<'a>(policies: impl Iterator<Item = &'a CachedObject>) -> Vec<Key> {
-    let keys: BTreeSet<_> = policies.map(|row| row.key.clone()).collect();
+    let keys: BTreeSet<_> = policies.map(|policy| policy.key.clone()).collect();
     keys.into_iter().map(|key| Key::new(NETWORK_POLICIES, key)).collect()
 }
 
@@ -126,36 +129,45 @@ pub(crate) fn addresses(pod: &CachedObject) -> &[core::net::IpAddr] {
     if pod.finished() || pod.host_network { &[] } else { &pod.addresses }
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(NETWORK_POLICIES, &key.object) else { return Plan::none() };
-    let policy = row.facts::<NetworkPolicy>();
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(cached_policy) = cache.get(NETWORK_POLICIES, &key.object) else { return Plan::none() };
+    let policy = cached_policy.facts::<NetworkPolicy>();
     let peers: BTreeMap<&str, &PodPeers> =
         policy.pod_peers().map(|peers| (peers.id.as_str(), peers)).collect();
     let by_port = has_names(policy.egress.iter().flatten().flat_map(|rule| &rule.ports));
-    let namespace = &*row.key.namespace;
-    let mut left = Some(MAX_ENDPOINTS);
-    let mut wanted = BTreeMap::new();
+    let namespace = &*cached_policy.key.namespace;
+
+    // `None` once the limit is exceeded. From then on, peers get no endpoints.
+    let mut endpoints_left = Some(MAX_ENDPOINTS);
+    let mut groups_by_peer = BTreeMap::new();
     for (id, peers) in peers {
-        let mut groups = match left {
-            Some(_) => groups(view, namespace, peers, by_port),
+        let mut groups = match endpoints_left {
+            Some(_) => groups(cache, namespace, peers, by_port),
             None => Vec::new(),
         };
-        left = left.and_then(|left| left.checked_sub(size(&groups)));
-        if left.is_none() {
+        endpoints_left = endpoints_left.and_then(|left| left.checked_sub(size(&groups)));
+        if endpoints_left.is_none() {
             groups.clear();
         }
-        wanted.insert(id, groups);
+        groups_by_peer.insert(id, groups);
     }
-    for peers in gateway::peers(view, row) {
-        let groups = gateway::groups(view);
-        left = left.and_then(|left| left.checked_sub(size(&groups)));
-        wanted.extend(left.map(|_| (peers.gateway_id.as_str(), groups)));
+
+    for peers in gateway::peers(cache, cached_policy) {
+        let groups = gateway::groups(cache);
+        endpoints_left = endpoints_left.and_then(|left| left.checked_sub(size(&groups)));
+        groups_by_peer.extend(endpoints_left.map(|_| (peers.gateway_id.as_str(), groups)));
     }
-    let policy = Policy { row, resource: NETWORK_POLICIES, kind: "NetworkPolicy", namespace };
-    let plan = policy.sync_slices(view, &[], wanted, ctx);
-    match left {
+
+    let policy = Policy {
+        object: cached_policy,
+        resource: NETWORK_POLICIES,
+        kind: "NetworkPolicy",
+        namespace,
+    };
+    let plan = policy.sync_slices(cache, &[], groups_by_peer, ctx);
+    match endpoints_left {
         Some(_) => plan,
-        None => plan.with_event(too_large(row)),
+        None => plan.with_event(too_large(cached_policy)),
     }
 }
 
@@ -175,7 +187,7 @@ pub(crate) fn has_names<'a>(mut ports: impl Iterator<Item = &'a Port>) -> bool {
 
 /// A policy whose peers are published to nodes as EndpointSlices.
 pub(crate) struct Policy<'a> {
-    pub(crate) row: &'a CachedObject,
+    pub(crate) object: &'a CachedObject,
     pub(crate) resource: Resource,
     pub(crate) kind: &'static str,
     /// The namespace of its slices.
@@ -187,25 +199,28 @@ impl Policy<'_> {
     /// families, even an empty one.
     pub(crate) fn sync_slices(
         &self,
-        view: &InformerCache,
+        cache: &InformerCache,
         families: &[Family],
-        wanted: BTreeMap<&str, Vec<Group>>,
+        groups_by_peer: BTreeMap<&str, Vec<Group>>,
         ctx: &Ctx<'_>,
     ) -> Plan {
         let mut existing: BTreeMap<&str, Vec<&CachedObject>> = BTreeMap::new();
-        for slice in controlled_by(view, ENDPOINT_SLICES, &self.row.meta.uid) {
+        for slice in controlled_by(cache, ENDPOINT_SLICES, &self.object.meta.uid) {
             let id = slice.meta.labels.get(PEERS).map_or("", String::as_str);
             existing.entry(id).or_default().push(slice);
         }
-        let gone = existing.keys().filter(|id| !wanted.contains_key(*id));
-        let gone: Vec<(&str, Vec<Group>, &[Family])> =
-            gone.map(|id| (*id, Vec::new(), [].as_slice())).collect();
-        let wanted = wanted.into_iter().map(|(id, groups)| (id, groups, families));
+
+        // A former peer gets no groups and no families, which deletes its slices.
+        let obsolete = existing.keys().filter(|id| !groups_by_peer.contains_key(*id));
+        let obsolete: Vec<(&str, Vec<Group>, &[Family])> =
+            obsolete.map(|id| (*id, Vec::new(), [].as_slice())).collect();
+        let groups_by_peer = groups_by_peer.into_iter().map(|(id, groups)| (id, groups, families));
+
         let mut plan = Plan::none();
-        for (at, (id, groups, families)) in wanted.chain(gone).enumerate() {
-            let owned = Owned {
+        for (at, (id, groups, families)) in groups_by_peer.chain(obsolete).enumerate() {
+            let slice_set = SliceSet {
                 pods: None,
-                owner: self.row,
+                owner: self.object,
                 namespace: self.namespace,
                 resource: self.resource,
                 kind: self.kind,
@@ -214,59 +229,62 @@ impl Policy<'_> {
                 // Gives the new slices of different peers different names.
                 seed: ctx.seed.wrapping_add(u64::from(u32::MAX) * at as u64),
             };
-            let own = existing.remove(id).unwrap_or_default();
-            let writes = settle(&owned, families, &own, groups).stages;
+            let slices = existing.remove(id).unwrap_or_default();
+            let writes = reconcile_slices(&slice_set, families, &slices, groups).stages;
             plan = writes.into_iter().fold(plan, Plan::then);
         }
         plan
     }
 }
 
-fn too_large(row: &CachedObject) -> Event {
+fn too_large(policy: &CachedObject) -> Event {
     let message = "the policy has too many Pod peers: traffic is denied for some of them";
-    let (version, kind) = ("networking.k8s.io/v1", "NetworkPolicy");
-    Event::about(row, version, kind, EventKind::Warning, "NetworkPolicyTooLarge", message)
+    let version = "networking.k8s.io/v1";
+    let kind = "NetworkPolicy";
+    Event::about(policy, version, kind, EventKind::Warning, "NetworkPolicyTooLarge", message)
 }
 
 /// The endpoints of the Pods that a peer selects, grouped by named ports if `by_port` is set.
 pub(crate) fn groups(
-    view: &InformerCache,
-    own: &str,
+    cache: &InformerCache,
+    policy_namespace: &str,
     peers: &PodPeers,
     by_port: bool,
 ) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
-    for namespace in namespaces(view, own, peers.namespaces.as_ref()) {
+    for namespace in namespaces(cache, policy_namespace, peers.namespaces.as_ref()) {
         let word = selector_word(&namespace, &peers.pods);
-        let pods = view.by_index(PODS, &BY_LABEL, &word);
+        let pods = cache.by_index(PODS, &BY_LABEL, &word);
         let pods = pods.filter(|pod| peers.pods.matches_map(&pod.meta.labels));
         for pod in pods {
             let ports = if by_port { named_ports(pod) } else { json!([]) };
             for address in addresses(pod) {
-                put(&mut groups, Family::of(*address), &ports, &address.to_string());
+                add_address(&mut groups, Family::of(*address), &ports, &address.to_string());
             }
         }
-        for address in dns(view, &namespace, &peers.pods) {
+
+        for address in dns(cache, &namespace, &peers.pods) {
             let family = if address.contains(':') { Family::V6 } else { Family::V4 };
-            put(&mut groups, family, &json!([]), &address);
+            add_address(&mut groups, family, &json!([]), &address);
         }
     }
     groups
 }
 
-pub(crate) fn put(groups: &mut Vec<Group>, family: Family, ports: &Value, address: &str) {
+pub(crate) fn add_address(groups: &mut Vec<Group>, family: Family, ports: &Value, address: &str) {
     let endpoint = json!({"addresses": [address], "conditions": {}});
-    let same = |group: &&mut Group| group.family == family && group.ports == *ports;
-    match groups.iter_mut().find(same) {
-        Some(group) => group.endpoints.push(endpoint),
-        None => groups.push(Group { family, ports: ports.clone(), endpoints: [endpoint].into() }),
-    }
+    Group::add(groups, family, ports, endpoint);
 }
 
-fn namespaces(view: &InformerCache, own: &str, selector: Option<&LabelSelector>) -> Vec<String> {
-    let Some(selector) = selector else { return [own.to_string()].into() };
-    let all = view.all(NAMESPACES).filter(|row| selector.matches_map(&row.meta.labels));
-    all.map(|row| row.key.name.clone()).collect()
+fn namespaces(
+    cache: &InformerCache,
+    policy_namespace: &str,
+    selector: Option<&LabelSelector>,
+) -> Vec<String> {
+    let Some(selector) = selector else { return [policy_namespace.to_string()].into() };
+    let selected =
+        cache.all(NAMESPACES).filter(|namespace| selector.matches_map(&namespace.meta.labels));
+    selected.map(|namespace| namespace.key.name.clone()).collect()
 }
 
 fn named_ports(pod: &CachedObject) -> Value {
@@ -278,13 +296,13 @@ fn named_ports(pod: &CachedObject) -> Value {
 
 /// The cluster DNS runs on each node, not in a Pod. Rules treat it as a Pod with its Service's
 /// labels (`k8s-app: kube-dns`).
-fn dns(view: &InformerCache, namespace: &str, pods: &LabelSelector) -> Vec<String> {
-    let service = view.get(SERVICES, &ObjectKey::new(namespace, "kube-dns"));
-    let service = service.filter(|row| {
+fn dns(cache: &InformerCache, namespace: &str, pods: &LabelSelector) -> Vec<String> {
+    let service = cache.get(SERVICES, &ObjectKey::new(namespace, "kube-dns"));
+    let service = service.filter(|service| {
         namespace == "kube-system"
-            && Service::of(row).selector.is_none()
-            && pods.matches_map(&row.meta.labels)
+            && Service::of(service).selector.is_none()
+            && pods.matches_map(&service.meta.labels)
     });
-    let addresses = service.into_iter().flat_map(|row| Service::of(row).cluster_ips.iter());
+    let addresses = service.into_iter().flat_map(|service| Service::of(service).cluster_ips.iter());
     addresses.map(ToString::to_string).collect()
 }

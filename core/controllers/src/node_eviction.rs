@@ -21,9 +21,10 @@ use crate::fields::{NODES, timestamp};
 /// and those evicted, by time. The nodes that count are also indexed by health across all zones.
 pub(crate) const BY_HEALTH: Index = Index {
     name: "health",
-    values: |row| {
-        let (node, zone) = (Node::of(row), zone_of(row));
-        let is_counted = !row.meta.labels.contains_key(EXCLUDE_DISRUPTION);
+    values: |cached_node| {
+        let node = Node::of(cached_node);
+        let zone = zone_of(cached_node);
+        let is_counted = !cached_node.meta.labels.contains_key(EXCLUDE_DISRUPTION);
         let state = match node.eviction() {
             _ if node.ready && !is_counted => return Vec::new(),
             _ if node.ready => return Vec::from([READY.to_string(), zone]),
@@ -68,32 +69,37 @@ pub(crate) enum Eviction {
 }
 
 /// Applies the zone's rate limit to a NotReady node.
-pub(crate) fn eviction(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>) -> Eviction {
-    let count = |value: &str| view.count(NODES, &BY_HEALTH, value);
+pub(crate) fn eviction(cache: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>) -> Eviction {
+    let count = |value: &str| cache.count(NODES, &BY_HEALTH, value);
     if count(READY) == 0 && count(SILENT) > 0 {
         return Eviction::Cancelled;
     }
     if Node::of(node).eviction().is_some() {
         return Eviction::Now;
     }
+
     let zone = zone_of(node);
-    let (all, silent) = (count(&zone), count(&format!("{zone} {SILENT}")));
-    let mostly_silent = silent > FEW && silent < all && silent * 100 >= all * UNHEALTHY_PERCENT;
+    let total = count(&zone);
+    let silent = count(&format!("{zone} {SILENT}"));
+    let mostly_silent = silent > FEW && silent < total && silent * 100 >= total * UNHEALTHY_PERCENT;
     let interval = match mostly_silent {
         false => INTERVAL,
-        true if all > LARGE_ZONE => SLOW_INTERVAL,
+        true if total > LARGE_ZONE => SLOW_INTERVAL,
         true => return Eviction::Wait(INTERVAL.unsigned_abs()),
     };
+
     // Only the first waiting node by name proceeds, so that concurrent reconciles keep the rate.
-    let first = view.by_index(NODES, &BY_HEALTH, &format!("{zone} {WAITING}")).next();
+    let first = cache.by_index(NODES, &BY_HEALTH, &format!("{zone} {WAITING}")).next();
     if first.is_some_and(|first| first.key < node.key) {
         return Eviction::Wait(INTERVAL.unsigned_abs());
     }
+
+    // The index orders evicted nodes by time, and `~` sorts after every timestamp.
     let [from, to] = ["", "~"].map(|end| format!("{zone} {EVICTED} {end}"));
-    let last = view.by_index_range(NODES, &BY_HEALTH, &from..=&to).next_back();
+    let last = cache.by_index_range(NODES, &BY_HEALTH, &from..=&to).next_back();
     let last = last.and_then(|last| Node::of(last).eviction()?.time_added);
-    let turn = last.map_or(ctx.now, |last| later(last, interval));
-    match Duration::try_from(turn.duration_since(ctx.now)) {
+    let allowed_at = last.map_or(ctx.now, |last| later(last, interval));
+    match Duration::try_from(allowed_at.duration_since(ctx.now)) {
         // Recheck at the normal interval: if the zone loses its last Ready node, that rate applies.
         Ok(wait) if !wait.is_zero() => Eviction::Wait(wait.min(INTERVAL.unsigned_abs())),
         _ => Eviction::Now,

@@ -34,7 +34,9 @@ const BY_RANGE: Index = Index {
     values: |node| match &Node::of(node).pod_cidrs[..] {
         [] if node.meta.deleting() => Vec::new(),
         [] => Vec::from([String::new()]),
-        ranges => ranges.iter().filter_map(|range| range.parse().ok()).flat_map(around).collect(),
+        ranges => {
+            ranges.iter().filter_map(|range| range.parse().ok()).flat_map(index_values).collect()
+        }
     },
 };
 
@@ -51,25 +53,26 @@ pub fn controller() -> Controller {
 }
 
 /// Queues allocation for a node without a Pod CIDR, or when a deleted node frees one.
-fn some_node_waits(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn some_node_waits(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let matters = delta.differs(|node| &Node::of(node).pod_cidrs);
-    let wakes = matters && view.count(NODES, &BY_RANGE, "") > 0;
+    let wakes = matters && cache.count(NODES, &BY_RANGE, "") > 0;
     if wakes { Vec::from([Key::new(NODES, ObjectKey::default())]) } else { Vec::new() }
 }
 
-fn reconcile(view: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
-    let mut reservations = reservations(view, ctx);
+fn reconcile(cache: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
+    let mut reservations = reservations(cache, ctx);
     let reserved: BTreeSet<String> = reservations.values().flatten().cloned().collect();
     let unreserved = |cluster_cidr| {
-        let ranges = free_in(view, cluster_cidr).map(|range| range.to_string());
+        let ranges = free_in(cache, cluster_cidr).map(|range| range.to_string());
         ranges.filter(|range| !reserved.contains(range))
     };
     let cidrs = ctx.config.cluster_cidrs.iter().filter_map(|text| text.parse().ok());
+    // One lazy sequence of free ranges per cluster CIDR. A node needs a range from each.
     let mut free: Vec<_> = cidrs.map(unreserved).collect();
 
     let mut writes = Vec::new();
     let mut first_unserved = None;
-    for node in view.by_index(NODES, &BY_RANGE, "") {
+    for node in cache.by_index(NODES, &BY_RANGE, "") {
         let allocate = || free.iter_mut().map(Iterator::next).collect();
         let Some(ranges) = reservations.remove(&*node.meta.uid).or_else(allocate) else {
             first_unserved.get_or_insert(node);
@@ -92,15 +95,15 @@ fn reconcile(view: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// The ranges that the last plan chose for nodes that still have none, by UID.
-fn reservations<'a>(view: &'a InformerCache, ctx: &Ctx<'_>) -> BTreeMap<&'a str, Vec<String>> {
+fn reservations<'a>(cache: &'a InformerCache, ctx: &Ctx<'_>) -> BTreeMap<&'a str, Vec<String>> {
     let Some(chosen) = ctx.soft_state else { return BTreeMap::new() };
 
     // A node may have registered with such a range since.
     let if_free = |range: &Value| {
         let range: Cidr = range.as_str()?.parse().ok()?;
-        is_free(view, range).then(|| range.to_string())
+        is_free(cache, range).then(|| range.to_string())
     };
-    let reservations = view.by_index(NODES, &BY_RANGE, "").filter_map(|node| {
+    let reservations = cache.by_index(NODES, &BY_RANGE, "").filter_map(|node| {
         let uid = &*node.meta.uid;
         let ranges: Option<Vec<String>> = chosen[uid].as_array()?.iter().map(if_free).collect();
         Some((uid, ranges?))
@@ -109,10 +112,10 @@ fn reservations<'a>(view: &'a InformerCache, ctx: &Ctx<'_>) -> BTreeMap<&'a str,
 }
 
 /// Whether no node's Pod CIDR overlaps a node-sized range.
-fn is_free(view: &InformerCache, range: Cidr) -> bool {
+fn is_free(cache: &InformerCache, range: Cidr) -> bool {
     prefixes(range.family())
         .filter_map(|prefix| Cidr::new(range.network(), prefix))
-        .all(|level| view.count(NODES, &BY_RANGE, &taken(&level.to_string())) == 0)
+        .all(|level| cache.count(NODES, &BY_RANGE, &taken(&level.to_string())) == 0)
 }
 
 /// The prefix length of a node's Pod CIDR.
@@ -130,14 +133,14 @@ fn prefixes(family: Family) -> impl Iterator<Item = u8> {
 }
 
 /// The index values for a node's Pod CIDR: the ranges that contain it and those that it covers.
-fn around(range: Cidr) -> Vec<String> {
+fn index_values(range: Cidr) -> Vec<String> {
     let family = range.family();
-    let own = prefixes(family).find(|prefix| *prefix >= range.prefix());
-    let own = own.unwrap_or(node_prefix(family));
-    let larger = prefixes(family).take_while(|prefix| *prefix < own);
+    let level = prefixes(family).find(|prefix| *prefix >= range.prefix());
+    let level = level.unwrap_or(node_prefix(family));
+    let larger = prefixes(family).take_while(|prefix| *prefix < level);
     let larger = larger.filter_map(|prefix| Cidr::new(range.network(), prefix));
     let larger = larger.map(|range| range.to_string());
-    larger.chain(parts(range, own).map(|part| taken(&part.to_string()))).collect()
+    larger.chain(parts(range, level).map(|part| taken(&part.to_string()))).collect()
 }
 
 fn taken(range: &str) -> String {
@@ -151,16 +154,17 @@ fn parts(range: Cidr, prefix: u8) -> impl Iterator<Item = Cidr> {
 }
 
 /// The free node-sized ranges, lowest first.
-fn free_in(view: &InformerCache, range: Cidr) -> Box<dyn Iterator<Item = Cidr> + '_> {
+fn free_in(cache: &InformerCache, range: Cidr) -> Box<dyn Iterator<Item = Cidr> + '_> {
     let prefix = node_prefix(range.family());
     let Some(more) = prefix.checked_sub(range.prefix()) else { return Box::new(iter::empty()) };
-    let (name, capacity) = (range.to_string(), 1_usize.checked_shl(more.into()));
-    let count = |value: &str| view.count(NODES, &BY_RANGE, value);
+    let name = range.to_string();
+    let capacity = 1_usize.checked_shl(more.into());
+    let count = |value: &str| cache.count(NODES, &BY_RANGE, value);
     if count(&taken(&name)) > 0 || capacity.is_some_and(|capacity| count(&name) >= capacity) {
         return Box::new(iter::empty());
     }
     match prefixes(range.family()).find(|next| *next > range.prefix()) {
-        Some(next) => Box::new(parts(range, next).flat_map(|part| free_in(view, part))),
+        Some(next) => Box::new(parts(range, next).flat_map(|part| free_in(cache, part))),
         None => Box::new(iter::once(range)),
     }
 }

@@ -29,43 +29,38 @@ pub fn controller() -> Controller {
 }
 
 /// The Pods of a node that has become unreachable.
-fn on_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn on_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let is_unreachable = |node: &CachedObject| Node::of(node).unreachable;
     if !delta.new.is_some_and(is_unreachable) || delta.old.is_some_and(is_unreachable) {
         return Vec::new();
     }
-    let pods = view.by_index(PODS, &BY_NODE, &delta.latest().key.name);
+    let pods = cache.by_index(PODS, &BY_NODE, &delta.latest().key.name);
     pods.map(|pod| Key::new(PODS, pod.key.clone())).collect()
 }
 
 /// A Pod that is new to the cache. As in upstream, a later update is not undone: it comes from a
 /// kubelet that is back.
-fn on_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let pod = delta.new.filter(|pod| delta.old.is_none() && needs_marking(view, pod));
+fn on_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let pod = delta.new.filter(|pod| delta.old.is_none() && needs_marking(cache, pod));
     pod.map(|pod| Key::new(PODS, pod.key.clone())).into_iter().collect()
 }
 
-fn needs_marking(view: &InformerCache, pod: &CachedObject) -> bool {
+fn needs_marking(cache: &InformerCache, pod: &CachedObject) -> bool {
     let pod = Pod::of(pod);
-    let node = || view.get(NODES, &ObjectKey::new("", &*pod.node));
+    let node = || cache.get(NODES, &ObjectKey::new("", &*pod.node));
     pod.ready.is_some() && node().is_some_and(|node| Node::of(node).unreachable)
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(PODS, &key.object).filter(|pod| needs_marking(view, pod)) else {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(pod) = cache.get(PODS, &key.object).filter(|pod| needs_marking(cache, pod)) else {
         return Plan::none();
     };
+
     let condition = json!({"type": "Ready", "status": "False", "lastTransitionTime": stamp(ctx)});
-    let write = Write::patch(PODS, row, "status", json!({"status": {"conditions": [condition]}}));
+    let write = Write::patch(PODS, pod, "status", json!({"status": {"conditions": [condition]}}));
     // The precondition protects a status that a returning kubelet has posted.
-    let write = write.if_unchanged(row);
-    let (kind, text) = (EventKind::Warning, "Node is not ready");
-    Plan::writes([write].into()).with_event(Event::about(
-        row,
-        "v1",
-        "Pod",
-        kind,
-        "NodeNotReady",
-        text,
-    ))
+    let write = write.if_unchanged(pod);
+    let event =
+        Event::about(pod, "v1", "Pod", EventKind::Warning, "NodeNotReady", "Node is not ready");
+    Plan::writes([write].into()).with_event(event)
 }

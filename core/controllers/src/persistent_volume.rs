@@ -20,6 +20,7 @@ use knarr_reconcile_core::{
     Watch, Write,
 };
 
+use crate::api;
 use crate::facts::{AVAILABLE, BY_CLAIM, BY_VOLUME_CLAIM, BY_VOLUME_NAME, Pod, UNBOUND};
 use crate::fields::{
     PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS, STORAGE_CLASSES,
@@ -58,66 +59,65 @@ fn facts(volume: &CachedObject) -> &PersistentVolume {
     volume.facts()
 }
 
-fn unbound<'a>(view: &'a InformerCache, class: &str) -> impl Iterator<Item = Key> + use<'a> {
-    view.by_index(CLAIMS, &UNBOUND, class).map(|row| Key::new(CLAIMS, row.key.clone()))
+fn unbound<'a>(cache: &'a InformerCache, class: &str) -> impl Iterator<Item = Key> + use<'a> {
+    cache.by_index(CLAIMS, &UNBOUND, class).map(|claim| Key::new(CLAIMS, claim.key.clone()))
 }
 
 /// The keys of the volume, of the claims that name it, and of its claim or, if it has none, the
 /// unbound claims of its class.
-fn keys_of_volume(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_volume(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = &delta.latest().key;
     let mut keys = Vec::from([Key::new(VOLUMES, key.clone())]);
-    let naming = view.by_index(CLAIMS, &BY_VOLUME_NAME, &key.name);
+    let naming = cache.by_index(CLAIMS, &BY_VOLUME_NAME, &key.name);
     keys.extend(naming.map(|claim| Key::new(CLAIMS, claim.key.clone())));
-    for volume in delta.rows().map(CachedObject::facts::<PersistentVolume>) {
+
+    for volume in delta.rows().map(facts) {
         keys.extend(volume.claim.as_ref().map(|claim| Key::new(CLAIMS, claim.key())));
     }
-    if let Some(volume) =
-        delta.new.map(CachedObject::facts::<PersistentVolume>).filter(|one| one.claim.is_none())
-    {
-        keys.extend(unbound(view, &volume.class));
+    if let Some(volume) = delta.new.map(facts).filter(|volume| volume.claim.is_none()) {
+        keys.extend(unbound(cache, &volume.class));
     }
     keys
 }
 
 /// The keys of the claim and of the volumes that refer to it.
-fn keys_of_claim(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_claim(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let claim = &delta.latest().key;
-    let own = format!("{}/{}", claim.namespace, claim.name);
-    let volumes = view.by_index(VOLUMES, &BY_CLAIM, &own);
-    let volumes = volumes.map(|row| Key::new(VOLUMES, row.key.clone()));
+    let claim_key = format!("{}/{}", claim.namespace, claim.name);
+    let volumes = cache.by_index(VOLUMES, &BY_CLAIM, &claim_key);
+    let volumes = volumes.map(|volume| Key::new(VOLUMES, volume.key.clone()));
     [Key::new(CLAIMS, claim.clone())].into_iter().chain(volumes).collect()
 }
 
 /// Claims that wait for the class, or for a default one.
-fn keys_of_class(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    unbound(view, &delta.latest().key.name).chain(unbound(view, "")).collect()
+fn keys_of_class(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    unbound(cache, &delta.latest().key.name).chain(unbound(cache, "")).collect()
 }
 
 /// The keys of a new Pod's unbound claims, so that they get an Event.
-fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let new = delta.new.filter(|pod| delta.old.is_none() && Pod::of(pod).node.is_empty());
     let claims = new.into_iter().flat_map(|pod| {
         let namespace = &*pod.key.namespace;
         Pod::of(pod).claims.iter().map(move |claim| ObjectKey::new(namespace, &**claim))
     });
     let is_unbound = |claim: &CachedObject| !claim.facts::<PersistentVolumeClaim>().is_bound;
-    let claims = claims.filter(|claim| view.get(CLAIMS, claim).is_some_and(is_unbound));
+    let claims = claims.filter(|claim| cache.get(CLAIMS, claim).is_some_and(is_unbound));
     claims.map(|claim| Key::new(CLAIMS, claim)).collect()
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(key.resource, &key.object) else { return Plan::none() };
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(object) = cache.get(key.resource, &key.object) else { return Plan::none() };
     match key.resource {
-        VOLUMES => reconcile_volume(view, row, ctx),
-        _ => Binding { view, row, claim: row.facts(), ctx }.reconcile(),
+        VOLUMES => reconcile_volume(cache, object, ctx),
+        _ => Binding { cache, object, claim: object.facts(), ctx }.reconcile(),
     }
 }
 
 /// A claim that is being bound.
 struct Binding<'a> {
-    view: &'a InformerCache,
-    row: &'a CachedObject,
+    cache: &'a InformerCache,
+    object: &'a CachedObject,
     claim: &'a PersistentVolumeClaim,
     ctx: &'a Ctx<'a>,
 }
@@ -126,70 +126,82 @@ impl<'a> Binding<'a> {
     fn reconcile(&self) -> Plan {
         if self.claim.volume.is_empty() {
             return match self.claim.is_bound {
-                true => {
-                    self.lost("ClaimLost", "Bound claim has lost reference to PersistentVolume.")
-                }
-                false => self.find(),
+                true => self.report_data_loss(
+                    "ClaimLost",
+                    "Bound claim has lost reference to PersistentVolume.",
+                ),
+                false => self.find_volume(),
             };
         }
-        let named = ObjectKey::new("", &*self.claim.volume);
-        let Some(volume) = self.view.get(VOLUMES, &named) else {
+
+        let volume_key = ObjectKey::new("", &*self.claim.volume);
+        let Some(volume) = self.cache.get(VOLUMES, &volume_key) else {
             return match self.claim.is_bound {
-                true => self.missing(named),
-                false => Plan::writes(self.status("Pending", None).into_iter().collect()),
+                true => self.confirm_volume_gone(volume_key),
+                false => Plan::writes(self.set_status("Pending", None).into_iter().collect()),
             };
         };
+
+        self.bind_requested(volume)
+    }
+
+    /// Binds the volume that `volumeName` names, or reports why that is not possible.
+    fn bind_requested(&self, volume: &CachedObject) -> Plan {
+        let name = &volume.key.name;
         let is_free = facts(volume).claim.is_none();
-        let objection = match facts(volume).is_deleting {
-            true => Some(format!("the volume is marked for deletion {:?}", named.name)),
-            false => self.claim.objection(facts(volume)).map(String::from),
+
+        let mismatch = if facts(volume).is_deleting {
+            Some(format!("the volume is marked for deletion {name:?}"))
+        } else {
+            self.claim.objection(facts(volume)).map(String::from)
         };
-        match objection.filter(|_| is_free && !self.claim.is_bound) {
-            Some(why) => {
-                let name = &volume.key.name;
-                let why = format!("Cannot bind to requested volume {name:?}: {why}");
-                self.wait(EventKind::Warning, "VolumeMismatch", why)
-            }
-            None if is_free || self.keeps(volume) => self.bind(volume),
-            None if self.claim.is_bound => {
-                let why = "Two claims are bound to the same volume, this one is bound incorrectly";
-                self.lose("ClaimMisbound", why.into())
-            }
-            None => {
-                let why = format!("volume {:?} already bound to a different claim.", named.name);
-                self.wait(EventKind::Warning, "FailedBinding", why)
-            }
+        if let Some(why) = mismatch
+            && is_free
+            && !self.claim.is_bound
+        {
+            let why = format!("Cannot bind to requested volume {name:?}: {why}");
+            return self.wait(EventKind::Warning, "VolumeMismatch", why);
+        }
+
+        if is_free || self.is_claim_of(volume) {
+            self.bind(volume)
+        } else if self.claim.is_bound {
+            let why = "Two claims are bound to the same volume, this one is bound incorrectly";
+            self.mark_lost("ClaimMisbound", why.into())
+        } else {
+            let why = format!("volume {name:?} already bound to a different claim.");
+            self.wait(EventKind::Warning, "FailedBinding", why)
         }
     }
 
     /// Whether the volume's `claimRef` names exactly this claim.
-    fn keeps(&self, volume: &CachedObject) -> bool {
+    fn is_claim_of(&self, volume: &CachedObject) -> bool {
         let claim = facts(volume).claim.as_ref();
-        claim.is_some_and(|claim| claim.means(&self.row.key, &self.row.meta.uid))
+        claim.is_some_and(|claim| claim.means(&self.object.key, &self.object.meta.uid))
     }
 
     fn event(&self, kind: EventKind, reason: &'static str, message: impl Into<String>) -> Event {
-        Event::about(self.row, "v1", "PersistentVolumeClaim", kind, reason, message)
+        Event::about(self.object, "v1", "PersistentVolumeClaim", kind, reason, message)
     }
 
     /// Confirms with a live read that a bound claim's volume, which is not in the cache, is gone.
-    fn missing(&self, volume: ObjectKey) -> Plan {
+    fn confirm_volume_gone(&self, volume: ObjectKey) -> Plan {
         let ask = Ask::get(VOLUMES, volume);
         match self.ctx.answer(&ask) {
             None => Plan::ask([ask].into()),
             Some(Value::Null) => {
-                self.lost("ClaimLost", "Bound claim has lost its PersistentVolume.")
+                self.report_data_loss("ClaimLost", "Bound claim has lost its PersistentVolume.")
             }
             Some(_) => Plan::view_is_behind(),
         }
     }
 
-    fn lost(&self, reason: &'static str, what: &str) -> Plan {
-        self.lose(reason, format!("{what} Data on the volume is lost!"))
+    fn report_data_loss(&self, reason: &'static str, what: &str) -> Plan {
+        self.mark_lost(reason, format!("{what} Data on the volume is lost!"))
     }
 
-    fn lose(&self, reason: &'static str, why: String) -> Plan {
-        match self.status("Lost", None) {
+    fn mark_lost(&self, reason: &'static str, why: String) -> Plan {
+        match self.set_status("Lost", None) {
             Some(write) => {
                 Plan::writes([write].into()).with_event(self.event(EventKind::Warning, reason, why))
             }
@@ -199,14 +211,14 @@ impl<'a> Binding<'a> {
 
     /// Sets the phase to Pending, and then records an Event with the reason.
     fn wait(&self, kind: EventKind, reason: &'static str, why: impl Into<String>) -> Plan {
-        match self.status("Pending", None) {
+        match self.set_status("Pending", None) {
             Some(write) => Plan::writes([write].into()),
             None => Plan::none().with_event(self.event(kind, reason, why)).again_after(SYNC_PERIOD),
         }
     }
 
     /// Updates the claim's status, if it changed.
-    fn status(&self, phase: &str, volume: Option<&CachedObject>) -> Option<Write> {
+    fn set_status(&self, phase: &str, volume: Option<&CachedObject>) -> Option<Write> {
         let volume = volume.map(CachedObject::tree).unwrap_or_default();
         let spec = &volume["spec"];
         let mut status = json!({"phase": phase, "accessModes": spec["accessModes"]});
@@ -215,24 +227,25 @@ impl<'a> Binding<'a> {
             status["capacity"] = spec["capacity"].clone();
             status["currentVolumeAttributesClassName"] = spec["volumeAttributesClassName"].clone();
         }
-        Write::status(CLAIMS, self.row, &status)
+        Write::status(CLAIMS, self.object, &status)
     }
 
     fn class(&self) -> Option<&'a StorageClass> {
         let name = self.claim.class.as_deref().filter(|name| !name.is_empty())?;
-        self.view.get(STORAGE_CLASSES, &ObjectKey::new("", name)).map(CachedObject::facts)
+        self.cache.get(STORAGE_CLASSES, &ObjectKey::new("", name)).map(CachedObject::facts)
     }
 
     /// Finds a volume for a claim without `volumeName`.
-    fn find(&self) -> Plan {
+    fn find_volume(&self) -> Plan {
         let class = self.class();
         let is_delayed = class.is_some_and(StorageClass::waits);
-        if let Some(volume) = self.best(is_delayed) {
+        if let Some(volume) = self.best_volume(is_delayed) {
             return self.bind(volume);
         }
-        if let Some(write) = self.default_class() {
+        if let Some(write) = self.assign_default_class() {
             return Plan::writes([write].into());
         }
+
         let name = self.claim.class.as_deref().unwrap_or_default();
         if is_delayed && self.claim.selected_node.is_empty() {
             return self.wait_for_consumer();
@@ -246,10 +259,11 @@ impl<'a> Binding<'a> {
 
     /// With WaitForFirstConsumer, the scheduler selects the node first.
     fn wait_for_consumer(&self) -> Plan {
-        let claim = self.row.key.to_string();
-        let pods = self.view.by_index(PODS, &BY_VOLUME_CLAIM, &claim);
+        let claim = self.object.key.to_string();
+        let pods = self.cache.by_index(PODS, &BY_VOLUME_CLAIM, &claim);
         let waits = |pod: &&CachedObject| Pod::of(pod).node.is_empty() && !Pod::of(pod).finished();
         let pods: Vec<&str> = pods.filter(waits).map(|pod| pod.key.name.as_str()).collect();
+
         let why = match pods.as_slice() {
             [] => {
                 let why = "waiting for first consumer to be created before binding";
@@ -264,15 +278,16 @@ impl<'a> Binding<'a> {
     /// The volume that is pre-bound to this claim, or the matching free one with the fewest access
     /// modes, and then the least capacity. With delayed binding, the scheduler chooses among free
     /// volumes.
-    fn best(&self, is_delayed: bool) -> Option<&'a CachedObject> {
-        let own = format!("{}/{}", self.row.key.namespace, self.row.key.name);
-        let mut own = self.view.by_index(VOLUMES, &BY_CLAIM, &own);
-        let own = own.find(|volume| self.keeps(volume) && self.claim.takes_own(facts(volume)));
-        if own.is_some() || is_delayed {
-            return own;
+    fn best_volume(&self, is_delayed: bool) -> Option<&'a CachedObject> {
+        let mut reserved = self.cache.by_index(VOLUMES, &BY_CLAIM, &self.object.key.to_string());
+        let pre_bound =
+            reserved.find(|volume| self.is_claim_of(volume) && self.claim.takes_own(facts(volume)));
+        if pre_bound.is_some() || is_delayed {
+            return pre_bound;
         }
+
         let class = self.claim.class.as_deref().unwrap_or_default();
-        let free = self.view.by_index(VOLUMES, &AVAILABLE, class);
+        let free = self.cache.by_index(VOLUMES, &AVAILABLE, class);
         let free = free.filter(|volume| self.claim.takes(facts(volume)));
         free.min_by_key(|volume| {
             let terms = &facts(volume).terms;
@@ -281,20 +296,22 @@ impl<'a> Binding<'a> {
     }
 
     /// Assigns the default class retroactively.
-    fn default_class(&self) -> Option<Write> {
+    fn assign_default_class(&self) -> Option<Write> {
         if self.claim.class.is_some() {
             return None;
         }
+
         let is_default = |class: &&CachedObject| {
-            class.tree()["metadata"]["annotations"][DEFAULT_CLASS] == "true"
+            api::StorageClass(&class.tree()).metadata().annotations()[DEFAULT_CLASS] == "true"
         };
-        let classes = self.view.all(STORAGE_CLASSES).filter(is_default);
+        let classes = self.cache.all(STORAGE_CLASSES).filter(is_default);
         // The newest default class wins, then the first by name.
         let newest = classes
             .min_by_key(|class| (core::cmp::Reverse(class.meta.creation_timestamp), &class.key))?;
-        let mut tree = self.row.tree();
+
+        let mut tree = self.object.tree();
         tree["spec"]["storageClassName"] = newest.key.name.as_str().into();
-        Some(Write::put_exact(CLAIMS, self.row, "", tree))
+        Some(Write::put_exact(CLAIMS, self.object, "", tree))
     }
 
     /// Asks the provisioner of a class for a volume.
@@ -312,11 +329,11 @@ impl<'a> Binding<'a> {
         }
 
         if &*self.claim.provisioner != provisioner {
-            let mut tree = self.row.tree();
+            let mut tree = self.object.tree();
             for annotation in STORAGE_PROVISIONER {
                 tree["metadata"]["annotations"][annotation] = provisioner.into();
             }
-            return Plan::writes([Write::put_exact(CLAIMS, self.row, "", tree)].into());
+            return Plan::writes([Write::put_exact(CLAIMS, self.object, "", tree)].into());
         }
 
         let why = format!(
@@ -335,24 +352,26 @@ impl<'a> Binding<'a> {
 
         // The volume's write comes first: it fails if the cached `claimRef` is outdated, and a
         // claim's `volumeName` can never be changed.
-        let bound = phase(volume, "Bound", "");
-        let own = self.name_volume(volume).or_else(|| self.status("Bound", Some(volume)));
-        Plan::writes(bound.into_iter().collect()).then(own.into_iter().collect())
+        let volume_write = set_phase(volume, "Bound", "");
+        let claim_write =
+            self.name_volume(volume).or_else(|| self.set_status("Bound", Some(volume)));
+        Plan::writes(volume_write.into_iter().collect()).then(claim_write.into_iter().collect())
     }
 
     /// Sets the volume's `claimRef` to this claim, unless it already has this claim's UID.
     fn reserve(&self, volume: &CachedObject) -> Option<Write> {
-        if facts(volume).claim.as_ref().is_some_and(|claim| claim.uid == self.row.meta.uid) {
+        if facts(volume).claim.as_ref().is_some_and(|claim| claim.uid == self.object.meta.uid) {
             return None;
         }
+
         let mut tree = volume.tree();
-        if !self.keeps(volume) {
+        if !self.is_claim_of(volume) {
             tree["metadata"]["annotations"][BOUND_BY_CONTROLLER] = "yes".into();
         }
-        let ObjectKey { namespace, name } = &*self.row.key;
+        let ObjectKey { namespace, name } = &*self.object.key;
         tree["spec"]["claimRef"] = json!({"kind": "PersistentVolumeClaim", "apiVersion": "v1",
-            "namespace": namespace, "name": name, "uid": self.row.meta.uid,
-            "resourceVersion": format!("{}", self.row.revision)});
+            "namespace": namespace, "name": name, "uid": self.object.meta.uid,
+            "resourceVersion": format!("{}", self.object.revision)});
         Some(Write::put_exact(VOLUMES, volume, "", tree))
     }
 
@@ -362,19 +381,20 @@ impl<'a> Binding<'a> {
         if is_named && self.claim.is_bound {
             return None;
         }
-        let mut tree = self.row.tree();
+
+        let mut tree = self.object.tree();
         let annotations = &mut tree["metadata"]["annotations"];
         annotations[BIND_COMPLETED] = "yes".into();
         if !is_named {
             annotations[BOUND_BY_CONTROLLER] = "yes".into();
             tree["spec"]["volumeName"] = volume.key.name.as_str().into();
         }
-        Some(Write::put_exact(CLAIMS, self.row, "", tree))
+        Some(Write::put_exact(CLAIMS, self.object, "", tree))
     }
 }
 
 /// Updates the volume's phase, if it changed.
-fn phase(volume: &CachedObject, phase: &str, message: &str) -> Option<Write> {
+fn set_phase(volume: &CachedObject, phase: &str, message: &str) -> Option<Write> {
     if *facts(volume).phase == *phase {
         return None;
     }
@@ -382,52 +402,59 @@ fn phase(volume: &CachedObject, phase: &str, message: &str) -> Option<Write> {
     Write::status(VOLUMES, volume, &json!({"phase": phase, "message": message}))
 }
 
-fn reconcile_volume(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
-    let volume = facts(row);
-    let enter = |name| Plan::writes(phase(row, name, "").into_iter().collect());
-    let Some(wanted) = volume.claim.as_ref().filter(|claim| !claim.uid.is_empty()) else {
-        return enter("Available");
+fn reconcile_volume(cache: &InformerCache, cached_volume: &CachedObject, ctx: &Ctx<'_>) -> Plan {
+    let volume = facts(cached_volume);
+    let enter_phase = |name| Plan::writes(set_phase(cached_volume, name, "").into_iter().collect());
+    let Some(claim_ref) = volume.claim.as_ref().filter(|claim| !claim.uid.is_empty()) else {
+        return enter_phase("Available");
     };
-    let claim = view.get(CLAIMS, &wanted.key()).filter(|claim| claim.meta.uid == wanted.uid);
+
+    let claim = cache.get(CLAIMS, &claim_ref.key()).filter(|claim| claim.meta.uid == claim_ref.uid);
     let Some(claim) = claim else {
         if matches!(&*volume.phase, "Released" | "Failed") {
-            return reclaim(row, volume);
+            return reclaim(cached_volume, volume);
         }
         // The cache of claims may be behind.
-        let ask = Ask::get(CLAIMS, wanted.key());
+        let ask = Ask::get(CLAIMS, claim_ref.key());
         return match ctx.answer(&ask) {
             None => Plan::ask([ask].into()),
-            Some(live) if live["metadata"]["uid"] == *wanted.uid => Plan::view_is_behind(),
-            Some(_) => enter("Released"),
+            Some(live)
+                if api::PersistentVolumeClaim(live).metadata().uid() == Some(&claim_ref.uid) =>
+            {
+                Plan::view_is_behind()
+            }
+            Some(_) => enter_phase("Released"),
         };
     };
+
     match &*claim.facts::<PersistentVolumeClaim>().volume {
         // The claim's reconcile completes the binding.
         "" => Plan::none(),
-        name if *name == *row.key.name => enter("Bound"),
+        name if *name == *cached_volume.key.name => enter_phase("Bound"),
+        // The claim is bound to another volume.
         _ if !volume.provisioned_by.is_empty() && &*volume.reclaim_policy == "Delete" => {
-            enter("Released")
+            enter_phase("Released")
         }
-        _ => Plan::writes([unbind(row, volume)].into()),
+        _ => Plan::writes([unbind(cached_volume, volume)].into()),
     }
 }
 
 /// Whether a Released volume is really still released. The phase lags behind a `claimRef` edit that
 /// offers the volume to another claim, and its data must not be deleted meanwhile.
-pub(crate) fn is_still_released(view: &InformerCache, row: &CachedObject) -> bool {
-    let Some(wanted) = facts(row).claim.as_ref().filter(|claim| !claim.uid.is_empty()) else {
+pub(crate) fn is_still_released(cache: &InformerCache, volume: &CachedObject) -> bool {
+    let Some(claim_ref) = facts(volume).claim.as_ref().filter(|claim| !claim.uid.is_empty()) else {
         return false;
     };
-    let claim = view.get(CLAIMS, &wanted.key()).filter(|claim| claim.meta.uid == wanted.uid);
+    let claim = cache.get(CLAIMS, &claim_ref.key()).filter(|claim| claim.meta.uid == claim_ref.uid);
     claim.is_none_or(|claim| {
         let bound_to = &*claim.facts::<PersistentVolumeClaim>().volume;
-        !bound_to.is_empty() && *bound_to != *row.key.name
+        !bound_to.is_empty() && *bound_to != *volume.key.name
     })
 }
 
 /// Unbinds a volume whose claim is bound to another volume.
-fn unbind(row: &CachedObject, volume: &PersistentVolume) -> Write {
-    let mut tree = row.tree();
+fn unbind(cached_volume: &CachedObject, volume: &PersistentVolume) -> Write {
+    let mut tree = cached_volume.tree();
     if volume.bound_by_controller {
         tree["spec"]["claimRef"] = Value::Null;
         if let Some(annotations) = tree["metadata"]["annotations"].as_object_mut() {
@@ -436,16 +463,16 @@ fn unbind(row: &CachedObject, volume: &PersistentVolume) -> Write {
     } else {
         tree["spec"]["claimRef"]["uid"] = Value::Null;
     }
-    Write::put_exact(VOLUMES, row, "", tree)
+    Write::put_exact(VOLUMES, cached_volume, "", tree)
 }
 
 /// Marks a released volume Failed if nothing can apply its reclaim policy. Deletion is left to its
 /// provisioner or, for a CSI volume, to its driver, even if it was created by hand.
-fn reclaim(row: &CachedObject, volume: &PersistentVolume) -> Plan {
+fn reclaim(cached_volume: &CachedObject, volume: &PersistentVolume) -> Plan {
     let (reason, why) = match &*volume.reclaim_policy {
         "Recycle" => ("VolumeFailedRecycle", "No recycler plugin found for the volume!".into()),
         "Delete" if volume.provisioned_by.is_empty() && volume.csi.is_none() => {
-            let name = &row.key.name;
+            let name = &cached_volume.key.name;
             let why = format!(
                 "error getting deleter volume plugin for volume {name:?}: no deletable volume \
                  plugin matched"
@@ -454,10 +481,11 @@ fn reclaim(row: &CachedObject, volume: &PersistentVolume) -> Plan {
         }
         _ => return Plan::none(),
     };
-    match phase(row, "Failed", &why) {
+
+    match set_phase(cached_volume, "Failed", &why) {
         Some(write) => {
             let kind = "PersistentVolume";
-            let event = Event::about(row, "v1", kind, EventKind::Warning, reason, why);
+            let event = Event::about(cached_volume, "v1", kind, EventKind::Warning, reason, why);
             Plan::writes([write].into()).with_event(event)
         }
         None => Plan::none(),

@@ -7,7 +7,7 @@ use core::time::Duration;
 use knarr_api_core::{Feature, Resource};
 use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
 
-use crate::fields::{text, time};
+use crate::api;
 
 const REQUESTS: Resource = Resource::new(Feature::API_VERSION, "podcertificaterequests");
 const LIFETIME: Duration = Duration::from_secs(15 * 60);
@@ -22,15 +22,17 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(REQUESTS, &key.object) else { return Plan::none() };
-    let request = row.tree();
-    let created = time(text(&request, "/metadata/creationTimestamp"));
-    let is_deleted = !text(&request, "/metadata/deletionTimestamp").is_empty();
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(request) = cache.get(REQUESTS, &key.object) else { return Plan::none() };
+    let tree = request.tree();
+    let metadata = api::Object(&tree).metadata();
+    let created = metadata.creation_timestamp();
+    let is_deleted = metadata.is_terminating();
     let end = created.filter(|_| !is_deleted).and_then(|at| at.checked_add(LIFETIME).ok());
     let Some(end) = end else { return Plan::none() };
+
     match Duration::try_from(end.duration_since(ctx.now)) {
         Ok(left) if !left.is_zero() => Plan::none().again_after(left),
-        _ => Plan::writes([Write::delete(REQUESTS, row)].into()),
+        _ => Plan::writes([Write::delete(REQUESTS, request)].into()),
     }
 }

@@ -30,8 +30,8 @@ pub fn controller() -> Controller {
         name: "pod-garbage-collector-controller",
         user: "system:serviceaccount:kube-system:pod-garbage-collector",
         watches: Vec::from([
-            Watch::new(PODS, Wake::With(of_pod)).with_indexes(&[BY_NODE, TERMINATED]),
-            Watch::new(NODES, Wake::With(of_node)),
+            Watch::new(PODS, Wake::With(keys_of_pod)).with_indexes(&[BY_NODE, TERMINATED]),
+            Watch::new(NODES, Wake::With(keys_of_node)),
         ]),
         reconcile,
     }
@@ -76,8 +76,8 @@ fn is_terminated(pod: &CachedObject) -> bool {
 }
 
 /// The key of a Pod to force-delete. All terminated Pods share one key with an empty name.
-fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let stranded = delta.new.filter(|pod| cause(view, pod).is_some());
+fn keys_of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let stranded = delta.new.filter(|pod| cause(cache, pod).is_some());
     let stranded = stranded.map(|pod| Key::new(PODS, pod.key.clone()));
     let is_terminated = |pod: Option<&CachedObject>| pod.is_some_and(is_terminated);
     let counts = is_terminated(delta.old) != is_terminated(delta.new);
@@ -86,12 +86,12 @@ fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 
 /// Deletes terminated Pods beyond the threshold: evicted ones first, then the oldest. It waits for
 /// an excess of 1%, to avoid sorting all Pods for each deletion.
-fn collect_terminated(view: &InformerCache, threshold: usize) -> Plan {
-    let excess = view.count(PODS, &TERMINATED, "").saturating_sub(threshold);
+fn collect_terminated(cache: &InformerCache, threshold: usize) -> Plan {
+    let excess = cache.count(PODS, &TERMINATED, "").saturating_sub(threshold);
     if excess <= threshold / 100 {
         return Plan::none();
     }
-    let mut pods: Vec<_> = view.by_index(PODS, &TERMINATED, "").collect();
+    let mut pods: Vec<_> = cache.by_index(PODS, &TERMINATED, "").collect();
     pods.sort_by_cached_key(|pod| {
         (pod.field(&["status", "reason"]) != "Evicted", pod.meta.creation_timestamp)
     });
@@ -99,7 +99,7 @@ fn collect_terminated(view: &InformerCache, threshold: usize) -> Plan {
 }
 
 /// The Pods of a node that was deleted or has been shut down.
-fn of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let has_shut_down = |node| is_shut_down(Node::of(node));
     if delta.new.is_some_and(|node| !has_shut_down(node) || !delta.differs(has_shut_down)) {
         return Vec::new();

@@ -7,8 +7,9 @@ use alloc::vec::Vec;
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{CachedObject, Ctx, Event, EventKind, Plan, Write};
 
+use crate::api;
 use crate::controller_ref::Owner;
-use crate::fields::{PODS, suffix, text};
+use crate::fields::{PODS, suffix};
 
 /// The most Pods that one plan creates or deletes.
 pub(crate) const BURST: usize = 500;
@@ -20,19 +21,21 @@ pub(crate) const LONGEST_PREFIX: usize = 58;
 impl Owner<'_> {
     /// A Pod from a template, with the given name.
     pub(crate) fn pod(&self, template: &Value, name: String) -> Value {
-        let mut metadata = json!({"name": name, "namespace": self.row.key.namespace,
+        let template = api::PodTemplateSpec(template);
+        let mut metadata = json!({"name": name, "namespace": self.object.key.namespace,
             "ownerReferences": [self.reference()]});
         for part in ["labels", "annotations", "finalizers"] {
-            if let Some(value) = template["metadata"].get(part) {
+            if let Some(value) = template.metadata().json().get(part) {
                 metadata[part] = value.clone();
             }
         }
-        json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": template["spec"]})
+        let spec = template.spec().json();
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
     }
 
     /// A Pod from a template, named after the owner with a suffix derived from the seed.
     pub(crate) fn random_pod(&self, template: &Value, ctx: &Ctx<'_>, at: u64) -> Value {
-        self.prefixed_pod(template, &format!("{}-", self.row.key.name), ctx, at)
+        self.prefixed_pod(template, &format!("{}-", self.object.key.name), ctx, at)
     }
 
     /// Like [`Self::random_pod`], with a given name prefix.
@@ -51,14 +54,14 @@ impl Owner<'_> {
     }
 
     pub(crate) fn event(&self, kind: EventKind, reason: &'static str, message: String) -> Event {
-        Event::about(self.row, self.api_version, self.kind, kind, reason, message)
+        Event::about(self.object, self.api_version, self.kind, kind, reason, message)
     }
 
     /// Creates Pods in a [`slow_start`].
     pub(crate) fn create_pods(&self, plan: Plan, pods: impl IntoIterator<Item = Value>) -> Plan {
         let create = |pod: Value| {
-            let message = format!("Created pod: {}", text(&pod, "/metadata/name"));
-            let write = Write::create(PODS, &self.row.key.namespace, pod);
+            let message = format!("Created pod: {}", api::Pod(&pod).metadata().name());
+            let write = Write::create(PODS, &self.object.key.namespace, pod);
             let event = self.event(EventKind::Normal, "SuccessfulCreate", message);
             Plan::none().then_reported(write, event)
         };
@@ -81,6 +84,7 @@ impl Owner<'_> {
             plan.write_events.push(write.reported_by(event));
             writes.push(write);
         }
+
         let refusal = self.event(EventKind::Warning, "FailedDelete", "Error deleting: ".into());
         plan.on_refusal = Some(refusal);
         plan.then(writes)
@@ -91,21 +95,26 @@ impl Owner<'_> {
 /// rejected costs one request. Reads `steps` only up to [`BURST`] and [`BURST_BYTES`]; the next
 /// reconcile continues from there.
 pub(crate) fn slow_start(mut plan: Plan, steps: impl IntoIterator<Item = Plan>) -> Plan {
-    let (mut batch, mut count, mut bytes) = (Plan::none(), 0_usize, 0);
+    let mut batch = Plan::none();
+    let mut count = 0_usize;
+    let mut bytes = 0;
     for step in steps {
         let has_requests = step.has_requests();
         bytes += step.stages.iter().flatten().map(created_bytes).sum::<usize>();
         count += usize::from(has_requests);
-        batch = together(batch, step);
+        batch = merge_plans(batch, step);
+
         if count == BURST || bytes >= BURST_BYTES {
             break;
         }
+        // Batches end after 1, 3, 7, … Pods.
         if has_requests && (count + 1).is_power_of_two() {
             plan.stages.append(&mut batch.stages);
         }
     }
+
     plan.stages.append(&mut batch.stages);
-    together(plan, batch)
+    merge_plans(plan, batch)
 }
 
 pub(crate) fn created_bytes(write: &Write) -> usize {
@@ -116,18 +125,19 @@ pub(crate) fn created_bytes(write: &Write) -> usize {
 }
 
 /// Merges two plans, stage by stage.
-pub(crate) fn together(mut one: Plan, other: Plan) -> Plan {
+pub(crate) fn merge_plans(mut plan: Plan, other: Plan) -> Plan {
     for (at, writes) in other.stages.into_iter().enumerate() {
-        match one.stages.get_mut(at) {
+        match plan.stages.get_mut(at) {
             Some(stage) => stage.extend(writes),
-            None => one.stages.push(writes),
+            None => plan.stages.push(writes),
         }
     }
-    one.events.extend(other.events);
-    one.write_events.extend(other.write_events);
-    one.on_refusal = one.on_refusal.or(other.on_refusal);
+
+    plan.events.extend(other.events);
+    plan.write_events.extend(other.write_events);
+    plan.on_refusal = plan.on_refusal.or(other.on_refusal);
     match other.retry_after {
-        Some(wait) => one.again_after(wait),
-        None => one,
+        Some(wait) => plan.again_after(wait),
+        None => plan,
     }
 }

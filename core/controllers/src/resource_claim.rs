@@ -13,9 +13,11 @@ use knarr_reconcile_core::{
     Wake, Watch, Write,
 };
 
+use crate::api;
 use crate::facts::{BY_CONTROLLER, Pod, controlled_by};
 use crate::fields::{
-    PODS, RESOURCE_CLAIM_TEMPLATES as TEMPLATES, RESOURCE_CLAIMS as CLAIMS, items, text,
+    PODS, RESOURCE_CLAIM_TEMPLATES as TEMPLATES, RESOURCE_CLAIMS as CLAIMS,
+    copy_labels_and_annotations,
 };
 use crate::pods::{BURST_BYTES, created_bytes};
 
@@ -24,15 +26,15 @@ const MAX_BASE_NAME: usize = 57;
 
 /// Finds Pods by their ResourceClaims, `NAMESPACE/NAME`.
 const BY_RESOURCE_CLAIM: Index =
-    Index { name: "resource claim", values: |row| qualified(row, &Pod::of(row).resource_claims) };
+    Index { name: "resource claim", values: |pod| qualified(pod, &Pod::of(pod).resource_claims) };
 /// Finds Pods by their ResourceClaimTemplates, `NAMESPACE/NAME`.
 const BY_TEMPLATE: Index = Index {
     name: "resource claim template",
-    values: |row| qualified(row, &Pod::of(row).claim_templates),
+    values: |pod| qualified(pod, &Pod::of(pod).claim_templates),
 };
 
-fn qualified(row: &CachedObject, names: &[alloc::boxed::Box<str>]) -> Vec<String> {
-    names.iter().map(|name| format!("{}/{name}", row.key.namespace)).collect()
+fn qualified(pod: &CachedObject, names: &[alloc::boxed::Box<str>]) -> Vec<String> {
+    names.iter().map(|name| format!("{}/{name}", pod.key.namespace)).collect()
 }
 
 /// The controller's definition.
@@ -46,50 +48,52 @@ pub fn controller() -> Controller {
             Watch::new(CLAIMS, Wake::With(keys_of_claim)).with_indexes(&[BY_CONTROLLER]),
             Watch::new(TEMPLATES, Wake::With(keys_of_template)),
         ]),
-        reconcile: |view, key, ctx| match key.resource {
-            PODS => pod(view, key),
-            _ => claim(view, key, ctx),
+        reconcile: |cache, key, ctx| match key.resource {
+            PODS => reconcile_pod(cache, key),
+            _ => reconcile_claim(cache, key, ctx),
         },
     }
 }
 
 /// Whether a Pod will not run any more.
-fn is_done(row: &CachedObject) -> bool {
-    let pod = Pod::of(row);
-    pod.finished() || row.meta.deleting() && pod.node.is_empty()
+fn is_done(cached_pod: &CachedObject) -> bool {
+    let pod = Pod::of(cached_pod);
+    pod.finished() || cached_pod.meta.deleting() && pod.node.is_empty()
 }
 
 /// The Pod's key, and those of its claims once it no longer needs them.
-fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let row = delta.latest();
-    let pod = Pod::of(row);
+fn keys_of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let cached_pod = delta.latest();
+    let pod = Pod::of(cached_pod);
     if pod.resource_claims.is_empty() && pod.claim_templates.is_empty() {
         return Vec::new();
     }
-    let mut keys = Vec::from([Key::new(PODS, row.key.clone())]);
+
+    let mut keys = Vec::from([Key::new(PODS, cached_pod.key.clone())]);
     if delta.new.is_none_or(is_done) {
         let known = pod.resource_claims.iter();
-        let known = known.map(|name| ObjectKey::new(&*row.key.namespace, &**name));
-        let own = controlled_by(view, CLAIMS, &row.meta.uid).map(|claim| (*claim.key).clone());
-        keys.extend(known.chain(own).map(|claim| Key::new(CLAIMS, claim)));
+        let known = known.map(|name| ObjectKey::new(&*cached_pod.key.namespace, &**name));
+        let generated =
+            controlled_by(cache, CLAIMS, &cached_pod.meta.uid).map(|claim| (*claim.key).clone());
+        keys.extend(known.chain(generated).map(|claim| Key::new(CLAIMS, claim)));
     }
     keys
 }
 
 /// The keys of the claim, of the Pod that owns it, and of the Pods that use it.
-fn keys_of_claim(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let row = delta.latest();
-    let ObjectKey { namespace, name } = &*row.key;
-    let owner = row.meta.controller().map(|owner| ObjectKey::new(&**namespace, &*owner.name));
-    let users = view.by_index(PODS, &BY_RESOURCE_CLAIM, &format!("{namespace}/{name}"));
+fn keys_of_claim(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let claim = delta.latest();
+    let ObjectKey { namespace, name } = &*claim.key;
+    let owner = claim.meta.controller().map(|owner| ObjectKey::new(&**namespace, &*owner.name));
+    let users = cache.by_index(PODS, &BY_RESOURCE_CLAIM, &format!("{namespace}/{name}"));
     let pods = owner.into_iter().chain(users.map(|pod| (*pod.key).clone()));
     let pods = pods.map(|pod| Key::new(PODS, pod));
-    [Key::new(CLAIMS, row.key.clone())].into_iter().chain(pods).collect()
+    [Key::new(CLAIMS, claim.key.clone())].into_iter().chain(pods).collect()
 }
 
-fn keys_of_template(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_template(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let ObjectKey { namespace, name } = &*delta.latest().key;
-    let pods = view.by_index(PODS, &BY_TEMPLATE, &format!("{namespace}/{name}"));
+    let pods = cache.by_index(PODS, &BY_TEMPLATE, &format!("{namespace}/{name}"));
     pods.map(|pod| Key::new(PODS, pod.key.clone())).collect()
 }
 
@@ -97,53 +101,55 @@ fn keys_of_template(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 const MAX_POD_CLAIMS: usize = 256;
 
 /// Creates a Pod's claims from their templates, and records their names in its status.
-fn pod(view: &InformerCache, key: &Key) -> Plan {
-    let Some(row) = view.get(PODS, &key.object).filter(|row| !row.meta.deleting()) else {
+fn reconcile_pod(cache: &InformerCache, key: &Key) -> Plan {
+    let Some(pod) = cache.get(PODS, &key.object).filter(|pod| !pod.meta.deleting()) else {
         return Plan::none();
     };
-    if is_done(row) {
+    if is_done(pod) {
         return Plan::none();
     }
-    let (tree, namespace) = (row.tree(), &*row.key.namespace);
+
+    let tree = pod.tree();
+    let namespace = &*pod.key.namespace;
     let event = |claim: &str, why: &str| {
         let message = format!("PodResourceClaim {claim}: {why}");
         let reason = "FailedResourceClaimCreation";
-        Event::about(row, "v1", "Pod", EventKind::Warning, reason, message)
+        Event::about(pod, "v1", "Pod", EventKind::Warning, reason, message)
     };
-    if let Some(excess) = items(&tree, "/spec/resourceClaims").nth(MAX_POD_CLAIMS) {
+
+    let entries = || api::Pod(&tree).spec().resource_claims();
+    if let Some(excess) = entries().nth(MAX_POD_CLAIMS) {
         let why = format!("a Pod may have at most {MAX_POD_CLAIMS} resourceClaims");
-        return Plan::none().with_event(event(text(excess, "/name"), &why));
+        return Plan::none().with_event(event(excess.name(), &why));
     }
-    let is_own =
-        |claim: &&CachedObject| claim.meta.controller().is_some_and(|o| *o.uid == *row.meta.uid);
-    let (mut writes, mut named, mut refusal, mut bytes) = (Vec::new(), Vec::new(), None, 0);
+
+    let mut writes = Vec::new();
+    let mut statuses = Vec::new();
+    let mut refusal = None;
+    let mut bytes = 0;
     for (entry, name) in claim_names(&tree) {
-        let found = match name {
-            ClaimName::Given(_) | ClaimName::Nothing => continue,
-            ClaimName::Generated(name) => view.get(CLAIMS, &ObjectKey::new(namespace, name)),
-            ClaimName::Pending => None,
-        };
-        if found.filter(is_own).is_some() {
+        if !needs_new_claim(cache, pod, &name) {
             continue;
         }
+
         // The claim may exist although its name is not recorded yet.
-        let own = |claim: &&CachedObject| claim.field(&ANNOTATION) == entry;
-        if let Some(claim) = controlled_by(view, CLAIMS, &row.meta.uid).find(own) {
-            named.push(json!({"name": entry, "resourceClaimName": claim.key.name}));
+        let is_for_entry = |claim: &&CachedObject| claim.field(&ANNOTATION) == entry;
+        if let Some(claim) = controlled_by(cache, CLAIMS, &pod.meta.uid).find(is_for_entry) {
+            statuses.push(json!({"name": entry, "resourceClaimName": claim.key.name}));
             continue;
         }
-        let template = items(&tree, "/spec/resourceClaims").find(|one| one["name"] == entry);
-        let template = template.map_or("", |one| text(one, "/resourceClaimTemplateName"));
-        let Some(found) = view.get(TEMPLATES, &ObjectKey::new(namespace, template)) else {
-            return Plan::none().with_event(event(
-                entry,
-                &format!(
-                    "resource claim template {template:?}: resourceclaimtemplate.resource.k8s.io \
+
+        let spec = entries().find(|spec| spec.name() == entry);
+        let template = spec.map_or("", |spec| spec.resource_claim_template_name());
+        let Some(found) = cache.get(TEMPLATES, &ObjectKey::new(namespace, template)) else {
+            let why = format!(
+                "resource claim template {template:?}: resourceclaimtemplate.resource.k8s.io \
                  {template:?} not found"
-                ),
-            ));
+            );
+            return Plan::none().with_event(event(entry, &why));
         };
-        let write = new_claim(row, entry, &found.tree());
+
+        let write = new_claim(pod, entry, &found.tree());
         bytes += created_bytes(&write);
         writes.push(write);
         refusal.get_or_insert_with(|| event(entry, "create ResourceClaim : "));
@@ -151,12 +157,26 @@ fn pod(view: &InformerCache, key: &Key) -> Plan {
             break;
         }
     }
-    if !named.is_empty() {
-        let status = json!({"status": {"resourceClaimStatuses": named}});
-        writes.push(Write::patch(PODS, row, "status", status));
+
+    if !statuses.is_empty() {
+        let status = json!({"status": {"resourceClaimStatuses": statuses}});
+        writes.push(Write::patch(PODS, pod, "status", status));
     }
-    writes.extend(reservations(view, row));
+    writes.extend(reservations(cache, pod));
     Plan { on_refusal: refusal, ..Plan::writes(writes) }
+}
+
+/// Whether an entry has a template, and the Pod's status names no claim for it that the Pod owns.
+fn needs_new_claim(cache: &InformerCache, pod: &CachedObject, name: &ClaimName<'_>) -> bool {
+    match name {
+        ClaimName::Given(_) | ClaimName::Nothing => false,
+        ClaimName::Pending => true,
+        ClaimName::Generated(name) => {
+            let claim = cache.get(CLAIMS, &ObjectKey::new(&*pod.key.namespace, *name));
+            let owner = claim.and_then(|claim| claim.meta.controller());
+            owner.is_none_or(|owner| owner.uid != pod.meta.uid)
+        }
+    }
 }
 
 const ANNOTATION: [&str; 3] = ["metadata", "annotations", POD_CLAIM_ANNOTATION];
@@ -167,15 +187,13 @@ fn new_claim(pod: &CachedObject, entry: &str, template: &Value) -> Write {
         "controller": true});
     let mut metadata = json!({"generateName": base_name(name, entry), "namespace": namespace,
         "ownerReferences": [owner]});
-    let template = &template["spec"];
-    for part in ["labels", "annotations"] {
-        if let Some(value) = template["metadata"].get(part) {
-            metadata[part] = value.clone();
-        }
-    }
+
+    let template = api::ResourceClaimTemplate(template).spec();
+    copy_labels_and_annotations(template.metadata(), &mut metadata);
     metadata["annotations"][POD_CLAIM_ANNOTATION] = entry.into();
+
     let object = json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim",
-        "metadata": metadata, "spec": template["spec"]});
+        "metadata": metadata, "spec": template.spec().json()});
     Write::create(CLAIMS, namespace, object)
 }
 
@@ -191,22 +209,24 @@ fn base_name(pod: &str, entry: &str) -> String {
 
 /// Reserves allocated claims for a Pod that bypassed the scheduler.
 fn reservations<'a>(
-    view: &'a InformerCache,
+    cache: &'a InformerCache,
     pod: &'a CachedObject,
 ) -> impl Iterator<Item = Write> + use<'a> {
     let facts = Pod::of(pod);
     let names = facts.resource_claims.iter().filter(|_| !facts.node.is_empty());
     names.filter_map(|name| {
-        let row = view.get(CLAIMS, &ObjectKey::new(&*pod.key.namespace, &**name))?;
-        let claim = row.tree();
-        let mut users = items(&claim, "/status/reservedFor");
-        let is_reserved = users.any(|user| text(user, "/uid") == &*pod.meta.uid);
-        if is_reserved || !claim["status"]["allocation"].is_object() {
+        let claim = cache.get(CLAIMS, &ObjectKey::new(&*pod.key.namespace, &**name))?;
+        let tree = claim.tree();
+        let status = api::ResourceClaim(&tree).status();
+        let is_reserved =
+            status.reserved_for().any(|user| user.uid().unwrap_or_default() == &*pod.meta.uid);
+        if is_reserved || !status.allocation().json().is_object() {
             return None;
         }
+
         let user = json!({"resource": "pods", "name": pod.key.name, "uid": pod.meta.uid});
-        let users = items(&claim, "/status/reservedFor").cloned().chain([user]);
-        Write::status(CLAIMS, row, &json!({"reservedFor": users.collect::<Value>()}))
+        let users = status.reserved_for().json().iter().cloned().chain([user]);
+        Write::status(CLAIMS, claim, &json!({"reservedFor": users.collect::<Value>()}))
     })
 }
 
@@ -218,6 +238,27 @@ struct PodLookup<'a> {
 }
 
 impl PodLookup<'_> {
+    /// Whether an entry of `reservedFor` stays. Only those of Pods are ever removed.
+    fn is_live_consumer(
+        &mut self,
+        claim: &CachedObject,
+        consumer: api::ResourceClaimConsumerReference<'_>,
+    ) -> bool {
+        let is_pod = consumer.api_group().is_empty() && consumer.resource() == "pods";
+        let key = ObjectKey::new(&*claim.key.namespace, consumer.name());
+        !is_pod || self.may_run(key, consumer.uid().unwrap_or_default())
+    }
+
+    /// Whether the Pod that owns a claim is done or was replaced. The garbage collector deletes the
+    /// claims of a Pod that no longer exists.
+    fn is_owner_done(&mut self, claim: &CachedObject) -> bool {
+        let Some(owner) = claim.meta.controller().filter(|owner| *owner.kind == *"Pod") else {
+            return false;
+        };
+        let key = ObjectKey::new(&*claim.key.namespace, &*owner.name);
+        self.cache.get(PODS, &key).is_some() && !self.may_run(key, &owner.uid)
+    }
+
     /// Whether a Pod may still run. The cache may not have it yet, or have an earlier one of its
     /// name, so only a live read shows that it is gone.
     fn may_run(&mut self, key: ObjectKey, uid: &str) -> bool {
@@ -230,57 +271,45 @@ impl PodLookup<'_> {
         if !self.asks.contains(&ask) {
             self.asks.push(ask);
         }
-        live.is_none_or(|pod| text(pod, "/metadata/uid") == uid)
+        live.is_none_or(|pod| api::Pod(pod).metadata().uid().unwrap_or_default() == uid)
     }
 }
 
 /// Removes the reservations of finished and deleted Pods. A claim that loses its last one is
 /// deallocated if it has the scheduler's finalizer. An unreserved claim is deleted if the Pod that
 /// owns it is done or was replaced.
-fn claim(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(CLAIMS, &key.object) else { return Plan::none() };
-    let (tree, namespace) = (row.tree(), &*row.key.namespace);
-    let mut pods = PodLookup { cache: view, ctx, asks: Vec::new() };
+fn reconcile_claim(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(claim) = cache.get(CLAIMS, &key.object) else { return Plan::none() };
+    let tree = claim.tree();
+    let status = api::ResourceClaim(&tree).status();
 
-    let count = items(&tree, "/status/reservedFor").count();
-    let users = items(&tree, "/status/reservedFor").filter(|user| {
-        let is_pod = text(user, "/apiGroup").is_empty() && text(user, "/resource") == "pods";
-        !is_pod || pods.may_run(ObjectKey::new(namespace, text(user, "/name")), text(user, "/uid"))
-    });
-    let users: Vec<Value> = users.cloned().collect();
-
-    // The garbage collector deletes the claims of a Pod that no longer exists.
-    let owner = row.meta.controller().filter(|owner| *owner.kind == *"Pod");
-    let is_obsolete =
-        owner.filter(|_| users.is_empty() && !row.meta.deleting()).is_some_and(|owner| {
-            let key = ObjectKey::new(namespace, &*owner.name);
-            view.get(PODS, &key).is_some() && !pods.may_run(key, &owner.uid)
-        });
+    let mut pods = PodLookup { cache, ctx, asks: Vec::new() };
+    let users = status.reserved_for().filter(|user| pods.is_live_consumer(claim, *user));
+    let users: Vec<Value> = users.map(|user| user.json().clone()).collect();
+    let is_obsolete = users.is_empty() && !claim.meta.deleting() && pods.is_owner_done(claim);
     if ctx.answers_to(&pods.asks).is_none() {
         return Plan::ask(pods.asks);
     }
 
-    let mut stages = Vec::new();
-    let is_over = row.meta.deleting() && row.meta.has_finalizer(FINALIZER) && users.is_empty();
-    if users.len() < count || is_over && tree["status"]["allocation"].is_object() {
-        let is_ours = row.meta.has_finalizer(FINALIZER) && users.is_empty();
-        let mut change = json!({"reservedFor": users});
-        if users.is_empty() {
-            change["reservedFor"] = Value::Null;
-        }
-        if is_ours {
+    let may_deallocate = claim.meta.has_finalizer(FINALIZER) && users.is_empty();
+    let is_finalizing = may_deallocate && claim.meta.deleting();
+    let has_lost_users = users.len() < status.reserved_for().count();
+    let mut status_write = None;
+    if has_lost_users || is_finalizing && status.allocation().json().is_object() {
+        let reserved_for = if users.is_empty() { Value::Null } else { users.into() };
+        let mut change = json!({"reservedFor": reserved_for});
+        if may_deallocate {
             change["allocation"] = Value::Null;
         }
-        stages.extend(Write::status(CLAIMS, row, &change).map(|write| Vec::from([write])));
+        status_write = Write::status(CLAIMS, claim, &change);
     }
-    if is_over && stages.is_empty() {
-        let others = row.meta.finalizers.iter().filter(|own| ***own != *FINALIZER);
-        let mut tree = tree.clone();
-        tree["metadata"]["finalizers"] = others.map(ToString::to_string).collect();
-        return Plan::writes([Write::put_exact(CLAIMS, row, "", tree)].into());
+
+    // The finalizer goes only once the cache shows the deallocation.
+    if is_finalizing && status_write.is_none() {
+        let tree = crate::csi::without_finalizer(claim, FINALIZER);
+        return Plan::writes([Write::put_exact(CLAIMS, claim, "", tree)].into());
     }
-    if is_obsolete {
-        stages.push(Vec::from([Write::delete(CLAIMS, row)]));
-    }
-    Plan { stages, ..Plan::none() }
+
+    let deletion = is_obsolete.then(|| Write::delete(CLAIMS, claim));
+    Plan::writes(Vec::from_iter(status_write)).then(Vec::from_iter(deletion))
 }

@@ -24,6 +24,7 @@ use knarr_reconcile_core::{
     Wake, Watch, Write,
 };
 
+use crate::api;
 use crate::facts::{Phase, Pod};
 use crate::fields::{PODS, RESOURCE_QUOTAS, drop_missing};
 
@@ -38,9 +39,10 @@ const UNSYNCED_RETRY: Duration = Duration::from_secs(1);
 
 /// The controller's definition. `resources` are the namespaced ones.
 pub fn controller(resources: &[Resource]) -> Controller {
-    let counted = resources.iter().chain([&CUSTOM_KINDS]).filter(|one| **one != RESOURCE_QUOTAS);
+    let counted =
+        resources.iter().chain([&CUSTOM_KINDS]).filter(|resource| **resource != RESOURCE_QUOTAS);
     let counted = counted.map(|resource| Watch::new(*resource, Wake::With(quotas_of)));
-    let mut watches = Vec::from([Watch::new(RESOURCE_QUOTAS, Wake::With(own_key))]);
+    let mut watches = Vec::from([Watch::new(RESOURCE_QUOTAS, Wake::With(key_of_quota))]);
     watches.push(Watch::new(DEFINITIONS, Wake::With(quotas_of_definition)));
     watches.extend(counted);
     Controller {
@@ -56,23 +58,23 @@ fn group_resource(resource: Resource) -> GroupResource<'static> {
 }
 
 /// The quotas that limit a CRD's objects.
-fn quotas_of_definition(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn quotas_of_definition(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let name = format!("count/{}", delta.latest().key.name);
     let is_limited = |quota: &&CachedObject| quota.field(&["spec", "hard"]).get(&name).is_some();
-    let quotas = view.all(RESOURCE_QUOTAS).filter(is_limited);
+    let quotas = cache.all(RESOURCE_QUOTAS).filter(is_limited);
     quotas.map(|quota| Key::new(RESOURCE_QUOTAS, quota.key.clone())).collect()
 }
 
 /// The key of a changed quota. A charge queues a recount only if the namespace has several quotas:
 /// then it is committed before the object's write, and must be undone if that fails.
-fn own_key(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn key_of_quota(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     // The remaining quotas may count a deleted one.
     if delta.new.is_none() {
-        return quotas_of(view, delta);
+        return quotas_of(cache, delta);
     }
 
     let key = &delta.latest().key;
-    let is_alone = view.in_namespace(RESOURCE_QUOTAS, &key.namespace).count() == 1;
+    let is_alone = cache.in_namespace(RESOURCE_QUOTAS, &key.namespace).count() == 1;
     let has_same_spec = !delta.differs(|quota| json::raw(&quota.bytes, &["spec"]));
     let status = |quota: &CachedObject| quota.field(&["status"]);
     let resource = match delta.old.zip(delta.new).filter(|_| is_alone && has_same_spec) {
@@ -84,44 +86,59 @@ fn own_key(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 fn only_raises(old: &Value, new: &Value) -> bool {
-    let (before, after) = (resource_list(&old["used"]), resource_list(&new["used"]));
-    old["hard"] == new["hard"]
+    let old = api::ResourceQuotaStatus(old);
+    let new = api::ResourceQuotaStatus(new);
+    let before = resource_list(old.used());
+    let after = resource_list(new.used());
+    old.hard() == new.hard()
         && before.keys().eq(after.keys())
         && before.values().zip(after.values()).all(|(before, after)| before <= after)
 }
 
 /// The keys of a namespace's quotas, when an object's usage may have decreased.
-fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn quotas_of(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let quotas: Vec<&CachedObject> =
-        view.in_namespace(RESOURCE_QUOTAS, &delta.latest().key.namespace).collect();
-    let uses_less = match delta.resource {
-        _ if quotas.is_empty() => false,
-        _ if delta.new.is_none() => true,
-        PODS if delta.rows().all(has_initial_resources) => {
-            delta.old.is_some() && delta.differs(|pod| Pod::of(pod).finished())
-        }
-        PODS => delta.old.is_some() && delta.differs(pod_usage),
-        resource => {
-            let is_storage = Evaluator::of(group_resource(resource)).counts("requests.storage");
-            delta.old.is_some() && (is_storage || resource.plural == "services")
-        }
-    };
+        cache.in_namespace(RESOURCE_QUOTAS, &delta.latest().key.namespace).collect();
+    let uses_less = !quotas.is_empty() && may_lower_usage(delta);
+
     // A recount may have missed a new object in two cases: it was written after the object, or
     // several quotas were charged in separate transactions.
-    let (created, recounted) =
-        (delta.new.filter(|_| delta.old.is_none()), view.last_written(RESOURCE_QUOTAS));
+    let created = delta.new.filter(|_| delta.old.is_none());
+    let recounted = cache.last_written(RESOURCE_QUOTAS);
     let is_missed = created.is_some_and(|new| quotas.len() > 1 || recounted > new.revision);
+
     let stale = quotas.iter().filter(|_| uses_less || is_missed);
     let resource = if uses_less { RESOURCE_QUOTAS } else { RAISE_ONLY };
     stale.map(|quota| Key::new(resource, quota.key.clone())).collect()
 }
 
+fn may_lower_usage(delta: &Delta<'_>) -> bool {
+    if delta.new.is_none() {
+        return true;
+    }
+    if delta.old.is_none() {
+        return false;
+    }
+
+    match delta.resource {
+        // This avoids parsing the Pod.
+        PODS if delta.rows().all(has_initial_resources) => {
+            delta.differs(|pod| Pod::of(pod).finished())
+        }
+        PODS => delta.differs(pod_usage),
+        resource => {
+            let is_storage = Evaluator::of(group_resource(resource)).counts("requests.storage");
+            is_storage || resource.plural == "services"
+        }
+    }
+}
+
 /// The Pod fields that determine quota usage, including those for resizes and deadlines.
 fn pod_usage(pod: &CachedObject) -> impl PartialEq + use<> {
     let has_ended = matches!(Pod::of(pod).phase, Phase::Succeeded | Phase::Failed);
-    let mut tree = pod.tree();
+    let tree = pod.tree();
     let usage = Evaluator::of(group_resource(PODS)).usage(&tree, jiff::Timestamp::UNIX_EPOCH);
-    (has_ended, pod.meta.deleting(), usage, tree["spec"]["activeDeadlineSeconds"].take())
+    (has_ended, pod.meta.deleting(), usage, api::Pod(&tree).spec().active_deadline_seconds())
 }
 
 /// The objects to count, each with its multiplicity. Parsing dominates the cost of a recount, so
@@ -130,18 +147,21 @@ fn counted_objects<'a>(
     resource: GroupResource<'_>,
     objects: impl Iterator<Item = &'a CachedObject>,
 ) -> Vec<(Value, usize)> {
-    let (mut counted, mut replicas) = (Vec::new(), BTreeMap::<&str, usize>::new());
+    let mut counted = Vec::new();
+    let mut pods_by_fields = BTreeMap::<&str, usize>::new();
     let only_counts = Evaluator::of(resource).only_counts();
     for object in objects {
         if resource == group_resource(PODS) && has_initial_resources(object) {
             let fields = || counted_pod_fields(&object.tree()).to_string().into();
-            *replicas.entry(Pod::of(object).counted_fields.call_once(fields)).or_default() += 1;
+            let fields = Pod::of(object).counted_fields.call_once(fields);
+            *pods_by_fields.entry(fields).or_default() += 1;
         } else {
             counted.push((if only_counts { Value::Null } else { object.tree() }, 1));
         }
     }
+
     let parse = |fields: &str| json::parse(fields.as_bytes()).unwrap_or_default();
-    counted.extend(replicas.into_iter().map(|(fields, times)| (parse(fields), times)));
+    counted.extend(pods_by_fields.into_iter().map(|(fields, times)| (parse(fields), times)));
     counted
 }
 
@@ -154,42 +174,47 @@ fn is_countable(name: &str, resources: &[Resource]) -> bool {
     resources.iter().any(|resource| Evaluator::of(group_resource(*resource)).counts(name))
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(RESOURCE_QUOTAS, &key.object) else { return Plan::none() };
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(cached_quota) = cache.get(RESOURCE_QUOTAS, &key.object) else { return Plan::none() };
 
     // The engine does not wait for the lists of custom resources.
     let (resources, unsynced): (Vec<Resource>, Vec<Resource>) =
-        view.resources().partition(|resource| view.synced(*resource));
+        cache.resources().partition(|resource| cache.synced(*resource));
     let groups: Vec<GroupResource<'_>> = resources.iter().copied().map(group_resource).collect();
     let objects = |wanted: GroupResource<'_>| {
-        let resource = resources.iter().find(|one| group_resource(**one) == wanted);
-        let rows = resource.into_iter().flat_map(|one| view.in_namespace(*one, &row.key.namespace));
-        counted_objects(wanted, rows)
+        let resource = resources.iter().find(|resource| group_resource(**resource) == wanted);
+        let objects = resource
+            .into_iter()
+            .flat_map(|resource| cache.in_namespace(*resource, &cached_quota.key.namespace));
+        counted_objects(wanted, objects)
     };
-    let tree = row.tree();
+
+    let tree = cached_quota.tree();
+    let quota = api::ResourceQuota(&tree);
     let mut status = recount(&tree, &groups, objects, ctx.now);
 
     // A usage that cannot be counted stays as it is, or absent.
-    let hard = resource_list(&tree["spec"]["hard"]);
+    let hard = resource_list(quota.spec().hard());
     for name in hard.keys() {
         if name.starts_with("count/") && !is_countable(name, &resources) {
-            status["used"][name] = tree["status"]["used"][name].clone();
+            status["used"][name] = quota.status().used()[name].clone();
         }
     }
 
     if key.resource == RAISE_ONLY {
-        let charged = resource_list(&tree["status"]["used"]);
-        for (name, counted) in resource_list(&status["used"]) {
+        let charged = resource_list(quota.status().used());
+        for (name, counted) in resource_list(api::ResourceQuotaStatus(&status).used()) {
             if charged.get(&name).is_some_and(|charged| *charged > counted) {
-                status["used"][&name] = tree["status"]["used"][&name].clone();
+                status["used"][&name] = quota.status().used()[&name].clone();
             }
         }
     }
 
-    for part in ["hard", "used"] {
-        drop_missing(&mut status[part], &tree["status"][part]);
-    }
-    let plan = Plan::writes(Write::status(RESOURCE_QUOTAS, row, &status).into_iter().collect());
+    drop_missing(&mut status["hard"], quota.status().hard());
+    drop_missing(&mut status["used"], quota.status().used());
+
+    let plan =
+        Plan::writes(Write::status(RESOURCE_QUOTAS, cached_quota, &status).into_iter().collect());
 
     if key.resource == RAISE_ONLY {
         plan

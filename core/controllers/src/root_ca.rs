@@ -7,6 +7,7 @@ use knarr_api_core::ObjectKey;
 use knarr_json_core::json;
 use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
 
+use crate::api;
 use crate::fields::{CONFIG_MAPS, NAMESPACES};
 use crate::service_account::{active, named};
 
@@ -29,21 +30,23 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    if !active(view, key) || ctx.config.root_ca.is_empty() {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    if !active(cache, key) || ctx.config.root_ca.is_empty() {
         return Plan::none();
     }
+
     let data = json!({"ca.crt": ctx.config.root_ca});
     let namespace = &*key.object.name;
-    let write = match view.get(CONFIG_MAPS, &ObjectKey::new(namespace, NAME)) {
-        Some(row) => {
-            let mut tree = row.tree();
-            if tree["data"] == data && tree["metadata"]["annotations"][ABOUT].is_string() {
+    let write = match cache.get(CONFIG_MAPS, &ObjectKey::new(namespace, NAME)) {
+        Some(config_map) => {
+            let mut tree = config_map.tree();
+            let stored = api::ConfigMap(&tree);
+            if *stored.data() == data && stored.metadata().annotations()[ABOUT].is_string() {
                 return Plan::none();
             }
             tree["data"] = data;
             tree["metadata"]["annotations"][ABOUT] = DESCRIPTION.into();
-            Write::put_exact(CONFIG_MAPS, row, "", tree)
+            Write::put_exact(CONFIG_MAPS, config_map, "", tree)
         }
         None => {
             let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": data, "metadata":

@@ -70,7 +70,7 @@ const ABSENT: &str = "cloud-node-lifecycle cloud-node-lifecycle-controller node-
     storageversion-garbage-collector-controller svm";
 
 fn lists(list: &str, word: &str) -> bool {
-    list.split(' ').any(|one| one == word)
+    list.split(' ').any(|entry| entry == word)
 }
 
 impl Origin {
@@ -97,7 +97,7 @@ pub fn is_absent(word: &str) -> bool {
 
 /// An explicit name overrides `*`. An empty list enables all.
 pub fn is_enabled(controller: &str, chosen: &[String]) -> bool {
-    let is_off = |word: &String| word.strip_prefix('-').is_some_and(|it| names(it, controller));
+    let is_off = |word: &String| word.strip_prefix('-').is_some_and(|name| names(name, controller));
     chosen.is_empty()
         || chosen.iter().any(|word| names(word, controller))
         || chosen.iter().any(|word| word == "*") && !chosen.iter().any(is_off)
@@ -109,10 +109,10 @@ mod tests {
 
     #[test]
     fn selection_tables_name_existing_controllers() {
-        let all = crate::all(&Default::default());
+        let controllers = crate::all(&Default::default());
         let aliased = ALIASES.lines().filter_map(|line| line.split(' ').next());
         for name in aliased.chain(OF_API_SERVER.split(' ')).chain(ADD_ONS.split(' ')) {
-            assert!(all.iter().any(|row| row.name == name), "{name}");
+            assert!(controllers.iter().any(|controller| controller.name == name), "{name}");
         }
     }
 

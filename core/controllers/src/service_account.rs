@@ -8,7 +8,8 @@ use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
-use crate::fields::{NAMESPACES, SERVICE_ACCOUNTS, text};
+use crate::api;
+use crate::fields::{NAMESPACES, SERVICE_ACCOUNTS};
 
 const NAME: &str = "default";
 
@@ -26,27 +27,29 @@ pub fn controller() -> Controller {
 }
 
 /// The key of the namespace that an object is in.
-pub(crate) fn namespace_of(row: &CachedObject) -> Key {
-    Key::new(NAMESPACES, ObjectKey::new("", row.key.namespace.as_str()))
+pub(crate) fn namespace_of(object: &CachedObject) -> Key {
+    Key::new(NAMESPACES, ObjectKey::new("", object.key.namespace.as_str()))
 }
 
 /// The key of a changed object's namespace, but only if the object has this name.
 pub(crate) fn named(delta: &Delta<'_>, name: &str) -> Vec<Key> {
-    let row = delta.latest();
-    if row.key.name == name { Vec::from([namespace_of(row)]) } else { Vec::new() }
+    let object = delta.latest();
+    if object.key.name == name { Vec::from([namespace_of(object)]) } else { Vec::new() }
 }
 
 /// Whether a namespace exists and is not terminating.
-pub(crate) fn active(view: &InformerCache, key: &Key) -> bool {
-    let row = view.get(NAMESPACES, &key.object);
-    row.is_some_and(|row| {
-        !row.meta.deleting() && text(&row.tree(), "/status/phase") != "Terminating"
+pub(crate) fn active(cache: &InformerCache, key: &Key) -> bool {
+    let namespace = cache.get(NAMESPACES, &key.object);
+    namespace.is_some_and(|namespace| {
+        !namespace.meta.deleting()
+            && api::Namespace(&namespace.tree()).status().phase() != "Terminating"
     })
 }
 
-fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
+fn reconcile(cache: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     let namespace = &key.object.name;
-    if !active(view, key) || view.get(SERVICE_ACCOUNTS, &ObjectKey::new(namespace, NAME)).is_some()
+    if !active(cache, key)
+        || cache.get(SERVICE_ACCOUNTS, &ObjectKey::new(namespace, NAME)).is_some()
     {
         return Plan::none();
     }

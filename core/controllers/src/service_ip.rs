@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 use core::time::Duration;
 
-use jiff::SignedDuration;
+use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::ip::{Cidr, Family};
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_json_core::{Value, json};
@@ -16,8 +16,9 @@ use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
+use crate::api;
 use crate::facts::Service;
-use crate::fields::{SERVICES, items, stamp, text};
+use crate::fields::{SERVICES, stamp};
 use crate::live_read::unless_confirmed;
 
 pub(crate) const RANGES: Resource = Resource::new("networking.k8s.io/v1", "servicecidrs");
@@ -30,16 +31,18 @@ const DELETION_GRACE: SignedDuration = SignedDuration::from_secs(10);
 /// Finds Services by their cluster addresses.
 const BY_ADDRESS: Index = Index {
     name: "address",
-    values: |row| Service::of(row).cluster_ips.iter().map(ToString::to_string).collect(),
+    values: |service| Service::of(service).cluster_ips.iter().map(ToString::to_string).collect(),
 };
 
 /// Finds IPAddresses in numeric order.
-const BY_NUMBER: Index =
-    Index { name: "number", values: |row| row.key.name.parse().map(number).into_iter().collect() };
+const BY_NUMBER: Index = Index {
+    name: "number",
+    values: |address| address.key.name.parse().map(number).into_iter().collect(),
+};
 
 /// The ServiceCIDR controller.
 pub fn range_controller() -> Controller {
-    let every = Wake::With(|view, _| view.all(RANGES).map(key_of_range).collect());
+    let every = Wake::With(|cache, _| cache.all(RANGES).map(key_of_range).collect());
     Controller {
         name: "service-cidr-controller",
         user: "system:serviceaccount:kube-system:service-cidrs-controller",
@@ -65,73 +68,82 @@ fn key_of_range(range: &CachedObject) -> Key {
 }
 
 /// The keys of the terminating ServiceCIDRs that contain this address.
-fn terminating_cidrs(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn terminating_cidrs(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let Ok(address) = delta.latest().key.name.parse::<IpAddr>() else { return Vec::new() };
-    let waiting = view.all(RANGES).filter(|row| row.meta.deleting());
-    let waiting = waiting.filter(|row| cidrs(&row.tree()).iter().any(|c| c.contains(address)));
+    let waiting = cache.all(RANGES).filter(|range| range.meta.deleting());
+    let waiting =
+        waiting.filter(|range| cidrs(&range.tree()).iter().any(|cidr| cidr.contains(address)));
     waiting.map(key_of_range).collect()
 }
 
 fn cidrs(range: &Value) -> Vec<Cidr> {
-    let texts = items(range, "/spec/cidrs").filter_map(Value::as_str);
+    let texts = api::ServiceCIDR(range).spec().cidrs();
     texts.filter_map(|text| text.parse().ok()).collect()
 }
 
-fn reconcile_range(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(RANGES, &key.object) else { return Plan::none() };
-    let tree = row.tree();
-    let held = row.meta.finalizers.iter().any(|finalizer| finalizer == FINALIZER);
-    if let Some(deleted) = row.meta.deletion_timestamp {
-        let used = in_use(view, row, &cidrs(&tree));
-        let ready = condition(
-            ctx,
-            "False",
-            "Terminating",
-            "There are still IPAddresses \
-            referencing the ServiceCIDR, please remove them or create a new ServiceCIDR",
-        );
-        return match (used, held) {
-            (true, _) => report(row, &tree, ready),
-            (false, true) => {
-                let left = Duration::try_from(DELETION_GRACE - ctx.now.duration_since(deleted));
-                if let Some(left) = left.ok().filter(|left| !left.is_zero()) {
-                    return Plan::none().again_after(left);
-                }
+fn reconcile_range(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(range) = cache.get(RANGES, &key.object) else { return Plan::none() };
+    let tree = range.tree();
+    if let Some(deleted_at) = range.meta.deletion_timestamp {
+        return finalize_range(cache, range, &tree, deleted_at, ctx);
+    }
 
-                let rest: Vec<&String> =
-                    row.meta.finalizers.iter().filter(|name| *name != FINALIZER).collect();
-                Plan::writes([finalizers(row, &json!(rest))].into())
-            }
-            (false, false) => Plan::none(),
-        };
+    if !range.meta.has_finalizer(FINALIZER) {
+        let mut finalizers = range.meta.finalizers.clone();
+        finalizers.push(FINALIZER.to_string());
+        return Plan::writes([set_finalizers(range, &json!(finalizers))].into());
     }
-    if !held {
-        let mut all = row.meta.finalizers.clone();
-        all.push(FINALIZER.to_string());
-        return Plan::writes([finalizers(row, &json!(all))].into());
+    report(range, &tree, condition(ctx, "True", "", "Kubernetes Service CIDR is ready"))
+}
+
+/// Removes the finalizer of a terminating ServiceCIDR once no address needs it.
+fn finalize_range(
+    cache: &InformerCache,
+    range: &CachedObject,
+    tree: &Value,
+    deleted_at: Timestamp,
+    ctx: &Ctx<'_>,
+) -> Plan {
+    if in_use(cache, range, &cidrs(tree)) {
+        let message = "There are still IPAddresses referencing the ServiceCIDR, please remove them \
+                       or create a new ServiceCIDR";
+        return report(range, tree, condition(ctx, "False", "Terminating", message));
     }
-    report(row, &tree, condition(ctx, "True", "", "Kubernetes Service CIDR is ready"))
+    if !range.meta.has_finalizer(FINALIZER) {
+        return Plan::none();
+    }
+
+    let left = Duration::try_from(DELETION_GRACE - ctx.now.duration_since(deleted_at));
+    if let Some(left) = left.ok().filter(|left| !left.is_zero()) {
+        return Plan::none().again_after(left);
+    }
+
+    let others: Vec<&String> =
+        range.meta.finalizers.iter().filter(|name| *name != FINALIZER).collect();
+    Plan::writes([set_finalizers(range, &json!(others))].into())
 }
 
 /// Whether an allocated address is in this ServiceCIDR and in no other.
-fn in_use(view: &InformerCache, row: &CachedObject, own: &[Cidr]) -> bool {
-    let others: Vec<Cidr> = view
+fn in_use(cache: &InformerCache, range: &CachedObject, its_cidrs: &[Cidr]) -> bool {
+    let others: Vec<Cidr> = cache
         .all(RANGES)
-        .filter(|other| other.key != row.key && !other.meta.deleting())
+        .filter(|other| other.key != range.key && !other.meta.deleting())
         .flat_map(|other| cidrs(&other.tree()))
         .collect();
-    let elsewhere = |address| others.iter().any(|other| other.contains(address));
-    own.iter().any(|own| {
-        let ends = [own.network(), own.last()];
-        let replaced = others.iter().any(|other| ends.iter().all(|end| other.contains(*end)));
+    let is_in_other = |address| others.iter().any(|other| other.contains(address));
+
+    its_cidrs.iter().any(|cidr| {
+        let ends = [cidr.network(), cidr.last()];
+        let is_covered = others.iter().any(|other| ends.iter().all(|end| other.contains(*end)));
         let [first, last] = ends.map(number);
-        let mut addresses = view.by_index_range(ADDRESSES, &BY_NUMBER, &first..=&last);
-        !replaced && addresses.any(|row| row.key.name.parse().is_ok_and(|ip| !elsewhere(ip)))
+        let mut addresses = cache.by_index_range(ADDRESSES, &BY_NUMBER, &first..=&last);
+        !is_covered
+            && addresses.any(|address| address.key.name.parse().is_ok_and(|ip| !is_in_other(ip)))
     })
 }
 
-fn finalizers(row: &CachedObject, list: &Value) -> Write {
-    Write::patch_exact(RANGES, row, json!({"metadata": {"finalizers": list}}))
+fn set_finalizers(range: &CachedObject, list: &Value) -> Write {
+    Write::patch_exact(RANGES, range, json!({"metadata": {"finalizers": list}}))
 }
 
 fn condition(ctx: &Ctx<'_>, status: &str, reason: &str, message: &str) -> Value {
@@ -139,12 +151,12 @@ fn condition(ctx: &Ctx<'_>, status: &str, reason: &str, message: &str) -> Value 
         "lastTransitionTime": stamp(ctx)})
 }
 
-fn report(row: &CachedObject, tree: &Value, ready: Value) -> Plan {
-    let mut known = items(tree, "/status/conditions");
-    if known.any(|c| c["type"] == "Ready" && c["status"] == ready["status"]) {
+fn report(range: &CachedObject, tree: &Value, ready: Value) -> Plan {
+    let mut known = api::ServiceCIDR(tree).status().conditions();
+    if known.any(|old| old.type_() == "Ready" && old.status() == api::Condition(&ready).status()) {
         return Plan::none();
     }
-    let write = Write::status(RANGES, row, &json!({"conditions": [ready]}));
+    let write = Write::status(RANGES, range, &json!({"conditions": [ready]}));
     Plan::writes(write.into_iter().collect())
 }
 
@@ -163,64 +175,73 @@ pub fn repair_controller() -> Controller {
 
 /// The keys of a Service's former addresses, and of its current ones that have no matching
 /// IPAddress.
-fn addresses_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let row = delta.latest();
-    let addresses = delta.rows().flat_map(|row| &Service::of(row).cluster_ips);
+fn addresses_of(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let service = delta.latest();
+    let addresses = delta.rows().flat_map(|service| &Service::of(service).cluster_ips);
     let keys = addresses.map(|address| Key::new(ADDRESSES, ObjectKey::new("", &**address)));
-    keys.filter(|key| delta.new.is_none() || !is_held(view, key, row)).collect()
+    keys.filter(|key| delta.new.is_none() || !is_held(cache, key, service)).collect()
 }
 
-fn is_held(view: &InformerCache, key: &Key, service: &CachedObject) -> bool {
-    view.get(ADDRESSES, &key.object).is_some_and(|row| parent(&row.tree()) == *service.key)
+fn is_held(cache: &InformerCache, key: &Key, service: &CachedObject) -> bool {
+    cache.get(ADDRESSES, &key.object).is_some_and(|address| parent(&address.tree()) == *service.key)
 }
 
 fn parent(address: &Value) -> ObjectKey {
-    let word = |field: &str| text(&address["spec"]["parentRef"], field).to_string();
-    ObjectKey::new(word("/namespace"), word("/name"))
+    let parent = api::IPAddress(address).spec().parent_ref();
+    ObjectKey::new(parent.namespace(), parent.name())
 }
 
-fn reconcile_address(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    match view.get(ADDRESSES, &key.object) {
-        Some(row) => orphaned(view, row, ctx),
-        None => missing(view, key, ctx),
+fn reconcile_address(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    match cache.get(ADDRESSES, &key.object) {
+        Some(address) => delete_if_orphaned(cache, address, ctx),
+        None => create_missing(cache, key, ctx),
     }
 }
 
 /// Deletes an IPAddress that its Service does not use, after the grace period.
-fn orphaned(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
-    let tree = row.tree();
-    if tree["spec"]["parentRef"]["resource"] != "services" || row.meta.deleting() {
+fn delete_if_orphaned(cache: &InformerCache, address: &CachedObject, ctx: &Ctx<'_>) -> Plan {
+    let tree = address.tree();
+    if api::IPAddress(&tree).spec().parent_ref().resource() != "services" || address.meta.deleting()
+    {
         return Plan::none();
     }
+
     let parent = parent(&tree);
-    let service = view.get(SERVICES, &parent).map(Service::of);
-    if service.is_some_and(|service| service.cluster_ips.iter().any(|ip| **ip == *row.key.name)) {
+    let service = cache.get(SERVICES, &parent).map(Service::of);
+    if service.is_some_and(|service| service.cluster_ips.iter().any(|ip| **ip == *address.key.name))
+    {
         return Plan::none();
     }
-    let age = row.meta.creation_timestamp.map(|made| ctx.now.duration_since(made));
+
+    let age = address.meta.creation_timestamp.map(|created| ctx.now.duration_since(created));
     match age.map(|age| GRACE - age) {
         Some(left) if left > SignedDuration::ZERO => {
             Plan::none().again_after(Duration::try_from(left).unwrap_or_default())
         }
         _ => {
             // Another Service could be given an address that is freed by mistake.
-            let is_unused =
-                |live: &Value| !items(live, "/spec/clusterIPs").any(|ip| *ip == *row.key.name);
+            let is_unused = |live: &Value| {
+                !api::Service(live).spec().cluster_ips().any(|ip| *ip == *address.key.name)
+            };
             unless_confirmed(ctx, SERVICES, &parent, is_unused)
-                .unwrap_or_else(|| Plan::writes([Write::delete(ADDRESSES, row)].into()))
+                .unwrap_or_else(|| Plan::writes([Write::delete(ADDRESSES, address)].into()))
         }
     }
 }
 
 /// Creates the missing IPAddress of a Service, as in data from an older cluster.
-fn missing(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn create_missing(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Ok(address) = key.object.name.parse::<IpAddr>() else { return Plan::none() };
-    let mut services = view.by_index(SERVICES, &BY_ADDRESS, &key.object.name);
-    let Some(owner) = services.find(|row| !row.meta.deleting()) else { return Plan::none() };
+    let mut services = cache.by_index(SERVICES, &BY_ADDRESS, &key.object.name);
+    let Some(owner) = services.find(|service| !service.meta.deleting()) else {
+        return Plan::none();
+    };
+
     // The cache of IPAddresses may be behind that of Services.
     if let Some(plan) = unless_confirmed(ctx, ADDRESSES, &key.object, Value::is_null) {
         return plan;
     }
+
     let ObjectKey { namespace, name } = &*owner.key;
     let object = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "IPAddress",

@@ -23,8 +23,9 @@ use knarr_reconcile_core::{
     Key, Plan, Wake, Watch, Write,
 };
 
+use crate::api;
 use crate::facts::{Node, Service};
-use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, SERVICES, items, text};
+use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, SERVICES};
 use crate::service_ip::RANGES;
 use pools::{BY_ADDRESS, LACKING, NODE_ADDRESS, Source};
 
@@ -33,7 +34,7 @@ const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers"
 /// Finds the Services whose load balancer addresses knarr assigns.
 const BALANCED: Index = Index {
     name: "load balancer",
-    values: |row| match &*Service::of(row).balanced_ports {
+    values: |service| match &*Service::of(service).balanced_ports {
         [] => Vec::new(),
         _ => [String::new()].into(),
     },
@@ -41,16 +42,16 @@ const BALANCED: Index = Index {
 /// Finds the slices of a Service, by its name.
 const BY_SERVICE: Index = Index {
     name: "service",
-    values: |row| {
-        let service = row.meta.labels.get("kubernetes.io/service-name");
-        service.map(|name| format!("{}/{name}", row.key.namespace)).into_iter().collect()
+    values: |slice| {
+        let service = slice.meta.labels.get("kubernetes.io/service-name");
+        service.map(|name| format!("{}/{name}", slice.key.namespace)).into_iter().collect()
     },
 };
 /// Finds Services by their ports on the nodes' addresses, as `TCP/80`.
 const BY_HOST_PORT: Index = Index {
     name: "port of nodes",
-    values: |row| {
-        let service = Service::of(row);
+    values: |cached_service| {
+        let service = Service::of(cached_service);
         let ports = service.balanced_ports.iter().chain(&service.node_ports);
         ports.map(ToString::to_string).collect()
     },
@@ -62,7 +63,7 @@ pub fn controller() -> Controller {
         name: "service-lb-controller",
         user: "system:serviceaccount:kube-system:node-load-balancer",
         watches: Vec::from([
-            Watch::new(SERVICES, Wake::With(rivals)).with_indexes(&[
+            Watch::new(SERVICES, Wake::With(keys_of_service)).with_indexes(&[
                 BALANCED,
                 BY_HOST_PORT,
                 BY_ADDRESS,
@@ -73,16 +74,16 @@ pub fn controller() -> Controller {
                 .with_indexes(&[NODE_ADDRESS, reserved::BY_KUBELET_PORT]),
             Watch::new(ENDPOINT_SLICES, Wake::With(service_of)).with_indexes(&[BY_SERVICE]),
             // Watches all custom kinds, because this CRD may not be installed.
-            Watch::new(CUSTOM_KINDS, Wake::With(of_pool)),
-            Watch::new(NAMESPACES, Wake::With(of_namespace)),
-            Watch::new(RANGES, Wake::With(|view, _| all_pools(view))),
+            Watch::new(CUSTOM_KINDS, Wake::With(keys_of_pool)),
+            Watch::new(NAMESPACES, Wake::With(keys_of_namespace)),
+            Watch::new(RANGES, Wake::With(|cache, _| all_pools(cache))),
         ]),
         reconcile,
     }
 }
 
-fn key(row: &CachedObject) -> Key {
-    Key::new(SERVICES, row.key.clone())
+fn key(service: &CachedObject) -> Key {
+    Key::new(SERVICES, service.key.clone())
 }
 
 /// The single work queue key that assigns pool addresses to all Services.
@@ -90,50 +91,53 @@ fn assignment() -> Key {
     Key::new(IP_POOLS, ObjectKey::default())
 }
 
-fn all_pools(view: &InformerCache) -> Vec<Key> {
-    view.all(IP_POOLS).map(|row| Key::new(IP_POOLS, row.key.clone())).collect()
+fn all_pools(cache: &InformerCache) -> Vec<Key> {
+    cache.all(IP_POOLS).map(|pool| Key::new(IP_POOLS, pool.key.clone())).collect()
 }
 
 /// The keys of a Service and of the Services that compete for its ports or addresses. Adds
 /// [`assignment`] if an address may have been freed or requested.
-fn rivals(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let ports: BTreeSet<&str> = delta.rows().flat_map(|row| ports_at_nodes(view, row)).collect();
-    let rivals = ports.iter().flat_map(|port| view.by_index(SERVICES, &BY_HOST_PORT, port));
+fn keys_of_service(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let ports: BTreeSet<&str> =
+        delta.rows().flat_map(|service| ports_at_nodes(cache, service)).collect();
+    let rivals = ports.iter().flat_map(|port| cache.by_index(SERVICES, &BY_HOST_PORT, port));
     let mut keys: BTreeSet<_> = rivals.map(key).chain([key(delta.latest())]).collect();
-    keys.extend(reserved::affected(view, delta).into_iter().map(key));
-    let wanted = |row| {
-        let service = Service::of(row);
+    keys.extend(reserved::affected(cache, delta).into_iter().map(key));
+
+    let pool_inputs = |cached_service| {
+        let service = Service::of(cached_service);
         let addresses = (&service.ingress, service.assigned());
-        (addresses, &service.wish, &service.balanced_ports, &service.cluster_ips)
+        (addresses, &service.request, &service.balanced_ports, &service.cluster_ips)
     };
-    if view.all(IP_POOLS).next().is_some() && delta.differs(wanted) {
+    if cache.all(IP_POOLS).next().is_some() && delta.differs(pool_inputs) {
         let addresses: BTreeSet<String> = delta.rows().flat_map(BY_ADDRESS.values).collect();
-        let sharing = addresses.iter().flat_map(|ip| view.by_index(SERVICES, &BY_ADDRESS, ip));
+        let sharing = addresses.iter().flat_map(|ip| cache.by_index(SERVICES, &BY_ADDRESS, ip));
         keys.extend(sharing.map(key));
-        keys.extend((view.count(SERVICES, &LACKING, "") > 0).then(assignment));
+        keys.extend((cache.count(SERVICES, &LACKING, "") > 0).then(assignment));
     }
     keys.into_iter().collect()
 }
 
 /// The ports that a Service holds or requests on the nodes' addresses.
 fn ports_at_nodes<'a>(
-    view: &InformerCache,
-    row: &'a CachedObject,
+    cache: &InformerCache,
+    cached_service: &'a CachedObject,
 ) -> impl Iterator<Item = &'a str> + use<'a> {
-    let service = Service::of(row);
-    let elsewhere = service.gateway.is_none() && matches!(Source::of(view, row), Source::Pools(_));
+    let service = Service::of(cached_service);
+    let elsewhere =
+        service.gateway.is_none() && matches!(Source::of(cache, cached_service), Source::Pools(_));
     let balanced = service.balanced_ports.iter().filter(move |_| !elsewhere);
     balanced.chain(&service.node_ports).map(|port| &**port)
 }
 
 /// A changed pool queues all pools, to check for overlaps, and all Services once it is validated.
-fn of_pool(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_pool(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if delta.resource != IP_POOLS || !delta.differs(CachedObject::facts::<IpPool>) {
         return Vec::new();
     }
-    let is_judged = delta.latest().facts::<IpPool>().ready.is_some();
-    let services = is_judged.then(|| view.by_index(SERVICES, &BALANCED, "").map(key));
-    all_pools(view)
+    let is_validated = delta.latest().facts::<IpPool>().ready.is_some();
+    let services = is_validated.then(|| cache.by_index(SERVICES, &BALANCED, "").map(key));
+    all_pools(cache)
         .into_iter()
         .chain(services.into_iter().flatten())
         .chain([assignment()])
@@ -141,32 +145,39 @@ fn of_pool(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The keys of a namespace's Services when its labels change and a pool selects by them.
-fn of_namespace(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let mut pools = view.all(IP_POOLS).map(CachedObject::facts::<IpPool>);
-    if pools.all(|pool| pool.namespaces.is_empty()) || !delta.differs(|row| &row.meta.labels) {
+fn keys_of_namespace(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let mut pools = cache.all(IP_POOLS).map(CachedObject::facts::<IpPool>);
+    if pools.all(|pool| pool.namespaces.is_empty())
+        || !delta.differs(|namespace| &namespace.meta.labels)
+    {
         return Vec::new();
     }
-    let services = view.in_namespace(SERVICES, &delta.latest().key.name);
-    let services = services.filter(|row| Service::of(row).wish.is_some());
+    let services = cache.in_namespace(SERVICES, &delta.latest().key.name);
+    let services = services.filter(|service| Service::of(service).request.is_some());
     services.map(key).chain([assignment()]).collect()
 }
 
 /// The key of a slice's Service, if the nodes of its endpoints matter.
-fn service_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn service_of(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let slice = delta.latest();
     let Some(name) = slice.meta.labels.get("kubernetes.io/service-name") else { return Vec::new() };
     let key = ObjectKey::new(&*slice.key.namespace, &**name);
-    let service = view.get(SERVICES, &key).filter(|row| Service::of(row).balances_locally());
-    service.map(|row| Key::new(SERVICES, row.key.clone())).into_iter().collect()
+    let service =
+        cache.get(SERVICES, &key).filter(|service| Service::of(service).balances_locally());
+    service.map(|service| Key::new(SERVICES, service.key.clone())).into_iter().collect()
 }
 
 /// The keys of all Services that use the nodes' addresses, when a node's addresses change.
-fn balanced(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let seen = |row| (&Node::of(row).entry_addresses, Node::of(row).kubelet_port, is_entry(row));
-    if delta.old.map(seen) == delta.new.map(seen) {
+fn balanced(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let inputs =
+        |node| (&Node::of(node).entry_addresses, Node::of(node).kubelet_port, is_entry(node));
+    if delta.old.map(inputs) == delta.new.map(inputs) {
         return Vec::new();
     }
-    view.by_index(SERVICES, &BALANCED, "").map(|row| Key::new(SERVICES, row.key.clone())).collect()
+    cache
+        .by_index(SERVICES, &BALANCED, "")
+        .map(|service| Key::new(SERVICES, service.key.clone()))
+        .collect()
 }
 
 /// Whether a node can receive load balancer traffic.
@@ -179,53 +190,56 @@ fn is_meant_for_entry(node: &CachedObject) -> bool {
     !node.meta.deleting() && !node.meta.labels.contains_key(EXCLUDED)
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     if key.resource == IP_POOLS {
-        return match view.get(IP_POOLS, &key.object) {
-            Some(pool) => pool_status::judge(view, pool, ctx),
-            None if key.object.name.is_empty() => pools::assign(view),
+        return match cache.get(IP_POOLS, &key.object) {
+            Some(pool) => pool_status::validate(cache, pool, ctx),
+            None if key.object.name.is_empty() => pools::assign(cache),
             None => Plan::none(),
         };
     }
-    let Some(row) = view.get(SERVICES, &key.object) else { return Plan::none() };
-    reserved::events(view, row).into_iter().fold(balance(view, row), Plan::with_event)
+    let Some(service) = cache.get(SERVICES, &key.object) else { return Plan::none() };
+    reserved::events(cache, service).into_iter().fold(balance(cache, service), Plan::with_event)
 }
 
 /// Assigns or removes a Service's load balancer addresses.
-fn balance(view: &InformerCache, row: &CachedObject) -> Plan {
-    let service = Service::of(row);
+fn balance(cache: &InformerCache, cached_service: &CachedObject) -> Plan {
+    let service = Service::of(cached_service);
     if service.gateway.is_some() {
-        return gateway::balance(view, row);
+        return gateway::balance(cache, cached_service);
     }
     // Addresses from other controllers are left alone.
     if service.has_other_balancer {
         return Plan::none();
     }
-    if service.balanced_ports.is_empty() || row.meta.deleting() {
-        return Plan::writes(publish(row, &[]).into_iter().collect());
+
+    if service.balanced_ports.is_empty() || cached_service.meta.deleting() {
+        return Plan::writes(publish(cached_service, &[]).into_iter().collect());
     }
-    match Source::of(view, row) {
+    match Source::of(cache, cached_service) {
         Source::Unknown => Plan::view_is_behind(),
-        Source::Nodes => at_nodes(view, row),
-        Source::Pools(pools) => pools::settle(view, row, &pools),
+        Source::Nodes => assign_node_addresses(cache, cached_service),
+        Source::Pools(pools) => pools::prune(cache, cached_service, &pools),
     }
 }
 
 /// Assigns the nodes' addresses to a Service, if its ports are free there.
-fn at_nodes(view: &InformerCache, row: &CachedObject) -> Plan {
-    if let Some(why) = refusal(view, row) {
-        let plan = Plan::writes(publish(row, &[]).into_iter().collect());
-        return plan.with_event(failed(row, &why));
+fn assign_node_addresses(cache: &InformerCache, service: &CachedObject) -> Plan {
+    if let Some(why) = refusal(cache, service) {
+        let plan = Plan::writes(publish(service, &[]).into_iter().collect());
+        return plan.with_event(failure_event(service, &why));
     }
-    let mut addresses = addresses(view, row);
+
+    let mut addresses = addresses(cache, service);
     if addresses.is_empty() {
         // No node is usable now. Keeps the addresses, or the Service would lose its ports to
         // others.
-        addresses = held(view, row);
+        addresses = held_addresses(cache, service);
     }
-    match publish(row, &addresses) {
+
+    match publish(service, &addresses) {
         Some(write) => Plan::writes([write].into()).with_event(event(
-            row,
+            service,
             EventKind::Normal,
             "EnsuredLoadBalancer",
             "Ensured load balancer".into(),
@@ -234,52 +248,59 @@ fn at_nodes(view: &InformerCache, row: &CachedObject) -> Plan {
     }
 }
 
-fn event(row: &CachedObject, kind: EventKind, reason: &'static str, text: String) -> Event {
-    Event::about(row, "v1", "Service", kind, reason, text)
+fn event(service: &CachedObject, kind: EventKind, reason: &'static str, text: String) -> Event {
+    Event::about(service, "v1", "Service", kind, reason, text)
 }
 
 /// The Event that says why a Service has no address.
-fn failed(row: &CachedObject, why: &str) -> Event {
+fn failure_event(service: &CachedObject, why: &str) -> Event {
     let why = format!("Error syncing load balancer: {why}");
-    event(row, EventKind::Warning, "SyncLoadBalancerFailed", why)
+    event(service, EventKind::Warning, "SyncLoadBalancerFailed", why)
 }
 
 /// Updates a Service's load balancer status, if it changed.
-fn publish(row: &CachedObject, addresses: &[String]) -> Option<Write> {
-    let tree = row.tree();
-    let current = items(&tree, "/status/loadBalancer/ingress").map(|one| text(one, "/ip"));
+fn publish(service: &CachedObject, addresses: &[String]) -> Option<Write> {
+    let tree = service.tree();
+    let current =
+        api::Service(&tree).status().load_balancer().ingress().map(|ingress| ingress.ip());
     // The gateways' own addresses stay until one from a pool replaces them.
-    let current = current.filter(|_| !Service::of(row).has_gateway_status());
+    let current = current.filter(|_| !Service::of(service).has_gateway_status());
     if current.eq(addresses.iter().map(String::as_str)) {
         return None;
     }
+
     let ingress = addresses.iter().map(|ip| json!({"ip": ip, "ipMode": "VIP"}));
     let ingress = match addresses {
         [] => Value::Null,
         _ => ingress.collect(),
     };
-    Write::status(SERVICES, row, &json!({"loadBalancer": {"ingress": ingress}}))
+    Write::status(SERVICES, service, &json!({"loadBalancer": {"ingress": ingress}}))
 }
 
 /// Why a Service cannot have its ports at the nodes' addresses.
-fn refusal(view: &InformerCache, row: &CachedObject) -> Option<String> {
-    let reserved = reserved::ports(view, row);
-    let own = precedence(view, row);
-    Service::of(row).balanced_ports.iter().find_map(|port| {
+fn refusal(cache: &InformerCache, service: &CachedObject) -> Option<String> {
+    let reserved = reserved::ports(cache, service);
+    let rank = precedence(cache, service);
+
+    Service::of(service).balanced_ports.iter().find_map(|port| {
         if let Some(why) = reserved::refusal(&reserved, port) {
             return Some(why);
         }
-        let others = view.by_index(SERVICES, &BY_HOST_PORT, port);
-        let mut others = others.filter(|other| other.key != row.key);
-        let at_nodes = |other| {
-            Service::of(other).gateway.is_some() || matches!(Source::of(view, other), Source::Nodes)
+
+        let others = cache.by_index(SERVICES, &BY_HOST_PORT, port);
+        let mut others = others.filter(|other| other.key != service.key);
+        let uses_node_addresses = |other| {
+            Service::of(other).gateway.is_some()
+                || matches!(Source::of(cache, other), Source::Nodes)
         };
-        let has_it = |other| {
+        let holds_port = |other| {
             Service::of(other).node_ports.contains(port)
-                || precedence(view, other) < own && at_nodes(other)
+                || precedence(cache, other) < rank && uses_node_addresses(other)
         };
         // Does not name the other Service, which may be another tenant's.
-        others.any(has_it).then(|| format!("port {port} on the nodes is used by another Service"))
+        others
+            .any(holds_port)
+            .then(|| format!("port {port} on the nodes is used by another Service"))
     })
 }
 
@@ -295,47 +316,50 @@ enum Hold {
 }
 
 /// The order in a port conflict: the current holder first, then the oldest Service.
-fn precedence(view: &InformerCache, row: &CachedObject) -> impl Ord + use<> {
-    let service = Service::of(row);
-    let is_registered = service.gateway.as_ref().is_some_and(|it| !it.hosts.is_empty());
+fn precedence(cache: &InformerCache, cached_service: &CachedObject) -> impl Ord + use<> {
+    let service = Service::of(cached_service);
+    let is_registered = service.gateway.as_ref().is_some_and(|gateway| !gateway.hosts.is_empty());
     let hold = match service.has_other_balancer {
         // The gateway's status is empty for a moment after it has lost a pool address.
         true if is_registered || !service.ingress.is_empty() => Hold::Some,
-        false if !held(view, row).is_empty() => Hold::All,
+        false if !held_addresses(cache, cached_service).is_empty() => Hold::All,
         _ => Hold::None,
     };
-    (hold, row.meta.creation_timestamp, row.key.clone())
+    (hold, cached_service.meta.creation_timestamp, cached_service.key.clone())
 }
 
 /// The node addresses in a Service's status.
-fn held(view: &InformerCache, row: &CachedObject) -> Vec<String> {
-    let addresses = Service::of(row).ingress.iter().map(ToString::to_string);
-    let is_held = |ip: &String| view.by_index(NODES, &NODE_ADDRESS, ip).any(is_meant_for_entry);
+fn held_addresses(cache: &InformerCache, service: &CachedObject) -> Vec<String> {
+    let addresses = Service::of(service).ingress.iter().map(ToString::to_string);
+    let is_held = |ip: &String| cache.by_index(NODES, &NODE_ADDRESS, ip).any(is_meant_for_entry);
     addresses.filter(is_held).collect()
 }
 
 /// The addresses of the nodes where a Service can be reached, in its families.
-fn addresses(view: &InformerCache, row: &CachedObject) -> Vec<String> {
-    let service = Service::of(row);
-    let own = format!("{}/{}", row.key.namespace, row.key.name);
-    let is_ready = |endpoint: &&Value| endpoint["conditions"]["ready"] != false;
-    let with_endpoints: BTreeSet<String> = view
-        .by_index(ENDPOINT_SLICES, &BY_SERVICE, &own)
-        .flat_map(|slice| {
-            let tree = slice.tree();
-            let ready = items(&tree, "/endpoints").filter(is_ready);
-            ready.map(|endpoint| text(endpoint, "/nodeName").to_string()).collect::<Vec<_>>()
-        })
-        .collect();
-    let by_name = |name: &String| view.get(NODES, &ObjectKey::new("", name.as_str()));
+fn addresses(cache: &InformerCache, cached_service: &CachedObject) -> Vec<String> {
+    let service = Service::of(cached_service);
+    let with_endpoints = nodes_with_ready_endpoints(cache, &cached_service.key);
+    let by_name = |name: &String| cache.get(NODES, &ObjectKey::new("", name.as_str()));
     let candidates: Vec<&CachedObject> = match service.balances_locally() {
         true => with_endpoints.iter().filter_map(by_name).collect(),
-        false => view.all(NODES).collect(),
+        false => cache.all(NODES).collect(),
     };
     let nodes = candidates.into_iter().filter(|node| is_entry(node));
+
     let is_v6 = |address: &str| address.contains(':');
     let families: BTreeSet<bool> = service.cluster_ips.iter().map(|ip| is_v6(ip)).collect();
-    let all = nodes.flat_map(|node| Node::of(node).entry_addresses.iter());
-    let all = all.filter(|address| families.contains(&is_v6(address)));
-    all.map(ToString::to_string).collect()
+    let addresses = nodes.flat_map(|node| Node::of(node).entry_addresses.iter());
+    let addresses = addresses.filter(|address| families.contains(&is_v6(address)));
+    addresses.map(ToString::to_string).collect()
+}
+
+fn nodes_with_ready_endpoints(cache: &InformerCache, service: &ObjectKey) -> BTreeSet<String> {
+    let mut nodes = BTreeSet::new();
+    for slice in cache.by_index(ENDPOINT_SLICES, &BY_SERVICE, &service.to_string()) {
+        let tree = slice.tree();
+        let endpoints = api::EndpointSlice(&tree).endpoints();
+        let ready = endpoints.filter(|endpoint| endpoint.conditions().ready() != Some(false));
+        nodes.extend(ready.map(|endpoint| endpoint.node_name().to_string()));
+    }
+    nodes
 }

@@ -19,8 +19,9 @@ use knarr_reconcile_core::{
     CachedObject, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Write,
 };
 
+use crate::api;
 use crate::controller_ref::controller_reference;
-use crate::fields::{ENDPOINT_SLICES, items, suffix, text, timestamp};
+use crate::fields::{ENDPOINT_SLICES, suffix, timestamp};
 use crate::service_selector::{Readiness, trigger_time};
 
 /// The most endpoints in a slice (`--max-endpoints-per-slice`).
@@ -74,8 +75,20 @@ pub(crate) struct Group {
     pub(crate) endpoints: Vec<Value>,
 }
 
+impl Group {
+    /// Adds an endpoint to the group with this family and these ports, which may be new.
+    pub(crate) fn add(groups: &mut Vec<Self>, family: Family, ports: &Value, endpoint: Value) {
+        match groups.iter_mut().find(|group| group.family == family && group.ports == *ports) {
+            Some(group) => group.endpoints.push(endpoint),
+            None => {
+                groups.push(Self { family, ports: ports.clone(), endpoints: [endpoint].into() })
+            }
+        }
+    }
+}
+
 /// The owner of a set of slices, and their common metadata.
-pub(crate) struct Owned<'a> {
+pub(crate) struct SliceSet<'a> {
     pub(crate) owner: &'a CachedObject,
     pub(crate) namespace: &'a str,
     pub(crate) resource: Resource,
@@ -90,7 +103,7 @@ pub(crate) struct Owned<'a> {
 
 /// The desired content of a new or existing slice.
 struct Draft<'a> {
-    row: Option<&'a CachedObject>,
+    object: Option<&'a CachedObject>,
     family: String,
     ports: Value,
     endpoints: Vec<Value>,
@@ -104,19 +117,22 @@ impl Draft<'_> {
 }
 
 /// Drops the endpoints whose slices exceed [`MAX_REPEATED_BYTES`], and returns an Event if any.
-pub(crate) fn limit_size(owned: &Owned<'_>, groups: &mut [Group]) -> Option<Event> {
+pub(crate) fn limit_size(slice_set: &SliceSet<'_>, groups: &mut [Group]) -> Option<Event> {
     let size = |value: &Value| value.to_string().len();
-    let metadata = size(&owned.labels) + size(&owned.annotations);
-    let (mut left, mut is_cut) = (MAX_REPEATED_BYTES, false);
+    let metadata = size(&slice_set.labels) + size(&slice_set.annotations);
+
+    let mut bytes_left = MAX_REPEATED_BYTES;
+    let mut is_cut = false;
     for group in groups {
         let per_slice = metadata + size(&group.ports);
-        let fitting = left / per_slice * MAX_ENDPOINTS;
+        let fitting = bytes_left / per_slice * MAX_ENDPOINTS;
         is_cut |= group.endpoints.len() > fitting;
         group.endpoints.truncate(fitting);
-        left -= group.endpoints.len().div_ceil(MAX_ENDPOINTS) * per_slice;
+        bytes_left -= group.endpoints.len().div_ceil(MAX_ENDPOINTS) * per_slice;
     }
+
     let why = "the EndpointSlices would repeat over 16 MiB of labels, annotations and ports";
-    is_cut.then(|| truncated(owned.owner, owned.kind, why))
+    is_cut.then(|| truncated(slice_set.owner, slice_set.kind, why))
 }
 
 /// The Event for a Service or Endpoints object that has more endpoints than its slices hold.
@@ -127,13 +143,14 @@ pub(crate) fn truncated(owner: &CachedObject, kind: &'static str, why: &str) -> 
 
 /// An endpoint's identity: its addresses and its target's UID.
 fn identity(endpoint: &Value) -> String {
-    format!("{} {}", endpoint["addresses"], text(endpoint, "/targetRef/uid"))
+    let uid = api::Endpoint(endpoint).target_ref().uid().unwrap_or_default();
+    format!("{} {uid}", endpoint["addresses"])
 }
 
 /// The writes that turn `existing` into `wanted`. Each of `families` keeps a slice, even an empty
 /// one.
 pub(crate) fn reconcile(
-    owned: &Owned<'_>,
+    slice_set: &SliceSet<'_>,
     families: &[Family],
     existing: &[&CachedObject],
     mut wanted: Vec<Group>,
@@ -149,138 +166,149 @@ pub(crate) fn reconcile(
     // collector may be about to delete it.
     let (existing, leftovers): (Vec<&CachedObject>, Vec<&CachedObject>) =
         existing.iter().partition(|slice| {
-            slice.meta.owner_references.iter().any(|owner| owner.uid == owned.owner.meta.uid)
+            slice.meta.owner_references.iter().any(|owner| owner.uid == slice_set.owner.meta.uid)
         });
 
-    let mut drafts: Vec<Draft<'_>> = existing.iter().map(|row| draft(row)).collect();
+    // Each group takes its slices out of `drafts`. Those that remain there are obsolete.
+    let mut drafts: Vec<Draft<'_>> = existing.iter().map(|slice| draft(slice)).collect();
     let mut kept = Vec::new();
     for group in wanted {
-        let fits =
-            |draft: &Draft<'_>| draft.family == group.family.word() && draft.ports == group.ports;
-        let own: Vec<usize> = (0..drafts.len()).filter(|at| fits(&drafts[*at])).collect();
-        let own: Vec<Draft<'_>> = own.into_iter().rev().map(|at| drafts.remove(at)).collect();
-        let (used, free) = pack_slices(own, group);
+        let fits = |draft: &mut Draft<'_>| {
+            draft.family == group.family.word() && draft.ports == group.ports
+        };
+        let mut slices: Vec<Draft<'_>> = drafts.extract_if(.., fits).collect();
+        slices.reverse();
+        let (used, free) = pack_slices(slices, group);
         kept.extend(used);
         drafts.extend(free);
     }
     reuse(&mut kept, &mut drafts);
 
     // A terminating owner may be orphaning its slices.
-    let leftovers = leftovers.into_iter().filter(|_| !owned.owner.meta.deleting());
-    let obsolete = drafts.iter().filter_map(|draft| draft.row).chain(leftovers);
-    Plan::writes(writes(owned, kept, existing.is_empty()))
+    let leftovers = leftovers.into_iter().filter(|_| !slice_set.owner.meta.deleting());
+    let obsolete = drafts.iter().filter_map(|draft| draft.object).chain(leftovers);
+    Plan::writes(writes(slice_set, kept, existing.is_empty()))
         .then(obsolete.map(delete_slice).collect())
 }
 
-fn draft(row: &CachedObject) -> Draft<'_> {
-    let mut tree = row.tree();
-    let endpoints = tree.get_mut("endpoints").and_then(Value::as_array_mut);
-    let endpoints = endpoints.map(core::mem::take).unwrap_or_default();
+fn draft(cached_slice: &CachedObject) -> Draft<'_> {
+    let tree = cached_slice.tree();
+    let slice = api::EndpointSlice(&tree);
     Draft {
-        family: text(&tree, "/addressType").to_string(),
-        ports: match &tree["ports"] {
-            Value::Null => json!([]),
-            ports => ports.clone(),
-        },
-        endpoints,
-        row: Some(row),
+        family: slice.address_type().to_string(),
+        ports: slice.ports().to_vec().into(),
+        endpoints: slice.endpoints().to_vec(),
+        object: Some(cached_slice),
         changed: false,
     }
 }
 
 /// Distributes a group's endpoints over its slices. Returns the used and the emptied slices.
-fn pack_slices<'a>(mut own: Vec<Draft<'a>>, group: Group) -> (Vec<Draft<'a>>, Vec<Draft<'a>>) {
-    let empty = group.endpoints.is_empty();
-    let mut rest: BTreeMap<String, Value> =
+fn pack_slices<'a>(mut slices: Vec<Draft<'a>>, group: Group) -> (Vec<Draft<'a>>, Vec<Draft<'a>>) {
+    let is_empty = group.endpoints.is_empty();
+    let mut unplaced: BTreeMap<String, Value> =
         group.endpoints.into_iter().map(|endpoint| (identity(&endpoint), endpoint)).collect();
-    for draft in &mut own {
+
+    // Endpoints stay in their slice.
+    for draft in &mut slices {
         let before = core::mem::take(&mut draft.endpoints);
         draft.endpoints =
-            before.iter().filter_map(|endpoint| rest.remove(&identity(endpoint))).collect();
+            before.iter().filter_map(|endpoint| unplaced.remove(&identity(endpoint))).collect();
         draft.changed = draft.endpoints != before;
     }
-    let mut rest: Vec<Value> = rest.into_values().collect();
+    let mut unplaced: Vec<Value> = unplaced.into_values().collect();
     let (mut used, mut free): (Vec<_>, Vec<_>) =
-        own.into_iter().partition(|draft| !draft.endpoints.is_empty());
-    for changing in [true, false] {
-        // Prefers slices that are written anyway, then the fullest one that fits all remaining
-        // endpoints.
-        let mut candidates: Vec<&mut Draft<'_>> = used
-            .iter_mut()
-            .filter(|draft| draft.changed == changing)
-            .filter(|draft| if changing { draft.room() > 0 } else { draft.room() >= rest.len() })
-            .collect();
-        candidates.sort_by_key(|draft| draft.room());
-        for draft in candidates {
-            if rest.is_empty() {
-                break;
-            }
-            draft.endpoints.extend(rest.drain(..rest.len().min(draft.room())));
-            draft.changed = true;
-        }
-    }
-    let fresh = |endpoints: Vec<Value>| Draft {
-        row: None,
+        slices.into_iter().partition(|draft| !draft.endpoints.is_empty());
+
+    // Prefers slices that are written anyway, then the fullest one that fits all remaining
+    // endpoints.
+    fill(used.iter_mut().filter(|draft| draft.changed).collect(), &mut unplaced);
+    let roomy = used.iter_mut().filter(|draft| !draft.changed && draft.room() >= unplaced.len());
+    fill(roomy.collect(), &mut unplaced);
+
+    let new_draft = |endpoints: Vec<Value>| Draft {
+        object: None,
         family: group.family.word().into(),
         ports: group.ports.clone(),
         endpoints,
         changed: true,
     };
-    while !rest.is_empty() {
-        used.push(fresh(rest.drain(..rest.len().min(MAX_ENDPOINTS)).collect()));
+    while !unplaced.is_empty() {
+        used.push(new_draft(unplaced.drain(..unplaced.len().min(MAX_ENDPOINTS)).collect()));
     }
-    if empty {
+    if is_empty {
         // A Service without endpoints keeps one placeholder slice.
-        used.push(free.pop().unwrap_or_else(|| fresh(Vec::new())));
+        used.push(free.pop().unwrap_or_else(|| new_draft(Vec::new())));
     }
     (used, free)
 }
 
+/// Moves endpoints into slices, the fullest first.
+fn fill(mut slices: Vec<&mut Draft<'_>>, endpoints: &mut Vec<Value>) {
+    slices.sort_by_key(|draft| draft.room());
+    for draft in slices {
+        let count = endpoints.len().min(draft.room());
+        draft.endpoints.extend(endpoints.drain(..count));
+        draft.changed |= count > 0;
+    }
+}
+
 /// Turns a slice deletion plus a creation into one update.
 fn reuse<'a>(kept: &mut [Draft<'a>], free: &mut Vec<Draft<'a>>) {
-    for new in kept.iter_mut().filter(|draft| draft.row.is_none()) {
+    for new in kept.iter_mut().filter(|draft| draft.object.is_none()) {
         if let Some(at) = free.iter().position(|old| old.family == new.family) {
-            new.row = free.remove(at).row;
+            new.object = free.remove(at).object;
         }
     }
 }
 
-fn writes(owned: &Owned<'_>, kept: Vec<Draft<'_>>, is_first: bool) -> Vec<Write> {
-    let mut puts = Vec::new();
+fn writes(slice_set: &SliceSet<'_>, kept: Vec<Draft<'_>>, is_first: bool) -> Vec<Write> {
+    let mut writes = Vec::new();
     for draft in kept {
-        match draft.row {
-            None if owned.owner.meta.deleting() => {}
-            None => {
-                let mut object = fresh(owned, &draft, puts.len());
-                if let Some(view) = owned.pods {
-                    let time = match is_first {
-                        true => owned.owner.meta.creation_timestamp,
-                        false => {
-                            trigger_time(view, core::iter::empty(), readiness(&object["endpoints"]))
-                        }
-                    };
-                    set_trigger_time(&mut object, time);
-                }
-                puts.push(Write::create(ENDPOINT_SLICES, owned.namespace, object));
-            }
-            Some(row) => {
-                if draft.changed || row.field(&["metadata", "labels"]) != owned.labels {
-                    let mut tree = row.tree();
-                    tree["metadata"]["labels"] = owned.labels.clone();
-                    tree["ports"] = null_if_empty(draft.ports);
-                    let old = tree["endpoints"].take();
-                    tree["endpoints"] = null_if_empty(draft.endpoints.into());
-                    if let Some(view) = owned.pods {
-                        let time =
-                            trigger_time(view, readiness(&old), readiness(&tree["endpoints"]));
-                        set_trigger_time(&mut tree, time);
-                    }
-                    puts.push(Write::put_exact(ENDPOINT_SLICES, row, "", tree));
-                }
-            }
+        match draft.object {
+            None if slice_set.owner.meta.deleting() => {}
+            None => writes.push(create_slice(slice_set, &draft, writes.len(), is_first)),
+            Some(slice) => writes.extend(update_slice(slice_set, slice, draft)),
         }
     }
-    puts
+    writes
+}
+
+/// `position` in the plan makes the name unique. `is_first` means that the owner had no slices.
+fn create_slice(
+    slice_set: &SliceSet<'_>,
+    draft: &Draft<'_>,
+    position: usize,
+    is_first: bool,
+) -> Write {
+    let mut slice = new_slice(slice_set, draft, position);
+    if let Some(cache) = slice_set.pods {
+        let time = if is_first {
+            slice_set.owner.meta.creation_timestamp
+        } else {
+            trigger_time(cache, core::iter::empty(), readiness(&slice))
+        };
+        set_trigger_time(&mut slice, time);
+    }
+    Write::create(ENDPOINT_SLICES, slice_set.namespace, slice)
+}
+
+fn update_slice(slice_set: &SliceSet<'_>, slice: &CachedObject, draft: Draft<'_>) -> Option<Write> {
+    if !draft.changed && slice.field(&["metadata", "labels"]) == slice_set.labels {
+        return None;
+    }
+
+    let old = slice.tree();
+    let mut new = old.clone();
+    new["metadata"]["labels"] = slice_set.labels.clone();
+    new["ports"] = null_if_empty(draft.ports);
+    new["endpoints"] = null_if_empty(draft.endpoints.into());
+
+    if let Some(cache) = slice_set.pods {
+        let time = trigger_time(cache, readiness(&old), readiness(&new));
+        set_trigger_time(&mut new, time);
+    }
+    Some(Write::put_exact(ENDPOINT_SLICES, slice, "", new))
 }
 
 /// The annotation from which kube-proxy measures its network programming latency.
@@ -297,29 +325,32 @@ pub(crate) fn set_trigger_time(object: &mut Value, time: Option<Timestamp>) {
     }
 }
 
-fn readiness(endpoints: &Value) -> impl Iterator<Item = Readiness<'_>> {
-    items(endpoints, "").map(|it| (&it["targetRef"], it["conditions"]["serving"] == true))
+fn readiness(slice: &Value) -> impl Iterator<Item = Readiness<'_>> {
+    let endpoints = api::EndpointSlice(slice).endpoints();
+    endpoints.map(|endpoint| (endpoint.target_ref(), endpoint.conditions().serving()))
 }
 
 fn null_if_empty(list: Value) -> Value {
     if list.as_array().is_some_and(Vec::is_empty) { Value::Null } else { list }
 }
 
-fn fresh(owned: &Owned<'_>, draft: &Draft<'_>, at: usize) -> Value {
-    let owner = &owned.owner;
+fn new_slice(slice_set: &SliceSet<'_>, draft: &Draft<'_>, position: usize) -> Value {
+    let owner = &slice_set.owner;
     let prefix = format!("{}-", owner.key.name);
+    // A name has at most 253 characters, of which the suffix takes 5.
     let prefix = if prefix.len() > 248 { owner.key.name.clone() } else { prefix };
-    let name = format!("{prefix}{}", suffix(owned.seed.wrapping_add(at as u64)));
+    let name = format!("{prefix}{}", suffix(slice_set.seed.wrapping_add(position as u64)));
+
     let mut object = json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
-        "metadata": {"generateName": prefix, "name": name, "namespace": owned.namespace,
-            "labels": owned.labels, "ownerReferences":
-                [controller_reference(owned.resource.api_version, owned.kind, owner)]},
+        "metadata": {"generateName": prefix, "name": name, "namespace": slice_set.namespace,
+            "labels": slice_set.labels, "ownerReferences":
+                [controller_reference(slice_set.resource.api_version, slice_set.kind, owner)]},
         "addressType": draft.family, "ports": null_if_empty(draft.ports.clone()),
         "endpoints": null_if_empty(draft.endpoints.clone().into()),
     });
-    if owned.annotations.as_object().is_some_and(|annotations| !annotations.is_empty()) {
-        object["metadata"]["annotations"] = owned.annotations.clone();
+    if slice_set.annotations.as_object().is_some_and(|annotations| !annotations.is_empty()) {
+        object["metadata"]["annotations"] = slice_set.annotations.clone();
     }
     object
 }

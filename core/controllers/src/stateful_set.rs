@@ -11,18 +11,19 @@ use core::time::Duration;
 
 use jiff::SignedDuration;
 use knarr_api_core::{Feature, LabelSelector};
-use knarr_json_core::{Value, json};
+use knarr_json_core::json;
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
+use crate::api;
 use crate::controller_ref::{Owner, keys_of_dependent, keys_of_pod};
 use crate::facts::{BY_CONTROLLER, ORPHANS, Phase, Pod, Selects, Workload};
 use crate::fields::{
-    CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS, int, text,
+    CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS, omit_zero,
 };
 use crate::history::{History, REVISION_HASH, Revision, revision_of};
-use crate::pods::{BURST, slow_start, together};
+use crate::pods::{BURST, merge_plans, slow_start};
 
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
@@ -36,7 +37,7 @@ pub fn controller() -> Controller {
             Watch::new(STATEFUL_SETS, Wake::Itself).with_indexes(&[Workload::BY_SELECTOR]),
             Watch::new(
                 PODS,
-                Wake::With(|view, delta| keys_of_pod(STATEFUL_SETS, "StatefulSet", view, delta)),
+                Wake::With(|cache, delta| keys_of_pod(STATEFUL_SETS, "StatefulSet", cache, delta)),
             )
             .with_indexes(&[BY_CONTROLLER, ORPHANS]),
             Watch::new(
@@ -53,49 +54,64 @@ pub fn controller() -> Controller {
 }
 
 /// Splits a Pod's name into the StatefulSet's name and the ordinal.
-fn parts(pod: &CachedObject) -> Option<(&str, i64)> {
+fn split_name(pod: &CachedObject) -> Option<(&str, i64)> {
     let (set, ordinal) = pod.key.name.rsplit_once('-')?;
     let digits = !ordinal.is_empty() && ordinal.bytes().all(|byte| byte.is_ascii_digit());
     Some((set, ordinal.parse::<i32>().ok().filter(|_| digits)?.into()))
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(STATEFUL_SETS, &key.object) else { return Plan::none() };
-    let Some(selector) = Workload::of(row).selector.as_ref().filter(|s| !s.is_empty()) else {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(cached_set) = cache.get(STATEFUL_SETS, &key.object) else { return Plan::none() };
+    let Some(selector) = Workload::of(cached_set).selector.as_ref().filter(|s| !s.is_empty())
+    else {
         return Plan::none();
     };
-    let owner = Owner { row, api_version: "apps/v1", kind: "StatefulSet", selector };
-    let is_stranger = |pod: &CachedObject| parts(pod).is_none_or(|(set, _)| set != row.key.name);
-    let (pods, mut claims) = owner.claim(view, PODS, is_stranger);
-    let (history, more) = History::read(view, &owner);
-    claims.extend(more);
+
+    let owner = Owner { object: cached_set, api_version: "apps/v1", kind: "StatefulSet", selector };
+    let has_foreign_name =
+        |pod: &CachedObject| split_name(pod).is_none_or(|(set, _)| set != cached_set.key.name);
+    let (pods, mut claims) = owner.claim(cache, PODS, has_foreign_name);
+    let (history, revision_claims) = History::read(cache, &owner);
+    claims.extend(revision_claims);
     if !claims.is_empty() {
         return owner.apply_claims(STATEFUL_SETS, claims, ctx);
     }
-    let tree = row.tree();
-    let update = match history.update(&owner, &tree, ctx) {
+
+    let tree = cached_set.tree();
+    let view = api::StatefulSet(&tree);
+    let update = match history.update(&owner, view.metadata(), view.spec().template(), ctx) {
         Ok(update) => update,
-        Err(_) if row.meta.deleting() => return Plan::none(),
+        Err(_) if cached_set.meta.deleting() => return Plan::none(),
         Err(plan) => return *plan,
     };
-    let current = history.named(text(&tree, "/status/currentRevision")).unwrap_or(update);
-    let pods = pods.into_iter().filter_map(|row| Some(Member { row, ordinal: parts(row)?.1 }));
+    let current = history.named(view.status().current_revision()).unwrap_or(update);
+
+    let pods = pods
+        .into_iter()
+        .filter_map(|pod| Some(Member { object: pod, ordinal: split_name(pod)?.1 }));
     let mut pods: Vec<Member<'_>> = pods.collect();
     pods.sort_by_key(|pod| pod.ordinal);
-    let set = Set { view, ctx, row, tree: &tree, owner, selector, pods, current, update };
+    let set = StatefulSetSync {
+        cache,
+        ctx,
+        object: cached_set,
+        view,
+        owner,
+        selector,
+        pods,
+        current,
+        update,
+    };
+
     let refusal = set.too_many_claim_labels();
-    let plan = if row.meta.deleting() || refusal.is_some() { Plan::none() } else { set.act() };
+    let plan =
+        if cached_set.meta.deleting() || refusal.is_some() { Plan::none() } else { set.plan() };
     if plan.has_requests() {
         return plan.first_if_refused(ctx, || set.status());
     }
-    let is_live = |revision: &Revision<'_>| {
-        let name = revision.name();
-        name == current.name()
-            || name == update.name()
-            || set.pods.iter().any(|pod| revision_of(pod.row) == name)
-    };
-    let mut writes: Vec<Write> = set.status().into_iter().collect();
-    writes.extend(history.truncate(&tree, |old| !is_live(old), is_live));
+
+    let mut writes = Vec::from_iter(set.status());
+    writes.extend(set.truncate_history(&history));
     let events = refusal.into_iter().chain(plan.events).collect();
     Plan { retry_after: plan.retry_after, events, ..Plan::writes(writes) }
 }
@@ -103,27 +119,27 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 /// A Pod with its ordinal.
 #[derive(Clone, Copy)]
 struct Member<'v> {
-    row: &'v CachedObject,
+    object: &'v CachedObject,
     ordinal: i64,
 }
 
 impl Member<'_> {
     fn has_ended(&self) -> bool {
-        Pod::of(self.row).finished()
+        Pod::of(self.object).finished()
     }
 
     fn is_ready(&self) -> bool {
-        let pod = Pod::of(self.row);
+        let pod = Pod::of(self.object);
         pod.phase == Phase::Running && pod.ready.is_some()
     }
 }
 
 /// A StatefulSet and its Pods during one reconcile.
-struct Set<'a> {
-    view: &'a InformerCache,
+struct StatefulSetSync<'a> {
+    cache: &'a InformerCache,
     ctx: &'a Ctx<'a>,
-    row: &'a CachedObject,
-    tree: &'a Value,
+    object: &'a CachedObject,
+    view: api::StatefulSet<'a>,
     owner: Owner<'a>,
     selector: &'a LabelSelector,
     /// By ordinal.
@@ -134,17 +150,13 @@ struct Set<'a> {
     update: &'a Revision<'a>,
 }
 
-impl Set<'_> {
-    fn number(&self, pointer: &str, default: i64) -> i64 {
-        int(self.tree, pointer).unwrap_or(default)
-    }
-
+impl StatefulSetSync<'_> {
     fn start(&self) -> i64 {
-        self.number("/spec/ordinals/start", 0)
+        self.view.spec().ordinals().start().unwrap_or(0)
     }
 
     fn replicas(&self) -> i64 {
-        self.number("/spec/replicas", 1)
+        self.view.spec().replicas().unwrap_or(1)
     }
 
     /// The desired ordinals.
@@ -159,21 +171,21 @@ impl Set<'_> {
 
     /// Whether the Pod management policy is OrderedReady.
     fn is_ordered(&self) -> bool {
-        text(self.tree, "/spec/podManagementPolicy") != "Parallel"
+        self.view.spec().pod_management_policy() != "Parallel"
     }
 
     fn is_rolling(&self) -> bool {
-        text(self.tree, "/spec/updateStrategy/type") != "OnDelete"
+        self.view.spec().update_strategy().type_() != "OnDelete"
     }
 
     fn partition(&self) -> Option<i64> {
-        int(self.tree, "/spec/updateStrategy/rollingUpdate/partition")
+        self.view.spec().update_strategy().rolling_update().partition()
     }
 
     /// The time until a Pod is available; `None` if it is not ready.
     fn available_in(&self, pod: &Member<'_>) -> Option<SignedDuration> {
-        let ready = Pod::of(pod.row).ready?;
-        let wait = self.number("/spec/minReadySeconds", 0);
+        let ready = Pod::of(pod.object).ready?;
+        let wait = self.view.spec().min_ready_seconds().unwrap_or(0);
         if wait == 0 {
             return Some(SignedDuration::ZERO);
         }
@@ -195,7 +207,7 @@ impl Set<'_> {
     }
 
     /// Plans the first pending step: create or repair replicas, then scale down, then update.
-    fn act(&self) -> Plan {
+    fn plan(&self) -> Plan {
         let range = self.ordinals();
         let condemned: Vec<Member<'_>> =
             self.pods.iter().copied().filter(|pod| !range.contains(&pod.ordinal)).collect();
@@ -205,13 +217,14 @@ impl Set<'_> {
         let mut plan = Plan::none();
         if self.is_ordered() {
             for (ordinal, pod) in replicas {
-                let (step, done) = self.sync_replica(ordinal, pod);
-                if !done {
+                let (step, may_proceed) = self.sync_replica(ordinal, pod);
+                if !may_proceed {
                     return step;
                 }
-                plan = together(plan, step);
+                plan = merge_plans(plan, step);
             }
-            plan = together(plan, self.release_claims(&condemned));
+
+            plan = merge_plans(plan, self.release_claims(&condemned));
             if plan.has_requests() {
                 return plan;
             }
@@ -230,8 +243,9 @@ impl Set<'_> {
 
     /// Applies the retention policy to the claims of condemned Pods, before they are deleted.
     fn release_claims(&self, condemned: &[Member<'_>]) -> Plan {
-        let writes =
-            condemned.iter().flat_map(|pod| self.retain_claims(pod.ordinal, Some(pod.row)));
+        let writes = condemned
+            .iter()
+            .flat_map(|pod| self.update_claim_owners(pod.ordinal, Some(pod.object)));
         Plan::writes(writes.collect())
     }
 
@@ -240,23 +254,32 @@ impl Set<'_> {
         let Some(pod) = pod else { return (self.create(ordinal), false) };
         if pod.has_ended() {
             // A Pod is recreated whether it succeeded or failed.
-            let gone = pod.row.meta.deleting();
-            return (if gone { Plan::none() } else { self.delete(pod) }, false);
+            let is_terminating = pod.object.meta.deleting();
+            return (if is_terminating { Plan::none() } else { self.delete(pod) }, false);
         }
-        let claims = self.missing_claims(ordinal);
-        if Pod::of(pod.row).phase == Phase::Pending && claims.has_requests() {
+
+        let claims = self.create_missing_claims(ordinal);
+        if Pod::of(pod.object).phase == Phase::Pending && claims.has_requests() {
             return (claims, false);
         }
-        let mut writes = self.retain_claims(ordinal, Some(pod.row));
-        if pod.row.meta.deleting() || !pod.is_ready() || !self.is_available(pod) {
+
+        let mut writes = self.update_claim_owners(ordinal, Some(pod.object));
+        if pod.object.meta.deleting() || !pod.is_ready() || !self.is_available(pod) {
             // Update the claims of an unready Pod too: the policy may have changed to Retain.
-            return (together(Plan::writes(writes), self.wait_for(pod)), false);
+            return (merge_plans(Plan::writes(writes), self.wait_for(pod)), false);
         }
-        if pod.row.meta.labels.get(POD_NAME) != Some(&pod.row.key.name) {
-            let labels = json!({POD_NAME: pod.row.key.name, POD_INDEX: ordinal.to_string()});
-            writes.push(Write::patch(PODS, pod.row, "", json!({"metadata": {"labels": labels}})));
+
+        if pod.object.meta.labels.get(POD_NAME) != Some(&pod.object.key.name) {
+            let labels = json!({POD_NAME: pod.object.key.name, POD_INDEX: ordinal.to_string()});
+            writes.push(Write::patch(
+                PODS,
+                pod.object,
+                "",
+                json!({"metadata": {"labels": labels}}),
+            ));
         }
-        let event = || self.success_event("SuccessfulUpdate", "Update", &pod.row.key.name);
+
+        let event = || self.success_event("SuccessfulUpdate", "Update", &pod.object.key.name);
         let write_events = writes.last().map(|write| write.reported_by(event())).into_iter();
         (Plan { write_events: write_events.collect(), ..Plan::writes(writes) }, true)
     }
@@ -265,47 +288,49 @@ impl Set<'_> {
     fn revision_for(&self, ordinal: i64) -> &Revision<'_> {
         let kept = match self.partition() {
             Some(partition) => partition,
-            None => self.number("/status/currentReplicas", 0),
+            None => self.view.status().current_replicas().unwrap_or(0),
         };
         if self.is_rolling() && ordinal < self.start() + kept { self.current } else { self.update }
     }
 
     fn create(&self, ordinal: i64) -> Plan {
-        let name = format!("{}-{ordinal}", self.row.key.name);
+        let name = format!("{}-{ordinal}", self.object.key.name);
         if self.has_stale_claim(ordinal, &name) {
             return Plan::none();
         }
         if let Some(claim) = self.terminating_claim(ordinal) {
-            let mut event = self.refused("FailedCreate", "Create", &name);
+            let mut event = self.failure_event("FailedCreate", "Create", &name);
             event.message += &format!("pvc {} is being deleted", claim.key.name);
             return Plan::none().with_event(event);
         }
 
         let revision = self.revision_for(ordinal);
         let mut pod = self.owner.pod(&revision.template, name.clone());
-        pod["metadata"]["generateName"] = format!("{}-", self.row.key.name).into();
+        pod["metadata"]["generateName"] = format!("{}-", self.object.key.name).into();
         let labels = &mut pod["metadata"]["labels"];
         labels[POD_NAME] = name.as_str().into();
         labels[POD_INDEX] = ordinal.to_string().into();
         labels[REVISION_HASH] = revision.name().into();
         pod["spec"]["hostname"] = name.as_str().into();
-        if let Some(service) = self.tree["spec"].get("serviceName") {
-            pod["spec"]["subdomain"] = service.clone();
+        if let Some(service) = self.view.spec().service_name() {
+            pod["spec"]["subdomain"] = service.into();
         }
         self.mount_claims(&mut pod, ordinal);
-        let write = Write::create(PODS, &self.row.key.namespace, pod);
+
+        let write = Write::create(PODS, &self.object.key.namespace, pod);
         let event = self.success_event("SuccessfulCreate", "Create", &name);
-        let owners = Plan::writes(self.retain_claims(ordinal, None));
-        let mut plan = together(self.missing_claims(ordinal), owners).then_reported(write, event);
-        plan.on_refusal = Some(self.refused("FailedCreate", "Create", &name));
+        let owners = Plan::writes(self.update_claim_owners(ordinal, None));
+        let mut plan =
+            merge_plans(self.create_missing_claims(ordinal), owners).then_reported(write, event);
+        plan.on_refusal = Some(self.failure_event("FailedCreate", "Create", &name));
         plan
     }
 
     fn delete(&self, pod: &Member<'_>) -> Plan {
-        let name = &pod.row.key.name;
+        let name = &pod.object.key.name;
         let event = self.success_event("SuccessfulDelete", "Delete", name);
-        let mut plan = Plan::none().then_reported(Write::delete(PODS, pod.row), event);
-        plan.on_refusal = Some(self.refused("FailedDelete", "Delete", name));
+        let mut plan = Plan::none().then_reported(Write::delete(PODS, pod.object), event);
+        plan.on_refusal = Some(self.failure_event("FailedDelete", "Delete", name));
         plan
     }
 
@@ -316,21 +341,21 @@ impl Set<'_> {
             return claims;
         }
 
-        let alive = self.pods.iter().rev().filter(|pod| !pod.row.meta.deleting());
+        let alive = self.pods.iter().rev().filter(|pod| !pod.object.meta.deleting());
         let surplus =
             alive.filter(|pod| pod.has_ended() || !self.ordinals().contains(&pod.ordinal));
-        surplus.take(BURST).map(|pod| self.delete(pod)).fold(Plan::none(), together)
+        surplus.take(BURST).map(|pod| self.delete(pod)).fold(Plan::none(), merge_plans)
     }
 
     /// Deletes the highest Pod outside the ordinal range. If it is unavailable, it must be the
     /// first unavailable Pod.
     fn scale_down_in_order(&self, pod: &Member<'_>) -> Plan {
-        let healthy = |pod: &Member<'_>| self.is_available(pod) && !pod.row.meta.deleting();
+        let healthy = |pod: &Member<'_>| self.is_available(pod) && !pod.object.meta.deleting();
         // All Pods within the range are healthy by now.
         let first_unhealthy = self.pods.iter().find(|pod| !healthy(pod));
         let is_its_turn =
             healthy(pod) || first_unhealthy.is_some_and(|first| first.ordinal == pod.ordinal);
-        let waits = pod.row.meta.deleting() || !is_its_turn;
+        let waits = pod.object.meta.deleting() || !is_its_turn;
         if waits { self.wait_for(pod) } else { self.delete(pod) }
     }
 
@@ -341,12 +366,13 @@ impl Set<'_> {
         if self.ctx.config.features.has(Feature::MaxUnavailableStatefulSet) {
             return self.roll_in_batches(first, waiting);
         }
+
         for pod in self.pods.iter().rev().filter(|pod| pod.ordinal >= first) {
-            if revision_of(pod.row) != self.update.name() && !pod.row.meta.deleting() {
+            if revision_of(pod.object) != self.update.name() && !pod.object.meta.deleting() {
                 return self.delete(pod);
             }
-            if pod.row.meta.deleting() || !self.is_available(pod) {
-                return together(waiting, self.wait_for(pod));
+            if pod.object.meta.deleting() || !self.is_available(pod) {
+                return merge_plans(waiting, self.wait_for(pod));
             }
         }
         waiting
@@ -357,26 +383,27 @@ impl Set<'_> {
     fn roll_in_batches(&self, first: i64, waiting: Plan) -> Plan {
         let range = self.ordinals();
         let replicas = self.pods.iter().filter(|pod| range.contains(&pod.ordinal));
-        let alive = replicas.filter(|pod| !pod.row.meta.deleting());
+        let alive = replicas.filter(|pod| !pod.object.meta.deleting());
         let available: i64 = alive.clone().map(|pod| i64::from(self.is_available(pod))).sum();
         let room = self.max_unavailable() - (self.replicas() - available);
+
         let outdated = alive
             .rev()
-            .filter(|pod| pod.ordinal >= first && revision_of(pod.row) != self.update.name());
+            .filter(|pod| pod.ordinal >= first && revision_of(pod.object) != self.update.name());
         let batch = outdated.take(usize::try_from(room).unwrap_or(0));
         slow_start(waiting, batch.map(|pod| self.delete(pod)))
     }
 
     /// A percentage is rounded down, but not below 1.
     fn max_unavailable(&self) -> i64 {
-        let bound = &self.tree["spec"]["updateStrategy"]["rollingUpdate"]["maxUnavailable"];
+        let bound = self.view.spec().update_strategy().rolling_update().max_unavailable();
         let percent = bound.as_str().and_then(|text| text.strip_suffix('%')?.parse::<i64>().ok());
         let count = percent.map(|percent| percent * self.replicas() / 100).or(bound.as_i64());
         count.unwrap_or(1).max(1)
     }
 
     fn success_event(&self, reason: &'static str, verb: &str, pod: &str) -> Event {
-        let name = &self.row.key.name;
+        let name = &self.object.key.name;
         self.event(
             EventKind::Normal,
             reason,
@@ -384,43 +411,61 @@ impl Set<'_> {
         )
     }
 
-    fn refused(&self, reason: &'static str, verb: &str, pod: &str) -> Event {
-        let name = &self.row.key.name;
+    fn failure_event(&self, reason: &'static str, verb: &str, pod: &str) -> Event {
+        let name = &self.object.key.name;
         let message = format!("{verb} Pod {pod} in StatefulSet {name} failed error: ");
         self.event(EventKind::Warning, reason, message)
     }
 
     fn event(&self, kind: EventKind, reason: &'static str, message: String) -> Event {
-        Event::about(self.row, "apps/v1", "StatefulSet", kind, reason, message)
+        Event::about(self.object, "apps/v1", "StatefulSet", kind, reason, message)
+    }
+
+    fn count_pods(&self, predicate: impl Fn(&Member<'_>) -> bool) -> i64 {
+        self.pods.iter().filter(|pod| predicate(pod)).count() as i64
+    }
+
+    /// Deletes the unused revisions beyond the history limit.
+    fn truncate_history(&self, history: &History<'_>) -> Vec<Write> {
+        let is_live = |revision: &Revision<'_>| {
+            let name = revision.name();
+            name == self.current.name()
+                || name == self.update.name()
+                || self.pods.iter().any(|pod| revision_of(pod.object) == name)
+        };
+        history.truncate(self.view.spec().revision_history_limit(), |old| !is_live(old), is_live)
     }
 
     /// Updates the status, if it changed.
     fn status(&self) -> Option<Write> {
-        let count = |wanted: &dyn Fn(&Member<'_>) -> bool| {
-            i64::try_from(self.pods.iter().filter(|pod| wanted(pod)).count()).unwrap_or(i64::MAX)
+        let count_of = |revision: &Revision<'_>| {
+            self.count_pods(|pod| {
+                !pod.object.meta.deleting() && revision_of(pod.object) == revision.name()
+            })
         };
-        let of = |revision: &Revision<'_>| {
-            count(&|pod| !pod.row.meta.deleting() && revision_of(pod.row) == revision.name())
-        };
-        let (replicas, ready) = (count(&|_| true), count(&|pod| pod.is_ready()));
-        let (mut current, updated) = (of(self.current), of(self.update));
+
+        let replicas = self.count_pods(|_| true);
+        let ready = self.count_pods(|pod| pod.is_ready());
+        let mut current = count_of(self.current);
+        let updated = count_of(self.update);
         let mut current_revision = self.current.name();
         // A rollout is complete once every Pod is updated and ready.
         if [updated, ready, replicas].iter().all(|n| *n == self.replicas()) {
-            (current, current_revision) = (updated, self.update.name());
+            current = updated;
+            current_revision = self.update.name();
         }
-        let some = |number: i64| if number == 0 { Value::Null } else { number.into() };
+
         let status = json!({
-            "observedGeneration": int(self.tree, "/metadata/generation"),
+            "observedGeneration": self.view.metadata().generation(),
             "replicas": replicas,
-            "readyReplicas": some(ready),
-            "availableReplicas": count(&|pod| self.is_available(pod)),
-            "currentReplicas": some(current),
-            "updatedReplicas": some(updated),
+            "readyReplicas": omit_zero(ready),
+            "availableReplicas": self.count_pods(|pod| self.is_available(pod)),
+            "currentReplicas": omit_zero(current),
+            "updatedReplicas": omit_zero(updated),
             "currentRevision": current_revision,
             "updateRevision": self.update.name(),
-            "collisionCount": self.number("/status/collisionCount", 0),
+            "collisionCount": self.view.status().collision_count().unwrap_or(0),
         });
-        Write::status(STATEFUL_SETS, self.row, &status)
+        Write::status(STATEFUL_SETS, self.object, &status)
     }
 }

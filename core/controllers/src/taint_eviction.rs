@@ -9,6 +9,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use knarr_api_core::ObjectKey;
+use knarr_api_core::json::elements;
 use knarr_json_core::{Value, json};
 use knarr_pod_api_core::placement::Toleration;
 use knarr_pod_api_core::taint::Taint;
@@ -17,10 +18,10 @@ use knarr_reconcile_core::{
 };
 use serde::Deserialize;
 
-use crate::disruption_target;
 use crate::facts::{BY_NODE, Node, Pod};
-use crate::fields::{NODES, PODS, int, items};
+use crate::fields::{NODES, PODS};
 use crate::live_read::unless_confirmed;
+use crate::{api, disruption_target};
 
 /// The controller's definition.
 pub fn controller() -> Controller {
@@ -28,33 +29,33 @@ pub fn controller() -> Controller {
         name: "taint-eviction-controller",
         user: "system:serviceaccount:kube-system:node-controller",
         watches: Vec::from([
-            Watch::new(PODS, Wake::With(on_tainted)).with_indexes(&[BY_NODE]),
-            Watch::new(NODES, Wake::With(on)),
+            Watch::new(PODS, Wake::With(key_of_pod)).with_indexes(&[BY_NODE]),
+            Watch::new(NODES, Wake::With(keys_of_node)),
         ]),
         reconcile,
     }
 }
 
 /// The Pods of a node whose NoExecute taints changed.
-fn on(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let node = delta.latest();
     let is_tainted = delta.rows().any(|node| Node::of(node).no_execute().next().is_some());
     if !is_tainted || !delta.differs(|node| Vec::from_iter(Node::of(node).no_execute())) {
         return Vec::new();
     }
-    let pods = view.by_index(PODS, &BY_NODE, &node.key.name);
+    let pods = cache.by_index(PODS, &BY_NODE, &node.key.name);
     pods.map(|pod| Key::new(PODS, pod.key.clone())).collect()
 }
 
 /// A Pod on a node with NoExecute taints.
-fn on_tainted(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let pod = delta.new.filter(|pod| !taints(view, pod).is_empty());
+fn key_of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let pod = delta.new.filter(|pod| !taints(cache, pod).is_empty());
     pod.map(|pod| Key::new(PODS, pod.key.clone())).into_iter().collect()
 }
 
 /// The NoExecute taints of a Pod's node.
-fn taints<'a>(view: &'a InformerCache, pod: &CachedObject) -> Vec<&'a Taint> {
-    let node = view.get(NODES, &ObjectKey::new("", &*Pod::of(pod).node));
+fn taints<'a>(cache: &'a InformerCache, pod: &CachedObject) -> Vec<&'a Taint> {
+    let node = cache.get(NODES, &ObjectKey::new("", &*Pod::of(pod).node));
     node.into_iter().flat_map(|node| Node::of(node).no_execute()).collect()
 }
 
@@ -101,11 +102,11 @@ enum Tolerance {
 
 /// Only the first toleration that matches a taint counts.
 fn tolerance(tolerations: &Value, taint: &Taint) -> Tolerance {
-    let matching = items(tolerations, "").find(|toleration| {
+    let matching = elements(tolerations).find(|toleration| {
         Toleration::deserialize(*toleration)
             .is_ok_and(|toleration| toleration.tolerates(&taint.key, &taint.value, &taint.effect))
     });
-    match matching.map(|toleration| int(toleration, "/tolerationSeconds")) {
+    match matching.map(|toleration| api::Toleration(toleration).toleration_seconds()) {
         None => Tolerance::None,
         Some(Some(seconds)) => Tolerance::Seconds(seconds.max(0)),
         Some(None) => Tolerance::Forever,

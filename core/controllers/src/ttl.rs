@@ -8,6 +8,7 @@ use core::ops::RangeInclusive;
 use knarr_json_core::json;
 use knarr_reconcile_core::{Controller, Ctx, Index, InformerCache, Key, Plan, Wake, Watch, Write};
 
+use crate::api;
 use crate::fields::NODES;
 
 const TTL: &str = "node.alpha.kubernetes.io/ttl";
@@ -35,16 +36,16 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(NODES, &key.object) else { return Plan::none() };
-    let tree = row.tree();
-    let current = tree["metadata"]["annotations"][TTL].as_str();
-    let ttl = ttl(view.count(NODES, &ALL, ""), current);
+fn reconcile(cache: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
+    let Some(node) = cache.get(NODES, &key.object) else { return Plan::none() };
+    let tree = node.tree();
+    let current = api::Node(&tree).metadata().annotations()[TTL].as_str();
+    let ttl = ttl(cache.count(NODES, &ALL, ""), current);
     if current == Some(ttl) {
         return Plan::none();
     }
     let change = json!({"metadata": {"annotations": {TTL: ttl}}});
-    Plan::writes([Write::patch(NODES, row, "", change)].into())
+    Plan::writes([Write::patch(NODES, node, "", change)].into())
 }
 
 /// The TTL for a node whose annotation is `current`.
@@ -61,10 +62,10 @@ mod tests {
     #[test]
     fn node_ttl_changes_with_hysteresis() {
         // Node counts and the TTLs that upstream's controller gives in this sequence.
-        let told = [(100, "0"), (101, "15"), (95, "15"), (89, "0"), (95, "0"), (501, "30")];
+        let steps = [(100, "0"), (101, "15"), (95, "15"), (89, "0"), (95, "0"), (501, "30")];
         let more = [(1000, "30"), (2001, "300"), (1800, "300"), (1799, "60"), (10, "0")];
         let mut current = None;
-        for (nodes, expected) in told.into_iter().chain(more) {
+        for (nodes, expected) in steps.into_iter().chain(more) {
             current = Some(ttl(nodes, current));
             assert_eq!(current, Some(expected), "{nodes}");
         }

@@ -7,8 +7,9 @@ use jiff::SignedDuration;
 use knarr_json_core::json;
 use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
 
+use crate::api;
 use crate::facts::{BY_CONTROLLER, Selects, Workload};
-use crate::fields::{JOBS, int, items, text, time};
+use crate::fields::JOBS;
 
 /// The controller's definition.
 pub fn controller() -> Controller {
@@ -22,22 +23,30 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(JOBS, &key.object) else { return Plan::none() };
-    let tree = row.tree();
-    let Some(ttl) = int(&tree, "/spec/ttlSecondsAfterFinished") else { return Plan::none() };
-    let mut ends = items(&tree, "/status/conditions").filter(|one| {
-        one["status"] == "True" && (one["type"] == "Complete" || one["type"] == "Failed")
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(cached_job) = cache.get(JOBS, &key.object) else { return Plan::none() };
+    let tree = cached_job.tree();
+    let job = api::Job(&tree);
+    let Some(ttl) = job.spec().ttl_seconds_after_finished() else { return Plan::none() };
+
+    let mut terminal = job.status().conditions().filter(|condition| {
+        condition.status() == "True"
+            && (condition.type_() == "Complete" || condition.type_() == "Failed")
     });
-    let end = ends.next().and_then(|one| time(text(one, "/lastTransitionTime")));
-    let Some(end) = end.filter(|_| !row.meta.deleting()) else { return Plan::none() };
-    let left = SignedDuration::from_secs(ttl) - ctx.now.duration_since(end);
+    let finished_at = terminal.next().and_then(|condition| condition.last_transition_time());
+    let Some(finished_at) = finished_at.filter(|_| !cached_job.meta.deleting()) else {
+        return Plan::none();
+    };
+
+    let left = SignedDuration::from_secs(ttl) - ctx.now.duration_since(finished_at);
     match Duration::try_from(left) {
         Ok(left) if !left.is_zero() => Plan::none().again_after(left),
         _ => {
             // The TTL may have been raised since.
             let options = json!({"propagationPolicy": "Foreground"});
-            Plan::writes([Write::delete_with(JOBS, row, options).if_unchanged(row)].into())
+            Plan::writes(
+                [Write::delete_with(JOBS, cached_job, options).if_unchanged(cached_job)].into(),
+            )
         }
     }
 }

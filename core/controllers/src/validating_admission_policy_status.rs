@@ -15,7 +15,7 @@ use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{Ask, Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
 use knarr_schema_core::declare_kind;
 
-use crate::fields::{int, items, text};
+use crate::api;
 
 const POLICIES: Resource =
     Resource::new("admissionregistration.k8s.io/v1", "validatingadmissionpolicies");
@@ -33,22 +33,27 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(POLICIES, &key.object) else { return Plan::none() };
-    let policy = row.tree();
-    let generation = int(&policy, "/metadata/generation");
-    if generation <= int(&policy, "/status/observedGeneration") {
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(cached_policy) = cache.get(POLICIES, &key.object) else { return Plan::none() };
+    let tree = cached_policy.tree();
+    let policy = api::ValidatingAdmissionPolicy(&tree);
+    let generation = policy.metadata().generation();
+    if generation <= policy.status().observed_generation() {
         return Plan::none();
     }
-    let spec = &policy["spec"];
-    let (resources, params) = (named_resources(spec), param_kind(spec));
+
+    let spec = policy.spec();
+    let resources = named_resources(spec);
+    let params = param_kind(spec);
     let params = params.as_ref();
+
     let roots = resources.iter().map(|(root, _)| root).chain(params.map(|(root, _)| root));
     let roots: BTreeSet<&str> = roots.map(|root| &**root).collect();
     let asks = roots.iter().map(|root| Ask::Path(format!("/openapi/v3{root}")));
     let asks: Vec<Ask> = asks.collect();
     let Some(documents) = ctx.answers_to(&asks) else { return Plan::ask(asks) };
     let documents: Documents<'_> = roots.into_iter().zip(documents).collect();
+
     let kinds = kinds(&resources, &documents).into_iter().take(MAX_KINDS);
     let environments = kinds.filter_map(|(name, (document, kind))| {
         let mut environment = PolicyEnvironment::new(params.is_some());
@@ -58,10 +63,11 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         });
         Some((name, with_variables(spec, environment.with_types(&object, params))))
     });
+
     let warnings = warnings(spec, &environments.collect::<Vec<_>>());
     let checked = json!({"expressionWarnings": warnings});
     let status = json!({"observedGeneration": generation, "typeChecking": checked});
-    Plan::writes(Write::status(POLICIES, row, &status).into_iter().collect())
+    Plan::writes(Write::status(POLICIES, cached_policy, &status).into_iter().collect())
 }
 
 /// The OpenAPI documents of groups and versions, by their roots (`/apis/apps/v1`).
@@ -73,16 +79,16 @@ fn root(group: &str, version: &str) -> String {
 
 /// The resources that a policy matches, each with its API root. Wildcard rules and subresources are
 /// not checked.
-fn named_resources(spec: &Value) -> BTreeSet<(String, String)> {
+fn named_resources(spec: api::ValidatingAdmissionPolicySpec<'_>) -> BTreeSet<(String, String)> {
     let mut named = BTreeSet::new();
-    for rule in items(spec, "/matchConstraints/resourceRules") {
-        let words = |list| items(rule, list).filter_map(Value::as_str);
-        if words("/apiGroups").chain(words("/apiVersions")).any(|word| word.contains('*')) {
+    for rule in spec.match_constraints().resource_rules() {
+        if rule.api_groups().chain(rule.api_versions()).any(|field| field.contains('*')) {
             continue;
         }
-        let plain = || words("/resources").filter(|resource| !resource.contains(['*', '/']));
-        for group in words("/apiGroups") {
-            for version in words("/apiVersions") {
+
+        let plain = || rule.resources().filter(|resource| !resource.contains(['*', '/']));
+        for group in rule.api_groups() {
+            for version in rule.api_versions() {
                 named.extend(plain().map(|resource| (root(group, version), resource.into())));
             }
         }
@@ -91,9 +97,9 @@ fn named_resources(spec: &Value) -> BTreeSet<(String, String)> {
 }
 
 /// The kind of a policy's parameters, with the root of its API.
-fn param_kind(spec: &Value) -> Option<(String, Value)> {
-    let kind = spec["paramKind"]["kind"].as_str()?;
-    let api_version = text(spec, "/paramKind/apiVersion");
+fn param_kind(spec: api::ValidatingAdmissionPolicySpec<'_>) -> Option<(String, Value)> {
+    let kind = spec.param_kind().kind()?;
+    let api_version = spec.param_kind().api_version();
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     let kind = json!({"group": group, "version": version, "kind": kind});
     Some((root(group, version), kind))
@@ -106,45 +112,57 @@ fn kinds<'a>(
 ) -> BTreeMap<String, (&'a Value, &'a Value)> {
     let kind = |(root, resource): &(String, String)| {
         let document = documents[&**root];
-        let everywhere = &document["paths"][format!("{root}/{resource}")];
-        let inside = &document["paths"][format!("{root}/namespaces/{{namespace}}/{resource}")];
+        let cluster_path = &document["paths"][format!("{root}/{resource}")];
+        let namespaced_path =
+            &document["paths"][format!("{root}/namespaces/{{namespace}}/{resource}")];
         let mut operations =
-            [everywhere, inside].into_iter().filter_map(Value::as_object).flatten();
+            [cluster_path, namespaced_path].into_iter().filter_map(Value::as_object).flatten();
         let kind = operations.find_map(|(_, operation)| operation.get(KIND))?;
-        let word = |name: &str| kind[name].as_str().unwrap_or_default();
-        let name = format!("{}/{}, Kind={}", word("group"), word("version"), word("kind"));
+
+        let field = |name: &str| kind[name].as_str().unwrap_or_default();
+        let name = format!("{}/{}, Kind={}", field("group"), field("version"), field("kind"));
         Some((name, (document, kind)))
     };
     resources.iter().filter_map(kind).collect()
 }
 
 /// Adds the policy's variables to the CEL environment.
-fn with_variables(spec: &Value, mut environment: PolicyEnvironment) -> Environment {
-    for variable in items(spec, "/variables") {
-        let ast = environment.rules.compile(text(variable, "/expression"));
+fn with_variables(
+    spec: api::ValidatingAdmissionPolicySpec<'_>,
+    mut environment: PolicyEnvironment,
+) -> Environment {
+    for variable in spec.variables() {
+        let ast = environment.rules.compile(variable.expression());
         let ty = ast.map_or(Type::Dyn, |ast| ast.output_type().clone());
-        environment.define(text(variable, "/name"), &ty);
+        environment.define(variable.name(), &ty);
     }
     environment.rules
 }
 
 /// The type-checking warnings of each expression across all kinds; null if there are none.
-fn warnings(spec: &Value, environments: &[(String, Environment)]) -> Value {
+fn warnings(
+    spec: api::ValidatingAdmissionPolicySpec<'_>,
+    environments: &[(String, Environment)],
+) -> Value {
     let mut warnings = Vec::new();
-    for (at, validation) in items(spec, "/validations").enumerate() {
-        for field in ["expression", "messageExpression"] {
-            let Some(expression) = validation[field].as_str().filter(|text| !text.is_empty())
-            else {
+    for (index, validation) in spec.validations().enumerate() {
+        let expressions = [
+            ("expression", validation.expression()),
+            ("messageExpression", validation.message_expression()),
+        ];
+        for (field, expression) in expressions {
+            if expression.is_empty() {
                 continue;
-            };
-            let wrong = environments.iter().filter_map(|(kind, environment)| {
+            }
+
+            let errors = environments.iter().filter_map(|(kind, environment)| {
                 let issues = environment.compile(expression).err()?;
                 Some(format!("{kind}: {issues}\n"))
             });
-            let wrong: Vec<String> = wrong.collect();
-            if !wrong.is_empty() {
-                let field = format!("spec.validations[{at}].{field}");
-                warnings.push(json!({"fieldRef": field, "warning": wrong.join("\n")}));
+            let errors: Vec<String> = errors.collect();
+            if !errors.is_empty() {
+                let field = format!("spec.validations[{index}].{field}");
+                warnings.push(json!({"fieldRef": field, "warning": errors.join("\n")}));
             }
         }
     }

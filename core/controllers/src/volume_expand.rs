@@ -16,6 +16,7 @@ use knarr_reconcile_core::{
     Write,
 };
 
+use crate::api;
 use crate::fields::{PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES};
 
 /// The controller's definition.
@@ -24,7 +25,7 @@ pub fn controller() -> Controller {
         name: "persistentvolume-expander-controller",
         user: "system:serviceaccount:kube-system:expand-controller",
         watches: Vec::from([
-            Watch::new(CLAIMS, Wake::With(grown)),
+            Watch::new(CLAIMS, Wake::With(key_of_growing_claim)),
             Watch::new(VOLUMES, Wake::Nobody),
         ]),
         reconcile,
@@ -32,38 +33,46 @@ pub fn controller() -> Controller {
 }
 
 /// The key of a claim that requests more than its capacity, when either changed.
-fn grown(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let sizes = |row: &CachedObject| {
-        let claim = row.facts::<PersistentVolumeClaim>();
+fn key_of_growing_claim(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let sizes = |cached_claim: &CachedObject| {
+        let claim = cached_claim.facts::<PersistentVolumeClaim>();
         (claim.terms.size, claim.capacity)
     };
-    let wants = delta.new.filter(|row| sizes(row).0 > sizes(row).1 && delta.differs(sizes));
-    wants.map(|row| Key::new(CLAIMS, row.key.clone())).into_iter().collect()
+    let wants = delta.new.filter(|claim| sizes(claim).0 > sizes(claim).1 && delta.differs(sizes));
+    wants.map(|claim| Key::new(CLAIMS, claim.key.clone())).into_iter().collect()
 }
 
-fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(CLAIMS, &key.object) else { return Plan::none() };
-    let claim = row.facts::<PersistentVolumeClaim>();
-    let Some(volume) = view.get(VOLUMES, &ObjectKey::new("", &*claim.volume)) else {
+fn reconcile(cache: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
+    let Some(cached_claim) = cache.get(CLAIMS, &key.object) else { return Plan::none() };
+    let claim = cached_claim.facts::<PersistentVolumeClaim>();
+    let Some(volume) = cache.get(VOLUMES, &ObjectKey::new("", &*claim.volume)) else {
         return Plan::none();
     };
+
     let facts = volume.facts::<PersistentVolume>();
-    let is_bound = facts.claim.as_ref().is_some_and(|own| own.uid == row.meta.uid);
+    let is_bound =
+        facts.claim.as_ref().is_some_and(|claim_ref| claim_ref.uid == cached_claim.meta.uid);
     if !is_bound || &*claim.phase != "Bound" || claim.terms.size <= claim.capacity {
         return Plan::none();
     }
+
     if &*facts.provisioned_by != LOCAL_PATH_PROVISIONER {
         let why = "waiting for an external controller to expand this PVC";
-        let (kind, reason) = (EventKind::Normal, "ExternalExpanding");
-        let event = Event::about(row, "v1", "PersistentVolumeClaim", kind, reason, why);
+        let kind = EventKind::Normal;
+        let reason = "ExternalExpanding";
+        let event = Event::about(cached_claim, "v1", "PersistentVolumeClaim", kind, reason, why);
         return Plan::none().with_event(event);
     }
-    let size = json!({"storage": row.tree()["spec"]["resources"]["requests"]["storage"]});
+
+    let tree = cached_claim.tree();
+    let requests = api::PersistentVolumeClaim(&tree).spec().resources().requests();
+    let size = json!({"storage": requests["storage"]});
     let patch = json!({"spec": {"capacity": size}});
-    let volume =
+    let volume_write =
         (facts.terms.size < claim.terms.size).then(|| Write::patch_exact(VOLUMES, volume, patch));
+
     // Sets `allocatedResources` as CSI resizers do, so that clients see the resize as complete.
     let status = json!({"capacity": size, "allocatedResources": size});
-    let claim = Write::status(CLAIMS, row, &status);
-    Plan::writes(volume.into_iter().collect()).then(claim.into_iter().collect())
+    let claim_write = Write::status(CLAIMS, cached_claim, &status);
+    Plan::writes(volume_write.into_iter().collect()).then(claim_write.into_iter().collect())
 }

@@ -3,6 +3,7 @@
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_api_core::json::elements;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_json_core::Value;
 use knarr_pod_api_core::storage::{PersistentVolume, volume_claim};
@@ -10,10 +11,9 @@ use knarr_reconcile_core::{
     Ask, CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
+use crate::api;
 use crate::facts::{BY_VOLUME_CLAIM, Pod};
-use crate::fields::{
-    PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS, items, text,
-};
+use crate::fields::{PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS};
 
 const VOLUME: &str = "kubernetes.io/pv-protection";
 const CLAIM: &str = "kubernetes.io/pvc-protection";
@@ -60,14 +60,17 @@ pub fn attributes_classes() -> Controller {
 }
 
 /// The requested, current and target VolumeAttributesClasses of a volume or claim.
-fn classes(row: &CachedObject) -> Vec<String> {
-    const FIELDS: [&str; 3] = [
-        "/spec/volumeAttributesClassName",
-        "/status/currentVolumeAttributesClassName",
-        "/status/modifyVolumeStatus/targetVolumeAttributesClassName",
+fn classes(object: &CachedObject) -> Vec<String> {
+    // A volume has only the first of these fields, at the same path.
+    let tree = object.tree();
+    let claim = api::PersistentVolumeClaim(&tree);
+    let names = [
+        claim.spec().volume_attributes_class_name(),
+        claim.status().current_volume_attributes_class_name(),
+        claim.status().modify_volume_status().target_volume_attributes_class_name(),
     ];
-    let tree = row.tree();
-    let mut names: Vec<String> = FIELDS.map(|field| text(&tree, field).to_string()).into();
+
+    let mut names = Vec::from(names.map(String::from));
     names.sort_unstable();
     names.dedup();
     names.retain(|name| !name.is_empty());
@@ -79,15 +82,15 @@ fn keys_of_classes(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     names.map(|name| Key::new(CLASSES, ObjectKey::new("", name))).collect()
 }
 
-fn reconcile_class(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(CLASSES, &key.object) else { return Plan::none() };
-    if !row.meta.deleting() {
-        return protect(CLASSES, row, CLASS);
+fn reconcile_class(cache: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
+    let Some(class) = cache.get(CLASSES, &key.object) else { return Plan::none() };
+    if !class.meta.deleting() {
+        return protect(CLASSES, class, CLASS);
     }
-    let is_used = |by| view.by_index(by, &BY_CLASS, &row.key.name).next().is_some();
+    let is_used = |by| cache.by_index(by, &BY_CLASS, &class.key.name).next().is_some();
     match is_used(VOLUMES) || is_used(CLAIMS) {
         true => Plan::none(),
-        false => release(CLASSES, row, CLASS),
+        false => release(CLASSES, class, CLASS),
     }
 }
 
@@ -101,75 +104,81 @@ fn keys_of_pod(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 
 /// Whether a Pod is deleted with no grace period left: by its kubelet, or by a force deletion.
 fn is_shut_down(pod: &Value) -> bool {
-    let metadata = &pod["metadata"];
-    metadata["deletionTimestamp"].is_string() && metadata["deletionGracePeriodSeconds"] == 0
+    let metadata = api::Pod(pod).metadata();
+    metadata.is_terminating() && metadata.deletion_grace_period_seconds() == Some(0)
 }
 
 /// Whether a Pod blocks a claim's deletion. A shut-down Pod does not block its ephemeral claims,
 /// because it may itself wait for their deletion (`foregroundDeletion`).
-fn keeps(pod: &Value, claim: &str) -> bool {
+fn blocks_deletion(pod: &Value, claim: &str) -> bool {
     let is_shut_down = is_shut_down(pod);
-    let mut volumes = items(pod, "/spec/volumes")
-        .filter(|volume| !is_shut_down || !volume["ephemeral"].is_object());
-    !text(pod, "/spec/nodeName").is_empty()
-        && volumes.any(|volume| volume_claim(pod, volume).as_deref() == Some(claim))
+    let mut volumes = api::Pod(pod)
+        .spec()
+        .volumes()
+        .filter(|volume| !is_shut_down || !volume.ephemeral().json().is_object());
+    !api::Pod(pod).spec().node_name().is_empty()
+        && volumes.any(|volume| volume_claim(pod, volume.json()).as_deref() == Some(claim))
 }
 
-fn reconcile_claim(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(CLAIMS, &key.object) else { return Plan::none() };
-    if !row.meta.deleting() {
-        return protect(CLAIMS, row, CLAIM);
+fn reconcile_claim(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(claim) = cache.get(CLAIMS, &key.object) else { return Plan::none() };
+    if !claim.meta.deleting() {
+        return protect(CLAIMS, claim, CLAIM);
     }
-    if !row.meta.has_finalizer(CLAIM) {
+    if !claim.meta.has_finalizer(CLAIM) {
         return Plan::none();
     }
-    let ObjectKey { namespace, name } = &*row.key;
-    let own = alloc::format!("{namespace}/{name}");
+
+    let ObjectKey { namespace, name } = &*claim.key;
+    let claim_key = alloc::format!("{namespace}/{name}");
     // The kubelet does not start a Pod whose claim is being deleted.
-    let is_kept_by = |pod: &CachedObject| {
-        !Pod::of(pod).node.is_empty() && (!pod.meta.deleting() || keeps(&pod.tree(), name))
+    let is_blocked_by = |pod: &CachedObject| {
+        !Pod::of(pod).node.is_empty()
+            && (!pod.meta.deleting() || blocks_deletion(&pod.tree(), name))
     };
-    if view.by_index(PODS, &BY_VOLUME_CLAIM, &own).any(is_kept_by) {
+    if cache.by_index(PODS, &BY_VOLUME_CLAIM, &claim_key).any(is_blocked_by) {
         return Plan::none();
     }
+
     // The cache may miss a newly scheduled Pod: confirm with a live list.
     let ask = Ask::All { resource: PODS, namespace: namespace.clone() };
     let Some(pods) = ctx.answer(&ask) else { return Plan::ask([ask].into()) };
-    match items(pods, "").any(|pod| keeps(pod, name)) {
+    match elements(pods).any(|pod| blocks_deletion(pod, name)) {
         true => Plan::view_is_behind(),
-        false => release(CLAIMS, row, CLAIM),
+        false => release(CLAIMS, claim, CLAIM),
     }
 }
 
-fn reconcile_volume(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(VOLUMES, &key.object) else { return Plan::none() };
-    match (row.meta.deleting(), &*row.facts::<PersistentVolume>().phase) {
-        (false, _) => protect(VOLUMES, row, VOLUME),
+fn reconcile_volume(cache: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
+    let Some(volume) = cache.get(VOLUMES, &key.object) else { return Plan::none() };
+    match (volume.meta.deleting(), &*volume.facts::<PersistentVolume>().phase) {
+        (false, _) => protect(VOLUMES, volume, VOLUME),
         (true, "Bound") => Plan::none(),
-        (true, _) => release(VOLUMES, row, VOLUME),
+        (true, _) => release(VOLUMES, volume, VOLUME),
     }
 }
 
 /// Adds the protection finalizer if admission has not.
-fn protect(resource: Resource, row: &CachedObject, finalizer: &str) -> Plan {
-    if row.meta.has_finalizer(finalizer) {
+fn protect(resource: Resource, object: &CachedObject, finalizer: &str) -> Plan {
+    if object.meta.has_finalizer(finalizer) {
         return Plan::none();
     }
-    let all = row.meta.finalizers.iter().map(|own| &**own).chain([finalizer]);
-    put(resource, row, all.collect())
+    let finalizers = object.meta.finalizers.iter().map(|name| &**name).chain([finalizer]);
+    put(resource, object, finalizers.collect())
 }
 
 /// Removes the protection finalizer.
-fn release(resource: Resource, row: &CachedObject, finalizer: &str) -> Plan {
-    if !row.meta.has_finalizer(finalizer) {
+fn release(resource: Resource, object: &CachedObject, finalizer: &str) -> Plan {
+    if !object.meta.has_finalizer(finalizer) {
         return Plan::none();
     }
-    let others = row.meta.finalizers.iter().map(|own| &**own).filter(|own| *own != finalizer);
-    put(resource, row, others.collect())
+    let others =
+        object.meta.finalizers.iter().map(|name| &**name).filter(|name| *name != finalizer);
+    put(resource, object, others.collect())
 }
 
-fn put(resource: Resource, row: &CachedObject, finalizers: Vec<&str>) -> Plan {
-    let mut tree = row.tree();
+fn put(resource: Resource, object: &CachedObject, finalizers: Vec<&str>) -> Plan {
+    let mut tree = object.tree();
     tree["metadata"]["finalizers"] = finalizers.iter().map(ToString::to_string).collect();
-    Plan::writes([Write::put_exact(resource, row, "", tree)].into())
+    Plan::writes([Write::put_exact(resource, object, "", tree)].into())
 }

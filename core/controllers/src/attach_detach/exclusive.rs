@@ -15,7 +15,7 @@ use knarr_reconcile_core::{CachedObject, InformerCache, Key, Plan};
 use super::{Attachment, volume_name, volume_to_attach};
 use crate::facts::{ATTACHMENTS_OF, BY_HANDLE, BY_VOLUME_CLAIM, Node, Pod, VolumeAttachment};
 use crate::fields::{
-    NODES, PERSISTENT_VOLUMES as VOLUMES, PODS, VOLUME_ATTACHMENTS as ATTACHMENTS,
+    NODES, PERSISTENT_VOLUMES as VOLUMES, PODS, VOLUME_ATTACHMENTS as ATTACHMENTS, creation_order,
 };
 
 /// Whether a volume can be attached to one node only. Without access modes it is false, which
@@ -31,24 +31,24 @@ pub(super) fn key_of_volume(volume: &CachedObject) -> Option<Key> {
     Some(Key::new(VOLUMES, ObjectKey::new("", volume_name(csi))))
 }
 
-pub(super) fn key_of_claim(view: &InformerCache, claim: &ObjectKey) -> Option<Key> {
-    volume_to_attach(view, claim).and_then(|(volume, _)| key_of_volume(volume))
+pub(super) fn key_of_claim(cache: &InformerCache, claim: &ObjectKey) -> Option<Key> {
+    volume_to_attach(cache, claim).and_then(|(volume, _)| key_of_volume(volume))
 }
 
 pub(super) fn keys_of_pod<'a>(
-    view: &'a InformerCache,
+    cache: &'a InformerCache,
     pod: &'a CachedObject,
 ) -> impl Iterator<Item = Key> + 'a {
     let claims = Pod::of(pod).claims.iter();
     let claims = claims.map(|claim| ObjectKey::new(&*pod.key.namespace, &**claim));
-    claims.filter_map(|claim| key_of_claim(view, &claim))
+    claims.filter_map(|claim| key_of_claim(cache, &claim))
 }
 
 /// All attachments of a volume, including foreign ones and those of other PersistentVolumes with
 /// the same handle.
-pub(super) fn attachments<'a>(view: &'a InformerCache, volume: &str) -> Vec<&'a CachedObject> {
-    let volumes = view.by_index(VOLUMES, &BY_HANDLE, volume);
-    let of = |volume: &CachedObject| view.by_index(ATTACHMENTS, &ATTACHMENTS_OF, &volume.key.name);
+pub(super) fn attachments<'a>(cache: &'a InformerCache, volume: &str) -> Vec<&'a CachedObject> {
+    let volumes = cache.by_index(VOLUMES, &BY_HANDLE, volume);
+    let of = |volume: &CachedObject| cache.by_index(ATTACHMENTS, &ATTACHMENTS_OF, &volume.key.name);
     volumes.flat_map(of).collect()
 }
 
@@ -66,16 +66,18 @@ impl User<'_> {
 }
 
 /// The Pods that use a volume, on nodes with controller-managed attach.
-fn users<'a>(view: &'a InformerCache, volume: &str) -> Vec<User<'a>> {
+fn users<'a>(cache: &'a InformerCache, volume: &str) -> Vec<User<'a>> {
     let is_managed = |node: &str| {
-        let node = view.get(NODES, &ObjectKey::new("", node));
+        let node = cache.get(NODES, &ObjectKey::new("", node));
         node.is_some_and(|node| Node::of(node).managed_attach)
     };
+
     let mut users = Vec::new();
-    for volume in view.by_index(VOLUMES, &BY_HANDLE, volume).filter(|row| is_exclusive(row)) {
+    for volume in cache.by_index(VOLUMES, &BY_HANDLE, volume).filter(|volume| is_exclusive(volume))
+    {
         let Some(claim) = &volume.facts::<PersistentVolume>().claim else { continue };
-        let Some((volume, csi)) = volume_to_attach(view, &claim.key()) else { continue };
-        let pods = view.by_index(PODS, &BY_VOLUME_CLAIM, &claim.key().to_string());
+        let Some((volume, csi)) = volume_to_attach(cache, &claim.key()) else { continue };
+        let pods = cache.by_index(PODS, &BY_VOLUME_CLAIM, &claim.key().to_string());
         let pods = pods.filter(|pod| !Pod::of(pod).finished() && is_managed(&Pod::of(pod).node));
         users.extend(pods.map(|pod| User { pod, volume, csi }));
     }
@@ -83,16 +85,17 @@ fn users<'a>(view: &'a InformerCache, volume: &str) -> Vec<User<'a>> {
 }
 
 /// Attaches a volume to the node of its oldest Pod, unless it is attached elsewhere.
-pub(super) fn attach(view: &InformerCache, volume: &str) -> Plan {
-    let attachments = attachments(view, volume);
-    let may_have = |user: &User<'_>| {
-        attachments.iter().all(|row| &*VolumeAttachment::of(row).node == user.node())
+pub(super) fn attach(cache: &InformerCache, volume: &str) -> Plan {
+    let attachments = attachments(cache, volume);
+    let may_attach = |user: &User<'_>| {
+        attachments.iter().all(|attachment| &*VolumeAttachment::of(attachment).node == user.node())
     };
-    let users = users(view, volume).into_iter().filter(may_have);
-    let next = users.min_by_key(|user| (user.pod.meta.creation_timestamp, user.pod.key.clone()));
+    let users = users(cache, volume).into_iter().filter(may_attach);
+    let next = users.min_by_key(|user| creation_order(user.pod));
     let Some(user) = next else { return Plan::none() };
+
     let name = attachment_name(&user.csi.driver, &user.csi.volume_handle, user.node());
-    match attachments.iter().any(|row| row.key.name == name) {
+    match attachments.iter().any(|attachment| attachment.key.name == name) {
         true => Plan::none(),
         false => Plan::writes([super::attach(&name, user.node(), user.volume, user.csi)].into()),
     }
@@ -100,14 +103,18 @@ pub(super) fn attach(view: &InformerCache, volume: &str) -> Plan {
 
 /// Whether another node's attachment takes precedence: it is in that Node's `volumesAttached`, or
 /// is older.
-pub(super) fn has_rival(view: &InformerCache, own: &Attachment<'_>) -> bool {
-    let age = |row: &CachedObject| (row.meta.creation_timestamp, row.key.clone());
-    let is_told = |node: &str| {
-        let node = view.get(NODES, &ObjectKey::new("", node));
-        let mut told = node.into_iter().flat_map(|node| Node::of(node).volumes_attached.iter());
-        told.any(|name| **name == *own.volume)
+pub(super) fn has_rival(cache: &InformerCache, attachment: &Attachment<'_>) -> bool {
+    let is_reported_by = |node: &str| {
+        let node = cache.get(NODES, &ObjectKey::new("", node));
+        let mut reported = node.into_iter().flat_map(|node| Node::of(node).volumes_attached.iter());
+        reported.any(|name| **name == *attachment.volume)
     };
-    let others = attachments(view, &own.volume).into_iter();
-    let mut others = others.filter(|other| VolumeAttachment::of(other).node != own.facts.node);
-    others.any(|other| is_told(&VolumeAttachment::of(other).node) || age(other) < age(own.row))
+
+    let others = attachments(cache, &attachment.volume).into_iter();
+    let mut others =
+        others.filter(|other| VolumeAttachment::of(other).node != attachment.facts.node);
+    others.any(|other| {
+        is_reported_by(&VolumeAttachment::of(other).node)
+            || creation_order(other) < creation_order(attachment.object)
+    })
 }

@@ -13,12 +13,12 @@ use knarr_csi_core::{
 use knarr_json_core::{Value, json};
 use knarr_pod_api_core::storage::StorageClass;
 use knarr_reconcile_core::{
-    Ask, CachedObject, Controller as ControllerRow, Ctx, Delta, Index, InformerCache, Key, Plan,
-    Wake, Watch, Write,
+    Ask, CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 
-use super::{BY_DRIVER, CSI_NODES, Callee, Controller, FIRST_RETRY, changed_drivers};
-use crate::fields::{CSI_DRIVERS, NODES, STORAGE_CLASSES, text};
+use super::{BY_DRIVER, CSI_NODES, Driver, FIRST_RETRY, changed_drivers};
+use crate::api;
+use crate::fields::{CSI_DRIVERS, NODES, STORAGE_CLASSES};
 
 const CAPACITIES: Resource = Resource::new("storage.k8s.io/v1", "csistoragecapacities");
 /// The namespace of its CSIStorageCapacities.
@@ -32,68 +32,77 @@ const INTERVAL: Duration = Duration::from_secs(60);
 /// Finds this controller's CSIStorageCapacities by StorageClass.
 const BY_CLASS: Index = Index {
     name: "class",
-    values: |row| {
-        let is_ours = row.meta.labels.get(MANAGED_BY).is_some_and(|by| by == OURS);
-        let class = || text(row.facts::<Value>(), "/storageClassName").to_string();
+    values: |capacity| {
+        let is_ours = capacity.meta.labels.get(MANAGED_BY).is_some_and(|by| by == OURS);
+        let class = || api::CSIStorageCapacity(capacity.facts()).storage_class_name().to_string();
         is_ours.then(class).into_iter().collect()
     },
 };
 
 /// The controller's definition.
-pub fn controller() -> ControllerRow {
-    ControllerRow {
+pub fn controller() -> Controller {
+    Controller {
         name: "csi-capacity",
         user: "system:serviceaccount:kube-system:csi-provisioner-controller",
         watches: Vec::from([
             Watch::new(STORAGE_CLASSES, Wake::Itself),
             Watch::new(CAPACITIES, Wake::Nobody).with_indexes(&[BY_CLASS]),
-            Watch::new(CSI_DRIVERS, Wake::With(of_driver)),
-            Watch::new(CSI_NODES, Wake::With(of_csi_node)).with_indexes(&[BY_DRIVER]),
+            Watch::new(CSI_DRIVERS, Wake::With(keys_of_driver)),
+            Watch::new(CSI_NODES, Wake::With(keys_of_csi_node)).with_indexes(&[BY_DRIVER]),
             Watch::new(NODES, Wake::Nobody),
         ]),
         reconcile,
     }
 }
 
-fn classes(view: &InformerCache, driver: &str) -> Vec<Key> {
-    let own = |row: &&CachedObject| &*row.facts::<StorageClass>().provisioner == driver;
-    let own = view.all(STORAGE_CLASSES).filter(own);
-    own.map(|row| Key::new(STORAGE_CLASSES, row.key.clone())).collect()
+fn classes(cache: &InformerCache, driver: &str) -> Vec<Key> {
+    let classes = cache
+        .all(STORAGE_CLASSES)
+        .filter(|class| &*class.facts::<StorageClass>().provisioner == driver);
+    classes.map(|class| Key::new(STORAGE_CLASSES, class.key.clone())).collect()
 }
 
-fn of_driver(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    classes(view, &delta.latest().key.name)
+fn keys_of_driver(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    classes(cache, &delta.latest().key.name)
 }
 
-fn of_csi_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    changed_drivers(delta).iter().flat_map(|driver| classes(view, driver)).collect()
+fn keys_of_csi_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    changed_drivers(delta).iter().flat_map(|driver| classes(cache, driver)).collect()
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let old: Vec<&CachedObject> = view.by_index(CAPACITIES, &BY_CLASS, &key.object.name).collect();
-    let class = view.get(STORAGE_CLASSES, &key.object);
-    let wanted = class.map(|class| questions(view, class)).unwrap_or_default();
-    if wanted.is_empty() {
-        return Plan::writes(old.into_iter().map(|row| Write::delete(CAPACITIES, row)).collect());
+fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let old: Vec<&CachedObject> = cache.by_index(CAPACITIES, &BY_CLASS, &key.object.name).collect();
+    let class = cache.get(STORAGE_CLASSES, &key.object);
+    let calls = class.map(|class| capacity_calls(cache, class)).unwrap_or_default();
+    if calls.is_empty() {
+        return Plan::writes(
+            old.into_iter().map(|capacity| Write::delete(CAPACITIES, capacity)).collect(),
+        );
     }
-    let asks: Vec<Ask> = wanted.iter().map(|(_, ask)| ask.clone()).collect();
+
+    let asks: Vec<Ask> = calls.iter().map(|(_, ask)| ask.clone()).collect();
     let Some(answers) = ctx.answers_to(&asks) else { return Plan::ask(asks) };
-    let (mut writes, mut kept, mut has_failed) = (Vec::new(), BTreeSet::new(), false);
-    for ((place, _), answer) in wanted.iter().zip(answers) {
-        let name = capacity_name(&key.object.name, place);
+
+    let mut writes = Vec::new();
+    let mut current_names = BTreeSet::new();
+    let mut has_failed = false;
+    for ((segments, _), answer) in calls.iter().zip(answers) {
+        let name = capacity_name(&key.object.name, segments);
         match CallError::check(answer) {
-            Ok(room) => {
-                let object = capacity(class, place, (&name, room));
-                let known = old.iter().find(|row| row.key.name == name);
-                writes.extend(write(known.copied(), object));
+            Ok(response) => {
+                let object = new_capacity(class, segments, &name, response);
+                let existing = old.iter().find(|capacity| capacity.key.name == name);
+                writes.extend(create_or_update(existing.copied(), object));
             }
             // Keeps the previous capacity.
             Err(_) => has_failed = true,
         }
-        kept.insert(name);
+        current_names.insert(name);
     }
-    let gone = old.into_iter().filter(|row| !kept.contains(&row.key.name));
-    writes.extend(gone.map(|row| Write::delete(CAPACITIES, row)));
+
+    let obsolete = old.into_iter().filter(|capacity| !current_names.contains(&capacity.key.name));
+    writes.extend(obsolete.map(|capacity| Write::delete(CAPACITIES, capacity)));
+
     match has_failed {
         true => Plan::writes(writes).back_off(FIRST_RETRY),
         false => Plan::writes(writes).again_after(INTERVAL),
@@ -101,33 +110,41 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// The GetCapacity calls for a class, one for each topology segment.
-fn questions(view: &InformerCache, class: &CachedObject) -> Vec<(Segments, Ask)> {
+fn capacity_calls(cache: &InformerCache, class: &CachedObject) -> Vec<(Segments, Ask)> {
     let facts = class.facts::<StorageClass>();
-    let driver = view.get(CSI_DRIVERS, &ObjectKey::new("", &*facts.provisioner));
-    let is_wanted = driver.is_some_and(|row| row.facts::<CsiDriver>().has_storage_capacity());
-    let driver = Controller::of(view, &facts.provisioner).and_then(Result::ok);
-    let Some(driver) = driver.filter(|_| is_wanted && facts.waits()) else { return Vec::new() };
-    let parameters = &class.tree()["parameters"];
+    let csi_driver = cache.get(CSI_DRIVERS, &ObjectKey::new("", &*facts.provisioner));
+    let is_tracked =
+        csi_driver.is_some_and(|driver| driver.facts::<CsiDriver>().has_storage_capacity());
+    if !is_tracked || !facts.waits() {
+        return Vec::new();
+    }
+    let Some(Ok(driver)) = Driver::of(cache, &facts.provisioner) else { return Vec::new() };
+
+    let tree = class.tree();
+    let parameters = api::StorageClass(&tree).parameters();
     let parameters = if parameters.is_object() { parameters.clone() } else { json!({}) };
-    let ask = |callee: &Callee<'_>, place: &Segments| {
-        let place = json!({"segments": place});
-        callee.call("GetCapacity", json!({"parameters": parameters, "accessible_topology": place}))
-    };
-    let places = topology_segments(&driver).into_iter().filter_map(|(place, node)| {
-        let callee = driver.on(&node).ok()?;
-        let can = callee.capabilities.controller_can("GET_CAPACITY");
-        can.then(|| (place.clone(), ask(&callee, &place)))
-    });
-    places.collect()
+
+    let mut calls = Vec::new();
+    for (segments, node) in topology_segments(&driver) {
+        if let Ok(callee) = driver.callee_on(&node)
+            && callee.capabilities.controller_can("GET_CAPACITY")
+        {
+            let topology = json!({"segments": segments});
+            let request = json!({"parameters": parameters, "accessible_topology": topology});
+            calls.push((segments, callee.call("GetCapacity", request)));
+        }
+    }
+    calls
 }
 
 /// The topology segments of a driver's nodes, each with one node in it.
-fn topology_segments(driver: &Controller<'_>) -> Vec<(Segments, String)> {
+fn topology_segments(driver: &Driver<'_>) -> Vec<(Segments, String)> {
     let mut found: Vec<(Segments, String)> = Vec::new();
-    for row in driver.view.by_index(CSI_NODES, &BY_DRIVER, driver.driver) {
-        let Some(node) = driver.view.get(NODES, &row.key) else { continue };
-        let keys = topology_keys(row.facts(), driver.driver);
-        let place = place(&node.meta.labels, keys.into_iter()).filter(|own| !own.is_empty());
+    for csi_node in driver.cache.by_index(CSI_NODES, &BY_DRIVER, driver.name) {
+        let Some(node) = driver.cache.get(NODES, &csi_node.key) else { continue };
+        let keys = topology_keys(csi_node.facts(), driver.name);
+        let place =
+            place(&node.meta.labels, keys.into_iter()).filter(|segments| !segments.is_empty());
         found.extend(place.map(|place| (place, node.key.name.clone())));
     }
     found.sort();
@@ -135,26 +152,34 @@ fn topology_segments(driver: &Controller<'_>) -> Vec<(Segments, String)> {
     found
 }
 
-fn capacity(class: Option<&CachedObject>, place: &Segments, (name, room): (&str, &Value)) -> Value {
+fn new_capacity(
+    class: Option<&CachedObject>,
+    place: &Segments,
+    name: &str,
+    response: &Value,
+) -> Value {
     let size = |size: &Value| size.as_i64().map(size_of);
     let driver = class.map(|class| &*class.facts::<StorageClass>().provisioner);
+
     json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSIStorageCapacity",
         "metadata": {"name": name, "namespace": NAMESPACE,
             "labels": {DRIVER: driver, MANAGED_BY: OURS}},
         "storageClassName": class.map(|class| &class.key.name),
         "nodeTopology": {"matchLabels": place},
-        "capacity": size(&room["available_capacity"]),
-        "maximumVolumeSize": size(&room["maximum_volume_size"]["value"])})
+        "capacity": size(&response["available_capacity"]),
+        "maximumVolumeSize": size(&response["maximum_volume_size"]["value"])})
 }
 
 /// Creates or updates a CSIStorageCapacity, if it changed.
-fn write(known: Option<&CachedObject>, object: Value) -> Option<Write> {
-    let Some(row) = known else { return Some(Write::create(CAPACITIES, NAMESPACE, object)) };
-    let mut tree = row.tree();
+fn create_or_update(existing: Option<&CachedObject>, object: Value) -> Option<Write> {
+    let Some(capacity) = existing else {
+        return Some(Write::create(CAPACITIES, NAMESPACE, object));
+    };
+    let mut tree = capacity.tree();
     let fields = ["capacity", "maximumVolumeSize"];
     if fields.iter().all(|field| tree[field] == object[field]) {
         return None;
     }
     fields.iter().for_each(|field| tree[field] = object[field].clone());
-    Some(Write::put_exact(CAPACITIES, row, "", tree))
+    Some(Write::put_exact(CAPACITIES, capacity, "", tree))
 }

@@ -24,7 +24,7 @@ use knarr_csi_core::{
 };
 use knarr_json_core::Value;
 use knarr_pod_api_core::storage::PersistentVolume;
-use knarr_reconcile_core::{Ask, CachedObject, Ctx, Delta, Index, InformerCache};
+use knarr_reconcile_core::{Ask, CachedObject, Ctx, Delta, Index, InformerCache, Plan};
 
 use crate::facts::Node;
 use crate::fields::{CSI_DRIVERS, NODES};
@@ -35,7 +35,7 @@ const ATTRIBUTES_CLASSES: Resource = Resource::new("storage.k8s.io/v1", "volumea
 /// The initial back-off, as the sidecars' `--retry-interval-start`.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 /// The back-off after an infeasible request, as the sidecars' `--retry-interval-max`.
-const HOPELESS: Duration = Duration::from_secs(300);
+const INFEASIBLE_RETRY: Duration = Duration::from_secs(300);
 
 /// Finds CSINodes by their drivers.
 const BY_DRIVER: Index = Index { name: "driver", values: drivers };
@@ -46,17 +46,17 @@ fn drivers(csi_node: &CachedObject) -> Vec<String> {
 
 /// The drivers of a CSINode whose capabilities changed.
 fn changed_drivers(delta: &Delta<'_>) -> Vec<String> {
-    let of =
-        |row: Option<&CachedObject>| row.map(|row| capabilities(row.facts())).unwrap_or_default();
-    let (old, new): (BTreeMap<String, DriverCapabilities>, BTreeMap<_, _>) =
-        (of(delta.old), of(delta.new));
-    new.into_iter().filter(|(name, own)| old.get(name) != Some(own)).map(|(name, _)| name).collect()
+    let old: BTreeMap<String, DriverCapabilities> =
+        delta.old.map(|csi_node| capabilities(csi_node.facts())).unwrap_or_default();
+    let new = delta.new.map(|csi_node| capabilities(csi_node.facts())).unwrap_or_default();
+    let changed = new.into_iter().filter(|(name, current)| old.get(name) != Some(current));
+    changed.map(|(name, _)| name).collect()
 }
 
 /// A driver whose Controller service knarr calls in place of sidecars.
-struct Controller<'a> {
-    view: &'a InformerCache,
-    driver: &'a str,
+struct Driver<'a> {
+    cache: &'a InformerCache,
+    name: &'a str,
     mode: ControllerMode,
     nodes: LabelSelector,
 }
@@ -69,46 +69,46 @@ struct Callee<'a> {
     capabilities: DriverCapabilities,
 }
 
-impl<'a> Controller<'a> {
+impl<'a> Driver<'a> {
     /// `None` if there is no CSIDriver object, or it leaves the calls to the driver's sidecars.
-    fn of(view: &'a InformerCache, driver: &'a str) -> Option<Result<Self, String>> {
-        let row = view.get(CSI_DRIVERS, &ObjectKey::new("", driver))?;
-        let said = row.facts::<CsiDriver>().controller()?;
-        Some(said.map(|(mode, nodes)| Self { view, driver, mode, nodes }))
+    fn of(cache: &'a InformerCache, driver: &'a str) -> Option<Result<Self, String>> {
+        let csi_driver = cache.get(CSI_DRIVERS, &ObjectKey::new("", driver))?;
+        let setting = csi_driver.facts::<CsiDriver>().controller()?;
+        Some(setting.map(|(mode, nodes)| Self { cache, name: driver, mode, nodes }))
     }
 
     /// The instances that have a Controller service, ordered by node name.
     fn callees(&self) -> impl Iterator<Item = Callee<'a>> + '_ {
-        let nodes = self.view.by_index(CSI_NODES, &BY_DRIVER, self.driver);
-        nodes.filter_map(|row| {
-            let node = self.view.get(NODES, &row.key)?;
-            let csi_node = row.facts::<Value>();
-            let capabilities = capabilities(csi_node).remove(self.driver)?;
+        let nodes = self.cache.by_index(CSI_NODES, &BY_DRIVER, self.name);
+        nodes.filter_map(|cached_csi_node| {
+            let node = self.cache.get(NODES, &cached_csi_node.key)?;
+            let csi_node = cached_csi_node.facts::<Value>();
+            let capabilities = capabilities(csi_node).remove(self.name)?;
             let is_allowed = self.nodes.matches_map(&node.meta.labels);
-            let is_there = is_allowed && !capabilities.has_controller_elsewhere();
-            is_there.then_some(Callee { driver: self.driver, node, csi_node, capabilities })
+            let serves = is_allowed && !capabilities.has_controller_elsewhere();
+            serves.then_some(Callee { driver: self.name, node, csi_node, capabilities })
         })
     }
 
     /// Picks the same node for as long as it is ready, because a driver may keep state about
     /// pending operations.
-    fn first(&self, will_do: impl Fn(&Callee<'a>) -> bool) -> Result<Callee<'a>, String> {
-        let mut other = None;
-        for callee in self.callees().filter(will_do) {
+    fn first(&self, is_eligible: impl Fn(&Callee<'a>) -> bool) -> Result<Callee<'a>, String> {
+        let mut not_ready = None;
+        for callee in self.callees().filter(is_eligible) {
             if Node::of(callee.node).ready {
                 return Ok(callee);
             }
-            other = other.or(Some(callee));
+            not_ready = not_ready.or(Some(callee));
         }
-        other.ok_or_else(|| self.missing())
+        not_ready.ok_or_else(|| self.missing())
     }
 
     fn missing(&self) -> String {
-        format!("no node serves the controller of CSI driver {}", self.driver)
+        format!("no node serves the controller of CSI driver {}", self.name)
     }
 
     /// The instance to call for a volume on a node.
-    fn on(&self, node: &str) -> Result<Callee<'a>, String> {
+    fn callee_on(&self, node: &str) -> Result<Callee<'a>, String> {
         match self.mode {
             ControllerMode::Central => self.first(|_| true),
             ControllerMode::Local => self.first(|callee| callee.node.key.name == node),
@@ -116,7 +116,7 @@ impl<'a> Controller<'a> {
     }
 
     /// The instance to call for a PersistentVolume.
-    fn of_volume(&self, volume: &CachedObject) -> Result<Callee<'a>, String> {
+    fn callee_for(&self, volume: &CachedObject) -> Result<Callee<'a>, String> {
         let affinity = &volume.facts::<PersistentVolume>().node_affinity;
         let reaches = |node: &CachedObject| {
             let label = |name: &str| node.meta.labels.get(name).map(String::as_str);
@@ -137,7 +137,10 @@ impl Callee<'_> {
 }
 
 /// The CSI request and its response, if the key's previous plan called this method.
-fn answered<'a>(ctx: &Ctx<'a>, method: &str) -> Option<(&'a Value, Result<&'a Value, CallError>)> {
+fn response_to<'a>(
+    ctx: &Ctx<'a>,
+    method: &str,
+) -> Option<(&'a Value, Result<&'a Value, CallError>)> {
     ctx.answers.iter().find_map(|(ask, answer)| match ask {
         Ask::Post { path, body } if path.ends_with(&format!("/{method}")) => {
             Some((body, CallError::check(answer)))
@@ -149,6 +152,12 @@ fn answered<'a>(ctx: &Ctx<'a>, method: &str) -> Option<(&'a Value, Result<&'a Va
 /// The request that reads a Secret.
 fn secret(key: &ObjectKey) -> Ask {
     Ask::get(SECRETS, key.clone())
+}
+
+/// The plan that reads a Secret; `None` if there is none to read, or it has been read.
+fn ask_for_secret(ctx: &Ctx<'_>, key: Option<&ObjectKey>) -> Option<Plan> {
+    let ask = secret(key?);
+    ctx.answer(&ask).is_none().then(|| Plan::ask([ask].into()))
 }
 
 /// The data of a Secret that was requested with [`secret`].
@@ -164,16 +173,17 @@ fn read_secret(ctx: &Ctx<'_>, key: Option<&ObjectKey>) -> Result<BTreeMap<String
     }
 }
 
-pub(crate) fn with_finalizer(row: &CachedObject, finalizer: &str) -> Value {
-    let mut tree = row.tree();
-    let all = row.meta.finalizers.iter().map(|own| &**own).chain([finalizer]);
-    tree["metadata"]["finalizers"] = all.collect();
+pub(crate) fn with_finalizer(object: &CachedObject, finalizer: &str) -> Value {
+    let mut tree = object.tree();
+    let finalizers = object.meta.finalizers.iter().map(|name| &**name).chain([finalizer]);
+    tree["metadata"]["finalizers"] = finalizers.collect();
     tree
 }
 
-pub(crate) fn without_finalizer(row: &CachedObject, finalizer: &str) -> Value {
-    let mut tree = row.tree();
-    let others = row.meta.finalizers.iter().map(|own| &**own).filter(|own| *own != finalizer);
+pub(crate) fn without_finalizer(object: &CachedObject, finalizer: &str) -> Value {
+    let mut tree = object.tree();
+    let others =
+        object.meta.finalizers.iter().map(|name| &**name).filter(|name| *name != finalizer);
     tree["metadata"]["finalizers"] = others.collect();
     tree
 }

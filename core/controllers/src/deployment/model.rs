@@ -8,7 +8,8 @@ use jiff::Timestamp;
 use knarr_json_core::Value;
 use knarr_reconcile_core::{CachedObject, Ctx, Event, EventKind, Plan, Write, WriteEvent};
 
-use crate::fields::{REPLICA_SETS, int, scaled_up, text};
+use crate::api;
+use crate::fields::{REPLICA_SETS, scaled_up};
 
 pub(super) const HASH: &str = "pod-template-hash";
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -18,7 +19,7 @@ pub(super) const MAX: &str = "deployment.kubernetes.io/max-replicas";
 const NEVER: i64 = i32::MAX as i64;
 
 pub(super) struct Deployment<'a> {
-    pub(super) row: &'a CachedObject,
+    pub(super) object: &'a CachedObject,
     pub(super) ctx: &'a Ctx<'a>,
     pub(super) tree: Value,
     pub(super) replicas: i64,
@@ -33,48 +34,48 @@ pub(super) struct Deployment<'a> {
 }
 
 impl<'a> Deployment<'a> {
-    pub(super) fn read(row: &'a CachedObject, ctx: &'a Ctx<'a>) -> Self {
-        let tree = row.tree();
-        let replicas = int(&tree, "/spec/replicas").unwrap_or(1);
-        let rolling = text(&tree, "/spec/strategy/type") != "Recreate";
-        let bound = |field: &str, round: Round| {
-            let bound = &tree["spec"]["strategy"]["rollingUpdate"][field];
-            if rolling { scaled(bound, replicas, round) } else { 0 }
-        };
-        let surge = bound("maxSurge", Round::Up);
-        let unavailable = match bound("maxUnavailable", Round::Down) {
+    pub(super) fn read(object: &'a CachedObject, ctx: &'a Ctx<'a>) -> Self {
+        let tree = object.tree();
+        let spec = api::Deployment(&tree).spec();
+        let replicas = spec.replicas().unwrap_or(1);
+
+        let rolling = spec.strategy().type_() != "Recreate";
+        let limits = spec.strategy().rolling_update();
+        let resolve = |limit, round| if rolling { scaled(limit, replicas, round) } else { 0 };
+        let surge = resolve(limits.max_surge(), Round::Up);
+        let unavailable = match resolve(limits.max_unavailable(), Round::Down) {
             // The rollout would stall if `maxSurge` and `maxUnavailable` were both zero. Validation
             // rejects that, but percentages can round to it.
             0 if rolling && surge == 0 => 1,
             number => number,
         };
+
         let limited = |number: &i64| *number != NEVER;
         Self {
-            row,
+            object,
             ctx,
             replicas,
             rolling,
             surge,
             unavailable: unavailable.min(replicas),
-            min_ready: int(&tree, "/spec/minReadySeconds").unwrap_or(0),
-            deadline: int(&tree, "/spec/progressDeadlineSeconds").filter(limited),
-            history: int(&tree, "/spec/revisionHistoryLimit").filter(limited),
-            paused: tree["spec"]["paused"] == true,
+            min_ready: spec.min_ready_seconds().unwrap_or(0),
+            deadline: spec.progress_deadline_seconds().filter(limited),
+            history: spec.revision_history_limit().filter(limited),
+            paused: spec.paused(),
             tree,
         }
     }
 
     pub(super) fn name(&self) -> &str {
-        &self.row.key.name
+        &self.object.key.name
     }
 
     pub(super) fn event(&self, kind: EventKind, reason: &'static str, message: String) -> Event {
-        Event::about(self.row, "apps/v1", "Deployment", kind, reason, message)
+        Event::about(self.object, "apps/v1", "Deployment", kind, reason, message)
     }
 
-    /// A count from its status.
-    pub(super) fn status(&self, field: &str) -> i64 {
-        self.tree["status"][field].as_i64().unwrap_or(0)
+    pub(super) fn view(&self) -> api::Deployment<'_> {
+        api::Deployment(&self.tree)
     }
 }
 
@@ -95,47 +96,51 @@ fn scaled(bound: &Value, total: i64, round: Round) -> i64 {
 }
 
 /// A ReplicaSet; changes are made to the tree and written once at the end.
-pub(super) struct Set<'a> {
-    pub(super) row: &'a CachedObject,
+pub(super) struct ReplicaSet<'a> {
+    pub(super) object: &'a CachedObject,
     pub(super) tree: Value,
     pub(super) replicas: i64,
     pub(super) changed: bool,
 }
 
-impl<'a> Set<'a> {
-    fn read(row: &'a CachedObject) -> Self {
-        let tree = row.tree();
-        let replicas = int(&tree, "/spec/replicas").unwrap_or(1);
-        Self { row, tree, replicas, changed: false }
+impl<'a> ReplicaSet<'a> {
+    fn read(object: &'a CachedObject) -> Self {
+        let tree = object.tree();
+        let replicas = api::ReplicaSet(&tree).spec().replicas().unwrap_or(1);
+        Self { object, tree, replicas, changed: false }
     }
 
     pub(super) fn name(&self) -> &str {
-        &self.row.key.name
+        &self.object.key.name
     }
 
-    pub(super) fn status(&self, field: &str) -> i64 {
-        self.tree["status"][field].as_i64().unwrap_or(0)
+    pub(super) fn view(&self) -> api::ReplicaSet<'_> {
+        api::ReplicaSet(&self.tree)
+    }
+
+    pub(super) fn status(&self) -> api::ReplicaSetStatus<'_> {
+        self.view().status()
     }
 
     /// Whether `status.observedGeneration` has caught up with the spec.
     pub(super) fn is_observed(&self) -> bool {
-        self.status("observedGeneration") >= int(&self.tree, "/metadata/generation").unwrap_or(0)
+        self.status().observed_generation() >= self.view().metadata().generation().unwrap_or(0)
     }
 
     /// The number of available Pods that will not be deleted. A status from before the last
     /// scale-down overcounts, and upstream's ReplicaSet controller also counts Pods that it is
     /// deleting.
     pub(super) fn available(&self) -> i64 {
-        if self.is_observed() { self.status("availableReplicas").min(self.replicas) } else { 0 }
+        if self.is_observed() { self.status().available_replicas().min(self.replicas) } else { 0 }
     }
 
     /// The desired Pods that its status does not report as available.
     pub(super) fn unhealthy(&self) -> i64 {
-        self.replicas - self.status("availableReplicas")
+        self.replicas - self.status().available_replicas()
     }
 
     pub(super) fn annotation(&self, key: &str) -> Option<&str> {
-        self.tree["metadata"]["annotations"][key].as_str()
+        self.view().metadata().annotations()[key].as_str()
     }
 
     pub(super) fn number(&self, key: &str) -> Option<i64> {
@@ -155,7 +160,7 @@ impl<'a> Set<'a> {
     }
 
     pub(super) fn age(&self) -> (Option<Timestamp>, &str) {
-        (self.row.meta.creation_timestamp, self.name())
+        (self.object.meta.creation_timestamp, self.name())
     }
 }
 
@@ -165,31 +170,32 @@ pub(super) struct Rollout<'a> {
     /// The Deployment's controller owner reference.
     pub(super) owner: Value,
     /// The ReplicaSet with the Deployment's current template.
-    pub(super) new: Option<Set<'a>>,
+    pub(super) new: Option<ReplicaSet<'a>>,
     /// The other ReplicaSets, oldest first.
-    pub(super) old: Vec<Set<'a>>,
+    pub(super) old: Vec<ReplicaSet<'a>>,
     pub(super) events: Vec<WriteEvent>,
 }
 
 impl<'a> Rollout<'a> {
     pub(super) fn new(
         deployment: Deployment<'a>,
-        rows: Vec<&'a CachedObject>,
+        replica_sets: Vec<&'a CachedObject>,
         owner: Value,
     ) -> Self {
-        let mut old: Vec<Set<'a>> = rows.into_iter().map(Set::read).collect();
+        let mut old: Vec<ReplicaSet<'a>> = replica_sets.into_iter().map(ReplicaSet::read).collect();
         old.sort_by(|a, b| a.age().cmp(&b.age()));
-        let template = plain(&deployment.tree["spec"]["template"]);
-        let new = old.iter().position(|set| plain(&set.tree["spec"]["template"]) == template);
+
+        let template = without_hash(deployment.view().spec().template());
+        let new = old.iter().position(|set| without_hash(set.view().spec().template()) == template);
         let new = new.map(|at| old.remove(at));
         Self { deployment, owner, new, old, events: Vec::new() }
     }
 
-    pub(super) fn sets(&self) -> impl Iterator<Item = &Set<'a>> {
+    pub(super) fn sets(&self) -> impl Iterator<Item = &ReplicaSet<'a>> {
         self.old.iter().chain(&self.new)
     }
 
-    pub(super) fn sum(&self, what: impl Fn(&Set<'a>) -> i64) -> i64 {
+    pub(super) fn sum(&self, what: impl Fn(&ReplicaSet<'a>) -> i64) -> i64 {
         self.sets().map(what).sum()
     }
 
@@ -198,39 +204,38 @@ impl<'a> Rollout<'a> {
         self.sum(|set| set.replicas)
     }
 
-    pub(super) fn status_sum(&self, field: &str) -> i64 {
-        self.sum(|set| set.status(field))
-    }
-
     /// Whether the status shows all Pods updated and available, and no old Pod.
-    pub(super) fn complete(&self, status: &Value) -> bool {
-        let count = |field: &str| status[field].as_i64().unwrap_or(0);
-        let all = self.deployment.replicas;
-        count("updatedReplicas") == all
-            && count("replicas") == all
-            && count("availableReplicas") == all
-            && count("observedGeneration")
-                >= int(&self.deployment.tree, "/metadata/generation").unwrap_or(0)
+    pub(super) fn is_complete(&self, status: api::DeploymentStatus<'_>) -> bool {
+        let desired = self.deployment.replicas;
+        let generation = self.deployment.view().metadata().generation().unwrap_or(0);
+        status.updated_replicas() == desired
+            && status.replicas() == desired
+            && status.available_replicas() == desired
+            && status.observed_generation() >= generation
     }
 
     /// Scales a ReplicaSet, and records the Deployment's replicas in its annotations.
     pub(super) fn resize(
         deployment: &Deployment<'_>,
         events: &mut Vec<WriteEvent>,
-        set: &mut Set<'a>,
+        set: &mut ReplicaSet<'a>,
         to: i64,
     ) {
         let from = set.replicas;
         if from != to {
-            let way = if from < to { "up" } else { "down" };
+            let direction = if from < to { "up" } else { "down" };
             let name = set.name();
-            let message = format!("Scaled {way} replica set {name} from {from} to {to}");
+            let message = format!("Scaled {direction} replica set {name} from {from} to {to}");
             let event = deployment.event(EventKind::Normal, "ScalingReplicaSet", message);
-            let write = Write::put_exact(REPLICA_SETS, set.row, "", Value::Null);
+            // This write only names the Event's target. `changes` makes the real one.
+            let write = Write::put_exact(REPLICA_SETS, set.object, "", Value::Null);
             events.push(write.reported_by(event));
+
             set.tree["spec"]["replicas"] = to.into();
-            (set.replicas, set.changed) = (to, true);
+            set.replicas = to;
+            set.changed = true;
         }
+
         set.annotate(DESIRED, &deployment.replicas.to_string());
         set.annotate(MAX, &(deployment.replicas + deployment.surge).to_string());
     }
@@ -239,7 +244,7 @@ impl<'a> Rollout<'a> {
     pub(super) fn changes(&mut self) -> Option<Plan> {
         let changed = self.sets().filter(|set| set.changed);
         let writes: Vec<Write> = changed
-            .map(|set| Write::put_exact(REPLICA_SETS, set.row, "", set.tree.clone()))
+            .map(|set| Write::put_exact(REPLICA_SETS, set.object, "", set.tree.clone()))
             .collect();
         let write_events = core::mem::take(&mut self.events);
         (!writes.is_empty()).then(|| Plan { write_events, ..Plan::writes(writes) })
@@ -247,8 +252,8 @@ impl<'a> Rollout<'a> {
 }
 
 /// A Pod template without the `pod-template-hash` label.
-fn plain(template: &Value) -> Value {
-    let mut template = template.clone();
+fn without_hash(template: api::PodTemplateSpec<'_>) -> Value {
+    let mut template = template.json().clone();
     if let Some(labels) = template.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
         labels.remove(HASH);
     }

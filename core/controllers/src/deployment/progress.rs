@@ -10,63 +10,76 @@ use knarr_reconcile_core::{Plan, Write};
 
 use super::model::Rollout;
 use super::rollout::failure;
-use crate::conditions;
-use crate::fields::{DEPLOYMENTS, count, int, text, time};
+use crate::fields::{DEPLOYMENTS, omit_zero};
+use crate::{api, conditions};
 
 const PROGRESSING: &str = "Progressing";
 const DONE: &str = "NewReplicaSetAvailable";
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
+
+fn find_progressing(conditions: &[Value]) -> Option<api::DeploymentCondition<'_>> {
+    conditions::find(conditions, PROGRESSING).map(api::DeploymentCondition)
+}
 
 impl Rollout<'_> {
     /// Updates the Progressing condition on pause and resume, so that paused time does not count
     /// towards the deadline.
     pub(super) fn paused_condition(&self) -> Option<Plan> {
         self.deployment.deadline?;
-        let mut all = self.conditions();
-        let reason = conditions::find(&all, PROGRESSING).map(|c| text(c, "/reason"));
-        let (reason, message) = match (reason, self.deployment.paused) {
-            (Some(TIMED_OUT), _) => return None,
-            (Some("DeploymentPaused"), false) => ("DeploymentResumed", "Deployment is resumed"),
-            (Some("DeploymentPaused"), true) | (_, false) => return None,
-            (_, true) => ("DeploymentPaused", "Deployment is paused"),
+        let mut conditions = self.conditions();
+        let reason = find_progressing(&conditions).map(|condition| condition.reason());
+        let was_paused = reason == Some("DeploymentPaused");
+        if reason == Some(TIMED_OUT) || was_paused == self.deployment.paused {
+            return None;
+        }
+
+        let (reason, message) = if self.deployment.paused {
+            ("DeploymentPaused", "Deployment is paused")
+        } else {
+            ("DeploymentResumed", "Deployment is resumed")
         };
+
         let ctx = self.deployment.ctx;
-        conditions::set(&mut all, conditions::new(ctx, PROGRESSING, "Unknown", reason, message));
-        self.write_conditions(all)
+        conditions::set(
+            &mut conditions,
+            conditions::new(ctx, PROGRESSING, "Unknown", reason, message),
+        );
+        self.write_conditions(conditions)
     }
 
     /// The status counts. Zeros are omitted, as upstream.
     fn counts(&self) -> Value {
-        let available = self.status_sum("availableReplicas");
+        let available = self.sum(|set| set.status().available_replicas());
         let unavailable = (self.total() - available).max(0);
-        let updated = self.new.as_ref().map_or(0, |set| set.status("replicas"));
+        let updated = self.new.as_ref().map_or(0, |set| set.status().replicas());
+
         json!({
             "observedGeneration":
-                count(int(&self.deployment.tree, "/metadata/generation").unwrap_or(0)),
-            "replicas": count(self.status_sum("replicas")),
-            "updatedReplicas": count(updated),
-            "readyReplicas": count(self.status_sum("readyReplicas")),
-            "availableReplicas": count(available),
-            "unavailableReplicas": count(unavailable),
+                omit_zero(self.deployment.view().metadata().generation().unwrap_or(0)),
+            "replicas": omit_zero(self.sum(|set| set.status().replicas())),
+            "updatedReplicas": omit_zero(updated),
+            "readyReplicas": omit_zero(self.sum(|set| set.status().ready_replicas())),
+            "availableReplicas": omit_zero(available),
+            "unavailableReplicas": omit_zero(unavailable),
             "terminatingReplicas": self.terminating(),
         })
     }
 
     /// The number of terminating Pods; null while a ReplicaSet does not report it.
     fn terminating(&self) -> Value {
-        let unsaid = |set: &super::model::Set<'_>| {
-            set.tree["status"]["terminatingReplicas"].is_null()
-                && set.status("observedGeneration") != 0
+        let is_unreported = |set: &super::model::ReplicaSet<'_>| {
+            set.status().terminating_replicas().is_none() && set.status().observed_generation() != 0
         };
-        match self.sets().any(unsaid) {
+        match self.sets().any(is_unreported) {
             true => Value::Null,
-            false => self.status_sum("terminatingReplicas").into(),
+            false => self.sum(|set| set.status().terminating_replicas().unwrap_or(0)).into(),
         }
     }
 
-    fn availability(&self, all: &mut Vec<Value>) {
-        let enough = self.deployment.replicas - self.deployment.unavailable;
-        let (status, reason, message) = match self.status_sum("availableReplicas") >= enough {
+    fn set_available(&self, conditions: &mut Vec<Value>) {
+        let min_available = self.deployment.replicas - self.deployment.unavailable;
+        let available = self.sum(|set| set.status().available_replicas());
+        let (status, reason, message) = match available >= min_available {
             true => ("True", "MinimumReplicasAvailable", "Deployment has minimum availability."),
             false => (
                 "False",
@@ -74,42 +87,47 @@ impl Rollout<'_> {
                 "Deployment does not have minimum availability.",
             ),
         };
+
         let ctx = self.deployment.ctx;
-        conditions::set(all, conditions::new(ctx, "Available", status, reason, message));
+        conditions::set(conditions, conditions::new(ctx, "Available", status, reason, message));
     }
 
     /// Updates the status but not the Progressing condition: while paused, scaling or terminating.
     pub(super) fn plain_status(&self) -> Plan {
-        let mut all = self.conditions();
-        self.availability(&mut all);
-        self.write(self.counts(), all)
+        let mut conditions = self.conditions();
+        self.set_available(&mut conditions);
+        self.write(self.counts(), conditions)
     }
 
-    fn write(&self, mut status: Value, all: Vec<Value>) -> Plan {
-        status["conditions"] = all.into();
-        let write = Write::status(DEPLOYMENTS, self.deployment.row, &status);
+    fn write(&self, mut status: Value, conditions: Vec<Value>) -> Plan {
+        status["conditions"] = conditions.into();
+        let write = Write::status(DEPLOYMENTS, self.deployment.object, &status);
         Plan::writes(write.into_iter().collect())
     }
 
     /// Updates the status and the Progressing condition.
     pub(super) fn rollout_status(&self) -> Plan {
-        let counts = self.counts();
-        let mut all = self.conditions();
-        self.availability(&mut all);
+        let status = self.counts();
+        let counts = api::DeploymentStatus(&status);
+
+        let mut conditions = self.conditions();
+        self.set_available(&mut conditions);
         if self.deployment.deadline.is_none() {
-            conditions::remove(&mut all, PROGRESSING);
-        } else if !self.completed_before(&counts) {
-            self.judge(&counts, &mut all);
+            conditions::remove(&mut conditions, PROGRESSING);
+        } else if !self.completed_before(counts) {
+            self.set_progressing(counts, &mut conditions);
         }
+
         match self.new.iter().chain(&self.old).find_map(failure) {
             Some(mut failure) => {
                 failure["lastUpdateTime"] = failure["lastTransitionTime"].clone();
-                conditions::set(&mut all, failure);
+                conditions::set(&mut conditions, failure);
             }
-            None => conditions::remove(&mut all, "ReplicaFailure"),
+            None => conditions::remove(&mut conditions, "ReplicaFailure"),
         }
-        let complete = self.complete(&counts);
-        let plan = self.write(counts, all);
+
+        let complete = self.is_complete(counts);
+        let plan = self.write(status, conditions);
         match self.deadline_in().filter(|_| !complete) {
             Some(wait) => plan.again_after(wait),
             None => plan,
@@ -117,13 +135,14 @@ impl Rollout<'_> {
     }
 
     /// Whether the rollout was already complete and has no old Pods.
-    fn completed_before(&self, counts: &Value) -> bool {
+    fn completed_before(&self, counts: api::DeploymentStatus<'_>) -> bool {
         let conditions = self.conditions();
-        let done = conditions::find(&conditions, PROGRESSING).is_some_and(|c| c["reason"] == DONE);
-        done && counts["replicas"] == counts["updatedReplicas"]
+        let done =
+            find_progressing(&conditions).is_some_and(|condition| condition.reason() == DONE);
+        done && counts.replicas() == counts.updated_replicas()
     }
 
-    fn judge(&self, counts: &Value, all: &mut Vec<Value>) {
+    fn set_progressing(&self, counts: api::DeploymentStatus<'_>, conditions: &mut Vec<Value>) {
         let ctx = self.deployment.ctx;
         let subject = match &self.new {
             Some(set) => format!("ReplicaSet \"{}\"", set.name()),
@@ -132,76 +151,77 @@ impl Rollout<'_> {
         let condition = |status, reason, message: &str| {
             conditions::new(ctx, PROGRESSING, status, reason, &format!("{subject} {message}"))
         };
-        if self.complete(counts) {
-            conditions::set(all, condition("True", DONE, "has successfully progressed."));
+
+        if self.is_complete(counts) {
+            conditions::set(conditions, condition("True", DONE, "has successfully progressed."));
         } else if self.progressed(counts) {
             let mut new = condition("True", "ReplicaSetUpdated", "is progressing.");
             // Any progress restarts the deadline, even if the condition is otherwise unchanged.
-            if let Some(old) = conditions::find(all, PROGRESSING)
-                && old["status"] == "True"
+            if let Some(old) = conditions::find(conditions, PROGRESSING)
+                && api::DeploymentCondition(old).status() == "True"
             {
                 new["lastTransitionTime"] = old["lastTransitionTime"].clone();
             }
-            conditions::remove(all, PROGRESSING);
-            all.push(new);
-        } else if self.timed_out(all) {
-            conditions::set(all, condition("False", TIMED_OUT, "has timed out progressing."));
+            conditions::remove(conditions, PROGRESSING);
+            conditions.push(new);
+        } else if self.timed_out(conditions) {
+            conditions::set(
+                conditions,
+                condition("False", TIMED_OUT, "has timed out progressing."),
+            );
         }
     }
 
     /// Whether there are more new, fewer old, more ready or more available Pods than before.
-    fn progressed(&self, counts: &Value) -> bool {
-        let before = |field: &str| match field {
-            "updatedReplicas" if self.status_predates_new_set() => 0,
-            field => self.deployment.status(field),
-        };
-        let after = |field: &str| counts[field].as_i64().unwrap_or(0);
-        let more = |field: &str| after(field) > before(field);
-        more("updatedReplicas")
-            || more("readyReplicas")
-            || more("availableReplicas")
-            || after("replicas") - after("updatedReplicas")
-                < before("replicas") - before("updatedReplicas")
+    fn progressed(&self, counts: api::DeploymentStatus<'_>) -> bool {
+        let before = self.deployment.view().status();
+        let updated_before =
+            if self.status_predates_new_set() { 0 } else { before.updated_replicas() };
+
+        counts.updated_replicas() > updated_before
+            || counts.ready_replicas() > before.ready_replicas()
+            || counts.available_replicas() > before.available_replicas()
+            || counts.replicas() - counts.updated_replicas() < before.replicas() - updated_before
     }
 
     /// Whether `status.updatedReplicas` may still count the previous template's Pods, because no
     /// progress of the new ReplicaSet has been recorded.
     fn status_predates_new_set(&self) -> bool {
-        let all = self.conditions();
-        let Some((condition, new)) = conditions::find(&all, PROGRESSING).zip(self.new.as_ref())
-        else {
+        let conditions = self.conditions();
+        let Some((condition, new)) = find_progressing(&conditions).zip(self.new.as_ref()) else {
             return false;
         };
-        let subject = text(condition, "/message").strip_prefix("ReplicaSet \"");
+
+        let subject = condition.message().strip_prefix("ReplicaSet \"");
         let subject = subject.and_then(|rest| rest.split('"').next());
-        condition["reason"] == "NewReplicaSetCreated"
+        condition.reason() == "NewReplicaSetCreated"
             || subject.is_some_and(|name| name != new.name())
     }
 
-    fn timed_out(&self, all: &[Value]) -> bool {
-        let reason = conditions::find(all, PROGRESSING).map(|c| text(c, "/reason"));
+    fn timed_out(&self, conditions: &[Value]) -> bool {
+        let reason = find_progressing(conditions).map(|condition| condition.reason());
         match reason {
             // A complete or timed-out rollout cannot time out.
             None | Some(DONE | TIMED_OUT) => false,
-            Some(_) => self.left(all).is_some_and(|left| left.is_negative()),
+            Some(_) => self.time_to_deadline(conditions).is_some_and(|left| left.is_negative()),
         }
     }
 
     /// The time until the progress deadline.
-    fn left(&self, all: &[Value]) -> Option<SignedDuration> {
-        let since = time(text(conditions::find(all, PROGRESSING)?, "/lastUpdateTime"))?;
+    fn time_to_deadline(&self, conditions: &[Value]) -> Option<SignedDuration> {
+        let since = find_progressing(conditions)?.last_update_time()?;
         let deadline = SignedDuration::from_secs(self.deployment.deadline?);
         Some(since.saturating_add(deadline).ok()?.duration_since(self.deployment.ctx.now))
     }
 
     /// The requeue delay for checking the progress deadline.
     fn deadline_in(&self) -> Option<Duration> {
-        let all = self.conditions();
-        let condition = conditions::find(&all, PROGRESSING)?;
-        if condition["reason"] == TIMED_OUT {
+        let conditions = self.conditions();
+        let condition = find_progressing(&conditions)?;
+        if condition.reason() == TIMED_OUT {
             return None;
         }
-        let left = self.left(&all)?.max(SignedDuration::ZERO);
+        let left = self.time_to_deadline(&conditions)?.max(SignedDuration::ZERO);
         Duration::try_from(left).ok().map(|left| left + Duration::from_secs(1))
     }
 }

@@ -30,21 +30,21 @@ pub(crate) struct VolumeAttachment {
 }
 
 impl VolumeAttachment {
-    pub(crate) fn of(row: &CachedObject) -> &Self {
-        row.facts()
+    pub(crate) fn of(attachment: &CachedObject) -> &Self {
+        attachment.facts()
     }
 }
 
 /// Finds VolumeAttachments by their node.
 pub(crate) const ATTACHED_TO: Index = Index {
     name: "attached to",
-    values: |row| [VolumeAttachment::of(row).node.to_string()].into(),
+    values: |attachment| [VolumeAttachment::of(attachment).node.to_string()].into(),
 };
 
 /// Finds VolumeAttachments by their PersistentVolume.
 pub(crate) const ATTACHMENTS_OF: Index = Index {
     name: "attachments of",
-    values: |row| [VolumeAttachment::of(row).volume.to_string()].into(),
+    values: |attachment| [VolumeAttachment::of(attachment).volume.to_string()].into(),
 };
 
 #[derive(Default, Deserialize)]

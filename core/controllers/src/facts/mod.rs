@@ -30,17 +30,21 @@ use knarr_reconcile_core::{CachedObject, Index, InformerCache};
 /// Finds objects by their controller's UID.
 pub(crate) const BY_CONTROLLER: Index = Index {
     name: "controller",
-    values: |row| row.meta.controller().map(|owner| owner.uid.to_string()).into_iter().collect(),
+    values: |object| {
+        object.meta.controller().map(|owner| owner.uid.to_string()).into_iter().collect()
+    },
 };
 /// Finds objects by the UID of any of their owners.
 pub(crate) const BY_OWNER: Index = Index {
     name: "owner",
-    values: |row| row.meta.owner_references.iter().map(|owner| owner.uid.to_string()).collect(),
+    values: |object| {
+        object.meta.owner_references.iter().map(|owner| owner.uid.to_string()).collect()
+    },
 };
 /// Finds the Pods of a node, by its name.
 pub(crate) const BY_NODE: Index = Index {
     name: "node",
-    values: |row| match &*Pod::of(row).node {
+    values: |pod| match &*Pod::of(pod).node {
         "" => Vec::new(),
         node => [node.to_string()].into(),
     },
@@ -49,17 +53,17 @@ pub(crate) const BY_NODE: Index = Index {
 /// Finds the Pods that use a PersistentVolumeClaim, by `NAMESPACE/NAME`.
 pub(crate) const BY_VOLUME_CLAIM: Index = Index {
     name: "volume claim",
-    values: |row| {
-        let claims = Pod::of(row).claims.iter();
-        claims.map(|claim| alloc::format!("{}/{claim}", row.key.namespace)).collect()
+    values: |pod| {
+        let claims = Pod::of(pod).claims.iter();
+        claims.map(|claim| alloc::format!("{}/{claim}", pod.key.namespace)).collect()
     },
 };
 
 /// The objects whose controller has this uid.
 pub(crate) fn controlled_by<'a>(
-    view: &'a InformerCache,
+    cache: &'a InformerCache,
     resource: Resource,
     uid: &str,
 ) -> impl Iterator<Item = &'a CachedObject> + use<'a> {
-    view.by_index(resource, &BY_CONTROLLER, uid)
+    cache.by_index(resource, &BY_CONTROLLER, uid)
 }

@@ -41,8 +41,8 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) fn of(row: &CachedObject) -> &Self {
-        row.facts()
+    pub(crate) fn of(node: &CachedObject) -> &Self {
+        node.facts()
     }
 
     /// Decodes the answer to a live read; `None` if there is no such Node.
@@ -149,12 +149,12 @@ impl Status {
     }
 
     fn entry_addresses(&self) -> Vec<Box<str>> {
-        let of = |kind: &str| -> Vec<Box<str>> {
-            let own = self.addresses.iter().filter(|address| address.kind == kind);
-            own.map(|address| address.address.clone()).collect()
+        let of_type = |kind: &str| -> Vec<Box<str>> {
+            let matching = self.addresses.iter().filter(|address| address.kind == kind);
+            matching.map(|address| address.address.clone()).collect()
         };
-        let external = of("ExternalIP");
-        if external.is_empty() { of("InternalIP") } else { external }
+        let external = of_type("ExternalIP");
+        if external.is_empty() { of_type("InternalIP") } else { external }
     }
 }
 
@@ -173,18 +173,32 @@ impl From<Object> for Node {
         pod_cidrs.retain(|cidr| !cidr.is_empty());
         pod_cidrs.sort();
         pod_cidrs.dedup();
-        let ready_is = |is| status.conditions.iter().any(|c| c.kind == "Ready" && c.status == is);
+
+        let ready_is = |value| {
+            status
+                .conditions
+                .iter()
+                .any(|condition| condition.kind == "Ready" && condition.status == value)
+        };
         Self {
             ready: ready_is("True"),
             unreachable: ready_is("Unknown"),
             pod_cidrs,
             taints: spec.taints,
-            addresses: status.addresses.iter().filter_map(|it| it.address.parse().ok()).collect(),
+            addresses: status
+                .addresses
+                .iter()
+                .filter_map(|entry| entry.address.parse().ok())
+                .collect(),
             entry_addresses: status.entry_addresses(),
             allocatable_millicores: status.allocatable_millicores().unwrap_or(0),
             kubelet_port: status.daemon_endpoints.kubelet_endpoint.port,
             managed_attach: metadata.annotations.contains_key(MANAGED_ATTACH),
-            volumes_attached: status.volumes_attached.into_iter().map(|own| own.name).collect(),
+            volumes_attached: status
+                .volumes_attached
+                .into_iter()
+                .map(|volume| volume.name)
+                .collect(),
             volumes_in_use: status.volumes_in_use,
         }
     }

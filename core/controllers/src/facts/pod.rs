@@ -75,8 +75,8 @@ pub(crate) struct Pod {
 }
 
 impl Pod {
-    pub(crate) fn of(row: &CachedObject) -> &Self {
-        row.facts()
+    pub(crate) fn of(pod: &CachedObject) -> &Self {
+        pod.facts()
     }
 
     /// Whether its phase is Succeeded or Failed.
@@ -211,49 +211,78 @@ struct ContainerStatus {
     restart_count: i32,
 }
 
-impl From<Object> for Pod {
-    fn from(Object { metadata, spec, status }: Object) -> Self {
-        let cost = metadata.annotations.get(DELETION_COST).and_then(|cost| cost.parse().ok());
-        let condition =
-            |kind| status.conditions.iter().find(|c| c.kind == kind && c.status == "True");
-        let ready = condition("Ready");
-        let statuses = status.container_statuses.iter().chain(&status.init_container_statuses);
-        let is_sidecar = |status: &&ContainerStatus| {
-            spec.init_containers.iter().any(|c| c.name == status.name && c.is_sidecar())
-        };
-        let sidecars = status.init_container_statuses.iter().filter(is_sidecar);
-        let restarts = status.container_statuses.iter().map(|status| status.restart_count).max();
-        let restarts = [restarts, sidecars.map(|status| status.restart_count).max()];
-        let sidecars = spec.init_containers.iter().filter(|container| container.is_sidecar());
-        let ports = spec.containers.iter().chain(sidecars).flat_map(|container| &container.ports);
+impl Spec {
+    fn sidecars(&self) -> impl Iterator<Item = &Container> {
+        self.init_containers.iter().filter(|container| container.is_sidecar())
+    }
+
+    fn named_ports(&self) -> Box<[NamedPort]> {
+        let containers = self.containers.iter().chain(self.sidecars());
+        let ports = containers.flat_map(|container| &container.ports);
         let named = ports.filter(|port| !port.name.is_empty()).map(|port| NamedPort {
             name: port.name.clone(),
             protocol: port.protocol.clone().unwrap_or_else(|| "TCP".into()),
             number: port.container_port,
         });
+        named.collect()
+    }
+}
+
+impl Status {
+    fn true_condition(&self, kind: &str) -> Option<&Condition> {
+        self.conditions
+            .iter()
+            .find(|condition| condition.kind == kind && condition.status == "True")
+    }
+}
+
+fn max_restarts<'a>(statuses: impl Iterator<Item = &'a ContainerStatus>) -> i32 {
+    statuses.map(|status| status.restart_count).max().unwrap_or_default()
+}
+
+impl From<Object> for Pod {
+    fn from(Object { metadata, spec, status }: Object) -> Self {
+        let cost = metadata.annotations.get(DELETION_COST).and_then(|cost| cost.parse().ok());
+        let ready = status.true_condition("Ready");
+        let ports = spec.named_ports();
+
+        let statuses = status.container_statuses.iter().chain(&status.init_container_statuses);
+        let sidecar_statuses = status
+            .init_container_statuses
+            .iter()
+            .filter(|status| spec.sidecars().any(|sidecar| sidecar.name == status.name));
+        let restarts =
+            [max_restarts(status.container_statuses.iter()), max_restarts(sidecar_statuses)];
+
         let claims = spec.volumes.into_iter().filter_map(|volume| match volume.ephemeral {
             Some(_) => Some(ephemeral_claim(&metadata.name, &volume.name).into()),
             None => volume.persistent_volume_claim.map(|claim| claim.claim_name),
         });
+
         let entries = spec.resource_claims.iter().chain(&status.resource_claim_statuses);
         let entries = entries.chain(&status.extended_resource_claim_status);
         let templates = spec
             .resource_claims
             .iter()
             .filter_map(|entry| entry.resource_claim_template_name.clone());
+
         Self {
             generation: metadata.generation,
             counted_fields: Once::new(),
-            resource_claims: entries.filter_map(|one| one.resource_claim_name.clone()).collect(),
+            resource_claims: entries
+                .filter_map(|entry| entry.resource_claim_name.clone())
+                .collect(),
             claim_templates: templates.collect(),
             claims: claims.collect(),
             ready: ready.map(|condition| Ready { since: condition.last_transition_time }),
-            ports: named.collect(),
+            ports,
             addresses: status.pod_ips.iter().filter_map(|ip| ip.ip.parse().ok()).collect(),
             deletion_cost: cost.unwrap_or(0),
-            restarts: restarts.map(Option::unwrap_or_default),
-            total_restarts: statuses.map(|it| it.restart_count).fold(0, i32::saturating_add),
-            is_disruption_target: condition("DisruptionTarget").is_some(),
+            restarts,
+            total_restarts: statuses
+                .map(|container| container.restart_count)
+                .fold(0, i32::saturating_add),
+            is_disruption_target: status.true_condition("DisruptionTarget").is_some(),
             phase: status.phase.unwrap_or_default(),
             node: spec.node_name,
             host_network: spec.host_network,

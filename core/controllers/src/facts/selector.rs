@@ -12,15 +12,15 @@ use knarr_reconcile_core::{CachedObject, Facts, Index, InformerCache, Key};
 
 /// Finds objects of a namespace by each of their labels.
 pub(crate) const BY_LABEL: Index =
-    Index { name: "label", values: |row| label_words(&row.key.namespace, row) };
+    Index { name: "label", values: |object| label_words(&object.key.namespace, object) };
 /// Like [`BY_LABEL`], but only for objects without a controller.
 pub(crate) const ORPHANS: Index = Index {
     name: "orphan",
-    values: |row| {
-        if row.meta.controller().is_some() {
+    values: |object| {
+        if object.meta.controller().is_some() {
             Vec::new()
         } else {
-            label_words(&row.key.namespace, row)
+            label_words(&object.key.namespace, object)
         }
     },
 };
@@ -32,22 +32,22 @@ pub(crate) trait Selects: Facts {
 
     fn selector(&self) -> Option<&LabelSelector>;
 
-    fn selects(&self, row: &CachedObject) -> bool {
+    fn selects(&self, object: &CachedObject) -> bool {
         let selector = self.selector().filter(|selector| !selector.is_empty());
-        selector.is_some_and(|selector| selector.matches_map(&row.meta.labels))
+        selector.is_some_and(|selector| selector.matches_map(&object.meta.labels))
     }
 }
 
 /// The objects of a resource whose selector matches this object.
 pub(crate) fn selecting<T: Selects>(
-    view: &InformerCache,
+    cache: &InformerCache,
     resource: Resource,
-    row: &CachedObject,
+    object: &CachedObject,
 ) -> Vec<Key> {
     let mut keys = Vec::new();
-    for word in label_words(&row.key.namespace, row) {
-        let found = view.by_index(resource, &T::BY_SELECTOR, &word);
-        let found = found.filter(|found| found.facts::<T>().selects(row));
+    for word in label_words(&object.key.namespace, object) {
+        let found = cache.by_index(resource, &T::BY_SELECTOR, &word);
+        let found = found.filter(|found| found.facts::<T>().selects(object));
         keys.extend(found.map(|found| Key::new(resource, found.key.clone())));
     }
     keys
@@ -56,17 +56,17 @@ pub(crate) fn selecting<T: Selects>(
 /// The objects of a namespace that a selector selects, by [`BY_LABEL`] or [`ORPHANS`]. The
 /// candidates are those with the selector's rarest required label.
 pub(crate) fn selected<'a>(
-    view: &'a InformerCache,
+    cache: &'a InformerCache,
     resource: Resource,
     index: &Index,
     namespace: &str,
     selector: &LabelSelector,
 ) -> impl Iterator<Item = &'a CachedObject> {
     let words = selector.exact().map(|(key, value)| label_word(namespace, key, value));
-    let rarest = words.min_by_key(|word| view.count(resource, index, word));
+    let rarest = words.min_by_key(|word| cache.count(resource, index, word));
     let word = rarest.unwrap_or_else(|| selector_word(namespace, selector));
-    let found = view.by_index(resource, index, &word);
-    found.filter(|row| !selector.is_empty() && selector.matches_map(&row.meta.labels))
+    let found = cache.by_index(resource, index, &word);
+    found.filter(|object| !selector.is_empty() && selector.matches_map(&object.meta.labels))
 }
 
 fn label_word(namespace: &str, key: &str, value: &str) -> String {
@@ -75,8 +75,8 @@ fn label_word(namespace: &str, key: &str, value: &str) -> String {
 
 /// The index values to look up to find the selectors that may match an object: one per label, and
 /// one for selectors without a required value.
-pub(crate) fn label_words(namespace: &str, row: &CachedObject) -> Vec<String> {
-    let words = row.meta.labels.iter().map(|(key, value)| label_word(namespace, key, value));
+pub(crate) fn label_words(namespace: &str, object: &CachedObject) -> Vec<String> {
+    let words = object.meta.labels.iter().map(|(key, value)| label_word(namespace, key, value));
     words.chain([format!("{namespace}/")]).collect()
 }
 
@@ -88,7 +88,7 @@ pub(crate) fn selector_word(namespace: &str, selector: &LabelSelector) -> String
     }
 }
 
-fn selector_words<T: Selects>(row: &CachedObject) -> Vec<String> {
-    let selector = row.facts::<T>().selector().filter(|selector| !selector.is_empty());
-    selector.map(|selector| selector_word(&row.key.namespace, selector)).into_iter().collect()
+fn selector_words<T: Selects>(object: &CachedObject) -> Vec<String> {
+    let selector = object.facts::<T>().selector().filter(|selector| !selector.is_empty());
+    selector.map(|selector| selector_word(&object.key.namespace, selector)).into_iter().collect()
 }

@@ -39,7 +39,7 @@ pub(crate) struct Service {
     /// Set for the gateway's Service.
     pub(crate) gateway: Option<Box<GatewayFacts>>,
     /// Its address request, if knarr assigns its addresses.
-    pub(crate) wish: Option<Box<AddressWish>>,
+    pub(crate) request: Option<Box<AddressRequest>>,
     /// Whether it enables topology aware hints, which take precedence over `trafficDistribution`.
     pub(crate) wants_hints: bool,
     has_local_policy: bool,
@@ -59,7 +59,7 @@ pub(crate) struct GatewayFacts {
 impl GatewayFacts {
     fn of(annotations: &Annotations, spec: &Spec, status: &Status) -> Self {
         let hosts = annotations.host_addresses.iter().flat_map(|list| list.split(','));
-        let mut modes = status.load_balancer.ingress.iter().map(|it| it.ip_mode.as_deref());
+        let mut modes = status.load_balancer.ingress.iter().map(|entry| entry.ip_mode.as_deref());
 
         Self {
             hosts: hosts.filter_map(|ip| ip.parse().ok()).collect(),
@@ -70,8 +70,8 @@ impl GatewayFacts {
 }
 
 impl Service {
-    pub(crate) fn of(row: &CachedObject) -> &Self {
-        row.facts()
+    pub(crate) fn of(service: &CachedObject) -> &Self {
+        service.facts()
     }
 
     /// Whether the gateways, and no load balancer, have written its status.
@@ -104,10 +104,10 @@ impl Service {
     /// common port and the same external traffic policy. With Local they also need the same
     /// selector, because traffic reaches only the endpoints of the node that receives it.
     pub(crate) fn shares_with(&self, other: &Self) -> bool {
-        let key = |service: &'_ Self| service.wish.as_ref()?.sharing_key.clone();
+        let key = |service: &'_ Self| service.request.as_ref()?.sharing_key.clone();
         let same_nodes = !self.has_local_policy && !other.has_local_policy
             || self.has_local_policy == other.has_local_policy && self.selector == other.selector;
-        key(self).is_some_and(|own| Some(own) == key(other))
+        key(self).is_some_and(|key_of_self| Some(key_of_self) == key(other))
             && !self.pool_ports().iter().any(|port| other.pool_ports().contains(port))
             && same_nodes
     }
@@ -126,7 +126,7 @@ impl Selects for Service {
 
 /// The load balancer addresses that a Service requests.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct AddressWish {
+pub(crate) struct AddressRequest {
     /// Empty for any address.
     pub(crate) addresses: Vec<IpAddr>,
     /// A requested address that cannot be parsed.
@@ -139,7 +139,7 @@ pub(crate) struct AddressWish {
     pub(crate) needs_both: bool,
 }
 
-impl AddressWish {
+impl AddressRequest {
     /// Whether it names an address or a pool.
     fn is_explicit(&self) -> bool {
         !self.addresses.is_empty() || self.unreadable.is_some() || self.pool.is_some()
@@ -149,9 +149,16 @@ impl AddressWish {
         let addresses = annotations.ips.or(annotations.metallb_ips).or(annotations.legacy_ips);
         let addresses = addresses.as_ref().or(spec.load_balancer_ip.as_ref());
         let words = addresses.iter().flat_map(|list| list.split(',')).map(str::trim);
+
+        let mut addresses = Vec::new();
         let mut unreadable = None;
-        let read = |word: &str| word.parse().map_err(|_| unreadable = Some(word.into())).ok();
-        let addresses = words.filter(|word| !word.is_empty()).filter_map(read).collect();
+        for word in words.filter(|word| !word.is_empty()) {
+            match word.parse() {
+                Ok(address) => addresses.push(address),
+                Err(_) => unreadable = Some(word.into()),
+            }
+        }
+
         Self {
             addresses,
             unreadable,
@@ -268,8 +275,8 @@ impl Spec {
     /// The gateway's ports on the nodes. Several of its ports can have the same target.
     fn host_ports(&self) -> Box<[Box<str>]> {
         let target = |port: &Port| port.target_port.as_u64()?.try_into().ok();
-        let all = self.numbered(|port| target(port).unwrap_or(port.port));
-        BTreeSet::from_iter(all).into_iter().collect()
+        let ports = self.numbered(|port| target(port).unwrap_or(port.port));
+        BTreeSet::from_iter(ports).into_iter().collect()
     }
 
     /// Ports as `PROTOCOL/NUMBER`, without those that are 0.
@@ -285,7 +292,7 @@ impl Spec {
 
 impl From<Object> for Service {
     fn from(Object { metadata, spec, status }: Object) -> Self {
-        let selects = spec.selector.is_object();
+        let has_selector = spec.selector.is_object();
         let is_balancer = spec.kind.as_deref() == Some("LoadBalancer");
         let class = spec.load_balancer_class.as_deref();
         let is_ours = is_balancer && class.is_none();
@@ -293,6 +300,7 @@ impl From<Object> for Service {
             && class == Some(GATEWAY_CONTROLLER)
             && metadata.namespace == "kube-system"
             && metadata.name == "gateway";
+
         let gateway =
             is_gateway.then(|| Box::new(GatewayFacts::of(&metadata.annotations, &spec, &status)));
         let balanced_ports = match is_ours {
@@ -306,21 +314,21 @@ impl From<Object> for Service {
         let wants_hints = matches!(mode, Some("Auto" | "auto"));
 
         // The gateway gets an address from a pool only on request.
-        let wish = AddressWish::of(metadata.annotations, &spec);
-        let is_assignable = is_ours || is_gateway && wish.is_explicit();
+        let request = AddressRequest::of(metadata.annotations, &spec);
+        let is_assignable = is_ours || is_gateway && request.is_explicit();
 
         let ingress = status.load_balancer.ingress.into_iter();
         Self {
             wants_hints,
-            selector: selects.then(|| LabelSelector::from_map(&spec.selector)),
+            selector: has_selector.then(|| LabelSelector::from_map(&spec.selector)),
             balanced_ports,
             gateway,
             node_ports: spec.numbered(|port| port.node_port),
             external_ports: spec
                 .numbered(|port| if spec.external_ips.is_empty() { 0 } else { port.port }),
             has_other_balancer: is_balancer && !is_ours,
-            ingress: ingress.filter_map(|one| one.ip?.parse().ok()).collect(),
-            wish: is_assignable.then(|| Box::new(wish)),
+            ingress: ingress.filter_map(|entry| entry.ip?.parse().ok()).collect(),
+            request: is_assignable.then(|| Box::new(request)),
             has_local_policy: spec.external_traffic_policy.as_deref() == Some("Local"),
             external: spec.kind.as_deref() == Some("ExternalName"),
             cluster_ips: spec.cluster_ips.into_iter().filter(|ip| **ip != *"None").collect(),

@@ -11,8 +11,8 @@ use knarr_reconcile_core::Index;
 /// Finds PersistentVolumes by `claimRef`, as `NAMESPACE/NAME`.
 pub(crate) const BY_CLAIM: Index = Index {
     name: "claim",
-    values: |row| {
-        let claim = row.facts::<PersistentVolume>().claim.as_ref();
+    values: |volume| {
+        let claim = volume.facts::<PersistentVolume>().claim.as_ref();
         claim.map(|claim| format!("{}", claim.key())).into_iter().collect()
     },
 };
@@ -20,16 +20,16 @@ pub(crate) const BY_CLAIM: Index = Index {
 /// share a handle.
 pub(crate) const BY_HANDLE: Index = Index {
     name: "handle",
-    values: |row| {
-        let csi = row.facts::<PersistentVolume>().csi.as_ref();
+    values: |volume| {
+        let csi = volume.facts::<PersistentVolume>().csi.as_ref();
         csi.map(|csi| unique_name(&csi.driver, &csi.volume_handle)).into_iter().collect()
     },
 };
 /// Finds unclaimed PersistentVolumes by class.
 pub(crate) const AVAILABLE: Index = Index {
     name: "available",
-    values: |row| {
-        let volume = row.facts::<PersistentVolume>();
+    values: |cached_volume| {
+        let volume = cached_volume.facts::<PersistentVolume>();
         let is_free = volume.claim.is_none() && &*volume.phase == "Available";
         if is_free { [volume.class.to_string()].into() } else { Vec::new() }
     },
@@ -37,8 +37,8 @@ pub(crate) const AVAILABLE: Index = Index {
 /// Finds claims without a volume, by class.
 pub(crate) const UNBOUND: Index = Index {
     name: "unbound",
-    values: |row| {
-        let claim = row.facts::<PersistentVolumeClaim>();
+    values: |cached_claim| {
+        let claim = cached_claim.facts::<PersistentVolumeClaim>();
         let class = claim.class.as_deref().unwrap_or_default();
         if claim.is_bound { Vec::new() } else { [class.to_string()].into() }
     },
@@ -46,8 +46,8 @@ pub(crate) const UNBOUND: Index = Index {
 /// Finds claims by `volumeName`.
 pub(crate) const BY_VOLUME_NAME: Index = Index {
     name: "volume name",
-    values: |row| {
-        let volume = &row.facts::<PersistentVolumeClaim>().volume;
+    values: |claim| {
+        let volume = &claim.facts::<PersistentVolumeClaim>().volume;
         if volume.is_empty() { Vec::new() } else { [volume.to_string()].into() }
     },
 };

@@ -19,8 +19,8 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    pub(crate) fn of(row: &CachedObject) -> &Self {
-        row.facts()
+    pub(crate) fn of(workload: &CachedObject) -> &Self {
+        workload.facts()
     }
 }
 

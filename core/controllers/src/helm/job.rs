@@ -13,6 +13,7 @@ use sha2::{Digest, Sha256};
 
 use super::spec::{Inputs, Values, archive, secret_names};
 use super::{API_VERSION, APPLIED, Chart, DEFAULT_IMAGE, KIND, Progress, SECRETS};
+use crate::api;
 use crate::fields::{ENDPOINTS, text};
 
 /// The start of a binding's name, before `NAMESPACE:CHART`.
@@ -69,17 +70,19 @@ impl<'a> Run<'a> {
         let specs = [inputs.chart, &inputs.config];
         let names = specs.into_iter().flat_map(|spec| secret_names(&spec["valuesSecrets"]));
         let secrets = names.filter(|_| action == Action::Install).map(|name| {
-            let secret = chart.view.get(SECRETS, &ObjectKey::new(&*chart.row.key.namespace, name));
-            secret.map(|row| row.field(&["data"]))
+            let secret =
+                chart.cache.get(SECRETS, &ObjectKey::new(&*chart.object.key.namespace, name));
+            secret.map(|secret| secret.field(&["data"]))
         });
-        let all = json!([chart.row.meta.uid, action.word(), specs, Vec::from_iter(secrets)]);
-        let digest = Sha256::digest(all.to_string());
+
+        let hashed = json!([chart.object.meta.uid, action.word(), specs, Vec::from_iter(secrets)]);
+        let digest = Sha256::digest(hashed.to_string());
         let hash = digest[..8].iter().map(|byte| format!("{byte:02x}")).collect();
         Self { chart, action, inputs, hash }
     }
 
     fn name(&self) -> &str {
-        &self.chart.row.key.name
+        &self.chart.object.key.name
     }
 
     pub(super) fn job_name(&self) -> String {
@@ -112,7 +115,7 @@ impl<'a> Run<'a> {
 
     fn metadata(&self, name: &str) -> Value {
         let owner = json!({"apiVersion": API_VERSION, "kind": KIND, "name": self.name(),
-            "uid": self.chart.row.meta.uid, "controller": true});
+            "uid": self.chart.object.meta.uid, "controller": true});
         json!({"name": name, "labels": self.labels(), "ownerReferences": [owner]})
     }
 
@@ -122,7 +125,8 @@ impl<'a> Run<'a> {
     }
 
     pub(super) fn binding(&self) -> Value {
-        let (chart, group) = (&self.chart.row.key, "rbac.authorization.k8s.io");
+        let chart = &self.chart.object.key;
+        let group = "rbac.authorization.k8s.io";
         json!({"apiVersion": format!("{group}/v1"), "kind": "ClusterRoleBinding",
             "metadata": {"name": binding_key(chart).name},
             "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": "cluster-admin"},
@@ -135,15 +139,16 @@ impl<'a> Run<'a> {
         let mut data = json!({"run.sh": STANDARD.encode(SCRIPT)});
         let mut add = |name: &str, bytes: &[u8]| data[name] = STANDARD.encode(bytes).into();
         if self.action == Action::Install {
-            for (at, values) in self.inputs.values().iter().enumerate() {
+            for (index, values) in self.inputs.values().iter().enumerate() {
                 if let Values::Text(text) = values {
-                    add(&values_file(at), text.as_bytes());
+                    add(&values_file(index), text.as_bytes());
                 }
             }
             archive(self.inputs.chart).iter().for_each(|bytes| add("chart.tgz", bytes));
             add("ca.pem", self.inputs.text("repoCA").as_bytes());
             add("proxy", self.chart.ctx.config.helm.proxy_variables.join("\n").as_bytes());
         }
+
         json!({"apiVersion": "v1", "kind": "Secret", "metadata": self.metadata(&self.secret_name()),
             "type": "helmcharts.helm.cattle.io/values", "immutable": true, "data": data})
     }
@@ -162,10 +167,12 @@ impl<'a> Run<'a> {
     }
 
     fn pod(&self) -> Value {
-        let (spec, volumes) = (self.inputs.chart, self.volumes());
+        let spec = self.inputs.chart;
+        let volumes = self.volumes();
         let mounts = volumes.iter().map(|volume| {
             json!({"name": volume["name"], "mountPath": format!("/{}", text(volume, "/name"))})
         });
+
         let restricted = json!({"allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true,
             "capabilities": {"drop": ["ALL"]}});
         let unprivileged = json!({"runAsNonRoot": true, "runAsUser": 1000,
@@ -176,6 +183,7 @@ impl<'a> Run<'a> {
             "terminationMessagePolicy": "FallbackToLogsOnError",
             "securityContext": spec.get("securityContext").unwrap_or(&restricted),
             "volumeMounts": Vec::from_iter(mounts)});
+
         let restart = if self.backoff_limit() <= MAX_KEPT_PODS { "Never" } else { "OnFailure" };
         let mut pod = json!({"containers": [container], "volumes": volumes,
             "restartPolicy": restart, "serviceAccountName": self.account_name(),
@@ -183,17 +191,10 @@ impl<'a> Run<'a> {
             "terminationGracePeriodSeconds": GRACE_SECONDS,
             "nodeSelector": {"kubernetes.io/os": "linux"},
             "securityContext": spec.get("podSecurityContext").unwrap_or(&unprivileged)});
+
         // A chart that installs the Pod network cannot wait for it.
         if spec["bootstrap"] == true {
-            pod["hostNetwork"] = true.into();
-            let tolerate = |key| json!({"key": key, "operator": "Exists", "effect": "NoSchedule"});
-            let critical = json!({"key": "CriticalAddonsOnly", "operator": "Exists"});
-            pod["tolerations"] =
-                BOOTSTRAP_TAINTS.map(tolerate).into_iter().chain([critical]).collect();
-            let terms =
-                json!([{"matchExpressions": [{"key": CONTROL_PLANE, "operator": "Exists"}]}]);
-            pod["affinity"]["nodeAffinity"] = json!({
-                "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}});
+            run_without_pod_network(&mut pod);
         }
         pod
     }
@@ -202,14 +203,16 @@ impl<'a> Run<'a> {
     fn volumes(&self) -> Vec<Value> {
         let mut config = Vec::from([json!({"secret": {"name": self.secret_name()}})]);
         let mut volumes = Vec::from([json!({"name": "tmp", "emptyDir": {}})]);
+
         if self.action == Action::Install {
-            for (at, values) in self.inputs.values().iter().enumerate() {
+            for (index, values) in self.inputs.values().iter().enumerate() {
                 if let Values::Secret(secret, key) = values {
                     config.push(json!({"secret": {"name": secret["name"],
                         "optional": secret["ignoreUpdates"] == true,
-                        "items": [{"key": key, "path": values_file(at)}]}}));
+                        "items": [{"key": key, "path": values_file(index)}]}}));
                 }
             }
+
             let references = [
                 ("auth", "authSecret", "secret"),
                 ("registry", "dockerRegistrySecret", "secret"),
@@ -220,23 +223,27 @@ impl<'a> Run<'a> {
                 Some(json!({"name": name, "projected": {"sources": [source]}}))
             }));
         }
+
         volumes.push(json!({"name": "config", "projected": {"sources": config}}));
         volumes
     }
 
     fn arguments(&self) -> Vec<String> {
         let flags = (self.action == Action::Install).then(|| self.inputs.flags());
-        let all = [self.action.word().to_string()].into_iter().chain(flags.unwrap_or_default());
-        all.map(|argument| literal(&argument)).collect()
+        let arguments =
+            [self.action.word().to_string()].into_iter().chain(flags.unwrap_or_default());
+        arguments.map(|argument| literal(&argument)).collect()
     }
 
     /// The variables of `run.sh`. Empty ones are left out.
     fn environment(&self) -> Vec<Value> {
-        let (inputs, namespace) = (self.inputs, &*self.chart.row.key.namespace);
-        let target = Some(inputs.text("targetNamespace")).filter(|it| !it.is_empty());
+        let inputs = self.inputs;
+        let namespace = &*self.chart.object.key.namespace;
+        let target = Some(inputs.text("targetNamespace")).filter(|name| !name.is_empty());
         let switch = |is_on: bool| if is_on { "true" } else { "" };
         let is_first = self.chart.tree["metadata"]["annotations"][APPLIED].is_null();
         let (host, port) = self.api_server().unwrap_or_default();
+
         let variables = [
             ("NAME", self.name()),
             ("TARGET_NAMESPACE", target.unwrap_or(namespace)),
@@ -252,22 +259,36 @@ impl<'a> Run<'a> {
             ("KUBERNETES_SERVICE_HOST", &host),
             ("KUBERNETES_SERVICE_PORT", &port),
         ];
-        let set = variables.into_iter().filter(|(_, value)| !value.is_empty());
-        set.map(|(name, value)| json!({"name": name, "value": literal(value)})).collect()
+
+        let non_empty = variables.into_iter().filter(|(_, value)| !value.is_empty());
+        non_empty.map(|(name, value)| json!({"name": name, "value": literal(value)})).collect()
     }
 
     /// A server's address and port for a bootstrap chart, which may install the Service proxy.
     fn api_server(&self) -> Option<(String, String)> {
-        let endpoints = self.chart.view.get(ENDPOINTS, &ObjectKey::new("default", "kubernetes"));
-        let subsets = endpoints.filter(|_| self.inputs.chart["bootstrap"] == true)?;
-        let subset = &subsets.field(&["subsets"])[0];
-        let port = subset["ports"][0]["port"].as_u64()?;
-        Some((subset["addresses"][0]["ip"].as_str()?.into(), port.to_string()))
+        let endpoints = self.chart.cache.get(ENDPOINTS, &ObjectKey::new("default", "kubernetes"));
+        let tree = endpoints.filter(|_| self.inputs.chart["bootstrap"] == true)?.tree();
+        let subset = api::Endpoints(&tree).subsets().next()?;
+        let port = subset.ports().next()?.port()?;
+        Some((subset.addresses().next()?.ip().into(), port.to_string()))
     }
 }
 
-fn values_file(at: usize) -> String {
-    format!("values-{at:05}.yaml")
+/// Puts a Pod on the host network of a control plane node, which need not be ready.
+fn run_without_pod_network(spec: &mut Value) {
+    spec["hostNetwork"] = true.into();
+
+    let tolerate = |key| json!({"key": key, "operator": "Exists", "effect": "NoSchedule"});
+    let critical = json!({"key": "CriticalAddonsOnly", "operator": "Exists"});
+    spec["tolerations"] = BOOTSTRAP_TAINTS.map(tolerate).into_iter().chain([critical]).collect();
+
+    let terms = json!([{"matchExpressions": [{"key": CONTROL_PLANE, "operator": "Exists"}]}]);
+    spec["affinity"]["nodeAffinity"] = json!({
+        "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}});
+}
+
+fn values_file(index: usize) -> String {
+    format!("values-{index:05}.yaml")
 }
 
 /// Escapes a text against the kubelet's expansion of `$(NAME)`.

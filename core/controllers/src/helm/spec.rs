@@ -17,6 +17,7 @@ const MAX_NAME: usize = 50;
 pub fn review(chart: &Value) -> Vec<String> {
     let spec = |field| chart["spec"][field].as_str().unwrap_or_default();
     let has_archive = !spec("chartContent").is_empty();
+
     let problems = [
         (
             spec("chart").is_empty() && !has_archive,
@@ -78,8 +79,9 @@ impl<'a> Inputs<'a> {
     pub(super) fn values(&self) -> Vec<Values<'_>> {
         let mut files = Vec::new();
         for spec in [self.chart, &self.config] {
-            let content = Some(text(spec, "/valuesContent")).filter(|it| !it.is_empty());
-            let structured = spec.get("values").filter(|it| it.is_object()).map(Value::to_string);
+            let content = Some(text(spec, "/valuesContent")).filter(|value| !value.is_empty());
+            let structured =
+                spec.get("values").filter(|value| value.is_object()).map(Value::to_string);
             files.extend(content.map(String::from).into_iter().chain(structured).map(Values::Text));
             for secret in items(spec, "/valuesSecrets") {
                 files.extend(items(secret, "/keys").map(|key| Values::Secret(secret, key)));
@@ -97,6 +99,7 @@ impl<'a> Inputs<'a> {
         ];
         let switches = switches.into_iter().filter(|(field, _)| self.chart[field] == true);
         let mut flags: Vec<String> = switches.map(|(_, flag)| flag.into()).collect();
+
         // Only Helm 4 has these two, so they are passed only if they differ from its defaults.
         let server_side = self.merged("serverSide").as_str().filter(|mode| *mode != "auto");
         flags.extend(server_side.map(|mode| format!("--server-side={mode}")));
@@ -104,6 +107,7 @@ impl<'a> Inputs<'a> {
             flags.extend(server_side.is_none().then(|| "--server-side=true".into()));
             flags.push("--force-conflicts".into());
         }
+
         let values = self.chart["set"].as_object().into_iter().flatten();
         flags.extend(values.map(|(key, value)| set_flag(key, value)));
         flags
@@ -116,7 +120,9 @@ fn set_flag(key: &str, value: &Value) -> String {
     if ["true", "false", "null"].contains(&value.to_ascii_lowercase().as_str()) {
         return format!("--set={key}={value}");
     }
-    let (mut escaped, mut is_escaped) = (String::new(), false);
+
+    let mut escaped = String::new();
+    let mut is_escaped = false;
     for letter in value.chars() {
         if letter == ',' && !is_escaped {
             escaped.push('\\');

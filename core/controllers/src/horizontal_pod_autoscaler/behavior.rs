@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::PERIOD;
 use super::replicas::ceil;
-use crate::fields::{items, text};
+use crate::api;
 
 /// The annotation that stores the history, so that it survives a change of leader.
 const ANNOTATION: &str = "autoscaling.knarr.io/history";
@@ -61,24 +61,37 @@ impl Rescale {
 /// `minReplicas` and `maxReplicas`.
 #[derive(Clone, Copy)]
 pub(super) struct Bounds {
-    pub(super) least: i64,
-    pub(super) most: i64,
+    pub(super) min: i64,
+    pub(super) max: i64,
 }
 
-fn window(behavior: &Value, direction: &str, default: i64) -> i64 {
-    behavior[direction]["stabilizationWindowSeconds"].as_i64().unwrap_or(default)
+#[derive(Clone, Copy)]
+enum Direction {
+    Up,
+    Down,
+}
+
+/// The stabilization window, in seconds.
+fn window(behavior: api::HorizontalPodAutoscalerBehavior<'_>, direction: Direction) -> i64 {
+    match direction {
+        Direction::Up => behavior.scale_up().stabilization_window_seconds().unwrap_or(0),
+        Direction::Down => {
+            behavior.scale_down().stabilization_window_seconds().unwrap_or(DOWNSCALE_STABILIZATION)
+        }
+    }
 }
 
 impl History {
-    pub(super) fn of(row: &CachedObject) -> Self {
-        let tree = row.tree();
-        let written = tree["metadata"]["annotations"][ANNOTATION].as_str();
-        written.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    pub(super) fn of(autoscaler: &CachedObject) -> Self {
+        let tree = autoscaler.tree();
+        let json =
+            api::HorizontalPodAutoscaler(&tree).metadata().annotations()[ANNOTATION].as_str();
+        json.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
     pub(super) fn write(&self, tree: &mut Value) {
-        let written = serde_json::to_string(self).expect("it has a JSON form");
-        tree["metadata"]["annotations"][ANNOTATION] = written.into();
+        let json = serde_json::to_string(self).expect("it has a JSON form");
+        tree["metadata"]["annotations"][ANNOTATION] = json.into();
     }
 
     /// Records the initial size as a recommendation.
@@ -89,24 +102,34 @@ impl History {
     }
 
     /// Records a recommendation, and drops those outside the stabilization windows.
-    pub(super) fn recommend(&mut self, now: Timestamp, behavior: &Value, replicas: i64) {
+    pub(super) fn record_recommendation(
+        &mut self,
+        now: Timestamp,
+        behavior: api::HorizontalPodAutoscalerBehavior<'_>,
+        replicas: i64,
+    ) {
         let now = now.as_second();
         if self.recommendations.last().is_none_or(|(_, last)| *last != replicas) {
             self.recommendations.push((now, replicas));
         }
-        let keep = window(behavior, "scaleDown", DOWNSCALE_STABILIZATION);
-        let keep = keep.max(window(behavior, "scaleUp", 0));
-        while self.recommendations.get(1).is_some_and(|(since, _)| *since < now - keep) {
+
+        // A recommendation lasts until the next one begins.
+        let longest_window = window(behavior, Direction::Down).max(window(behavior, Direction::Up));
+        while self.recommendations.get(1).is_some_and(|(since, _)| *since < now - longest_window) {
             self.recommendations.remove(0);
         }
     }
 
     /// Records a scale event. They are needed only for the policies in `spec.behavior`.
-    pub(super) fn scaled(&mut self, now: Timestamp, behavior: &Value, change: i64) {
+    pub(super) fn record_scale_event(
+        &mut self,
+        now: Timestamp,
+        behavior: api::HorizontalPodAutoscalerBehavior<'_>,
+        change: i64,
+    ) {
         let now = now.as_second();
-        let policies = ["/scaleUp/policies", "/scaleDown/policies"];
-        let policies = policies.iter().flat_map(|pointer| items(behavior, pointer));
-        let longest = policies.filter_map(|policy| policy["periodSeconds"].as_i64()).max();
+        let policies = behavior.scale_up().policies().chain(behavior.scale_down().policies());
+        let longest = policies.filter_map(|policy| policy.period_seconds()).max();
         self.changes.retain(|(at, _)| longest.is_some_and(|longest| *at >= now - longest));
         if longest.is_some() {
             self.changes.push((now, change));
@@ -126,19 +149,19 @@ impl History {
     pub(super) fn stabilize(
         &self,
         now: Timestamp,
-        behavior: &Value,
+        behavior: api::HorizontalPodAutoscalerBehavior<'_>,
         current: i64,
-        wanted: i64,
+        desired: i64,
     ) -> (i64, Reason) {
-        let recent = |direction, default| {
-            self.recommended(now.as_second(), window(behavior, direction, default))
-        };
-        let highest = recent("scaleDown", DOWNSCALE_STABILIZATION).fold(wanted, i64::max);
-        let lowest = recent("scaleUp", 0).fold(wanted, i64::min);
-        let stable = if behavior.is_null() { highest } else { current.clamp(lowest, highest) };
-        let reason = if stable == wanted {
+        let recent = |direction| self.recommended(now.as_second(), window(behavior, direction));
+        let highest = recent(Direction::Down).fold(desired, i64::max);
+        let lowest = recent(Direction::Up).fold(desired, i64::min);
+        let stable =
+            if behavior.json().is_null() { highest } else { current.clamp(lowest, highest) };
+
+        let reason = if stable == desired {
             ("ReadyForNewScale", "recommended size matches current size")
-        } else if wanted >= current && !behavior.is_null() {
+        } else if desired >= current && !behavior.json().is_null() {
             (
                 "ScaleUpStabilized",
                 "recent recommendations were lower than current one, applying the lowest recent \
@@ -158,70 +181,83 @@ impl History {
     pub(super) fn limit(
         &self,
         now: Timestamp,
-        behavior: &Value,
-        Bounds { least, most }: Bounds,
+        behavior: api::HorizontalPodAutoscalerBehavior<'_>,
+        Bounds { min, max }: Bounds,
         current: i64,
-        wanted: i64,
+        desired: i64,
     ) -> (i64, Reason) {
         let now = now.as_second();
         let too_few =
             ("TooFewReplicas", "the desired replica count is less than the minimum replica count");
-        if wanted < least && behavior.is_null() {
-            return (least, too_few);
+        if desired < min && behavior.json().is_null() {
+            return (min, too_few);
         }
-        if wanted > current {
-            let fastest = match &behavior["scaleUp"] {
-                Value::Null => (2 * current).max(4),
-                rules => self.reach(now, rules, current, true).max(current),
+
+        if desired > current {
+            let rules = behavior.scale_up();
+            let rate_limit = if rules.json().is_null() {
+                (2 * current).max(4)
+            } else {
+                self.policy_limit(now, rules, current, Direction::Up).max(current)
             };
-            let (bound, reason) = if most > fastest {
+            if desired > rate_limit && max > rate_limit {
                 let why =
                     "the desired replica count is increasing faster than the maximum scale rate";
-                (fastest, ("ScaleUpLimit", why))
-            } else {
-                let why = "the desired replica count is more than the maximum replica count";
-                (most, ("TooManyReplicas", why))
-            };
-            if wanted > bound {
-                return (bound, reason);
+                return (rate_limit, ("ScaleUpLimit", why));
             }
-        } else if wanted < current {
-            let fastest = match &behavior["scaleDown"] {
-                Value::Null => 0,
-                rules => self.reach(now, rules, current, false).min(current),
-            };
-            let (bound, reason) = if least < fastest {
-                let why =
-                    "the desired replica count is decreasing faster than the maximum scale rate";
-                (fastest, ("ScaleDownLimit", why))
-            } else {
-                (least, too_few)
-            };
-            if wanted < bound {
-                return (bound, reason);
+            if desired > max {
+                let why = "the desired replica count is more than the maximum replica count";
+                return (max, ("TooManyReplicas", why));
             }
         }
-        (wanted, ("DesiredWithinRange", "the desired count is within the acceptable range"))
+
+        if desired < current {
+            let rules = behavior.scale_down();
+            let rate_limit = if rules.json().is_null() {
+                0
+            } else {
+                self.policy_limit(now, rules, current, Direction::Down).min(current)
+            };
+            if desired < rate_limit && min < rate_limit {
+                let why =
+                    "the desired replica count is decreasing faster than the maximum scale rate";
+                return (rate_limit, ("ScaleDownLimit", why));
+            }
+            if desired < min {
+                return (min, too_few);
+            }
+        }
+
+        (desired, ("DesiredWithinRange", "the desired count is within the acceptable range"))
     }
 
     /// The furthest replica count that the scale-up or scale-down policies allow.
-    fn reach(&self, now: i64, rules: &Value, current: i64, up: bool) -> i64 {
-        let sizes = items(rules, "/policies").map(|policy| {
-            let [value, period] =
-                ["value", "periodSeconds"].map(|field| policy[field].as_i64().unwrap_or(0));
+    fn policy_limit(
+        &self,
+        now: i64,
+        rules: api::HPAScalingRules<'_>,
+        current: i64,
+        direction: Direction,
+    ) -> i64 {
+        let sizes = rules.policies().map(|policy| {
+            let value = policy.value().unwrap_or(0);
+            let period = policy.period_seconds().unwrap_or(0);
             let recent = self.changes.iter().filter(|(at, _)| *at > now - period);
-            let start = current - recent.map(|(_, change)| change).sum::<i64>();
+            let period_start = current - recent.map(|(_, change)| change).sum::<i64>();
+
             let share = value as f64 / 100.0;
-            match (text(policy, "/type"), up) {
-                ("Pods", true) => start + value,
-                ("Pods", false) => start - value,
-                (_, true) => ceil(start as f64 * (1.0 + share)),
-                (_, false) => (start as f64 * (1.0 - share)) as i64,
+            match (policy.type_(), direction) {
+                ("Pods", Direction::Up) => period_start + value,
+                ("Pods", Direction::Down) => period_start - value,
+                (_, Direction::Up) => ceil(period_start as f64 * (1.0 + share)),
+                (_, Direction::Down) => (period_start as f64 * (1.0 - share)) as i64,
             }
         });
-        let size = match (text(rules, "/selectPolicy"), up) {
+
+        // "Max" selects the largest change, which downwards is the smallest size.
+        let size = match (rules.select_policy(), direction) {
             ("Disabled", _) => None,
-            ("Min", true) | ("Max" | "", false) => sizes.min(),
+            ("Min", Direction::Up) | ("Max" | "", Direction::Down) => sizes.min(),
             _ => sizes.max(),
         };
         size.unwrap_or(current)

@@ -11,14 +11,14 @@ use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{API_SERVICES, Config, InformerCache};
 
 use super::replicas::{Calculator, Goal, Proposal, Sample, Samples, Usage};
+use crate::api;
 use crate::fields::{items, text, time};
 
 /// One entry of `spec.metrics`.
 pub(super) struct Metric<'a> {
     /// Resource, ContainerResource, Pods, Object or External.
     kind: &'a str,
-    /// The field that `kind` names.
-    source: &'a Value,
+    spec: api::MetricSpec<'a>,
 }
 
 /// The milli-units of a quantity, which may be a string or a number.
@@ -49,10 +49,10 @@ fn object_value(answer: &Value) -> Result<i64, String> {
 }
 
 /// The version of the custom metrics API to use. The fields that are read are the same in both.
-fn custom_metrics_version(view: &InformerCache) -> &'static str {
+fn custom_metrics_version(cache: &InformerCache) -> &'static str {
     let is_registered = |version: &str| {
         let name = format!("{version}.custom.metrics.k8s.io");
-        view.get(API_SERVICES, &ObjectKey::new("", name)).is_some()
+        cache.get(API_SERVICES, &ObjectKey::new("", name)).is_some()
     };
     if is_registered("v1beta2") && !is_registered("v1beta1") { "v1beta2" } else { "v1beta1" }
 }
@@ -76,16 +76,16 @@ fn amount(resource: &str, milli: i64) -> Value {
 
 /// A metrics API's response, or its error message.
 fn check_response<'a>(answer: &'a Value, api: &str) -> Result<&'a Value, String> {
-    match text(answer, "/kind") {
+    match api::Status(answer).kind() {
         "Status" => {
-            let why = text(answer, "/message");
+            let why = api::Status(answer).message();
             Err(format!("unable to fetch metrics from {api} metrics API: {why}"))
         }
         _ => Ok(answer),
     }
 }
 
-fn listed<'a>(answer: &'a Value, api: &str) -> Result<&'a Value, String> {
+fn non_empty_list<'a>(answer: &'a Value, api: &str) -> Result<&'a Value, String> {
     let answer = check_response(answer, api)?;
     match items(answer, "/items").next() {
         None => Err(format!("no metrics returned from {api} metrics API")),
@@ -95,28 +95,44 @@ fn listed<'a>(answer: &'a Value, api: &str) -> Result<&'a Value, String> {
 
 impl<'a> Metric<'a> {
     pub(super) fn of(spec: &'a Value) -> Self {
-        let kind = text(spec, "/type");
-        let field = match kind {
-            "Resource" => "resource",
-            "ContainerResource" => "containerResource",
-            "Pods" => "pods",
-            "Object" => "object",
-            _ => "external",
-        };
-        Self { kind, source: &spec[field] }
+        let spec = api::MetricSpec(spec);
+        Self { kind: spec.type_(), spec }
+    }
+
+    /// The field that `kind` names.
+    fn source(&self) -> &'a Value {
+        match self.kind {
+            "Resource" => self.spec.resource().json(),
+            "ContainerResource" => self.spec.container_resource().json(),
+            "Pods" => self.spec.pods().json(),
+            "Object" => self.spec.object().json(),
+            _ => self.spec.external().json(),
+        }
+    }
+
+    /// The source with the fields of an Object metric. Those that its kind lacks are absent.
+    fn as_object(&self) -> api::ObjectMetricSource<'a> {
+        api::ObjectMetricSource(self.source())
+    }
+
+    /// As [`Self::as_object`], with the fields of a ContainerResource metric.
+    fn as_resource(&self) -> api::ContainerResourceMetricSource<'a> {
+        api::ContainerResourceMetricSource(self.source())
+    }
+
+    fn target(&self) -> api::MetricTarget<'a> {
+        self.as_object().target()
     }
 
     /// The name of the metric or of the resource.
     fn name(&self) -> &'a str {
-        match self.source.get("metric") {
-            Some(metric) => text(metric, "/name"),
-            None => text(self.source, "/name"),
-        }
+        let metric = self.as_object().metric();
+        if metric.json().is_null() { self.as_resource().name() } else { metric.name() }
     }
 
     /// The metric's selector as a query value; empty if it has none.
     fn selector(&self) -> String {
-        let selector = LabelSelector::from_object(&self.source["metric"]["selector"]);
+        let selector = LabelSelector::from_object(self.as_object().metric().selector().json());
         selector.map(|selector| selector.to_string()).unwrap_or_default()
     }
 
@@ -129,7 +145,7 @@ impl<'a> Metric<'a> {
     pub(super) fn failure(&self, why: &str) -> String {
         let what = match self.kind {
             "Resource" => format!("{} resource", self.name()),
-            "ContainerResource" => format!("{} container", text(self.source, "/container")),
+            "ContainerResource" => format!("{} container", self.as_resource().container()),
             "External" => format!("{} external", self.name()),
             kind => kind.to_lowercase(),
         };
@@ -141,12 +157,13 @@ impl<'a> Metric<'a> {
         &self,
         namespace: &str,
         pods: &LabelSelector,
-        view: &InformerCache,
+        cache: &InformerCache,
         config: &Config,
     ) -> String {
         let pods = encoded(&pods.to_string());
-        let (metric, selector) = (encoded(self.name()), encoded(&self.selector()));
-        let version = custom_metrics_version(view);
+        let metric = encoded(self.name());
+        let selector = encoded(&self.selector());
+        let version = custom_metrics_version(cache);
         let custom = format!("/apis/custom.metrics.k8s.io/{version}/namespaces/{namespace}");
 
         match self.kind {
@@ -158,15 +175,17 @@ impl<'a> Metric<'a> {
                 "{custom}/pods/*/{metric}?labelSelector={pods}&metricLabelSelector={selector}"
             ),
             "Object" => {
-                let object = &self.source["describedObject"];
-                let (version, kind) = (text(object, "/apiVersion"), text(object, "/kind"));
+                let object = self.as_object().described_object();
+                let version = object.api_version();
+                let kind = object.kind();
                 let resource = config.resource(version, kind);
-                let resource = resource.map_or_else(|| kind.to_lowercase(), |one| one.to_string());
-                let about = match &*resource {
+                let resource =
+                    resource.map_or_else(|| kind.to_lowercase(), |known| known.to_string());
+                let subject = match &*resource {
                     "namespaces" => "metrics".to_string(),
-                    resource => format!("{resource}/{}", encoded(text(object, "/name"))),
+                    resource => format!("{resource}/{}", encoded(object.name())),
                 };
-                format!("{custom}/{about}/{metric}?metricLabelSelector={selector}")
+                format!("{custom}/{subject}/{metric}?metricLabelSelector={selector}")
             }
             _ => {
                 let api = "/apis/external.metrics.k8s.io/v1beta1";
@@ -183,127 +202,144 @@ impl<'a> Metric<'a> {
         calculator: &Calculator<'_>,
     ) -> Result<(Proposal, Value), String> {
         // The API server does not validate this selector.
-        let selector = &self.source["metric"]["selector"];
+        let selector = self.as_object().metric().selector().json();
         if !selector.is_null() && LabelSelector::from_object(selector).is_none() {
             return Err(format!("invalid metric selector: {selector}"));
         }
 
-        let (replicas, metric, current) = match self.kind {
-            "Resource" | "ContainerResource" => self.resource(answer, calculator)?,
-            "Pods" => {
-                let name = self.name();
-                let why = |why| format!("unable to get metric {name}: {why}");
-                let samples = custom(listed(answer, "custom").map_err(why)?);
-                let goal = milli(&self.source["target"]["averageValue"]).unwrap_or(0);
-                let (replicas, usage) =
-                    calculator.for_pods(samples, &Goal::AverageValue(goal), false)?;
-                let current = json!({"averageValue": quantity(usage.average)});
-                (replicas, format!("pods metric {name}"), current)
-            }
-            _ => self.total(namespace, answer, calculator)?,
+        let (proposal, current) = match self.kind {
+            "Resource" | "ContainerResource" => self.for_resource_metric(answer, calculator)?,
+            "Pods" => self.for_pods_metric(answer, calculator)?,
+            _ => self.for_total_metric(namespace, answer, calculator)?,
         };
-        let mut status = self.source.clone();
-        if let Some(fields) = status.as_object_mut() {
+
+        // A MetricStatus is its MetricSpec with `current` in place of `target`.
+        let mut source = self.source().clone();
+        if let Some(fields) = source.as_object_mut() {
             fields.remove("target");
             fields.insert("current".to_string(), current);
         }
+
+        // The source's field is named after the kind: `containerResource`.
         let mut field = self.kind.to_string();
         field[..1].make_ascii_lowercase();
-        let mut shown = json!({"type": self.kind});
-        shown[field] = status;
-        Ok((Proposal { replicas, metric }, shown))
+        let mut status = json!({"type": self.kind});
+        status[field] = source;
+        Ok((proposal, status))
     }
 
-    fn resource(
+    fn for_pods_metric(
         &self,
         answer: &Value,
         calculator: &Calculator<'_>,
-    ) -> Result<(i64, String, Value), String> {
-        let (name, container) = (self.name(), text(self.source, "/container"));
-        let average = milli(&self.source["target"]["averageValue"]);
+    ) -> Result<(Proposal, Value), String> {
+        let name = self.name();
+        let list = non_empty_list(answer, "custom")
+            .map_err(|why| format!("unable to get metric {name}: {why}"))?;
+
+        let goal = Goal::AverageValue(milli(self.target().average_value()).unwrap_or(0));
+        let (replicas, usage) = calculator.for_pods(custom_samples(list), &goal, false)?;
+        let current = json!({"averageValue": quantity(usage.average)});
+        Ok((Proposal { replicas, metric: format!("pods metric {name}") }, current))
+    }
+
+    fn for_resource_metric(
+        &self,
+        answer: &Value,
+        calculator: &Calculator<'_>,
+    ) -> Result<(Proposal, Value), String> {
+        let name = self.name();
+        let container = self.as_resource().container();
+        let average = milli(self.target().average_value());
         let what = if average.is_some() { "usage" } else { "utilization" };
-        let why = |why| format!("failed to get {name} {what}: {why}");
-        let listed = listed(answer, "resource")
+        let with_context = |why| format!("failed to get {name} {what}: {why}");
+
+        let list = non_empty_list(answer, "resource")
             .map_err(|why| format!("unable to get metrics for resource {name}: {why}"));
-        let samples = usage(listed.map_err(why)?, name, container);
+        let samples = resource_samples(list.map_err(with_context)?, name, container);
+
         let goal = match average {
             Some(average) => Goal::AverageValue(average),
             None => {
-                let percent = self.source["target"]["averageUtilization"].as_i64().unwrap_or(0);
-                let requests = calculator.requests(name, container).map_err(why)?;
+                let percent = self.target().average_utilization().unwrap_or(0);
+                let requests = calculator.requests(name, container).map_err(with_context)?;
                 Goal::Utilization(percent, requests)
             }
         };
         let (replicas, Usage { percent, average, .. }) =
-            calculator.for_pods(samples, &goal, name == "cpu").map_err(why)?;
+            calculator.for_pods(samples, &goal, name == "cpu").map_err(with_context)?;
+
         let mut current = json!({"averageValue": amount(name, average)});
         let Some(percent) = percent else {
-            return Ok((replicas, format!("{name} resource"), current));
+            return Ok((Proposal { replicas, metric: format!("{name} resource") }, current));
         };
         current["averageUtilization"] = percent.into();
-        let of = if self.kind == "Resource" { "resource" } else { "container resource" };
-        Ok((replicas, format!("{name} {of} utilization (percentage of request)"), current))
+        let subject = if self.kind == "Resource" { "resource" } else { "container resource" };
+        let metric = format!("{name} {subject} utilization (percentage of request)");
+        Ok((Proposal { replicas, metric }, current))
     }
 
     /// An Object or External metric, which has one value for all Pods.
-    fn total(
+    fn for_total_metric(
         &self,
         namespace: &str,
         answer: &Value,
         calculator: &Calculator<'_>,
-    ) -> Result<(i64, String, Value), String> {
-        let (name, target) = (self.name(), &self.source["target"]);
+    ) -> Result<(Proposal, Value), String> {
+        let name = self.name();
+        let target = self.target();
         let selector = match self.selector() {
             selector if selector.is_empty() => "nil".to_string(),
             selector => selector,
         };
 
         // An Object metric's target may have both values.
-        let value = milli(&target["value"]);
-        let average = milli(&target["averageValue"])
-            .filter(|_| value.is_none() || target["type"] == "AverageValue");
+        let value = milli(target.value());
+        let average = milli(target.average_value())
+            .filter(|_| value.is_none() || target.type_() == "AverageValue");
 
-        let mut metric = format!("external metric {name}({selector})");
+        let object = self.as_object().described_object();
+        let kind = object.kind();
         let used = if self.kind == "Object" {
-            let object = &self.source["describedObject"];
-            let (kind, object) = (text(object, "/kind"), text(object, "/name"));
-            if average.is_none() {
-                metric = format!("{kind} metric {name}");
-            }
+            let object = object.name();
             // The odd word order is upstream's.
-            let why =
+            let with_context =
                 |why| format!("unable to get metric {name}: {kind} on {namespace} {object}/{why}");
-            object_value(answer).map_err(why)?
+            object_value(answer).map_err(with_context)?
         } else {
-            let why =
+            let with_context =
                 |why| format!("unable to get external metric {namespace}/{name}/{selector}: {why}");
-            listed(answer, "external").and_then(sum).map_err(why)?
+            non_empty_list(answer, "external").and_then(sum).map_err(with_context)?
         };
 
-        let (replicas, field, shown) = match (average, value) {
-            (Some(average), _) => {
-                let (replicas, usage) = calculator.for_each(used, average);
-                (replicas, "averageValue", usage)
-            }
-            (None, Some(value)) => (calculator.for_all(used, value)?, "value", used),
-            (None, None) => return Err("the target has neither value nor averageValue".into()),
+        let (replicas, current) = if let Some(average) = average {
+            let (replicas, usage) = calculator.for_average_value(used, average);
+            (replicas, json!({"averageValue": quantity(usage)}))
+        } else {
+            let value = value.ok_or("the target has neither value nor averageValue")?;
+            (calculator.for_value(used, value)?, json!({"value": quantity(used)}))
         };
-        let mut current = json!({});
-        current[field] = quantity(shown);
-        Ok((replicas, metric, current))
+
+        let metric = if self.kind == "Object" && average.is_none() {
+            format!("{kind} metric {name}")
+        } else {
+            format!("external metric {name}({selector})")
+        };
+        Ok((Proposal { replicas, metric }, current))
     }
 }
 
 /// Each Pod's usage of a resource in a PodMetricsList; only that of `container`, if given.
-fn usage(list: &Value, resource: &str, container: &str) -> Samples {
+fn resource_samples(list: &Value, resource: &str, container: &str) -> Samples {
     let mut samples = BTreeMap::new();
     for pod in items(list, "/items") {
         let containers = items(pod, "/containers")
-            .filter(|one| container.is_empty() || one["name"] == container);
-        let mut used = containers.map(|one| milli(&one["usage"][resource])).peekable();
+            .filter(|entry| container.is_empty() || entry["name"] == container);
+        let mut used = containers.map(|entry| milli(&entry["usage"][resource])).peekable();
         if used.peek().is_none() {
             continue;
         }
+
         if let Some(used) = used.sum::<Option<i64>>() {
             let window = text(pod, "/window").parse().unwrap_or(SignedDuration::ZERO);
             let time = time(text(pod, "/timestamp")).unwrap_or(Timestamp::UNIX_EPOCH);
@@ -314,7 +350,7 @@ fn usage(list: &Value, resource: &str, container: &str) -> Samples {
 }
 
 /// The Pods' values of a custom metric, from a MetricValueList.
-fn custom(list: &Value) -> Samples {
+fn custom_samples(list: &Value) -> Samples {
     let samples = items(list, "/items").filter_map(|item| {
         let name = text(item, "/describedObject/name").to_string();
         let used = milli(&item["value"])?;

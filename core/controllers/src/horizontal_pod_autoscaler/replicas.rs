@@ -11,8 +11,8 @@ use knarr_api_core::resources::{Requirement, add, pod_level, pod_total, resource
 use knarr_json_core::Value;
 use knarr_reconcile_core::CachedObject;
 
+use crate::api;
 use crate::facts::{Phase, Pod as PodFacts};
-use crate::fields::{items, text, time};
 
 /// The CPU initialization period, in which a Pod may use more CPU than later.
 const CPU_INITIALIZATION: SignedDuration = SignedDuration::from_mins(5);
@@ -64,7 +64,10 @@ impl Goal {
             Self::Utilization(percent, requests) => (*percent, Some(requests)),
             Self::AverageValue(value) => (*value, None),
         };
-        let (mut count, mut used, mut requested) = (0, 0_i64, 0_i64);
+
+        let mut count = 0;
+        let mut used = 0_i64;
+        let mut requested = 0_i64;
         for (name, sample) in samples {
             if let Some(requests) = requests {
                 let Some(request) = requests.get(name) else { continue };
@@ -76,6 +79,7 @@ impl Goal {
         if requests.is_some() && requested == 0 {
             return Err("no metrics returned matched known pods".to_string());
         }
+
         let average = used / count.max(1);
         let percent = requests.map(|_| used.saturating_mul(100) / requested);
         let ratio = percent.unwrap_or(average) as f64 / goal as f64;
@@ -95,7 +99,7 @@ impl Goal {
 
 /// A Pod of the target.
 pub(super) struct Pod<'a> {
-    row: &'a CachedObject,
+    object: &'a CachedObject,
     tree: Value,
 }
 
@@ -110,64 +114,74 @@ enum SampleState {
 }
 
 impl<'a> Pod<'a> {
-    pub(super) fn of(row: &'a CachedObject) -> Self {
-        Self { row, tree: row.tree() }
+    pub(super) fn of(pod: &'a CachedObject) -> Self {
+        Self { object: pod, tree: pod.tree() }
     }
 
-    fn standing(&self, sample: Option<&Sample>, of_cpu: bool, now: Timestamp) -> SampleState {
-        match (PodFacts::of(self.row).phase, sample) {
+    fn sample_state(&self, sample: Option<&Sample>, is_cpu: bool, now: Timestamp) -> SampleState {
+        match (PodFacts::of(self.object).phase, sample) {
             (Phase::Failed, _) => SampleState::Ignored,
-            _ if self.row.meta.deleting() => SampleState::Ignored,
+            _ if self.object.meta.deleting() => SampleState::Ignored,
             (Phase::Pending, _) => SampleState::Unready,
             (_, None) => SampleState::Missing,
-            (_, Some(sample)) if of_cpu && self.warms_up(sample, now) => SampleState::Unready,
+            (_, Some(sample)) if is_cpu && self.warms_up(sample, now) => SampleState::Unready,
             _ => SampleState::Ready,
         }
     }
 
     fn warms_up(&self, sample: &Sample, now: Timestamp) -> bool {
-        let ready = items(&self.tree, "/status/conditions").find(|one| one["type"] == "Ready");
-        let started = time(text(&self.tree, "/status/startTime"));
-        let (Some(ready), Some(started)) = (ready, started) else { return true };
-        let changed = time(text(ready, "/lastTransitionTime")).unwrap_or(Timestamp::UNIX_EPOCH);
-        let unready = ready["status"] == "False";
+        let status = api::Pod(&self.tree).status();
+        let Some(started) = status.start_time() else { return true };
+        let Some(ready) = status.conditions().find(|condition| condition.type_() == "Ready") else {
+            return true;
+        };
+
+        let changed = ready.last_transition_time().unwrap_or(Timestamp::UNIX_EPOCH);
+        let unready = ready.status() == "False";
         if started + CPU_INITIALIZATION > now {
+            // The sample's whole window must follow the Pod's last change of readiness.
             unready || sample.time < changed + sample.window
         } else {
+            // The Pod has never been ready.
             unready && started + INITIAL_READINESS > changed
         }
     }
 
     /// The Pod's request for a resource in milli-units; only that of `container`, if given.
     fn request(&self, resource: &str, container: &str) -> Result<i64, String> {
-        let milli = |owner: &Value| {
-            let request = owner["resources"]["requests"][resource].as_str();
-            Some(request?.parse::<Quantity>().ok()?.milli_value())
-        };
-        let (pod, spec) = (&self.row.key.name, &self.tree["spec"]);
-        if container.is_empty() && !pod_level(spec, Requirement::Requests).is_empty() {
-            let mut total = pod_total(spec, Requirement::Requests);
-            add(&mut total, &resource_list(&spec["overhead"]));
+        let pod = &self.object.key.name;
+        let spec = api::Pod(&self.tree).spec();
+        if container.is_empty() && !pod_level(spec.json(), Requirement::Requests).is_empty() {
+            let mut total = pod_total(spec.json(), Requirement::Requests);
+            add(&mut total, &resource_list(spec.overhead()));
             let request = total.get(resource).map(Quantity::milli_value);
             let missing = || format!("missing pod-level request for {resource} in Pod {pod}");
             return request.ok_or_else(missing);
         }
-        let sidecars = items(&self.tree, "/spec/initContainers")
-            .filter(|container| container["restartPolicy"] == "Always");
-        let containers = items(&self.tree, "/spec/containers").chain(sidecars);
+
+        let sidecars =
+            spec.init_containers().filter(|container| container.restart_policy() == "Always");
+        let containers = spec.containers().chain(sidecars);
         let mut counted =
-            containers.filter(|one| container.is_empty() || one["name"] == container).peekable();
+            containers.filter(|entry| container.is_empty() || entry.name() == container).peekable();
         if counted.peek().is_none() && !container.is_empty() {
             return Err(format!("container {container} not found in Pod {pod}"));
         }
-        let requests = counted.map(|one| {
-            milli(one).ok_or_else(|| {
-                let container = text(one, "/name");
+
+        let requests = counted.map(|entry| {
+            container_request(entry, resource).ok_or_else(|| {
+                let container = entry.name();
                 format!("missing request for {resource} in container {container} of Pod {pod}")
             })
         });
         requests.sum()
     }
+}
+
+/// In milli-units.
+fn container_request(container: api::Container<'_>, resource: &str) -> Option<i64> {
+    let request = container.resources().requests()[resource].as_str()?;
+    Some(request.parse::<Quantity>().ok()?.milli_value())
 }
 
 /// The inputs of the replica calculation.
@@ -178,18 +192,19 @@ pub(super) struct Calculator<'a> {
     /// `status.replicas` of the scale.
     pub(super) observed: i64,
     /// `spec.behavior`.
-    pub(super) behavior: &'a Value,
+    pub(super) behavior: api::HorizontalPodAutoscalerBehavior<'a>,
     pub(super) now: Timestamp,
 }
 
 impl Calculator<'_> {
     fn tolerates(&self, ratio: f64) -> bool {
-        let tolerance = |direction: &str| {
-            let written = self.behavior[direction]["tolerance"].as_str();
+        let tolerance = |rules: api::HPAScalingRules<'_>| {
+            let written = rules.tolerance().as_str();
             let written = written.and_then(|text| text.parse::<Quantity>().ok());
             written.map_or(TOLERANCE, |quantity| quantity.as_approximate_float())
         };
-        1.0 - tolerance("scaleDown") <= ratio && ratio <= 1.0 + tolerance("scaleUp")
+        1.0 - tolerance(self.behavior.scale_down()) <= ratio
+            && ratio <= 1.0 + tolerance(self.behavior.scale_up())
     }
 
     /// Each Pod's request for a resource.
@@ -201,7 +216,7 @@ impl Calculator<'_> {
         let requests = self
             .pods
             .iter()
-            .map(|pod| Ok((pod.row.key.name.clone(), pod.request(resource, container)?)));
+            .map(|pod| Ok((pod.object.key.name.clone(), pod.request(resource, container)?)));
         requests.collect()
     }
 
@@ -210,15 +225,18 @@ impl Calculator<'_> {
         &self,
         mut samples: Samples,
         goal: &Goal,
-        of_cpu: bool,
+        is_cpu: bool,
     ) -> Result<(i64, Usage), String> {
         if self.pods.is_empty() {
             return Err(NO_PODS.to_string());
         }
-        let (mut ready, mut unready, mut missing) = (0, Vec::new(), Vec::new());
+
+        let mut ready = 0;
+        let mut unready = Vec::new();
+        let mut missing = Vec::new();
         for pod in &self.pods {
-            let name = &pod.row.key.name;
-            match pod.standing(samples.get(name), of_cpu, self.now) {
+            let name = &pod.object.key.name;
+            match pod.sample_state(samples.get(name), is_cpu, self.now) {
                 SampleState::Ignored => drop(samples.remove(name)),
                 SampleState::Unready => {
                     samples.remove(name);
@@ -232,37 +250,46 @@ impl Calculator<'_> {
             let why = "did not receive metrics for targeted pods (pods might be unready)";
             return Err(why.to_string());
         }
+
         let usage = goal.measure(&samples)?;
         let ratio = usage.ratio;
         // When scaling up, unready Pods count as using nothing, since they will take load.
-        let helpers = if ratio > 1.0 { unready } else { Vec::new() };
-        if helpers.is_empty() && missing.is_empty() {
-            let wanted = ceil(ratio * f64::from(ready));
-            return Ok((if self.tolerates(ratio) { self.current } else { wanted }, usage));
+        let idle = if ratio > 1.0 { unready } else { Vec::new() };
+        if idle.is_empty() && missing.is_empty() {
+            let desired = ceil(ratio * f64::from(ready));
+            return Ok((if self.tolerates(ratio) { self.current } else { desired }, usage));
         }
-        let mut assume = |name: &String, used| {
-            let (time, window) = (self.now, SignedDuration::ZERO);
-            samples.insert(name.clone(), Sample { used, time, window });
-        };
-        for name in missing {
+
+        // Assumes for each Pod without a sample the usage that damps the change.
+        let assumed = |used| Sample { used, time: self.now, window: SignedDuration::ZERO };
+        for name in missing.into_iter().chain(idle) {
             if ratio < 1.0 {
-                assume(name, goal.assumed(name));
+                samples.insert(name.clone(), assumed(goal.assumed(name)));
             } else if ratio > 1.0 {
-                assume(name, 0);
+                samples.insert(name.clone(), assumed(0));
             }
         }
-        helpers.into_iter().for_each(|name| assume(name, 0));
-        let again = goal.measure(&samples)?.ratio;
-        let wanted = ceil(again * samples.len() as f64);
-        let turns = ratio < 1.0 && again > 1.0
-            || ratio > 1.0 && again < 1.0
-            || again < 1.0 && wanted > self.current
-            || again > 1.0 && wanted < self.current;
-        Ok((if turns || self.tolerates(again) { self.current } else { wanted }, usage))
+
+        let new_ratio = goal.measure(&samples)?.ratio;
+        Ok((self.damped_replicas(ratio, new_ratio, samples.len()), usage))
+    }
+
+    /// The replicas for `new_ratio`, which includes assumed samples. They must not reverse the
+    /// direction that the measured `ratio` gives.
+    fn damped_replicas(&self, ratio: f64, new_ratio: f64, pods: usize) -> i64 {
+        let is_reversed = ratio < 1.0 && new_ratio > 1.0 || ratio > 1.0 && new_ratio < 1.0;
+        if is_reversed || self.tolerates(new_ratio) {
+            return self.current;
+        }
+
+        let desired = ceil(new_ratio * pods as f64);
+        let opposes_ratio =
+            new_ratio < 1.0 && desired > self.current || new_ratio > 1.0 && desired < self.current;
+        if opposes_ratio { self.current } else { desired }
     }
 
     /// Computes replicas for a Value target.
-    pub(super) fn for_all(&self, used: i64, goal: i64) -> Result<i64, String> {
+    pub(super) fn for_value(&self, used: i64, goal: i64) -> Result<i64, String> {
         let ratio = used as f64 / goal as f64;
         if self.current == 0 {
             return Ok(ceil(ratio));
@@ -273,18 +300,20 @@ impl Calculator<'_> {
         if self.pods.is_empty() {
             return Err(format!("unable to calculate ready pods: {NO_PODS}"));
         }
-        let ready = self.pods.iter().map(|pod| PodFacts::of(pod.row));
+
+        let ready = self.pods.iter().map(|pod| PodFacts::of(pod.object));
         let ready = ready.filter(|pod| pod.phase == Phase::Running && pod.ready.is_some()).count();
         Ok(ceil(ratio * ready as f64))
     }
 
     /// Computes replicas for an AverageValue target. Also returns the current average, which is the
     /// total if there are no replicas.
-    pub(super) fn for_each(&self, used: i64, goal: i64) -> (i64, i64) {
-        let (total, observed) = (used as f64, self.observed as f64);
+    pub(super) fn for_average_value(&self, used: i64, goal: i64) -> (i64, i64) {
+        let total = used as f64;
+        let observed = self.observed as f64;
         let ratio = total / (goal as f64 * observed);
-        let wanted = if self.tolerates(ratio) { self.observed } else { ceil(total / goal as f64) };
-        (wanted, ceil(total / observed.max(1.0)))
+        let desired = if self.tolerates(ratio) { self.observed } else { ceil(total / goal as f64) };
+        (desired, ceil(total / observed.max(1.0)))
     }
 }
 

@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_json_core::{Value, json};
 
 use super::pod::JobPod;
-use crate::fields::{int, items, text, time, timestamp};
+use crate::fields::{items, text, time, timestamp};
 
 /// The delay after a failure, doubled for each further one.
 const FIRST_DELAY: SignedDuration = SignedDuration::from_secs(10);
@@ -32,7 +32,7 @@ impl<'a> Backoff<'a> {
             return Self::default();
         };
         Self {
-            failures: int(state, "/failures").unwrap_or(0),
+            failures: state["failures"].as_i64().unwrap_or(0),
             last_failure: time(text(state, "/lastFailure")),
             recorded: items(state, "/recorded").filter_map(Value::as_str).collect(),
         }
@@ -45,7 +45,7 @@ impl<'a> Backoff<'a> {
 
     /// Records each Pod once. `ended` has all succeeded and failed Pods that are still tracked.
     pub(super) fn record(&mut self, ended: &[JobPod<'a>]) {
-        let new = ended.iter().filter(|pod| !self.recorded.contains(&*pod.row.meta.uid));
+        let new = ended.iter().filter(|pod| !self.recorded.contains(&*pod.object.meta.uid));
         let end_times = |succeeded: bool| {
             let pods = new.clone().filter(move |pod| pod.has_succeeded() == succeeded);
             pods.filter_map(JobPod::finished_at)
@@ -61,7 +61,7 @@ impl<'a> Backoff<'a> {
             self.last_failure = self.last_failure.max(Some(failed_at));
         }
 
-        self.recorded = ended.iter().map(|pod| &*pod.row.meta.uid).collect();
+        self.recorded = ended.iter().map(|pod| &*pod.object.meta.uid).collect();
     }
 
     /// The time until the next Pod may be created; `None` if it may be now.

@@ -14,7 +14,8 @@ impl Indexes {
     pub(super) fn parse(text: &str, completions: i64) -> Self {
         let intervals = text.split(',').filter_map(|part| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
-            let (first, last) = (first.parse::<i64>().ok()?, last.parse::<i64>().ok()?);
+            let first = first.parse::<i64>().ok()?;
+            let last = last.parse::<i64>().ok()?;
             let last = last.min(completions - 1);
             (0 <= first && first <= last).then_some((first, last))
         });
@@ -39,7 +40,7 @@ impl Indexes {
         Self::merged(self.0.iter().copied().chain(more).collect())
     }
 
-    pub(super) fn and(&self, other: &Self) -> Self {
+    pub(super) fn union(&self, other: &Self) -> Self {
         Self::merged(self.0.iter().chain(&other.0).copied().collect())
     }
 
@@ -54,12 +55,13 @@ impl Indexes {
 
     /// The size of the intersection.
     pub(super) fn common(&self, other: &Self) -> i64 {
-        self.len() + other.len() - self.and(other).len()
+        self.len() + other.len() - self.union(other).len()
     }
 
     /// The first `count` indexes below `completions` that are not in the set.
     pub(super) fn missing(&self, count: usize, completions: i64) -> Vec<i64> {
-        let (mut found, mut next) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut next = 0;
         for (first, last) in self.0.iter().copied().chain([(completions, completions)]) {
             let room = count - found.len();
             found.extend((next..first.min(completions)).take(room));

@@ -5,12 +5,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_json_core::Value;
 use knarr_reconcile_core::CachedObject;
 
 use super::{FINALIZER, IGNORED_FAILURES, INDEX, INDEX_FAILURES};
+use crate::api;
 use crate::facts::{Phase, Pod};
-use crate::fields::{int, items, text, time};
 
 /// The result of a Job's `podFailurePolicy` for a failed Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,26 +26,26 @@ pub(super) enum Failure {
 
 #[derive(Clone, Copy)]
 pub(super) struct JobPod<'a> {
-    pub(super) row: &'a CachedObject,
+    pub(super) object: &'a CachedObject,
     pub(super) facts: &'a Pod,
 }
 
 impl<'a> JobPod<'a> {
-    pub(super) fn new(row: &'a CachedObject) -> Self {
-        Self { row, facts: Pod::of(row) }
+    pub(super) fn new(pod: &'a CachedObject) -> Self {
+        Self { object: pod, facts: Pod::of(pod) }
     }
 
     /// Whether it has the tracking finalizer.
     pub(super) fn is_tracked(&self) -> bool {
-        self.row.meta.has_finalizer(FINALIZER)
+        self.object.meta.has_finalizer(FINALIZER)
     }
 
     pub(super) fn is_active(&self) -> bool {
-        !self.facts.finished() && !self.row.meta.deleting()
+        !self.facts.finished() && !self.object.meta.deleting()
     }
 
     pub(super) fn is_terminating(&self) -> bool {
-        !self.facts.finished() && self.row.meta.deleting()
+        !self.facts.finished() && self.object.meta.deleting()
     }
 
     pub(super) fn has_succeeded(&self) -> bool {
@@ -55,12 +54,13 @@ impl<'a> JobPod<'a> {
 
     /// Its completion index.
     pub(super) fn index(&self) -> Option<i64> {
-        self.row.meta.labels.get(INDEX)?.parse::<u32>().ok().map(i64::from)
+        self.object.meta.labels.get(INDEX)?.parse::<u32>().ok().map(i64::from)
     }
 
     /// The numbers of counted and of ignored failures that the Pod's index had before this Pod.
     pub(super) fn failures_before(&self) -> [i64; 2] {
-        let annotations = self.row.tree()["metadata"]["annotations"].take();
+        let tree = self.object.tree();
+        let annotations = api::Pod(&tree).metadata().annotations();
         let number = |key: &str| annotations[key].as_str().and_then(|text| text.parse().ok());
         [INDEX_FAILURES, IGNORED_FAILURES].map(|key| number(key).unwrap_or(0))
     }
@@ -68,35 +68,50 @@ impl<'a> JobPod<'a> {
     /// When its last container terminated; or else when it became unready, its deletion was
     /// requested, or it was created.
     pub(super) fn finished_at(&self) -> Option<Timestamp> {
-        let tree = self.row.tree();
-        let ends: Vec<Option<Timestamp>> = items(&tree, "/status/containerStatuses")
-            .map(|status| time(text(status, "/state/terminated/finishedAt")))
+        let tree = self.object.tree();
+        let pod = api::Pod(&tree);
+
+        // `None` unless every container has terminated.
+        let container_ends: Option<Vec<Timestamp>> = pod
+            .status()
+            .container_statuses()
+            .map(|status| status.state().terminated().finished_at())
             .collect();
-        let last = ends.iter().all(Option::is_some).then(|| ends.iter().flatten().max().copied());
-        let mut conditions = items(&tree, "/status/conditions");
-        let unready = conditions.find(|one| one["type"] == "Ready" && one["status"] == "False");
-        let unready = unready.and_then(|one| time(text(one, "/lastTransitionTime")));
-        let grace = int(&tree, "/metadata/deletionGracePeriodSeconds").unwrap_or(0);
-        let deleted = self.row.meta.deletion_timestamp;
-        let deleted = deleted.and_then(|at| at.checked_sub(SignedDuration::from_secs(grace)).ok());
-        last.flatten().or(unready).or(deleted).or(self.row.meta.creation_timestamp)
+        let terminated_at = container_ends.into_iter().flatten().max();
+
+        let unready = pod
+            .status()
+            .conditions()
+            .find(|condition| condition.type_() == "Ready" && condition.status() == "False");
+        let unready_at = unready.and_then(|condition| condition.last_transition_time());
+
+        let grace =
+            SignedDuration::from_secs(pod.metadata().deletion_grace_period_seconds().unwrap_or(0));
+        let deleted_at =
+            self.object.meta.deletion_timestamp.and_then(|at| at.checked_sub(grace).ok());
+
+        terminated_at.or(unready_at).or(deleted_at).or(self.object.meta.creation_timestamp)
     }
 
     /// Applies the first matching rule of `podFailurePolicy`.
-    pub(super) fn judge(&self, rules: &[Value]) -> Failure {
+    pub(super) fn apply_failure_policy(&self, rules: &[api::PodFailurePolicyRule<'_>]) -> Failure {
         if rules.is_empty() {
             return Failure::Counts;
         }
-        let tree = self.row.tree();
-        let mut fitting = rules.iter().enumerate().filter_map(|(at, rule)| {
-            let why = match rule.get("onExitCodes").filter(|codes| codes.is_object()) {
-                Some(codes) => self.exit(&tree, codes),
-                None => self.condition(&tree, rule),
+
+        let tree = self.object.tree();
+        let status = api::Pod(&tree).status();
+        let first_match = rules.iter().enumerate().find_map(|(at, rule)| {
+            let why = if rule.on_exit_codes().json().is_object() {
+                self.match_exit_codes(status, rule.on_exit_codes())
+            } else {
+                self.match_conditions(status, *rule)
             };
             Some((at, rule, why?))
         });
-        let Some((at, rule, why)) = fitting.next() else { return Failure::Counts };
-        match text(rule, "/action") {
+
+        let Some((at, rule, why)) = first_match else { return Failure::Counts };
+        match rule.action() {
             "Ignore" => Failure::Ignored,
             "FailIndex" => Failure::FailsIndex,
             "FailJob" => Failure::FailsJob(format!("{why} matching FailJob rule at index {at}")),
@@ -104,34 +119,39 @@ impl<'a> JobPod<'a> {
         }
     }
 
-    /// The container whose exit code matches `onExitCodes`.
-    fn exit(&self, tree: &Value, codes: &Value) -> Option<String> {
-        let lists = ["/status/containerStatuses", "/status/initContainerStatuses"];
-        let mut all = lists.into_iter().flat_map(|list| items(tree, list));
-        all.find_map(|status| {
-            let code = int(status, "/state/terminated/exitCode").filter(|code| *code != 0)?;
-            let name = codes.get("containerName").filter(|name| !name.is_null());
-            let listed = items(codes, "/values").any(|value| *value == code);
-            let fits = name.is_none_or(|name| *name == status["name"])
-                && listed == (codes["operator"] == "In");
-            let (container, name) = (text(status, "/name"), &self.row.key);
-            fits.then(|| {
-                format!("Container {container} for pod {name} failed with exit code {code}")
-            })
+    /// Describes the first container whose exit code matches `onExitCodes`.
+    fn match_exit_codes(
+        &self,
+        status: api::PodStatus<'_>,
+        rule: api::PodFailurePolicyOnExitCodesRequirement<'_>,
+    ) -> Option<String> {
+        let mut containers = status.container_statuses().chain(status.init_container_statuses());
+        containers.find_map(|container| {
+            let name = container.name();
+            let code = container.state().terminated().exit_code().filter(|code| *code != 0)?;
+
+            let name_matches = rule.container_name().is_none_or(|wanted| wanted == name);
+            let is_listed = rule.values().any(|value| value == code);
+            let code_matches = if rule.operator() == "In" { is_listed } else { !is_listed };
+
+            let pod = &self.object.key;
+            (name_matches && code_matches)
+                .then(|| format!("Container {name} for pod {pod} failed with exit code {code}"))
         })
     }
 
-    fn condition(&self, tree: &Value, rule: &Value) -> Option<String> {
-        let mut conditions = items(tree, "/status/conditions");
-        let wanted = |condition: &&Value| {
-            let same = |pattern: &Value| {
-                let status = pattern.get("status").filter(|status| !status.is_null());
-                pattern["type"] == condition["type"]
-                    && condition["status"] == *status.unwrap_or(&"True".into())
-            };
-            items(rule, "/onPodConditions").any(same)
-        };
-        let condition = conditions.find(wanted)?;
-        Some(format!("Pod {} has condition {}", self.row.key, text(condition, "/type")))
+    /// Describes the first condition that matches `onPodConditions`.
+    fn match_conditions(
+        &self,
+        status: api::PodStatus<'_>,
+        rule: api::PodFailurePolicyRule<'_>,
+    ) -> Option<String> {
+        let condition = status.conditions().find(|condition| {
+            rule.on_pod_conditions().any(|pattern| {
+                pattern.type_() == condition.type_()
+                    && pattern.status().unwrap_or("True") == condition.status()
+            })
+        })?;
+        Some(format!("Pod {} has condition {}", self.object.key, condition.type_()))
     }
 }

@@ -18,8 +18,9 @@ use knarr_reconcile_core::{Ask, CachedObject, Ctx, EventKind, InformerCache, Pla
 
 use super::{
     CLAIMS, NODES, UNUSED, VOLUMES, annotation, event, failure, host_of, hostname, is_ours,
-    removal, reschedule, text,
+    removal, reschedule,
 };
+use crate::api;
 use crate::csi::{with_finalizer, without_finalizer};
 
 /// A claim's finalizer while its node may hold a directory without a PersistentVolume.
@@ -33,23 +34,25 @@ const FIRST_COPY_RETRY: Duration = Duration::from_secs(30);
 
 /// The volume that a claim clones, if that is possible on this node.
 pub(super) fn clone_source(
-    view: &InformerCache,
-    row: &CachedObject,
+    cache: &InformerCache,
+    cached_claim: &CachedObject,
     node: &CachedObject,
 ) -> Result<Option<CloneSource>, String> {
-    let claim = row.facts::<PersistentVolumeClaim>();
+    let claim = cached_claim.facts::<PersistentVolumeClaim>();
     let Some(name) = claim.clone_source.as_deref() else { return Ok(None) };
-    let source = view.get(CLAIMS, &ObjectKey::new(&*row.key.namespace, name));
+    let source = cache.get(CLAIMS, &ObjectKey::new(&*cached_claim.key.namespace, name));
     let source = source.filter(|source| !source.meta.deleting());
     let source = source.ok_or_else(|| format!("the source claim {name:?} does not exist"))?;
     let facts = source.facts::<PersistentVolumeClaim>();
+
     // Anyone can name a volume in a claim, so only the volume's own reference counts.
     let is_bound = |volume: &&CachedObject| {
-        let own = volume.facts::<PersistentVolume>().claim.as_ref();
-        own.is_some_and(|own| *own.uid == *source.meta.uid)
+        let claim_ref = volume.facts::<PersistentVolume>().claim.as_ref();
+        claim_ref.is_some_and(|claim_ref| *claim_ref.uid == *source.meta.uid)
     };
-    let volume = view.get(VOLUMES, &ObjectKey::new("", &*facts.volume)).filter(is_bound);
+    let volume = cache.get(VOLUMES, &ObjectKey::new("", &*facts.volume)).filter(is_bound);
     let volume = volume.ok_or_else(|| format!("the source claim {name:?} is not bound"))?;
+
     if !is_ours(volume) {
         return Err(format!("the source claim {name:?} has a volume of another provisioner"));
     }
@@ -60,27 +63,30 @@ pub(super) fn clone_source(
     if claim.terms.size < size {
         return Err(format!("request at least the {size} bytes of the source claim {name:?}"));
     }
+
     let is_unused = !annotation(volume, UNUSED).is_empty();
     Ok(Some(CloneSource { name: volume.key.name.clone(), is_unused }))
 }
 
 /// The volume's path once the node has created it, or the next step towards that.
 pub(super) fn create(
-    row: &CachedObject,
+    claim: &CachedObject,
     node: &str,
     request: &CreateVolume,
     ctx: &Ctx<'_>,
 ) -> ControlFlow<Plan, String> {
-    if !row.meta.has_finalizer(PROVISIONING) {
-        let write = Write::put_exact(CLAIMS, row, "", with_finalizer(row, PROVISIONING));
+    if !claim.meta.has_finalizer(PROVISIONING) {
+        let write = Write::put_exact(CLAIMS, claim, "", with_finalizer(claim, PROVISIONING));
         let text = format!("Creating volume {} on node {node}", request.name);
-        let begun = event(row, EventKind::Normal, "Provisioning", text);
+        let begun = event(claim, EventKind::Normal, "Provisioning", text);
         return Break(Plan::writes([write].into()).with_event(begun));
     }
+
     let path = format!("/api/v1/nodes/{node}/proxy{CREATE_PATH}");
     let ask = Ask::Post { path, body: json!(request) };
     let Some(answer) = ctx.answer(&ask) else { return Break(Plan::ask([ask].into())) };
-    let failed = |why: &str| failure(row, &format!("node {node:?}: {why}"));
+
+    let failed = |why: &str| failure(claim, &format!("node {node:?}: {why}"));
     Break(match knarr_json_core::from_value(answer.clone()) {
         Ok(Creation::Ready(path)) if is_directory_of(&request.name, &path) => {
             return Continue(path);
@@ -89,12 +95,12 @@ pub(super) fn create(
             failed("it answered with a path that is not the volume's").back_off(FIRST_COPY_RETRY)
         }
         Ok(Creation::Pending) => Plan::none().again_after(POLL),
-        Ok(Creation::Unavailable(why)) => reschedule(row, failed(&why)),
+        Ok(Creation::Unavailable(why)) => reschedule(claim, failed(&why)),
         Ok(Creation::Failed(why)) => failed(&why).back_off(FIRST_COPY_RETRY),
-        Err(_) if answer["code"] == 404 => {
-            reschedule(row, failed("nodePath and clones need a newer knarr there"))
+        Err(_) if api::Status(answer).code() == Some(404) => {
+            reschedule(claim, failed("nodePath and clones need a newer knarr there"))
         }
-        Err(_) => failed(text(answer, "/message")).back_off(FIRST_RETRY),
+        Err(_) => failed(api::Status(answer).message()).back_off(FIRST_RETRY),
     })
 }
 
@@ -105,15 +111,15 @@ fn is_directory_of(volume: &str, path: &str) -> bool {
 }
 
 /// Appends the removal of a claim's finalizer to a plan.
-pub(super) fn finish(row: &CachedObject, plan: Plan) -> Plan {
-    let write = || Write::put_exact(CLAIMS, row, "", without_finalizer(row, PROVISIONING));
-    plan.then(row.meta.has_finalizer(PROVISIONING).then(write).into_iter().collect())
+pub(super) fn finish(claim: &CachedObject, plan: Plan) -> Plan {
+    let write = || Write::put_exact(CLAIMS, claim, "", without_finalizer(claim, PROVISIONING));
+    plan.then(claim.meta.has_finalizer(PROVISIONING).then(write).into_iter().collect())
 }
 
 /// Has the node remove the directory of a claim that was deleted, or bound to another volume.
-pub(super) fn abandon(view: &InformerCache, row: &CachedObject, volume: &str) -> Plan {
-    let claim = row.facts::<PersistentVolumeClaim>();
-    let is_left = row.meta.has_finalizer(PROVISIONING) && *claim.volume != *volume;
-    let node = view.get(NODES, &ObjectKey::new("", &*claim.selected_node)).filter(|_| is_left);
-    finish(row, node.map_or_else(Plan::none, |node| removal::request(node, volume)))
+pub(super) fn abandon(cache: &InformerCache, cached_claim: &CachedObject, volume: &str) -> Plan {
+    let claim = cached_claim.facts::<PersistentVolumeClaim>();
+    let is_left = cached_claim.meta.has_finalizer(PROVISIONING) && *claim.volume != *volume;
+    let node = cache.get(NODES, &ObjectKey::new("", &*claim.selected_node)).filter(|_| is_left);
+    finish(cached_claim, node.map_or_else(Plan::none, |node| removal::request(node, volume)))
 }

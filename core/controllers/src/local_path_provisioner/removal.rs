@@ -18,6 +18,7 @@ use knarr_pod_api_core::storage::LOCAL_VOLUMES_RELEASED as RELEASED;
 use knarr_reconcile_core::{CachedObject, Delta, Index, InformerCache, Key, Plan, Write};
 
 use super::{NODES, VOLUMES, host_of, hostname, is_ours};
+use crate::api;
 use crate::persistent_volume::is_still_released;
 
 /// Marks a PersistentVolume that was added to its node's [`RELEASED`] list.
@@ -71,7 +72,7 @@ pub(super) fn reconcile(cache: &InformerCache, volume: &CachedObject) -> Plan {
     let Some(node) = cache.all(NODES).find(|node| hostname(node) == host) else { return delete() };
 
     let name = &volume.key.name;
-    if tree["metadata"]["annotations"][DELETING] == "yes" {
+    if api::PersistentVolume(&tree).metadata().annotations()[DELETING] == "yes" {
         return if is_requested(node, name) { Plan::none() } else { delete() };
     }
 

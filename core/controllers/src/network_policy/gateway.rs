@@ -15,9 +15,10 @@ use knarr_json_core::json;
 use knarr_network_api_core::network_policy::{NetworkPolicy, Peer, PodPeers};
 use knarr_reconcile_core::{CachedObject, Delta, Index, InformerCache};
 
-use super::put;
+use super::add_address;
+use crate::api;
 use crate::facts::{Node, Service};
-use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, SERVICES, items, text};
+use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, SERVICES};
 use crate::slices::Group;
 
 const NAMESPACE: &str = "kube-system";
@@ -27,14 +28,14 @@ const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// Finds the policies with an ingress peer whose Pod selector matches the gateway.
 pub(super) const MAY_SELECT: Index = Index {
     name: "may select the gateway",
-    values: |row| candidates(row).next().map(|_| String::new()).into_iter().collect(),
+    values: |policy| candidates(policy).next().map(|_| String::new()).into_iter().collect(),
 };
 /// Finds nodes by address, and control plane nodes by their label.
 pub(super) const HOSTS: Index = Index {
     name: "gateway host",
-    values: |row| {
-        let role = row.meta.labels.contains_key(CONTROL_PLANE).then(|| CONTROL_PLANE.to_string());
-        Node::of(row).addresses.iter().map(ToString::to_string).chain(role).collect()
+    values: |node| {
+        let role = node.meta.labels.contains_key(CONTROL_PLANE).then(|| CONTROL_PLANE.to_string());
+        Node::of(node).addresses.iter().map(ToString::to_string).chain(role).collect()
     },
 };
 
@@ -49,31 +50,39 @@ fn candidates(policy: &CachedObject) -> impl Iterator<Item = &PodPeers> {
 
 /// The ingress peers of a policy that select the gateway.
 pub(super) fn peers<'a>(
-    view: &'a InformerCache,
+    cache: &'a InformerCache,
     policy: &'a CachedObject,
 ) -> impl Iterator<Item = &'a PodPeers> {
-    let namespace = view.get(NAMESPACES, &ObjectKey::new("", NAMESPACE));
+    let namespace = cache.get(NAMESPACES, &ObjectKey::new("", NAMESPACE));
     candidates(policy).filter(move |peers| match &peers.namespaces {
         None => &*policy.key.namespace == NAMESPACE,
-        Some(selector) => namespace.is_some_and(|row| selector.matches_map(&row.meta.labels)),
+        Some(selector) => {
+            namespace.is_some_and(|namespace| selector.matches_map(&namespace.meta.labels))
+        }
     })
 }
 
 /// The addresses that gateways connect from: those of the API servers, and all addresses of the
 /// nodes that run a server or a gateway.
-pub(super) fn groups(view: &InformerCache) -> Vec<Group> {
-    let slice = view.get(ENDPOINT_SLICES, &servers()).map(CachedObject::tree).unwrap_or_default();
-    let servers = items(&slice, "/endpoints").map(|endpoint| text(endpoint, "/addresses/0"));
+pub(super) fn groups(cache: &InformerCache) -> Vec<Group> {
+    let slice = cache.get(ENDPOINT_SLICES, &servers()).map(CachedObject::tree).unwrap_or_default();
+    let servers =
+        api::EndpointSlice(&slice).endpoints().filter_map(|endpoint| endpoint.addresses().next());
     let mut addresses: BTreeSet<IpAddr> = servers.filter_map(|ip| ip.parse().ok()).collect();
-    let published = view.get(SERVICES, &service()).map(Service::of).into_iter();
-    let registered = published.clone().flat_map(|it| &it.gateway).flat_map(|it| &it.hosts);
-    let known = addresses.iter().chain(registered).chain(published.flat_map(|it| &it.ingress));
+
+    let service = cache.get(SERVICES, &service()).map(Service::of);
+    let gateway = service.and_then(|service| service.gateway.as_ref());
+    let registered = gateway.into_iter().flat_map(|gateway| &gateway.hosts);
+    let published = service.into_iter().flat_map(|service| &service.ingress);
+
+    let known = addresses.iter().chain(registered).chain(published);
     let hosts: Vec<String> = known.map(ToString::to_string).chain([CONTROL_PLANE.into()]).collect();
-    let nodes = hosts.iter().flat_map(|host| view.by_index(NODES, &HOSTS, host));
+    let nodes = hosts.iter().flat_map(|host| cache.by_index(NODES, &HOSTS, host));
     addresses.extend(nodes.flat_map(|node| &Node::of(node).addresses));
+
     let mut groups = Vec::new();
     for address in addresses {
-        put(&mut groups, Family::of(address), &json!([]), &address.to_string());
+        add_address(&mut groups, Family::of(address), &json!([]), &address.to_string());
     }
     groups
 }

@@ -12,7 +12,7 @@ use crate::facts::Phase;
 
 /// Selects `surplus` Pods to delete. `nodes` lists the nodes of all related Pods; Pods on nodes
 /// with many of them are deleted first.
-pub(super) fn first_to_go<'a>(
+pub(super) fn pods_to_delete<'a>(
     pods: Vec<&Pod<'a>>,
     nodes: &[&str],
     now: Timestamp,
@@ -22,10 +22,11 @@ pub(super) fn first_to_go<'a>(
     if surplus >= ranked.len() {
         return ranked;
     }
-    let mut crowds = BTreeMap::new();
-    nodes.iter().for_each(|node| *crowds.entry(*node).or_default() += 1);
-    let crowd = |node: &str| crowds.get(node).copied().unwrap_or_default();
-    ranked.sort_by_cached_key(|pod| rank(pod, crowd(&pod.facts.node), now));
+
+    let mut pods_per_node = BTreeMap::new();
+    nodes.iter().for_each(|node| *pods_per_node.entry(*node).or_default() += 1);
+    let colocated = |node: &str| pods_per_node.get(node).copied().unwrap_or_default();
+    ranked.sort_by_cached_key(|pod| rank(pod, colocated(&pod.facts.node), now));
     ranked.truncate(surplus);
     ranked
 }
@@ -34,18 +35,18 @@ pub(super) fn first_to_go<'a>(
 /// ready, often restarted, young.
 type Rank = (bool, Phase, bool, i32, Reverse<usize>, i64, Reverse<[i32; 2]>, i64, Box<str>);
 
-fn rank(pod: &Pod<'_>, crowd: usize, now: Timestamp) -> Rank {
-    let Pod { row, facts } = pod;
+fn rank(pod: &Pod<'_>, colocated: usize, now: Timestamp) -> Rank {
+    let Pod { object, facts } = pod;
     (
         !facts.node.is_empty(),
         facts.phase,
         facts.ready.is_some(),
         facts.deletion_cost,
-        Reverse(crowd),
+        Reverse(colocated),
         facts.ready.map_or(0, |ready| age(ready.since, now)),
         Reverse(facts.restarts),
-        age(row.meta.creation_timestamp, now),
-        row.meta.uid.clone(),
+        age(object.meta.creation_timestamp, now),
+        object.meta.uid.clone(),
     )
 }
 

@@ -6,32 +6,38 @@ use alloc::string::ToString;
 use knarr_reconcile_core::{CachedObject, EventKind, InformerCache, Plan};
 
 use super::pools::{self, Source};
-use super::{event, failed, publish, refusal};
+use super::{event, failure_event, publish, refusal};
 use crate::facts::Service;
 
 const MASQUERADED: &str = "Clients of the pool address can appear with a node's address, and pass \
     source lists that allow the nodes: set externalTrafficPolicy to Local";
 
 /// Removes the pool addresses that the gateway may not keep, and reports what it cannot have.
-pub(super) fn balance(view: &InformerCache, row: &CachedObject) -> Plan {
-    let release = || Plan::writes(publish(row, &[]).into_iter().collect());
-    let mut plan = match Source::of(view, row) {
-        _ if Service::of(row).wish.is_none() => release(),
+pub(super) fn balance(cache: &InformerCache, cached_service: &CachedObject) -> Plan {
+    let release = || Plan::writes(publish(cached_service, &[]).into_iter().collect());
+    let mut plan = match Source::of(cache, cached_service) {
+        _ if Service::of(cached_service).request.is_none() => release(),
         Source::Unknown => return Plan::view_is_behind(),
-        Source::Pools(pools) => pools::settle(view, row, &pools),
-        Source::Nodes => release().with_event(failed(row, "no IPPool is ready: create one")),
+        Source::Pools(pools) => pools::prune(cache, cached_service, &pools),
+        Source::Nodes => {
+            release().with_event(failure_event(cached_service, "no IPPool is ready: create one"))
+        }
     };
 
     // `Local` cannot be the default: no node would announce a gateway that runs on no node.
-    let service = Service::of(row);
-    if service.wish.is_some() && !service.has_gateway_status() && !service.balances_locally() {
-        let warning =
-            event(row, EventKind::Warning, "ClientAddressHidden", MASQUERADED.to_string());
+    let service = Service::of(cached_service);
+    if service.request.is_some() && !service.has_gateway_status() && !service.balances_locally() {
+        let warning = event(
+            cached_service,
+            EventKind::Warning,
+            "ClientAddressHidden",
+            MASQUERADED.to_string(),
+        );
         plan = plan.with_event(warning);
     }
 
-    match refusal(view, row) {
-        Some(why) => plan.with_event(failed(row, &why)),
+    match refusal(cache, cached_service) {
+        Some(why) => plan.with_event(failure_event(cached_service, &why)),
         None => plan,
     }
 }

@@ -15,18 +15,18 @@ use crate::fields::{NODES, SERVICES};
 /// Finds Services by the ports that they have at their `externalIPs`: `TCP/80`.
 pub(super) const BY_EXTERNAL_PORT: Index = Index {
     name: "external port",
-    values: |row| Service::of(row).external_ports.iter().map(ToString::to_string).collect(),
+    values: |service| Service::of(service).external_ports.iter().map(ToString::to_string).collect(),
 };
 /// Finds nodes by the number of their kubelet port.
 pub(super) const BY_KUBELET_PORT: Index =
-    Index { name: "kubelet port", values: |row| [Node::of(row).kubelet_port.to_string()].into() };
+    Index { name: "kubelet port", values: |node| [Node::of(node).kubelet_port.to_string()].into() };
 
 /// The reserved ports, including those kubelet ports that a Service asks for.
-pub(super) fn ports(view: &InformerCache, row: &CachedObject) -> ReservedPorts {
-    let listed = view.get(SERVICES, &reserved_ports::key()).map(CachedObject::tree);
+pub(super) fn ports(cache: &InformerCache, service: &CachedObject) -> ReservedPorts {
+    let listed = cache.get(SERVICES, &reserved_ports::key()).map(CachedObject::tree);
     let mut reserved = ReservedPorts::of_service(&listed.unwrap_or_default());
-    for (_, port) in exposed(Service::of(row)).filter_map(parse) {
-        if view.count(NODES, &BY_KUBELET_PORT, &port.to_string()) > 0 {
+    for (_, port) in exposed(Service::of(service)).filter_map(parse) {
+        if cache.count(NODES, &BY_KUBELET_PORT, &port.to_string()) > 0 {
             reserved.add_kubelet(port);
         }
     }
@@ -40,28 +40,30 @@ pub(super) fn refusal(reserved: &ReservedPorts, port: &str) -> Option<String> {
 }
 
 /// Warnings about what a Service asks for and the proxies do not forward.
-pub(super) fn events(view: &InformerCache, row: &CachedObject) -> Vec<Event> {
-    if exposed(Service::of(row)).next().is_none() {
+pub(super) fn events(cache: &InformerCache, service: &CachedObject) -> Vec<Event> {
+    if exposed(Service::of(service)).next().is_none() {
         return Vec::new();
     }
-    let (reserved, tree) = (ports(view, row), row.tree());
-    let is_node = |address: &str| view.count(NODES, &NODE_ADDRESS, address) > 0;
+    let reserved = ports(cache, service);
+    let tree = service.tree();
+    let is_node = |address: &str| cache.count(NODES, &NODE_ADDRESS, address) > 0;
     let ports = reserved.service_problems(&tree, is_node).map(|why| (REASON, why));
-    let all = ports.chain(source_ranges::problem(&tree).map(|why| ("InvalidSourceRanges", why)));
-    all.map(|(reason, why)| event(row, EventKind::Warning, reason, why)).collect()
+    let problems =
+        ports.chain(source_ranges::problem(&tree).map(|why| ("InvalidSourceRanges", why)));
+    problems.map(|(reason, why)| event(service, EventKind::Warning, reason, why)).collect()
 }
 
 /// The Services that expose a reserved port, when the list of reserved ports changes.
-pub(super) fn affected<'a>(view: &'a InformerCache, delta: &Delta<'_>) -> Vec<&'a CachedObject> {
-    let mut rows = Vec::new();
-    for list in delta.rows().filter(|row| *row.key == reserved_ports::key()) {
+pub(super) fn affected<'a>(cache: &'a InformerCache, delta: &Delta<'_>) -> Vec<&'a CachedObject> {
+    let mut services = Vec::new();
+    for list in delta.rows().filter(|service| *service.key == reserved_ports::key()) {
         for (protocol, port) in ReservedPorts::of_service(&list.tree()).iter() {
             let port = alloc::format!("{protocol}/{port}");
-            rows.extend(view.by_index(SERVICES, &BY_HOST_PORT, &port));
-            rows.extend(view.by_index(SERVICES, &BY_EXTERNAL_PORT, &port));
+            services.extend(cache.by_index(SERVICES, &BY_HOST_PORT, &port));
+            services.extend(cache.by_index(SERVICES, &BY_EXTERNAL_PORT, &port));
         }
     }
-    rows
+    services
 }
 
 fn exposed(service: &Service) -> impl Iterator<Item = &str> {

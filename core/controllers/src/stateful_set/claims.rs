@@ -11,9 +11,10 @@ use knarr_reconcile_core::{
     CachedObject, Delta, Event, EventKind, InformerCache, Key, Plan, Write,
 };
 
-use super::Set;
+use super::StatefulSetSync;
+use crate::api;
 use crate::controller_ref::controller_reference;
-use crate::fields::{PERSISTENT_VOLUME_CLAIMS, STATEFUL_SETS, items, text};
+use crate::fields::{PERSISTENT_VOLUME_CLAIMS, STATEFUL_SETS};
 
 /// The StatefulSets that a claim may belong to by its name, `TEMPLATE-SET-ORDINAL`.
 pub(super) fn keys_of_claim(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
@@ -38,22 +39,30 @@ struct Owners<'a> {
     pod_owns: bool,
 }
 
-impl Set<'_> {
-    fn claim_templates(&self) -> impl Iterator<Item = &Value> {
-        items(self.tree, "/spec/volumeClaimTemplates")
+impl StatefulSetSync<'_> {
+    fn claim_templates(&self) -> impl Iterator<Item = api::PersistentVolumeClaim<'_>> {
+        self.view.spec().volume_claim_templates()
     }
 
-    fn claim_name(&self, template: &Value, ordinal: i64) -> String {
-        format!("{}-{}-{ordinal}", text(template, "/metadata/name"), self.row.key.name)
+    fn claim_name(&self, template: api::PersistentVolumeClaim<'_>, ordinal: i64) -> String {
+        format!("{}-{}-{ordinal}", template.metadata().name(), self.object.key.name)
     }
 
-    fn claim(&self, template: &Value, ordinal: i64) -> Option<&CachedObject> {
+    fn claim(
+        &self,
+        template: api::PersistentVolumeClaim<'_>,
+        ordinal: i64,
+    ) -> Option<&CachedObject> {
         let name = self.claim_name(template, ordinal);
-        self.view.get(PERSISTENT_VOLUME_CLAIMS, &ObjectKey::new(&*self.row.key.namespace, name))
+        self.cache.get(PERSISTENT_VOLUME_CLAIMS, &ObjectKey::new(&*self.object.key.namespace, name))
     }
 
-    fn deletes(&self, when: &str) -> bool {
-        self.tree["spec"]["persistentVolumeClaimRetentionPolicy"][when] == "Delete"
+    fn deletes_with_set(&self) -> bool {
+        self.view.spec().persistent_volume_claim_retention_policy().when_deleted() == "Delete"
+    }
+
+    fn deletes_on_scale_down(&self) -> bool {
+        self.view.spec().persistent_volume_claim_retention_policy().when_scaled() == "Delete"
     }
 
     /// Whether the claim count times the selector's label count is too large. Each claim gets a
@@ -66,32 +75,17 @@ impl Set<'_> {
     }
 
     /// Creates a Pod's missing claims.
-    pub(super) fn missing_claims(&self, ordinal: i64) -> Plan {
+    pub(super) fn create_missing_claims(&self, ordinal: i64) -> Plan {
         let mut plan = Plan::none();
         let mut writes = Vec::new();
-        for template in self.claim_templates().filter(|t| self.claim(t, ordinal).is_none()) {
+        for template in
+            self.claim_templates().filter(|template| self.claim(*template, ordinal).is_none())
+        {
             let name = self.claim_name(template, ordinal);
-            let mut claim = template.clone();
-            if let Some(claim) = claim.as_object_mut() {
-                claim.remove("status");
-            }
-            claim["apiVersion"] = "v1".into();
-            claim["kind"] = "PersistentVolumeClaim".into();
-            claim["metadata"]["name"] = name.as_str().into();
-            claim["metadata"]["namespace"] = self.row.key.namespace.as_str().into();
-            for (key, value) in self.selector.exact() {
-                claim["metadata"]["labels"][key] = value.into();
-            }
-            if self.deletes("whenDeleted") {
-                let mut owners: Vec<Value> =
-                    items(&claim, "/metadata/ownerReferences").cloned().collect();
-                if !has_controller(&owners) {
-                    owners.push(controller_reference("apps/v1", "StatefulSet", self.row));
-                    claim["metadata"]["ownerReferences"] = owners.into();
-                }
-            }
-            let write = Write::create(PERSISTENT_VOLUME_CLAIMS, &self.row.key.namespace, claim);
-            let set = &self.row.key.name;
+            let claim = self.new_claim(template, &name);
+            let write = Write::create(PERSISTENT_VOLUME_CLAIMS, &self.object.key.namespace, claim);
+
+            let set = &self.object.key.name;
             let message =
                 format!("Create Claim {name} Pod {set}-{ordinal} in StatefulSet {set} success");
             let event = self.event(EventKind::Normal, "SuccessfulCreate", message);
@@ -101,22 +95,45 @@ impl Set<'_> {
         plan.then(writes)
     }
 
+    fn new_claim(&self, template: api::PersistentVolumeClaim<'_>, name: &str) -> Value {
+        let mut claim = template.json().clone();
+        if let Some(claim) = claim.as_object_mut() {
+            claim.remove("status");
+        }
+
+        claim["apiVersion"] = "v1".into();
+        claim["kind"] = "PersistentVolumeClaim".into();
+        claim["metadata"]["name"] = name.into();
+        claim["metadata"]["namespace"] = self.object.key.namespace.as_str().into();
+        for (key, value) in self.selector.exact() {
+            claim["metadata"]["labels"][key] = value.into();
+        }
+
+        let mut owners = template.metadata().owner_references().to_vec();
+        if self.deletes_with_set() && !has_controller(&owners) {
+            owners.push(controller_reference("apps/v1", "StatefulSet", self.object));
+            claim["metadata"]["ownerReferences"] = owners.into();
+        }
+        claim
+    }
+
     /// Adds the claims to the Pod's volumes, replacing volumes of the same names.
     pub(super) fn mount_claims(&self, pod: &mut Value, ordinal: i64) {
         let claims: Vec<Value> = self
             .claim_templates()
             .map(|template| {
-                json!({"name": text(template, "/metadata/name"),
+                json!({"name": template.metadata().name(),
                     "persistentVolumeClaim": {"claimName": self.claim_name(template, ordinal)}})
             })
             .collect();
         if claims.is_empty() {
             return;
         }
-        let old = items(pod, "/spec/volumes");
+
         let is_replaced =
-            |volume: &&Value| claims.iter().any(|claim| claim["name"] == volume["name"]);
-        let kept: Vec<Value> = old.filter(|volume| !is_replaced(volume)).cloned().collect();
+            |name| self.claim_templates().any(|template| template.metadata().name() == name);
+        let kept = api::Pod(pod).spec().volumes().filter(|volume| !is_replaced(volume.name()));
+        let kept: Vec<Value> = kept.map(|volume| volume.json().clone()).collect();
         pod["spec"]["volumes"] = claims.into_iter().chain(kept).collect();
     }
 
@@ -134,20 +151,30 @@ impl Set<'_> {
             let mut owners = claim.meta.owner_references.iter();
             owners.any(|owner| *owner.kind == *"Pod" && *owner.name == *pod)
         };
-        self.deletes("whenScaled")
-            && self.claim_templates().filter_map(|t| self.claim(t, ordinal)).any(of_pod)
+        self.deletes_on_scale_down()
+            && self
+                .claim_templates()
+                .filter_map(|template| self.claim(template, ordinal))
+                .any(of_pod)
     }
 
     /// Updates the owners of a Pod's claims to match the retention policy.
-    pub(super) fn retain_claims(&self, ordinal: i64, pod: Option<&CachedObject>) -> Vec<Write> {
-        let is_kept = self.ordinals().contains(&ordinal);
-        let (scaled, deleted) = (self.deletes("whenScaled"), self.deletes("whenDeleted"));
+    pub(super) fn update_claim_owners(
+        &self,
+        ordinal: i64,
+        pod: Option<&CachedObject>,
+    ) -> Vec<Write> {
+        let is_in_range = self.ordinals().contains(&ordinal);
+        let deletes_on_scale_down = self.deletes_on_scale_down();
+        let deletes_with_set = self.deletes_with_set();
+        // The garbage collector deletes a claim together with its owner.
         let owners = Owners {
-            set: self.row,
-            set_owns: deleted && (is_kept || !scaled),
+            set: self.object,
+            set_owns: deletes_with_set && (is_in_range || !deletes_on_scale_down),
             pod,
-            pod_owns: scaled && !is_kept,
+            pod_owns: deletes_on_scale_down && !is_in_range,
         };
+
         let claims = self.claim_templates().filter_map(|template| self.claim(template, ordinal));
         claims.filter_map(|claim| owners.update(claim)).collect()
     }
@@ -157,32 +184,39 @@ impl Owners<'_> {
     /// Updates a claim's owner references. Leaves alone a claim with another controller, or with a
     /// stale reference to an earlier StatefulSet or Pod of the same name.
     fn update(&self, claim: &CachedObject) -> Option<Write> {
-        let ours = [
+        let candidates = [
             ("apps/v1", "StatefulSet", Some(self.set), self.set_owns),
             ("v1", "Pod", self.pod, self.pod_owns),
         ];
+
         let mut wanted = Vec::new();
         let mut tree = claim.tree();
-        let now: Vec<Value> = items(&tree, "/metadata/ownerReferences").cloned().collect();
-        let mut rest = now.clone();
-        for (api_version, kind, owner, owns) in ours {
+        let current = api::PersistentVolumeClaim(&tree).metadata().owner_references().to_vec();
+        let mut others = current.clone();
+
+        for (api_version, kind, owner, owns) in candidates {
             let Some(owner) = owner else { continue };
-            let named = |reference: &Value| {
-                reference["kind"] == kind && reference["name"] == *owner.key.name
+            let names_owner = |reference: &Value| {
+                let reference = api::OwnerReference(reference);
+                reference.kind() == kind && reference.name() == owner.key.name
             };
-            if rest.iter().any(|one| named(one) && one["uid"] != *owner.meta.uid) {
+            let is_stale =
+                |reference| api::OwnerReference(reference).uid() != Some(&owner.meta.uid);
+            if others.iter().any(|reference| names_owner(reference) && is_stale(reference)) {
                 return None;
             }
-            rest.retain(|one| !named(one));
+
+            others.retain(|reference| !names_owner(reference));
             if owns {
                 wanted.push(controller_reference(api_version, kind, owner));
             }
         }
-        if has_controller(&rest) {
+
+        if has_controller(&others) {
             wanted.clear();
         }
-        let owners: Vec<Value> = rest.into_iter().chain(wanted).collect();
-        if owners == now {
+        let owners: Vec<Value> = others.into_iter().chain(wanted).collect();
+        if owners == current {
             return None;
         }
         tree["metadata"]["ownerReferences"] = owners.into();
@@ -191,5 +225,5 @@ impl Owners<'_> {
 }
 
 fn has_controller(references: &[Value]) -> bool {
-    references.iter().any(|reference| reference["controller"] == true)
+    references.iter().any(|reference| api::OwnerReference(reference).controller())
 }
