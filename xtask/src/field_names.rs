@@ -2,7 +2,8 @@
 //! wrong name would otherwise read as null. docs/contributing/field-names.md states the limits.
 //!
 //! (Rejected: generated accessors. They would also know each value's type, but would replace
-//! thousands of call sites, and most of the API server's code handles any kind.)
+//! thousands of call sites, and most of the API server's code handles any kind. Only the
+//! controllers have such accessors: docs/adr/typed-views.md.)
 
 pub(crate) mod schema;
 mod tokens;
