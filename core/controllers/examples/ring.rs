@@ -74,7 +74,8 @@ fn pod(number: usize, restarts: usize) -> Value {
     let set = number / SET_SIZE;
     let (namespace, owner) = set_name(set);
     let mut pod = template(set);
-    let (name, token) = (format!("{owner}-{number}"), format!("kube-api-access-{number}"));
+    let name = format!("{owner}-{number}");
+    let token = format!("kube-api-access-{number}");
     let address = format!("10.{}.{}.{}", number >> 16, (number >> 8) & 255, number & 255);
     pod["kind"] = "Pod".into();
     pod["apiVersion"] = "v1".into();
@@ -204,6 +205,7 @@ fn main() {
         cluster.settle();
     }
     let each: Duration = begin.elapsed() / count as u32;
-    let (runs, writes) = (cluster.runs - runs, cluster.writes - writes);
+    let runs = cluster.runs - runs;
+    let writes = cluster.writes - writes;
     println!("{each:?} an event that changes nothing: {runs} runs, {writes} writes");
 }

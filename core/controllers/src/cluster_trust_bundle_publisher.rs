@@ -6,6 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Feature, ObjectKey, Resource};
+use knarr_gostd_core::hex;
 use knarr_json_core::json;
 use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
 use sha2::{Digest as _, Sha256};
@@ -39,7 +40,7 @@ fn reconcile(cache: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
         return Plan::none();
     }
 
-    let hash: String = Sha256::digest(ca)[..12].iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = hex::encode(&Sha256::digest(ca)[..12]);
     let name = format!("{PREFIX}{hash}");
     let spec = json!({"signerName": SIGNER, "trustBundle": ca});
 

@@ -72,7 +72,8 @@ fn cluster(size: usize) -> Sim {
     sim.put(namespace("team"));
     sim.put(range("kubernetes", "10.96.0.0/16"));
     for at in 0..size {
-        let (name, node_name) = (format!("web-{at}"), format!("node-{at}"));
+        let name = format!("web-{at}");
+        let node_name = format!("node-{at}");
         sim.put(node(&node_name, at % 2 == 0));
         sim.put(namespace(&format!("team-{at}")));
         sim.put(deployment(&name));
@@ -258,7 +259,8 @@ fn cost_of_a_node_label(size: usize) -> u64 {
     sim.put(daemon_set);
     sim.settle();
     assert_eq!(sim.all("pods").len(), size);
-    let (mut node, before) = (sim.all("nodes").remove(0), sim.engine.view().visited());
+    let mut node = sim.all("nodes").remove(0);
+    let before = sim.engine.view().visited();
     node["metadata"]["labels"]["rack"] = "7".into();
     sim.put(node);
     sim.settle();

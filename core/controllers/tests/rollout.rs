@@ -38,7 +38,8 @@ fn pods(sim: &Sim) -> (i64, i64) {
 /// Rolls out a new image while Pods become ready one at a time. Returns the minimum available count
 /// and the maximum total count.
 fn roll(sim: &mut Sim, next: Value) -> (i64, i64) {
-    let (mut fewest, mut most) = (i64::MAX, 0);
+    let mut fewest = i64::MAX;
+    let mut most = 0;
     sim.put(next);
     for _ in 0..400 {
         while sim.step().is_some() {

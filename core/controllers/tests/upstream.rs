@@ -214,8 +214,8 @@ fn stateful_set_has_upstream_metadata_and_accepts_that_of_earlier_releases() {
     let mut sim = cluster([controllers::stateful_set::controller()], &[workload("StatefulSet", 1)]);
     sim.nodes_work(1);
     sim.settle();
-    let (mut revision, mut pod) =
-        (sim.all("controllerrevisions").remove(0), sim.all("pods").remove(0));
+    let mut revision = sim.all("controllerrevisions").remove(0);
+    let mut pod = sim.all("pods").remove(0);
     assert_eq!(pod["metadata"].as_object_mut().unwrap().remove("generateName").unwrap(), "a-");
     let labels = revision["metadata"]["labels"].as_object_mut().unwrap();
     let hash = labels.remove("controller.kubernetes.io/hash").unwrap();

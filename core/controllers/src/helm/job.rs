@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::ObjectKey;
+use knarr_gostd_core::hex;
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::CachedObject;
 use sha2::{Digest, Sha256};
@@ -77,7 +78,7 @@ impl<'a> Run<'a> {
 
         let hashed = json!([chart.object.meta.uid, action.word(), specs, Vec::from_iter(secrets)]);
         let digest = Sha256::digest(hashed.to_string());
-        let hash = digest[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        let hash = hex::encode(&digest[..8]);
         Self { chart, action, inputs, hash }
     }
 

@@ -59,8 +59,14 @@ pub struct Reflector {
 
 impl Reflector {
     pub fn new(resource: Resource, user: &str, selector: &str) -> Self {
-        let (user, selector) = (user.to_owned(), selector.to_owned());
-        Self { resource, user, selector, cursor: Cursor::default(), stream: None, asked: 0 }
+        Self {
+            resource,
+            user: user.to_owned(),
+            selector: selector.to_owned(),
+            cursor: Cursor::default(),
+            stream: None,
+            asked: 0,
+        }
     }
 
     /// Requests a relist, and returns the number of such requests.

@@ -47,7 +47,8 @@ struct Replay {
 
 /// Checks the whole history, and returns how many scale-downs of available Pods it judged.
 pub fn check(cluster: &Cluster) -> usize {
-    let (keyspace, mut replay) = (cluster.keyspace(), Replay::default());
+    let keyspace = cluster.keyspace();
+    let mut replay = Replay::default();
     let all = KeyRange::prefix(Bytes::from_static(b"/registry/"));
     for event in keyspace.events(&all, Revision(0), keyspace.revision(), usize::MAX).unwrap().events
     {

@@ -20,11 +20,13 @@ pub fn controller(object: &Value) -> &str {
 }
 
 pub fn always(cluster: &mut Cluster) {
-    let (pods, nodes) = (list(cluster, PODS), list(cluster, NODES));
+    let pods = list(cluster, PODS);
+    let nodes = list(cluster, NODES);
     let mut addresses = BTreeSet::new();
     let mut ranges = BTreeSet::new();
     for node in &nodes {
-        let (name, range) = (text(node, "/metadata/name"), text(node, "/spec/podCIDR"));
+        let name = text(node, "/metadata/name");
+        let range = text(node, "/spec/podCIDR");
         assert!(range.is_empty() || ranges.insert(range), "two nodes have {range}");
         let here = pods.iter().filter(|pod| pod["spec"]["nodeName"] == name);
         let here: Vec<&Value> = here.filter(|pod| pod["status"]["phase"] != "Failed").collect();
@@ -41,7 +43,8 @@ pub fn always(cluster: &mut Cluster) {
 pub fn settled(cluster: &mut Cluster) {
     let [sets, deployments] = ["replicasets", "deployments"]
         .map(|plural| list(cluster, Resource::new("apps/v1", plural)));
-    let (mut pods, nodes) = (list(cluster, PODS), list(cluster, NODES));
+    let mut pods = list(cluster, PODS);
+    let nodes = list(cluster, NODES);
     // As upstream, Failed Pods of a node that was temporarily gone may remain.
     pods.retain(|pod| pod["status"]["phase"] != "Failed");
     let namespaces = list(cluster, Resource::new("v1", "namespaces"));
@@ -89,8 +92,8 @@ fn check_endpoints(cluster: &mut Cluster, pods: &[Value]) {
     let slices = list(cluster, Resource::new("discovery.k8s.io/v1", "endpointslices"));
     let services = list(cluster, Resource::new("v1", "services"));
     for service in services.iter().filter(|service| service["spec"]["selector"].is_object()) {
-        let (key, selector) =
-            (key_of(service), LabelSelector::from_map(&service["spec"]["selector"]));
+        let key = key_of(service);
+        let selector = LabelSelector::from_map(&service["spec"]["selector"]);
         let selected = pods.iter().filter(|pod| {
             let label = |name: &str| pod["metadata"]["labels"][name].as_str();
             key_of(pod).namespace == key.namespace && selector.matches_with(label)

@@ -36,18 +36,16 @@ impl Machine {
         let name = format!("n{number}");
         let user = format!("system:node:{name} system:nodes");
         let watch = Reflector::new(PODS, &user, &format!("&fieldSelector=spec.nodeName%3D{name}"));
-        let (pods, addresses) = (BTreeMap::new(), BTreeMap::new());
-        let (range, heartbeat) = (None, None);
         Self {
             name,
             up: true,
             pulls_every_image: false,
             user,
             watch,
-            pods,
-            addresses,
-            range,
-            heartbeat,
+            pods: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            range: None,
+            heartbeat: None,
         }
     }
 

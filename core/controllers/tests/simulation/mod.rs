@@ -199,7 +199,8 @@ impl Simulation {
                 json!({"template": {"spec": {"containers": [{"name": "c", "image": image}]}}})
             }
         };
-        let (key, form) = (key_of(&found), PatchType::Strategic);
+        let key = key_of(&found);
+        let form = PatchType::Strategic;
         self.request(&ApiRequest::patch(DEPLOYMENTS, &key, "", form, json!({"spec": spec})));
     }
 

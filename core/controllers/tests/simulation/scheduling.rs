@@ -54,7 +54,8 @@ impl Scheduling {
         let (before, after) = self.watches.split_at_mut(self.random.index(Kind::ALL.len()));
         for (kind, watch) in after.iter_mut().chain(before) {
             if let Some(change) = watch.next(cluster) {
-                let (kind, scheduler) = (*kind, &mut self.scheduler);
+                let kind = *kind;
+                let scheduler = &mut self.scheduler;
                 match change {
                     Change::Restarted(_) => scheduler.handle_restarted(kind),
                     Change::Synced(_) => scheduler.handle_synced(kind),
