@@ -20,6 +20,12 @@ impl From<&str> for IoError {
     }
 }
 
+impl From<&IoError> for IoError {
+    fn from(error: &IoError) -> Self {
+        error.clone()
+    }
+}
+
 impl From<IoError> for String {
     fn from(error: IoError) -> Self {
         error.0

@@ -16,7 +16,7 @@ use crate::views::Views;
 
 /// Authorizes, with upstream's error message.
 pub fn check(ctx: &Context, user: &User, wanted: &Attributes) -> Result<(), Status> {
-    decide(ctx, user, wanted).map_err(|reason| wanted.forbidden(user, &reason))
+    decide(ctx, user, wanted).map_err(|Denied(reason)| wanted.forbidden(user, &reason))
 }
 
 /// Authorizes, without a reason.

@@ -14,6 +14,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_api_core::Status;
 use knarr_api_core::{GroupResource, ObjectKey, encoded};
 use knarr_apiserver_context_core::api_services::condition;
 use knarr_apiserver_context_core::metadata::seconds;

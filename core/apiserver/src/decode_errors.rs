@@ -32,7 +32,7 @@ pub(crate) fn of_body(api_version: &str, kind: &str, body: &[u8], error: &Decode
     let excerpt = match start.first() {
         None => "<empty>".into(),
         Some(b'{') => String::from_utf8_lossy(start).into_owned(),
-        Some(_) => hex::encode(&start),
+        Some(_) => hex::encode(start),
     };
     let more = if start.len() < body.len() { " ..." } else { "" };
     let cause = format!("couldn't get version/kind; json parse error: {why} ({excerpt}{more})");

@@ -2,7 +2,6 @@
 //! `kubernetes.io/kube-apiserver-serving`.
 
 use alloc::format;
-use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Feature, ObjectKey, Resource};

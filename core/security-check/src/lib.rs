@@ -126,6 +126,6 @@ impl Check {
             (Test::Cluster(test), Some(server)) => test(&facts.cluster, server),
             (Test::Review(reason), _) => Ok(Status::Manual.because(reason)),
         };
-        outcome.unwrap_or_else(|why| Status::Unknown.because(&why))
+        outcome.unwrap_or_else(|error| Status::Unknown.because(&error.0))
     }
 }

@@ -154,7 +154,7 @@ impl<'a> Writer<'a> {
         let has_volumes = !manifest.volumes.is_empty();
         manifest.version = if has_volumes || !self.sums.contains_key(STATE) { 2 } else { 1 };
         manifest.sums = std::mem::take(&mut self.sums);
-        manifest.volumes_sum = has_volumes.then(|| hex(std::mem::take(&mut self.volumes_sum)));
+        manifest.volumes_sum = has_volumes.then(|| hex::encode(&self.volumes_sum.finalize_reset()));
         let text = serde_json::to_vec(&manifest)?;
         self.add(MANIFEST, text.len() as u64, &text[..])?;
         self.tar.into_inner()?.finish()?.flush()
@@ -226,9 +226,11 @@ pub fn read(file: impl Read) -> io::Result<Content> {
         return Err(io::Error::other(format!("unexpected entry {} in the backup", path.display())));
     }
 
-    let sum_of = |(name, bytes): (&String, _)| (name.clone(), hex(Sha256::new_with_prefix(bytes)));
+    let sum_of = |(name, bytes): (&String, _)| (name.clone(), hex::encode(&Sha256::digest(bytes)));
     let sums: BTreeMap<_, _> = entries.iter().map(sum_of).collect();
-    if manifest.sums != sums || manifest.volumes_sum != volumes_sum.map(hex) {
+    if manifest.sums != sums
+        || manifest.volumes_sum != volumes_sum.map(|sum| hex::encode(&sum.finalize()))
+    {
         return Err(io::Error::other("checksum mismatch: the backup is damaged"));
     }
 

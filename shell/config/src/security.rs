@@ -165,7 +165,8 @@ impl Inspector {
         }
         let admission_file = flags.admission_control_config_file.as_deref();
         let pod_security = admission::pod_security_with(admission_file, &mut |file| {
-            self.require_unchanged(Some(file)).and_then(|()| yaml_file(file))
+            self.require_unchanged(Some(file))?;
+            yaml_file(file)
         });
         let tokens = pki.token_policy();
         let controllers = flags.controllers.config(flags.features());

@@ -265,7 +265,7 @@ fn take_answer(scheduler: &mut Scheduler, answer: Answer) {
         }
         Answer::Extender(call, answer) => {
             if let Err(why) = &answer {
-                warn!(why, "scheduler extender failed");
+                warn!(why = why.0, "scheduler extender failed");
             }
             scheduler.handle_extender(&call, answer, now());
         }

@@ -1,6 +1,6 @@
 //! The error of an operation that involves a CSI driver, a DRA driver or a device plugin.
 
-use std::fmt::{self, Display};
+use std::fmt::Display;
 
 use tonic::{Code, Status};
 

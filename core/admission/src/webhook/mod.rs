@@ -81,7 +81,7 @@ impl Invocation {
         attributes: &Attributes<'_>,
     ) -> Result<AdmissionResponse, Failure> {
         let calling = |why: &str| Failure::Calling(format!("failed to call webhook: {why}"));
-        let answer = answer.map_err(|why| calling(&why))?;
+        let answer = answer.map_err(|IoError(message)| calling(&message))?;
         let mut response = AdmissionResponse::read(&answer, &self.review, mutating)
             .map_err(|why| Failure::Calling(format!("received invalid webhook response: {why}")))?;
         response.warnings.drain(..).for_each(|warning| attributes.warn(warning));
