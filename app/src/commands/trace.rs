@@ -49,7 +49,7 @@ pub(crate) async fn run(flags: TraceFlags) -> Result<(), Fatal> {
     let (mut tree, mut text) = match &trace {
         Ok(trace) => (trace.to_json(), trace.to_string()),
         Err(_) if was_traced => (json!({"steps": []}), String::new()),
-        Err(why) => return Err(Fatal(why.clone())),
+        Err(why) => return Err(Fatal(why.to_string())),
     };
     if let Some(breakage) = breakage {
         tree["breakage"] = breakage.to_json();

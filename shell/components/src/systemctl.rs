@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use knarr_os::exec::Ended;
+use knarr_os::exec::{Ended, ExecError};
 use knarr_process::process;
 use tokio::process::Command;
 
@@ -10,11 +10,11 @@ use tokio::process::Command;
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs `systemctl`, and blocks until it has ended. Must not be called from an async task.
-pub(super) fn query(args: &[&str]) -> Result<Ended, String> {
+pub(super) fn query(args: &[&str]) -> Result<Ended, ExecError> {
     let mut command = Command::new("systemctl");
     process::clear_own_variables(command.args(args).as_std_mut());
 
     // Some callers run after the process's runtime has ended.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| error.to_string())?.block_on(knarr_os::exec::run(command, &[], TIMEOUT))
+    runtime?.block_on(knarr_os::exec::run(command, &[], TIMEOUT))
 }

@@ -139,7 +139,7 @@ fn has_restart_job(unit: &str) -> bool {
 }
 
 fn ask_systemd(args: &[&str]) -> Result<String, String> {
-    let ended = systemctl::query(args)?;
+    let ended = systemctl::query(args).map_err(|error| error.to_string())?;
     if !ended.status.success() {
         return Err(String::from_utf8_lossy(&ended.stderr).trim().to_owned());
     }
