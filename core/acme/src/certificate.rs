@@ -49,13 +49,13 @@ pub enum Need {
 
 /// Merges requests by Secret. Only names in or below `domains` are ordered.
 pub fn certificates(requests: &[Request], domains: &[String]) -> Vec<Certificate> {
-    let mut all = BTreeMap::<ObjectKey, Certificate>::new();
+    let mut by_secret = BTreeMap::<ObjectKey, Certificate>::new();
     for request in requests {
         let secret = ObjectKey::new(&*request.requester.key.namespace, &*request.secret);
         let new = || Certificate { secret: secret.clone(), ..Certificate::default() };
-        all.entry(secret.clone()).or_insert_with(new).add(request, domains);
+        by_secret.entry(secret.clone()).or_insert_with(new).add(request, domains);
     }
-    all.into_values().collect()
+    by_secret.into_values().collect()
 }
 
 fn refusal(host: &str, ownership: Ownership, domains: &[String]) -> Option<&'static str> {
@@ -76,19 +76,20 @@ impl Certificate {
     fn add(&mut self, request: &Request, domains: &[String]) {
         let refusals = self.requesters.entry(request.requester.clone()).or_default();
         if names::dns1123_subdomain(&request.secret).is_err() {
-            let why = "it must name a Secret in its own namespace, in spec.tls[].secretName or \
+            let reason = "it must name a Secret in its own namespace, in spec.tls[].secretName or \
                        in the listener's certificateRefs";
-            return refusals.push(why.into());
+            return refusals.push(reason.into());
         }
         if request.hosts.is_empty() {
             refusals.push(format!("it names no host for Secret {}", request.secret));
         }
+
         self.has_key_pair = request.has_key_pair;
         for (host, ownership) in &request.hosts {
             let is_full = self.hosts.len() == MAX_HOSTS && !self.hosts.contains(host);
-            let full = is_full.then_some("a certificate has at most 100 names");
-            match refusal(host, *ownership, domains).or(full) {
-                Some(why) => refusals.push(format!("{host} is not ordered: {why}")),
+            let limit_refusal = is_full.then_some("a certificate has at most 100 names");
+            match refusal(host, *ownership, domains).or(limit_refusal) {
+                Some(reason) => refusals.push(format!("{host} is not ordered: {reason}")),
                 None => {
                     self.is_pending |= *ownership == Ownership::Pending;
                     self.hosts.insert(host.clone());
@@ -150,7 +151,7 @@ pub(crate) mod tests {
 
     #[test]
     fn only_owned_names_under_the_domains_are_ordered() {
-        let found = certificate(
+        let merged = certificate(
             "a",
             &[
                 ("example.com", Ownership::Owned),
@@ -161,9 +162,10 @@ pub(crate) mod tests {
                 ("c.example.com", Ownership::Unclaimed),
             ],
         );
-        assert_eq!(Vec::from_iter(&found.hosts), ["a.example.com", "example.com"]);
-        assert_eq!(found.requesters.values().flatten().count(), 4);
-        assert!(!found.is_pending);
+
+        assert_eq!(Vec::from_iter(&merged.hosts), ["a.example.com", "example.com"]);
+        assert_eq!(merged.requesters.values().flatten().count(), 4);
+        assert!(!merged.is_pending);
         assert!(certificate("a", &[("example.com", Ownership::Pending)]).is_pending);
     }
 

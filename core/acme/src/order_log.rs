@@ -146,12 +146,14 @@ impl OrderLog {
         let is_running = |it: &&Attempt| !it.is_finished && it.time + LOCK > now;
         let ended = self.attempts.iter().filter(|it| it.directory == directory && !is_running(it));
         let ended: Vec<&Attempt> = ended.collect();
+
         let back_offs = wanted.hosts.iter().filter_map(|host| back_off(&ended, host));
-        let all = back_offs.chain(limits(&ended, wanted, need)).chain(full_share(&ended, wanted));
-        match all.filter(|(until, _)| *until > now).max() {
-            Some((until, why)) => {
+        let delays =
+            back_offs.chain(limits(&ended, wanted, need)).chain(full_share(&ended, wanted));
+        match delays.filter(|(until, _)| *until > now).max() {
+            Some((until, reason)) => {
                 let until = Timestamp::from_second(until).unwrap_or(Timestamp::MAX);
-                Some(Delay::BackOff(format!("{why}; the next attempt is at {until}")))
+                Some(Delay::BackOff(format!("{reason}; the next attempt is at {until}")))
             }
             None => self.attempts.iter().find(is_running).map(|_| Delay::Locked),
         }
@@ -199,28 +201,31 @@ fn limits(
     wanted: &Certificate,
     need: Need,
 ) -> impl Iterator<Item = (i64, String)> {
-    let limit = |most: usize, period: i64, what: &str, counts: &dyn Fn(&Attempt) -> bool| {
-        let oldest = attempts.iter().rev().filter(|it| counts(it)).nth(most - 1)?;
-        Some((oldest.time + period, format!("the limit of {most} {what} is reached")))
+    let limit = |max_count: usize, period: i64, what: &str, counts: &dyn Fn(&Attempt) -> bool| {
+        let oldest = attempts.iter().rev().filter(|it| counts(it)).nth(max_count - 1)?;
+        Some((oldest.time + period, format!("the limit of {max_count} {what} is reached")))
     };
+
     let period = if need == Need::Renewal { 3 * HOUR } else { WEEK };
     let duplicates = "certificates for the same names";
     let of_namespace = "orders in three hours for one namespace";
-    let all = [
+
+    let limits = [
         limit(MAX_DUPLICATES, period, duplicates, &|it| it.is_issued && it.hosts == wanted.hosts),
         limit(MAX_NAMESPACE_ORDERS, 3 * HOUR, of_namespace, &|it| {
             it.namespace == wanted.secret.namespace
         }),
         limit(MAX_ORDERS, 3 * HOUR, "orders in three hours", &|_| true),
     ];
-    all.into_iter().flatten()
+    limits.into_iter().flatten()
 }
 
 /// The time at which a namespace's attempts fit into its share of the log again.
 fn full_share(attempts: &[&Attempt], wanted: &Certificate) -> Option<(i64, String)> {
-    let mut own = attempts.iter().rev().filter(|it| it.namespace == wanted.secret.namespace);
+    let mut newest_first =
+        attempts.iter().rev().filter(|it| it.namespace == wanted.secret.namespace);
     let mut size = 0;
-    let oldest = own.find(|it| {
+    let oldest = newest_first.find(|it| {
         let names = it.hosts.iter().chain(&it.failed_hosts).chain(&it.error);
         size += ATTEMPT_BYTES + names.map(|text| text.len() + 3).sum::<usize>();
         size > MAX_NAMESPACE_BYTES
@@ -257,6 +262,7 @@ mod tests {
             }
             is_free
         };
+
         (0..minutes).filter(is_ordered).collect()
     }
 

@@ -222,35 +222,38 @@ impl Catalog {
 
     /// The built-in kinds of a server with these features.
     pub fn enabled(features: Features) -> Self {
-        let mut rows: Vec<Kind> = Vec::new();
+        let mut kinds: Vec<Kind> = Vec::new();
         for line in BUILTIN.lines().chain(OPTIONAL.lines()).filter(|line| !line.starts_with('#')) {
-            match (line.strip_prefix("  /"), rows.last_mut()) {
-                (Some(line), Some(row)) => row.subresources.push(parse_subresource(line)),
-                _ => rows.push(parse_kind(line)),
+            match (line.strip_prefix("  /"), kinds.last_mut()) {
+                (Some(line), Some(kind)) => kind.subresources.push(parse_subresource(line)),
+                _ => kinds.push(parse_kind(line)),
             }
         }
-        for (plural, _, api) in Feature::RESOURCES {
-            rows.retain(|row| row.plural != plural || features.has(api));
+
+        for (plural, _, feature) in Feature::RESOURCES {
+            kinds.retain(|kind| kind.plural != plural || features.has(feature));
         }
-        for row in &mut rows {
-            row.selectable = selectable(row);
-            let deprecated = DEPRECATED.iter().find(|(of, _)| *of == row.plural);
-            let definition = Arc::make_mut(&mut row.definition);
+
+        for kind in &mut kinds {
+            kind.selectable = selectable(kind);
+            let deprecated = DEPRECATED.iter().find(|(plural, _)| *plural == kind.plural);
+            let definition = Arc::make_mut(&mut kind.definition);
             definition.deprecation_warning = deprecated.map(|(_, text)| text.to_string());
         }
-        Self::default().with(rows)
+
+        Self::default().with(kinds)
     }
 
     /// Adds entries, replacing those with the same group, version and resource.
     #[must_use]
-    pub fn with(mut self, rows: impl IntoIterator<Item = impl Into<Arc<Kind>>>) -> Self {
-        for row in rows.into_iter().map(Into::into) {
-            let key = (row.group.clone(), row.version.clone(), row.plural.clone());
+    pub fn with(mut self, kinds: impl IntoIterator<Item = impl Into<Arc<Kind>>>) -> Self {
+        for kind in kinds.into_iter().map(Into::into) {
+            let key = (kind.group.clone(), kind.version.clone(), kind.plural.clone());
             match self.by_resource.get(&key) {
-                Some(&at) => self.kinds[at] = row,
+                Some(&index) => self.kinds[index] = kind,
                 None => {
                     self.by_resource.insert(key, self.kinds.len());
-                    self.kinds.push(row);
+                    self.kinds.push(kind);
                 }
             }
         }
@@ -283,17 +286,18 @@ impl Catalog {
     pub fn groups(&self) -> Vec<(&str, Vec<&str>)> {
         let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
         for kind in &self.kinds {
-            let at = match groups.iter().position(|(group, _)| *group == kind.group) {
-                Some(at) => at,
+            let index = match groups.iter().position(|(group, _)| *group == kind.group) {
+                Some(index) => index,
                 None => {
                     groups.push((&kind.group, Vec::new()));
                     groups.len() - 1
                 }
             };
-            if !groups[at].1.contains(&kind.version.as_str()) {
-                groups[at].1.push(&kind.version);
+            if !groups[index].1.contains(&kind.version.as_str()) {
+                groups[index].1.push(&kind.version);
             }
         }
+
         for (group, versions) in &mut groups {
             match *group {
                 "autoscaling" => versions.reverse(),
@@ -319,6 +323,7 @@ fn parse_kind(line: &str) -> Kind {
     else {
         panic!("a row of kinds.txt has ten words: {line}")
     };
+
     Kind {
         group: undash(group),
         version: version.to_string(),
@@ -392,6 +397,7 @@ mod tests {
                 .expect("served")
                 .key(object)
         };
+
         assert_eq!(key("", "pods", &ObjectKey::new("a", "b")), "/registry/pods/a/b");
         assert_eq!(key("", "nodes", &ObjectKey::new("", "n")), "/registry/minions/n");
         assert_eq!(key("", "services", &ObjectKey::new("a", "s")), "/registry/services/specs/a/s");

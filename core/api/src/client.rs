@@ -88,19 +88,25 @@ pub enum ClientError {
 impl ClientError {
     /// Parses an error response. A body that is not a Status is wrapped in one.
     pub fn of_answer(code: u16, body: &[u8]) -> Self {
-        let tree: Value = serde_json::from_slice(body).unwrap_or_default();
-        let reason = tree["reason"].as_str().and_then(Reason::parse).unwrap_or(Reason::Unknown);
-        let own_reason = tree["reason"].as_str().filter(|text| Reason::parse(text).is_none());
-        let own_reason = own_reason.map(ToString::to_string);
-        let message = tree["message"].as_str().map(ToString::to_string);
+        let status: Value = serde_json::from_slice(body).unwrap_or_default();
+
+        let reason = status["reason"].as_str().and_then(Reason::parse).unwrap_or(Reason::Unknown);
+        let unknown_reason = status["reason"].as_str().filter(|text| Reason::parse(text).is_none());
+        let unknown_reason = unknown_reason.map(ToString::to_string);
+
+        let message = status["message"].as_str().map(ToString::to_string);
         let message = message.unwrap_or_else(|| String::from_utf8_lossy(body).into_owned());
-        let details = tree.get("details").cloned();
+        let details = status.get("details").cloned();
+
         match reason {
             // After a timeout, the write may or may not have been applied.
             Reason::ServerTimeout | Reason::Timeout => Self::Unknown(message),
-            _ => {
-                Self::Refused(Status { own_reason, code, details, ..Status::new(reason, message) })
-            }
+            _ => Self::Refused(Status {
+                own_reason: unknown_reason,
+                code,
+                details,
+                ..Status::new(reason, message)
+            }),
         }
     }
 

@@ -92,6 +92,7 @@ mod tests {
             "foo1",
             "foo10",
         ];
+
         let mut versions = ordered;
         versions.reverse();
         versions.sort_by(|one, other| compare_versions(one, other));

@@ -57,6 +57,7 @@ impl FeatureGate {
         let stage = words.next()?;
         let default = words.next()?;
         let state = words.nth(1)?;
+
         let is_always_on = matches!(state, "present" | "always");
         let state = match state {
             "switchable" => GateState::Switchable(Feature::of_gate(name)?),
@@ -66,6 +67,7 @@ impl FeatureGate {
             "marker" => GateState::Marker,
             _ => return None,
         };
+
         Some(Self { name, stage, default: default.parse().ok(), state, is_always_on })
     }
 }

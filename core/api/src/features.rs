@@ -91,7 +91,8 @@ impl Default for Features {
             Feature::ReloadKubeletServerCertificateFile,
             Feature::UnauthenticatedHttp2DosMitigation,
         ];
-        enabled.into_iter().fold(Self(0), |all, feature| all.with(feature, true))
+
+        enabled.into_iter().fold(Self(0), |features, feature| features.with(feature, true))
     }
 }
 

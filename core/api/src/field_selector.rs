@@ -178,6 +178,7 @@ mod tests {
     fn field_selector_terms_match_objects() {
         let object = json!({"metadata": {"name": r"a,b=c\d"}, "spec": {"nodeName": "n1"},
             "status": {"phase": "Running", "succeeded": 1}});
+
         for (text, expected) in [
             ("spec.nodeName=n1", true),
             ("spec.nodeName==n1,,status.phase!=Failed", true),
@@ -195,6 +196,7 @@ mod tests {
             let selector = FieldSelector::parse(text).expect(text);
             assert_eq!(selector.matches(&object), expected, "{text}");
         }
+
         assert!(FieldSelector::parse("foo").is_err());
     }
 

@@ -315,6 +315,7 @@ mod tests {
             ("2001:db8::1", Class::Global),
             ("::ffff:127.0.0.1", Class::Loopback),
         ];
+
         for (text, wanted) in table {
             assert_eq!(class(text), wanted, "{text}");
         }
@@ -336,8 +337,10 @@ mod tests {
         assert_eq!(range.nth(10).map(|a| a.to_string()).as_deref(), Some("10.43.0.10"));
         assert_eq!(range.nth(65_536), None);
         assert_eq!(range.offset("10.43.1.0".parse().expect("address")), Some(256));
-        let all: Cidr = "::/0".parse().expect("a range");
-        assert_eq!(number(all.last()), u128::MAX);
+
+        let everything: Cidr = "::/0".parse().expect("a range");
+        assert_eq!(number(everything.last()), u128::MAX);
+
         for text in ["10.0.0.0", "10.0.0.0/33", "10.0.0.0/08", "10.0.0.0/+8", "::/129", "x/8"] {
             assert_eq!(text.parse::<Cidr>(), Err(NoCidr), "{text}");
         }
@@ -348,6 +351,7 @@ mod tests {
         let unusable = |text: &str| text.parse::<Cidr>().expect("a range").unusable();
         assert_eq!(unusable("10.0.0.0/8"), None);
         assert_eq!(unusable("fd00::/108"), None);
+
         for text in [
             "240.0.0.0/16",
             "127.0.0.0/24",
@@ -358,6 +362,7 @@ mod tests {
         ] {
             assert!(unusable(text).is_some_and(|why| why.starts_with(text)), "{text}");
         }
+
         let a: Cidr = "10.0.0.0/8".parse().expect("a");
         let b: Cidr = "10.9.0.0/16".parse().expect("b");
         assert!(a.overlaps(&b) && b.overlaps(&a));

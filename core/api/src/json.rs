@@ -99,19 +99,20 @@ fn split_key(member: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// The offset of a string's closing quote. The input starts after the opening quote.
 fn string_length(content: &[u8]) -> Option<usize> {
-    let mut at = 0;
+    let mut offset = 0;
     loop {
-        while let Some(word) = content.get(at..)?.first_chunk() {
+        while let Some(word) = content.get(offset..)?.first_chunk() {
             let plain = plain_bytes(*word);
-            at += plain;
+            offset += plain;
             if plain < word.len() {
                 break;
             }
         }
-        match content.get(at)? {
-            b'"' => return Some(at),
-            b'\\' => at += 2,
-            _ => at += 1,
+
+        match content.get(offset)? {
+            b'"' => return Some(offset),
+            b'\\' => offset += 2,
+            _ => offset += 1,
         }
     }
 }
@@ -128,21 +129,23 @@ fn plain_bytes(word: [u8; 8]) -> usize {
 
 fn value_length(value: &[u8]) -> Option<usize> {
     if !matches!(value.first()?, b'{' | b'[' | b'"') {
-        let ends = |byte: &u8| matches!(byte, b',' | b'}' | b']') || byte.is_ascii_whitespace();
-        return Some(value.iter().position(ends).unwrap_or(value.len()));
+        let is_delimiter =
+            |byte: &u8| matches!(byte, b',' | b'}' | b']') || byte.is_ascii_whitespace();
+        return Some(value.iter().position(is_delimiter).unwrap_or(value.len()));
     }
-    let mut at = 0;
+
+    let mut offset = 0;
     let mut depth = 0_usize;
     loop {
-        match value.get(at)? {
-            b'"' => at += string_length(&value[at + 1..])? + 1,
+        match value.get(offset)? {
+            b'"' => offset += string_length(&value[offset + 1..])? + 1,
             b'{' | b'[' => depth += 1,
             b'}' | b']' => depth -= 1,
             _ => {}
         }
-        at += 1;
+        offset += 1;
         if depth == 0 {
-            return Some(at);
+            return Some(offset);
         }
     }
 }

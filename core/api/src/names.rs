@@ -72,6 +72,7 @@ pub fn qualified_name(name: &str) -> Verdict {
         Some((prefix, name)) => (Some(prefix), name),
         None => (None, name),
     };
+
     match prefix {
         Some("") => return Err("prefix part must be non-empty".into()),
         Some(prefix) => {
@@ -79,6 +80,7 @@ pub fn qualified_name(name: &str) -> Verdict {
         }
         None => {}
     }
+
     if name.is_empty() {
         return Err(format!("name part must be non-empty\n{QUALIFIED_NAME}"));
     }
@@ -112,11 +114,11 @@ pub fn config_key(key: &str) -> Verdict {
 
 /// The rules of RFC 6335 that the name of a port breaks.
 pub fn port_name_problems(name: &str) -> impl Iterator<Item = &'static str> {
-    let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let rules = [
         (name.len() > 15, "must be no more than 15 characters"),
         (
-            name.is_empty() || !name.chars().all(fits),
+            name.is_empty() || !name.chars().all(is_allowed),
             "must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)",
         ),
         (
@@ -126,7 +128,8 @@ pub fn port_name_problems(name: &str) -> impl Iterator<Item = &'static str> {
         (name.contains("--"), "must not contain consecutive hyphens"),
         (name.starts_with('-') || name.ends_with('-'), "must not begin or end with a hyphen"),
     ];
-    rules.into_iter().filter_map(|(is_broken, why)| is_broken.then_some(why))
+
+    rules.into_iter().filter_map(|(is_broken, message)| is_broken.then_some(message))
 }
 
 fn within(name: &str, max: usize) -> Verdict {
@@ -167,6 +170,7 @@ mod tests {
             (label_value, &["", "A.b"], &["a b", ".a"]),
             (path_segment, &["system:x"], &["..", "a/b", "a%b"]),
         ];
+
         for (rule, good, bad) in cases {
             good.iter().for_each(|name| assert_eq!(rule(name), Ok(()), "{name}"));
             bad.iter().for_each(|name| assert!(rule(name).is_err(), "{name}"));

@@ -26,15 +26,17 @@ pub struct Block<'a> {
 pub fn blocks(text: &str) -> Vec<Block<'_>> {
     let mut blocks = Vec::new();
     let mut open = None;
+
     for line in text.lines().map(|line| line.trim_end_matches([' ', '\t'])) {
         if let Some(rest) = line.strip_prefix("-----BEGIN ") {
             open = rest.strip_suffix("-----").map(|label| (label, false, String::new()));
         } else if let Some(rest) = line.strip_prefix("-----END ") {
-            let closed =
-                open.take().filter(|(label, ..)| rest.strip_suffix("-----") == Some(label));
-            blocks.extend(closed.and_then(|(label, has_headers, body)| {
-                Some(Block { label, has_headers, der: STANDARD.decode(body).ok()? })
-            }));
+            if let Some((label, has_headers, body)) = open.take()
+                && rest.strip_suffix("-----") == Some(label)
+                && let Ok(der) = STANDARD.decode(body)
+            {
+                blocks.push(Block { label, has_headers, der });
+            }
         } else if let Some((_, has_headers, body)) = &mut open {
             match body.is_empty() && line.contains(':') {
                 true => *has_headers = true,
@@ -42,6 +44,7 @@ pub fn blocks(text: &str) -> Vec<Block<'_>> {
             }
         }
     }
+
     blocks
 }
 

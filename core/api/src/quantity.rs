@@ -113,13 +113,15 @@ impl FromStr for Quantity {
     fn from_str(text: &str) -> Result<Quantity, QuantityError> {
         let parts = split(text)?;
         let suffix = suffix(parts.suffix)?;
+
         let mut mantissa: i128 = 0;
         for digit in parts.whole.bytes().chain(parts.fraction.bytes()) {
             let shifted = mantissa.checked_mul(10).ok_or(QuantityError::Numeric)?;
             mantissa =
                 shifted.checked_add(i128::from(digit - b'0')).ok_or(QuantityError::Numeric)?;
         }
-        let kept = keeps_text(&parts, &suffix, mantissa);
+
+        let is_text_cached = keeps_text(&parts, &suffix, mantissa);
         let places = i32::try_from(parts.fraction.len()).map_err(|_| QuantityError::Numeric)?;
         let mut quantity = match suffix {
             Suffix::Ten(exponent, format) => {
@@ -130,6 +132,7 @@ impl FromStr for Quantity {
                 Quantity { mantissa, exponent: -places, format: Format::BinarySi, text: None }
             }
         };
+
         quantity.round_up(NANO);
         if quantity.format == Format::BinarySi {
             quantity.tame_binary();
@@ -137,7 +140,7 @@ impl FromStr for Quantity {
         if parts.negative {
             quantity.mantissa = -quantity.mantissa;
         }
-        quantity.text = kept.then(|| text.to_owned());
+        quantity.text = is_text_cached.then(|| text.to_owned());
         Ok(quantity)
     }
 }
@@ -147,6 +150,7 @@ impl FromStr for Quantity {
 fn keeps_text(parts: &Parts<'_>, suffix: &Suffix, mantissa: i128) -> bool {
     let length = parts.whole.len().max(1) + parts.fraction.len();
     let places = parts.fraction.len() as i32;
+
     match suffix {
         Suffix::Ten(exponent, _) => {
             let scale = exponent.saturating_sub(places);
@@ -157,8 +161,8 @@ fn keeps_text(parts: &Parts<'_>, suffix: &Suffix, mantissa: i128) -> bool {
                 && mantissa % 1000 != 0
         }
         Suffix::Two(shift) => {
-            let room = 14 - parts.whole.len() as i32 - (*shift as i32 * 3 / 10);
-            places == 0 && room >= 0 && mantissa & 7 != 0
+            let spare_digits = 14 - parts.whole.len() as i32 - (*shift as i32 * 3 / 10);
+            places == 0 && spare_digits >= 0 && mantissa & 7 != 0
         }
     }
 }
@@ -245,12 +249,14 @@ impl Quantity {
         while mantissa % 10 == 0 {
             (mantissa, exponent) = (mantissa / 10, exponent.saturating_add(1));
         }
-        let over = exponent.rem_euclid(3);
-        let mantissa = scale_up(mantissa, over.unsigned_abs());
-        let exponent = exponent - over;
-        let si =
+
+        let excess = exponent.rem_euclid(3);
+        let mantissa = scale_up(mantissa, excess.unsigned_abs());
+        let exponent = exponent - excess;
+
+        let si_suffix =
             DECIMAL.iter().find(|(_, e)| *e == exponent && self.format != Format::DecimalExponent);
-        match si {
+        match si_suffix {
             Some((suffix, _)) => write!(f, "{mantissa}{suffix}"),
             None if exponent == 0 => write!(f, "{mantissa}"),
             None => write!(f, "{mantissa}e{exponent}"),
@@ -276,6 +282,7 @@ impl fmt::Display for Quantity {
         if self.is_zero() {
             return f.write_str("0");
         }
+
         let is_whole =
             self.exponent >= 0 || scale_down(self.mantissa, self.exponent.unsigned_abs()).1;
         let is_small = self.scaled(0).abs() < 1024;

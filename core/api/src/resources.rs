@@ -50,7 +50,7 @@ pub fn add(to: &mut ResourceList, more: &ResourceList) {
 /// Takes the maximum of two resource lists, per resource.
 pub fn raise(this: &mut ResourceList, other: &ResourceList) {
     for (name, amount) in other {
-        if this.get(name).is_none_or(|own| own < amount) {
+        if this.get(name).is_none_or(|current| current < amount) {
             this.insert(name.clone(), amount.clone());
         }
     }
@@ -63,8 +63,8 @@ pub fn is_pod_level(name: &str) -> bool {
 
 /// Whether a spec has Pod-level resources (upstream's `IsPodLevelResourcesSet`).
 pub fn has_pod_level(spec: &Value) -> bool {
-    let all = [Requirement::Requests, Requirement::Limits];
-    all.into_iter().any(|requirement| !pod_level(spec, requirement).is_empty())
+    let requirements = [Requirement::Requests, Requirement::Limits];
+    requirements.into_iter().any(|requirement| !pod_level(spec, requirement).is_empty())
 }
 
 /// The Pod-level requests or limits of a spec.
@@ -95,23 +95,30 @@ pub fn resized_pod_total(pod: &Value, requirement: Requirement) -> ResourceList 
     let status = &pod["status"];
     let mut conditions = status["conditions"].as_array().into_iter().flatten();
     let pending = conditions.find(|condition| condition["type"] == "PodResizePending");
-    let infeasible = pending.is_some_and(|condition| condition["reason"] == "Infeasible");
+    let is_infeasible = pending.is_some_and(|condition| condition["reason"] == "Infeasible");
+
     let mut total = total(&pod["spec"], requirement, |container| {
         let lists = ["containerStatuses", "initContainerStatuses"];
-        let mut all = lists.iter().flat_map(|list| status[list].as_array().into_iter().flatten());
-        let own = all.find(|own| own["name"] == container["name"]);
-        let Some(own) = own.filter(|own| own["resources"].is_object()) else {
+        let mut statuses =
+            lists.iter().flat_map(|list| status[list].as_array().into_iter().flatten());
+        let container_status =
+            statuses.find(|container_status| container_status["name"] == container["name"]);
+        let Some(container_status) =
+            container_status.filter(|container_status| container_status["resources"].is_object())
+        else {
             return asked(container, requirement);
         };
-        let mut most = asked(own, requirement);
+
+        let mut maximum = asked(container_status, requirement);
         if requirement == Requirement::Requests {
-            raise(&mut most, &resource_list(&own["allocatedResources"]));
+            raise(&mut maximum, &resource_list(&container_status["allocatedResources"]));
         }
-        if !infeasible {
-            raise(&mut most, &asked(container, requirement));
+        if !is_infeasible {
+            raise(&mut maximum, &asked(container, requirement));
         }
-        most
+        maximum
     });
+
     total.extend(pod_level(&pod["spec"], requirement));
     total
 }
@@ -130,18 +137,21 @@ fn total(
     let containers = |name: &str| spec[name].as_array().into_iter().flatten();
     let mut total = ResourceList::new();
     containers("containers").for_each(|container| add(&mut total, &lasting(container)));
+
     let mut sidecars = ResourceList::new();
     let mut peak = ResourceList::new();
     for container in containers("initContainers") {
         let is_sidecar = container["restartPolicy"] == "Always";
-        let own = if is_sidecar { lasting(container) } else { asked(container, requirement) };
-        let mut now = sidecars.clone();
-        add(&mut now, &own);
-        raise(&mut peak, &now);
+        let amounts = if is_sidecar { lasting(container) } else { asked(container, requirement) };
+
+        let mut running = sidecars.clone();
+        add(&mut running, &amounts);
+        raise(&mut peak, &running);
         if is_sidecar {
-            sidecars = now;
+            sidecars = running;
         }
     }
+
     add(&mut total, &sidecars);
     raise(&mut total, &peak);
     total
@@ -160,9 +170,12 @@ mod tests {
         let mut spec = json!({"containers": [container("1"), container("500m")],
             "initContainers": [container("1"), sidecar, container("1400m")]});
         let cpu = |spec: &Value| pod_total(spec, Requirement::Requests)["cpu"].to_string();
+
         assert_eq!(cpu(&spec), "1700m");
+
         spec["initContainers"][2] = container("1600m");
         assert_eq!(cpu(&spec), "1800m");
+
         spec["resources"] =
             json!({"requests": {"cpu": "3", "hugepages-2Mi": "4Mi", "example.com/x": "1"}});
         assert_eq!(cpu(&spec), "3");
@@ -182,9 +195,11 @@ mod tests {
         };
         let cpu = |pod: &Value, requirement| resized_pod_total(pod, requirement)["cpu"].to_string();
         let both = |pod: &Value| [Requirement::Requests, Requirement::Limits].map(|r| cpu(pod, r));
+
         assert_eq!(both(&pod("1", "Deferred")), ["3", "3"]);
         assert_eq!(both(&pod("4", "Deferred")), ["4", "4"]);
         assert_eq!(both(&pod("4", "Infeasible")), ["3", "3"]);
+
         let mut shrunk = pod("1", "");
         shrunk["status"]["containerStatuses"][0]["resources"] = list("1");
         assert_eq!(both(&shrunk), ["2", "1"]);

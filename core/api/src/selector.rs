@@ -96,6 +96,7 @@ impl LabelSelector {
                 values: [value.as_str()?.to_owned()].into(),
             });
         }
+
         let expressions = selector.get("matchExpressions").and_then(Value::as_array);
         for expression in expressions.into_iter().flatten() {
             requirements.push(expression_of(expression)?);
@@ -120,19 +121,7 @@ impl LabelSelector {
 
     /// Its requirements in SubjectAccessReview form, omitting those that the form cannot express.
     pub fn requirements(&self) -> Value {
-        let requirement = |Requirement { key, operator, values }: &Requirement| {
-            let operator = match operator {
-                Operator::In => "In",
-                Operator::NotIn => "NotIn",
-                Operator::Exists => return Some(json!({"key": key, "operator": "Exists"})),
-                Operator::DoesNotExist => {
-                    return Some(json!({"key": key, "operator": "DoesNotExist"}));
-                }
-                Operator::GreaterThan | Operator::LessThan => return None,
-            };
-            Some(json!({"key": key, "operator": operator, "values": values}))
-        };
-        self.0.iter().filter_map(requirement).collect()
+        self.0.iter().filter_map(review_requirement).collect()
     }
 
     /// The labels and values that every selected object must have.
@@ -160,6 +149,16 @@ impl LabelSelector {
     }
 }
 
+fn review_requirement(Requirement { key, operator, values }: &Requirement) -> Option<Value> {
+    match operator {
+        Operator::In => Some(json!({"key": key, "operator": "In", "values": values})),
+        Operator::NotIn => Some(json!({"key": key, "operator": "NotIn", "values": values})),
+        Operator::Exists => Some(json!({"key": key, "operator": "Exists"})),
+        Operator::DoesNotExist => Some(json!({"key": key, "operator": "DoesNotExist"})),
+        Operator::GreaterThan | Operator::LessThan => None,
+    }
+}
+
 /// The query form, as [`LabelSelector::parse`] reads it.
 impl fmt::Display for LabelSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -183,6 +182,7 @@ fn expression_of(expression: &Value) -> Option<Requirement> {
         "Lt" => Operator::LessThan,
         _ => return None,
     };
+
     Some(Requirement {
         key: expression.get("key")?.as_str()?.to_owned(),
         operator,
@@ -195,24 +195,26 @@ fn split_requirements(text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     let mut start = 0;
     let mut depth = 0_i32;
-    for (at, c) in text.char_indices() {
+
+    for (offset, c) in text.char_indices() {
         match c {
             '(' => depth += 1,
             ')' => depth -= 1,
             ',' if depth == 0 => {
-                parts.push(text[start..at].trim());
-                start = at + 1;
+                parts.push(text[start..offset].trim());
+                start = offset + 1;
             }
             _ => {}
         }
     }
+
     parts.push(text[start..].trim());
     parts.retain(|part| !part.is_empty());
     parts
 }
 
 fn parse_requirement(part: &str) -> Result<Requirement, SelectorError> {
-    let bad = |what: &str| SelectorError(format!("unable to parse requirement: {what}"));
+    let invalid = |what: &str| SelectorError(format!("unable to parse requirement: {what}"));
     let (key, operator, values) = if let Some(key) = part.strip_prefix('!') {
         (key, Operator::DoesNotExist, Vec::new())
     } else if let Some((key, value)) = part.split_once("!=") {
@@ -225,28 +227,33 @@ fn parse_requirement(part: &str) -> Result<Requirement, SelectorError> {
         (key, Operator::LessThan, [value.trim().to_owned()].into())
     } else if let Some((head, values)) = part.split_once('(') {
         let values =
-            values.strip_suffix(')').ok_or_else(|| bad("found '', expected: ',', or ')'"))?;
-        let (key, word) = head.trim().rsplit_once(char::is_whitespace).unwrap_or((head, ""));
-        let operator = match word {
+            values.strip_suffix(')').ok_or_else(|| invalid("found '', expected: ',', or ')'"))?;
+        let (key, keyword) = head.trim().rsplit_once(char::is_whitespace).unwrap_or((head, ""));
+        let operator = match keyword {
             "in" => Operator::In,
             "notin" => Operator::NotIn,
-            other => return Err(bad(&format!("found '{other}', expected: in, notin"))),
+            other => return Err(invalid(&format!("found '{other}', expected: in, notin"))),
         };
         (key, operator, values.split(',').map(|value| value.trim().to_owned()).collect())
     } else {
         (part, Operator::Exists, Vec::new())
     };
+
     let key = key.trim().to_string();
     names::qualified_name(&key)
-        .map_err(|why| bad(&format!("<nil>: Invalid value: {key:?}: {why}")))?;
+        .map_err(|problem| invalid(&format!("<nil>: Invalid value: {key:?}: {problem}")))?;
+
     if matches!(operator, Operator::GreaterThan | Operator::LessThan) {
-        let number = values.iter().all(|value| value.parse::<i64>().is_ok());
-        let why = "for 'Gt', 'Lt' operators, the value must be an integer";
-        return if number { Ok(Requirement { key, operator, values }) } else { Err(bad(why)) };
+        if values.iter().any(|value| value.parse::<i64>().is_err()) {
+            return Err(invalid("for 'Gt', 'Lt' operators, the value must be an integer"));
+        }
+        return Ok(Requirement { key, operator, values });
     }
+
     for value in &values {
-        names::label_value(value)
-            .map_err(|why| bad(&format!("values[0][{key}]: Invalid value: {value:?}: {why}")))?;
+        names::label_value(value).map_err(|problem| {
+            invalid(&format!("values[0][{key}]: Invalid value: {value:?}: {problem}"))
+        })?;
     }
     Ok(Requirement { key, operator, values })
 }
@@ -274,10 +281,12 @@ mod tests {
             ("n<5", false),
             ("app in (web),tier=back", false),
         ];
+
         for (text, expected) in cases {
             let selector = LabelSelector::parse(text).expect(text);
             assert_eq!(selector.matches(&labels), expected, "{text}");
         }
+
         for bad in ["a=b c", "app in web", "-x", "a in (", "n>x"] {
             assert!(LabelSelector::parse(bad).is_err(), "{bad}");
         }

@@ -214,19 +214,22 @@ impl Status {
         Self::invalid_as(kind, group, name, "", causes)
     }
 
-    fn invalid_as(what: &str, group: &str, kind: &str, name: &str, causes: &[Cause]) -> Self {
+    fn invalid_as(subject: &str, group: &str, kind: &str, name: &str, causes: &[Cause]) -> Self {
         // Deduplicate messages, as upstream's aggregate errors do.
-        let mut shown: Vec<String> = Vec::new();
+        let mut messages: Vec<String> = Vec::new();
         for text in causes.iter().map(ToString::to_string) {
-            if !shown.contains(&text) {
-                shown.push(text);
+            if !messages.contains(&text) {
+                messages.push(text);
             }
         }
-        let list = match &shown[..] {
-            [one] => one.clone(),
+
+        let list = match &messages[..] {
+            [only] => only.clone(),
             many => format!("[{}]", many.join(", ")),
         };
-        let mut status = Self::new(Reason::Invalid, format!("{what} {name:?} is invalid: {list}"));
+        let mut status =
+            Self::new(Reason::Invalid, format!("{subject} {name:?} is invalid: {list}"));
+
         let causes: Vec<Value> = causes
             .iter()
             .map(|c| json!({"reason": c.kind, "message": c.message, "field": c.field}))
@@ -278,6 +281,7 @@ impl Status {
             "message": self.message,
             "code": self.code,
         });
+
         if let Some(token) = &self.continue_token {
             object["metadata"]["continue"] = token.as_str().into();
         }

@@ -67,12 +67,14 @@ const DESCRIPTORS: [(&str, &str); 7] = [
 impl Field {
     /// The bit set of `a,b-c,*/n`, and whether it is a wildcard.
     fn parse(&self, text: &str) -> Result<(u64, bool), String> {
-        let mut all = (0, false);
+        let mut bits = 0;
+        let mut has_wildcard = false;
         for part in text.split(',') {
-            let (bits, any) = self.range(part)?;
-            all = (all.0 | bits, all.1 | any);
+            let (range_bits, is_wildcard) = self.range(part)?;
+            bits |= range_bits;
+            has_wildcard |= is_wildcard;
         }
-        Ok(all)
+        Ok((bits, has_wildcard))
     }
 
     fn range(&self, text: &str) -> Result<(u64, bool), String> {
@@ -83,9 +85,10 @@ impl Field {
             Some((range, step)) => (range, Some(number(step)?)),
             None => (text, None),
         };
-        let any = matches!(range, "*" | "?");
+
+        let is_wildcard = matches!(range, "*" | "?");
         let (first, last) = match range.split_once('-') {
-            _ if any => (self.low, self.high),
+            _ if is_wildcard => (self.low, self.high),
             Some((_, last)) if last.contains('-') => {
                 return Err(format!("too many hyphens: {text}"));
             }
@@ -94,24 +97,27 @@ impl Field {
             None if step.is_some() => (self.value(range)?, self.high),
             None => (self.value(range)?, self.value(range)?),
         };
+
         let low = self.low;
         let high = self.high;
         let step = step.unwrap_or(1);
-        let why = match () {
-            () if first < low => {
-                format!("beginning of range ({first}) below minimum ({low}): {text}")
-            }
-            () if last > high => format!("end of range ({last}) above maximum ({high}): {text}"),
-            () if first > last => {
-                format!("beginning of range ({first}) beyond end of range ({last}): {text}")
-            }
-            () if step == 0 => format!("step of range should be a positive number: {text}"),
-            () => {
-                let values = (first..=last).step_by(usize::try_from(step).unwrap_or(usize::MAX));
-                return Ok((values.fold(0, |bits, value| bits | 1 << value), any && step == 1));
-            }
-        };
-        Err(why)
+        if first < low {
+            return Err(format!("beginning of range ({first}) below minimum ({low}): {text}"));
+        }
+        if last > high {
+            return Err(format!("end of range ({last}) above maximum ({high}): {text}"));
+        }
+        if first > last {
+            return Err(format!(
+                "beginning of range ({first}) beyond end of range ({last}): {text}"
+            ));
+        }
+        if step == 0 {
+            return Err(format!("step of range should be a positive number: {text}"));
+        }
+
+        let values = (first..=last).step_by(usize::try_from(step).unwrap_or(usize::MAX));
+        Ok((values.fold(0, |bits, value| bits | 1 << value), is_wildcard && step == 1))
     }
 
     fn value(&self, text: &str) -> Result<u32, String> {
@@ -147,23 +153,27 @@ impl Schedule {
         if text.is_empty() {
             return Err("empty spec string".to_string());
         }
+
         if let Some(every) = text.strip_prefix("@every ") {
             let every = duration::parse_wide(every, SignedDuration::MAX)
                 .ok_or_else(|| format!("failed to parse duration {text}: invalid duration"))?;
             // robfig rounds down to whole seconds, and to at least one.
             return Ok(Self(Kind::Every(SignedDuration::from_secs(every.as_secs().max(1)))));
         }
-        let known = DESCRIPTORS.iter().find(|(name, _)| *name == text);
-        if text.starts_with('@') && known.is_none() {
+
+        let descriptor = DESCRIPTORS.iter().find(|(name, _)| *name == text);
+        if text.starts_with('@') && descriptor.is_none() {
             return Err(format!("unrecognized descriptor: {text}"));
         }
-        let text = known.map_or(text, |(_, meaning)| meaning);
+        let text = descriptor.map_or(text, |(_, meaning)| meaning);
+
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [minute, hour, day, month, weekday] = fields[..] else {
             let count = fields.len();
             let fields = fields.join(" ");
             return Err(format!("expected exactly 5 fields, found {count}: [{fields}]"));
         };
+
         let (month_days, any_day) = DAY.parse(day)?;
         let (week_days, any_weekday) = WEEKDAY.parse(weekday)?;
         Ok(Self(Kind::Clock {
@@ -182,28 +192,34 @@ impl Schedule {
             Kind::Every(every) => return second.checked_add(*every).ok(),
             Kind::Clock { minutes, hours, days, months } => (minutes, hours, days, months),
         };
+
         let has = |bits: u64, value: i8| bits & 1 << value != 0;
-        let begin = |date: Date| {
-            date.to_datetime(time(0, 0, 0, 0)).to_zoned(zone.clone()).ok().map(|at| at.timestamp())
+        let start_of_day = |date: Date| {
+            date.to_datetime(time(0, 0, 0, 0))
+                .to_zoned(zone.clone())
+                .ok()
+                .map(|midnight| midnight.timestamp())
         };
-        let last = second.to_zoned(zone.clone()).year() + YEARS;
-        let mut at = Timestamp::from_second(after.as_second().div_euclid(60) * 60 + 60).ok()?;
+
+        let last_year = second.to_zoned(zone.clone()).year() + YEARS;
+        let mut candidate =
+            Timestamp::from_second(after.as_second().div_euclid(60) * 60 + 60).ok()?;
         loop {
-            let local = at.to_zoned(zone.clone());
+            let local = candidate.to_zoned(zone.clone());
             let date = local.date();
-            at = if date.year() > last {
+            candidate = if date.year() > last_year {
                 return None;
             } else if !has(*months, date.month()) {
-                begin(date.first_of_month().checked_add(1.month()).ok()?)?
+                start_of_day(date.first_of_month().checked_add(1.month()).ok()?)?
             } else if !days.has(date) {
-                begin(date.tomorrow().ok()?)?
+                start_of_day(date.tomorrow().ok()?)?
             } else if !has(*hours, local.hour()) {
-                let left = 60 - i64::from(local.minute());
-                at.checked_add(SignedDuration::from_mins(left)).ok()?
+                let minutes_left = 60 - i64::from(local.minute());
+                candidate.checked_add(SignedDuration::from_mins(minutes_left)).ok()?
             } else if !has(*minutes, local.minute()) {
-                at.checked_add(SignedDuration::from_mins(1)).ok()?
+                candidate.checked_add(SignedDuration::from_mins(1)).ok()?
             } else {
-                return Some(at);
+                return Some(candidate);
             };
         }
     }
@@ -242,10 +258,10 @@ mod tests {
             ("2012-07-15T00:00:30Z", "@every 5ms", "2012-07-15T00:00:31Z"),
             ("2012-07-09T23:35:00Z", "0 0 30 Feb ?", ""),
         ] {
-            let found = Schedule::parse(schedule)
+            let actual = Schedule::parse(schedule)
                 .ok()
                 .and_then(|s| s.next_after(after.parse().ok()?, &TimeZone::UTC));
-            assert_eq!(found.map(|at| at.to_string()).unwrap_or_default(), next, "{schedule}");
+            assert_eq!(actual.map(|at| at.to_string()).unwrap_or_default(), next, "{schedule}");
         }
     }
 

@@ -62,19 +62,26 @@ pub fn unhonoured_settings(config_map: &Value) -> Vec<String> {
     if !is_of_ingress_nginx(&config_map["metadata"]) {
         return Vec::new();
     }
+
     let is_set = |key: &&str| {
         let value = config_map["data"][*key].as_str().unwrap_or_default().trim();
-        let is_off = ["0", "false", "off"].contains(&value);
-        match *key {
-            "hsts" | "hsts-include-subdomains" => is_off,
-            "hsts-max-age" => value.parse().is_ok_and(|seconds: u64| seconds < 31_536_000),
-            "ssl-protocols" if value.contains("TLSv1.2") => false,
-            _ => !is_off && !value.is_empty(),
-        }
+        is_unhonoured(key, value)
     };
     let messages = PROTECTIONS.iter().flat_map(|(keys, remedy)| {
         let keys = keys.split(' ').filter(is_set);
         keys.map(move |key| format!("knarr ignores {key} in ingress-nginx's ConfigMap: {remedy}"))
     });
     messages.collect()
+}
+
+fn is_unhonoured(key: &str, value: &str) -> bool {
+    const SECONDS_PER_YEAR: u64 = 31_536_000;
+
+    let is_off = ["0", "false", "off"].contains(&value);
+    match key {
+        "hsts" | "hsts-include-subdomains" => is_off,
+        "hsts-max-age" => value.parse().is_ok_and(|seconds: u64| seconds < SECONDS_PER_YEAR),
+        "ssl-protocols" if value.contains("TLSv1.2") => false,
+        _ => !is_off && !value.is_empty(),
+    }
 }

@@ -126,17 +126,18 @@ impl Review {
         let overrides = annotations.iter().filter(|(key, _)| *key == IGNORE);
         let overrides: BTreeSet<&str> =
             overrides.flat_map(|(_, list)| list.split(',')).map(str::trim).collect();
+
         let mut review = Self::default();
         for (key, value) in &annotations {
             if !is_superseded(key, &annotations) {
                 review.add(key, value.trim(), &overrides);
             }
         }
+
         review.errors.extend(review.settings.conflicts().collect::<Vec<_>>());
         review.errors.extend(review.traefik.conflict());
-        review
-            .skipped
-            .extend(review.settings.warning().into_iter().chain(review.traefik.warning()));
+        review.skipped.extend(review.settings.warning());
+        review.skipped.extend(review.traefik.warning());
         review.may_restrict |= !review.errors.is_empty() || !review.sources.is_open();
         review
     }
@@ -147,13 +148,16 @@ impl Review {
         let is_overridden = overrides.contains(key) || restricts && overrides.contains("*");
         self.may_restrict |= restricts;
         self.is_canary |= meaning == Meaning::Canary && !is_overridden;
-        let of_traefik = key.strip_prefix(TRAEFIK);
+
+        let traefik_name = key.strip_prefix(TRAEFIK);
         // As in Traefik, any TLS option turns TLS on.
         self.traefik.is_tls |=
-            !is_overridden && of_traefik.is_some_and(|name| name.starts_with("router.tls."));
-        let name = key.strip_prefix(NGINX).or(key.strip_prefix(OLD_PREFIX));
-        let name = name.filter(|name| Settings::NAMES.contains(name));
-        let name = name.or(of_traefik.filter(|name| TraefikRouter::NAMES.contains(name)));
+            !is_overridden && traefik_name.is_some_and(|name| name.starts_with("router.tls."));
+        let nginx_name = key.strip_prefix(NGINX).or(key.strip_prefix(OLD_PREFIX));
+        let nginx_setting = nginx_name.filter(|name| Settings::NAMES.contains(name));
+        let traefik_setting = traefik_name.filter(|name| TraefikRouter::NAMES.contains(name));
+        let name = nginx_setting.or(traefik_setting);
+
         match (meaning, name) {
             (Meaning::Allow | Meaning::Deny, _) => match values::ranges(value) {
                 Err(_) => self.errors.push(format!(
@@ -167,13 +171,15 @@ impl Review {
             }
             (_, Some(name)) => match self.set(name, value) {
                 Ok(()) => self.applied.push(key.to_string()),
-                Err(why) if restricts => self.errors.push(format!("{key} is invalid: {why}")),
+                Err(error) if restricts => self.errors.push(format!("{key} is invalid: {error}")),
                 // The default allows every origin, so an invalid value must fail closed.
-                Err(why) if name == "cors-allow-origin" => {
+                Err(error) if name == "cors-allow-origin" => {
                     self.settings.cors_allow_origin = Some(Vec::new());
-                    self.skipped.push(format!("{key} is invalid and allows no origin: {why}"));
+                    self.skipped.push(format!("{key} is invalid and allows no origin: {error}"));
                 }
-                Err(why) => self.skipped.push(format!("knarr ignores the invalid {key}: {why}")),
+                Err(error) => {
+                    self.skipped.push(format!("knarr ignores the invalid {key}: {error}"))
+                }
             },
             (Meaning::Off, None) => {}
             _ if restricts && !is_overridden => self.unsupported.push(key.to_string()),
@@ -191,8 +197,10 @@ impl Review {
 
     /// Reviews the annotations of an Ingress.
     pub fn of(ingress: &Value) -> Self {
-        let all = ingress["metadata"]["annotations"].as_object().into_iter().flatten();
-        Self::new(all.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default())))
+        let annotations = ingress["metadata"]["annotations"].as_object().into_iter().flatten();
+        Self::new(
+            annotations.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default())),
+        )
     }
 
     /// Whether the Ingress is not served.
@@ -202,18 +210,19 @@ impl Review {
 
     /// Why the Ingress is not served, with the remedy.
     pub fn refusal(&self) -> Option<String> {
-        let snippet = self.unsupported.iter().any(|key| key.contains("snippet")).then(|| {
-            "a snippet is nginx configuration, and knarr's gateway is not nginx".to_string()
-        });
-        let unsupported = (!self.unsupported.is_empty()).then(|| {
-            format!(
+        let mut reasons: Vec<String> = self.errors.clone();
+        if self.unsupported.iter().any(|key| key.contains("snippet")) {
+            reasons
+                .push("a snippet is nginx configuration, and knarr's gateway is not nginx".into());
+        }
+        if !self.unsupported.is_empty() {
+            reasons.push(format!(
                 "knarr does not implement {}, which may restrict access: to serve the Ingress \
-                 without that protection, list each key in the annotation {IGNORE}",
+                         without that protection, list each key in the annotation {IGNORE}",
                 self.unsupported.join(", ")
-            )
-        });
-        let reasons: Vec<String> =
-            self.errors.iter().cloned().chain(snippet).chain(unsupported).collect();
+            ));
+        }
+
         self.is_refused().then(|| reasons.join("; "))
     }
 
@@ -222,8 +231,9 @@ impl Review {
         let keys = self.ignored.join(", ");
         let ignored = format!("knarr does not implement and ignores {keys}");
         let ignored = (!keys.is_empty()).then_some(ignored);
-        let all: Vec<String> = ignored.into_iter().chain(self.skipped.iter().cloned()).collect();
-        (!all.is_empty()).then(|| all.join("; "))
+        let warnings: Vec<String> =
+            ignored.into_iter().chain(self.skipped.iter().cloned()).collect();
+        (!warnings.is_empty()).then(|| warnings.join("; "))
     }
 }
 

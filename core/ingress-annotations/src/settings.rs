@@ -148,10 +148,10 @@ pub struct BackendProtocol {
 }
 
 fn backend_protocol(text: &str) -> Parsed<BackendProtocol> {
-    let all = ["HTTP", "HTTPS", "GRPC", "GRPCS"].map(|name| {
+    let protocols = ["HTTP", "HTTPS", "GRPC", "GRPCS"].map(|name| {
         (name, BackendProtocol { is_tls: name.ends_with('S'), is_grpc: name.starts_with('G') })
     });
-    choice(text, &all)
+    choice(text, &protocols)
 }
 
 impl Settings {
@@ -164,13 +164,19 @@ impl Settings {
     /// Finds combinations of annotations in which an access restriction could not take effect.
     pub(super) fn conflicts(&self) -> impl Iterator<Item = String> {
         let has_url = self.auth_url.is_some();
-        let verifies = self.auth_tls_verify_client.is_some_and(|it| it != VerifyClient::Off);
+        let verifies_client = self.auth_tls_verify_client.is_some_and(|it| it != VerifyClient::Off);
         let verifies_backend = self.proxy_ssl_verify == Some(true);
-        let needs = [
+
+        let dependencies = [
             ("auth-type", self.auth_type.is_some(), "auth-secret", self.auth_secret.is_some()),
             ("auth-secret", self.auth_secret.is_some(), "auth-type", self.auth_type.is_some()),
             ("auth-response-headers", self.auth_response_headers.is_some(), "auth-url", has_url),
-            ("auth-tls-verify-client", verifies, "auth-tls-secret", self.auth_tls_secret.is_some()),
+            (
+                "auth-tls-verify-client",
+                verifies_client,
+                "auth-tls-secret",
+                self.auth_tls_secret.is_some(),
+            ),
             ("proxy-ssl-verify", verifies_backend, "proxy-ssl-name", self.proxy_ssl_name.is_some()),
             (
                 "proxy-ssl-verify",
@@ -179,9 +185,12 @@ impl Settings {
                 self.proxy_ssl_secret.is_some(),
             ),
         ];
-        let missing = needs.into_iter().filter(|(_, is_set, _, is_there)| *is_set && !is_there);
-        let missing =
-            missing.map(|(name, _, other, _)| format!("{NGINX}{name} needs {other}: add it"));
+        let missing = dependencies
+            .into_iter()
+            .filter(|(_, is_set, _, has_dependency)| *is_set && !has_dependency);
+        let missing = missing
+            .map(|(name, _, dependency, _)| format!("{NGINX}{name} needs {dependency}: add it"));
+
         let limits = [self.limit_connections, self.limit_rpm, self.limit_rps];
         let reads_requests = has_url
             || self.auth_type.is_some()
@@ -190,6 +199,7 @@ impl Settings {
         let bypassed = (self.ssl_passthrough == Some(true) && reads_requests).then(|| {
             format!("{NGINX}ssl-passthrough would bypass authentication or rate limits: remove one")
         });
+
         missing.chain(bypassed)
     }
 }

@@ -115,14 +115,16 @@ const NAMES: &[(Rule, &str)] = &[
 /// `None` for an annotation that is not a known controller's.
 pub(super) fn meaning(key: &str, value: &str) -> Option<Meaning> {
     let (domain, name) = key.split_once('/').unwrap_or(("", key));
-    let is_under = |known| {
-        domain.strip_suffix(known).is_some_and(|rest: &str| rest.is_empty() || rest.ends_with('.'))
+    let is_under = |parent| {
+        domain.strip_suffix(parent).is_some_and(|rest: &str| rest.is_empty() || rest.ends_with('.'))
     };
     if !DOMAINS.split(' ').any(is_under) && !is_listed(OTHER_KEYS, key) {
         return None;
     }
+
     let is_any = |words: &[&str]| words.iter().any(|word| value.eq_ignore_ascii_case(word));
-    Some(match NAMES.iter().find(|(_, names)| is_listed(names, name)).map(|(rule, _)| *rule) {
+    let rule = NAMES.iter().find(|(_, names)| is_listed(names, name)).map(|(rule, _)| *rule);
+    Some(match rule {
         Some(Switch(_)) if is_any(&["false", "f", "0", "off"]) => Meaning::Off,
         Some(Always(meaning) | Switch(meaning)) => meaning,
         Some(Permission) if is_any(&["true"]) => Meaning::Off,

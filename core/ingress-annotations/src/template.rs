@@ -71,6 +71,7 @@ impl Template {
         if text.matches('$').count() > MAX_VARIABLES {
             return Err(format!("it has more than {MAX_VARIABLES} variables"));
         }
+
         let mut pieces = text.split('$');
         let mut parts = Vec::from([Part::Text(pieces.next().unwrap_or_default().into())]);
         for piece in pieces {
@@ -82,6 +83,7 @@ impl Template {
                 variable.ok_or_else(|| format!("the variable ${name} is unsupported"))?;
             parts.extend([Part::Variable(variable), Part::Text(rest.into())]);
         }
+
         Ok(Self(parts.into()))
     }
 

@@ -39,7 +39,7 @@ impl TraefikRouter {
     }
 
     fn has_entry_point(&self, name: &str) -> bool {
-        self.entry_points.as_ref().is_none_or(|all| all.iter().any(|one| **one == *name))
+        self.entry_points.as_ref().is_none_or(|names| names.iter().any(|it| **it == *name))
     }
 
     /// Whether the Ingress is served on the HTTP port.
@@ -65,8 +65,8 @@ impl TraefikRouter {
 
     /// Names the entry points that do not exist, if others serve the Ingress.
     pub(super) fn warning(&self) -> Option<String> {
-        let all = self.entry_points.iter().flatten().map(|name| &**name);
-        let others: Vec<&str> = all.filter(|name| !["web", "websecure"].contains(name)).collect();
+        let names = self.entry_points.iter().flatten().map(|name| &**name);
+        let others: Vec<&str> = names.filter(|name| !["web", "websecure"].contains(name)).collect();
         (!others.is_empty() && self.conflict().is_none())
             .then(|| format!("knarr has no entry point {}", others.join(", ")))
     }

@@ -231,17 +231,23 @@ fn split_query(text: &str) -> Parsed<(&str, Option<Template>)> {
 pub(super) fn auth_url(text: &str) -> Parsed<AuthUrl> {
     let expected = "it must be an http or https URL with variables only as $host or in its query";
     let invalid = || String::from(expected);
+
     let (scheme, rest) = text.split_once("://").ok_or_else(invalid)?;
     let is_https = choice(scheme, &[("http", false), ("https", true)]).map_err(|_| invalid())?;
     let (rest, query) = split_query(rest)?;
-    let (place, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
-    let (host, port) =
-        place.split_once(':').unwrap_or((place, if is_https { "443" } else { "80" }));
+    let (host_and_port, path) = rest.find('/').map_or((rest, "/"), |slash| rest.split_at(slash));
+    let (host, port) = host_and_port
+        .split_once(':')
+        .unwrap_or((host_and_port, if is_https { "443" } else { "80" }));
+
     let host = match host {
         "$host" | "$http_host" | "$best_http_host" => None,
         _ => Some(authority(host.trim_end_matches('.')).map_err(|_| invalid())?),
     };
-    let port = port.parse().ok().filter(|_| is_plain_path(path)).ok_or_else(invalid)?;
+    let port = port.parse().map_err(|_| invalid())?;
+    if !is_plain_path(path) {
+        return Err(invalid());
+    }
     let host = host.map(|host| host.to_ascii_lowercase().into());
     Ok(AuthUrl { is_https, host, port, path: path.into(), query })
 }

@@ -49,12 +49,14 @@ impl<'v> Evaluator<'v> {
         if depth > MAX_DEPTH {
             return Err(Error::TooDeep);
         }
+
         let path = self.path;
         let mut last_end = None;
         while let Some(action) = path.actions.get(at) {
             if depth > 0 && has_identifier(action, "end") {
                 return Ok(Some(at));
             }
+
             let values = self.steps(action, vec![current])?;
             if !has_identifier(action, "range") {
                 self.results.push(values);
@@ -63,6 +65,7 @@ impl<'v> Evaluator<'v> {
             }
             at += 1;
         }
+
         Ok(last_end)
     }
 
@@ -79,6 +82,7 @@ impl<'v> Evaluator<'v> {
             end = self.run(body, &NULL, depth)?;
             self.results.truncate(length);
         }
+
         for &value in values {
             end = self.run(body, value, depth)?;
         }
@@ -103,10 +107,10 @@ impl<'v> Evaluator<'v> {
         match step {
             Step::Text(text) => Ok(vec![text]),
             Step::Constant(constant) => Ok(vec![constant; input.len()]),
-            Step::Identifier(word) => match word.as_str() {
+            Step::Identifier(name) => match name.as_str() {
                 "range" => Ok(input),
                 "end" => Err(failure("not in range, nothing to end")),
-                _ => Err(failure(format!("unrecognized identifier {word}"))),
+                _ => Err(failure(format!("unrecognized identifier {name}"))),
             },
             Step::Field(name) => self.field(name, &input),
             Step::Slice(slice) => self.slice(*slice, &input),
@@ -175,16 +179,19 @@ impl<'v> Evaluator<'v> {
         let mut out = Vec::new();
         for value in input.iter().copied().filter(|value| !value.is_null()) {
             let Value::Array(elements) = value else {
-                let found = go_format::type_name(value);
-                return Err(failure(format!("{found} is not array or slice")));
+                let type_name = go_format::type_name(value);
+                return Err(failure(format!("{type_name} is not array or slice")));
             };
+
             let range = bounds(slice, elements.len())?;
             if range.is_empty() {
                 // client-go skips the remaining arrays too.
                 break;
             }
+
             let step = usize::try_from(slice.step).ok().filter(|step| *step > 0);
             let step = step.ok_or_else(|| failure("step must be > 0"))?;
+
             self.spend(range.len())?;
             out.extend(elements[range].iter().step_by(step));
         }
@@ -203,6 +210,7 @@ impl<'v> Evaluator<'v> {
                 let message = format!("{shown} is not array or slice and cannot be filtered");
                 return Err(failure(message));
             };
+
             for element in elements {
                 if accepts(self, element)? {
                     out.push(element);
@@ -226,6 +234,7 @@ impl<'v> Evaluator<'v> {
         let Some(left) = self.operand(&comparison.left, element)? else { return Ok(false) };
         let Some(right) = self.operand(&comparison.right, element)? else { return Ok(false) };
         self.spend(left.as_str().map_or(0, str::len) / BYTES_PER_VALUE)?;
+
         let operator = comparison.operator.as_str();
         let accepts: fn(Ordering) -> bool = match operator {
             "==" => Ordering::is_eq,
@@ -255,20 +264,22 @@ impl<'v> Evaluator<'v> {
 /// The positions that a slice covers. An empty range is valid wherever it is.
 fn bounds(slice: Slice, length: usize) -> Result<Range<usize>, Error> {
     let length = length as i128;
-    let absolute = |at: i64| i128::from(at) + if at < 0 { length } else { 0 };
+    let absolute = |index: i64| i128::from(index) + if index < 0 { length } else { 0 };
     let start = absolute(slice.start);
     let end = match slice.end {
         End::Open => length,
-        End::At(at) => absolute(at),
+        End::At(index) => absolute(index),
         End::AfterStart => start + 1,
     };
-    let outside = |at: i128| format!("array index out of bounds: index {at}, length {length}");
+
+    let out_of_bounds =
+        |index: i128| format!("array index out of bounds: index {index}, length {length}");
     if start == end {
         Ok(0..0)
     } else if !(0..length).contains(&start) {
-        Err(failure(outside(start)))
+        Err(failure(out_of_bounds(start)))
     } else if !(0..=length).contains(&end) {
-        Err(failure(outside(end - 1)))
+        Err(failure(out_of_bounds(end - 1)))
     } else if start > end {
         Err(failure(format!("starting index {start} is greater than ending index {end}")))
     } else {
@@ -280,12 +291,14 @@ fn bounds(slice: Slice, length: usize) -> Result<Range<usize>, Error> {
 fn compare(left: &Value, right: &Value, operator: &str) -> Result<Ordering, Error> {
     let invalid = || failure("invalid type for comparison");
     let is_scalar = |value: &Value| value.is_boolean() || value.is_number() || value.is_string();
+
     if !is_scalar(left) || !is_scalar(right) {
         return Err(invalid());
     }
     if go_format::type_name(left) != go_format::type_name(right) {
         return Err(failure("incompatible types for comparison"));
     }
+
     match (left, right) {
         (Value::String(left), Value::String(right)) => Ok(left.cmp(right)),
         (Value::Bool(left), Value::Bool(right)) if matches!(operator, "==" | "!=") => {

@@ -158,8 +158,8 @@ pub fn write_json(out: &mut String, value: &Value, layout: Layout) {
         Value::Array(elements) => write_json_array(out, elements, layout),
         Value::Object(members) if members.is_empty() => out.push_str("{}"),
         Value::Object(members) => {
-            for (at, (key, value)) in members.iter().enumerate() {
-                out.push(if at == 0 { '{' } else { ',' });
+            for (index, (key, value)) in members.iter().enumerate() {
+                out.push(if index == 0 { '{' } else { ',' });
                 layout.deeper().break_line(out);
                 write_json_string(out, key);
                 out.push_str(if layout == Layout::Compact { ":" } else { ": " });
@@ -200,8 +200,9 @@ fn write_json_number(out: &mut String, number: &Number) {
 fn write_json_string(out: &mut String, text: &str) {
     out.push('"');
     let mut written = 0;
-    for (at, c) in text.char_indices() {
-        let letter = match c {
+
+    for (offset, c) in text.char_indices() {
+        let escape_letter = match c {
             '"' | '\\' => Some(c),
             '\x08' => Some('b'),
             '\x0c' => Some('f'),
@@ -211,13 +212,15 @@ fn write_json_string(out: &mut String, text: &str) {
             '\0'..='\x1f' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => None,
             _ => continue,
         };
-        out.push_str(&text[written..at]);
-        written = at + c.len_utf8();
-        match letter {
-            Some(letter) => out.extend(['\\', letter]),
+
+        out.push_str(&text[written..offset]);
+        written = offset + c.len_utf8();
+        match escape_letter {
+            Some(escape_letter) => out.extend(['\\', escape_letter]),
             None => _ = write!(out, "\\u{:04x}", u32::from(c)),
         }
     }
+
     out.push_str(&text[written..]);
     out.push('"');
 }

@@ -60,6 +60,7 @@ pub(crate) fn template(text: &str, depth: usize) -> Result<Vec<Vec<Step>>, Error
     if depth > MAX_DEPTH {
         return Err(Error::TooDeep);
     }
+
     let mut actions = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
@@ -74,6 +75,7 @@ pub(crate) fn template(text: &str, depth: usize) -> Result<Vec<Vec<Step>>, Error
             rest = after;
         }
     }
+
     Ok(actions)
 }
 
@@ -183,6 +185,7 @@ impl<'t> Parser<'t> {
         if !self.rest[end..].starts_with(quote) {
             return Err(syntax("unterminated quoted string"));
         }
+
         let literal = self.take(end + 1);
         let text = unescape(&literal[1..end], quote)
             .ok_or_else(|| syntax(format!("unquote string {literal} error invalid syntax")))?;
@@ -222,6 +225,7 @@ impl<'t> Parser<'t> {
         if !self.skip("]") {
             return Err(syntax("unterminated array"));
         }
+
         let key = text.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
         let steps = if text.contains(',') {
             let member = |part: &str| self.nested(&format!("[{}]", part.trim_matches(' ')));
@@ -232,6 +236,7 @@ impl<'t> Parser<'t> {
         } else {
             vec![Step::Slice(slice(if text == "*" { ":" } else { text })?)]
         };
+
         self.steps.extend(steps);
         Ok(())
     }
@@ -242,6 +247,7 @@ impl<'t> Parser<'t> {
         if !self.skip(")]") {
             return Err(syntax("unclosed array expect ]"));
         }
+
         let step = match split_comparison(text) {
             None => Step::Exists(self.nested(text)?),
             Some((left, operator, right)) => Step::Compare(Comparison {
@@ -260,10 +266,11 @@ fn filter_length(text: &str) -> Option<usize> {
     let mut quote = None;
     let mut is_closed = false;
     let mut previous = '(';
-    for (at, c) in text.char_indices() {
+
+    for (offset, c) in text.char_indices() {
         match c {
             '\n' => return None,
-            ')' if quote.is_none() || is_closed => return Some(at),
+            ')' if quote.is_none() || is_closed => return Some(offset),
             '"' | '\'' if quote.is_none() => quote = Some(c),
             _ if quote == Some(c) && previous != '\\' => is_closed = true,
             _ => {}
@@ -289,17 +296,20 @@ fn slice(text: &str) -> Result<Slice, Error> {
     if parts.len() > 3 || !parts.iter().all(is_numeric) {
         return Err(syntax(format!("invalid array index {text}")));
     }
-    let number = |at: usize| match parts.get(at).copied().unwrap_or_default() {
-        "" => Ok(None),
-        part => match part.parse::<i64>() {
-            Ok(number) => Ok(Some(number)),
-            Err(_) => Err(syntax(format!("array index {part} is not a number"))),
-        },
-    };
+
+    let number = |index: usize| parse_index(parts.get(index).copied().unwrap_or_default());
     let start = number(0)?.unwrap_or(0);
     let end =
         if parts.len() == 1 { End::AfterStart } else { number(1)?.map_or(End::Open, End::At) };
     Ok(Slice { start, end, step: number(2)?.unwrap_or(1) })
+}
+
+/// One part of a slice; `None` if it is omitted.
+fn parse_index(part: &str) -> Result<Option<i64>, Error> {
+    if part.is_empty() {
+        return Ok(None);
+    }
+    part.parse::<i64>().map(Some).map_err(|_| syntax(format!("array index {part} is not a number")))
 }
 
 /// Resolves the escapes of a Go string literal. Bytes that are not UTF-8 become U+FFFD.
@@ -308,6 +318,7 @@ fn unescape(text: &str, quote: char) -> Option<String> {
     let mut rest = text;
     while let Some((plain, escape)) = rest.split_once('\\') {
         bytes.extend_from_slice(plain.as_bytes());
+
         let letter = escape.chars().next()?;
         let (start, end, radix) = match letter {
             'x' => (1, 3, 16),
@@ -322,6 +333,7 @@ fn unescape(text: &str, quote: char) -> Option<String> {
                 continue;
             }
         };
+
         let digits = escape.get(start..end).filter(|digits| !digits.starts_with('+'))?;
         let code = u32::from_str_radix(digits, radix).ok()?;
         if matches!(letter, 'u' | 'U') {
@@ -331,6 +343,7 @@ fn unescape(text: &str, quote: char) -> Option<String> {
         }
         rest = &escape[end..];
     }
+
     bytes.extend_from_slice(rest.as_bytes());
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }

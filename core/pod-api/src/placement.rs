@@ -50,7 +50,7 @@ fn names(fields: &Value) -> Option<BTreeSet<String>> {
         let values = field["values"].as_array().into_iter().flatten();
         values.filter_map(|name| name.as_str().map(String::from)).collect::<BTreeSet<_>>()
     });
-    sets.reduce(|all, more| &all & &more)
+    sets.reduce(|common, names| &common & &names)
 }
 
 /// A Pod's hard node constraints: `nodeSelector` and required node affinity.
@@ -84,18 +84,19 @@ impl RequiredNodeAffinity {
 /// values.
 pub fn apply_match_label_keys(pod: &mut Value) {
     let labels = pod["metadata"]["labels"].clone();
-    let mut each = |path: &str, term: &str| {
+    let mut update_terms = |path: &str, term_path: &str| {
         let terms = pod.pointer_mut(path).and_then(Value::as_array_mut);
-        for selecting in terms.into_iter().flatten().filter_map(|entry| entry.pointer_mut(term)) {
-            add_label_keys(selecting, &labels);
+        for term in terms.into_iter().flatten().filter_map(|entry| entry.pointer_mut(term_path)) {
+            add_label_keys(term, &labels);
         }
     };
-    each("/spec/topologySpreadConstraints", "");
+
+    update_terms("/spec/topologySpreadConstraints", "");
     for affinity in ["/spec/affinity/podAffinity", "/spec/affinity/podAntiAffinity"] {
         let path =
             |when: &str| alloc::format!("{affinity}/{when}DuringSchedulingIgnoredDuringExecution");
-        each(&path("required"), "");
-        each(&path("preferred"), "/podAffinityTerm");
+        update_terms(&path("required"), "");
+        update_terms(&path("preferred"), "/podAffinityTerm");
     }
 }
 
@@ -107,12 +108,13 @@ fn add_label_keys(term: &mut Value, labels: &Value) {
         else {
             return;
         };
+
         for key in keys.iter().filter_map(Value::as_str) {
             if let Some(value) = labels.get(key) {
-                let wanted = json!({"key": key, "operator": operator, "values": [value]});
+                let expression = json!({"key": key, "operator": operator, "values": [value]});
                 match selector["matchExpressions"].as_array_mut() {
-                    Some(expressions) => expressions.push(wanted),
-                    None => selector["matchExpressions"] = json!([wanted]),
+                    Some(expressions) => expressions.push(expression),
+                    None => selector["matchExpressions"] = json!([expression]),
                 }
             }
         }

@@ -199,20 +199,21 @@ impl PersistentVolumeClaim {
     }
 
     fn objections(&self, volume: &PersistentVolume) -> impl Iterator<Item = &'static str> {
-        let wanted = &self.terms;
-        let given = &volume.terms;
-        let has_mode = |mode| given.access_modes.contains(mode);
-        let all = [
-            (given.size < wanted.size, "requested PV is too small"),
+        let requested = &self.terms;
+        let offered = &volume.terms;
+        let has_mode = |mode| offered.access_modes.contains(mode);
+
+        let checks = [
+            (offered.size < requested.size, "requested PV is too small"),
             (*volume.class != *self.class.as_deref().unwrap_or_default(), OTHER_CLASS),
             (
-                given.attributes_class != wanted.attributes_class,
+                offered.attributes_class != requested.attributes_class,
                 "volumeAttributesClassName does not match",
             ),
-            (given.volume_mode != wanted.volume_mode, "incompatible volumeMode"),
-            (!wanted.access_modes.iter().all(has_mode), "incompatible accessMode"),
+            (offered.volume_mode != requested.volume_mode, "incompatible volumeMode"),
+            (!requested.access_modes.iter().all(has_mode), "incompatible accessMode"),
         ];
-        all.into_iter().filter_map(|(is_so, why)| is_so.then_some(why))
+        checks.into_iter().filter_map(|(has_failed, reason)| has_failed.then_some(reason))
     }
 
     /// Whether an unbound volume matches this claim.
@@ -334,6 +335,7 @@ impl From<Object> for PersistentVolume {
     fn from(object: Object) -> Self {
         let required = &object.spec.node_affinity["required"];
         let affinity = json!({"requiredDuringSchedulingIgnoredDuringExecution": required});
+
         Self {
             class: object.class().unwrap_or_default(),
             terms: object.terms(&object.spec.capacity),
@@ -356,8 +358,10 @@ impl From<Object> for PersistentVolumeClaim {
         let source = &object.spec.data_source;
         let is_clone = source["kind"] == "PersistentVolumeClaim"
             && source["apiGroup"].as_str().is_none_or(str::is_empty);
+
         let mut owners = object.metadata.owner_references.iter();
         let controller = owners.find(|owner| owner.controller == Some(true));
+
         Self {
             controller: controller.map(|owner| owner.uid.clone()),
             clone_source: source["name"].as_str().filter(|_| is_clone).map(Box::from),

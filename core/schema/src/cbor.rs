@@ -85,6 +85,7 @@ fn put_float(out: &mut Vec<u8>, value: f64) {
         out.push(0xfb);
         return out.extend(value.to_be_bytes());
     }
+
     match half(single) {
         Some(half) => {
             out.push(0xf9);
@@ -106,22 +107,24 @@ fn half(value: f32) -> Option<u16> {
     if value == 0.0 {
         return Some(sign);
     }
-    let (kept, lost) = match exponent {
+
+    let (half_bits, lost_bits) = match exponent {
         -14..=15 => ((((exponent + 15) as u32) << 10) | (fraction >> 13), fraction & 0x1fff),
         // Subnormal numbers have no implicit leading one.
         -24..=-15 => {
-            let all = fraction | 0x80_0000;
+            let significand = fraction | 0x80_0000;
             let shift = (-exponent - 1) as u32;
-            (all >> shift, all & ((1 << shift) - 1))
+            (significand >> shift, significand & ((1 << shift) - 1))
         }
         _ => return None,
     };
-    (lost == 0).then_some(sign | kept as u16)
+    (lost_bits == 0).then_some(sign | half_bits as u16)
 }
 
 fn head(out: &mut Vec<u8>, major: u8, value: u64) {
     let major = major << 5;
     let bytes = value.to_be_bytes();
+
     match value {
         0..24 => out.push(major | value as u8),
         24..0x100 => out.extend([major | 24, value as u8]),
@@ -198,6 +201,7 @@ impl<'a> Reader<'a> {
         let first = self.take(1)?[0];
         let major = first >> 5;
         let info = first & 31;
+
         let argument = match info {
             0..24 => Some(u64::from(info)),
             24..=27 => {
@@ -217,46 +221,49 @@ impl<'a> Reader<'a> {
         ends
     }
 
-    fn value(&mut self, later: ExpectedEncoding) -> Result<Value, String> {
+    fn value(&mut self, encoding: ExpectedEncoding) -> Result<Value, String> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return Err(format!("cbor: exceeded max nested level {MAX_DEPTH}"));
         }
+
         let head = self.head()?;
         let value = match (head.major, head.argument) {
             (0, Some(number)) => i64::try_from(number).ok().map(Value::from).ok_or("overflow"),
             (1, Some(number)) => i64::try_from(number).ok().map(|n| (!n).into()).ok_or("overflow"),
-            (2 | 3, length) => Ok(self.text(head.major, length, later)?.into()),
-            (4, length) => return self.array(length, later),
-            (5, length) => return self.map(length, later),
-            (6, Some(tag)) => return self.tagged(tag, later),
+            (2 | 3, length) => Ok(self.text(head.major, length, encoding)?.into()),
+            (4, length) => return self.array(length, encoding),
+            (5, length) => return self.map(length, encoding),
+            (6, Some(tag)) => return self.tagged(tag, encoding),
             (7, Some(argument)) => simple(head.info, argument),
             _ => Err("unexpected \"break\" code"),
         };
+
         self.depth -= 1;
-        value.map_err(|why| format!("cbor: {why}"))
+        value.map_err(|error| format!("cbor: {error}"))
     }
 
     fn text(
         &mut self,
         major: u8,
         length: Option<u64>,
-        later: ExpectedEncoding,
+        encoding: ExpectedEncoding,
     ) -> Result<String, String> {
-        let later = if major == BYTES { later } else { ExpectedEncoding::None };
-        let Some(length) = length else {
-            let mut all = Vec::new();
-            while !self.ends() {
-                match self.head()? {
-                    Head { major: own, argument: Some(length), .. } if own == major => {
-                        all.extend(self.take(length)?);
-                    }
-                    _ => return Err("cbor: wrong element type in a string in pieces".to_owned()),
-                }
+        let encoding = if major == BYTES { encoding } else { ExpectedEncoding::None };
+        if let Some(length) = length {
+            return encoding.text(self.take(length)?.to_vec());
+        }
+
+        // An indefinite-length string is a sequence of chunks of the same major type.
+        let mut bytes = Vec::new();
+        while !self.ends() {
+            let chunk = self.head()?;
+            match chunk.argument {
+                Some(length) if chunk.major == major => bytes.extend(self.take(length)?),
+                _ => return Err("cbor: wrong element type in a string in pieces".to_owned()),
             }
-            return later.text(all);
-        };
-        later.text(self.take(length)?.to_vec())
+        }
+        encoding.text(bytes)
     }
 
     fn array(&mut self, length: Option<u64>, later: ExpectedEncoding) -> Result<Value, String> {
@@ -269,7 +276,7 @@ impl<'a> Reader<'a> {
         Ok(items.into())
     }
 
-    fn map(&mut self, length: Option<u64>, later: ExpectedEncoding) -> Result<Value, String> {
+    fn map(&mut self, length: Option<u64>, encoding: ExpectedEncoding) -> Result<Value, String> {
         let mut fields = Map::new();
         while length.map_or_else(|| !self.ends(), |length| (fields.len() as u64) < length) {
             let key = match self.head()? {
@@ -278,37 +285,43 @@ impl<'a> Reader<'a> {
                 }
                 _ => return Err("cbor: a map key is not a string".to_owned()),
             };
-            let value = self.value(later)?;
+
+            let value = self.value(encoding)?;
             if fields.insert(key.clone(), value).is_some() {
                 return Err(format!("cbor: found duplicate map key {key:?}"));
             }
         }
+
         self.depth -= 1;
         Ok(fields.into())
     }
 
-    fn tagged(&mut self, tag: u64, later: ExpectedEncoding) -> Result<Value, String> {
-        let later = match tag {
+    fn tagged(&mut self, tag: u64, encoding: ExpectedEncoding) -> Result<Value, String> {
+        let encoding = match tag {
             2 | 3 => return Err("cbor: big numbers are not supported".to_owned()),
             21 => ExpectedEncoding::Base64Url,
             22 => ExpectedEncoding::Base64,
             23 => ExpectedEncoding::Base16,
-            _ => later,
+            _ => encoding,
         };
-        let value = self.value(later)?;
+
+        let value = self.value(encoding)?;
         self.depth -= 1;
-        let bad = || "cbor: invalid time".to_owned();
+
+        let invalid_time = || "cbor: invalid time".to_owned();
         match (tag, &value) {
-            (0, Value::String(text)) => text.parse::<Timestamp>().map(|_| value).map_err(|_| bad()),
+            (0, Value::String(text)) => {
+                text.parse::<Timestamp>().map(|_| value).map_err(|_| invalid_time())
+            }
             (1, Value::Number(seconds)) => {
                 let nanos = seconds.as_f64().unwrap_or_default() * 1e9;
                 let time = match seconds.as_i64() {
                     Some(seconds) => Timestamp::from_second(seconds),
                     None => Timestamp::from_nanosecond(nanos as i128),
                 };
-                time.map(|time| time.to_string().into()).map_err(|_| bad())
+                time.map(|time| time.to_string().into()).map_err(|_| invalid_time())
             }
-            (0 | 1, _) => Err(bad()),
+            (0 | 1, _) => Err(invalid_time()),
             _ => Ok(value),
         }
     }
@@ -408,6 +421,7 @@ mod tests {
         ] {
             assert!(read(hex).contains(why), "{hex}: {}", read(hex));
         }
+
         assert!(read(&"81".repeat(200)).contains("nested"));
         assert!(read(&"c6".repeat(200)).contains("nested"));
     }

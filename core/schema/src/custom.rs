@@ -117,9 +117,10 @@ impl Builder {
     /// Adds `apiVersion`, `kind` and `metadata` to a type.
     fn make_resource(&mut self, id: TypeId, presence: Presence) {
         let def = &mut self.table.types[id.index as usize];
-        let own = ["apiVersion", "kind", "metadata"];
-        def.fields.retain(|field| !own.contains(&&*field.name));
-        for name in own {
+        let resource_fields = ["apiVersion", "kind", "metadata"];
+        def.fields.retain(|field| !resource_fields.contains(&&*field.name));
+
+        for name in resource_fields {
             let shape = if name == "metadata" { Shape::Ref(self.metadata) } else { Shape::String };
             def.fields.push(Field { presence, ..field(name.into(), shape) });
         }
@@ -130,6 +131,7 @@ impl Builder {
     fn declare(&mut self, name: &str, schema: &Value, depth: usize) -> TypeId {
         let id = TypeId { table: self.number, index: self.table.types.len() as u32 };
         self.table.types.push(TypeDef::default());
+
         let mut def = TypeDef {
             name: name.to_owned(),
             custom: true,
@@ -137,17 +139,20 @@ impl Builder {
             atomic: schema["x-kubernetes-map-type"] == "atomic",
             ..TypeDef::default()
         };
+
         let mut defaults = Vec::new();
         for (property, inner) in schema["properties"].as_object().into_iter().flatten() {
             let shape = self.shape(&format!("{name}.{property}"), inner, depth + 1);
             if let Some(default) = inner.get("default").filter(|value| !value.is_null()) {
                 defaults.push((Text::from(property.to_string()), default.clone()));
             }
+
             let nullable = inner["nullable"] == true;
             let presence = if nullable { Presence::Given } else { Presence::Pointer };
             let extra = merging(inner).map(Box::new);
             def.fields.push(Field { presence, extra, ..field(property.to_string(), shape) });
         }
+
         def.index();
         self.table.types[id.index as usize] = def;
         self.table.rules.declare(id, defaults);
@@ -162,6 +167,7 @@ impl Builder {
         if depth > MAX_DEPTH {
             return free;
         }
+
         match schema["type"].as_str().unwrap_or_default() {
             "array" => {
                 let mut items = schema["items"].clone();
@@ -204,11 +210,13 @@ fn merging(schema: &Value) -> Option<Extra> {
         Some("atomic") => ListKind::Atomic,
         _ => ListKind::None,
     };
+
     let map = text("x-kubernetes-map-type");
     let default = schema.get("default").filter(|value| !value.is_null());
     let default = default.map(|value| Text::from(value.to_string()));
-    let says = map.is_some() || default.is_some() || list != ListKind::None;
-    says.then(|| Extra { list, map, default, ..Extra::default() })
+
+    let has_semantics = map.is_some() || default.is_some() || list != ListKind::None;
+    has_semantics.then(|| Extra { list, map, default, ..Extra::default() })
 }
 
 /// The name of a custom kind's type, in OpenAPI too: `com.example.v1.Widget`.

@@ -116,20 +116,22 @@ const SYNTAX: [(&str, &str); 7] = [
 
 /// Go's message for a syntax error.
 fn syntax(error: &serde_json::Error, json: &[u8]) -> DecodeError {
-    let ours = error.to_string();
+    let serde_message = error.to_string();
     if error.is_eof() {
         return DecodeError::Syntax("unexpected end of JSON input".to_string());
     }
+
     let line = json.split(|b| *b == b'\n').nth(error.line().saturating_sub(1)).unwrap_or(b"");
-    let found = line.get(error.column().saturating_sub(1)..).unwrap_or(b"");
-    let found = String::from_utf8_lossy(found).chars().next().unwrap_or('\n');
-    let go = SYNTAX.iter().find(|(start, _)| ours.starts_with(start));
-    DecodeError::Syntax(match go {
-        Some(("trailing comma", _)) if found == '}' => {
-            format!("invalid character {found:?} looking for beginning of object key string")
+    let rest = line.get(error.column().saturating_sub(1)..).unwrap_or(b"");
+    let character = String::from_utf8_lossy(rest).chars().next().unwrap_or('\n');
+
+    let translation = SYNTAX.iter().find(|(start, _)| serde_message.starts_with(start));
+    DecodeError::Syntax(match translation {
+        Some(("trailing comma", _)) if character == '}' => {
+            format!("invalid character {character:?} looking for beginning of object key string")
         }
-        Some((_, context)) => format!("invalid character {found:?} {context}"),
-        None => ours,
+        Some((_, context)) => format!("invalid character {character:?} {context}"),
+        None => serde_message,
     })
 }
 
@@ -234,6 +236,7 @@ impl<'s> Cx<'s> {
     fn step<T>(&mut self, key: Step<'_>, f: impl FnOnce(&mut Self) -> T) -> T {
         let length = self.strict_path.len();
         let parent = self.source;
+
         self.source = parent.and_then(|parent| match key {
             Step::Key(key) => parent.get(key),
             Step::Index(index) => parent.get(index),
@@ -246,6 +249,7 @@ impl<'s> Cx<'s> {
             Step::Key(key) => self.strict_path.push_str(key),
             Step::Index(index) => write!(self.strict_path, "[{index}]").expect("a string grows"),
         }
+
         let result = f(self);
         self.strict_path.truncate(length);
         self.source = parent;
@@ -306,6 +310,7 @@ impl Seed<'_, '_, '_> {
         if self.keeps() {
             return whole(number);
         }
+
         let fits = match self.shape {
             Shape::Int32 | Shape::IntOrString => {
                 number.as_i64().is_some_and(|n| i32::try_from(n).is_ok())
@@ -322,7 +327,7 @@ impl Seed<'_, '_, '_> {
     /// Handles a value of the wrong type; `value` is Go's name for its kind. A type with its own Go
     /// decoder reports its inner type, and stops decoding.
     fn misfit(self, value: &str) -> Value {
-        let inside = match self.shape {
+        let inner_type = match self.shape {
             Shape::IntOrString => "int32",
             Shape::Time | Shape::MicroTime => "string",
             Shape::Quantity => return self.scalar(scalar::quantity(value)),
@@ -332,13 +337,14 @@ impl Seed<'_, '_, '_> {
             }
             Shape::SchemaOrArray(_) | Shape::SchemaOrStrings(_) => return Value::Null,
             shape => {
-                let own = || go_type(self.cx.schema, shape);
-                let go_type = self.go.map_or_else(own, ToString::to_string);
+                let unnamed_type = || go_type(self.cx.schema, shape);
+                let go_type = self.go.map_or_else(unnamed_type, ToString::to_string);
                 self.cx.mismatch(value, &go_type);
                 return Value::Null;
             }
         };
-        let text = self.cx.mismatch_text(value, inside);
+
+        let text = self.cx.mismatch_text(value, inner_type);
         self.cx.refuse(text);
         Value::Null
     }
@@ -486,8 +492,9 @@ fn object<'de, A: MapAccess<'de>>(
     mut map: A,
 ) -> Result<Value, A::Error> {
     let def = cx.schema.get(id);
-    let outer = core::mem::replace(&mut cx.owner, def.short_name());
-    let in_custom = core::mem::replace(&mut cx.custom, def.custom);
+    let outer_owner = core::mem::replace(&mut cx.owner, def.short_name());
+    let outer_custom = core::mem::replace(&mut cx.custom, def.custom);
+
     let mut seen: Vec<&str> = Vec::new();
     let mut entries = Map::new();
     while let Some(key) = map.next_key::<Str>()? {
@@ -501,21 +508,25 @@ fn object<'de, A: MapAccess<'de>>(
             map.next_value::<IgnoredAny>()?;
             continue;
         };
+
         if seen.contains(&field.name.as_ref()) {
             cx.issue(FieldIssue::Duplicate, &key);
         }
         seen.push(&field.name);
+
         cx.fields.push(&field.name);
         let shape = &field.shape;
         let go = field.go();
         let value = cx.step(Step::Key(&key), |cx| map.next_value_seed(Seed { cx, shape, go }))?;
         cx.fields.pop();
+
         let is_given = !value.is_null() || field.presence == Presence::Given;
         if is_given && !is_gated_off(field) {
             entries.insert(field.key(), value);
         }
     }
-    (cx.owner, cx.custom) = (outer, in_custom);
+
+    (cx.owner, cx.custom) = (outer_owner, outer_custom);
     Ok(Value::Object(entries))
 }
 

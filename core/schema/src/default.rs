@@ -39,6 +39,7 @@ impl Schema {
         if !inner_type(&field.shape).is_some_and(|id| self.table(id).rules.reaches(id)) {
             return;
         }
+
         if let Some(value) = object.get_mut(&field.name) {
             self.default_shape(&field.shape, value, added);
         } else if let Shape::Ref(id) = &field.shape

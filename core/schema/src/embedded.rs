@@ -15,6 +15,7 @@ pub(crate) fn validate(schema: &Value, value: &Value, path: &str, out: &mut Vec<
             if schema["x-kubernetes-embedded-resource"] == true {
                 resource(value, path, out);
             }
+
             for (name, value) in entries {
                 match schema["properties"].get(name) {
                     Some(inner) => validate(inner, value, &format!("{path}.{name}"), out),
@@ -26,8 +27,8 @@ pub(crate) fn validate(schema: &Value, value: &Value, path: &str, out: &mut Vec<
             }
         }
         Value::Array(items) => {
-            for (at, item) in items.iter().enumerate() {
-                validate(&schema["items"], item, &format!("{path}[{at}]"), out);
+            for (index, item) in items.iter().enumerate() {
+                validate(&schema["items"], item, &format!("{path}[{index}]"), out);
             }
         }
         _ => {}
@@ -36,19 +37,20 @@ pub(crate) fn validate(schema: &Value, value: &Value, path: &str, out: &mut Vec<
 
 fn resource(value: &Value, path: &str, out: &mut Vec<Cause>) {
     for name in ["apiVersion", "kind"] {
-        let at = format!("{path}.{name}");
+        let field = format!("{path}.{name}");
         let text = value[name].as_str();
         match text {
-            None => out.push(Cause::required(at, "")),
-            Some("") => out.push(Cause::invalid(at, &"".into(), "must not be empty")),
+            None => out.push(Cause::required(field, "")),
+            Some("") => out.push(Cause::invalid(field, &"".into(), "must not be empty")),
             Some(text) => {
                 let rule = if name == "kind" { check_kind } else { check_version };
-                if let Err(why) = rule(text) {
-                    out.push(Cause::invalid(at, &text.into(), &why));
+                if let Err(problem) = rule(text) {
+                    out.push(Cause::invalid(field, &text.into(), &problem));
                 }
             }
         }
     }
+
     metadata(&value["metadata"], &format!("{path}.metadata"), out);
 }
 
@@ -67,11 +69,12 @@ fn check_version(version: &str) -> Result<(), String> {
 type Rule = fn(&str) -> names::Verdict;
 
 fn metadata(metadata: &Value, path: &str, out: &mut Vec<Cause>) {
-    let mut follow = |at: String, text: &str, rule: Rule| {
-        if let Err(why) = rule(text) {
-            out.push(Cause::invalid(at, &text.into(), &why));
+    let mut check = |field: String, text: &str, rule: Rule| {
+        if let Err(problem) = rule(text) {
+            out.push(Cause::invalid(field, &text.into(), &problem));
         }
     };
+
     let rules: [(&str, Rule); 3] = [
         ("generateName", names::path_segment),
         ("name", names::path_segment),
@@ -80,15 +83,16 @@ fn metadata(metadata: &Value, path: &str, out: &mut Vec<Cause>) {
     for (name, rule) in rules {
         let text = metadata[name].as_str().unwrap_or_default();
         if !text.is_empty() {
-            follow(format!("{path}.{name}"), text, rule);
+            check(format!("{path}.{name}"), text, rule);
         }
     }
+
     for (key, value) in metadata["labels"].as_object().into_iter().flatten() {
-        follow(format!("{path}.labels"), key, names::qualified_name);
-        follow(format!("{path}.labels"), value.as_str().unwrap_or_default(), names::label_value);
+        check(format!("{path}.labels"), key, names::qualified_name);
+        check(format!("{path}.labels"), value.as_str().unwrap_or_default(), names::label_value);
     }
     for key in metadata["annotations"].as_object().into_iter().flat_map(knarr_json_core::Map::keys)
     {
-        follow(format!("{path}.annotations"), &key.to_lowercase(), names::qualified_name);
+        check(format!("{path}.annotations"), &key.to_lowercase(), names::qualified_name);
     }
 }

@@ -23,11 +23,13 @@ pub fn encode(kind: &str, api_version: &str, tree: &Value) -> Vec<u8> {
     write_string(kind, &mut out);
     out.push_str(",\"apiVersion\":");
     write_string(api_version, &mut out);
+
     out.push_str(METADATA);
     write_entries(&mut out, &tree["metadata"], &["resourceVersion"], "");
     out.push('}');
     write_entries(&mut out, tree, &["kind", "apiVersion", "metadata"], ",");
     out.push('}');
+
     // The copy has no spare capacity, which a stored object would keep.
     match kind {
         COMPARED_AS_BYTES => crate::go_escape(out).as_bytes().to_vec(),

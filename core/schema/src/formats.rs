@@ -81,15 +81,22 @@ pub fn unknown_formats(schema: &Value) -> Vec<String> {
         "number" => ["float", "double"].contains(&format),
         _ => false,
     };
-    let own = (!format.is_empty() && !is_known).then(|| format.into());
-    let each = |name: &str| match &schema[name] {
-        Value::Array(schemas) => schemas.iter().flat_map(unknown_formats).collect(),
-        Value::Object(_) if name != "properties" => unknown_formats(&schema[name]),
-        Value::Object(schemas) => schemas.values().flat_map(unknown_formats).collect(),
-        _ => Vec::new(),
-    };
-    let inside = ["items", "properties", "additionalProperties", "allOf", "anyOf", "oneOf", "not"];
-    own.into_iter().chain(inside.into_iter().flat_map(each)).collect()
+    let mut unknown: Vec<String> = Vec::new();
+    if !format.is_empty() && !is_known {
+        unknown.push(format.into());
+    }
+
+    for name in ["items", "properties", "additionalProperties", "allOf", "anyOf", "oneOf", "not"] {
+        match &schema[name] {
+            Value::Array(schemas) => unknown.extend(schemas.iter().flat_map(unknown_formats)),
+            Value::Object(schemas) if name == "properties" => {
+                unknown.extend(schemas.values().flat_map(unknown_formats));
+            }
+            inner @ Value::Object(_) => unknown.extend(unknown_formats(inner)),
+            _ => {}
+        }
+    }
+    unknown
 }
 
 fn is_moment(text: &str) -> bool {
@@ -160,28 +167,34 @@ const UNITS: [(&[&str], &str, i64); 8] = [
 
 /// Parses a Go duration, or a Scala one such as `22 seconds`, to nanoseconds.
 pub(crate) fn duration(text: &str) -> Option<i64> {
-    parse_nanos(text).or_else(|| {
-        let mut total = None;
-        let mut rest = text;
-        while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {
-            let digits = &rest[start..];
-            let end = digits.find(|c: char| !c.is_ascii_digit()).unwrap_or(digits.len());
-            let (number, after) = digits.split_at(end);
-            let after = after.trim_start();
-            let is_letter = |c: char| c.is_ascii_alphabetic() || c == 'µ';
-            let end = after.find(|c: char| !is_letter(c)).unwrap_or(after.len());
-            let unit = after[..end].to_lowercase();
-            let fits = |(names, long, _): &&(&[&str], &str, i64)| {
-                names.contains(&unit.as_str()) || unit.starts_with(long)
-            };
-            if let Some((.., nanos)) = UNITS.iter().find(fits) {
-                let more = number.parse::<i64>().ok()?.saturating_mul(*nanos);
-                total = Some(total.unwrap_or(0_i64).saturating_add(more));
-            }
-            rest = &after[end..];
+    parse_nanos(text).or_else(|| parse_scala_duration(text))
+}
+
+/// Sums every number that a known unit follows, and skips the rest of the text.
+fn parse_scala_duration(text: &str) -> Option<i64> {
+    let is_letter = |c: char| c.is_ascii_alphabetic() || c == 'µ';
+
+    let mut total = None;
+    let mut rest = text;
+    while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {
+        let (number, after_number) = split_while(&rest[start..], |c| c.is_ascii_digit());
+        let (unit, after_unit) = split_while(after_number.trim_start(), is_letter);
+        rest = after_unit;
+
+        let unit = unit.to_lowercase();
+        let entry = UNITS
+            .iter()
+            .find(|(names, long, _)| names.contains(&unit.as_str()) || unit.starts_with(long));
+        if let Some((.., unit_nanos)) = entry {
+            let nanos = number.parse::<i64>().ok()?.saturating_mul(*unit_nanos);
+            total = Some(total.unwrap_or(0_i64).saturating_add(nanos));
         }
-        total
-    })
+    }
+    total
+}
+
+fn split_while(text: &str, accepts: impl Fn(char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(|c: char| !accepts(c)).unwrap_or(text.len()))
 }
 
 #[cfg(test)]
@@ -191,7 +204,7 @@ mod tests {
     /// Examples from upstream's list of formats and its tests.
     #[test]
     fn string_formats_accept_valid_and_reject_invalid_values() {
-        for (name, right, wrong) in [
+        for (name, valid, invalid) in [
             ("bsonobjectid", "507f1f77bcf86cd799439011", "507f1f77bcf86cd79943901z"),
             ("byte", "aGVsbG8=", "hello"),
             ("cidr", "192.0.2.0/24", "192.0.2.0"),
@@ -217,12 +230,13 @@ mod tests {
                 "025b0d74-00a2-3048-bf57-227c5111bb34",
             ),
         ] {
-            let is = |text: &str| match format_of(name).expect(name) {
+            let accepts = |text: &str| match format_of(name).expect(name) {
                 Pattern(pattern) => go_regex(pattern).expect(pattern).is_match(text),
                 Function(function) => function(text),
             };
-            assert!(is(right) && !is(wrong), "{name}: {right} {wrong}");
+            assert!(accepts(valid) && !accepts(invalid), "{name}: {valid} {invalid}");
         }
+
         assert!(format_of("unheard-of").is_none());
     }
 }

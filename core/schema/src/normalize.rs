@@ -26,12 +26,17 @@ impl Schema {
         if stage.is_reached(id, entries) {
             return;
         }
+
         let def = self.get(id);
         entries.retain(|name, value| {
             let Some(field) = def.field(name) else { return def.open };
-            let written = self.written(stage, field, Some(value.take()));
-            written.map(|written| *value = written).is_some()
+            let Some(normalized) = self.written(stage, field, Some(value.take())) else {
+                return false;
+            };
+            *value = normalized;
+            true
         });
+
         for field in def.fields.iter().filter(|field| !is_optional(field)) {
             if !entries.contains_key(&field.name)
                 && let Some(value) = self.written(Stage::Normalized, field, None)
@@ -47,6 +52,7 @@ impl Schema {
         if field.presence == Presence::Given && value.as_ref().is_none_or(Value::is_null) {
             return value;
         }
+
         let is_pointer = matches!(field.presence, Presence::Pointer | Presence::Nullable);
         let mut value = match value {
             Some(value) if !value.is_null() => value,
@@ -55,12 +61,13 @@ impl Schema {
             _ => implicit(field),
         };
         self.normalize_shape(stage, &field.shape, &mut value);
-        let leave_out = match field.presence {
+
+        let is_omitted = match field.presence {
             Presence::Always | Presence::Nullable | Presence::Pointer | Presence::Given => false,
             Presence::OmitEmpty => is_empty(&field.shape, &value),
             Presence::OmitZero => value.is_null() || is_empty(&field.shape, &value),
         };
-        (!leave_out).then_some(value)
+        (!is_omitted).then_some(value)
     }
 
     fn normalize_shape(&self, stage: Stage, shape: &Shape, value: &mut Value) {

@@ -87,13 +87,16 @@ impl Schema {
 
 impl Schema {
     /// Adds a group version to the combined document from which [`openapi_v2`] is derived.
-    pub fn add_openapi(&self, group: &str, version: &str, kinds: &[ApiKind], all: &mut Value) {
-        let add = |all: &mut Value, more| match all {
-            Value::Object(all) => all.extend(more),
-            other => *other = Value::Object(more),
+    pub fn add_openapi(&self, group: &str, version: &str, kinds: &[ApiKind], document: &mut Value) {
+        let add = |target: &mut Value, entries| match target {
+            Value::Object(target) => target.extend(entries),
+            other => *other = Value::Object(entries),
         };
-        add(&mut all["paths"], self.paths(group, version, kinds));
-        add(&mut all["components"]["schemas"], self.components(group, version, kinds, Form::V2));
+        add(&mut document["paths"], self.paths(group, version, kinds));
+        add(
+            &mut document["components"]["schemas"],
+            self.components(group, version, kinds, Form::V2),
+        );
     }
 
     fn paths(&self, group: &str, version: &str, kinds: &[ApiKind]) -> Map {
@@ -106,10 +109,12 @@ impl Schema {
         let mut components =
             Components { schema: self, form, done: BTreeSet::new(), out: Map::new() };
         kinds.iter().for_each(|kind| components.add_kind(group, version, kind));
+
         for name in ["DeleteOptions", "Status"] {
             components.add(self.type_id(&format!("{META}.{name}")));
         }
         components.out.insert(format!("{META}.Patch"), json!({"type": "object"}));
+
         let object = components.shape(&Shape::Json(JsonKind::Raw));
         let event = json!({
             "type": "object",
@@ -130,12 +135,14 @@ pub fn describe<'d>(document: &mut Value, lookup: impl Fn(&str, Option<&str>) ->
     for (name, component) in components {
         // Lists and custom kinds share the standard descriptions of these fields.
         let is_kind = component.get("x-kubernetes-group-version-kind").is_some();
-        let shared = |field: &str| is_kind && ["apiVersion", "kind", "metadata"].contains(&field);
+        let is_shared =
+            |field: &str| is_kind && ["apiVersion", "kind", "metadata"].contains(&field);
+
         if let Some(Value::Object(properties)) = component.get_mut("properties") {
             for (field, property) in properties {
-                let own = lookup(name, Some(field));
-                let model = || lookup(MODEL, Some(field)).filter(|_| shared(field));
-                add_description(property, own.or_else(model));
+                let specific = lookup(name, Some(field));
+                let standard = || lookup(MODEL, Some(field)).filter(|_| is_shared(field));
+                add_description(property, specific.or_else(standard));
             }
         }
         add_description(component, lookup(name, None));
@@ -182,9 +189,14 @@ impl Components<'_> {
             let (group, version, kind) = &sub.gvk;
             self.add(self.schema.kind_type(group, version, kind));
         }
-        let (Some(id), true) = (id, kind.verbs.iter().any(|verb| verb == "list")) else { return };
+
+        let Some(id) = id else { return };
+        if !kind.verbs.iter().any(|verb| verb == "list") {
+            return;
+        }
         let list_meta = self.schema.type_id(&format!("{META}.ListMeta"));
         self.add(list_meta);
+
         let name = &self.schema.get(id).name;
         self.out.insert(
             format!("{name}List"),
@@ -203,6 +215,7 @@ impl Components<'_> {
                     [gvk(group, version, &kind.list_kind)],
             }),
         );
+
         let selectable = kind.custom.as_ref().filter(|fields| !fields.is_empty());
         if let Some(fields) = selectable {
             let fields: Vec<Value> =
@@ -218,33 +231,37 @@ impl Components<'_> {
         let Some(id) = id.filter(|id| self.done.insert(*id)) else { return };
         let schema = self.schema;
         let def = schema.get(id);
+
         if let Some(validator) = &def.validator {
             self.add(schema.type_id(&format!("{META}.ObjectMeta")));
-            let mut out = custom::component(&validator.read_schema(), self.form);
-            out["x-kubernetes-group-version-kind"] = kinds_of(def);
-            self.out.insert(def.name.clone(), out);
+            let mut component = custom::component(&validator.read_schema(), self.form);
+            component["x-kubernetes-group-version-kind"] = kinds_of(def);
+            self.out.insert(def.name.clone(), component);
             return;
         }
+
         let mut properties = Map::new();
         for field in &def.fields {
             properties.insert(field.name.to_string(), self.property(field));
         }
         let required: Vec<&str> =
             def.fields.iter().filter(|f| f.is_required()).map(|f| &*f.name).collect();
-        let mut out = json!({"type": "object"});
+
+        let mut component = json!({"type": "object"});
         if !properties.is_empty() {
-            out["properties"] = properties.into();
+            component["properties"] = properties.into();
         }
         if !required.is_empty() {
-            out["required"] = required.into();
+            component["required"] = required.into();
         }
         if def.atomic {
-            out["x-kubernetes-map-type"] = "atomic".into();
+            component["x-kubernetes-map-type"] = "atomic".into();
         }
         if def.gvk.is_some() {
-            out["x-kubernetes-group-version-kind"] = kinds_of(def);
+            component["x-kubernetes-group-version-kind"] = kinds_of(def);
         }
-        self.out.insert(def.name.clone(), out);
+
+        self.out.insert(def.name.clone(), component);
     }
 
     fn property(&mut self, field: &Field) -> Value {
@@ -292,6 +309,7 @@ fn special_component(shape: &Shape) -> (String, Value) {
     let time = || json!({"type": "string", "format": "date-time"});
     let object = || json!({"type": "object"});
     let machinery = |name: &str| format!("io.k8s.apimachinery.pkg.{name}");
+
     match shape {
         Shape::Quantity => {
             let schema = json!({"oneOf": [{"type": "string"}, {"type": "number"}]});
@@ -322,6 +340,7 @@ fn extensions(field: &Field) -> Map {
     let mut add = |key: &str, value: Option<Value>| {
         out.extend(value.map(|value| (key.to_string(), value)));
     };
+
     let list = match field.list() {
         ListKind::None => None,
         ListKind::Atomic => Some("atomic"),
@@ -332,8 +351,10 @@ fn extensions(field: &Field) -> Map {
         }
     };
     add("x-kubernetes-list-type", list.map(Value::from));
+
     add("x-kubernetes-patch-merge-key", field.merge_key().map(Value::from));
     add("x-kubernetes-patch-strategy", field.strategy().map(Value::from));
+
     if let Some(extra) = &field.extra {
         add("x-kubernetes-map-type", extra.map.as_deref().map(Value::from));
         let default = extra.default.as_deref().and_then(|text| serde_json::from_str(text).ok());

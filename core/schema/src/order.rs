@@ -19,28 +19,32 @@ pub(crate) fn arrange(
 ) -> Result<Vec<Value>, PatchError> {
     let patch_order = Positions::new(patch_order, merge_key);
     let server_order = Positions::new(server_order, merge_key);
+
     let mut patched = vec![];
-    let mut others = vec![];
+    let mut unpatched = vec![];
     for item in merged {
         match patch_order.of(&item)? {
-            Some(at) => patched.push((at, item)),
-            None => others.push((server_order.of(&item)?, item)),
+            Some(position) => patched.push((position, item)),
+            None => unpatched.push((server_order.of(&item)?, item)),
         }
     }
-    patched.sort_by_key(|(at, _)| *at);
-    others.sort_by_key(|(at, _)| *at);
+    patched.sort_by_key(|(position, _)| *position);
+    unpatched.sort_by_key(|(position, _)| *position);
+
+    // An unpatched item goes before the next patched one only if the server had them in that order.
     let mut patched = patched.into_iter().map(|(_, item)| item).peekable();
     let mut out = vec![];
-    for (at, item) in others {
+    for (position, item) in unpatched {
         while let Some(next) = patched.peek() {
-            let before = server_order.of(next)?;
-            if at.is_some() && before.is_some() && at < before {
+            let next_position = server_order.of(next)?;
+            if position.is_some() && next_position.is_some() && position < next_position {
                 break;
             }
             out.extend(patched.next());
         }
         out.push(item);
     }
+
     out.extend(patched);
     Ok(out)
 }
@@ -111,6 +115,7 @@ pub(crate) fn element_type(lists: &[&[Value]]) -> Result<&'static str, PatchErro
     let Some(first) = types.next() else {
         return Err(PatchError::Internal("no elements in any of the given slices".into()));
     };
+
     if first == "[]interface {}" {
         return Err(PatchError::Unprocessable("lists of lists are not supported".into()));
     }

@@ -52,6 +52,7 @@ pub fn json_patch(doc: &Value, patch: &Value) -> Result<Value, PatchError> {
             operations.len()
         )));
     }
+
     let mut doc = doc.clone();
     let mut budget = Budget { copied: 0, depth: PARSED_DEPTH };
     for operation in operations {
@@ -155,6 +156,7 @@ fn replace(doc: &mut Value, path: &str, value: Value) -> Result<(), String> {
         *doc = value;
         return Ok(());
     }
+
     let (target, key) = find(doc, path).ok_or_else(|| {
         format!("replace operation does not apply: doc is missing path: {path}: missing value")
     })?;
@@ -163,10 +165,11 @@ fn replace(doc: &mut Value, path: &str, value: Value) -> Result<(), String> {
         entries.insert(key, value);
         return Ok(());
     }
-    let place = get(target, &key).ok_or_else(|| {
+
+    let slot = get(target, &key).ok_or_else(|| {
         format!("replace operation does not apply: doc is missing key: {path}: missing value")
     })?;
-    *place = value;
+    *slot = value;
     Ok(())
 }
 
@@ -192,6 +195,7 @@ fn copy(doc: &mut Value, op: &Map, budget: &mut Budget) -> Result<(), String> {
     })?;
     let value =
         read(source, &key).map_err(|e| format!("error in copy for from: '{from}': {e}"))?.clone();
+
     let path = pointer(op, "path", "copy")?;
     budget.copied += value.to_string().len();
     if budget.copied > MAX_COPY_BYTES {
@@ -201,6 +205,7 @@ fn copy(doc: &mut Value, op: &Map, budget: &mut Budget) -> Result<(), String> {
              exceeding the limit {MAX_COPY_BYTES}"
         ));
     }
+
     let (target, key) = find(doc, path).ok_or_else(|| {
         format!(
             "copy operation does not apply: doc is missing destination path: {path}: missing value"
@@ -256,11 +261,12 @@ fn insert(target: &mut Value, key: &str, value: Value) -> Result<(), String> {
         }
         Value::Array(items) if key == "-" => items.push(value),
         Value::Array(items) => {
-            let at = index(key, items.len() + 1).map_err(|error| match key.parse::<i64>() {
-                Ok(_) => error,
-                Err(_) => format!("value was not a proper array index: '{key}': {error}"),
-            })?;
-            items.insert(at, value);
+            let position =
+                index(key, items.len() + 1).map_err(|error| match key.parse::<i64>() {
+                    Ok(_) => error,
+                    Err(_) => format!("value was not a proper array index: '{key}': {error}"),
+                })?;
+            items.insert(position, value);
         }
         _ => return Err("invalid state detected".to_owned()),
     }
@@ -308,6 +314,7 @@ fn merge(doc: &mut Value, patch: Map) {
         *doc = Value::Object(Map::new());
     }
     let Value::Object(entries) = doc else { return };
+
     for (key, value) in patch {
         match value {
             Value::Null => {

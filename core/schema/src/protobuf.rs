@@ -120,8 +120,9 @@ impl Schema {
     /// Resolves an envelope's type. Request options and `Status` belong to every group and version.
     fn enveloped_type(&self, api_version: &str, kind: &str) -> Result<TypeId, ProtobufError> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-        let own = self.kind_type(group, version, kind);
-        own.or_else(|| self.kind_type("meta.k8s.io", "v1", kind))
+        let exact = self.kind_type(group, version, kind);
+        exact
+            .or_else(|| self.kind_type("meta.k8s.io", "v1", kind))
             .ok_or_else(|| ProtobufError::Kind(api_version.into(), kind.into()))
     }
 }

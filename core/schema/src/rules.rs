@@ -93,6 +93,7 @@ impl Rules {
         let mut by_type: BTreeMap<TypeId, Vec<Rule>> = BTreeMap::new();
         let mut package = "";
         let mut id = TypeId::builtin(0);
+
         for line in DEFAULTS.lines() {
             if let Some(name) = line.strip_prefix("package ") {
                 package = name;
@@ -103,12 +104,14 @@ impl Rules {
                 by_type.entry(id).or_default().push(parse_rule(rule, schema, id));
             }
         }
+
         for id in schema.type_ids() {
             let fields = field_rules(schema, id);
             if !fields.is_empty() {
                 by_type.entry(id).or_default().extend(fields);
             }
         }
+
         let reach = reach(schema, &by_type);
         Rules { by_type, reach }
     }
@@ -127,7 +130,7 @@ impl Rules {
     /// Applies the rules of one type, not those of nested ones. Returns the bytes of JSON that a
     /// CRD's defaults added.
     pub(crate) fn apply(&self, id: TypeId, object: &mut Map) -> usize {
-        let mut added = 0;
+        let mut added_bytes = 0;
         for rule in self.by_type.get(&id).into_iter().flatten() {
             match rule {
                 Rule::Call(function) => function(object),
@@ -135,13 +138,13 @@ impl Rules {
                 Rule::Field(name, value, zero) if is_nothing(object.get(name), *zero) => {
                     object.insert(&**name, value.clone());
                     if id.table != BUILTIN {
-                        added += r#""":,"#.len() + name.len() + value.to_string().len();
+                        added_bytes += r#""":,"#.len() + name.len() + value.to_string().len();
                     }
                 }
                 Rule::Field(..) => {}
             }
         }
-        added
+        added_bytes
     }
 }
 
@@ -151,12 +154,16 @@ fn reach(schema: &Schema, by_type: &BTreeMap<TypeId, Vec<Rule>>) -> Vec<bool> {
         let mut changed = false;
         for id in schema.type_ids().filter(|id| !by_type.contains_key(id)) {
             let def = schema.get(id);
-            let hit = def.fields.iter().any(|field| {
+            let has_defaults = def.fields.iter().any(|field| {
                 field.go() == Some(RESOURCE_LIST)
                     || inner_type(&field.shape).is_some_and(|inner| reach[inner.index as usize])
             });
-            changed |= hit && !core::mem::replace(&mut reach[id.index as usize], hit);
+            if has_defaults && !reach[id.index as usize] {
+                reach[id.index as usize] = true;
+                changed = true;
+            }
         }
+
         if !changed {
             return reach;
         }
@@ -201,9 +208,10 @@ fn parse_rule(line: &'static str, schema: &Schema, id: TypeId) -> Rule {
     if let Some(name) = line.strip_prefix("call ") {
         return Rule::Call(computed::function(name).expect("defaults call known functions"));
     }
+
     let (action, conditions) = line.split_once(" if ").unwrap_or((line, ""));
     let conditions = conditions.split(" and ").filter(|c| !c.is_empty());
-    let (target, how) = if let Some(target) = action.strip_suffix(" delete") {
+    let (target, operation) = if let Some(target) = action.strip_suffix(" delete") {
         (target, How::Delete)
     } else if let Some((target, source)) = action.split_once(" := ") {
         (target, How::Force(parse_source(source)))
@@ -213,11 +221,12 @@ fn parse_rule(line: &'static str, schema: &Schema, id: TypeId) -> Rule {
         let (target, source) = action.split_once(" = ").expect("a rule has an operator");
         (target, How::Set(parse_source(source)))
     };
+
     let (target, if_absent) = target.strip_suffix('?').map_or((target, false), |t| (t, true));
     let target = parse_path(target);
     let zero = if if_absent { Zero::IsValue } else { schema.zero_at(id, &target) };
     let conditions = conditions.map(parse_condition).collect();
-    Rule::Assign(Assign { target, how, conditions, zero })
+    Rule::Assign(Assign { target, how: operation, conditions, zero })
 }
 
 fn parse_source(text: &'static str) -> Source {
@@ -242,6 +251,7 @@ fn parse_condition(text: &'static str) -> Condition {
 fn parse_path(text: &'static str) -> Path {
     let (relative, text) = text.strip_prefix('.').map_or((false, text), |rest| (true, rest));
     let (plain, quoted) = text.split_once(".\"").unwrap_or((text, ""));
+
     let mut steps = Vec::new();
     for step in plain.split('.') {
         steps.push(Step::Key(step.trim_end_matches("[]")));
@@ -260,6 +270,7 @@ impl Schema {
     fn zero_at(&self, id: TypeId, path: &Path) -> Zero {
         let mut shape = Shape::Ref(id);
         let mut zero = Zero::IsValue;
+
         for step in &path.steps {
             shape = match (step, shape) {
                 (Step::Key(key), Shape::Ref(id)) => {
@@ -277,25 +288,29 @@ impl Schema {
 
 impl Assign {
     fn apply(&self, object: &mut Map) {
-        let (each, rest) = match self.target.steps.iter().rposition(|s| matches!(s, Step::Each)) {
-            Some(at) => self.target.steps.split_at(at + 1),
-            None => (&[][..], &self.target.steps[..]),
-        };
-        if each.is_empty() {
+        let (list_steps, field_steps) =
+            match self.target.steps.iter().rposition(|s| matches!(s, Step::Each)) {
+                Some(last_each) => self.target.steps.split_at(last_each + 1),
+                None => (&[][..], &self.target.steps[..]),
+            };
+
+        if list_steps.is_empty() {
             if self.conditions.iter().all(|c| c.holds(object, object)) {
                 let source = self.source(object, object);
-                self.write(rest, object, source);
+                self.write(field_steps, object, source);
             }
             return;
         }
-        if !self.conditions.iter().filter(|c| !c.path.relative).all(|c| c.holds(object, object)) {
+
+        let mut absolute = self.conditions.iter().filter(|c| !c.path.relative);
+        if !absolute.all(|c| c.holds(object, object)) {
             return;
         }
-        for_each(each, object, &mut |element| {
+        for_each(list_steps, object, &mut |element| {
             let relative = self.conditions.iter().filter(|c| c.path.relative);
             if relative.clone().all(|c| c.holds(element, element)) {
                 let source = self.source(element, element);
-                self.write(rest, element, source);
+                self.write(field_steps, element, source);
             }
         });
     }
@@ -313,6 +328,7 @@ impl Assign {
     fn write(&self, steps: &[Step], object: &mut Map, source: Option<Value>) {
         let Some(source) = source else { return };
         let Some((parent, key)) = parent(steps, object) else { return };
+
         match (&self.how, source) {
             (How::Delete, _) => {
                 parent.remove(key);
@@ -341,17 +357,18 @@ fn fill(parent: &mut Map, key: &str, source: Map) {
 /// The object that holds the last step, made if missing, and that step's key.
 fn parent<'a, 'p>(steps: &'p [Step], object: &'a mut Map) -> Option<(&'a mut Map, &'p str)> {
     let (last, steps) = steps.split_last()?;
-    let mut at = object;
+    let mut current = object;
     for step in steps {
         let Step::Key(key) = step else { return None };
-        let next = at.entry(*key).or_insert(Value::Null);
+        let next = current.entry(*key).or_insert(Value::Null);
         if next.is_null() {
             *next = Value::Object(Map::new());
         }
-        at = next.as_object_mut()?;
+        current = next.as_object_mut()?;
     }
+
     match last {
-        Step::Key(key) => Some((at, key)),
+        Step::Key(key) => Some((current, key)),
         Step::Each => None,
     }
 }

@@ -74,8 +74,10 @@ impl<'s> Merger<'s> {
         if let Some(directive) = patch.get(DIRECTIVE).cloned() {
             return object_directive(&directive, patch);
         }
+
         retain_keys(&mut original, &mut patch)?;
         self.set_element_orders(&mut original, &mut patch, shape)?;
+
         for (key, value) in patch {
             if key.starts_with(DELETE_FROM_LIST) {
                 let key = directive_target(&key, DELETE_FROM_LIST)?;
@@ -113,6 +115,7 @@ impl<'s> Merger<'s> {
                 without_directives(new)
             }
         };
+
         original.extend(merged.map(|value| (key, value)));
         Ok(())
     }
@@ -146,13 +149,15 @@ impl<'s> Merger<'s> {
             let text = "cannot merge lists without merge key for struct";
             return Err(PatchError::Internal(text.into()));
         }
-        let places = old.len();
+
+        let original_length = old.len();
         let (old, new) = list_directives(old, new, meta.merge_key)?;
-        let kept = old.clone();
+        let remaining = old.clone();
         let merged = self.merge_elements(old, &new, meta)?;
+
         // Upstream appends in place, so a new element may take the position of a deleted one.
-        let before = merged.iter().take(places).cloned().collect();
-        let list = order::arrange(merged, &new, &kept, meta.merge_key)?;
+        let before = merged.iter().take(original_length).cloned().collect();
+        let list = order::arrange(merged, &new, &remaining, meta.merge_key)?;
         Ok(Merged { list, before })
     }
 
@@ -165,10 +170,10 @@ impl<'s> Merger<'s> {
         let mut positions = order::Positions::new(&old, meta.merge_key);
         for element in new {
             match positions.of(element)? {
-                Some(at) => {
-                    let before = object(old[at].take())?;
+                Some(position) => {
+                    let before = object(old[position].take())?;
                     let patch = object(element.clone())?;
-                    old[at] = Value::Object(self.merge_map(before, patch, meta.shape)?);
+                    old[position] = Value::Object(self.merge_map(before, patch, meta.shape)?);
                 }
                 None => {
                     positions.add(element, old.len());
@@ -188,11 +193,12 @@ impl<'s> Merger<'s> {
     ) -> Result<(), PatchError> {
         let directives: Vec<Str> =
             patch.keys().filter(|key| key.starts_with(SET_ORDER)).cloned().collect();
+
         for directive in directives {
-            let wanted = patch.remove(&directive).unwrap_or_default();
-            let wanted = list(wanted)?;
+            let element_order = patch.remove(&directive).unwrap_or_default();
+            let element_order = list(element_order)?;
             let key = directive_target(&directive, SET_ORDER)?;
-            self.set_element_order(original, patch, shape, key, wanted)?;
+            self.set_element_order(original, patch, shape, key, element_order)?;
         }
         Ok(())
     }
@@ -203,17 +209,20 @@ impl<'s> Merger<'s> {
         patch: &mut Object,
         shape: &Shape,
         key: &str,
-        wanted: Vec<Value>,
+        element_order: Vec<Value>,
     ) -> Result<(), PatchError> {
         let old = original.get(key).cloned().map(list).transpose()?;
         let new = patch.get(key).cloned().map(list).transpose()?;
         let meta = self.list_meta(shape, key)?;
         if let Some(new) = &new {
-            check_order(new, &wanted, meta.merge_key)?;
+            check_order(new, &element_order, meta.merge_key)?;
         }
+
+        // Computed before the merge consumes the lists, but reported after the merge's errors.
         let empty: &[Value] = &[];
         let both = [old.as_deref().unwrap_or(empty), new.as_deref().unwrap_or(empty)];
-        let element_type = order::element_type(&both).map(drop);
+        let type_check = order::element_type(&both).map(drop);
+
         let merged = match (old, new) {
             (Some(old), None) => Merged { list: old.clone(), before: old },
             (None, Some(new)) => match without_directives(Value::Array(new)) {
@@ -223,8 +232,9 @@ impl<'s> Merger<'s> {
             (Some(old), Some(new)) => self.merge_by_strategy(old, new, &meta)?,
             (None, None) => return Ok(()),
         };
-        element_type?;
-        let arranged = order::arrange(merged.list, &wanted, &merged.before, meta.merge_key)?;
+        type_check?;
+
+        let arranged = order::arrange(merged.list, &element_order, &merged.before, meta.merge_key)?;
         original.insert(key, Value::Array(arranged));
         patch.remove(key);
         Ok(())
@@ -314,6 +324,7 @@ fn list_directives(
     let mut plain = vec![];
     let mut deleted = BTreeSet::new();
     let mut replace = false;
+
     for element in new {
         let Some(directive) = element.get(DIRECTIVE).cloned() else {
             plain.push(element);
@@ -329,6 +340,7 @@ fn list_directives(
             _ => return Err(unknown_directive(&directive, object(element)?)),
         }
     }
+
     old.retain(|item| item.get(merge_key).is_none_or(|key| !deleted.contains(&key.to_string())));
     Ok(if replace { (plain, vec![]) } else { (old, plain) })
 }
@@ -379,17 +391,19 @@ fn check_order(new: &[Value], wanted: &[Value], merge_key: &str) -> Result<(), P
     if new.is_empty() || wanted.is_empty() {
         return Ok(());
     }
+
     let is_deleted = |v: &&Value| !merge_key.is_empty() && v.get(DIRECTIVE).is_some();
-    let mut left = new.iter().filter(|v| !is_deleted(v)).peekable();
-    for place in wanted {
-        let Some(next) = left.peek() else { break };
-        if order::same_key(next, place, merge_key)? {
-            left.next();
+    let mut remaining = new.iter().filter(|v| !is_deleted(v)).peekable();
+    for entry in wanted {
+        let Some(next) = remaining.peek() else { break };
+        if order::same_key(next, entry, merge_key)? {
+            remaining.next();
         }
     }
-    if left.peek().is_none() {
+    if remaining.peek().is_none() {
         return Ok(());
     }
+
     let new = go_fmt(&Value::from(new));
     let wanted = go_fmt(&Value::from(wanted));
     Err(PatchError::Internal(format!(

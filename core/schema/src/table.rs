@@ -265,11 +265,13 @@ impl TypeDef {
     pub fn field(&self, name: &str) -> Option<&Field> {
         if self.fields.len() <= MAX_SCANNED_FIELDS {
             let first = name.as_bytes().first();
-            let is_it = |own: &str| own.as_bytes().first() == first && own == name;
-            return self.fields.iter().find(|f| f.name.len() == name.len() && is_it(&f.name));
+            let has_name =
+                |candidate: &str| candidate.as_bytes().first() == first && candidate == name;
+            return self.fields.iter().find(|f| f.name.len() == name.len() && has_name(&f.name));
         }
+
         let found = self.fields.binary_search_by(|f| f.name.as_ref().cmp(name));
-        found.ok().map(|at| &self.fields[at])
+        found.ok().map(|index| &self.fields[index])
     }
 
     /// The type's own name: `Container`.
@@ -345,11 +347,13 @@ fn parse(text: &'static str) -> Schema {
         }
     }
     types.iter_mut().for_each(TypeDef::index);
+
     let kinds = types.iter().zip(0..).filter_map(|(def, id)| {
         let (group, version) = def.gvk.clone()?;
         Some(((group, version, def.short_name().to_string().into()), TypeId::builtin(id)))
     });
     let kinds = kinds.collect();
+
     let table = Table { types, rules: Rules::default() };
     let builtin = Arc::new(Builtin { table, by_name, kinds });
     Schema { builtin, custom: BTreeMap::new(), custom_by_name: BTreeMap::new() }
@@ -374,6 +378,7 @@ fn parse_type(rest: &'static str, package: &str) -> TypeDef {
     let mut words = rest.split(' ');
     let name = format!("{package}.{}", words.next().unwrap_or_default());
     let mut def = TypeDef { name, ..TypeDef::default() };
+
     for word in words {
         if word == "atomic" {
             def.atomic = true;
@@ -393,6 +398,7 @@ fn parse_field(line: &'static str, package: &str, names: &BTreeMap<String, TypeI
     let proto = word();
     let shape = word();
     let presence = word();
+
     let presence = match presence {
         "!" => Presence::Always,
         "?" => Presence::OmitEmpty,
@@ -424,10 +430,12 @@ fn parse_shape(text: &str, package: &str, names: &BTreeMap<String, TypeId>) -> S
     if let Some(rest) = text.strip_prefix("{}") {
         return Shape::Map(Box::new(parse_shape(rest, package, names)));
     }
+
     let id = |name: &str| {
         let full = if name.contains('.') { name.into() } else { format!("{package}.{name}") };
         *names.get(&full).expect("the table holds every type it refers to")
     };
+
     match text {
         "string" => Shape::String,
         "bool" => Shape::Bool,
@@ -453,6 +461,7 @@ fn parse_shape(text: &str, package: &str, names: &BTreeMap<String, TypeId>) -> S
 fn parse_extra(words: core::str::Split<'static, char>) -> Option<Box<Extra>> {
     let mut extra: Option<Box<Extra>> = None;
     let mut keys = vec![];
+
     for word in words {
         let extra = extra.get_or_insert_default();
         let (key, value) = word.split_once('=').unwrap_or((word, ""));

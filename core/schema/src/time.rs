@@ -54,10 +54,11 @@ fn format_time(seconds: i64, micros: u32, precision: Precision) -> Option<String
     if (year, month, day, clock, micros) == (1, 1, 1, 0, 0) {
         return None;
     }
-    let h = clock / 3600;
-    let m = clock / 60 % 60;
-    let s = clock % 60;
-    let head = format!("{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}");
+
+    let hour = clock / 3600;
+    let minute = clock / 60 % 60;
+    let second = clock % 60;
+    let head = format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}");
     Some(match precision {
         Precision::Seconds => head + "Z",
         Precision::Micros => format!("{head}.{micros:06}Z"),
@@ -93,6 +94,7 @@ fn parse(text: &str, precision: Precision) -> Result<(i64, u32), Fault> {
     check((1..=12).contains(&month), "month")?;
     literal(&mut rest, "-")?;
     let day = number(&mut rest, 2, "02")?;
+
     literal(&mut rest, "T")?;
     let hour = number(&mut rest, 2, "15")?;
     check(hour < 24, "hour")?;
@@ -102,11 +104,13 @@ fn parse(text: &str, precision: Precision) -> Result<(i64, u32), Fault> {
     literal(&mut rest, ":")?;
     let second = number(&mut rest, 2, "05")?;
     check(second < 60, "second")?;
+
     let micros = fraction(&mut rest, precision)?;
     let offset = offset(&mut rest)?;
     if !rest.is_empty() {
         return Err(Fault::Extra(rest.to_string()));
     }
+
     let date = date(year, month, day).ok_or(Fault::Range("day"))?;
     let clock = hour * 3600 + minute * 60 + second;
     Ok((date.duration_since(EPOCH).as_secs() + clock - offset, micros))
@@ -142,9 +146,10 @@ fn fraction(rest: &mut &str, precision: Precision) -> Result<u32, Fault> {
     if digits.is_empty() {
         return Ok(0);
     }
+
     *rest = &rest[digits.len() + 1..];
-    let six = format!("{digits:0<6}");
-    Ok(six[..6].parse().unwrap_or(0))
+    let padded = format!("{digits:0<6}");
+    Ok(padded[..6].parse().unwrap_or(0))
 }
 
 /// Seconds east of UTC.
@@ -154,17 +159,20 @@ fn offset(rest: &mut &str) -> Result<i64, Fault> {
         *rest = tail;
         return Ok(0);
     }
+
     let whole = rest.to_string();
-    let wrong = |_| Fault::Mismatch(whole.clone(), ELEMENT);
+    let mismatch = |_| Fault::Mismatch(whole.clone(), ELEMENT);
     let sign = match rest.as_bytes().first() {
         Some(b'+') => 1,
         Some(b'-') => -1,
         _ => return Err(Fault::Mismatch(whole, ELEMENT)),
     };
     *rest = &rest[1..];
-    let hours = number(rest, 2, ELEMENT).map_err(wrong)?;
-    literal(rest, ":").map_err(wrong)?;
-    let minutes = number(rest, 2, ELEMENT).map_err(wrong)?;
+
+    let hours = number(rest, 2, ELEMENT).map_err(mismatch)?;
+    literal(rest, ":").map_err(mismatch)?;
+    let minutes = number(rest, 2, ELEMENT).map_err(mismatch)?;
+
     check(hours <= 24, "time zone offset hour")?;
     check(minutes < 60, "time zone offset minute")?;
     Ok(sign * (hours * 3600 + minutes * 60))

@@ -122,12 +122,14 @@ impl Validator {
     ) -> Vec<String> {
         let rules = self.rules.call_once(|| Rules::new(self.schema(), true));
         let Some(rules) = rules else { return Vec::new() };
+
         if causes.iter().any(|cause| BLOCKING.contains(&cause.kind)) {
-            let why = "some validation rules were not checked because the object was invalid; \
+            let detail = "some validation rules were not checked because the object was invalid; \
                        correct the existing errors to complete validation";
-            causes.push(Cause::invalid(NO_FIELD, &Value::Null, why));
+            causes.push(Cause::invalid(NO_FIELD, &Value::Null, detail));
             return Vec::new();
         }
+
         let findings = rules.validate(self.schema(), tree, old, "");
         causes.extend(findings.causes);
         findings.warnings
@@ -138,6 +140,7 @@ impl Validator {
         let mut causes =
             self.validate_value(self.schema(), Place { value, old: None, path: "" }).causes;
         causes.iter_mut().for_each(|cause| cause.field = joined(path, &cause.field));
+
         let is_resource = self.schema()["x-kubernetes-embedded-resource"] == true;
         if let Some(rules) = Rules::new(self.schema(), is_resource).filter(|_| causes.is_empty()) {
             // A default may apply on an update or on creation.
@@ -170,11 +173,13 @@ impl Validator {
         if place.old == Some(place.value) || !schema.is_object() {
             return out;
         }
+
         self.validate_type(schema, place, &mut out);
         if place.value.is_null() {
             validate_enum(schema, place, &mut out);
             return out;
         }
+
         self.validate_logic(schema, place, &mut out);
         match place.value {
             Value::String(text) => self.validate_string(schema, text, place.path, &mut out),
@@ -186,6 +191,7 @@ impl Validator {
         if let Value::Object(_) = place.value {
             self.validate_properties(schema, place, &mut out);
         }
+
         out.matches += 1;
         out
     }
@@ -193,10 +199,10 @@ impl Validator {
     fn validate_type(&self, schema: &Value, place: Place<'_>, out: &mut Outcome) {
         let types: &[&str] = match schema["type"].as_str() {
             _ if schema["x-kubernetes-int-or-string"] == true => &["integer", "string"],
-            Some(one) => &[one],
+            Some(declared) => &[declared],
             None => return,
         };
-        let found = match place.value {
+        let actual = match place.value {
             Value::Null => "null",
             Value::Bool(_) => "boolean",
             Value::Number(number) if number.is_f64() => "number",
@@ -205,60 +211,28 @@ impl Validator {
             Value::Array(_) => "array",
             Value::Object(_) => "object",
         };
-        let fits = types.contains(&found)
-            || found == "integer" && types.contains(&"number")
-            || found == "null" && schema["nullable"] == true;
-        if fits {
+
+        let is_allowed = types.contains(&actual)
+            || actual == "integer" && types.contains(&"number")
+            || actual == "null" && schema["nullable"] == true;
+        if is_allowed {
             out.matches += 1;
         } else {
-            out.causes.push(wrong_type(place.path, &types.join(","), found));
+            out.causes.push(wrong_type(place.path, &types.join(","), actual));
         }
     }
 
     fn validate_logic(&self, schema: &Value, place: Place<'_>, out: &mut Outcome) {
-        let results = |list: &str| -> Vec<Outcome> {
+        let outcomes = |list: &str| -> Vec<Outcome> {
             let schemas = schema[list].as_array().into_iter().flatten();
             schemas.map(|schema| self.validate_value(schema, place)).collect()
         };
-        let about = |why: &str| {
-            let why = format!("{:?} must {why}", place.path);
-            Cause::invalid(NO_FIELD, &"".into(), &why)
-        };
-        let best = |outcomes: Vec<Outcome>| {
-            // On a tie, the first alternative wins.
-            outcomes.into_iter().rev().max_by_key(|outcome| outcome.matches)
-        };
-        let any = results("anyOf");
-        if !any.is_empty() {
-            if !any.iter().any(Outcome::is_valid) {
-                out.causes.push(about("validate at least one schema (anyOf)"));
-                best(any).into_iter().for_each(|outcome| out.merge(outcome));
-            } else {
-                any.into_iter().find(Outcome::is_valid).into_iter().for_each(|one| out.merge(one));
-            }
-        }
-        let one = results("oneOf");
-        let valid = one.iter().filter(|outcome| outcome.is_valid()).count();
-        if !one.is_empty() && valid != 1 {
-            let found = match valid {
-                0 => "Found none valid".to_owned(),
-                _ => format!("Found {valid} valid alternatives"),
-            };
-            out.causes.push(about(&format!("validate one and only one schema (oneOf). {found}")));
-            if valid == 0 {
-                best(one).into_iter().for_each(|outcome| out.merge(outcome));
-            }
-        }
-        let all = results("allOf");
-        let count = all.len();
-        let valid = all.iter().filter(|outcome| outcome.is_valid()).count();
-        all.into_iter().for_each(|outcome| out.merge(outcome));
-        if valid < count {
-            let none = if valid == 0 { ". None validated" } else { "" };
-            out.causes.push(about(&format!("validate all the schemas (allOf){none}")));
-        }
+        merge_any_of(outcomes("anyOf"), place.path, out);
+        merge_one_of(outcomes("oneOf"), place.path, out);
+        merge_all_of(outcomes("allOf"), place.path, out);
+
         if schema["not"].is_object() && self.validate_value(&schema["not"], place).is_valid() {
-            out.causes.push(about("not validate the schema (not)"));
+            out.causes.push(logic_violation(place.path, "not validate the schema (not)"));
         }
         out.matches += 1;
     }
@@ -267,28 +241,31 @@ impl Validator {
         let length = text.chars().count();
         let bound =
             |name: &str| schema[name].as_u64().and_then(|bound| usize::try_from(bound).ok());
-        let most = bound("maxLength");
-        let least = bound("minLength");
+        let max = bound("maxLength");
+        let min = bound("minLength");
         let pattern = schema["pattern"].as_str().filter(|pattern| !pattern.is_empty());
-        let invalid =
-            |why: String| Cause::invalid(path, &text.into(), &format!("{path} in body {why}"));
-        if let Some(most) = most.filter(|most| length > *most) {
-            out.causes.push(Cause::too_long(path, most));
-        } else if let Some(least) = least.filter(|least| length < *least) {
-            out.causes.push(invalid(format!("should be at least {least} chars long")));
+        let invalid = |detail: String| {
+            Cause::invalid(path, &text.into(), &format!("{path} in body {detail}"))
+        };
+
+        if let Some(max) = max.filter(|max| length > *max) {
+            out.causes.push(Cause::too_long(path, max));
+        } else if let Some(min) = min.filter(|min| length < *min) {
+            out.causes.push(invalid(format!("should be at least {min} chars long")));
         } else if let Some(pattern) = pattern.filter(|pattern| !self.matches(pattern, text)) {
             out.causes.push(invalid(format!("should match '{pattern}'")));
         }
+
         let name = schema["format"].as_str().unwrap_or_default();
-        let fits = match format_of(name) {
+        let has_format = match format_of(name) {
             None => return,
             Some(Format::Pattern(pattern)) => self.matches(pattern, text),
             Some(Format::Function(function)) => function(text),
         };
-        if !fits {
+        if !has_format {
             let name = name.replace('-', "");
-            let why = format!("{path} in body must be of type {name}: {text:?}");
-            out.causes.push(Cause::type_invalid(path, &text.into(), &why));
+            let detail = format!("{path} in body must be of type {name}: {text:?}");
+            out.causes.push(Cause::type_invalid(path, &text.into(), &detail));
         }
     }
 
@@ -299,24 +276,27 @@ impl Validator {
     }
 
     fn validate_items(&self, schema: &Value, items: &[Value], place: Place<'_>, out: &mut Outcome) {
-        let before = place.old.map(|old| entries_by_key(schema, old));
-        let before = before.filter(|before| !before.is_empty());
-        for (at, value) in items.iter().enumerate() {
-            let path = format!("{}[{at}]", place.path);
-            let same = before.as_ref().and_then(|all| all.get(&keys_of(schema, value).to_string()));
-            let old = same.and_then(|at| place.old?.get(*at));
+        let old_indexes = place.old.map(|old| entries_by_key(schema, old));
+        let old_indexes = old_indexes.filter(|old_indexes| !old_indexes.is_empty());
+        for (index, value) in items.iter().enumerate() {
+            let path = format!("{}[{index}]", place.path);
+            let old_index = old_indexes
+                .as_ref()
+                .and_then(|indexes| indexes.get(&keys_of(schema, value).to_string()));
+            let old = old_index.and_then(|index| place.old?.get(*index));
             out.merge(self.validate_value(&schema["items"], Place { value, old, path: &path }));
         }
+
         let path = place.path;
         let length = items.len();
         let bound =
             |name: &str| schema[name].as_u64().and_then(|bound| usize::try_from(bound).ok());
-        if let Some(least) = bound("minItems").filter(|least| length < *least) {
-            let why = format!("{path} in body should have at least {least} items");
-            out.causes.push(Cause::invalid(path, &length.into(), &why));
+        if let Some(min) = bound("minItems").filter(|min| length < *min) {
+            let detail = format!("{path} in body should have at least {min} items");
+            out.causes.push(Cause::invalid(path, &length.into(), &detail));
         }
-        if let Some(most) = bound("maxItems").filter(|most| length > *most) {
-            out.causes.push(Cause::too_many(path, length, most));
+        if let Some(max) = bound("maxItems").filter(|max| length > *max) {
+            out.causes.push(Cause::too_many(path, length, max));
         }
         out.matches += 1;
     }
@@ -327,13 +307,14 @@ impl Validator {
         let count = entries.clone().count();
         let bound =
             |name: &str| schema[name].as_u64().and_then(|bound| usize::try_from(bound).ok());
-        if let Some(least) = bound("minProperties").filter(|least| count < *least) {
-            let why = format!("{path} in body should have at least {least} properties");
-            out.causes.push(Cause::invalid(path, &count.into(), &why));
+        if let Some(min) = bound("minProperties").filter(|min| count < *min) {
+            let detail = format!("{path} in body should have at least {min} properties");
+            out.causes.push(Cause::invalid(path, &count.into(), &detail));
         }
-        if let Some(most) = bound("maxProperties").filter(|most| count > *most) {
-            out.causes.push(Cause::too_many(path, count, most));
+        if let Some(max) = bound("maxProperties").filter(|max| count > *max) {
+            out.causes.push(Cause::too_many(path, count, max));
         }
+
         for (name, value) in entries {
             let inner = match schema["properties"].get(name) {
                 Some(inner) => inner,
@@ -344,6 +325,7 @@ impl Validator {
             let old = place.old.and_then(|old| old.get(name));
             out.merge(self.validate_value(inner, Place { value, old, path: &path }));
         }
+
         let required = schema["required"].as_array().into_iter().flatten();
         for name in
             required.filter_map(Value::as_str).filter(|name| place.value.get(name).is_none())
@@ -352,6 +334,56 @@ impl Validator {
         }
         out.matches += 1;
     }
+}
+
+fn merge_any_of(mut alternatives: Vec<Outcome>, path: &str, out: &mut Outcome) {
+    if let Some(index) = alternatives.iter().position(Outcome::is_valid) {
+        out.merge(alternatives.swap_remove(index));
+    } else if let Some(closest) = closest_match(alternatives) {
+        out.causes.push(logic_violation(path, "validate at least one schema (anyOf)"));
+        out.merge(closest);
+    }
+}
+
+fn merge_one_of(alternatives: Vec<Outcome>, path: &str, out: &mut Outcome) {
+    let valid_count = alternatives.iter().filter(|outcome| outcome.is_valid()).count();
+    if alternatives.is_empty() || valid_count == 1 {
+        return;
+    }
+
+    let summary = match valid_count {
+        0 => "Found none valid".to_owned(),
+        _ => format!("Found {valid_count} valid alternatives"),
+    };
+    let requirement = format!("validate one and only one schema (oneOf). {summary}");
+    out.causes.push(logic_violation(path, &requirement));
+
+    if valid_count == 0
+        && let Some(closest) = closest_match(alternatives)
+    {
+        out.merge(closest);
+    }
+}
+
+fn merge_all_of(outcomes: Vec<Outcome>, path: &str, out: &mut Outcome) {
+    let count = outcomes.len();
+    let valid_count = outcomes.iter().filter(|outcome| outcome.is_valid()).count();
+    outcomes.into_iter().for_each(|outcome| out.merge(outcome));
+
+    if valid_count < count {
+        let summary = if valid_count == 0 { ". None validated" } else { "" };
+        let requirement = format!("validate all the schemas (allOf){summary}");
+        out.causes.push(logic_violation(path, &requirement));
+    }
+}
+
+/// On a tie, the first alternative wins.
+fn closest_match(alternatives: Vec<Outcome>) -> Option<Outcome> {
+    alternatives.into_iter().rev().max_by_key(|outcome| outcome.matches)
+}
+
+fn logic_violation(path: &str, requirement: &str) -> Cause {
+    Cause::invalid(NO_FIELD, &"".into(), &format!("{path:?} must {requirement}"))
 }
 
 /// Joins a path prefix and a field.
@@ -374,6 +406,7 @@ pub fn validate_defaults(schema: &Value, path: &str) -> Vec<Cause> {
         }
         causes.extend(Validator::new(schema).validate_default(value, &path));
     }
+
     if schema["items"].is_object() {
         causes.extend(validate_defaults(&schema["items"], &format!("{path}.items")));
     }
@@ -388,12 +421,14 @@ pub fn validate_defaults(schema: &Value, path: &str) -> Vec<Cause> {
 fn has_unknown(schema: &Value, value: &Value, keeps: bool) -> bool {
     let keeps = keeps || schema["x-kubernetes-preserve-unknown-fields"] == true;
     let is_resource = schema["x-kubernetes-embedded-resource"] == true;
+
     match value {
         Value::Object(entries) => entries.iter().any(|(name, value)| {
-            let is_own = is_resource && ["apiVersion", "kind", "metadata"].contains(&&**name);
+            let is_resource_field =
+                is_resource && ["apiVersion", "kind", "metadata"].contains(&&**name);
             let inner = schema["properties"].get(name);
             match inner.or_else(|| schema.get("additionalProperties")) {
-                _ if is_own => false,
+                _ if is_resource_field => false,
                 Some(inner) => has_unknown(inner, value, false),
                 None => !keeps,
             }
@@ -410,10 +445,11 @@ fn collect(schema: &Value, patterns: &mut BTreeMap<String, Once<Option<Regex>>>)
         Some(Format::Pattern(pattern)) => Some(pattern),
         _ => None,
     };
-    let own = schema.get("pattern").and_then(Value::as_str);
-    for pattern in own.into_iter().chain(of_format) {
+    let explicit = schema.get("pattern").and_then(Value::as_str);
+    for pattern in explicit.into_iter().chain(of_format) {
         patterns.entry(pattern.to_owned()).or_default();
     }
+
     match schema {
         Value::Object(entries) => entries.values().for_each(|inner| collect(inner, patterns)),
         Value::Array(items) => items.iter().for_each(|inner| collect(inner, patterns)),
@@ -441,39 +477,39 @@ fn validate_enum(schema: &Value, place: Place<'_>, out: &mut Outcome) {
 }
 
 fn validate_number(schema: &Value, place: Place<'_>, out: &mut Outcome) {
-    let (path, Some(number)) = (place.path, place.value.as_f64()) else { return };
+    let Some(number) = place.value.as_f64() else { return };
+    let path = place.path;
     if schema["type"] == "integer" && schema["format"] == "int32" {
         let fits = place.value.as_i64().is_some_and(|number| i32::try_from(number).is_ok());
         if !fits {
-            let why = format!("Checked value must be of type integer with format int32 in {path}");
-            out.causes.push(Cause::invalid(NO_FIELD, &"".into(), &why));
+            let detail =
+                format!("Checked value must be of type integer with format int32 in {path}");
+            out.causes.push(Cause::invalid(NO_FIELD, &"".into(), &detail));
         }
     }
-    let invalid =
-        |why: String| Cause::invalid(path, place.value, &format!("{path} in body should be {why}"));
+
+    let invalid = |detail: String| {
+        Cause::invalid(path, place.value, &format!("{path} in body should be {detail}"))
+    };
     if let Some(factor) = schema["multipleOf"].as_f64() {
         let ratio = if factor < 1.0 { 1.0 / factor * number } else { number / factor };
         if ratio != (ratio as i64) as f64 {
             out.causes.push(invalid(format!("a multiple of {factor}")));
         }
     }
-    let exclusive = |name: &str| schema[name] == true;
-    if let Some(most) = schema["maximum"].as_f64() {
-        match exclusive("exclusiveMaximum") {
-            true if number >= most => out.causes.push(invalid(format!("less than {most}"))),
-            false if number > most => {
-                out.causes.push(invalid(format!("less than or equal to {most}")));
-            }
-            _ => {}
+    if let Some(max) = schema["maximum"].as_f64() {
+        if schema["exclusiveMaximum"] == true && number >= max {
+            out.causes.push(invalid(format!("less than {max}")));
+        } else if number > max {
+            out.causes.push(invalid(format!("less than or equal to {max}")));
         }
     }
-    if let Some(least) = schema["minimum"].as_f64() {
-        match exclusive("exclusiveMinimum") {
-            true if number <= least => out.causes.push(invalid(format!("greater than {least}"))),
-            false if number < least => {
-                out.causes.push(invalid(format!("greater than or equal to {least}")));
-            }
-            _ => {}
+
+    if let Some(min) = schema["minimum"].as_f64() {
+        if schema["exclusiveMinimum"] == true && number <= min {
+            out.causes.push(invalid(format!("greater than {min}")));
+        } else if number < min {
+            out.causes.push(invalid(format!("greater than or equal to {min}")));
         }
     }
     out.matches += 1;
@@ -506,18 +542,20 @@ fn repeated(schema: &Value, value: &Value, path: &str, out: &mut Vec<Cause>) {
                 Some("map") => Some(keys_of(schema, item)),
                 _ => None,
             };
+
             let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-            for (at, item) in items.iter().enumerate() {
+            for (index, item) in items.iter().enumerate() {
                 let Some(identity) = identity(item) else { break };
                 let count = counts.entry(identity.to_string()).or_default();
                 *count += 1;
                 // Only the second occurrence is reported.
                 if *count == 2 {
-                    out.push(Cause::duplicate(format!("{path}[{at}]"), &identity));
+                    out.push(Cause::duplicate(format!("{path}[{index}]"), &identity));
                 }
             }
-            for (at, item) in items.iter().enumerate() {
-                repeated(&schema["items"], item, &format!("{path}[{at}]"), out);
+
+            for (index, item) in items.iter().enumerate() {
+                repeated(&schema["items"], item, &format!("{path}[{index}]"), out);
             }
         }
         Value::Object(entries) => {
@@ -549,7 +587,7 @@ mod tests {
     #[test]
     fn schema_violations_are_reported_with_upstream_messages() {
         let many = json!([1, 2, 3]);
-        for (schema, value, wrong) in [
+        for (schema, value, expected) in [
             (
                 json!({"type": "integer"}),
                 json!("a"),
@@ -629,7 +667,7 @@ mod tests {
                 "<nil>: Invalid value: \"\": \"spec\" must not validate the schema (not)",
             ),
         ] {
-            assert_eq!(causes(schema.clone(), value.clone(), None), [wrong], "{schema}");
+            assert_eq!(causes(schema.clone(), value.clone(), None), [expected], "{schema}");
             assert!(causes(schema, value.clone(), Some(value)).is_empty(), "it was so before");
         }
     }

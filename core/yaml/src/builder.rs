@@ -70,13 +70,16 @@ pub(crate) fn next_document(
     for event in events {
         match event? {
             (Event::DocumentEnd, _) => break,
-            (Event::Scalar(scalar, anchor), at) => builder.scalar(scalar, anchor, at)?,
-            (Event::List(_, anchor), at) => builder.open(false, anchor, at)?,
-            (Event::Map(_, anchor), at) => builder.open(true, anchor, at)?,
+            (Event::Scalar(scalar, anchor), position) => {
+                builder.scalar(scalar, anchor, position)?
+            }
+            (Event::List(_, anchor), position) => builder.open(false, anchor, position)?,
+            (Event::Map(_, anchor), position) => builder.open(true, anchor, position)?,
             (Event::End, _) => builder.close()?,
-            (Event::Alias(anchor), at) => builder.alias(anchor, at)?,
+            (Event::Alias(anchor), position) => builder.alias(anchor, position)?,
         }
     }
+
     let Builder { root, mut duplicates, .. } = builder;
     duplicates.sort_by_key(|duplicate| duplicate.at);
     Ok(root.map(|root| Document { root, duplicates }))
@@ -126,11 +129,13 @@ impl Builder {
         if self.open.len() + size.depth > MAX_DEPTH {
             return Err(Error::new(at, too_deep()));
         }
+
         self.aliased.add_child(*size);
         let max_nodes = MAX_ALIAS_NODES.min(FREE_ALIAS_NODES + ALIAS_RATIO * self.written_nodes);
         if self.aliased.nodes > max_nodes || self.aliased.bytes > MAX_ALIAS_BYTES {
             return Err(Error::new(at, "document contains excessive aliasing"));
         }
+
         self.written_nodes += 1;
         self.add(Node { at, content: node.content.clone() }, *size, 0);
         Ok(())
@@ -158,6 +163,7 @@ impl Builder {
                 check_merged(value)?;
                 continue;
             }
+
             let name = key.key_name().ok_or_else(|| {
                 Error::new(key.at, "invalid map key: it is null, a sequence or a mapping")
             })?;
@@ -187,6 +193,7 @@ fn scalar_content(Scalar { text, style, tag }: Scalar) -> Result<Content, String
         None if style == Style::Plain => return Ok(Content::Plain(text.into())),
         None => return Ok(Content::Str(text.into())),
     };
+
     match (tag.as_str(), resolve_v2(&text)) {
         ("binary", _) => (decode_binary(&text).map(|text| Content::Str(text.into())))
             .ok_or_else(|| "!!binary value contains invalid base64 data".into()),

@@ -46,19 +46,21 @@ impl Document {
         &self,
         read: impl Fn(Decoder<'_>) -> Result<T, String>,
     ) -> Result<T, String> {
-        let unknown = UnknownKeys::default();
+        let unknown_keys = UnknownKeys::default();
         let last_error = loop {
-            let before = unknown.borrow().len();
-            let result = read(Decoder { node: &self.root, unknown: &unknown });
+            let count_before = unknown_keys.borrow().len();
+            let result = read(Decoder { node: &self.root, unknown: &unknown_keys });
             let result = result.map_err(|error| self.root.locate(&error));
-            match unknown.borrow().len() {
+
+            match unknown_keys.borrow().len() {
                 0 => return result,
-                found if found == before => break result.err(),
+                count if count == count_before => break result.err(),
                 MAX_UNKNOWN_KEYS.. => break None,
                 _ => {}
             }
         };
-        let lines = unknown.into_inner().into_values().map(String::from).chain(last_error);
+
+        let lines = unknown_keys.into_inner().into_values().map(String::from).chain(last_error);
         Err(lines.collect::<Vec<_>>().join("\n"))
     }
 }
@@ -290,6 +292,7 @@ impl<'de> MapAccess<'de> for Entries<'_> {
         let next = self.members.find(|(_, (key, _))| !unknown.borrow().contains_key(&key.at));
         let Some((name, (key, value))) = next else { return Ok(None) };
         self.value = value;
+
         seed.deserialize(StrDeserializer::<DecodeError>::new(&name)).map(Some).map_err(|error| {
             if error.is_unknown_key {
                 unknown.borrow_mut().insert(key.at, Error::new(key.at, error.message.clone()));

@@ -51,17 +51,18 @@ impl Document {
     pub fn single(bytes: &[u8]) -> Result<Self, Error> {
         read(bytes, |text| {
             let mut events = events(text);
-            let mut found = None;
+            let mut single = None;
             while let Some(document) = next_document(&mut events)? {
                 check_indentation(&document.root)?;
-                let at = document.root.at;
-                if !document.root.is_null() && found.replace(document).is_some() {
+
+                let position = document.root.at;
+                if !document.root.is_null() && single.replace(document).is_some() {
                     let problem = "found a second document; move it to a file of its own, or \
                                    remove the --- before it";
-                    return Err(Error::new(at, problem));
+                    return Err(Error::new(position, problem));
                 }
             }
-            Ok(found)
+            Ok(single)
         })
     }
 

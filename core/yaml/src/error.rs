@@ -62,12 +62,13 @@ impl Error {
         // In `token=secret:` and `{token:secret}`, the value is part of the key.
         let is_name = |c: char| c.is_alphanumeric() || "-_.+/".contains(c);
         let name: String = key.chars().take_while(|c| is_name(*c)).take(100).collect();
-        let cut = if name == key { "" } else { "..." };
+        let ellipsis = if name == key { "" } else { "..." };
+
         let remedy = match nearest(&name, known) {
             Some(known) => format!("did you mean `{known}`?"),
             None => "remove it".into(),
         };
-        Self::new(at, format!("unknown field `{name}{cut}`; {remedy}"))
+        Self::new(at, format!("unknown field `{name}{ellipsis}`; {remedy}"))
     }
 }
 

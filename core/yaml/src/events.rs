@@ -81,12 +81,14 @@ pub fn decode_binary(text: &str) -> Option<String> {
 
 fn convert(event: granit::Event<'_>, span: Span, source: &str) -> Option<Event> {
     let layout = |style| if style == StructureStyle::Flow { Layout::Flow } else { Layout::Block };
+
     Some(match event {
         granit::Event::Scalar(text, style, anchor, tag) => {
             // The parser reports an omitted value as `~`.
             let is_omitted =
                 style == ScalarStyle::Plain && text == "~" && span.slice(source) != Some("~");
             let text = if is_omitted { String::new() } else { text.into_owned() };
+
             let tag = tag.map(|tag| {
                 tag.suffix_in_namespace("tag:yaml.org,2002:").map_or(String::new(), Cow::into_owned)
             });

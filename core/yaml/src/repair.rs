@@ -49,6 +49,7 @@ fn repair(text: &str, error: &ScanError) -> Option<String> {
         ErrorKind::TabInBlockIndentation => return indent_flow_with_spaces(text, before.len()),
         _ => return None,
     };
+
     Some([before, &rest].concat())
 }
 
@@ -78,19 +79,21 @@ fn is_heredoc_delimiter(text: &str) -> bool {
 /// Replaces the tabs that indent flow collections, from the line of `offset` on. Other tabs stay:
 /// they are errors, or the content of block scalars.
 fn indent_flow_with_spaces(text: &str, offset: usize) -> Option<String> {
-    let start = text[..offset].rfind('\n').map_or(0, |at| at + 1);
+    let start = text[..offset].rfind('\n').map_or(0, |newline| newline + 1);
     let mut spaced = String::from(&text[..start]);
     for line in text[start..].split_inclusive('\n') {
         let content = line.trim_start_matches([' ', '\t']);
         spaced.extend(core::iter::repeat_n(' ', line.len() - content.len()));
         spaced += content;
     }
+
     let mut repaired = String::new();
     for range in flow_collections(&spaced)? {
         repaired += text.get(repaired.len()..range.start)?;
         repaired += spaced.get(range)?;
     }
     repaired += text.get(repaired.len()..)?;
+
     (repaired != text).then_some(repaired)
 }
 
@@ -100,24 +103,32 @@ fn flow_collections(text: &str) -> Option<Vec<Range<usize>>> {
     let mut start = 0;
     let mut depth = 0_usize;
     let up_to = |start: usize, end: &Marker| Some(start..end.byte_offset()?.max(start));
+
     for event in parser(text) {
         match event {
             Ok((Event::SequenceStart(style, ..) | Event::MappingStart(style, ..), span)) => {
                 if depth == 0 {
                     start = span.start.byte_offset()?;
                 }
-                depth += usize::from(depth > 0 || style == StructureStyle::Flow);
+                if depth > 0 || style == StructureStyle::Flow {
+                    depth += 1;
+                }
             }
             Ok((Event::SequenceEnd | Event::MappingEnd, span)) => {
-                ranges.extend(up_to(start, &span.end).filter(|_| depth == 1));
+                if depth == 1 {
+                    ranges.extend(up_to(start, &span.end));
+                }
                 depth = depth.saturating_sub(1);
             }
             Ok(_) => {}
             Err(error) => {
-                ranges.extend(up_to(start, error.marker()).filter(|_| depth > 0));
+                if depth > 0 {
+                    ranges.extend(up_to(start, error.marker()));
+                }
                 break;
             }
         }
     }
+
     Some(ranges)
 }

@@ -98,6 +98,7 @@ fn integer(text: &str) -> Option<Resolved> {
     if digits.starts_with('+') {
         return None;
     }
+
     let magnitude = i128::from(u64::from_str_radix(digits, radix).ok()?);
     let number = if text.starts_with('-') { -magnitude } else { magnitude };
     (unsigned == text || i64::try_from(number).is_ok()).then_some(Resolved::Int(number))
@@ -111,18 +112,21 @@ fn timestamp(text: &str) -> Option<Resolved> {
     let (date, time) = text.split_once(['T', 't', ' ']).unwrap_or((text, "0:0:0Z"));
     let [year, month, day] = three_numbers(date, '-', 4)?;
     let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-    let days = [31, 28 + u32::from(is_leap), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
-    let last_day = *days.get(usize::try_from(month).ok()?.checked_sub(1)?)?;
+    let month_lengths = [31, 28 + u32::from(is_leap), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
+    let last_day = *month_lengths.get(usize::try_from(month).ok()?.checked_sub(1)?)?;
+
     let (time, zone) = match text.contains(' ') {
         true => (time.trim_start_matches(' '), "Z"),
         false => time.split_at(time.find(['Z', '+', '-'])?),
     };
     let (time, fraction) = time.split_once(['.', ',']).unwrap_or((time, "0"));
     let [hour, minute, second] = three_numbers(time, ':', 2)?;
+
     let is_in_range = (1..=last_day).contains(&day) && hour < 24 && minute < 60 && second < 60;
     if !is_in_range || !is_digits(fraction) {
         return None;
     }
+
     let fraction = fraction[..fraction.len().min(9)].trim_end_matches('0');
     let point = if fraction.is_empty() { "" } else { "." };
     let zone = match zone.as_bytes() {
@@ -130,6 +134,7 @@ fn timestamp(text: &str) -> Option<Resolved> {
         [b'+' | b'-', b'0'..=b'2', b'0'..=b'9', b':', b'0'..=b'5', b'0'..=b'9'] => zone,
         _ => return None,
     };
+
     Some(Resolved::Timestamp(format!(
         "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{point}{fraction}{zone}"
     )))

@@ -30,6 +30,7 @@ impl Tree for Value {
         let plain = |text: String| {
             View::Scalar(Scalar { text: Cow::Owned(text), style: Style::Plain, tag: None })
         };
+
         match self {
             Value::Array(items) => View::List(items, Layout::Block),
             Value::Object(members) => {
@@ -82,22 +83,32 @@ pub fn sorted_members(members: &Map) -> Vec<(&Str, &Value)> {
 /// go-yaml's key order, which is not transitive.
 fn is_key_less(left: &str, right: &str) -> bool {
     let mut pairs = left.char_indices().zip(right.chars());
-    let Some(((at, first), second)) = pairs.find(|((_, first), second)| first != second) else {
+    let Some(((offset, first), second)) = pairs.find(|((_, first), second)| first != second) else {
         return left.len() < right.len();
     };
+
     match (first.is_alphabetic(), second.is_alphabetic()) {
         (true, true) => return first < second,
         (false, false) => {}
         (_, is_second_letter) => return is_second_letter,
     }
+
     // After a digit other than zero, a zero is not a leading one.
-    let mut common_digits = left[..at].bytes().rev().take_while(u8::is_ascii_digit);
+    let mut common_digits = left[..offset].bytes().rev().take_while(u8::is_ascii_digit);
     let is_significant = (first == '0' || second == '0') && common_digits.any(|c| c != b'0');
-    let run = |text: &str| {
-        let digits = text[at..].bytes().take_while(u8::is_ascii_digit);
-        digits.fold((i64::from(is_significant), 0_usize), |(value, length), digit| {
-            (value.wrapping_mul(10).wrapping_add(i64::from(digit - b'0')), length + 1)
-        })
-    };
-    (run(left), first) < (run(right), second)
+    let left_number = leading_number(&left[offset..], is_significant);
+    let right_number = leading_number(&right[offset..], is_significant);
+    (left_number, first) < (right_number, second)
+}
+
+/// The value and the count of the digits that start `text`. A 1 is put before them if their
+/// leading zeros are significant.
+fn leading_number(text: &str, has_significant_zeros: bool) -> (i64, usize) {
+    let mut value = i64::from(has_significant_zeros);
+    let mut length = 0;
+    for digit in text.bytes().take_while(u8::is_ascii_digit) {
+        value = value.wrapping_mul(10).wrapping_add(i64::from(digit - b'0'));
+        length += 1;
+    }
+    (value, length)
 }

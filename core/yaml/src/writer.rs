@@ -56,6 +56,7 @@ impl Writer {
     fn node<T: Tree>(&mut self, node: View<'_, T>, parent: Option<usize>, place: Place) {
         let indent = parent.map_or(0, |parent| parent + 2);
         let is_flow = |layout, count| layout == Layout::Flow || place.is_flow() || count == 0;
+
         match node {
             View::Scalar(scalar) => self.scalar(&scalar, indent.max(2), place),
             View::List(items, layout) if is_flow(layout, items.len()) => {
@@ -102,8 +103,9 @@ impl Writer {
         self.separate();
         self.put(open);
         self.after_space = true;
-        for (at, (key, value)) in entries.enumerate() {
-            if at > 0 {
+
+        for (index, (key, value)) in entries.enumerate() {
+            if index > 0 {
                 self.put(',');
             }
             if let Some(key) = key {
@@ -112,6 +114,7 @@ impl Writer {
             }
             self.node(value.view(), Some(indent), Place::FlowValue);
         }
+
         self.put(close);
     }
 
@@ -120,6 +123,7 @@ impl Writer {
             self.separate();
             self.write(tag);
         }
+
         let width = if place.is_key() { usize::MAX } else { self.width };
         let text = &*scalar.text;
         match select_style(scalar, place) {
@@ -134,14 +138,18 @@ impl Writer {
     fn unescaped(&mut self, text: &str, quote: &str, indent: usize, width: usize) {
         self.separate();
         self.write(quote);
+
         let mut after_break = false;
-        for (at, c) in text.char_indices() {
+        for (offset, c) in text.char_indices() {
             if is_break(c) {
                 if c == '\n' && !after_break {
                     self.line_break('\n');
                 }
                 self.line_break(c);
-            } else if self.column > width && can_wrap(text, at) && !text[at..].starts_with("  ") {
+            } else if self.column > width
+                && can_wrap(text, offset)
+                && !text[offset..].starts_with("  ")
+            {
                 self.indent(indent);
             } else {
                 if after_break {
@@ -151,32 +159,37 @@ impl Writer {
             }
             after_break = is_break(c);
         }
+
         self.write(quote);
     }
 
     fn double_quoted(&mut self, text: &str, indent: usize, width: usize) {
         self.separate();
         self.put('"');
+
         // go-yaml tests the start of the text, not the current character, for a byte order mark.
         let escapes_all = text.starts_with('\u{feff}');
-        for (at, c) in text.char_indices() {
+        for (offset, c) in text.char_indices() {
             if escapes_all || !is_printable(c) || is_break(c) || c == '"' || c == '\\' {
                 self.write(&escape(c));
-            } else if self.column > width && can_wrap(text, at) {
+            } else if self.column > width && can_wrap(text, offset) {
                 self.indent(indent);
-                if text[at..].starts_with("  ") {
+                if text[offset..].starts_with("  ") {
                     self.put('\\');
                 }
             } else {
                 self.put(c);
             }
         }
+
         self.put('"');
     }
 
     fn literal(&mut self, text: &str, indent: usize) {
         self.separate();
         self.put('|');
+
+        // The header's indentation and chomping indicators.
         if text.starts_with(' ') || text.starts_with(is_break) {
             self.put('2');
         }
@@ -186,6 +199,7 @@ impl Writer {
             Some(_) => {}
         }
         self.line_break('\n');
+
         for c in text.chars() {
             if is_break(c) {
                 self.line_break(c);
@@ -268,6 +282,7 @@ fn select_style(scalar: &Scalar, place: Place) -> Style {
         Style::Plain if text.contains('\n') => Style::Literal,
         style => style,
     };
+
     match wanted {
         Style::Plain if allows_plain(text, place) => Style::Plain,
         Style::Plain | Style::SingleQuoted if allows_single_quotes(text) => Style::SingleQuoted,

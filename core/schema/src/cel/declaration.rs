@@ -54,14 +54,16 @@ impl Declaration {
         environment: &mut Environment,
     ) -> Option<Self> {
         if schema["x-kubernetes-int-or-string"] == true {
-            let characters = bound(schema, "maxLength").map(|max| max.saturating_mul(4));
-            return Some(Self::scalar(Type::Dyn, characters.unwrap_or(MAX_TEXT), 1));
+            let max_bytes = bound(schema, "maxLength").map(|max| max.saturating_mul(4));
+            return Some(Self::scalar(Type::Dyn, max_bytes.unwrap_or(MAX_TEXT), 1));
         }
+
         Some(match schema["type"].as_str()? {
             "array" => {
                 let element = Self::inner(&schema["items"], &format!("{name}.@idx"), environment)?;
-                let most = (MAX_REQUEST - 2) / (element.min_size + 1);
-                let max_elements = bound(schema, "maxItems").unwrap_or(most);
+                let max_in_request = (MAX_REQUEST - 2) / (element.min_size + 1);
+                let max_elements = bound(schema, "maxItems").unwrap_or(max_in_request);
+
                 let ty = Type::list(element.ty.clone());
                 let inner = Inner::List(element.into(), merge(schema));
                 Self { inner, ..Self::scalar(ty, max_elements, 2) }
@@ -69,8 +71,9 @@ impl Declaration {
             "object" if schema["additionalProperties"].is_object() => {
                 let element = &schema["additionalProperties"];
                 let element = Self::inner(element, &format!("{name}.@elem"), environment)?;
-                let most = (MAX_REQUEST - 2) / (element.min_size + 6);
-                let max_elements = bound(schema, "maxProperties").unwrap_or(most);
+                let max_in_request = (MAX_REQUEST - 2) / (element.min_size + 6);
+                let max_elements = bound(schema, "maxProperties").unwrap_or(max_in_request);
+
                 let ty = Type::map(Type::String, element.ty.clone());
                 Self { inner: Inner::Map(element.into()), ..Self::scalar(ty, max_elements, 2) }
             }
@@ -100,42 +103,44 @@ impl Declaration {
     }
 
     fn text(schema: &Json) -> Self {
-        let most = bound(schema, "maxLength");
+        let max_length = bound(schema, "maxLength");
         match schema["format"].as_str().unwrap_or_default() {
-            "byte" => Self::scalar(Type::Bytes, most.unwrap_or(MAX_TEXT), 2),
+            "byte" => Self::scalar(Type::Bytes, max_length.unwrap_or(MAX_TEXT), 2),
             "duration" => Self::scalar(Type::Duration, 32, 3),
             "date" => Self::scalar(Type::Timestamp, 12, 12),
             "date-time" => Self::scalar(Type::Timestamp, 32, 21),
             _ => {
-                let allowed = schema["enum"].as_array().filter(|allowed| !allowed.is_empty());
-                let lengths = |allowed: &Vec<Json>| {
-                    allowed.iter().filter_map(Json::as_str).map(|text| text.len() as u64).max()
-                };
-                let longest = allowed.map(|allowed| lengths(allowed).unwrap_or(0));
-                let most = most.map(|most| most.saturating_mul(4)).or(longest);
-                Self::scalar(Type::String, most.unwrap_or(MAX_TEXT), 2)
+                let max_bytes = max_length.map(|characters| characters.saturating_mul(4));
+                let max_bytes = max_bytes.or_else(|| longest_enum_value(schema));
+                Self::scalar(Type::String, max_bytes.unwrap_or(MAX_TEXT), 2)
             }
         }
     }
 
     fn object(schema: &Json, name: &str, is_resource: bool, environment: &mut Environment) -> Self {
         let is_required = |property: &str| {
-            schema["required"].as_array().is_some_and(|all| all.iter().any(|one| one == property))
+            schema["required"]
+                .as_array()
+                .is_some_and(|required| required.iter().any(|it| it == property))
         };
+
         let mut fields = BTreeMap::new();
         let mut min_size = 2;
         for (property, schema) in properties(schema, is_resource) {
             let key = field_key(property);
             let field = Self::inner(schema, &format!("{name}.{key}"), environment);
             let Some(field) = field else { continue };
+
             if is_required(property) && schema["default"].is_null() {
                 min_size += property.len() as u64 + field.min_size + 4;
             }
             fields.insert(key, (property.to_owned(), field));
         }
+
         let named = fields.iter().filter(|(key, _)| !key.starts_with('\0'));
         let types = named.map(|(key, (_, field))| (key.to_string(), field.ty.clone()));
         *environment = mem::take(environment).object(name, types);
+
         let ty = Type::object(name);
         Self { inner: Inner::Object(fields), ..Self::scalar(ty, 0, min_size) }
     }
@@ -177,12 +182,20 @@ impl Declaration {
                         None => (Key::String(format!("\0{name}").into()), value.into()),
                     }
                 };
-                let given = entries.iter().filter(|(_, value)| !value.is_null());
-                given.map(entry).collect::<Map>().into()
+
+                let present = entries.iter().filter(|(_, value)| !value.is_null());
+                present.map(entry).collect::<Map>().into()
             }
             _ => read(&self.ty, json).unwrap_or_else(|| json.into()),
         }
     }
+}
+
+/// In bytes; `None` if the schema has no `enum`.
+fn longest_enum_value(schema: &Json) -> Option<u64> {
+    let allowed = schema["enum"].as_array().filter(|allowed| !allowed.is_empty())?;
+    let lengths = allowed.iter().filter_map(Json::as_str).map(|text| text.len() as u64);
+    Some(lengths.max().unwrap_or(0))
 }
 
 /// Converts the values whose CEL type differs from their JSON type.
@@ -227,9 +240,11 @@ fn properties(schema: &Json, is_resource: bool) -> BTreeMap<&str, &Json> {
     static OF_RESOURCE: Once<Json> = Once::new();
     const TEXTS: [&str; 4] =
         ["apiVersion", "kind", "metadata/properties/name", "metadata/properties/generateName"];
-    let own = schema["properties"].as_object().into_iter().flatten();
+
+    let declared = schema["properties"].as_object().into_iter().flatten();
     let mut properties: BTreeMap<&str, &Json> =
-        own.map(|(name, property)| (name.as_str(), property)).collect();
+        declared.map(|(name, property)| (name.as_str(), property)).collect();
+
     let is_text = |path: &&str| {
         schema.pointer(&format!("/properties/{path}/type")).is_some_and(|ty| ty == "string")
     };
@@ -239,8 +254,9 @@ fn properties(schema: &Json, is_resource: bool) -> BTreeMap<&str, &Json> {
             || json!({"type": "object", "properties": {"name": text(), "generateName": text()}});
         let of_resource = OF_RESOURCE
             .call_once(|| json!({"apiVersion": text(), "kind": text(), "metadata": metadata()}));
-        let all = of_resource.as_object().into_iter().flatten();
-        properties.extend(all.map(|(name, property)| (name.as_str(), property)));
+        let implicit = of_resource.as_object().into_iter().flatten();
+        properties.extend(implicit.map(|(name, property)| (name.as_str(), property)));
     }
+
     properties
 }

@@ -39,44 +39,60 @@ struct Check {
 }
 
 impl Check {
-    /// Checks a schema's rules. `times` is its maximum cardinality per object, if bounded. `apart`
-    /// is the enclosing uncorrelatable list, whose elements cannot be matched with old values.
+    /// Checks a schema's rules. `cardinality` is its maximum cardinality per object, if bounded. `uncorrelatable_list`
+    /// `uncorrelatable_list` is the enclosing list whose elements have no matching old values.
     fn visit(
         &mut self,
         schema: &Json,
         declaration: &Declaration,
         path: &str,
-        times: Option<u64>,
-        apart: Option<&str>,
+        cardinality: Option<u64>,
+        uncorrelatable_list: Option<&str>,
     ) {
-        let most = |name: &str| schema[name].as_i64().map(|most| most.max(0) as u64);
-        let inner_times = |most: Option<u64>| Some(times?.saturating_mul(most?));
+        let limit = |name: &str| schema[name].as_i64().map(|limit| limit.max(0) as u64);
+        let inner_cardinality = |limit: Option<u64>| Some(cardinality?.saturating_mul(limit?));
+
         match &declaration.inner {
             Inner::Scalar => {}
             Inner::Map(element) => {
                 let inner = &schema["additionalProperties"];
-                let times = inner_times(most("maxProperties"));
-                self.visit(inner, element, &format!("{path}.additionalProperties"), times, apart);
+                let cardinality = inner_cardinality(limit("maxProperties"));
+                self.visit(
+                    inner,
+                    element,
+                    &format!("{path}.additionalProperties"),
+                    cardinality,
+                    uncorrelatable_list,
+                );
             }
             Inner::List(element, _) => {
                 let has_old = schema["x-kubernetes-list-type"] == "map";
-                let apart = apart.or((!has_old).then_some(path));
-                let times = inner_times(most("maxItems"));
-                self.visit(&schema["items"], element, &format!("{path}.items"), times, apart);
+                let uncorrelatable_list = uncorrelatable_list.or((!has_old).then_some(path));
+                let cardinality = inner_cardinality(limit("maxItems"));
+                self.visit(
+                    &schema["items"],
+                    element,
+                    &format!("{path}.items"),
+                    cardinality,
+                    uncorrelatable_list,
+                );
             }
             Inner::Object(fields) => {
                 for (name, inner) in schema["properties"].as_object().into_iter().flatten() {
                     let path = format!("{path}.properties[{name}]");
                     match fields.get(&field_key(name)) {
-                        Some((_, field)) => self.visit(inner, field, &path, times, apart),
+                        Some((_, field)) => {
+                            self.visit(inner, field, &path, cardinality, uncorrelatable_list)
+                        }
                         None => self.undeclared(inner, &path),
                     }
                 }
             }
         }
-        let times = times.unwrap_or(MAX_REQUEST / (declaration.min_size + 1));
-        for (at, rule) in declaration.rules.iter().enumerate() {
-            self.rule(rule, &format!("{path}.{RULES}[{at}]"), times, apart);
+
+        let cardinality = cardinality.unwrap_or(MAX_REQUEST / (declaration.min_size + 1));
+        for (index, rule) in declaration.rules.iter().enumerate() {
+            self.rule(rule, &format!("{path}.{RULES}[{index}]"), cardinality, uncorrelatable_list);
         }
     }
 
@@ -89,22 +105,29 @@ impl Check {
         self.causes.extend(paths(schema, path).into_iter().map(cause));
     }
 
-    fn rule(&mut self, rule: &Rule, path: &str, times: u64, apart: Option<&str>) {
+    fn rule(
+        &mut self,
+        rule: &Rule,
+        path: &str,
+        cardinality: u64,
+        uncorrelatable_list: Option<&str>,
+    ) {
         let field = format!("{path}.rule");
         match &rule.expression {
             Ok(expression) => {
-                let cost = expression.max_cost.saturating_mul(times);
+                let cost = expression.max_cost.saturating_mul(cardinality);
                 self.cost("estimated rule cost", field.clone(), cost);
-                self.old_self(rule, path, apart);
+                self.old_self(rule, path, uncorrelatable_list);
             }
-            Err(why) => self.causes.push(invalid(field, rule, why)),
+            Err(error) => self.causes.push(invalid(field, rule, error)),
         }
+
         let field = format!("{path}.messageExpression");
         match &rule.message {
             Some(Ok(message)) => {
                 self.cost("estimated messageExpression cost", field, message.max_cost);
             }
-            Some(Err(why)) => self.causes.push(invalid(field, rule, why)),
+            Some(Err(error)) => self.causes.push(invalid(field, rule, error)),
             None => {}
         }
     }
@@ -160,7 +183,7 @@ fn exceeds(what: &str, cost: u64, limit: u64) -> String {
 }
 
 /// An Invalid error that shows the rule with all its fields, as Go's `json.Marshal` does.
-fn invalid(field: String, rule: &Rule, why: &str) -> Cause {
+fn invalid(field: String, rule: &Rule, detail: &str) -> Cause {
     let names = [
         ("Rule", "rule", json!("")),
         ("Message", "message", json!("")),
@@ -169,9 +192,10 @@ fn invalid(field: String, rule: &Rule, why: &str) -> Cause {
         ("FieldPath", "fieldPath", json!("")),
         ("OptionalOldSelf", "optionalOldSelf", Json::Null),
     ];
+
     let shown = names.map(|(shown, name, absent)| {
         format!("{shown:?}:{}", rule.source.get(name).unwrap_or(&absent))
     });
-    let message = format!("Invalid value: {{{}}}: {why}", crate::go_escape(shown.join(",")));
+    let message = format!("Invalid value: {{{}}}: {detail}", crate::go_escape(shown.join(",")));
     Cause { kind: "FieldValueInvalid", field, message }
 }

@@ -18,8 +18,10 @@ const EITHER: &str = "x-kubernetes-int-or-string";
 /// if the document lacks it.
 pub fn declare_kind(document: &Json, kind: &Json, environment: &mut Environment) -> Option<Type> {
     let schemas = document["components"]["schemas"].as_object()?;
-    let is_kind = |schema: &Json| schema[KINDS].as_array().is_some_and(|all| all.contains(kind));
+    let is_kind =
+        |schema: &Json| schema[KINDS].as_array().is_some_and(|kinds| kinds.contains(kind));
     let (name, _) = schemas.iter().find(|(_, schema)| is_kind(schema))?;
+
     let root = json!({"$ref": format!("{REFERENCE}{name}")});
     let schema = resolve(&root, schemas, &mut Vec::new());
     let declaration = Declaration::new(&schema, kind["kind"].as_str()?, true, environment);
@@ -47,15 +49,17 @@ fn resolve_parts(schema: &Json, schemas: &Map, path: &mut Vec<String>) -> Json {
     for (key, value) in schema.as_object().into_iter().flatten() {
         let value = match (&**key, value) {
             ("description", _) => continue,
-            ("properties", Json::Object(all)) => {
-                let resolve = |(name, one): (&Str, _)| (name.clone(), resolve(one, schemas, path));
-                Json::Object(all.iter().map(resolve).collect())
+            ("properties", Json::Object(properties)) => {
+                let resolve =
+                    |(name, property): (&Str, _)| (name.clone(), resolve(property, schemas, path));
+                Json::Object(properties.iter().map(resolve).collect())
             }
             ("items" | "additionalProperties", Json::Object(_)) => resolve(value, schemas, path),
             _ => value.clone(),
         };
         resolved.insert(key.clone(), value);
     }
+
     // Quantity and IntOrString.
     if schema["type"].is_null() && schema["oneOf"].is_array() {
         resolved.insert(EITHER, true.into());

@@ -132,37 +132,41 @@ impl Findings {
         if !declaration.rules.is_empty() {
             self.rules(schema, declaration, &mut place)?;
         }
+
         let old = |name: &str, key: &str| place.old.as_ref().and_then(|old| old.field(name, key));
         match (&declaration.inner, place.now.json) {
             (Inner::Object(fields), _) => {
                 for (key, (name, field)) in fields {
-                    let Some(now) = place.now.field(name, key) else { continue };
-                    let inner = place.inner(now, old(name, key), child(&place.path, name));
+                    let Some(current) = place.now.field(name, key) else { continue };
+                    let inner = place.inner(current, old(name, key), child(&place.path, name));
                     self.visit(&schema["properties"][name.as_str()], field, inner)?;
                 }
             }
             (Inner::Map(element), Json::Object(entries)) => {
                 for name in entries.keys() {
-                    let Some(now) = place.now.field(name, name) else { continue };
+                    let Some(current) = place.now.field(name, name) else { continue };
                     let path = format!("{}[{name}]", place.path);
-                    let inner = place.inner(now, old(name, name), path);
+                    let inner = place.inner(current, old(name, name), path);
                     self.visit(&schema["additionalProperties"], element, inner)?;
                 }
             }
             (Inner::List(element, _), Json::Array(items)) => {
-                let before = place.old.as_ref().map(|old| entries_by_key(schema, old.json));
-                let before = before.filter(|before| !before.is_empty());
-                for (at, item) in items.iter().enumerate() {
-                    let Some(now) = place.now.item(at) else { continue };
-                    let same =
-                        before.as_ref().and_then(|all| all.get(&keys_of(schema, item).to_string()));
-                    let old = same.and_then(|at| place.old.as_ref()?.item(*at));
-                    let inner = place.inner(now, old, format!("{}[{at}]", place.path));
+                let old_indexes = place.old.as_ref().map(|old| entries_by_key(schema, old.json));
+                let old_indexes = old_indexes.filter(|old_indexes| !old_indexes.is_empty());
+
+                for (index, item) in items.iter().enumerate() {
+                    let Some(current) = place.now.item(index) else { continue };
+                    let old_index = old_indexes
+                        .as_ref()
+                        .and_then(|indexes| indexes.get(&keys_of(schema, item).to_string()));
+                    let old = old_index.and_then(|index| place.old.as_ref()?.item(*index));
+                    let inner = place.inner(current, old, format!("{}[{index}]", place.path));
                     self.visit(&schema["items"], element, inner)?;
                 }
             }
             _ => {}
         }
+
         ControlFlow::Continue(())
     }
 
@@ -172,19 +176,23 @@ impl Findings {
         declaration: &Declaration,
         place: &mut Place<'_>,
     ) -> ControlFlow<()> {
-        let now = place.now.value(declaration);
+        let current = place.now.value(declaration);
         let needs_old = declaration.rules.iter().any(Rule::uses_old_self);
         let old = place.old.as_mut().filter(|old| needs_old && !old.json.is_null());
         let old = old.map(|old| old.value(declaration));
+
         for rule in &declaration.rules {
-            let old = match rule.source["optionalOldSelf"] == true {
-                true => Some(Value::Optional(old.clone().map(Into::into))),
-                false => old.clone(),
+            let is_optional = rule.source["optionalOldSelf"] == true;
+            let old = if is_optional {
+                Some(Value::Optional(old.clone().map(Into::into)))
+            } else {
+                old.clone()
             };
             if rule.uses_old_self() && old.is_none() {
                 continue;
             }
-            let variables = [("self", Some(now.clone())), ("oldSelf", old)];
+
+            let variables = [("self", Some(current.clone())), ("oldSelf", old)];
             let variables = variables.into_iter().filter_map(|(name, value)| Some((name, value?)));
             self.rule(rule, schema, place, &variables.collect())?;
         }
@@ -198,45 +206,47 @@ impl Findings {
         place: &Place<'_>,
         variables: &BTreeMap<&str, Value>,
     ) -> ControlFlow<()> {
-        let shown = schema["type"].as_str().unwrap_or_default().into();
-        let trouble = |what: &str| Cause::invalid(place.field(None), &shown, what);
+        let type_name = schema["type"].as_str().unwrap_or_default().into();
+        let invalid = |detail: &str| Cause::invalid(place.field(None), &type_name, detail);
         let expression = match &rule.expression {
             Ok(expression) => expression,
-            Err(why) => {
-                self.causes.push(trouble(&format!("rule compile error: {why}")));
+            Err(error) => {
+                self.causes.push(invalid(&format!("rule compile error: {error}")));
                 return ControlFlow::Continue(());
             }
         };
+
         let name = rule.name();
-        let (what, flow) = match self.evaluate(expression, variables) {
+        let (detail, flow) = match self.evaluate(expression, variables) {
             Ok(Value::Bool(true)) => return ControlFlow::Continue(()),
             Ok(_) => return self.broken(rule, schema, place, variables),
             Err(Failure::OutOfBudget) => {
-                let what = "validation failed due to running out of cost budget, no further \
+                let detail = "validation failed due to running out of cost budget, no further \
                             validation rules will be run";
-                (what.to_string(), ControlFlow::Break(()))
+                (detail.to_string(), ControlFlow::Break(()))
             }
-            Err(Failure::Failed(why @ Error::CostLimit)) => {
-                let what = format!(
-                    "'{why}': no further validation rules will be run due to call cost exceeds \
+            Err(Failure::Failed(error @ Error::CostLimit)) => {
+                let detail = format!(
+                    "'{error}': no further validation rules will be run due to call cost exceeds \
                      limit for rule: {name}"
                 );
-                (what, ControlFlow::Break(()))
+                (detail, ControlFlow::Break(()))
             }
             Err(Failure::Failed(
-                why @ (Error::NoSuchOverload | Error::NoSuchFunctionOverload(_)),
+                error @ (Error::NoSuchOverload | Error::NoSuchFunctionOverload(_)),
             )) => {
-                let what = format!(
-                    "'{why}': call arguments did not match a supported operator, function or \
+                let detail = format!(
+                    "'{error}': call arguments did not match a supported operator, function or \
                      macro signature for rule: {name}"
                 );
-                (what, ControlFlow::Continue(()))
+                (detail, ControlFlow::Continue(()))
             }
-            Err(Failure::Failed(why)) => {
-                (format!("{why} evaluating rule: {name}"), ControlFlow::Continue(()))
+            Err(Failure::Failed(error)) => {
+                (format!("{error} evaluating rule: {name}"), ControlFlow::Continue(()))
             }
         };
-        self.causes.push(trouble(&what));
+
+        self.causes.push(invalid(&detail));
         flow
     }
 
@@ -250,8 +260,8 @@ impl Findings {
     ) -> ControlFlow<()> {
         let field = place.field(rule.field.as_deref());
         let (cause, flow) = match self.message(rule, variables) {
-            Ok(said) => {
-                let detail = said.unwrap_or_else(|| match rule.text("message") {
+            Ok(message) => {
+                let detail = message.unwrap_or_else(|| match rule.text("message") {
                     "" => format!("failed rule: {}", rule.name()),
                     message => message.trim().to_string(),
                 });
@@ -259,11 +269,12 @@ impl Findings {
                 let value = Some(place.now.json).filter(|_| is_scalar);
                 (cause(rule.text("reason"), field, value, &detail), ControlFlow::Continue(()))
             }
-            Err(what) => {
-                let shown = schema["type"].as_str().unwrap_or_default().into();
-                (Cause::invalid(field, &shown, &what), ControlFlow::Break(()))
+            Err(detail) => {
+                let type_name = schema["type"].as_str().unwrap_or_default().into();
+                (Cause::invalid(field, &type_name, &detail), ControlFlow::Break(()))
             }
         };
+
         match place.is_unchanged() && !rule.uses_old_self() {
             true => self.warnings.push(cause.to_string()),
             false => self.causes.push(cause),
@@ -282,8 +293,9 @@ impl Findings {
         match self.evaluate(expression, variables) {
             Ok(value) => {
                 let text = value.as_str().unwrap_or_default().trim();
-                let fits = !text.is_empty() && text.len() <= MAX_MESSAGE && !text.contains('\n');
-                Ok(fits.then(|| text.to_string()))
+                let is_valid =
+                    !text.is_empty() && text.len() <= MAX_MESSAGE && !text.contains('\n');
+                Ok(is_valid.then(|| text.to_string()))
             }
             Err(Failure::OutOfBudget) => Err("messageExpression evaluation failed due to running \
                                               out of cost budget, no further validation rules \

@@ -20,7 +20,8 @@ pub fn field_path(text: &str, mut schema: &Json) -> Option<String> {
             }
             _ => return None,
         };
-        let properties = schema["properties"].as_object().filter(|all| !all.is_empty());
+
+        let properties = schema["properties"].as_object().filter(|it| !it.is_empty());
         if let Some(properties) = properties {
             schema = properties.get(&name)?;
             let dot = if path.is_empty() { "" } else { "." };
@@ -88,6 +89,7 @@ mod tests {
             "a": object(json!({"foo's": number, "bbb.c": object(json!({"34": number}))})),
             "list": {"type": "array", "items": object(json!({"a": number}))},
         }));
+
         for (path, wanted) in [
             (".a", Some("a")),
             (r"['\'foo\'bar']", Some("'foo'bar")),

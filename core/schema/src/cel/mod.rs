@@ -82,16 +82,17 @@ impl Declaration {
     fn compile(&mut self, schema: &Json, environment: &mut Environment) {
         let sources = schema[RULES].as_array().into_iter().flatten();
         self.rules = sources.map(|source| self.rule(source, schema, environment)).collect();
-        let mut inner = |declaration: &mut Self, schema: &Json| {
+
+        let mut compile_inner = |declaration: &mut Self, schema: &Json| {
             declaration.compile(schema, environment);
             declaration.has_rules
         };
         let has_rules = match &mut self.inner {
             Inner::Scalar => false,
-            Inner::List(element, _) => inner(element, &schema["items"]),
-            Inner::Map(element) => inner(element, &schema["additionalProperties"]),
-            Inner::Object(fields) => fields.values_mut().fold(false, |has, (name, field)| {
-                inner(field, &schema["properties"][name.as_str()]) || has
+            Inner::List(element, _) => compile_inner(element, &schema["items"]),
+            Inner::Map(element) => compile_inner(element, &schema["additionalProperties"]),
+            Inner::Object(fields) => fields.values_mut().fold(false, |has_rules, (name, field)| {
+                compile_inner(field, &schema["properties"][name.as_str()]) || has_rules
             }),
         };
         self.has_rules = has_rules || !self.rules.is_empty();
@@ -117,38 +118,45 @@ impl Declaration {
         purpose: Purpose,
         environment: &Environment,
     ) -> Result<Expression, String> {
-        let (subject, instantiation, wanted, ty) = match purpose {
+        let (subject, instantiation, type_error, ty) = match purpose {
             Purpose::Rule => ("", "program ", "cel expression must evaluate to a bool", Type::Bool),
             Purpose::Message => {
-                let wanted = "messageExpression must evaluate to a string";
-                ("messageExpression ", "messageExpression ", wanted, Type::String)
+                let type_error = "messageExpression must evaluate to a string";
+                ("messageExpression ", "messageExpression ", type_error, Type::String)
             }
         };
+
         let ast = environment.compile(text);
         let ast = ast.map_err(|issues| format!("{subject}compilation failed: {issues}"))?;
         if *ast.output_type() != ty {
-            return Err(wanted.to_string());
+            return Err(type_error.to_string());
         }
+
         let max_cost = ast.estimate(&|path, _| self.size(path)).max;
         let uses_old_self = ast.uses("oldSelf");
-        let why = |error| format!("{instantiation}instantiation failed: {error}");
-        Ok(Expression { program: ast.program().map_err(why)?, max_cost, uses_old_self })
+        let instantiation_error = |error| format!("{instantiation}instantiation failed: {error}");
+        Ok(Expression {
+            program: ast.program().map_err(instantiation_error)?,
+            max_cost,
+            uses_old_self,
+        })
     }
 }
 
 /// The paths of all rules in a schema.
 fn paths(schema: &Json, path: &str) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut rule_paths = Vec::new();
     if schema[RULES].as_array().is_some_and(|rules| !rules.is_empty()) {
-        found.push(format!("{path}.{RULES}"));
+        rule_paths.push(format!("{path}.{RULES}"));
     }
+
     for name in ["items", "additionalProperties"] {
         if schema[name].is_object() {
-            found.extend(paths(&schema[name], &format!("{path}.{name}")));
+            rule_paths.extend(paths(&schema[name], &format!("{path}.{name}")));
         }
     }
     for (name, property) in schema["properties"].as_object().into_iter().flatten() {
-        found.extend(paths(property, &format!("{path}.properties[{name}]")));
+        rule_paths.extend(paths(property, &format!("{path}.properties[{name}]")));
     }
-    found
+    rule_paths
 }

@@ -29,7 +29,8 @@ fn validation_rules_are_typed_by_the_schema() {
     let mut properties = Json::Null;
     let mut object = Json::Null;
     let mut old = None;
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
+
     for line in lines(include_str!("../../tests/rules.txt")) {
         match line.split_once(' ').unwrap_or((line, "")) {
             ("properties", json) => (properties, old) = (read(json), None),
@@ -39,36 +40,39 @@ fn validation_rules_are_typed_by_the_schema() {
                 let (rule, wanted) = line.split_once(" => ").unwrap_or((line, ""));
                 let schema = json!({"type": "object", "properties": properties,
                     "x-kubernetes-validations": [{"rule": rule}]});
-                let found = validate_value(&schema, &object, old.as_ref());
-                let fits = match wanted {
-                    "" => found.is_empty(),
-                    wanted => found.len() == 1 && found[0].contains(wanted),
+                let errors = validate_value(&schema, &object, old.as_ref());
+                let is_expected = match wanted {
+                    "" => errors.is_empty(),
+                    wanted => errors.len() == 1 && errors[0].contains(wanted),
                 };
-                if !fits {
-                    wrong.push((line, found));
+                if !is_expected {
+                    failures.push((line, errors));
                 }
             }
         }
     }
-    assert!(wrong.is_empty(), "{} are wrong: {wrong:#?}", wrong.len());
+
+    assert!(failures.is_empty(), "{} are wrong: {failures:#?}", failures.len());
 }
 
 #[test]
 fn costs_are_estimated_from_the_schema() {
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for line in lines(include_str!("../../tests/rule_costs.txt")) {
         let [schema, rule, cost] = line.split(" | ").collect::<Vec<_>>()[..] else {
             panic!("{line}")
         };
         let mut schema = read(schema);
         schema["x-kubernetes-validations"] = json!([{"rule": rule}]);
+
         let Rules(root) = Rules::new(&schema, false).expect("there is a rule");
         let expression = root.rules[0].expression.as_ref().expect(line);
         if expression.max_cost.to_string() != cost {
-            wrong.push((line, expression.max_cost));
+            failures.push((line, expression.max_cost));
         }
     }
-    assert!(wrong.is_empty(), "{} are wrong: {wrong:#?}", wrong.len());
+
+    assert!(failures.is_empty(), "{} are wrong: {failures:#?}", failures.len());
 }
 
 /// The schema of an object with one field.
@@ -81,7 +85,7 @@ fn with_rule(field: Json, rule: Json) -> Json {
 #[test]
 fn failed_rule_uses_its_message_reason_and_field_path() {
     let text = json!({"type": "string"});
-    for (rule, wrong) in [
+    for (rule, expected) in [
         (json!({"rule": "self == 'b'"}), "root.f: Invalid value: \"a\": failed rule: self == 'b'"),
         (json!({"rule": "false", "message": " no "}), "root.f: Invalid value: \"a\": no"),
         (
@@ -109,9 +113,10 @@ fn failed_rule_uses_its_message_reason_and_field_path() {
             "root.f: Duplicate value: \"a\"",
         ),
     ] {
-        let found = validate_value(&with_rule(text.clone(), rule), &json!({"f": "a"}), None);
-        assert_eq!(found, [wrong]);
+        let errors = validate_value(&with_rule(text.clone(), rule), &json!({"f": "a"}), None);
+        assert_eq!(errors, [expected]);
     }
+
     let object = json!({"type": "object", "properties": {"in": {"type": "integer"}}});
     let schema = with_rule(object, json!({"rule": "false", "fieldPath": ".in", "message": "no"}));
     assert_eq!(validate_value(&schema, &json!({"f": {}}), None), ["root.f.in: Invalid value: no"]);
@@ -149,16 +154,18 @@ fn rules_are_limited_by_per_call_and_total_cost_budgets() {
     let list = json!({"type": "array", "items": {"type": "integer"}});
     let rule = "self.all(x, self.all(y, x == y))";
     let object = json!({"f": alloc::vec![1; 725]});
-    let found = validate_value(&with_rule(list.clone(), json!({"rule": rule})), &object, None);
-    assert!(found[0].contains("call cost exceeds limit for rule: self.all"), "{found:?}");
+    let errors = validate_value(&with_rule(list.clone(), json!({"rule": rule})), &object, None);
+    assert!(errors[0].contains("call cost exceeds limit for rule: self.all"), "{errors:?}");
+
     // Each rule is within its own limit, but the total is not.
     let mut schema = with_rule(list, json!({"rule": "self.map(x, self.map(y, y)).size() > 0"}));
     let rules = schema["properties"]["f"]["x-kubernetes-validations"].as_array_mut();
     let rules = rules.expect("it has rules");
     rules.resize(50, rules[0].clone());
-    let found = validate_value(&schema, &json!({"f": alloc::vec![1; 200]}), None);
-    assert_eq!(found.len(), 1, "{found:?}");
-    assert!(found[0].contains("running out of cost budget"), "{found:?}");
+
+    let errors = validate_value(&schema, &json!({"f": alloc::vec![1; 200]}), None);
+    assert_eq!(errors.len(), 1, "{errors:?}");
+    assert!(errors[0].contains("running out of cost budget"), "{errors:?}");
 }
 
 #[test]
@@ -211,17 +218,20 @@ fn expressions_are_type_checked_against_built_in_kinds() {
     };
     let mut document = Schema::builtin().openapi_v3("apps", "v1", &[deployments]);
     describe(&mut document, |_, _| Some("wraps references"));
+
     let mut environment = Environment::default();
     let mut declare = |kind: &str| {
         let kind = json!({"group": "apps", "version": "v1", "kind": kind});
         declare_kind(&document, &kind, &mut environment)
     };
     assert_eq!(declare("Missing"), None);
+
     let object = declare("Deployment").expect("the document describes it");
     let environment = environment.variable("object", object);
+
     for (expression, wanted) in OF_DEPLOYMENTS {
-        let found = environment.compile(expression).map_err(|issues| issues.to_string());
-        let found = found.err().unwrap_or_default();
-        assert!(found.contains(wanted) && found.is_empty() == wanted.is_empty(), "{found}");
+        let error = environment.compile(expression).map_err(|issues| issues.to_string());
+        let error = error.err().unwrap_or_default();
+        assert!(error.contains(wanted) && error.is_empty() == wanted.is_empty(), "{error}");
     }
 }

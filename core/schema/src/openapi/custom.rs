@@ -43,11 +43,13 @@ fn nested(schema: &Value, form: Form) -> Value {
     if let Some(Value::Object(properties)) = out.get_mut("properties") {
         properties.values_mut().for_each(|property| *property = nested(property, form));
     }
+
     match form {
         Form::V2 => older(schema, &mut out),
         Form::V3 if schema[EITHER] == true => unfold(&mut out),
         Form::V3 => {}
     }
+
     let is_free = schema[PRESERVE] == true && form == Form::V2;
     if schema["x-kubernetes-embedded-resource"] == true && !is_free {
         embed(&mut out);
@@ -57,20 +59,22 @@ fn nested(schema: &Value, form: Form) -> Value {
 
 /// Removes what OpenAPI v2 or kubectl does not support (upstream's `ToStructuralOpenAPIV2`).
 fn older(schema: &Value, out: &mut Map) {
-    let mut leave_out = |names: &[&str]| names.iter().for_each(|name| drop(out.remove(name)));
-    leave_out(&["allOf", "anyOf", "oneOf", "not", "default", "nullable"]);
+    let mut remove = |names: &[&str]| names.iter().for_each(|name| drop(out.remove(name)));
+    remove(&["allOf", "anyOf", "oneOf", "not", "default", "nullable"]);
+
     let is_nullable = schema["nullable"] == true;
-    let is_free = schema[PRESERVE] == true;
-    if is_nullable || is_free {
-        leave_out(&["items", "properties"]);
+    let preserves_unknown = schema[PRESERVE] == true;
+    if is_nullable || preserves_unknown {
+        remove(&["items", "properties"]);
     }
     let is_list = schema["type"] == "array";
-    if is_nullable || is_free && (is_list || schema["type"] == "object") {
-        leave_out(&["type"]);
+    if is_nullable || preserves_unknown && (is_list || schema["type"] == "object") {
+        remove(&["type"]);
     }
     if schema["additionalProperties"]["nullable"] == true {
-        leave_out(&["required"]);
+        remove(&["required"]);
     }
+
     let Some(Value::Array(required)) = out.get_mut("required") else { return };
     required.retain(|name| {
         let name = name.as_str().unwrap_or_default();
@@ -83,40 +87,44 @@ fn older(schema: &Value, out: &mut Map) {
 
 /// Expresses `x-kubernetes-int-or-string` as `anyOf`.
 fn unfold(out: &mut Map) {
-    let either = json!([{"type": "integer"}, {"type": "string"}]);
-    let first = out.get("allOf").and_then(|all| all.get(0)).map(|first| &first["anyOf"]);
-    if out.get("anyOf") == Some(&either) || first == Some(&either) {
+    let int_or_string = json!([{"type": "integer"}, {"type": "string"}]);
+    let first = out.get("allOf").and_then(|all_of| all_of.get(0)).map(|first| &first["anyOf"]);
+    if out.get("anyOf") == Some(&int_or_string) || first == Some(&int_or_string) {
         return;
     }
+
     if !out.contains_key("anyOf") {
-        out.insert("anyOf", either);
+        out.insert("anyOf", int_or_string);
         return;
     }
-    let all = out.entry("allOf").or_insert_with(|| json!([]));
-    if let Value::Array(all) = all {
-        all.insert(0, json!({"anyOf": either}));
+
+    let all_of = out.entry("allOf").or_insert_with(|| json!([]));
+    if let Value::Array(all_of) = all_of {
+        all_of.insert(0, json!({"anyOf": int_or_string}));
     }
 }
 
 /// Adds `apiVersion`, `kind` and `metadata` to a schema.
 fn embed(out: &mut Map) {
-    let more = |text: &str, at: &str| format!("{text} More info: {CONVENTIONS}#{at}");
+    let with_link = |text: &str, anchor: &str| format!("{text} More info: {CONVENTIONS}#{anchor}");
     let version = "apiVersion defines the versioned schema of this representation of an object.";
     let kind = "kind is a string value representing the type of this object. In CamelCase.";
     let metadata = "Standard object's metadata.";
-    let own = json!({
-        "apiVersion": {"type": "string", "description": more(version, "resources")},
-        "kind": {"type": "string", "description": more(kind, "types-kinds")},
+    let standard = json!({
+        "apiVersion": {"type": "string", "description": with_link(version, "resources")},
+        "kind": {"type": "string", "description": with_link(kind, "types-kinds")},
         "metadata": {"allOf": [reference(&format!("{META}.ObjectMeta"))],
-            "description": more(metadata, "metadata")},
+            "description": with_link(metadata, "metadata")},
     });
+
     let properties = out.entry("properties").or_insert_with(|| json!({}));
-    if let (Value::Object(properties), Value::Object(own)) = (properties, own) {
-        properties.extend(own);
+    if let (Value::Object(properties), Value::Object(standard)) = (properties, standard) {
+        properties.extend(standard);
     }
+
     if let Value::Array(required) = out.entry("required").or_insert_with(|| json!([])) {
         for name in ["kind", "apiVersion"] {
-            if !required.iter().any(|known| known == name) {
+            if !required.iter().any(|it| it == name) {
                 required.push(name.into());
             }
         }
@@ -134,16 +142,19 @@ mod tests {
             "b": {"type": "array", PRESERVE: true, "items": {"type": "object"}},
             "c": {EITHER: true, "description": "c"},
             "d": {"type": "object", PRESERVE: true, "x-kubernetes-embedded-resource": true}}});
+
         let v2 = component(&schema, Form::V2);
         assert_eq!(v2["required"], json!(["b"]));
         assert_eq!(v2["properties"]["a"], json!({}));
         assert_eq!(v2["properties"]["b"], json!({PRESERVE: true}));
         assert_eq!(v2["properties"]["c"], json!({EITHER: true, "description": "c"}));
         assert!(v2["properties"]["d"].get("properties").is_none());
+
         let v3 = component(&schema, Form::V3);
         assert_eq!(v3["properties"]["a"], schema["properties"]["a"]);
         assert_eq!(v3["properties"]["c"]["anyOf"][1]["type"], "string");
         assert_eq!(v3["properties"]["d"]["required"], json!(["kind", "apiVersion"]));
+
         assert_eq!(
             component(&json!({PRESERVE: true, "properties": {}}), Form::V2),
             json!({"type": "object"})

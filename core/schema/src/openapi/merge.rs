@@ -27,24 +27,25 @@ pub fn filter_paths(document: &mut Value, prefix: &str) {
 
 /// The definitions that a document's paths refer to, directly or indirectly.
 fn used(document: &Value) -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
-    let mut rest = Vec::from([&document["paths"]]);
-    while let Some(value) = rest.pop() {
+    let mut names = BTreeSet::new();
+    let mut pending = Vec::from([&document["paths"]]);
+
+    while let Some(value) = pending.pop() {
         match value {
-            Value::Array(items) => rest.extend(items),
+            Value::Array(items) => pending.extend(items),
             Value::Object(fields) => {
-                rest.extend(fields.values());
+                pending.extend(fields.values());
                 let name = fields.get("$ref").and_then(definition).unwrap_or_default();
                 if let Some(schema) = document["definitions"].get(name)
-                    && found.insert(name.to_string())
+                    && names.insert(name.to_string())
                 {
-                    rest.push(schema);
+                    pending.push(schema);
                 }
             }
             _ => {}
         }
     }
-    found
+    names
 }
 
 fn definition(reference: &Value) -> Option<&str> {
@@ -58,15 +59,17 @@ pub fn merge_document(ours: &mut Value, mut theirs: Value) {
     let renamed = rename(&ours["definitions"], &definitions);
     let mut paths = taken(&mut theirs, "paths");
     definitions.values_mut().chain(paths.values_mut()).for_each(|value| refer(value, &renamed));
-    if let Some(all) = ours["paths"].as_object_mut() {
-        all.extend(paths);
+
+    if let Some(our_paths) = ours["paths"].as_object_mut() {
+        our_paths.extend(paths);
     }
-    let Some(all) = ours["definitions"].as_object_mut() else { return };
+
+    let Some(our_definitions) = ours["definitions"].as_object_mut() else { return };
     for (name, schema) in definitions {
         let name = renamed.get(&*name).map_or(name, Str::from);
-        match all.get_mut(&name) {
-            Some(own) => merge_kinds(own, &schema),
-            None => drop(all.insert(name, schema)),
+        match our_definitions.get_mut(&name) {
+            Some(existing) => merge_kinds(existing, &schema),
+            None => drop(our_definitions.insert(name, schema)),
         }
     }
 }
@@ -83,15 +86,18 @@ fn taken(document: &mut Value, field: &str) -> Map {
 fn rename(ours: &Value, theirs: &Map) -> BTreeMap<String, String> {
     let mut renamed = BTreeMap::new();
     for (name, schema) in theirs {
-        if ours.get(name).is_none_or(|own| is_same(own, schema)) {
+        if ours.get(name).is_none_or(|existing| is_same(existing, schema)) {
             continue;
         }
+
         let mut names = (2_u32..).map(|number| format!("{name}_v{number}"));
-        let free = names.find(|new| match ours.get(new) {
-            Some(own) => is_same(own, schema),
-            None => !theirs.contains_key(new) && renamed.values().all(|taken| taken != new),
+        let free_name = names.find(|candidate| match ours.get(candidate) {
+            Some(existing) => is_same(existing, schema),
+            None => {
+                !theirs.contains_key(candidate) && renamed.values().all(|taken| taken != candidate)
+            }
         });
-        renamed.extend(free.map(|free| (name.to_string(), free)));
+        renamed.extend(free_name.map(|free_name| (name.to_string(), free_name)));
     }
     renamed
 }
@@ -123,19 +129,20 @@ fn refer(value: &mut Value, renamed: &BTreeMap<String, String>) {
 }
 
 /// Merges the `x-kubernetes-group-version-kind` lists of two definitions.
-fn merge_kinds(own: &mut Value, other: &Value) {
-    let Some(more) = other[KINDS].as_array() else { return };
-    let mut all = own[KINDS].as_array().cloned().unwrap_or_default();
-    let before = all.len();
-    for kind in more {
-        if !all.contains(kind) {
-            all.push(kind.clone());
+fn merge_kinds(definition: &mut Value, other: &Value) {
+    let Some(other_kinds) = other[KINDS].as_array() else { return };
+    let mut kinds = definition[KINDS].as_array().cloned().unwrap_or_default();
+    let count_before = kinds.len();
+    for kind in other_kinds {
+        if !kinds.contains(kind) {
+            kinds.push(kind.clone());
         }
     }
-    if all.len() > before {
+
+    if kinds.len() > count_before {
         let part = |kind: &Value, field: &str| kind[field].as_str().unwrap_or_default().to_string();
-        all.sort_by_key(|kind| ["group", "version", "kind"].map(|field| part(kind, field)));
-        own[KINDS] = all.into();
+        kinds.sort_by_key(|kind| ["group", "version", "kind"].map(|field| part(kind, field)));
+        definition[KINDS] = kinds.into();
     }
 }
 
@@ -158,8 +165,9 @@ mod tests {
                     "own": {"$ref": "#/definitions/B"}}}, "Unused": {}},
         });
         filter_paths(&mut document, "/apis/a/v1/");
+
         let names = |field: &str| {
-            document[field].as_object().map(|all| all.keys().cloned().collect::<Vec<_>>())
+            document[field].as_object().map(|map| map.keys().cloned().collect::<Vec<_>>())
         };
         assert_eq!(names("paths").unwrap_or_default(), ["/apis/a/v1/x"]);
         assert_eq!(names("definitions").unwrap_or_default(), ["A", "Both", "Unused"]);
@@ -174,17 +182,19 @@ mod tests {
             "definitions": {"Meta": {"type": "string"},
                 "Options": {"type": "object", KINDS: [kind("v1")]},
                 "New": {"items": {"$ref": "#/definitions/Meta"}}}});
+
         merge_document(&mut ours, theirs.clone());
         let expected = json!({"paths": {"/b": reference("Meta_v2")},
             "definitions": {"Meta": {"type": "object"}, "Meta_v2": {"type": "string"},
                 "Options": {"type": "object", KINDS: [kind("v1"), kind("v2")]},
                 "New": {"items": {"$ref": "#/definitions/Meta_v2"}}}});
         assert_eq!(ours, expected);
+
         // An equal definition from a third server reuses the first new name.
-        let mut more = theirs;
-        more["paths"] = json!({"/c": reference("Meta")});
-        more["definitions"] = json!({"Meta": more["definitions"]["Meta"]});
-        merge_document(&mut ours, more);
+        let mut third = theirs;
+        third["paths"] = json!({"/c": reference("Meta")});
+        third["definitions"] = json!({"Meta": third["definitions"]["Meta"]});
+        merge_document(&mut ours, third);
         assert_eq!(ours["paths"]["/c"], reference("Meta_v2"));
         assert_eq!(ours["definitions"], expected["definitions"]);
     }

@@ -30,19 +30,22 @@ fn path_item(item: &Value) -> Value {
 
 /// Converts an operation: media types become `consumes` and `produces`, and the request body a
 /// parameter.
-fn operation(newer: &Value) -> Value {
-    let mut out = newer.clone();
+fn operation(v3: &Value) -> Value {
+    let mut out = v3.clone();
     let body = out["requestBody"].take();
     out.as_object_mut().expect("an operation has fields").remove("requestBody");
-    let mut all = parameters(&newer["parameters"]);
+
+    let mut v2_parameters = parameters(&v3["parameters"]);
     if let Some((consumes, schema)) = content(&body["content"]) {
-        all.push(json!({"name": "body", "in": "body", "required": true, "schema": schema}));
+        v2_parameters
+            .push(json!({"name": "body", "in": "body", "required": true, "schema": schema}));
         out["consumes"] = consumes;
     }
-    if !all.is_empty() {
-        out["parameters"] = all.into();
+    if !v2_parameters.is_empty() {
+        out["parameters"] = v2_parameters.into();
     }
     out["schemes"] = json!(["https"]);
+
     let mut produces = Value::Null;
     for response in out["responses"].as_object_mut().into_iter().flat_map(Map::values_mut) {
         if let Some((types, schema)) = content(&response["content"]) {
@@ -76,6 +79,7 @@ fn parameters(newer: &Value) -> Vec<Value> {
 fn older(schema: &Value) -> Value {
     let Value::Object(fields) = schema else { return schema.clone() };
     let mut out = Map::new();
+
     for (key, value) in fields {
         match key.as_str() {
             "$ref" => drop(out.insert(key.clone(), reference(value))),

@@ -174,33 +174,42 @@ pub(super) fn add(schema: &Schema, group: &str, version: &str, kind: &ApiKind, p
         "" => format!("/api/{version}"),
         _ => format!("/apis/{group}/{version}"),
     };
-    let (home, space, named): (_, &[&str], &[&str]) = match kind.scope {
+    let (scope_path, collection_names, item_names): (_, &[&str], &[&str]) = match kind.scope {
         Scope::Namespaced => ("/namespaces/{namespace}", &["namespace"], &["name", "namespace"]),
         Scope::Cluster => ("", &[], &["name"]),
     };
+
     let served = Served { schema, group, version, kind };
-    let collection = format!("{home}/{}", kind.plural);
+    let collection = format!("{scope_path}/{}", kind.plural);
     let item = format!("{collection}/{{name}}");
-    let own = (group, version, kind.kind.as_str());
+    let kind_gvk = (group, version, kind.kind.as_str());
     let target = |path: &str, names| Target {
         path: format!("{root}{path}"),
         names,
-        gvk: own,
+        gvk: kind_gvk,
         subresource: "",
         options: None,
     };
+
     let verbs = &kind.verbs;
-    served.add(&COLLECTION, verbs, target(&collection, space), paths);
-    served.add(&ITEM, verbs, target(&item, named), paths);
-    served.add(&[&WATCH_LIST], verbs, target(&format!("/watch{collection}"), space), paths);
-    served.add(&[&WATCH], verbs, target(&format!("/watch{item}"), named), paths);
+    served.add(&COLLECTION, verbs, target(&collection, collection_names), paths);
+    served.add(&ITEM, verbs, target(&item, item_names), paths);
+    served.add(
+        &[&WATCH_LIST],
+        verbs,
+        target(&format!("/watch{collection}"), collection_names),
+        paths,
+    );
+    served.add(&[&WATCH], verbs, target(&format!("/watch{item}"), item_names), paths);
+
     if kind.scope == Scope::Namespaced {
-        let everywhere = format!("/{}", kind.plural);
-        served.add(&COLLECTION[..1], verbs, target(&everywhere, &[]), paths);
-        served.add(&[&WATCH_LIST], verbs, target(&format!("/watch{everywhere}"), &[]), paths);
+        let all_namespaces = format!("/{}", kind.plural);
+        served.add(&COLLECTION[..1], verbs, target(&all_namespaces, &[]), paths);
+        served.add(&[&WATCH_LIST], verbs, target(&format!("/watch{all_namespaces}"), &[]), paths);
     }
+
     for subresource in &kind.subresources {
-        served.add_subresource(subresource, target(&item, named), paths);
+        served.add_subresource(subresource, target(&item, item_names), paths);
     }
 }
 
@@ -213,12 +222,13 @@ impl<'a> Served<'a> {
         paths: &mut Map,
     ) {
         let path = format!("{}/{name}", item.path);
-        let streams = kind.ends_with("Options");
+        let is_stream = kind.ends_with("Options");
         let options = if name == "log" { "PodLogOptions" } else { kind };
         let options = self.schema.kind_type(group, version, options);
-        let options = options.filter(|_| streams || name == "log");
+        let options = options.filter(|_| is_stream || name == "log");
         let target =
             Target { path, gvk: (group, version, kind), subresource: name, options, ..item };
+
         let connect: Vec<&Verb> = CONNECT.iter().collect();
         match name.as_str() {
             "log" => self.add(&[&LOG], verbs, target, paths),
@@ -231,7 +241,7 @@ impl<'a> Served<'a> {
                 self.add(&connect, verbs, Target { path, names, ..target.clone() }, paths);
                 self.add(&connect, verbs, target, paths);
             }
-            _ if streams => self.add(&connect[..2], verbs, target, paths),
+            _ if is_stream => self.add(&connect[..2], verbs, target, paths),
             _ => self.add(&SUBRESOURCE, verbs, target, paths),
         }
     }
@@ -254,7 +264,7 @@ impl<'a> Served<'a> {
     fn operation(&self, verb: &Verb, target: &Target<'_>) -> Value {
         let (group, version, kind) = target.gvk;
         let returns_deleted = verb.name == "delete" && self.kind.returns_deleted;
-        let answer = match verb.answer {
+        let response_type = match verb.answer {
             _ if returns_deleted => self.component(target.gvk, ""),
             Answer::Object => self.component(target.gvk, ""),
             Answer::List => self.component(target.gvk, "List"),
@@ -262,18 +272,21 @@ impl<'a> Served<'a> {
             Answer::Event => format!("{META}.WatchEvent"),
             Answer::Stream => String::new(),
         };
+
         let mut parameters: Vec<Value> = verb.parameters.iter().map(|name| query(name)).collect();
         parameters.extend(target.options.into_iter().flat_map(|id| self.fields(id)));
-        let answered = |code: &Code| {
-            let body = match (verb.answer, target.subresource) {
-                (Answer::Stream, "log") => json!({"text/plain": {"schema": {"type": "string"}}}),
-                (Answer::Stream, _) => json!({"*/*": {"schema": {"type": "string"}}}),
-                _ => content(&MEDIA_TYPES, &answer),
-            };
-            (code.0.to_string(), json!({"description": code.1, "content": body}))
+
+        let response_content = match (verb.answer, target.subresource) {
+            (Answer::Stream, "log") => json!({"text/plain": {"schema": {"type": "string"}}}),
+            (Answer::Stream, _) => json!({"*/*": {"schema": {"type": "string"}}}),
+            _ => content(&MEDIA_TYPES, &response_type),
         };
-        let mut responses: Map = verb.codes().iter().map(answered).collect();
+        let response = |&Code(code, description): &Code| {
+            (code.to_string(), json!({"description": description, "content": response_content}))
+        };
+        let mut responses: Map = verb.codes().iter().map(response).collect();
         responses.insert("401", json!({"description": "Unauthorized"}));
+
         let mut out = json!({
             "operationId": self.operation_id(verb, target),
             "tags": [format!("{}_{}", self.group_word(), self.version)],
@@ -281,20 +294,22 @@ impl<'a> Served<'a> {
             "x-kubernetes-action": verb.action,
             "x-kubernetes-group-version-kind": gvk(group, version, kind),
         });
+
         // Go omits an empty list, so a document with one would not survive a round trip.
         if !parameters.is_empty() {
             out["parameters"] = parameters.into();
         }
+
         let body = match verb.body {
             Body::None => return out,
             Body::Object => content(&["*/*"], &self.component(target.gvk, "")),
             Body::DeleteOptions => content(&["*/*"], &format!("{META}.DeleteOptions")),
             Body::Patch => {
                 // Custom resources have no strategic merge patch.
-                let is_known = |media: &&&str| {
+                let is_supported = |media: &&&str| {
                     self.kind.custom.is_none() || !media.contains("strategic-merge")
                 };
-                let types: Vec<&str> = PATCH_TYPES.iter().filter(is_known).copied().collect();
+                let types: Vec<&str> = PATCH_TYPES.iter().filter(is_supported).copied().collect();
                 content(&types, &format!("{META}.Patch"))
             }
         };
@@ -306,19 +321,7 @@ impl<'a> Served<'a> {
     fn fields(&self, options: TypeId) -> Vec<Value> {
         let fields = self.schema.get(options).fields.iter();
         let fields = fields.filter(|field| !["kind", "apiVersion"].contains(&&*field.name));
-        let parameter = |field: &Field| {
-            let element = match &field.shape {
-                Shape::List(element) => element,
-                shape => shape,
-            };
-            let kind = match element {
-                Shape::Bool => "boolean",
-                Shape::Int32 | Shape::Int64 => "integer",
-                _ => "string",
-            };
-            query_of(&field.name, kind)
-        };
-        fields.map(parameter).collect()
+        fields.map(field_parameter).collect()
     }
 
     /// Name of the component of a kind, or of its list.
@@ -337,30 +340,45 @@ impl<'a> Served<'a> {
 
     /// An operation id, such as `patchAppsV1NamespacedDeploymentStatus`.
     fn operation_id(&self, verb: &Verb, target: &Target<'_>) -> String {
-        let (word, place) = match (verb.action, verb.name) {
+        let (action, qualifier) = match (verb.action, verb.name) {
             ("connect", _) => ("connect", capital(verb.method)),
             ("deletecollection", _) => ("delete", "Collection".into()),
             (_, "get") => ("read", String::new()),
             (_, "update") => ("replace", String::new()),
             (_, other) => (other, String::new()),
         };
-        let everywhere = target.names.is_empty() && self.kind.scope == Scope::Namespaced;
+
+        let is_all_namespaces = target.names.is_empty() && self.kind.scope == Scope::Namespaced;
         let namespaced = match self.kind.scope {
-            Scope::Namespaced if !everywhere => "Namespaced",
+            Scope::Namespaced if !is_all_namespaces => "Namespaced",
             _ => "",
         };
         let list = if verb.action == "watchlist" { "List" } else { "" };
-        let suffix = match everywhere {
+        let suffix = match is_all_namespaces {
             true => "ForAllNamespaces",
             false if target.names.contains(&"path") => "WithPath",
             false => "",
         };
+
         let group = capital(&self.group_word());
         let version = capital(self.version);
         let kind = &self.kind.kind;
         let sub = capital(target.subresource);
-        format!("{word}{group}{version}{place}{namespaced}{kind}{sub}{list}{suffix}")
+        format!("{action}{group}{version}{qualifier}{namespaced}{kind}{sub}{list}{suffix}")
     }
+}
+
+fn field_parameter(field: &Field) -> Value {
+    let element = match &field.shape {
+        Shape::List(element) => element,
+        shape => shape,
+    };
+    let kind = match element {
+        Shape::Bool => "boolean",
+        Shape::Int32 | Shape::Int64 => "integer",
+        _ => "string",
+    };
+    query_of(&field.name, kind)
 }
 
 fn capital(word: &str) -> String {

@@ -33,9 +33,10 @@ impl Schema {
 
     /// An object or a list in its envelope. `items` are a list's, if they are encoded already.
     fn enveloped(&self, tree: &Value, items: Option<Vec<u8>>) -> Result<Vec<u8>, ProtobufError> {
-        let word = |key: &str| tree[key].as_str().unwrap_or_default();
-        let api_version = word("apiVersion");
-        let kind = word("kind");
+        let text = |key: &str| tree[key].as_str().unwrap_or_default();
+        let api_version = text("apiVersion");
+        let kind = text("kind");
+
         let items = match (items, kind.strip_suffix("List"), tree["items"].as_array()) {
             (None, Some(kind), Some(items)) => {
                 let id = self.message_type(api_version, kind)?;
@@ -45,6 +46,7 @@ impl Schema {
             }
             (items, ..) => items,
         };
+
         let raw = match items {
             Some(items) => {
                 let mut raw = Vec::with_capacity(items.len() + 64);
@@ -83,16 +85,17 @@ impl<'de> Visitor<'de> for Answer<'_> {
         let mut items = None;
         while let Some(key) = fields.next_key::<String>()? {
             // A list's `kind` usually comes before its items.
-            let word = |key: &str| tree.get(key).and_then(Value::as_str).unwrap_or_default();
-            match word("kind").strip_suffix("List").filter(|_| key == "items") {
+            let text = |key: &str| tree.get(key).and_then(Value::as_str).unwrap_or_default();
+            match text("kind").strip_suffix("List").filter(|_| key == "items") {
                 Some(kind) => {
-                    let id = self.0.message_type(word("apiVersion"), kind);
+                    let id = self.0.message_type(text("apiVersion"), kind);
                     let seed = Items(self.0, id.map_err(A::Error::custom)?);
                     items = Some(fields.next_value_seed(seed)?);
                 }
                 None => drop(tree.insert(key, fields.next_value()?)),
             }
         }
+
         self.0.enveloped(&tree.into(), items).map_err(A::Error::custom)
     }
 }

@@ -12,11 +12,13 @@ use super::wire::{put_bytes, put_message, put_varint};
 pub fn openapi_v2_protobuf(document: &Value) -> Vec<u8> {
     let mut out = Vec::new();
     let text = |path: &str| document.pointer(path).and_then(Value::as_str).unwrap_or_default();
+
     put_bytes(&mut out, 1, text("/swagger").as_bytes());
     put_message(&mut out, 2, |out| {
         put_bytes(out, 1, text("/info/title").as_bytes());
         put_bytes(out, 2, text("/info/version").as_bytes());
     });
+
     put_message(&mut out, 8, |out| {
         for (path, item) in document["paths"].as_object().into_iter().flatten() {
             put_message(out, 2, |out| {
@@ -25,6 +27,7 @@ pub fn openapi_v2_protobuf(document: &Value) -> Vec<u8> {
             });
         }
     });
+
     put_message(&mut out, 9, |out| put_named(out, &document["definitions"]));
     out
 }
@@ -46,6 +49,7 @@ fn put_operation(out: &mut Vec<u8>, operation: &Value) {
     put_texts(out, 6, &operation["produces"]);
     put_texts(out, 7, &operation["consumes"]);
     put_parameters(out, 8, &operation["parameters"]);
+
     put_message(out, 9, |out| {
         for (code, response) in operation["responses"].as_object().into_iter().flatten() {
             put_message(out, 1, |out| {
@@ -54,6 +58,7 @@ fn put_operation(out: &mut Vec<u8>, operation: &Value) {
             });
         }
     });
+
     put_texts(out, 10, &operation["schemes"]);
     put_extensions(out, 13, operation);
 }
@@ -69,29 +74,36 @@ fn put_response(out: &mut Vec<u8>, response: &Value) {
 /// than a query parameter's.
 fn put_parameters(out: &mut Vec<u8>, number: u16, parameters: &Value) {
     for parameter in parameters.as_array().into_iter().flatten() {
-        let is_required = u64::from(parameter["required"] == true);
-        let name = |out: &mut Vec<u8>, [place, about, name]: [u16; 3]| {
-            put_texts(out, place, &parameter["in"]);
-            put_texts(out, about, &parameter["description"]);
-            put_texts(out, name, &parameter["name"]);
-        };
-        let plain = |out: &mut Vec<u8>, kind: u16| {
-            put_varint(out, 1, is_required);
-            name(out, [2, 3, 4]);
-            put_texts(out, kind, &parameter["type"]);
-            put_varint(out, kind + 14, u64::from(parameter["uniqueItems"] == true));
-        };
-        let any = |out: &mut Vec<u8>| match parameter["in"].as_str() {
-            Some("body") => put_message(out, 1, |out| {
-                name(out, [3, 1, 2]);
-                put_varint(out, 4, is_required);
-                put_message(out, 5, |out| put_schema(out, &parameter["schema"]));
-            }),
-            Some("path") => put_message(out, 2, |out| put_message(out, 4, |out| plain(out, 5))),
-            _ => put_message(out, 2, |out| put_message(out, 3, |out| plain(out, 6))),
-        };
-        put_message(out, number, |out| put_message(out, 1, any));
+        put_message(out, number, |out| put_message(out, 1, |out| put_parameter(out, parameter)));
     }
+}
+
+fn put_parameter(out: &mut Vec<u8>, parameter: &Value) {
+    let (location_field, type_field) = match parameter["in"].as_str() {
+        Some("body") => return put_message(out, 1, |out| put_body_parameter(out, parameter)),
+        Some("path") => (4, 5),
+        _ => (3, 6),
+    };
+    put_message(out, 2, |out| {
+        put_message(out, location_field, |out| put_non_body_parameter(out, parameter, type_field));
+    });
+}
+
+fn put_body_parameter(out: &mut Vec<u8>, parameter: &Value) {
+    put_texts(out, 3, &parameter["in"]);
+    put_texts(out, 1, &parameter["description"]);
+    put_texts(out, 2, &parameter["name"]);
+    put_varint(out, 4, u64::from(parameter["required"] == true));
+    put_message(out, 5, |out| put_schema(out, &parameter["schema"]));
+}
+
+fn put_non_body_parameter(out: &mut Vec<u8>, parameter: &Value, type_field: u16) {
+    put_varint(out, 1, u64::from(parameter["required"] == true));
+    put_texts(out, 2, &parameter["in"]);
+    put_texts(out, 3, &parameter["description"]);
+    put_texts(out, 4, &parameter["name"]);
+    put_texts(out, type_field, &parameter["type"]);
+    put_varint(out, type_field + 14, u64::from(parameter["uniqueItems"] == true));
 }
 
 /// Encodes a string, or each string of a list.
@@ -147,6 +159,7 @@ fn put_schema(out: &mut Vec<u8>, schema: &Value) {
             _ => {}
         }
     }
+
     put_extensions(out, 31, schema);
 }
 

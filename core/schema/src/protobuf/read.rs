@@ -132,6 +132,7 @@ impl Message<'_> {
     fn items(self, element: &Shape, wire: Wire<'_>, items: &mut Vec<Value>) -> Result<()> {
         let is_fixed = *element == Shape::Float64;
         let is_varint = matches!(element, Shape::Bool | Shape::Int32 | Shape::Int64);
+
         match wire {
             Wire::Len(packed) if is_fixed || is_varint => {
                 let mut reader = Reader(packed);
@@ -181,6 +182,7 @@ impl Message<'_> {
         let mut schema = Value::Null;
         let mut items = Vec::new();
         let mut allows = false;
+
         let mut reader = Reader(bytes);
         while let Some((number, wire)) = reader.next()? {
             match (shape, number) {
@@ -195,6 +197,7 @@ impl Message<'_> {
                 _ => {}
             }
         }
+
         Ok(match shape {
             _ if !items.is_empty() => items.into(),
             Shape::SchemaOrBool(_) if schema.is_null() => allows.into(),
@@ -262,6 +265,7 @@ fn int_or_string(bytes: &[u8]) -> Result<Value> {
     let mut is_text = false;
     let mut number = 0;
     let mut text = "";
+
     let mut reader = Reader(bytes);
     while let Some((field, wire)) = reader.next()? {
         match field {
@@ -271,6 +275,7 @@ fn int_or_string(bytes: &[u8]) -> Result<Value> {
             _ => {}
         }
     }
+
     Ok(if is_text { text.into() } else { number.into() })
 }
 
@@ -279,6 +284,7 @@ fn time(bytes: &[u8], precision: Precision) -> Result<Value> {
     if bytes.is_empty() {
         return Ok(Value::Null);
     }
+
     let mut seconds = 0;
     let mut nanos = 0;
     let mut reader = Reader(bytes);
@@ -289,6 +295,7 @@ fn time(bytes: &[u8], precision: Precision) -> Result<Value> {
             _ => {}
         }
     }
+
     let micros = nanos.clamp(0, 999_999_999).unsigned_abs() / 1000;
     text_of(seconds, micros, precision)
         .ok_or_else(|| refused("Time.MarshalJSON: year outside of range [0,9999]"))

@@ -57,19 +57,23 @@ pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 impl<'a> Reader<'a> {
     /// The next field. Groups are skipped, because no known field is one.
     pub(super) fn next(&mut self) -> Result<Option<(u32, Wire<'a>)>, ProtobufError> {
-        let mut groups = 0_usize;
+        const START_GROUP: u8 = 3;
+
+        let mut group_depth = 0_usize;
         while !self.0.is_empty() {
             let tag = self.varint()?;
             let number = u32::try_from(tag >> 3).ok().filter(|n| (1..1 << 29).contains(n));
             let number = number.ok_or(ProtobufError::Tag)?;
-            match self.wire((tag & 7) as u8)? {
-                Some(wire) if groups == 0 => return Ok(Some((number, wire))),
+            let wire_type = (tag & 7) as u8;
+            match self.wire(wire_type)? {
+                Some(wire) if group_depth == 0 => return Ok(Some((number, wire))),
                 Some(_) => {}
-                None if tag & 7 == 3 && groups < MAX_GROUPS => groups += 1,
-                None => groups = groups.checked_sub(1).ok_or(ProtobufError::Tag)?,
+                None if wire_type == START_GROUP && group_depth < MAX_GROUPS => group_depth += 1,
+                None => group_depth = group_depth.checked_sub(1).ok_or(ProtobufError::Tag)?,
             }
         }
-        if groups > 0 { Err(ProtobufError::Truncated) } else { Ok(None) }
+
+        if group_depth > 0 { Err(ProtobufError::Truncated) } else { Ok(None) }
     }
 
     /// Reads the value after a tag; `None` at the start or end of a group.

@@ -37,11 +37,12 @@ impl Schema {
         tree: Option<&Map>,
         out: &mut Vec<u8>,
     ) {
-        let field = |at: u16| &def.fields[usize::from(at)];
-        while let Some(first) = range.first().map(|at| field(*at)) {
+        let field = |index: u16| &def.fields[usize::from(index)];
+        while let Some(first) = range.first().map(|index| field(*index)) {
             let number = first.proto[level];
-            let end = range.partition_point(|at| field(*at).proto[level] <= number);
+            let end = range.partition_point(|index| field(*index).proto[level] <= number);
             let (group, rest) = range.split_at(end);
+
             if first.proto.get(level + 1).is_some_and(|inner| *inner != 0) {
                 put_message(out, number, |out| {
                     self.put_fields(def, group, level + 1, tree, out);

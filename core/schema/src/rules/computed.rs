@@ -55,16 +55,19 @@ fn is_latest(image: &str) -> bool {
         Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => rest,
         _ => path,
     };
+
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let is_component = |part: &str| {
         part.starts_with(is_plain)
             && part.ends_with(is_plain)
             && part.chars().all(|c| is_plain(c) || "._-".contains(c))
     };
+
     let is_image_id = image.len() == 64 && image.bytes().all(|b| b.is_ascii_hexdigit());
     // The limit applies to the full name, with Docker Hub's prefix where there is no registry.
     let prefix = if name.contains('/') { "" } else { "docker.io/library/" };
     let fits = prefix.len() + path.len() <= MAX_IMAGE_NAME;
+
     let is_valid = path.split('/').all(is_component) && fits && !is_image_id;
     is_valid && (tag == "latest" || tag.is_empty() && digest.is_empty())
 }
@@ -102,27 +105,31 @@ fn empty_dir(volume: &mut Object) {
 fn pod_level_resources(pod: &mut Object) {
     let spec = pod.get_mut("spec").filter(|spec| spec["resources"].is_object());
     let Some(spec) = spec else { return };
-    let [limits, requests] = [Requirement::Limits, Requirement::Requests]
-        .map(|requirement| containers_total(spec, requirement));
-    let Some(own) = spec.get_mut("resources").and_then(Value::as_object_mut) else { return };
-    if count(own, "limits") + count(own, "requests") > 0 {
+    let limits = containers_total(spec, Requirement::Limits);
+    let requests = containers_total(spec, Requirement::Requests);
+    let Some(resources) = spec.get_mut("resources").and_then(Value::as_object_mut) else { return };
+
+    if count(resources, "limits") + count(resources, "requests") > 0 {
         for (name, sum) in limits.iter().filter(|(name, _)| is_huge_page(name)) {
-            if own.get("requests").and_then(|r| r.get(name)).is_none() {
-                add_missing(own, "limits", name, sum.to_string().into());
+            if resources.get("requests").and_then(|r| r.get(name)).is_none() {
+                add_missing(resources, "limits", name, sum.to_string().into());
             }
         }
     }
-    if count(own, "limits") == 0 {
+
+    if count(resources, "limits") == 0 {
         return;
     }
+
     for (name, sum) in requests.iter().filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"))
     {
-        add_missing(own, "requests", name, sum.to_string().into());
+        add_missing(resources, "requests", name, sum.to_string().into());
     }
-    let limits = own.get("limits").and_then(Value::as_object).cloned().unwrap_or_default();
+
+    let limits = resources.get("limits").and_then(Value::as_object).cloned().unwrap_or_default();
     for (name, limit) in limits {
         if is_huge_page(&name) || matches!(name.as_str(), "cpu" | "memory") {
-            add_missing(own, "requests", &name, limit);
+            add_missing(resources, "requests", &name, limit);
         }
     }
 }
@@ -147,8 +154,9 @@ fn add_missing(resources: &mut Object, key: &str, name: &str, value: Value) {
 fn crd_names(crd: &mut Object) {
     let Some(spec) = crd.get_mut("spec").and_then(Value::as_object_mut) else { return };
     let versions = spec.get("versions").and_then(Value::as_array).into_iter().flatten();
-    let stored = versions.filter(|v| v["storage"] == true);
-    let stored = stored.map(|v| text(v.get("name")).to_string()).next();
+    let storage_version = versions.filter(|v| v["storage"] == true);
+    let storage_version = storage_version.map(|v| text(v.get("name")).to_string()).next();
+
     if let Some(names) = spec.get_mut("names").and_then(Value::as_object_mut) {
         let kind = text(names.get("kind")).to_string();
         if text(names.get("singular")).is_empty() {
@@ -158,10 +166,11 @@ fn crd_names(crd: &mut Object) {
             names.insert("listKind", (kind + "List").into());
         }
     }
-    let Some(stored) = stored else { return };
+
+    let Some(storage_version) = storage_version else { return };
     let status = crd.entry("status").or_insert_with(|| json!({}));
     let has_stored = status["storedVersions"].as_array().is_some_and(|v| !v.is_empty());
-    if let (Value::Object(status), false) = (status, has_stored) {
-        status.insert("storedVersions", json!([stored]));
+    if !has_stored && let Value::Object(status) = status {
+        status.insert("storedVersions", json!([storage_version]));
     }
 }
