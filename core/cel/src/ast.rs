@@ -91,7 +91,7 @@ impl Expr {
             Node::Call(call) => call.args.iter().collect(),
             Node::List(elements) => elements.iter().map(|element| &element.value).collect(),
             Node::Map(entries) => entries.iter().flat_map(|e| [&e.key, &e.value]).collect(),
-            Node::Struct(made) => made.fields.iter().map(|field| &field.value).collect(),
+            Node::Struct(literal) => literal.fields.iter().map(|field| &field.value).collect(),
             Node::Comprehension(c) => {
                 [&c.range, &c.accu_init, &c.condition, &c.step, &c.result].into()
             }
@@ -107,7 +107,9 @@ impl Expr {
             Node::Map(entries) => {
                 entries.iter_mut().flat_map(|e| [&mut e.key, &mut e.value]).collect()
             }
-            Node::Struct(made) => made.fields.iter_mut().map(|field| &mut field.value).collect(),
+            Node::Struct(literal) => {
+                literal.fields.iter_mut().map(|field| &mut field.value).collect()
+            }
             Node::Comprehension(c) => {
                 let Comprehension { range, accu_init, condition, step, result, .. } = &mut **c;
                 [range, accu_init, condition, step, result].into()

@@ -34,9 +34,10 @@ pub(crate) fn check(
         issues: Vec::new(),
     };
     checker.check(expr);
-    let Checker { mut known, types, issues, .. } = checker;
+
+    let Checker { known: mut substitution, types, issues, .. } = checker;
     match issues.is_empty() {
-        true => Ok(types.iter().map(|ty| known.finalize(ty)).collect()),
+        true => Ok(types.iter().map(|ty| substitution.finalize(ty)).collect()),
         false => Err(issues),
     }
 }
@@ -67,17 +68,18 @@ impl Checker<'_> {
 
     fn check(&mut self, expr: &mut Expr) -> Type {
         let id = expr.id;
-        let found = match &mut expr.node {
+        let ty = match &mut expr.node {
             Node::Literal(value) => value.type_of(),
             Node::Ident(_) | Node::Select(_) => self.name_or_field(expr),
             Node::Call(call) => self.call(id, call),
             Node::List(elements) => self.list(elements),
             Node::Map(entries) => self.map(entries),
-            Node::Struct(made) => self.object(id, made),
+            Node::Struct(literal) => self.object(id, literal),
             Node::Comprehension(comprehension) => self.comprehension(comprehension),
         };
-        self.types[id] = found.clone();
-        found
+
+        self.types[id] = ty.clone();
+        ty
     }
 
     /// Resolves a name to its type. Also returns the name without a leading dot.
@@ -95,18 +97,19 @@ impl Checker<'_> {
 
     /// `a.b` may be a qualified name, or a field of `a`.
     fn name_or_field(&mut self, expr: &mut Expr) -> Type {
-        let found = qualified(expr).and_then(|name| self.lookup(&name));
-        if let Some((name, ty)) = found {
+        let resolved = qualified(expr).and_then(|name| self.lookup(&name));
+        if let Some((name, ty)) = resolved {
             let is_local = self.locals.iter().any(|(local, _)| *local == name);
             let is_type = !is_local && !self.environment.variables.contains_key(&*name);
             expr.node = match &ty {
-                Type::Generic(Generic::Type, of) if is_type => {
-                    Node::Literal(Value::Type(of[0].clone()))
+                Type::Generic(Generic::Type, arguments) if is_type => {
+                    Node::Literal(Value::Type(arguments[0].clone()))
                 }
                 _ => Node::Ident(name),
             };
             return ty;
         }
+
         match &mut expr.node {
             Node::Select(select) => {
                 let Select { operand, field, test_only } = &mut **select;
@@ -130,11 +133,12 @@ impl Checker<'_> {
         let operand = self.check(operand);
         let operand = self.known.resolve(&operand);
         let is_optional = optional || operand.as_optional().is_some();
-        let found = match operand.as_optional().unwrap_or(&operand) {
+
+        let field_type = match operand.as_optional().unwrap_or(&operand) {
             Type::Generic(Generic::Map, parts) => parts[1].clone(),
             Type::Object(name) => self.declared_field(id, name, field),
-            open @ Type::Variable(_) => {
-                self.known.assign(&Type::Dyn, open);
+            variable @ Type::Variable(_) => {
+                self.known.assign(&Type::Dyn, variable);
                 Type::Dyn
             }
             Type::Dyn | Type::Error => Type::Dyn,
@@ -143,8 +147,9 @@ impl Checker<'_> {
                 Type::Dyn
             }
         };
-        let found = self.known.resolve(&found);
-        if is_optional { Type::optional(found) } else { found }
+
+        let field_type = self.known.resolve(&field_type);
+        if is_optional { Type::optional(field_type) } else { field_type }
     }
 
     /// Resolves a field. Reserved words are escaped in declarations but may be written plainly, so
@@ -161,17 +166,9 @@ impl Checker<'_> {
 
     fn call(&mut self, id: usize, call: &mut Call) -> Type {
         if &*call.name == "_?._" {
-            let (operand, field) = call.args.split_at_mut(1);
-            let name = field[0].as_literal().and_then(Value::as_str).unwrap_or_default();
-            let mut name: Arc<str> = name.into();
-            self.check(&mut field[0]);
-            call.function = functions::find(&call.name);
-            call.overloads =
-                call.function.iter().flat_map(|function| &function.overloads).collect();
-            let found = self.field(id, &mut operand[0], &mut name, true);
-            field[0].node = Node::Literal(Value::String(name));
-            return found;
+            return self.check_optional_select(id, call);
         }
+
         // `a.b.c()` may be the function `a.b.c`.
         if call.member
             && let Some(prefix) = qualified(&call.args[0])
@@ -180,14 +177,30 @@ impl Checker<'_> {
             call.args.remove(0);
             (call.name, call.member) = (function.name.into(), false);
         }
+
         let args: Vec<Type> = call.args.iter_mut().map(|arg| self.check(arg)).collect();
         let name = call.name.strip_prefix('.').unwrap_or(&call.name);
         let Some(function) = self.environment.function(name) else {
             let name = call.name.clone();
             return self.undeclared(id, &name);
         };
+
         call.function = Some(function);
         self.overloads(id, call, function, args)
+    }
+
+    /// `a.?b`, whose second argument is the field's name as a literal.
+    fn check_optional_select(&mut self, id: usize, call: &mut Call) -> Type {
+        call.function = functions::find(&call.name);
+        call.overloads = call.function.iter().flat_map(|function| &function.overloads).collect();
+
+        let name = call.args[1].as_literal().and_then(Value::as_str).unwrap_or_default();
+        let mut name: Arc<str> = name.into();
+        self.check(&mut call.args[1]);
+
+        let field_type = self.field(id, &mut call.args[0], &mut name, true);
+        call.args[1].node = Node::Literal(Value::String(name));
+        field_type
     }
 
     fn overloads(
@@ -207,16 +220,18 @@ impl Checker<'_> {
             }
             return Type::Bool;
         }
+
         let mut result: Option<Type> = None;
         for overload in function.overloads.iter().filter(|o| o.member == call.member) {
-            let Some(found) = self.fit(overload, &args) else { continue };
+            let Some(result_type) = self.fit(overload, &args) else { continue };
             call.overloads.push(overload);
             result = Some(match result {
-                None => found,
-                Some(before) if before.is_dyn() || before == found => before,
+                None => result_type,
+                Some(previous) if previous.is_dyn() || previous == result_type => previous,
                 Some(_) => Type::Dyn,
             });
         }
+
         result.unwrap_or_else(|| {
             args.iter_mut().for_each(|arg| *arg = self.known.finalize(arg));
             let signature = match call.member {
@@ -281,28 +296,32 @@ impl Checker<'_> {
         for entry in entries {
             let key = self.check(&mut entry.key);
             keys = self.join(keys, key);
+
             let mut value = self.check(&mut entry.value);
             if entry.optional {
                 value = self.unwrapped(&entry.value, value);
             }
             values = self.join(values, value);
         }
+
         let key = keys.unwrap_or_else(|| self.known.fresh());
         Type::map(key, values.unwrap_or_else(|| self.known.fresh()))
     }
 
-    fn object(&mut self, id: usize, made: &mut Struct) -> Type {
-        let name: Arc<str> = made.name.strip_prefix('.').unwrap_or(&made.name).into();
+    fn object(&mut self, id: usize, literal: &mut Struct) -> Type {
+        let name: Arc<str> = literal.name.strip_prefix('.').unwrap_or(&literal.name).into();
         if !self.environment.has_object(&name) {
             return self.undeclared(id, &name);
         }
-        for field in &mut made.fields {
+
+        for field in &mut literal.fields {
             let field_name = field.key.as_literal().and_then(Value::as_str).unwrap_or_default();
             let wanted = self.declared_field(field.key.id, &name, &mut field_name.into());
             let mut given = self.check(&mut field.value);
             if field.optional {
                 given = self.unwrapped(&field.value, given);
             }
+
             if !self.known.assign(&wanted, &given) {
                 let field_name = field.key.as_literal().and_then(Value::as_str).unwrap_or_default();
                 let message = format!(
@@ -312,7 +331,8 @@ impl Checker<'_> {
                 self.report(field.key.id, message);
             }
         }
-        made.name = name.clone();
+
+        literal.name = name.clone();
         Type::Object(name)
     }
 
@@ -320,6 +340,7 @@ impl Checker<'_> {
         let range = self.check(&mut loop_.range);
         let accumulator = self.check(&mut loop_.accu_init);
         let range = self.known.resolve(&range);
+
         let (key, value) = match &range {
             Type::Generic(Generic::List, parts) if loop_.iter_var2.is_some() => {
                 (Type::Int, parts[0].clone())
@@ -338,18 +359,22 @@ impl Checker<'_> {
                 (self.report(loop_.range.id, message), Type::Error)
             }
         };
+
         let depth = self.locals.len();
         self.locals.push((loop_.accu_var.clone(), accumulator.clone()));
         self.locals.push((loop_.iter_var.clone(), key));
         self.locals.extend(loop_.iter_var2.clone().map(|name| (name, value)));
-        for (expr, wanted) in [(&mut loop_.condition, Type::Bool), (&mut loop_.step, accumulator)] {
-            let found = self.check(expr);
-            if !self.known.assign(&wanted, &found) {
-                let wanted = self.known.resolve(&wanted);
-                let found = self.known.resolve(&found);
-                self.mismatch(expr.id, &wanted, &found);
+
+        for (expr, expected) in [(&mut loop_.condition, Type::Bool), (&mut loop_.step, accumulator)]
+        {
+            let actual = self.check(expr);
+            if !self.known.assign(&expected, &actual) {
+                let expected = self.known.resolve(&expected);
+                let actual = self.known.resolve(&actual);
+                self.mismatch(expr.id, &expected, &actual);
             }
         }
+
         self.locals.truncate(depth + 1);
         let result = self.check(&mut loop_.result);
         self.locals.truncate(depth);

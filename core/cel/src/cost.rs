@@ -88,8 +88,9 @@ pub(crate) fn pattern_matching(instructions: u64, text_size: u64) -> u64 {
 
 impl Cost {
     pub(crate) fn of(self, args: &[Value]) -> u64 {
-        let size = |at: usize| args.get(at).map_or(1, Value::size);
-        let is_text = |at: usize| matches!(args.get(at), Some(Value::String(_)));
+        let size = |index: usize| args.get(index).map_or(1, Value::size);
+        let is_text = |index: usize| matches!(args.get(index), Some(Value::String(_)));
+
         match self {
             Self::Fixed(cost) => cost,
             Self::Read if !is_text(0) => 1,
@@ -132,18 +133,19 @@ impl Cost {
 
     /// The cost of the functions that allocate lists.
     fn allocated(self, args: &[Value]) -> u64 {
-        let size = |at: usize| args.get(at).map_or(1, Value::size);
-        let int = |at: usize| match args.get(at) {
+        let size = |index: usize| args.get(index).map_or(1, Value::size);
+        let int = |index: usize| match args.get(index) {
             Some(Value::Int(value)) => u64::try_from(*value).unwrap_or(0),
             _ => 1,
         };
+
         match self {
             Self::Slice => int(2).saturating_sub(int(1)),
             Self::Flatten => size(0).saturating_mul(int(1)),
             Self::Range => int(0),
-            Self::Sort(at) => {
-                let pairs = size(at).saturating_mul(size(at));
-                let is_text = match &args[at] {
+            Self::Sort(index) => {
+                let pairs = size(index).saturating_mul(size(index));
+                let is_text = match &args[index] {
                     Value::List(list) => {
                         matches!(list.items.first(), Some(Value::String(_) | Value::Bytes(_)))
                     }

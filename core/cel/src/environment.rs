@@ -154,6 +154,7 @@ const CONVERSIONS: [&str; 10] =
 /// Constant folding: precomputes list and map literals, and conversions of literals.
 fn fold(expr: &mut Expr) -> Result<(), Error> {
     expr.children_mut().into_iter().try_for_each(fold)?;
+
     let value = match &expr.node {
         Node::List(elements) => {
             let plain = elements.iter().filter(|element| !element.optional);
@@ -170,6 +171,7 @@ fn fold(expr: &mut Expr) -> Result<(), Error> {
         }
         _ => None,
     };
+
     if let Some(value) = value {
         expr.node = Node::Literal(value);
     }

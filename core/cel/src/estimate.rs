@@ -111,15 +111,16 @@ impl<'a> Estimator<'a> {
             Node::Select(select) => self.select(expr, select),
             Node::Call(call) => self.call(expr, call),
             Node::List(elements) => {
-                let made = elements.iter().map(|element| (None, &element.value)).collect();
-                self.collection(expr, made, LIST)
+                let members = elements.iter().map(|element| (None, &element.value)).collect();
+                self.collection(expr, members, LIST)
             }
             Node::Map(entries) => {
-                let made = entries.iter().map(|entry| (Some(&entry.key), &entry.value)).collect();
-                self.collection(expr, made, MAP)
+                let members =
+                    entries.iter().map(|entry| (Some(&entry.key), &entry.value)).collect();
+                self.collection(expr, members, MAP)
             }
-            Node::Struct(made) => {
-                let fields = made.fields.iter().map(|field| self.cost(&field.value));
+            Node::Struct(literal) => {
+                let fields = literal.fields.iter().map(|field| self.cost(&field.value));
                 fields.fold(Estimate::exactly(OBJECT), Estimate::plus)
             }
             Node::Comprehension(comprehension) => self.comprehension(expr, comprehension),
@@ -160,15 +161,16 @@ impl<'a> Estimator<'a> {
     fn collection(
         &mut self,
         expr: &Expr,
-        made: Vec<(Option<&'a Expr>, &'a Expr)>,
+        members: Vec<(Option<&'a Expr>, &'a Expr)>,
         base: u64,
     ) -> Estimate {
         let mut cost = Estimate::exactly(base);
         let is_list = base == LIST;
-        let none = Estimate { min: if made.is_empty() { 0 } else { u64::MAX }, max: 0 };
-        let key = if is_list { Estimate::exactly(1) } else { none };
-        let mut entry = EntrySize { is_list, key, value: none };
-        for (key, value) in made {
+        let initial = Estimate { min: if members.is_empty() { 0 } else { u64::MAX }, max: 0 };
+        let key = if is_list { Estimate::exactly(1) } else { initial };
+        let mut entry = EntrySize { is_list, key, value: initial };
+
+        for (key, value) in members {
             if let Some(key) = key {
                 cost = cost.plus(self.cost(key));
                 entry.key = entry.key.union(self.size_or_unknown(key));
@@ -176,6 +178,7 @@ impl<'a> Estimator<'a> {
             cost = cost.plus(self.cost(value));
             entry.value = entry.value.union(self.size_or_unknown(value));
         }
+
         self.entries.insert(expr.id, entry);
         cost
     }
@@ -189,24 +192,27 @@ impl<'a> Estimator<'a> {
     }
 
     fn size(&mut self, expr: &Expr) -> Option<Estimate> {
-        if let Some(known) = self.known.get(&expr.id) {
-            return Some(*known);
+        if let Some(size) = self.known.get(&expr.id) {
+            return Some(*size);
         }
-        let written = match &expr.node {
+
+        let literal_size = match &expr.node {
             Node::Literal(Value::Type(_)) => None,
             Node::Literal(value) => Some(value.size()),
             Node::List(elements) => Some(elements.len() as u64),
             Node::Map(entries) => Some(entries.len() as u64),
             _ => None,
         };
-        if let Some(written) = written {
-            return Some(Estimate::exactly(written));
+        if let Some(literal_size) = literal_size {
+            return Some(Estimate::exactly(literal_size));
         }
+
         let ty = &self.types[expr.id];
         if let Some(size) = (self.sizes)(&self.path(expr), ty) {
             self.known.insert(expr.id, size);
             return Some(size);
         }
+
         if is_scalar(ty) {
             return Some(Estimate::exactly(1));
         }
@@ -228,42 +234,45 @@ impl<'a> Estimator<'a> {
 
     fn call(&mut self, expr: &Expr, call: &'a Call) -> Estimate {
         let costs: Vec<Estimate> = call.args.iter().map(|arg| self.cost(arg)).collect();
-        let all = costs.iter().copied().fold(Estimate::default(), Estimate::plus);
+        let args_cost = costs.iter().copied().fold(Estimate::default(), Estimate::plus);
         let function = call.function.map(|function| (function.name, function.run, function.cost));
-        let Some((name, run, cost)) = function else { return all };
+        let Some((name, run, cost)) = function else { return args_cost };
+
         match (name, run) {
             ("dyn", _) => {
                 let size = self.size(&call.args[0]);
                 self.record_size(expr, size);
                 self.entries.extend(self.entry(&call.args[0]).map(|entry| (expr.id, entry)));
-                return all.plus(Estimate::exactly(1));
+                return args_cost.plus(Estimate::exactly(1));
             }
-            (_, Run::Logic(_)) => return Estimate { min: costs[0].min, max: all.max },
+            (_, Run::Logic(_)) => return Estimate { min: costs[0].min, max: args_cost.max },
             ("_?_:_", _) => return self.conditional(expr, call, &costs),
             ("_[_]", _) => {
                 self.index(expr, call);
-                return all.plus(Estimate::exactly(1));
+                return args_cost.plus(Estimate::exactly(1));
             }
             _ => {}
         }
-        let mut total = Estimate { min: u64::MAX, max: 0 };
-        let mut result: Option<Estimate> = None;
+
+        let mut call_cost = Estimate { min: u64::MAX, max: 0 };
+        let mut result_size: Option<Estimate> = None;
         for overload in &call.overloads {
-            let (own, size) = self.function(cost, overload, call);
-            total = total.union(own);
-            let joined = match (result, size) {
+            let (overload_cost, size) = self.function(cost, overload, call);
+            call_cost = call_cost.union(overload_cost);
+            let joined = match (result_size, size) {
                 (Some(one), Some(other)) => Some(one.union(other)),
                 (one, other) => one.or(other),
             };
-            result = joined.or_else(|| self.size(expr));
+            result_size = joined.or_else(|| self.size(expr));
         }
+
         if cost == Cost::Add
             && let (Some(one), Some(other)) = (self.entry(&call.args[0]), self.entry(&call.args[1]))
         {
             self.entries.insert(expr.id, one.union(other));
         }
-        self.record_size(expr, result);
-        all.plus(total)
+        self.record_size(expr, result_size);
+        args_cost.plus(call_cost)
     }
 
     fn conditional(&mut self, expr: &Expr, call: &Call, costs: &[Estimate]) -> Estimate {
@@ -293,7 +302,8 @@ impl<'a> Estimator<'a> {
         call: &Call,
     ) -> (Estimate, Option<Estimate>) {
         let sizes: Vec<Estimate> = call.args.iter().map(|arg| self.size_or_unknown(arg)).collect();
-        let size = |at: usize| sizes.get(at).copied().unwrap_or(ONE);
+        let size = |index: usize| sizes.get(index).copied().unwrap_or(ONE);
+
         match cost {
             Cost::Fixed(cost) => (Estimate::exactly(cost), None),
             Cost::Equal => (self.equality(call, size(0), size(1)), None),
@@ -310,18 +320,19 @@ impl<'a> Estimator<'a> {
                 (joined.scaled(1, 10), Some(joined))
             }
             Cost::Traverse if overload.args[0] != Type::String => {
-                let each = match overload.args[0].arguments() {
+                let per_element = match overload.args[0].arguments() {
                     [Type::String | Type::Bytes | Type::Param(_)] if self.holds_text(call) => {
                         ONE.plus(self.element_size(&call.args[0]).scaled(1, 10))
                     }
                     _ => ONE,
                 };
-                (size(0).times(each), None)
+                (size(0).times(per_element), None)
             }
             Cost::Slice | Cost::Flatten | Cost::Range | Cost::Reverse | Cost::Sort(_) => {
-                let (times, size) = allocated(cost, overload, call, size(0), size(1));
+                let ((numerator, denominator), size) =
+                    allocated(cost, overload, call, size(0), size(1));
                 let list = Estimate::exactly(1 + LIST);
-                (size.scaled(times.0, times.1).plus(list), Some(size))
+                (size.scaled(numerator, denominator).plus(list), Some(size))
             }
             _ => by_size(cost, overload, &size),
         }
@@ -357,6 +368,7 @@ impl<'a> Estimator<'a> {
         };
         let depth = self.locals.len();
         self.locals.push(accumulator);
+
         // `cel.bind` is a comprehension without iterations.
         let is_bind = matches!(&loop_.range.node, Node::List(elements) if elements.is_empty())
             && matches!(loop_.condition.as_literal(), Some(Value::Bool(false)));
@@ -368,24 +380,26 @@ impl<'a> Estimator<'a> {
             self.locals.truncate(depth);
             return cost;
         }
+
         self.variables(loop_);
-        let turn = self.cost(&loop_.condition).plus(self.cost(&loop_.step));
+        let iteration_cost = self.cost(&loop_.condition).plus(self.cost(&loop_.step));
         self.locals.truncate(depth + 1);
         cost = cost.plus(self.cost(&loop_.result));
         self.locals.truncate(depth);
-        let turns = self.size_or_unknown(&loop_.range);
+
+        let iterations = self.size_or_unknown(&loop_.range);
         match &loop_.accu_init.node {
             Node::Literal(_) => {
                 let size = self.size(&loop_.accu_init);
                 self.record_size(expr, size);
             }
             Node::List(_) | Node::Map(_) => {
-                self.known.insert(expr.id, turns);
+                self.known.insert(expr.id, iterations);
                 self.entries.extend(self.entry(&loop_.step).map(|entry| (expr.id, entry)));
             }
             _ => {}
         }
-        cost.plus(turns.times(turn))
+        cost.plus(iterations.times(iteration_cost))
     }
 
     /// Declares a comprehension's iteration variables.
@@ -396,12 +410,14 @@ impl<'a> Estimator<'a> {
             Some(entry) => entry.is_list,
             None => matches!(self.types[range.id], Type::Generic(Generic::List, _)),
         };
+
         let keys = (if is_list { "@indices" } else { "@keys" }, entry.map(|entry| entry.key));
         let values = (if is_list { "@items" } else { "@values" }, entry.map(|entry| entry.value));
         let variables = match &loop_.iter_var2 {
             Some(second) => Vec::from([(&*loop_.iter_var, keys), (&**second, values)]),
             None => Vec::from([(&*loop_.iter_var, if is_list { values } else { keys })]),
         };
+
         for (name, (step, size)) in variables {
             let path = self.below(range, step);
             self.locals.push(Local { name, path, size, entry: None });
@@ -417,11 +433,12 @@ fn by_size(
     overload: &Overload,
     size: &dyn Fn(usize) -> Estimate,
 ) -> (Estimate, Option<Estimate>) {
-    let is_text = |at: usize| overload.args.get(at) == Some(&Type::String);
-    let read = |at: usize| size(at).scaled(1, 10);
-    let text = |at: usize| if is_text(at) { read(at) } else { Estimate::default() };
+    let is_text = |index: usize| overload.args.get(index) == Some(&Type::String);
+    let read = |index: usize| size(index).scaled(1, 10);
+    let text = |index: usize| if is_text(index) { read(index) } else { Estimate::default() };
     let matched = || size(0).plus(ONE).scaled(1, 10).times(size(1).scaled(1, 4));
     let address = Estimate { min: 4, max: 16 };
+
     match cost {
         Cost::Text => (read(0), Some(size(0))),
         Cost::Read | Cost::Traverse if is_text(0) => (read(0), None),
@@ -524,10 +541,12 @@ fn allocated(
             ((depth, 1), first)
         }
         Cost::Range => ((1, 1), Estimate::exactly(int(call.args.first()).unwrap_or(u64::MAX))),
-        Cost::Sort(at) => {
-            let size = if at == 0 { first } else { second };
-            let is_text =
-                matches!(overload.args[at].arguments().first(), Some(Type::String | Type::Bytes));
+        Cost::Sort(index) => {
+            let size = if index == 0 { first } else { second };
+            let is_text = matches!(
+                overload.args[index].arguments().first(),
+                Some(Type::String | Type::Bytes)
+            );
             (if is_text { (21, 10) } else { (2, 1) }, size.times(size))
         }
         _ => ((1, 1), first),

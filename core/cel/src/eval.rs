@@ -45,10 +45,10 @@ impl<'a> Evaluator<'a> {
                 self.charge(MAP)?;
                 Ok(self.map(entries)?.into())
             }
-            Node::Struct(made) => {
+            Node::Struct(literal) => {
                 self.charge(OBJECT)?;
-                let fields = self.map(&made.fields)?;
-                Ok(Value::Object(Arc::new(Object { name: made.name.clone(), fields })))
+                let fields = self.map(&literal.fields)?;
+                Ok(Value::Object(Arc::new(Object { name: literal.name.clone(), fields })))
             }
             Node::Comprehension(comprehension) => self.comprehension(comprehension),
             Node::Call(call) if attribute(expr).is_none() => self.call(call),
@@ -66,14 +66,13 @@ impl<'a> Evaluator<'a> {
             Node::Select(select) => {
                 let operand = self.operand(&select.operand)?;
                 let field = Value::String(select.field.clone());
-                match select.test_only {
-                    false => self.step(operand, &field, false),
-                    true => {
-                        self.charge(1)?;
-                        let has_default = self.activation.default_entry(&operand).is_some();
-                        Ok((has_default || has(&operand, &field)).into())
-                    }
+                if !select.test_only {
+                    return self.step(operand, &field, false);
                 }
+
+                self.charge(1)?;
+                let has_default = self.activation.default_entry(&operand).is_some();
+                Ok((has_default || has(&operand, &field)).into())
             }
             Node::Call(call) if &*call.name == "_?_:_" => match self.eval(&call.args[0])? {
                 Value::Bool(holds) => self.operand(&call.args[if holds { 1 } else { 2 }]),
@@ -108,16 +107,17 @@ impl<'a> Evaluator<'a> {
             Value::Optional(Some(value)) => ((*value).clone(), true),
             value => (value, optional),
         };
-        let found = find(&value, key)?.or_else(|| self.activation.default_entry(&value));
-        match (found, is_optional) {
+
+        let element = find(&value, key)?.or_else(|| self.activation.default_entry(&value));
+        match (element, is_optional) {
             (None, true) => Ok(Value::Optional(None)),
             (None, false) => Err(match value {
                 Value::List(_) => format!("index out of bounds: {key}").into(),
                 _ => format!("no such key: {key}").into(),
             }),
-            (Some(found), is_optional) => {
+            (Some(element), is_optional) => {
                 self.charge(1)?;
-                Ok(if is_optional { Value::some(found) } else { found })
+                Ok(if is_optional { Value::some(element) } else { element })
             }
         }
     }
@@ -137,14 +137,17 @@ impl<'a> Evaluator<'a> {
             }
             _ => {}
         }
+
         if let Some(accumulated) = self.accumulate(call) {
             return accumulated;
         }
+
         let args = call.args.iter().map(|arg| self.eval(arg));
         let args = args.collect::<Result<Vec<Value>, Error>>()?;
         // `in` with a list literal is a free lookup.
         let is_free = function.cost == Cost::In && call.args[1].as_literal().is_some();
         self.charge(if is_free { 0 } else { function.cost.of(&args) })?;
+
         self.run(function, &args).map_err(|error| match error {
             Error::NoSuchOverload => no_overload(function, &args),
             other => other,
@@ -238,6 +241,7 @@ impl<'a> Evaluator<'a> {
 
     fn list(&mut self, elements: &'a [Element]) -> Outcome {
         self.charge(LIST)?;
+
         let mut items = Vec::with_capacity(elements.len());
         for element in elements {
             match self.eval(&element.value)? {
@@ -272,6 +276,7 @@ impl<'a> Evaluator<'a> {
                 }
                 value => value,
             };
+
             let unsupported =
                 || Error::from(format!("unsupported key type: {}", key.type_of().name()));
             map.insert(Key::of(&key).ok_or_else(unsupported)?, value);
@@ -297,11 +302,12 @@ impl<'a> Evaluator<'a> {
         range: &Value,
         depth: usize,
     ) -> Result<(), Error> {
-        let has_two = loop_.iter_var2.is_some();
+        let has_two_variables = loop_.iter_var2.is_some();
         match range {
             Value::List(list) => {
-                for (at, item) in list.items.iter().enumerate() {
-                    let first = if has_two { Value::Int(at as i64) } else { item.clone() };
+                for (index, item) in list.items.iter().enumerate() {
+                    let first =
+                        if has_two_variables { Value::Int(index as i64) } else { item.clone() };
                     if !self.run_iteration(loop_, depth, first, item)? {
                         break;
                     }
@@ -315,8 +321,8 @@ impl<'a> Evaluator<'a> {
                 }
             }
             other => {
-                let found = other.type_of();
-                return Err(format!("got '{}', expected iterable type", found.name()).into());
+                let ty = other.type_of();
+                return Err(format!("got '{}', expected iterable type", ty.name()).into());
             }
         }
         Ok(())
@@ -335,11 +341,13 @@ impl<'a> Evaluator<'a> {
         if let Some(name) = &loop_.iter_var2 {
             self.locals.push((&**name, Ok(second.clone())));
         }
+
         match self.eval(&loop_.condition) {
             Ok(Value::Bool(false)) => return Ok(false),
             Err(Error::CostLimit) => return Err(Error::CostLimit),
             _ => {}
         }
+
         let next = self.eval(&loop_.step);
         if next == Err(Error::CostLimit) {
             return Err(Error::CostLimit);
@@ -406,18 +414,19 @@ fn find(value: &Value, key: &Value) -> Result<Option<Value>, Error> {
         Value::Map(map) => Ok(Key::of(key).and_then(|key| map.get(&key).cloned())),
         Value::Object(object) => Ok(Key::of(key).and_then(|key| object.fields.get(&key).cloned())),
         Value::List(list) => {
-            let at = match key {
-                Value::Int(at) => Some(*at),
-                Value::Uint(at) => i64::try_from(*at).ok(),
-                Value::Double(at) => whole(*at),
+            let index = match key {
+                Value::Int(index) => Some(*index),
+                Value::Uint(index) => i64::try_from(*index).ok(),
+                Value::Double(index) => whole(*index),
                 other => {
-                    let found = other.type_of();
-                    let why = format!("unsupported index type '{}' in list", found.name());
-                    return Err(why.into());
+                    let ty = other.type_of();
+                    let message = format!("unsupported index type '{}' in list", ty.name());
+                    return Err(message.into());
                 }
             };
-            let at = at.ok_or_else(|| format!("unsupported index value {key} in list"))?;
-            Ok(usize::try_from(at).ok().and_then(|at| list.items.get(at).cloned()))
+
+            let index = index.ok_or_else(|| format!("unsupported index value {key} in list"))?;
+            Ok(usize::try_from(index).ok().and_then(|index| list.items.get(index).cloned()))
         }
         _ => Ok(None),
     }

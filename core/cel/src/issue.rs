@@ -63,17 +63,20 @@ fn write(f: &mut fmt::Formatter<'_>, source: &str, issue: &Issue) -> fmt::Result
     let Some(offset) = issue.offset else {
         return write!(f, "ERROR: <input>:-1:0: {}", issue.message);
     };
+
     let (before, after) = source.split_at(offset.min(source.len()));
-    let start = before.rfind('\n').map_or(0, |at| at + 1);
-    let before = &before[start..];
-    let number = source[..start].matches('\n').count() + 1;
+    let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
+    let before = &before[line_start..];
+    let line_number = source[..line_start].matches('\n').count() + 1;
     let column = before.chars().count() + 1;
-    write!(f, "ERROR: <input>:{number}:{column}: {}", issue.message)?;
+    write!(f, "ERROR: <input>:{line_number}:{column}: {}", issue.message)?;
+
     let after = after.split('\n').next().unwrap_or_default();
     if source.is_empty() {
         return Ok(());
     }
     write!(f, "\n | {}{}\n | ", before.replace('\t', " "), after.replace('\t', " "))?;
+
     for c in before.chars() {
         f.write_str(if c.is_ascii() { "." } else { "\u{ff0e}" })?;
     }

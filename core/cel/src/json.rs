@@ -30,7 +30,7 @@ impl Value {
                 Json::Array(items.collect::<Result<_, _>>()?)
             }
             Self::Map(map) => object(map)?,
-            Self::Object(made) => object(&made.fields)?,
+            Self::Object(typed) => object(&typed.fields)?,
             Self::Optional(Some(value)) => value.to_json()?,
             Self::Type(_) | Self::Extension(_) => {
                 return Err(format!("{} cannot be converted to JSON", self.type_of().name()));

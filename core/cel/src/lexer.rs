@@ -38,26 +38,29 @@ pub(crate) fn tokens(source: &str) -> (Vec<Token<'_>>, Vec<Issue>) {
     let mut tokens = Vec::new();
     let mut issues = Vec::new();
     let mut offset = 0;
+
     loop {
         offset += blank(&source[offset..]);
         let rest = &source[offset..];
         if rest.is_empty() {
             break;
         }
+
         let length = match token(rest) {
             Ok((kind, length)) => {
                 tokens.push(Token { kind, text: &rest[..length], offset });
                 length
             }
-            Err(read) => {
-                let text = &rest[..read];
+            Err(invalid_length) => {
+                let text = &rest[..invalid_length];
                 let message = format!("token recognition error at: '{text}'");
                 issues.push(Issue::syntax(offset, &message));
-                read
+                invalid_length
             }
         };
         offset += length;
     }
+
     tokens.push(Token { kind: Kind::End, text: "<EOF>", offset });
     (tokens, issues)
 }
@@ -76,28 +79,31 @@ fn blank(text: &str) -> usize {
 
 /// The first token and its length. The error is the length of the invalid prefix.
 fn token(text: &str) -> Result<(Kind, usize), usize> {
-    let first = text.chars().next().map_or(0, char::len_utf8);
+    let first_length = text.chars().next().map_or(0, char::len_utf8);
     if let Some((prefix, is_raw, is_bytes)) = quoted(text) {
         let kind = if is_bytes { Kind::Bytes } else { Kind::String };
         return match string(&text[prefix..], is_raw) {
             Ok(length) => Ok((kind, prefix + length)),
-            Err(read) => Err(prefix + read),
+            Err(invalid_length) => Err(prefix + invalid_length),
         };
     }
+
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    let word = text.find(|c| !is_word(c)).unwrap_or(text.len());
+    let word_length = text.find(|c| !is_word(c)).unwrap_or(text.len());
     match text.as_bytes()[0] {
         b'0'..=b'9' => Ok(number(text)),
         b'.' if text[1..].starts_with(|c: char| c.is_ascii_digit()) => Ok(number(text)),
-        _ if word > 0 && WORDS.contains(&&text[..word]) => Ok((Kind::Symbol, word)),
-        _ if word > 0 => Ok((Kind::Identifier, word)),
+        _ if word_length > 0 && WORDS.contains(&&text[..word_length]) => {
+            Ok((Kind::Symbol, word_length))
+        }
+        _ if word_length > 0 => Ok((Kind::Identifier, word_length)),
         _ => match SYMBOLS.iter().find(|symbol| text.starts_with(**symbol)) {
             Some(symbol) => Ok((Kind::Symbol, symbol.len())),
             // An incomplete two-character operator: the error includes the next character.
             _ if text.starts_with(['|', '&', '=']) => {
-                Err(first + text[first..].chars().next().map_or(0, char::len_utf8))
+                Err(first_length + text[first_length..].chars().next().map_or(0, char::len_utf8))
             }
-            _ => Err(first),
+            _ => Err(first_length),
         },
     }
 }
@@ -114,18 +120,20 @@ fn quoted(text: &str) -> Option<(usize, bool, bool)> {
 
 fn number(text: &str) -> (Kind, usize) {
     let digits = |from: usize| text[from..].bytes().take_while(u8::is_ascii_digit).count();
-    let unsigned = |end: usize| match text[end..].starts_with(['u', 'U']) {
+    let integer = |end: usize| match text[end..].starts_with(['u', 'U']) {
         true => (Kind::Uint, end + 1),
         false => (Kind::Int, end),
     };
+
     if let Some(hex) = text.strip_prefix("0x") {
         let length = hex.bytes().take_while(u8::is_ascii_hexdigit).count();
         if length > 0 {
-            return unsigned(2 + length);
+            return integer(2 + length);
         }
     }
-    let whole = digits(0);
-    let mut end = whole;
+
+    let whole_digits = digits(0);
+    let mut end = whole_digits;
     if text[end..].starts_with('.') && digits(end + 1) > 0 {
         end += 1 + digits(end + 1);
     }
@@ -134,24 +142,26 @@ fn number(text: &str) -> (Kind, usize) {
         let exponent = digits(end + 1 + sign);
         end += if exponent > 0 { 1 + sign + exponent } else { 0 };
     }
-    if end > whole { (Kind::Float, end) } else { unsigned(end) }
+
+    if end > whole_digits { (Kind::Float, end) } else { integer(end) }
 }
 
 /// The length of a literal in quotes.
 fn string(text: &str, is_raw: bool) -> Result<usize, usize> {
     let triple = text[..1].repeat(3);
     let is_triple = text.starts_with(&triple);
-    let end = if is_triple { &*triple } else { &text[..1] };
-    let mut at = end.len();
+    let delimiter = if is_triple { &*triple } else { &text[..1] };
+
+    let mut offset = delimiter.len();
     loop {
-        let rest = &text[at..];
-        if rest.starts_with(end) {
-            return Ok(at + end.len());
+        let rest = &text[offset..];
+        if rest.starts_with(delimiter) {
+            return Ok(offset + delimiter.len());
         }
-        at += match rest.chars().next() {
-            None => return Err(at),
-            Some('\n' | '\r') if !is_triple => return Err(at + 1),
-            Some('\\') if !is_raw => escape(rest).map_err(|read| at + read)?,
+        offset += match rest.chars().next() {
+            None => return Err(offset),
+            Some('\n' | '\r') if !is_triple => return Err(offset + 1),
+            Some('\\') if !is_raw => escape(rest).map_err(|read| offset + read)?,
             Some(c) => c.len_utf8(),
         };
     }
@@ -168,14 +178,15 @@ fn escape(text: &str) -> Result<usize, usize> {
         '0'..='3' => (2, 8),
         other => return Err(1 + other.len_utf8()),
     };
-    let mut at = 2;
+
+    let mut length = 2;
     for _ in 0..digits {
-        match text[at..].chars().next() {
-            Some(c) if c.is_digit(radix) => at += 1,
-            c => return Err(at + c.map_or(0, char::len_utf8)),
+        match text[length..].chars().next() {
+            Some(c) if c.is_digit(radix) => length += 1,
+            c => return Err(length + c.map_or(0, char::len_utf8)),
         }
     }
-    Ok(at)
+    Ok(length)
 }
 
 /// The value of a string literal. Fails on an escape that is no valid code point.
@@ -216,17 +227,20 @@ enum Part {
 fn parts(literal: &str) -> Vec<Part> {
     let (prefix, is_raw, _) = quoted(literal).unwrap_or_default();
     let quoted = &literal[prefix..];
-    let width = if quoted.len() >= 6 && quoted.starts_with(&quoted[..1].repeat(3)) { 3 } else { 1 };
-    let content = quoted[width..quoted.len() - width].replace("\r\n", "\n").replace('\r', "\n");
+    let quote_length =
+        if quoted.len() >= 6 && quoted.starts_with(&quoted[..1].repeat(3)) { 3 } else { 1 };
+    let content =
+        quoted[quote_length..quoted.len() - quote_length].replace("\r\n", "\n").replace('\r', "\n");
+
     let mut parts = Vec::new();
-    let mut at = 0;
-    while let Some(c) = content[at..].chars().next() {
+    let mut offset = 0;
+    while let Some(c) = content[offset..].chars().next() {
         let length = match c {
-            '\\' if !is_raw => escape(&content[at..]).unwrap_or(1),
+            '\\' if !is_raw => escape(&content[offset..]).unwrap_or(1),
             _ => c.len_utf8(),
         };
-        parts.push(part(&content[at..at + length], is_raw));
-        at += length;
+        parts.push(part(&content[offset..offset + length], is_raw));
+        offset += length;
     }
     parts
 }
@@ -235,6 +249,7 @@ fn part(text: &str, is_raw: bool) -> Part {
     let mut chars = text.chars();
     let first = chars.next().unwrap_or_default();
     let Some(kind) = chars.next().filter(|_| !is_raw) else { return Part::Char(first) };
+
     let number = |from: usize, radix| u32::from_str_radix(&text[from..], radix).unwrap_or(u32::MAX);
     Part::Char(match kind {
         'a' => '\u{7}',

@@ -34,6 +34,7 @@ pub(crate) fn expand(
             _ => Ok(build.call(name, args)),
         };
     };
+
     match (name, args.len()) {
         ("all" | "exists" | "exists_one" | "existsOne", 2 | 3) => {
             quantifier(build, name, target, args)
@@ -88,12 +89,12 @@ impl Variables {
         build: &Builder,
         args: &mut Vec<Expr>,
         count: usize,
-        wrong: &str,
+        not_a_name: &str,
     ) -> Result<Self, Issue> {
         let mut names: Vec<Arc<str>> = Vec::new();
         for arg in args.drain(..count) {
             let issue = |message: String| Issue::new(build.offset_of(&arg), message);
-            let name = arg.as_ident().ok_or_else(|| issue(wrong.to_owned()))?;
+            let name = arg.as_ident().ok_or_else(|| issue(not_a_name.to_owned()))?;
             if names.contains(name) {
                 return Err(issue(format!("duplicate variable name: {name}")));
             }
@@ -103,6 +104,7 @@ impl Variables {
             }
             names.push(name.clone());
         }
+
         let second = (names.len() > 1).then(|| names.remove(1));
         Ok(Self { first: names.remove(0), second })
     }
@@ -136,6 +138,7 @@ fn quantifier(build: &mut Builder, name: &str, range: Expr, mut args: Vec<Expr>)
     let count = args.len() - 1;
     let variables = Variables::split_from(build, &mut args, count, SIMPLE_NAME)?;
     let predicate = args.remove(0);
+
     let accumulator = build.ident(ACCUMULATOR);
     let (init, steps) = match name {
         "all" => {
@@ -153,15 +156,17 @@ fn quantifier(build: &mut Builder, name: &str, range: Expr, mut args: Vec<Expr>)
         }
         _ => {
             let one = build.literal(1_i64);
-            let more = build.call("_+_", [accumulator, one]);
-            let same = build.ident(ACCUMULATOR);
-            let step = build.call("_?_:_", [predicate, more, same]);
+            let incremented = build.call("_+_", [accumulator, one]);
+            let unchanged = build.ident(ACCUMULATOR);
+            let step = build.call("_?_:_", [predicate, incremented, unchanged]);
+
             let count = build.ident(ACCUMULATOR);
             let one = build.literal(1_i64);
             let result = build.call("_==_", [count, one]);
             (build.literal(0_i64), [build.literal(true), step, result])
         }
     };
+
     Ok(variables.fold(build, range, init, steps))
 }
 
@@ -223,17 +228,19 @@ fn transform_map(build: &mut Builder, name: &str, range: Expr, mut args: Vec<Exp
 }
 
 fn optional_map(build: &mut Builder, name: &str, target: Expr, mut args: Vec<Expr>) -> Expanded {
-    let wrong = format!("{name}() variable name must be a simple identifier");
+    let message = format!("{name}() variable name must be a simple identifier");
     let Some(variable) = args[0].as_ident().cloned() else {
-        return Err(Issue::new(build.offset_of(&args[0]), wrong));
+        return Err(Issue::new(build.offset_of(&args[0]), message));
     };
-    let same = build.copy(&target);
+
+    let target_copy = build.copy(&target);
     let has_value = build.member_call("hasValue", [target]);
-    let value = build.member_call("value", [same]);
+    let value = build.member_call("value", [target_copy]);
     let mut bound = build.bind(&variable, value, args.remove(1));
     if name == "optMap" {
         bound = build.call("optional.of", [bound]);
     }
+
     let none = build.call("optional.none", []);
     Ok(build.call("_?_:_", [has_value, bound, none]))
 }

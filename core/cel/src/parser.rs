@@ -69,17 +69,19 @@ pub(crate) fn parse(source: &str, macros: Macros) -> Parsed<(Expr, Vec<usize>)> 
             "expression code point size exceeds limit: size: {length}, limit {MAX_LENGTH}"
         )));
     }
-    let (tokens, unread) = lexer::tokens(source);
+
+    let (tokens, lexer_issues) = lexer::tokens(source);
     let mut parser =
         Parser { tokens, at: 0, nesting: 0, open_operators: 0, build: Builder::new(macros) };
     let parsed = parser.start();
+
     // A lexer error counts only if the parser gets that far.
-    let first = unread.into_iter().next();
+    let lexer_issue = lexer_issues.into_iter().next();
     let is_first = |issue: &Issue| match &parsed {
-        Err(other) => issue.offset <= other.offset,
+        Err(parser_issue) => issue.offset <= parser_issue.offset,
         Ok(_) => true,
     };
-    match first.filter(is_first) {
+    match lexer_issue.filter(is_first) {
         Some(issue) => Err(issue),
         None => Ok((parsed?, parser.build.into_offsets())),
     }
@@ -127,8 +129,8 @@ impl<'a> Parser<'a> {
 
     /// `would_fit` says whether the token after the unexpected one is the wanted one.
     fn unexpected(&self, wanted: &str, would_fit: bool, token: Token<'_>) -> Issue {
-        let how = if would_fit { "extraneous" } else { "mismatched" };
-        let message = format!("{how} input '{}' expecting {wanted}", token.text);
+        let problem = if would_fit { "extraneous" } else { "mismatched" };
+        let message = format!("{problem} input '{}' expecting {wanted}", token.text);
         Issue::syntax(token.offset, &message)
     }
 
@@ -150,6 +152,7 @@ impl<'a> Parser<'a> {
             let message = format!("expression recursion limit exceeded: {MAX_NESTING}");
             return Err(Issue::whole(message));
         }
+
         let condition = self.binary(1)?;
         let expr = match self.eat("?") {
             None => condition,
@@ -160,6 +163,7 @@ impl<'a> Parser<'a> {
                 self.build.at(offset).call("_?_:_", [condition, truthy, falsy])
             }
         };
+
         self.nesting -= 1;
         Ok(expr)
     }
@@ -218,17 +222,20 @@ impl<'a> Parser<'a> {
             if !self.is_at(symbol) || symbol == "-" && is_number {
                 continue;
             }
+
             let offset = self.peek().offset;
-            let mut times = 0;
+            let mut repeats = 0;
             while self.eat(symbol).is_some() {
-                times += 1;
+                repeats += 1;
             }
+
             let operand = self.member()?;
-            return Ok(match times % 2 {
+            return Ok(match repeats % 2 {
                 0 => operand,
                 _ => self.build.at(offset).call(function, [operand]),
             });
         }
+
         self.member()
     }
 
@@ -261,11 +268,13 @@ impl<'a> Parser<'a> {
                 }
             });
         }
+
         let name = self.next().text;
         if is_optional {
             let field = self.build.at(token.offset).literal(name);
             return Ok(self.build.at(dot).call("_?._", [operand, field]));
         }
+
         match self.eat("(") {
             None => Ok(self.build.at(dot).select(operand, name)),
             Some(open) => {
@@ -321,30 +330,33 @@ impl<'a> Parser<'a> {
     }
 
     fn literal(&mut self, token: Token<'_>, sign: &str) -> Parsed {
-        let wrong = |what: &str| Issue::new(token.offset, format!("invalid {what} literal"));
+        let invalid = |what: &str| Issue::new(token.offset, format!("invalid {what} literal"));
         let text = token.text;
+
         let value = match (token.kind, text) {
             (_, "null") => Value::Null,
             (Kind::Symbol, word) => Value::Bool(word == "true"),
-            (Kind::Int, _) => Value::Int(int(text, sign).ok_or_else(|| wrong("int"))?),
+            (Kind::Int, _) => Value::Int(int(text, sign).ok_or_else(|| invalid("int"))?),
             (Kind::Uint, _) => {
                 let text = &text[..text.len() - 1];
                 let value = match text.strip_prefix("0x") {
                     Some(hex) => u64::from_str_radix(hex, 16),
                     None => text.parse(),
                 };
-                Value::Uint(value.map_err(|_| wrong("uint"))?)
+                Value::Uint(value.map_err(|_| invalid("uint"))?)
             }
             (Kind::Float, _) => {
                 let value: Option<f64> = format!("{sign}{text}").parse().ok();
-                Value::Double(value.filter(|v| v.is_finite()).ok_or_else(|| wrong("double"))?)
+                Value::Double(value.filter(|v| v.is_finite()).ok_or_else(|| invalid("double"))?)
             }
             (Kind::Bytes, _) => {
-                let bytes = lexer::bytes_of(text).map_err(|why| Issue::new(token.offset, why))?;
+                let bytes =
+                    lexer::bytes_of(text).map_err(|error| Issue::new(token.offset, error))?;
                 Value::Bytes(bytes.into())
             }
-            _ => lexer::text_of(text).map_err(|why| Issue::new(token.offset, why))?.into(),
+            _ => lexer::text_of(text).map_err(|error| Issue::new(token.offset, error))?.into(),
         };
+
         Ok(self.build.at(token.offset).literal(value))
     }
 
@@ -354,11 +366,13 @@ impl<'a> Parser<'a> {
         if let Some(length) = self.type_name() {
             return self.object(dot, length);
         }
+
         let token = self.next();
         if RESERVED.contains(&token.text) {
             let message = format!("reserved identifier: {}", token.text);
             return Err(Issue::new(token.offset, message));
         }
+
         let name = format!("{dot}{}", token.text);
         match self.eat("(") {
             None => Ok(self.build.at(token.offset).ident(&name)),
@@ -383,6 +397,7 @@ impl<'a> Parser<'a> {
     fn object(&mut self, dot: &str, length: usize) -> Parsed {
         let name: String = (0..length).map(|_| self.next().text).collect();
         let brace = self.next().offset;
+
         let mut fields = Vec::new();
         while !self.is_at("}") {
             let optional = self.eat("?").is_some();
@@ -395,6 +410,7 @@ impl<'a> Parser<'a> {
                 let would_fit = self.second().kind == Kind::Identifier;
                 return Err(self.unexpected(wanted, would_fit, token));
             }
+
             self.next();
             let colon = self.expect(":")?;
             let key = self.build.at(colon).literal(token.text);
@@ -403,6 +419,7 @@ impl<'a> Parser<'a> {
                 break;
             }
         }
+
         self.expect("}")?;
         Ok(self.build.at(brace).object(&format!("{dot}{name}"), fields))
     }
@@ -433,6 +450,7 @@ impl<'a> Parser<'a> {
                     .replace("'!', ", "'!', '?', ");
                 return Err(self.unexpected(&wanted, begins_expression(self.second()), token));
             }
+
             let key = self.expr()?;
             self.expect(":")?;
             entries.push(Entry { key, value: self.expr()?, optional });
@@ -440,6 +458,7 @@ impl<'a> Parser<'a> {
                 break;
             }
         }
+
         self.expect("}")?;
         Ok(self.build.at(brace).node(Node::Map(entries)))
     }
@@ -477,6 +496,7 @@ fn balanced(
     let Some(offset) = offsets.get(middle) else {
         return terms[0].take().expect("each term is taken once");
     };
+
     let (left, right) = terms.split_at_mut(middle + 1);
     let left = balanced(build, function, &offsets[..middle], left);
     let right = balanced(build, function, &offsets[middle + 1..], right);

@@ -124,6 +124,7 @@ fn expanded_size(tree: &Hir) -> u64 {
 fn translate(pattern: &str) -> Result<String, &str> {
     let mut out = String::new();
     let mut rest = pattern;
+
     while let Some(c) = rest.chars().next() {
         if c == '[' {
             rest = class(&rest[1..], &mut out).ok_or(rest)?;
@@ -161,6 +162,7 @@ fn class<'p>(mut rest: &'p str, out: &mut String) -> Option<&'p str> {
         out.push('^');
         rest = after;
     }
+
     // A closing bracket in the first position is a literal.
     let mut is_first = true;
     while is_first || !rest.starts_with(']') {
@@ -169,6 +171,7 @@ fn class<'p>(mut rest: &'p str, out: &mut String) -> Option<&'p str> {
             rest = after;
             continue;
         }
+
         rest = member(rest, out)?;
         // A hyphen before the closing bracket is a literal.
         if let Some(after) = rest.strip_prefix('-').filter(|after| !after.starts_with(']')) {
@@ -176,6 +179,7 @@ fn class<'p>(mut rest: &'p str, out: &mut String) -> Option<&'p str> {
             rest = member(after, out)?;
         }
     }
+
     out.push(']');
     Some(&rest[1..])
 }
@@ -186,6 +190,7 @@ fn named_class<'p>(rest: &'p str, out: &mut String) -> Option<&'p str> {
         out.push_str(class);
         return Some(&rest[perl.len()..]);
     }
+
     let end = match rest {
         _ if rest.starts_with("[:") => rest.find(":]")? + 2,
         _ if rest.starts_with(r"\p{") || rest.starts_with(r"\P{") => rest.find('}')? + 1,
@@ -193,6 +198,7 @@ fn named_class<'p>(rest: &'p str, out: &mut String) -> Option<&'p str> {
         _ => return None,
     };
     let class = rest.get(..end)?;
+
     match class.split_at_checked(4) {
         Some((r"\p{^", name)) => out.push_str(&format!(r"\P{{{name}")),
         Some((r"\P{^", name)) => out.push_str(&format!(r"\p{{{name}")),
@@ -284,8 +290,8 @@ mod tests {
             (r"^\p{^Greek}[\P{^Greek}]$", "aα", true),
             (r"a\Bé", "aé", false),
         ] {
-            let found = go_regex(pattern).map(|regex| regex.is_match(text));
-            assert_eq!(found, Ok(matches), "{pattern} {text}");
+            let actual = go_regex(pattern).map(|regex| regex.is_match(text));
+            assert_eq!(actual, Ok(matches), "{pattern} {text}");
         }
     }
 

@@ -28,15 +28,18 @@ impl Semver {
         if text.is_empty() {
             return Err("Version string empty".into());
         }
+
         let parts: Vec<&str> = text.splitn(3, '.').collect();
         let [major, minor, rest] = parts[..] else {
             return Err("No Major.Minor.Patch elements found".into());
         };
         let (rest, build) = rest.split_once('+').map_or((rest, None), |(r, b)| (r, Some(b)));
         let (patch, pre) = rest.split_once('-').map_or((rest, None), |(p, pre)| (p, Some(pre)));
+
         let numbers = [number(major, "Major")?, number(minor, "Minor")?, number(patch, "Patch")?];
         let pre_release =
             pre.map_or(Ok(Vec::new()), |pre| pre.split('.').map(identifier).collect())?;
+
         for part in build.iter().flat_map(|build| build.split('.')) {
             if !is_word(part) {
                 return Err(format!("Invalid character(s) found in build meta data {part:?}"));

@@ -78,6 +78,7 @@ fn cost_of(line: &str) -> Result<(), String> {
     let mut parts = rest.split(" | ");
     let wanted = parts.next().unwrap_or_default();
     let variables = parts.next();
+
     let (mut environment, activation) = authorizer();
     let object = [("single_int32".into(), Type::Int), ("single_int64".into(), Type::Int)];
     environment = environment.object("All", object);
@@ -86,6 +87,7 @@ fn cost_of(line: &str) -> Result<(), String> {
     {
         environment = environment.variable(name, Type::read(ty).0);
     }
+
     let hints: BTreeMap<&str, u64> = parts
         .flat_map(|hints| hints.split("; "))
         .filter_map(|hint| hint.rsplit_once(' '))
@@ -95,17 +97,18 @@ fn cost_of(line: &str) -> Result<(), String> {
         Some(_) => hints.get(&*path.join(".")).map(|max| Estimate { min: 0, max: *max }),
         None => matches!(ty, Type::String | Type::Bytes).then_some(Estimate { min: 0, max: 12 }),
     };
+
     let ast = environment.check(source).map_err(|issues| issues.to_string())?;
     let Estimate { min, max } = ast.estimate(&sizes);
     let estimate = if wanted.starts_with('-') { "-".into() } else { format!("{min}..{max}") };
-    let found = match wanted.contains(' ') {
+    let actual = match wanted.contains(' ') {
         true => {
             let program = ast.plain().map_err(|error| error.to_string())?;
             format!("{estimate} {}", program.evaluate(&activation, u64::MAX).cost)
         }
         false => estimate,
     };
-    if found == wanted { Ok(()) } else { Err(found) }
+    if actual == wanted { Ok(()) } else { Err(actual) }
 }
 
 #[test]
@@ -155,7 +158,7 @@ fn constant_expressions_are_folded_before_costing() {
 
 #[test]
 fn invalid_literals_are_rejected_at_compile_time() {
-    for (source, why) in [
+    for (source, expected) in [
         ("[1, 'a'] == []", "1:5: expected type 'int' but found 'string'"),
         ("{1: 1, 2: 'a'} == {}", "1:11: expected type 'int' but found 'string'"),
         ("duration('x') == duration('1s')", "1:10: invalid duration argument"),
@@ -165,8 +168,8 @@ fn invalid_literals_are_rejected_at_compile_time() {
         ("'%d'.format(['a']) == ''", "1:14: error during formatting: decimal clause can only"),
         ("'%s %s'.format(['a', 1]) == '' && 1", "1:35: expected type 'bool' but found 'int'"),
     ] {
-        let found = limited(source, 1).expect_err("it is wrong");
-        assert!(found.contains(why), "{source}: {found}");
+        let error = limited(source, 1).expect_err("it is wrong");
+        assert!(error.contains(expected), "{source}: {error}");
     }
 }
 
@@ -195,6 +198,7 @@ fn deep_or_exponential_expressions_terminate_without_panic() {
         let _ = limited(&source, 1_000_000);
         let _ = limited(&(first.to_string() + &step.repeat(60)), 1_000_000);
     }
+
     for (open, middle, close) in
         [("(", "1", ")"), ("[", "", "]"), ("!", "true", ""), ("[1].map(a, ", "a", ")")]
     {

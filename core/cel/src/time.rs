@@ -19,28 +19,36 @@ pub(crate) fn duration_text(nanos: i64) -> String {
 /// Parses an RFC 3339 timestamp, from year 1 to 9999.
 pub fn parse_timestamp(text: &str) -> Option<DateTime> {
     const FORM: &[u8] = b"0000-00-00T00:00:00";
+
     let (head, tail) = text.split_at_checked(FORM.len())?;
-    let fits = |(c, form): (u8, &u8)| if *form == b'0' { c.is_ascii_digit() } else { c == *form };
-    let fraction = tail
-        .strip_prefix('.')
-        .map_or(0, |fraction| 1 + fraction.bytes().take_while(u8::is_ascii_digit).count());
+    let matches_form =
+        |(c, form): (u8, &u8)| if *form == b'0' { c.is_ascii_digit() } else { c == *form };
+    let fraction_length = match tail.strip_prefix('.') {
+        Some(digits) => 1 + digits.bytes().take_while(u8::is_ascii_digit).count(),
+        None => 0,
+    };
     let is_leap_second = head.ends_with("60");
-    if !head.bytes().zip(FORM).all(fits) || fraction == 1 || is_leap_second {
+    if !head.bytes().zip(FORM).all(matches_form) || fraction_length == 1 || is_leap_second {
         return None;
     }
-    let moment: DateTime = text[..FORM.len() + fraction].parse().ok()?;
-    let east = match &tail.as_bytes()[fraction..] {
-        b"Z" => 0,
+
+    let moment: DateTime = text[..FORM.len() + fraction_length].parse().ok()?;
+    let minutes_east = parse_utc_offset(&tail.as_bytes()[fraction_length..])?;
+    later(moment, -minutes_east * 60 * SECOND).ok()
+}
+
+/// Parses `Z` or `+02:00` to minutes east of UTC.
+fn parse_utc_offset(zone: &[u8]) -> Option<i64> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(10).map(i64::from);
+    match zone {
+        b"Z" => Some(0),
         [sign @ (b'+' | b'-'), h1, h2, b':', m1, m2] => {
-            let digits = [h1, h2, m1, m2].map(|c| i64::from(*c) - 48);
-            let [h1, h2, m1, m2] = digits;
-            let minutes = (h1 * 10 + h2) * 60 + m1 * 10 + m2;
-            let is_number = digits.iter().all(|digit| (0..10).contains(digit));
-            is_number.then_some(if *sign == b'-' { -minutes } else { minutes })?
+            let hours = digit(h1)? * 10 + digit(h2)?;
+            let minutes = hours * 60 + digit(m1)? * 10 + digit(m2)?;
+            Some(if *sign == b'-' { -minutes } else { minutes })
         }
-        _ => return None,
-    };
-    later(moment, -east * 60 * SECOND).ok()
+        _ => None,
+    }
 }
 
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
@@ -83,9 +91,11 @@ fn time_zone(name: &str) -> Result<TimeZone, Error> {
         let hours = number(hours)?;
         let minutes = number(minutes)?;
         let minutes = if name.starts_with('-') { -minutes } else { minutes };
+
         let seconds = hours.saturating_mul(3600).saturating_add(minutes.saturating_mul(60));
         let offset = Offset::from_seconds(seconds).map_err(|_| Error::from("invalid time zone"))?;
         return Ok(TimeZone::fixed(offset));
     }
+
     knarr_cron_core::time_zone(name).ok_or_else(|| format!("unknown time zone {name}").into())
 }

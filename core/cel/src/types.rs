@@ -161,6 +161,7 @@ impl Type {
             Type::Duration,
             Type::Timestamp,
         ];
+
         let plain = NAMED.into_iter().find(|candidate| candidate.name() == name);
         plain.or_else(|| match name {
             "list" => Some(Self::list(Self::Dyn)),
@@ -193,6 +194,7 @@ impl Type {
     pub(crate) fn read(text: &str) -> (Self, &str) {
         let end = text.find(['(', ')', ',']).unwrap_or(text.len());
         let (name, mut rest) = text.split_at(end);
+
         let mut parts = Vec::new();
         if rest.starts_with('(') {
             while !rest.starts_with(')') {
@@ -202,8 +204,9 @@ impl Type {
             }
             rest = &rest[1..];
         }
+
         let generic = |generic, parts: Vec<Self>| Self::generic(generic, parts);
-        let read = match name.trim() {
+        let ty = match name.trim() {
             "list" => generic(Generic::List, parts),
             "map" => generic(Generic::Map, parts),
             "optional" => generic(Generic::Optional, parts),
@@ -214,7 +217,7 @@ impl Type {
             name if name.len() == 1 => Self::Param(name.as_bytes()[0].into()),
             name => Self::named(name).unwrap_or_else(|| Self::object(name)),
         };
-        (read, rest)
+        (ty, rest)
     }
 }
 

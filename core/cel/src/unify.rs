@@ -46,6 +46,7 @@ impl Substitution {
         if self.is_exhausted() {
             return true;
         }
+
         if let Type::Variable(variable) = from {
             match self.bind(to, *variable) {
                 Some(fits) => return fits,
@@ -56,6 +57,7 @@ impl Substitution {
         if let Type::Variable(variable) = to {
             return self.bind(from, *variable).unwrap_or(false);
         }
+
         match (to, from) {
             (Type::Dyn | Type::Error, _) | (_, Type::Dyn | Type::Error) => true,
             (Type::Null, other) | (other, Type::Null) => is_nullable(other),
@@ -74,12 +76,14 @@ impl Substitution {
         let Some(bound) = self.bound[variable].clone() else {
             return (!self.refers(to, variable)).then(|| self.set(variable, to.clone()));
         };
+
         if *to == bound {
             return Some(true);
         }
         if !self.fit(to, &bound) {
             return Some(false);
         }
+
         let general = if is_as_general(to, &bound) { to.clone() } else { bound };
         if !self.refers(&general, variable) {
             self.set(variable, general);

@@ -56,16 +56,19 @@ fn read(text: &str) -> Result<Url, String> {
     if text.is_empty() {
         return Err("empty url".into());
     }
+
     let (scheme, rest) = scheme(text)?;
     let rest = rest.split('#').next().unwrap_or_default();
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let mut url = Url { scheme: scheme.to_lowercase(), query: query.into(), ..Url::default() };
+
     if !rest.starts_with('/') {
         return match scheme {
             "" => Err("invalid URI for request".into()),
             _ => Ok(url),
         };
     }
+
     let authority = rest.strip_prefix("//").filter(|_| !scheme.is_empty());
     let path = match authority {
         None => rest,
@@ -93,15 +96,16 @@ fn scheme(text: &str) -> Result<(&str, &str), String> {
 fn host(text: &str) -> Result<String, String> {
     let port = match text.strip_prefix('[') {
         Some(rest) => rest.split_once(']').ok_or("missing ']' in host")?.1,
-        None => text.find(':').map_or("", |at| &text[at..]),
+        None => text.find(':').map_or("", |offset| &text[offset..]),
     };
     let is_port =
         port.is_empty() || port.starts_with(':') && port[1..].bytes().all(|c| c.is_ascii_digit());
     if !is_port {
         return Err(format!("invalid port {port:?} after host"));
     }
+
     match text.find([' ', '<', '>', '"', '\\', '^', '`', '{', '|', '}']) {
-        Some(at) => Err(format!("invalid character {:?} in host name", &text[at..=at])),
+        Some(offset) => Err(format!("invalid character {:?} in host name", &text[offset..=offset])),
         None => unescape(text),
     }
 }

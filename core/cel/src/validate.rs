@@ -46,6 +46,7 @@ impl Validator<'_> {
             }
             _ => {}
         }
+
         expr.children().into_iter().for_each(|child| self.visit(child, is_format));
     }
 
@@ -63,20 +64,22 @@ impl Validator<'_> {
     }
 
     fn arguments(&mut self, expr: &Expr, call: &Call) {
-        let own = call.args.get(usize::from(call.member));
-        let literal = own.and_then(Expr::as_literal);
-        let is_wrong = match (&*call.name, call.function.map(|function| function.run), literal) {
+        let argument = call.args.get(usize::from(call.member));
+        let literal = argument.and_then(Expr::as_literal);
+
+        let is_invalid = match (&*call.name, call.function.map(|function| function.run), literal) {
             ("duration" | "timestamp", Some(Run::Plain(run)), Some(value)) => {
                 run(core::slice::from_ref(value)).is_err()
             }
             ("matches", _, Some(Value::String(pattern))) => go_regex(pattern).is_err(),
             _ => false,
         };
-        if let Some(own) = own.filter(|_| is_wrong) {
-            self.report(own, format!("invalid {} argument", call.name));
+        if let Some(argument) = argument.filter(|_| is_invalid) {
+            self.report(argument, format!("invalid {} argument", call.name));
         }
-        if let ("format", Some(own)) = (&*call.name, own) {
-            self.format(expr, &call.args[0], own);
+
+        if let ("format", Some(argument)) = (&*call.name, argument) {
+            self.format(expr, &call.args[0], argument);
         }
     }
 

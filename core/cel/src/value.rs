@@ -357,12 +357,11 @@ impl PartialEq for List {
         match &self.merge {
             Merge::Atomic => self.items == other.items,
             _ => {
-                let places = self.places();
-                let place = |item| places.get(&self.identity(item));
-                other
-                    .items
-                    .iter()
-                    .all(|item| place(item).is_some_and(|at| self.items[*at] == *item))
+                let positions = self.places();
+                let position_of = |item| positions.get(&self.identity(item));
+                other.items.iter().all(|item| {
+                    position_of(item).is_some_and(|position| self.items[*position] == *item)
+                })
             }
         }
     }
@@ -392,12 +391,13 @@ impl List {
             self.items.extend_from_slice(&other.items);
             return;
         }
-        let mut places = self.places();
+
+        let mut positions = self.places();
         for item in &other.items {
-            match places.entry(self.identity(item)) {
-                Entry::Occupied(place) => self.items[*place.get()] = item.clone(),
-                Entry::Vacant(place) => {
-                    place.insert(self.items.len());
+            match positions.entry(self.identity(item)) {
+                Entry::Occupied(entry) => self.items[*entry.get()] = item.clone(),
+                Entry::Vacant(entry) => {
+                    entry.insert(self.items.len());
                     self.items.push(item.clone());
                 }
             }
@@ -445,6 +445,7 @@ pub(crate) fn general(value: f64) -> String {
     if value.is_infinite() {
         return (if value > 0.0 { "+Inf" } else { "-Inf" }).into();
     }
+
     let scientific = format!("{value:e}");
     let (digits, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
     match exponent.parse::<i32>().unwrap_or(0) {

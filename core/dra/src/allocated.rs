@@ -64,6 +64,7 @@ impl AllocatedState {
                         *held = &*held - amount;
                     }
                 }
+
                 if shares.count == 0 {
                     self.shared.remove(&device);
                 }

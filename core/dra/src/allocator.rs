@@ -93,16 +93,18 @@ impl<'a> Allocator<'a> {
         let mut steps = Steps(steps);
         let data = claims.iter().map(|claim| self.claim(claim, &pools, node, &mut steps));
         let mut data = data.collect::<Result<Vec<ClaimData<'a>>, AllocationError>>()?;
+
         let has_invalid = pools.iter().any(|pool| pool.state == PoolState::Invalid);
         let search = Search::new(self, node, pools, &mut data);
         let chosen = match search.run(&mut steps)? {
             Some(chosen) => chosen,
             None if has_invalid => {
-                let why = "invalid resource pools were encountered";
-                return Err(AllocationError::Node(why.into()));
+                let message = "invalid resource pools were encountered";
+                return Err(AllocationError::Node(message.into()));
             }
             None => return Err(AllocationError::NotFound),
         };
+
         let results = data.iter().zip(&chosen);
         Ok(results.map(|(claim, chosen)| allocation(claim, chosen, node, share_id)).collect())
     }
@@ -122,13 +124,15 @@ impl<'a> Allocator<'a> {
                 return Err(format!("claim {claim}, request {name}: unknown request type").into());
             }
             let alternatives = request.alternatives.iter();
-            let data = alternatives.map(|one| self.request((claim, one), pools, node, steps));
+            let data = alternatives
+                .map(|alternative| self.request((claim, alternative), pools, node, steps));
             requests.push(data.collect::<Result<Vec<_>, _>>()?);
         }
-        let fewest = |alternatives: &Vec<RequestData<'_>>| {
+
+        let min_devices = |alternatives: &Vec<RequestData<'_>>| {
             alternatives.iter().map(|request| request.num_devices).min().unwrap_or_default()
         };
-        let count = requests.iter().map(fewest).fold(0, usize::saturating_add);
+        let count = requests.iter().map(min_devices).fold(0, usize::saturating_add);
         if count > MAX_RESULTS {
             return Err(format!(
                 "claim {}: number of requested devices {count} exceeds the claim limit of \
@@ -137,10 +141,11 @@ impl<'a> Allocator<'a> {
             )
             .into());
         }
-        let constraints = claim.devices.constraints.iter().enumerate().map(|(at, fields)| {
+
+        let constraints = claim.devices.constraints.iter().enumerate().map(|(index, fields)| {
             let unknown = "empty constraint (unsupported constraint type?)";
-            let why = || format!("claim {}, constraint #{at}: {unknown}", claim.key());
-            Constraint::new(fields).ok_or_else(why)
+            let error = || format!("claim {}, constraint #{index}: {unknown}", claim.key());
+            Constraint::new(fields).ok_or_else(error)
         });
         Ok(ClaimData { claim, requests, constraints: constraints.collect::<Result<_, _>>()? })
     }
@@ -152,28 +157,32 @@ impl<'a> Allocator<'a> {
         node: &Node<'_>,
         steps: &mut Steps<'_>,
     ) -> Result<RequestData<'a>, AllocationError> {
-        let short = request.name.rsplit('/').next().unwrap_or_default();
-        let at = || format!("claim {}, request {short}", claim.key());
-        if let Some(unknown) = request.selectors.iter().position(|one| one.expression.is_none()) {
-            let why = "CEL expression empty (unsupported selector type?)";
-            return Err(format!("{}, selector #{unknown}: {why}", at()).into());
+        let short_name = request.name.rsplit('/').next().unwrap_or_default();
+        let context = || format!("claim {}, request {short_name}", claim.key());
+        if let Some(index) =
+            request.selectors.iter().position(|selector| selector.expression.is_none())
+        {
+            let problem = "CEL expression empty (unsupported selector type?)";
+            return Err(format!("{}, selector #{index}: {problem}", context()).into());
         }
+
         let class = &*request.device_class_name;
         let class = match self.classes.get(class) {
             Some(class) => class,
             None if class.is_empty() => {
-                let why = "missing device class name (unsupported request type?)";
-                return Err(format!("{}: {why}", at()).into());
+                let problem = "missing device class name (unsupported request type?)";
+                return Err(format!("{}: {problem}", context()).into());
             }
             None => {
                 return Err(format!(
                     "{}: could not retrieve device class {class}: deviceclass.resource.k8s.io \
                      {class:?} not found",
-                    at()
+                    context()
                 )
                 .into());
             }
         };
+
         let mut data = RequestData { request, class, num_devices: 0, all: None };
         match &*request.allocation_mode {
             "ExactCount" => data.num_devices = usize::try_from(request.count).unwrap_or_default(),
@@ -183,14 +192,20 @@ impl<'a> Allocator<'a> {
                         PoolState::Invalid => "invalid",
                         _ => "being updated",
                     };
-                    let why = "asks for all devices, but resource pool";
-                    return Err(format!("{}: {why} {} is currently {state}", at(), pool.id).into());
+                    let problem = "asks for all devices, but resource pool";
+                    return Err(format!(
+                        "{}: {problem} {} is currently {state}",
+                        context(),
+                        pool.id
+                    )
+                    .into());
                 }
-                let all = self.all_devices((claim, &data), pools, node, steps)?;
-                data.num_devices = all.len();
-                data.all = Some(all);
+
+                let devices = self.all_devices((claim, &data), pools, node, steps)?;
+                data.num_devices = devices.len();
+                data.all = Some(devices);
             }
-            mode => return Err(format!("{}: unsupported count mode {mode}", at()).into()),
+            mode => return Err(format!("{}: unsupported count mode {mode}", context()).into()),
         }
         Ok(data)
     }
@@ -203,23 +218,22 @@ impl<'a> Allocator<'a> {
         node: &Node<'_>,
         steps: &mut Steps<'_>,
     ) -> Result<Vec<Candidate<'a>>, AllocationError> {
-        let mut all = Vec::new();
-        for (pool, slice) in pools
-            .iter()
-            .enumerate()
-            .flat_map(|(at, pool)| pool.slices.iter().map(move |slice| (at, *slice)))
-        {
-            for device in &slice.devices {
-                let candidate = Candidate { device, slice, pool };
-                let taken: Vec<_> = self.allocated.consumed(&device.id).into_iter().collect();
-                if is_selectable(claim, data, &candidate, node, steps)?
-                    && capacity::fits(data.request.capacities(), device, &taken)
-                {
-                    all.push(candidate);
+        let mut candidates = Vec::new();
+        for (pool_index, pool) in pools.iter().enumerate() {
+            for &slice in &pool.slices {
+                for device in &slice.devices {
+                    let candidate = Candidate { device, slice, pool: pool_index };
+                    let consumed: Vec<_> =
+                        self.allocated.consumed(&device.id).into_iter().collect();
+                    if is_selectable(claim, data, &candidate, node, steps)?
+                        && capacity::fits(data.request.capacities(), device, &consumed)
+                    {
+                        candidates.push(candidate);
+                    }
                 }
             }
         }
-        Ok(all)
+        Ok(candidates)
     }
 }
 
@@ -233,19 +247,21 @@ pub(crate) fn is_selectable(
 ) -> Result<bool, AllocationError> {
     let Candidate { device, slice, .. } = candidate;
     for (is_class, selectors) in [(true, &data.class.selectors), (false, &data.request.selectors)] {
-        for (at, selector) in selectors.iter().enumerate() {
+        for (index, selector) in selectors.iter().enumerate() {
             let mut cost = 0;
             let matches = selector.matches(device, &mut cost);
             steps.spend(cost)?;
-            let matches = matches.map_err(|why| match is_class {
-                true => format!("class {}: selector #{at}: {why}", data.class.name),
-                false => format!("claim {}: selector #{at}: {why}", claim.key()),
+
+            let matches = matches.map_err(|error| match is_class {
+                true => format!("class {}: selector #{index}: {error}", data.class.name),
+                false => format!("claim {}: selector #{index}: {error}", claim.key()),
             });
             if !matches? {
                 return Ok(false);
             }
         }
     }
+
     let is_per_device = matches!(slice.nodes, NodeSelection::PerDevice);
     Ok(!is_per_device || device.nodes.matches(node))
 }

@@ -30,20 +30,21 @@ pub(crate) fn fits(requests: &Requests, device: &Device, taken: &[&Capacities]) 
 }
 
 /// The amount actually allocated for a requested amount, under the device's request policy.
-fn share(wanted: Option<&Quantity>, capacity: &DeviceCapacity) -> Quantity {
+fn share(requested: Option<&Quantity>, capacity: &DeviceCapacity) -> Quantity {
     let policy = capacity.request_policy.as_ref();
-    let Some(wanted) = wanted else {
+    let Some(requested) = requested else {
         let default = policy.and_then(|policy| policy.default.as_ref());
         return default.unwrap_or(&capacity.value).clone();
     };
+
     match policy {
         Some(RequestPolicy { valid_range: Some(range), .. }) if range.min.is_some() => {
-            range.round_up(wanted)
+            range.round_up(requested)
         }
         Some(RequestPolicy { valid_values, .. }) => {
-            valid_values.iter().find(|value| wanted <= value).unwrap_or(wanted).clone()
+            valid_values.iter().find(|value| requested <= value).unwrap_or(requested).clone()
         }
-        None => wanted.clone(),
+        None => requested.clone(),
     }
 }
 

@@ -337,6 +337,7 @@ impl From<ClaimObject> for ResourceClaim {
         let controller = metadata.owner_references.into_iter().find(|owner| owner.controller);
         let is_extended = metadata.annotations.get(EXTENDED_CLAIM_ANNOTATION);
         let is_extended = is_extended.is_some_and(|value| **value == *"true");
+
         Self {
             namespace: metadata.namespace,
             name: metadata.name,
@@ -375,19 +376,23 @@ impl ResourceClaim {
         let mut readiness = Readiness::Ready;
         for result in results.filter(|result| !result.binding_conditions.is_empty()) {
             let id = [&result.driver, &result.pool, &result.device];
-            let status = self.device_statuses.iter();
-            let status = status.clone().find(|one| [&one.driver, &one.pool, &one.device] == id);
-            let holds = |kind: &str| {
-                let mut all = status.into_iter().flat_map(|status| &status.conditions);
-                all.find(|condition| *condition.kind == *kind && *condition.status == *"True")
+            let mut statuses = self.device_statuses.iter();
+            let status = statuses.find(|it| [&it.driver, &it.pool, &it.device] == id);
+            let true_condition = |kind: &str| {
+                let mut conditions = status.into_iter().flat_map(|status| &status.conditions);
+                conditions
+                    .find(|condition| *condition.kind == *kind && *condition.status == *"True")
             };
-            if let Some(failure) = result.binding_failure_conditions.iter().find_map(|k| holds(k)) {
+
+            if let Some(failure) =
+                result.binding_failure_conditions.iter().find_map(|k| true_condition(k))
+            {
                 return Readiness::Failed(format!(
                     "device binding failed: claim={}, reason={}, message={:?}",
                     self.name, failure.reason, failure.message
                 ));
             }
-            if !result.binding_conditions.iter().all(|kind| holds(kind).is_some()) {
+            if !result.binding_conditions.iter().all(|kind| true_condition(kind).is_some()) {
                 readiness = Readiness::Waiting;
             }
         }

@@ -33,7 +33,8 @@ impl<'a> Constraint<'a> {
     fn applies_to(&self, request: &str) -> bool {
         let base = request.split_once('/').map_or(request, |(base, _)| base);
         let mut requests = self.fields.requests.iter();
-        self.fields.requests.is_empty() || requests.any(|own| **own == *request || **own == *base)
+        self.fields.requests.is_empty()
+            || requests.any(|name| **name == *request || **name == *base)
     }
 
     /// Adds a device if it satisfies the constraint.
@@ -41,14 +42,16 @@ impl<'a> Constraint<'a> {
         if !self.applies_to(request) {
             return true;
         }
-        let (name, is_match) = match &self.fields.match_attribute {
+
+        let (name, must_match) = match &self.fields.match_attribute {
             Some(name) => (Some(name), true),
             None => (self.fields.distinct_attribute.as_ref(), false),
         };
         let Some(attribute) = name.and_then(|name| lookup(device, name)) else { return false };
-        let is_known = *attribute != Attribute::Unsupported || self.chosen.is_empty();
+
+        let is_comparable = *attribute != Attribute::Unsupported || self.chosen.is_empty();
         let mut others = self.chosen.iter();
-        let fits = is_known && others.all(|other| (*other == attribute) == is_match);
+        let fits = is_comparable && others.all(|other| (*other == attribute) == must_match);
         if fits {
             self.chosen.push(attribute);
         }

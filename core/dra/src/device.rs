@@ -320,6 +320,7 @@ impl From<SliceObject> for ResourceSlice {
             nodes: object.nodes.into(),
             variable: Once::new(),
         };
+
         Self {
             name: metadata.name.into(),
             generation: spec.pool.generation,

@@ -71,38 +71,52 @@ impl ExtendedClaim {
     }
 
     fn add(&mut self, containers: &[ExtendedRequests], resource: &str, class: &str) {
-        let wanting = containers.iter().filter_map(|container| {
-            let (at, count) = container.resources.get(resource).filter(|(_, count)| *count > 0)?;
-            Some((container, format!("container-{}-request-{at}", container.index), *count))
+        let requests = containers.iter().filter_map(|container| {
+            let (position, count) =
+                container.resources.get(resource).filter(|(_, count)| *count > 0)?;
+            Some((container, format!("container-{}-request-{position}", container.index), *count))
         });
-        let (short, long): (Vec<_>, Vec<_>) = wanting.partition(|(one, ..)| one.is_short_lived);
+        let (short_lived, long_lived): (Vec<_>, Vec<_>) =
+            requests.partition(|(other, ..)| other.is_short_lived);
+
         // The extra request that init containers share when the other containers' devices are too
         // few.
         let mut extra: Option<(&str, i64)> = None;
         let mut uses: Vec<(&str, Option<&str>)> = Vec::new();
-        uses.extend(long.iter().map(|(container, name, _)| (&*container.container, Some(&**name))));
-        for (container, name, count) in &short {
+        uses.extend(
+            long_lived.iter().map(|(container, name, _)| (&*container.container, Some(&**name))),
+        );
+
+        // An init container first reuses the devices of long-running containers that start after
+        // it.
+        for (container, name, count) in &short_lived {
             let mut missing = *count;
-            for (_, later, has) in long.iter().filter(|(one, ..)| one.index >= container.index) {
+            for (_, later_request, later_count) in
+                long_lived.iter().filter(|(other, ..)| other.index >= container.index)
+            {
                 if missing > 0 {
-                    uses.push((&container.container, Some(later)));
-                    missing -= has;
+                    uses.push((&container.container, Some(later_request)));
+                    missing -= later_count;
                 }
             }
+
             if missing > 0 {
                 uses.push((&container.container, None));
-                extra = extra.filter(|(_, most)| *most >= missing).or(Some((name, missing)));
+                if extra.is_none_or(|(_, extra_count)| extra_count < missing) {
+                    extra = Some((name.as_str(), missing));
+                }
             }
         }
-        let shared = extra.map(|(name, _)| name);
-        let long = long.iter().map(|(_, name, count)| (&**name, *count));
-        self.requests.extend(extra.into_iter().chain(long).map(|(name, count)| {
+
+        let extra_name = extra.map(|(name, _)| name);
+        let long_lived = long_lived.iter().map(|(_, name, count)| (&**name, *count));
+        self.requests.extend(extra.into_iter().chain(long_lived).map(|(name, count)| {
             json!({"name": name, "exactly": {"deviceClassName": class,
                 "allocationMode": "ExactCount", "count": count}})
         }));
         self.mappings.extend(uses.into_iter().map(|(container, request)| {
             json!({"containerName": container, "resourceName": resource,
-                "requestName": request.or(shared)})
+                "requestName": request.or(extra_name)})
         }));
     }
 }
@@ -127,6 +141,7 @@ mod tests {
             container("b", 4, false, 2),
         ];
         let claim = ExtendedClaim::new(&containers, &[("example.com/gpu", "gpu")].into());
+
         let count =
             |request: &Value| (request["name"].clone(), request["exactly"]["count"].clone());
         let requests: Vec<_> = claim.requests.iter().map(count).collect();
@@ -138,14 +153,16 @@ mod tests {
                 ["container-4-request-1", 2]
             ])
         );
-        let used = |of: &str| -> Vec<&str> {
-            let own = claim.mappings.iter().filter(|mapping| mapping["containerName"] == of);
-            own.filter_map(|mapping| mapping["requestName"].as_str()).collect()
+
+        let used = |name: &str| -> Vec<&str> {
+            let mappings = claim.mappings.iter().filter(|mapping| mapping["containerName"] == name);
+            mappings.filter_map(|mapping| mapping["requestName"].as_str()).collect()
         };
         assert_eq!(used("small"), ["container-3-request-1"]);
-        let all = ["container-3-request-1", "container-4-request-1", "container-2-request-1"];
-        assert_eq!(used("large"), all);
-        assert_eq!(used("larger"), all);
+        let all_requests =
+            ["container-3-request-1", "container-4-request-1", "container-2-request-1"];
+        assert_eq!(used("large"), all_requests);
+        assert_eq!(used("larger"), all_requests);
         assert_eq!(used("b"), ["container-4-request-1"]);
     }
 
@@ -162,10 +179,11 @@ mod tests {
             class("c", "2026-01-02T00:00:00Z", "example.com/gpu"),
         ]
         .into();
-        let of = |resource| class_of_resource(&classes, resource).map(|class| &*class.name);
-        assert_eq!(of("example.com/gpu"), Some("b"));
-        assert_eq!(of("deviceclass.resource.kubernetes.io/a"), Some("a"));
-        assert_eq!(of("example.com/nic"), None);
+
+        let class_of = |resource| class_of_resource(&classes, resource).map(|class| &*class.name);
+        assert_eq!(class_of("example.com/gpu"), Some("b"));
+        assert_eq!(class_of("deviceclass.resource.kubernetes.io/a"), Some("a"));
+        assert_eq!(class_of("example.com/nic"), None);
         assert!(!is_extended_resource("cpu") && !is_extended_resource("kubernetes.io/x"));
     }
 }

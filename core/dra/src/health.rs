@@ -56,21 +56,24 @@ impl HealthInfo {
         devices: impl IntoIterator<Item = (DeviceKey, DeviceHealth)>,
         now: Duration,
     ) -> BTreeSet<DeviceKey> {
-        let known = self.0.entry(driver.to_owned()).or_default();
+        let reports = self.0.entry(driver.to_owned()).or_default();
         let mut changed = BTreeSet::new();
         for (key, mut device) in devices.into_iter().take(MAX_DEVICES) {
             if device.message.len() > MAX_MESSAGE {
                 let end = device.message.floor_char_boundary(MAX_MESSAGE - 3);
                 device.message = format!("{}...", &device.message[..end]);
             }
-            let before = known.insert(key.clone(), (device.clone(), now));
-            if before.is_none_or(|(before, _)| before != device) {
+
+            let previous = reports.insert(key.clone(), (device.clone(), now));
+            if previous.is_none_or(|(previous, _)| previous != device) {
                 changed.insert(key);
             }
         }
+
         // A device that is no longer reported becomes unknown after its timeout.
-        let old = known.extract_if(.., |_, (device, told)| is_old(device, *told, now));
-        changed.extend(old.map(|(key, _)| key));
+        let expired =
+            reports.extract_if(.., |_, (device, reported_at)| is_old(device, *reported_at, now));
+        changed.extend(expired.map(|(key, _)| key));
         changed
     }
 
@@ -81,8 +84,8 @@ impl HealthInfo {
 
     fn get(&self, device: &PreparedDevice, now: Duration) -> DeviceHealth {
         let key = (device.pool.clone(), device.device.clone());
-        let known = self.0.get(&device.driver).and_then(|own| own.get(&key));
-        let fresh = known.filter(|(device, told)| !is_old(device, *told, now));
+        let report = self.0.get(&device.driver).and_then(|reports| reports.get(&key));
+        let fresh = report.filter(|(device, reported_at)| !is_old(device, *reported_at, now));
         fresh.map(|(device, _)| device.clone()).unwrap_or_default()
     }
 
@@ -94,19 +97,25 @@ impl HealthInfo {
         uses: impl IntoIterator<Item = (&'a str, &'a str)>,
         now: Duration,
     ) -> Vec<Value> {
-        let of_claim = |(claim, request): (&str, &str)| {
+        let mut statuses = Vec::new();
+        for (claim, request) in uses {
+            let Some(devices) = prepared.get(claim) else { continue };
             let base = request.split('/').next().unwrap_or_default();
-            let devices = prepared.get(claim)?.iter().filter(|device| device.is_for(base));
-            let resources: BTreeMap<String, Value> =
+            let devices = devices.iter().filter(|device| device.is_for(base));
+            let by_id: BTreeMap<String, Value> =
                 devices.map(|device| self.shown(device, now)).collect();
+            if by_id.is_empty() {
+                continue;
+            }
+
             let name = match request {
                 "" => format!("claim:{claim}"),
                 request => format!("claim:{claim}/{request}"),
             };
-            let resources: Vec<Value> = resources.into_values().collect();
-            (!resources.is_empty()).then(|| json!({"name": name, "resources": resources}))
-        };
-        uses.into_iter().filter_map(of_claim).collect()
+            let resources: Vec<Value> = by_id.into_values().collect();
+            statuses.push(json!({"name": name, "resources": resources}));
+        }
+        statuses
     }
 
     fn shown(&self, device: &PreparedDevice, now: Duration) -> (String, Value) {
@@ -122,8 +131,8 @@ impl HealthInfo {
     }
 }
 
-fn is_old(device: &DeviceHealth, told: Duration, now: Duration) -> bool {
-    now.saturating_sub(told) > device.timeout.unwrap_or(DEFAULT_TIMEOUT)
+fn is_old(device: &DeviceHealth, reported_at: Duration, now: Duration) -> bool {
+    now.saturating_sub(reported_at) > device.timeout.unwrap_or(DEFAULT_TIMEOUT)
 }
 
 #[cfg(test)]
@@ -152,6 +161,7 @@ mod tests {
         };
         let devices = [device("one", "big", &["example.com/gpu=1"]), device("two", "small", &[])];
         let prepared = [("gpus".to_owned(), devices.to_vec())].into();
+
         let mut health = HealthInfo::default();
         let at = Duration::from_secs;
         let new = [
@@ -161,6 +171,7 @@ mod tests {
         let changed = health.update("gpu.example.com", new.clone(), at(0));
         assert_eq!(changed, [key("one"), key("two")].into());
         assert!(health.update("gpu.example.com", new, at(1)).is_empty(), "nothing new");
+
         let shown = |health: &HealthInfo, request, now| {
             health.of_container(&prepared, [("gpus", request)], at(now))
         };
@@ -169,10 +180,12 @@ mod tests {
         let one = json!({"resourceID": "example.com/gpu=1", "health": "Healthy"});
         let expected = json!([{"name": "claim:gpus", "resources": [one, two]}]);
         assert_eq!(Value::from(shown(&health, "", 31)), expected);
+
         let expected = json!([{"name": "claim:gpus/small", "resources": [two]}]);
         assert_eq!(Value::from(shown(&health, "small", 31)), expected);
         assert_eq!(shown(&health, "big", 32)[0]["resources"][0]["health"], "Unknown", "too old");
         assert!(health.of_container(&prepared, [("other", "")], at(0)).is_empty());
+
         assert_eq!(health.clear("gpu.example.com").len(), 2);
         assert_eq!(shown(&health, "big", 2)[0]["resources"][0]["health"], "Unknown");
     }

@@ -35,17 +35,15 @@ pub fn claim_names(pod: &Value) -> impl Iterator<Item = (&str, ClaimName<'_>)> {
         if let Some(given) = claim["resourceClaimName"].as_str() {
             return (name, ClaimName::Given(given));
         }
+
         let mut statuses = pod["status"]["resourceClaimStatuses"].as_array().into_iter().flatten();
         let status = statuses.find(|status| status["name"] == claim["name"]);
-        let generated = status.map(|status| status["resourceClaimName"].as_str());
-        (
-            name,
-            match generated {
-                Some(Some(generated)) => ClaimName::Generated(generated),
-                Some(None) => ClaimName::Nothing,
-                None => ClaimName::Pending,
-            },
-        )
+        let claim_name = match status.map(|status| status["resourceClaimName"].as_str()) {
+            Some(Some(generated)) => ClaimName::Generated(generated),
+            Some(None) => ClaimName::Nothing,
+            None => ClaimName::Pending,
+        };
+        (name, claim_name)
     })
 }
 
@@ -82,25 +80,31 @@ pub fn drivers_to_prepare(
     claim: &Value,
     is_generated: bool,
 ) -> Result<BTreeSet<String>, String> {
-    let word = |of: &Value, key: &str| -> String {
-        of["metadata"][key].as_str().unwrap_or_default().to_owned()
+    let metadata = |object: &Value, key: &str| -> String {
+        object["metadata"][key].as_str().unwrap_or_default().to_owned()
     };
-    let name = word(claim, "name");
-    let uid = word(pod, "uid");
+    let name = metadata(claim, "name");
+    let uid = metadata(pod, "uid");
+
     if is_generated {
         let mut owners = claim["metadata"]["ownerReferences"].as_array().into_iter().flatten();
         let controller = owners.find(|owner| owner["controller"] == true);
         let controller = controller.and_then(|owner| owner["uid"].as_str());
-        is_for_pod((&word(pod, "namespace"), &word(pod, "name"), &uid), (&name, controller))?;
+        is_for_pod(
+            (&metadata(pod, "namespace"), &metadata(pod, "name"), &uid),
+            (&name, controller),
+        )?;
     }
-    let mut users = claim["status"]["reservedFor"].as_array().into_iter().flatten();
-    if !users.any(|user| user["uid"] == *uid) {
+
+    let mut consumers = claim["status"]["reservedFor"].as_array().into_iter().flatten();
+    if !consumers.any(|consumer| consumer["uid"] == *uid) {
         return Err(format!(
             "pod {} ({uid}) is not allowed to use ResourceClaim {name} ({})",
-            word(pod, "name"),
-            word(claim, "uid")
+            metadata(pod, "name"),
+            metadata(claim, "uid")
         ));
     }
+
     let allocation = &claim["status"]["allocation"];
     if allocation.is_null() {
         return Err(format!("ResourceClaim {name}: not allocated"));
@@ -129,8 +133,8 @@ pub struct PreparedDevice {
 impl PreparedDevice {
     /// Whether the device was allocated for a request. An empty name matches any request.
     pub(crate) fn is_for(&self, request: &str) -> bool {
-        let own = &self.requests;
-        request.is_empty() || own.is_empty() || own.iter().any(|one| one == request)
+        let requests = &self.requests;
+        request.is_empty() || requests.is_empty() || requests.iter().any(|it| it == request)
     }
 }
 
@@ -167,12 +171,14 @@ mod tests {
                 "reservedFor": [{"uid": "u1"}]
             }
         });
+
         let drivers = drivers_to_prepare(&pod, &claim, false).unwrap();
         assert_eq!(drivers.into_iter().collect::<Vec<_>>(), ["a", "b"]);
         assert_eq!(
             drivers_to_prepare(&pod, &claim, true).unwrap_err(),
             "ResourceClaim ml/gpu was not created for Pod ml/train (Pod is not owner)"
         );
+
         claim["status"]["reservedFor"][0]["uid"] = "u2".into();
         assert_eq!(
             drivers_to_prepare(&pod, &claim, false).unwrap_err(),

@@ -60,19 +60,21 @@ pub(crate) fn gather<'a>(
 ) -> Vec<Pool<'a>> {
     let mut pools: BTreeMap<&PoolId, Vec<&ResourceSlice>> = BTreeMap::new();
     for slice in slices.near(node.name).filter(|slice| is_relevant(slice, node)) {
-        let known = pools.entry(&slice.pool).or_default();
-        let generation = known.first().map_or(i64::MIN, |first| first.generation);
+        let newest = pools.entry(&slice.pool).or_default();
+        let generation = newest.first().map_or(i64::MIN, |first| first.generation);
         if slice.generation > generation {
-            known.clear();
+            newest.clear();
         }
         if slice.generation >= generation {
-            known.push(slice);
+            newest.push(slice);
         }
     }
-    let pools = pools.into_iter().filter_map(|(id, mut near)| {
-        near.sort_unstable_by_key(|slice| &slice.name);
-        Pool::new(id, near, slices, allocated)
+
+    let pools = pools.into_iter().filter_map(|(id, mut node_slices)| {
+        node_slices.sort_unstable_by_key(|slice| &slice.name);
+        Pool::new(id, node_slices, slices, allocated)
     });
+
     let has_binding_conditions = |pool: &Pool<'_>| {
         let mut devices = pool.slices.iter().flat_map(|slice| &slice.devices);
         devices.any(|device| !device.fields.binding_conditions.is_empty())
@@ -86,26 +88,29 @@ impl<'a> Pool<'a> {
     /// `None` if the driver has moved to a generation without devices for the node.
     fn new(
         id: &'a PoolId,
-        near: Vec<&'a ResourceSlice>,
+        node_slices: Vec<&'a ResourceSlice>,
         slices: &'a ResourceSlices,
         allocated: &AllocatedState,
     ) -> Option<Self> {
-        let generation = near[0].generation;
-        let wanted = near[0].slice_count;
-        let mut all = near.clone();
-        if near.len() as i64 != wanted {
+        let generation = node_slices[0].generation;
+        let slice_count = node_slices[0].slice_count;
+        let mut pool_slices = node_slices.clone();
+        if node_slices.len() as i64 != slice_count {
             if slices.of_pool(id).any(|slice| slice.generation > generation) {
                 return None;
             }
-            all = slices.of_pool(id).filter(|slice| slice.generation == generation).collect();
+            pool_slices =
+                slices.of_pool(id).filter(|slice| slice.generation == generation).collect();
         }
+
         let unusable = |state| Pool { id, state, slices: Vec::new(), counters: BTreeMap::new() };
-        if all.len() as i64 != wanted {
+        if pool_slices.len() as i64 != slice_count {
             return Some(unusable(PoolState::Incomplete));
         }
-        let with_devices = near.into_iter().filter(|slice| slice.shared_counters.is_empty());
+
+        let with_devices = node_slices.into_iter().filter(|slice| slice.shared_counters.is_empty());
         let with_devices: Vec<_> = with_devices.collect();
-        Some(match counters(&all, allocated) {
+        Some(match counters(&pool_slices, allocated) {
             Some(counters) if has_unique_names(&with_devices) => {
                 Self { id, state: PoolState::Ready, slices: with_devices, counters }
             }
@@ -121,27 +126,32 @@ fn has_unique_names(slices: &[&ResourceSlice]) -> bool {
 
 /// The shared counters that remain after existing allocations. `None` if a set is duplicated, or a
 /// device consumes an unknown counter.
-fn counters<'a>(all: &[&'a ResourceSlice], allocated: &AllocatedState) -> Option<CounterSets<'a>> {
+fn counters<'a>(
+    slices: &[&'a ResourceSlice],
+    allocated: &AllocatedState,
+) -> Option<CounterSets<'a>> {
     let mut names = BTreeSet::<&Box<str>>::new();
-    let mut left = CounterSets::new();
-    for set in all.iter().flat_map(|slice| &slice.shared_counters) {
+    let mut remaining = CounterSets::new();
+    for set in slices.iter().flat_map(|slice| &slice.shared_counters) {
         if !names.insert(&set.name) {
             return None;
         }
-        left.extend(amounts(set).map(|(counter, amount)| (counter, amount.clone())));
+        remaining.extend(amounts(set).map(|(counter, amount)| (counter, amount.clone())));
     }
-    for device in all.iter().flat_map(|slice| &slice.devices) {
+
+    for device in slices.iter().flat_map(|slice| &slice.devices) {
         let consumed = &device.fields.consumes_counters;
         if !consumed.iter().all(|set| names.contains(&set.name)) {
             return None;
         }
+
         let is_used = !consumed.is_empty() && allocated.uses(&device.id);
         for (counter, amount) in consumption(device) {
-            let there = left.get_mut(&counter)?;
+            let available = remaining.get_mut(&counter)?;
             if is_used {
-                *there = &*there - amount;
+                *available = &*available - amount;
             }
         }
     }
-    Some(left)
+    Some(remaining)
 }

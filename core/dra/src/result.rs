@@ -19,8 +19,9 @@ pub(crate) fn allocation(
     node: &Node<'_>,
     share_id: &mut dyn FnMut() -> String,
 ) -> Value {
-    let results: Vec<Value> = chosen.iter().map(|one| result(claim, one, share_id)).collect();
+    let results: Vec<Value> = chosen.iter().map(|device| result(claim, device, share_id)).collect();
     let config = config(claim, chosen);
+
     let mut allocation = json!({"devices": {}});
     for (field, list) in [("results", results), ("config", config)] {
         if !list.is_empty() {
@@ -42,6 +43,7 @@ fn result(
     let device = chosen.candidate.device;
     let mut result = json!({"request": request.name, "driver": &*device.id.pool.driver,
         "pool": &*device.id.pool.pool, "device": &*device.id.device});
+
     if request.admin_access {
         result["adminAccess"] = true.into();
     }
@@ -56,6 +58,7 @@ fn result(
             result[field] = json!(conditions);
         }
     }
+
     if let Some(consumed) = &chosen.consumed {
         result["shareID"] = share_id().into();
         let amounts = consumed.iter().map(|(name, amount)| (name.to_string(), amount.to_string()));
@@ -79,28 +82,34 @@ fn configuration(source: &str, requests: &[impl AsRef<str>], config: &DeviceConf
 /// the claim's.
 fn config(claim: &ClaimData<'_>, chosen: &[Chosen<'_>]) -> Vec<Value> {
     let mut classes: Vec<(&[DeviceConfig], Vec<&str>)> = Vec::new();
-    let mut places: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut picked = Vec::new();
-    for (at, alternatives) in claim.requests.iter().enumerate() {
-        let of_request = chosen.iter().find(|chosen| chosen.request == at);
+    let mut class_indexes: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut request_names = Vec::new();
+
+    for (index, alternatives) in claim.requests.iter().enumerate() {
+        let of_request = chosen.iter().find(|chosen| chosen.request == index);
         let alternative = of_request.map_or(0, |chosen| chosen.alternative);
         let data = &alternatives[alternative];
         let name = &*data.request.name;
-        let place = *places.entry(&data.class.name).or_insert(classes.len());
-        match classes.get_mut(place) {
+
+        let class_index = *class_indexes.entry(&data.class.name).or_insert(classes.len());
+        match classes.get_mut(class_index) {
             Some((_, requests)) => requests.push(name),
             None => classes.push((&data.class.config, Vec::from([name]))),
         }
-        picked.push((&*claim.claim.devices.requests[at].name, name));
+        request_names.push((&*claim.claim.devices.requests[index].name, name));
     }
+
     let of_classes = classes.iter().flat_map(|(configs, requests)| {
         configs.iter().map(|config| configuration("FromClass", requests, config))
     });
     let of_claim = claim.claim.devices.config.iter().flat_map(|config| {
-        let names = |name: &str| config.requests.iter().any(|own| **own == *name);
-        let about = picked.iter().filter(|(request, full)| names(request) || names(full)).count();
+        let is_named = |name: &str| config.requests.iter().any(|it| **it == *name);
+        let named_count = request_names
+            .iter()
+            .filter(|(request, full)| is_named(request) || is_named(full))
+            .count();
         // As upstream, repeat the configuration once for each request that it names.
-        let times = if config.requests.is_empty() { 1 } else { about };
+        let times = if config.requests.is_empty() { 1 } else { named_count };
         (0..times).map(|_| configuration("FromClaim", &config.requests, config))
     });
     of_classes.chain(of_claim).collect()
@@ -116,11 +125,13 @@ fn node_selector(chosen: &[Chosen<'_>], node: &Node<'_>) -> Option<Value> {
             NodeSelection::PerDevice => &device.nodes,
             nodes => nodes,
         };
+
         let is_local = matches!(nodes, NodeSelection::Name(_)) || device.fields.binds_to_node;
         if is_local {
             let field = json!({"key": "metadata.name", "operator": "In", "values": [node.name]});
             return Some(json!({"nodeSelectorTerms": [{"matchFields": [field]}]}));
         }
+
         if let NodeSelection::Selector(selector) = nodes {
             let first = &selector.tree["nodeSelectorTerms"][0];
             for field in ["matchFields", "matchExpressions"] {
@@ -128,6 +139,7 @@ fn node_selector(chosen: &[Chosen<'_>], node: &Node<'_>) -> Option<Value> {
             }
         }
     }
+
     (term != json!({})).then(|| json!({"nodeSelectorTerms": [term]}))
 }
 

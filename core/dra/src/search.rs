@@ -123,11 +123,12 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
     ) -> Result<Option<Vec<Vec<Chosen<'a>>>>, AllocationError> {
         let mut choices = Vec::new();
         let mut step = Step::Forward(Position::default());
+
         loop {
             steps.spend(0)?;
             step = match step {
                 Step::Done => return Ok(Some(self.chosen)),
-                Step::Forward(at) => self.advance(at, &mut choices, steps)?,
+                Step::Forward(position) => self.advance(position, &mut choices, steps)?,
                 Step::Back(failure) => match choices.pop() {
                     None => return Ok(None),
                     Some(choice) => self.backtrack(choice, failure, &mut choices, steps)?,
@@ -138,37 +139,48 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
 
     fn advance(
         &mut self,
-        at: Position,
+        position: Position,
         choices: &mut Vec<Choice>,
         steps: &mut Steps<'_>,
     ) -> Result<Step, AllocationError> {
-        let Some(claim) = self.claims.get(at.claim) else { return Ok(Step::Done) };
-        let Some(alternatives) = claim.requests.get(at.request) else {
+        let Some(claim) = self.claims.get(position.claim) else { return Ok(Step::Done) };
+        let Some(alternatives) = claim.requests.get(position.request) else {
             choices.push(Choice::Claim);
-            return Ok(Step::Forward(Position { claim: at.claim + 1, ..Position::default() }));
+            return Ok(Step::Forward(Position {
+                claim: position.claim + 1,
+                ..Position::default()
+            }));
         };
-        let Some(alternative) = at.alternative else {
-            return Ok(self.alternative(at, 0, true, choices));
+        let Some(alternative) = position.alternative else {
+            return Ok(self.alternative(position, 0, true, choices));
         };
-        let RequestData { num_devices, all, .. } = &alternatives[alternative];
-        if all.as_ref().is_some_and(Vec::is_empty) {
+
+        let RequestData { num_devices, all: all_devices, .. } = &alternatives[alternative];
+        if all_devices.as_ref().is_some_and(Vec::is_empty) {
             return Ok(Step::Back(Failure::NoDevice));
         }
-        if at.device >= *num_devices {
-            let next = Position { request: at.request + 1, alternative: None, device: 0, ..at };
+        if position.device >= *num_devices {
+            let next = Position {
+                request: position.request + 1,
+                alternative: None,
+                device: 0,
+                ..position
+            };
             return Ok(Step::Forward(next));
         }
-        if self.chosen[at.claim].len() + num_devices - at.device > MAX_RESULTS {
+        if self.chosen[position.claim].len() + num_devices - position.device > MAX_RESULTS {
             return Ok(Step::Back(Failure::TooMany));
         }
-        let Some(candidate) = all.as_ref().map(|all| all[at.device]) else {
-            return self.choose(at, Location::default(), choices, steps);
+
+        let Some(candidate) = all_devices.as_ref().map(|all_devices| all_devices[position.device])
+        else {
+            return self.choose(position, Location::default(), choices, steps);
         };
-        if !self.choose_device(&at, candidate)? {
+        if !self.choose_device(&position, candidate)? {
             return Ok(Step::Back(Failure::NoDevice));
         }
-        choices.push(Choice::Device(at, None));
-        Ok(Step::Forward(Position { device: at.device + 1, ..at }))
+        choices.push(Choice::Device(position, None));
+        Ok(Step::Forward(Position { device: position.device + 1, ..position }))
     }
 
     fn backtrack(
@@ -180,14 +192,14 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
     ) -> Result<Step, AllocationError> {
         match choice {
             Choice::Claim => Ok(Step::Back(Failure::NoDevice)),
-            Choice::Alternative { at, tried, all_too_many } => {
+            Choice::Alternative { at: position, tried, all_too_many } => {
                 let all_too_many = all_too_many && failure == Failure::TooMany;
-                Ok(self.alternative(at, tried + 1, all_too_many, choices))
+                Ok(self.alternative(position, tried + 1, all_too_many, choices))
             }
-            Choice::Device(at, next) => {
-                self.undo_choice(at.claim);
+            Choice::Device(position, next) => {
+                self.undo_choice(position.claim);
                 match next.filter(|_| failure == Failure::NoDevice) {
-                    Some(next) => self.choose(at, next, choices, steps),
+                    Some(next) => self.choose(position, next, choices, steps),
                     None => Ok(Step::Back(failure)),
                 }
             }
@@ -213,19 +225,19 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
     /// Chooses the next suitable device.
     fn choose(
         &mut self,
-        at: Position,
+        position: Position,
         mut next: Location,
         choices: &mut Vec<Choice>,
         steps: &mut Steps<'_>,
     ) -> Result<Step, AllocationError> {
-        while let Some((here, candidate)) = self.candidate(&mut next) {
+        while let Some((location, candidate)) = self.candidate(&mut next) {
             steps.spend(0)?;
-            if self.is_free(&at, &candidate)
-                && self.is_selectable(&at, here, &candidate, steps)?
-                && self.choose_device(&at, candidate)?
+            if self.is_free(&position, &candidate)
+                && self.is_selectable(&position, location, &candidate, steps)?
+                && self.choose_device(&position, candidate)?
             {
-                choices.push(Choice::Device(at, Some(next)));
-                return Ok(Step::Forward(Position { device: at.device + 1, ..at }));
+                choices.push(Choice::Device(position, Some(next)));
+                return Ok(Step::Forward(Position { device: position.device + 1, ..position }));
             }
         }
         Ok(Step::Back(Failure::NoDevice))
@@ -239,12 +251,13 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
                 *next = Location { pool: next.pool + 1, slice: 0, device: 0 };
                 continue;
             };
-            let here = *next;
-            match slice.devices.get(here.device) {
-                None => *next = Location { slice: here.slice + 1, device: 0, ..here },
+
+            let location = *next;
+            match slice.devices.get(location.device) {
+                None => *next = Location { slice: location.slice + 1, device: 0, ..location },
                 Some(device) => {
                     next.device += 1;
-                    return Some((here, Candidate { device, slice, pool: here.pool }));
+                    return Some((location, Candidate { device, slice, pool: location.pool }));
                 }
             }
         }
@@ -268,17 +281,19 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
 
     fn is_selectable(
         &mut self,
-        at: &Position,
-        here: Location,
+        position: &Position,
+        location: Location,
         candidate: &Candidate<'a>,
         steps: &mut Steps<'_>,
     ) -> Result<bool, AllocationError> {
-        let key = (at.claim, at.request, at.alternative.unwrap_or_default(), here);
-        if let Some(known) = self.selectable.get(&key) {
-            return Ok(*known);
+        let key =
+            (position.claim, position.request, position.alternative.unwrap_or_default(), location);
+        if let Some(cached) = self.selectable.get(&key) {
+            return Ok(*cached);
         }
-        let claim = self.claims[at.claim].claim;
-        let selectable = is_selectable(claim, self.request(at), candidate, self.node, steps)?;
+
+        let claim = self.claims[position.claim].claim;
+        let selectable = is_selectable(claim, self.request(position), candidate, self.node, steps)?;
         self.selectable.insert(key, selectable);
         Ok(selectable)
     }

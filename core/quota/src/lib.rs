@@ -150,41 +150,47 @@ impl<'a> Evaluator<'a> {
         if !self.matches(quota, object) {
             return Ok(None);
         }
+
         let name = text(quota, "/metadata/name");
         let hard = resource_list(&quota["status"]["hard"]);
         let used = resource_list(&quota["status"]["used"]);
         let limited: Vec<&String> = hard.keys().filter(|name| self.counts(name)).collect();
-        if let Some(why) = self.missing(&limited, object) {
-            return Err(format!("failed quota: {name}: {why}"));
+
+        if let Some(missing) = self.missing(&limited, object) {
+            return Err(format!("failed quota: {name}: {missing}"));
         }
         if limited.iter().any(|resource| !used.contains_key(*resource)) {
             let names: Vec<&str> = limited.iter().map(|name| name.as_str()).collect();
             let names = names.join(",");
             return Err(format!("status unknown for quota: {name}, resources: {names}"));
         }
-        let mut asked = self.usage(object, now);
+
+        let mut requested = self.usage(object, now);
         if let Some(old) = old.filter(|old| self.matches(quota, old)) {
-            asked = beyond(&asked, &self.usage(old, now));
+            requested = beyond(&requested, &self.usage(old, now));
         }
-        asked.retain(|resource, amount| !amount.is_zero() && hard.contains_key(resource));
-        if asked.is_empty() {
+        requested.retain(|resource, amount| !amount.is_zero() && hard.contains_key(resource));
+        if requested.is_empty() {
             return Ok(None);
         }
-        let mut sum = used.clone();
-        add(&mut sum, &asked);
-        let exceeded: Vec<&String> = asked.keys().filter(|name| sum[*name] > hard[*name]).collect();
+
+        let mut new_used = used.clone();
+        add(&mut new_used, &requested);
+        let exceeded: Vec<&String> =
+            requested.keys().filter(|name| new_used[*name] > hard[*name]).collect();
         if exceeded.is_empty() {
-            return Ok(Some(sum));
+            return Ok(Some(new_used));
         }
-        let shown = |list: &ResourceList| {
+
+        let describe = |list: &ResourceList| {
             let amounts = exceeded.iter().filter_map(|name| Some((name, list.get(*name)?)));
             amounts.map(|(name, amount)| format!("{name}={amount}")).collect::<Vec<_>>().join(",")
         };
         Err(format!(
             "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
-            shown(&asked),
-            shown(&used),
-            shown(&hard)
+            describe(&requested),
+            describe(&used),
+            describe(&hard)
         ))
     }
 }
@@ -224,8 +230,9 @@ pub fn recount<I: IntoIterator<Item = (Value, usize)>>(
     now: Timestamp,
 ) -> Value {
     let hard = resource_list(&quota["spec"]["hard"]);
-    let mut counted = quota.clone();
-    counted["status"]["hard"] = quota["spec"]["hard"].clone();
+    let mut updated_quota = quota.clone();
+    updated_quota["status"]["hard"] = quota["spec"]["hard"].clone();
+
     let mut used: ResourceList =
         hard.keys().map(|name| (name.clone(), Quantity::default())).collect();
     for resource in resources {
@@ -233,13 +240,17 @@ pub fn recount<I: IntoIterator<Item = (Value, usize)>>(
         if !hard.keys().any(|name| evaluator.counts(name)) {
             continue;
         }
+
         let objects = objects(*resource).into_iter();
-        for (object, times) in objects.filter(|(object, _)| evaluator.matches(&counted, object)) {
+        for (object, count) in
+            objects.filter(|(object, _)| evaluator.matches(&updated_quota, object))
+        {
             let mut usage = evaluator.usage(&object, now);
             usage.retain(|name, _| hard.contains_key(name));
-            (0..times).for_each(|_| add(&mut used, &usage));
+            (0..count).for_each(|_| add(&mut used, &usage));
         }
     }
+
     json!({"hard": quota["spec"]["hard"], "used": shown(&used)})
 }
 

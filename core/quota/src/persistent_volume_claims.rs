@@ -22,11 +22,13 @@ pub(crate) fn counts(name: &str) -> bool {
 pub(crate) fn usage(claim: &Value) -> ResourceList {
     let mut storage = resource_list(&claim["spec"]["resources"]["requests"]);
     raise(&mut storage, &resource_list(&claim["status"]["allocatedResources"]));
+
     let mut usage: ResourceList = [(CLAIMS.to_owned(), one())].into();
     if let Some(mut storage) = storage.remove("storage") {
         storage.round_up(0);
         usage.insert(STORAGE.to_owned(), storage);
     }
+
     let class = match text(claim, BETA_CLASS) {
         "" => text(claim, "/spec/storageClassName"),
         class => class,
@@ -45,13 +47,18 @@ pub(crate) fn in_scope(scope: &Value, claim: &Value) -> bool {
     if scope["scopeName"] != "VolumeAttributesClass" {
         return false;
     }
-    let names = [
+
+    let pointers = [
         "/spec/volumeAttributesClassName",
         "/status/currentVolumeAttributesClassName",
         "/status/modifyVolumeStatus/targetVolumeAttributesClassName",
     ];
-    let names: Vec<&str> =
-        names.iter().map(|at| text(claim, at)).filter(|name| !name.is_empty()).collect();
+    let names: Vec<&str> = pointers
+        .iter()
+        .map(|pointer| text(claim, pointer))
+        .filter(|name| !name.is_empty())
+        .collect();
+
     match (&names[..], scope["operator"].as_str()) {
         (names, Some("Exists")) => !names.is_empty(),
         ([], _) => selects(scope, None),

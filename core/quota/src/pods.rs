@@ -137,18 +137,20 @@ pub(crate) fn missing(limited: &[&String], pod: &Value) -> Option<String> {
     if has_pod_level(spec) {
         return None;
     }
+
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     let containers =
         ["containers", "initContainers"].into_iter().filter_map(|l| spec[l].as_array());
     for container in containers.flatten() {
         let resources = &container["resources"];
-        let named =
+        let specified =
             counted(&resource_list(&resources["requests"]), &resource_list(&resources["limits"]));
         let required = limited.iter().map(|name| name.as_str()).filter(|n| REQUIRED.contains(n));
-        for name in required.filter(|name| !named.contains_key(*name)) {
+        for name in required.filter(|name| !specified.contains_key(*name)) {
             missing.entry(name).or_default().insert(text(container, "/name"));
         }
     }
+
     let parts = missing.iter().map(|(resource, containers)| {
         let containers: Vec<&str> = containers.iter().copied().collect();
         format!("{resource} for: {}", containers.join(","))
@@ -171,6 +173,7 @@ mod tests {
             "resources": {"requests": {"memory": "1Gi"}},
             "containers": [{"name": "a", "resources": cpu("2")}],
             "initContainers": [{"name": "b", "resources": cpu("4"), "restartPolicy": "Always"}]}});
+
         let counted = counted_pod_fields(&pod);
         let used = usage(&counted, Timestamp::UNIX_EPOCH);
         assert_eq!(used, usage(&pod, Timestamp::UNIX_EPOCH));

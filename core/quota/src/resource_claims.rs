@@ -31,16 +31,19 @@ pub(crate) fn usage(claim: &Value) -> ResourceList {
     for request in requests.into_iter().flatten() {
         let alternatives = request["firstAvailable"].as_array().into_iter().flatten();
         let exactly = request.get("exactly").filter(|exactly| exactly.is_object());
+
         // Only one alternative is allocated, so charge the maximum per class.
-        let mut most = BTreeMap::new();
-        for one in alternatives.chain(exactly) {
-            let known: &mut i64 = most.entry(text(one, "/deviceClassName")).or_default();
-            *known = devices(one).max(*known);
+        let mut max_per_class = BTreeMap::new();
+        for alternative in alternatives.chain(exactly) {
+            let max: &mut i64 =
+                max_per_class.entry(text(alternative, "/deviceClassName")).or_default();
+            *max = devices(alternative).max(*max);
         }
-        let most = most.into_iter();
-        let most =
-            most.map(|(class, count)| (format!("{class}{DEVICES}"), Quantity::from_units(count)));
-        add(&mut usage, &most.collect());
+
+        let max_per_class = max_per_class.into_iter();
+        let max_per_class = max_per_class
+            .map(|(class, count)| (format!("{class}{DEVICES}"), Quantity::from_units(count)));
+        add(&mut usage, &max_per_class.collect());
     }
     usage
 }

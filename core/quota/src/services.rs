@@ -12,6 +12,7 @@ pub(crate) fn usage(service: &Value) -> ResourceList {
     let spec = &service["spec"];
     let ports = || spec["ports"].as_array().into_iter().flatten();
     let kind = spec["type"].as_str().unwrap_or_default();
+
     // Node ports that are not yet allocated count too.
     let node_ports = match kind {
         "LoadBalancer" if spec["allocateLoadBalancerNodePorts"] == false => {
@@ -20,6 +21,7 @@ pub(crate) fn usage(service: &Value) -> ResourceList {
         "NodePort" | "LoadBalancer" => ports().count(),
         _ => 0,
     };
+
     let balancers = i64::from(kind == "LoadBalancer");
     let node_ports = i64::try_from(node_ports).unwrap_or(i64::MAX);
     let amounts = NAMES.into_iter().zip([1, node_ports, balancers]);

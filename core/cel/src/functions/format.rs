@@ -24,21 +24,22 @@ enum Piece<'a> {
 
 pub(super) fn format(args: &[Value]) -> Outcome {
     let [Value::String(text), Value::List(values)] = args else { return unsupported() };
-    let mut written = String::new();
+
+    let mut output = String::new();
     let mut used = 0;
     for piece in pieces(text) {
         match piece? {
-            Piece::Text(text) => written.push_str(text),
+            Piece::Text(text) => output.push_str(text),
             Piece::Clause(clause) => {
                 let value = values.items.get(used);
                 let value = value.ok_or_else(|| format!("index {used} out of range"))?;
                 used += 1;
-                written += &write(clause, value)
-                    .map_err(|why| Error::from(format!("error during formatting: {why}")))?;
+                output += &write(clause, value)
+                    .map_err(|error| Error::from(format!("error during formatting: {error}")))?;
             }
         }
     }
-    Ok(written.into())
+    Ok(output.into())
 }
 
 fn pieces(text: &str) -> impl Iterator<Item = Result<Piece<'_>, Error>> {
@@ -47,18 +48,21 @@ fn pieces(text: &str) -> impl Iterator<Item = Result<Piece<'_>, Error>> {
         if rest.is_empty() {
             return None;
         }
+
         let Some(after) = rest.strip_prefix('%') else {
             let (text, after) = rest.split_at(rest.find('%').unwrap_or(rest.len()));
             rest = after;
             return Some(Ok(Piece::Text(text)));
         };
+
         if let Some(after) = after.strip_prefix('%') {
             rest = after;
             return Some(Ok(Piece::Text("%")));
         }
-        let read = clause(after);
-        rest = read.as_ref().map_or("", |(_, after)| after);
-        Some(read.map(|(clause, _)| Piece::Clause(clause)))
+
+        let parsed = clause(after);
+        rest = parsed.as_ref().map_or("", |(_, after)| after);
+        Some(parsed.map(|(clause, _)| Piece::Clause(clause)))
     })
 }
 
@@ -79,10 +83,11 @@ fn clause(text: &str) -> Result<(Clause, &str), Error> {
             (Some(precision), &rest[end..])
         }
     };
+
     let kind = rest.chars().next().ok_or("unexpected end of string")?;
     if !"sdfebxXo".contains(kind) {
-        let why = format!("unrecognized formatting clause \"{kind}\"");
-        return Err(format!("could not parse formatting clause: {why}").into());
+        let detail = format!("unrecognized formatting clause \"{kind}\"");
+        return Err(format!("could not parse formatting clause: {detail}").into());
     }
     Ok(((kind, precision), &rest[kind.len_utf8()..]))
 }
@@ -113,16 +118,17 @@ fn accepted_types(kind: char) -> (&'static [Type], &'static str) {
 
 fn write((kind, precision): Clause, value: &Value) -> Result<String, String> {
     let precision = precision.unwrap_or(6);
-    let refused = || format!("{}, was given {}", accepted_types(kind).1, value.type_of().name());
+    let wrong_type = || format!("{}, was given {}", accepted_types(kind).1, value.type_of().name());
+
     Ok(match (kind, value) {
-        ('s', _) => text_of(value).ok_or_else(refused)?,
-        ('f', _) => match double(value).ok_or_else(refused)? {
+        ('s', _) => text_of(value).ok_or_else(wrong_type)?,
+        ('f', _) => match double(value).ok_or_else(wrong_type)? {
             Ok(value) => grouped(&format!("{value:.precision$}")),
-            Err(word) => word.into(),
+            Err(symbol) => symbol.into(),
         },
-        ('e', _) => match double(value).ok_or_else(refused)? {
+        ('e', _) => match double(value).ok_or_else(wrong_type)? {
             Ok(value) => scientific(&format!("{value:.precision$e}")),
-            Err(word) => word.into(),
+            Err(symbol) => symbol.into(),
         },
         ('b', Value::Bool(value)) => u8::from(*value).to_string(),
         ('x', Value::String(text)) => hex::encode(text.as_bytes()),
@@ -134,7 +140,7 @@ fn write((kind, precision): Clause, value: &Value) -> Result<String, String> {
             format!("{sign}{}", number(kind, value.unsigned_abs()))
         }
         (_, Value::Uint(value)) => number(kind, *value),
-        _ => return Err(refused()),
+        _ => return Err(wrong_type()),
     })
 }
 
@@ -160,6 +166,7 @@ fn double(value: &Value) -> Option<Result<f64, &'static str>> {
         },
         _ => return None,
     };
+
     Some(match value {
         _ if value.is_nan() => Err("NaN"),
         f64::INFINITY => Err("\u{221e}"),
@@ -231,24 +238,27 @@ fn inner(value: &Value) -> Option<String> {
 pub(crate) fn check(text: &str, args: &[&Type]) -> Result<(), (Option<usize>, String)> {
     let mut used = 0;
     for piece in pieces(text) {
-        let Piece::Clause((kind, _)) = piece.map_err(|why| (None, format!("{why}")))? else {
+        let Piece::Clause((kind, _)) = piece.map_err(|message| (None, format!("{message}")))?
+        else {
             continue;
         };
         let Some(arg) = args.get(used) else {
             return Err((None, format!("index {used} out of range")));
         };
-        let (types, why) = accepted_types(kind);
-        let is_word = "fe".contains(kind) && **arg == Type::String;
-        let fits = match types {
+
+        let (types, message) = accepted_types(kind);
+        let may_name_a_double = "fe".contains(kind) && **arg == Type::String;
+        let is_accepted = match types {
             [] => !matches!(arg, Type::Object(_) | Type::Generic(Generic::Optional, _)),
-            _ => types.contains(arg) || is_word || arg.is_dyn(),
+            _ => types.contains(arg) || may_name_a_double || arg.is_dyn(),
         };
-        if !fits {
-            let why = format!("error during formatting: {why}, was given {}", arg.name());
-            return Err((Some(used), why));
+        if !is_accepted {
+            let message = format!("error during formatting: {message}, was given {}", arg.name());
+            return Err((Some(used), message));
         }
         used += 1;
     }
+
     match args.len() {
         given if given > used => Err((
             None,

@@ -189,24 +189,33 @@ fn in_text(args: &[Value], from: i64, backwards: bool) -> Outcome {
     if part.is_empty() {
         return Ok(from.into());
     }
+
     let start =
         usize::try_from(from).map_err(|_| Error::from(format!("index out of range: {from}")))?;
-    let places = text.char_indices().enumerate();
-    let mut found = places.filter(|(_, (at, _))| text[*at..].starts_with(&**part)).map(|(n, _)| n);
-    let length = text.chars().count();
-    Ok(place(match backwards {
-        _ if start >= length => None,
-        true => found.take_while(|at| *at <= start).last(),
-        false => found.find(|at| *at >= start),
-    }))
+    if start >= text.chars().count() {
+        return Ok(place(None));
+    }
+
+    let mut matches = text
+        .char_indices()
+        .enumerate()
+        .filter(|(_, (offset, _))| text[*offset..].starts_with(&**part))
+        .map(|(index, _)| index);
+    let index = if backwards {
+        matches.take_while(|index| *index <= start).last()
+    } else {
+        matches.find(|index| *index >= start)
+    };
+    Ok(place(index))
 }
 
 fn slice(args: &[Value]) -> Outcome {
     let [Value::List(list), Value::Int(start), Value::Int(end)] = args else {
         return unsupported();
     };
+
     let length = list.items.len();
-    let why = match (usize::try_from(*start), usize::try_from(*end)) {
+    let problem = match (usize::try_from(*start), usize::try_from(*end)) {
         (Ok(start), Ok(end)) if start <= end && end <= length => {
             return Ok(list.items[start..end].to_vec().into());
         }
@@ -216,7 +225,7 @@ fn slice(args: &[Value]) -> Outcome {
         (Ok(_), Ok(_)) => format!("list is length {length}"),
         _ => "negative indexes not supported".into(),
     };
-    Err(format!("cannot slice({start}, {end}), {why}").into())
+    Err(format!("cannot slice({start}, {end}), {problem}").into())
 }
 
 fn flatten(args: &[Value]) -> Outcome {
@@ -228,6 +237,7 @@ fn flatten(args: &[Value]) -> Outcome {
     if depth < 0 {
         return Err("level must be non-negative".into());
     }
+
     let mut items = list(args)?.items.clone();
     for _ in 0..depth {
         if !items.iter().any(|item| matches!(item, Value::List(_))) {
@@ -246,14 +256,15 @@ fn flatten(args: &[Value]) -> Outcome {
 fn sort(args: &[Value], keys: &[Value]) -> Outcome {
     let (list, keys) = (list(args)?, list(keys)?);
     let count = list.items.len();
-    let wanted = keys.items.len();
-    if count != wanted {
+    let key_count = keys.items.len();
+    if count != key_count {
         return Err(format!(
             "@sortByAssociatedKeys() expected a list of the same size as the associated keys list, \
-             but got {count} and {wanted} elements respectively"
+             but got {count} and {key_count} elements respectively"
         )
         .into());
     }
+
     let Some(first) = keys.items.first() else { return Ok(args[0].clone()) };
     if first.compare(first).is_err() {
         return Err("list elements must be comparable".into());
@@ -261,9 +272,10 @@ fn sort(args: &[Value], keys: &[Value]) -> Outcome {
     if keys.items.iter().any(|key| key.type_of() != first.type_of()) {
         return Err("list elements must have the same type".into());
     }
+
     let mut order: Vec<usize> = (0..count).collect();
     order.sort_by(|a, b| keys.items[*a].compare(&keys.items[*b]).unwrap_or(Ordering::Equal));
-    Ok(order.into_iter().map(|at| list.items[at].clone()).collect::<Vec<Value>>().into())
+    Ok(order.into_iter().map(|index| list.items[index].clone()).collect::<Vec<Value>>().into())
 }
 
 fn range(args: &[Value]) -> Outcome {

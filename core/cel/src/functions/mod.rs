@@ -77,6 +77,7 @@ impl Overload {
             Some((target, rest)) => (target, rest),
             None => (target, rest),
         };
+
         let mut args = Vec::new();
         if !target.is_empty() {
             args.push(Type::read(target).0);
@@ -86,30 +87,33 @@ impl Overload {
             args.push(arg);
             rest = after;
         }
+
         Self { member: !target.is_empty(), args, result: Type::read(rest[1..].trim()).0 }
     }
 }
 
 pub(crate) fn find(name: &str) -> Option<&'static Function> {
     static FUNCTIONS: Once<BTreeMap<&'static str, Function>> = Once::new();
-    let all = || {
-        let libraries = [
-            standard::ROWS,
-            times::ROWS,
-            optional::ROWS,
-            strings::ROWS,
-            lists::ROWS,
-            kubernetes::ROWS,
-            authz::ROWS,
-        ];
-        let rows = libraries.into_iter().flatten();
-        let function = |&(name, cost, run, overloads): &Row| {
-            let overloads = overloads.iter().map(|text| Overload::read(text)).collect();
-            (name, Function { name, cost, run, overloads })
-        };
-        rows.map(function).collect()
-    };
-    FUNCTIONS.call_once(all).get(name)
+    FUNCTIONS.call_once(index_functions).get(name)
+}
+
+fn index_functions() -> BTreeMap<&'static str, Function> {
+    let libraries = [
+        standard::ROWS,
+        times::ROWS,
+        optional::ROWS,
+        strings::ROWS,
+        lists::ROWS,
+        kubernetes::ROWS,
+        authz::ROWS,
+    ];
+
+    let mut functions = BTreeMap::new();
+    for &(name, cost, run, signatures) in libraries.into_iter().flatten() {
+        let overloads = signatures.iter().map(|text| Overload::read(text)).collect();
+        functions.insert(name, Function { name, cost, run, overloads });
+    }
+    functions
 }
 
 /// The error for argument types without an overload.

@@ -230,6 +230,7 @@ pub(crate) fn insert(map: Value, more: &[Value]) -> Outcome {
             Err(Error::from(format!("insert failed: key {key} already exists")))
         }
     };
+
     match more {
         [Value::Map(more)] => more.iter().try_for_each(|(key, value)| put(key.clone(), value))?,
         [key, value] => put(Key::of(key).ok_or(Error::NoSuchOverload)?, value)?,

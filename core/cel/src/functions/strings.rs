@@ -155,22 +155,27 @@ fn split(args: &[Value]) -> Outcome {
         }
         _ => return unsupported(),
     };
-    let parts: Vec<Value> = match separator.is_empty() {
-        // An empty separator splits between characters, with no empty first or last part.
-        true => {
-            let mut rest = &**text;
-            let mut parts = Vec::new();
-            while let Some(c) = rest.chars().next().filter(|_| parts.len() < limit) {
-                let is_last = parts.len() + 1 == limit;
-                let (part, after) = rest.split_at(if is_last { rest.len() } else { c.len_utf8() });
-                parts.push(part.into());
-                rest = after;
-            }
-            parts
-        }
-        false => text.splitn(limit, &**separator).map(Value::from).collect(),
+    let parts: Vec<Value> = if separator.is_empty() {
+        split_characters(text, limit)
+    } else {
+        text.splitn(limit, &**separator).map(Value::from).collect()
     };
     Ok(parts.into())
+}
+
+/// Splits between characters into at most `limit` parts, with no empty first or last part.
+fn split_characters(text: &str, limit: usize) -> Vec<Value> {
+    let mut rest = text;
+    let mut parts: Vec<Value> = Vec::new();
+    while parts.len() < limit
+        && let Some(c) = rest.chars().next()
+    {
+        let is_last = parts.len() + 1 == limit;
+        let (part, after) = rest.split_at(if is_last { rest.len() } else { c.len_utf8() });
+        parts.push(part.into());
+        rest = after;
+    }
+    parts
 }
 
 fn substring(args: &[Value]) -> Outcome {
@@ -179,13 +184,18 @@ fn substring(args: &[Value]) -> Outcome {
         [Value::String(text), Value::Int(start), Value::Int(end)] => (text, *start, Some(*end)),
         _ => return unsupported(),
     };
+
     let length = text.chars().count();
     let end = end.unwrap_or(length as i64);
     if start > end && args.len() > 2 {
         return Err(format!("invalid substring range. start: {start}, end: {end}").into());
     }
-    let index = |at: i64| {
-        usize::try_from(at).ok().filter(|at| *at <= length).ok_or_else(|| out_of_range(at))
+
+    let index = |position: i64| {
+        usize::try_from(position)
+            .ok()
+            .filter(|position| *position <= length)
+            .ok_or_else(|| out_of_range(position))
     };
     let start = index(start)?;
     let end = index(end)?;

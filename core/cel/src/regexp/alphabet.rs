@@ -95,7 +95,9 @@ fn collect(pattern: &Hir, classes: &mut BTreeSet<Ranges>, literals: &mut BTreeSe
 
 /// Restricts a pattern's large classes to an alphabet.
 fn intersect(pattern: Hir, alphabet: &ClassUnicode) -> Hir {
-    let each = |parts: Vec<Hir>| parts.into_iter().map(|part| intersect(part, alphabet)).collect();
+    let intersect_each =
+        |parts: Vec<Hir>| parts.into_iter().map(|part| intersect(part, alphabet)).collect();
+
     match pattern.into_kind() {
         HirKind::Class(Class::Unicode(mut class)) if class.ranges().len() > SMALL_CLASS => {
             class.intersect(alphabet);
@@ -110,7 +112,7 @@ fn intersect(pattern: Hir, alphabet: &ClassUnicode) -> Hir {
             let sub = Box::new(intersect(*repetition.sub, alphabet));
             Hir::repetition(Repetition { sub, ..repetition })
         }
-        HirKind::Concat(parts) => Hir::concat(each(parts)),
-        HirKind::Alternation(parts) => Hir::alternation(each(parts)),
+        HirKind::Concat(parts) => Hir::concat(intersect_each(parts)),
+        HirKind::Alternation(parts) => Hir::alternation(intersect_each(parts)),
     }
 }
