@@ -52,18 +52,20 @@ impl AddOn {
 
     /// Finds an add-on by either name.
     pub fn named(name: &str) -> Option<Self> {
-        Self::NAMES.iter().find(|(_, own, k3s)| [*own, *k3s].contains(&name)).map(|row| row.0)
+        let entry = Self::NAMES.iter().find(|(_, knarr, k3s)| [*knarr, *k3s].contains(&name));
+        entry.map(|(add_on, ..)| *add_on)
     }
 
     /// Its name in `--disable`.
     pub fn name(self) -> &'static str {
-        Self::NAMES.iter().find(|row| row.0 == self).map_or("", |row| row.1)
+        Self::NAMES.iter().find(|(add_on, ..)| *add_on == self).map_or("", |(_, name, _)| *name)
     }
 
     /// Whether an object is this add-on's own, and not a replacement of the same name.
     pub fn owns(self, object: &Value) -> bool {
         let kind = &object["kind"];
         let metadata = &object["metadata"];
+
         match self {
             Self::Gateway => {
                 let field = if kind == "IngressClass" { "controller" } else { "loadBalancerClass" };

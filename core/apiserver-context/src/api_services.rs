@@ -67,16 +67,18 @@ impl ApiServices {
     /// Adds, replaces or removes (`None`) an APIService.
     pub(crate) fn put(&mut self, name: String, object: Option<Value>) {
         let service = object.as_ref().and_then(|tree| {
-            let known = self.0.get(&name);
+            let previous = self.0.get(&name);
             tree["spec"]["service"].as_object()?;
             Some(ApiService {
-                is_available: condition(tree).is_some_and(|is| is["status"] == "True"),
-                resources: known.map(|known| known.resources.clone()).unwrap_or_default(),
-                openapi: known.map(|known| known.openapi.clone()).unwrap_or_default(),
+                is_available: condition(tree)
+                    .is_some_and(|available| available["status"] == "True"),
+                resources: previous.map(|previous| previous.resources.clone()).unwrap_or_default(),
+                openapi: previous.map(|previous| previous.openapi.clone()).unwrap_or_default(),
                 ..ApiService::deserialize(&tree["spec"]).ok()?
             })
         });
-        let metrics = Some(ApiService::metrics()).filter(|own| own.name() == name);
+
+        let metrics = Some(ApiService::metrics()).filter(|builtin| builtin.name() == name);
         match service.or(metrics) {
             Some(service) => drop(self.0.insert(name, service)),
             None => drop(self.0.remove(&name)),
@@ -85,9 +87,9 @@ impl ApiServices {
 
     /// In discovery order, preferred first.
     pub fn by_priority(&self) -> Vec<&ApiService> {
-        let mut all: Vec<&ApiService> = self.0.values().collect();
-        all.sort_by_key(|one| (-one.group_priority_minimum, &one.group, -one.version_priority));
-        all
+        let mut services: Vec<&ApiService> = self.0.values().collect();
+        services.sort_by_key(|it| (-it.group_priority_minimum, &it.group, -it.version_priority));
+        services
     }
 
     /// The APIService of a group version.
@@ -134,41 +136,51 @@ impl ApiService {
 
     /// Its resources as APIResourceDiscovery.
     pub fn discovered(&self) -> Vec<Value> {
-        let kind = |resource: &Value| {
-            let or = |field: &str, own: &String| match text(resource, field) {
-                "" => own.clone(),
-                other => other.to_owned(),
-            };
-            json!({"group": or("/group", &self.group), "version": or("/version", &self.version),
-                "kind": resource["kind"]})
-        };
-        let mut found: Vec<Value> = Vec::new();
+        let mut entries: Vec<Value> = Vec::new();
         for resource in &self.resources {
-            let name = text(resource, "/name");
-            let Some((of, subresource)) = name.split_once('/') else {
-                let scope = if resource["namespaced"] == true { "Namespaced" } else { "Cluster" };
-                let mut entry = json!({"resource": name, "responseKind": kind(resource),
-                    "scope": scope, "singularResource": resource["singularName"],
-                    "verbs": resource["verbs"]});
-                for list in ["shortNames", "categories"] {
-                    if let Some(words) = resource.get(list) {
-                        entry[list] = words.clone();
-                    }
-                }
-                found.push(entry);
+            let Some((parent_name, subresource)) = text(resource, "/name").split_once('/') else {
+                entries.push(self.resource_discovery(resource));
                 continue;
             };
-            let entry = json!({"subresource": subresource, "responseKind": kind(resource),
-                "verbs": resource["verbs"]});
-            let of = found.iter_mut().find(|one| one["resource"] == *of);
-            if let Some(subresources) = of.map(|one| &mut one["subresources"]) {
-                match subresources {
-                    Value::Array(list) => list.push(entry),
-                    none => *none = json!([entry]),
-                }
+            let Some(parent) = entries.iter_mut().find(|it| it["resource"] == *parent_name) else {
+                continue;
+            };
+
+            let kind = self.response_kind(resource);
+            let entry = json!({"subresource": subresource, "responseKind": kind,
+                        "verbs": resource["verbs"]});
+            match &mut parent["subresources"] {
+                Value::Array(list) => list.push(entry),
+                absent => *absent = json!([entry]),
             }
         }
-        found
+        entries
+    }
+
+    fn resource_discovery(&self, resource: &Value) -> Value {
+        let name = text(resource, "/name");
+        let scope = if resource["namespaced"] == true { "Namespaced" } else { "Cluster" };
+        let mut entry = json!({"resource": name, "responseKind": self.response_kind(resource),
+            "scope": scope, "singularResource": resource["singularName"],
+            "verbs": resource["verbs"]});
+
+        for list in ["shortNames", "categories"] {
+            if let Some(names) = resource.get(list) {
+                entry[list] = names.clone();
+            }
+        }
+        entry
+    }
+
+    /// A resource's group and version default to those of the APIService.
+    fn response_kind(&self, resource: &Value) -> Value {
+        let text_or = |field: &str, default: &String| match text(resource, field) {
+            "" => default.clone(),
+            other => other.to_owned(),
+        };
+        let group = text_or("/group", &self.group);
+        let version = text_or("/version", &self.version);
+        json!({"group": group, "version": version, "kind": resource["kind"]})
     }
 
     /// A request for the path and query `target` to one of its endpoints.
@@ -178,13 +190,15 @@ impl ApiService {
         target: String,
         identity: Vec<(String, String)>,
     ) -> Result<ProxyTarget, Status> {
-        let service = self.service.as_ref().ok_or_else(Status::no_such_path)?;
-        let ServiceReference { namespace, name, port, .. } = service;
+        let reference = self.service.as_ref().ok_or_else(Status::no_such_path)?;
+        let ServiceReference { namespace, name, port, .. } = reference;
         let key = ObjectKey::new(namespace, name);
+
         let services = GroupResource { group: "", resource: "services" };
         let missing = || Status::not_found(services, name);
         let kind = ctx.catalog().preferred(services).ok_or_else(missing)?;
         let service = ctx.snapshot.tree(kind, &key).ok_or_else(missing)?;
+
         let transport = Transport::Aggregated {
             name: format!("{name}.{namespace}.svc"),
             ca_bundle: STANDARD.decode(&self.ca_bundle).map(Bytes::from).unwrap_or_default(),
@@ -212,8 +226,9 @@ impl Views {
 
     /// The names of the APIServices that are backed by other servers.
     pub fn aggregated_names(&self) -> Vec<String> {
-        let all = self.api_services.0.iter().filter(|(_, service)| service.service.is_some());
-        all.map(|(name, _)| name.clone()).collect()
+        let aggregated =
+            self.api_services.0.iter().filter(|(_, service)| service.service.is_some());
+        aggregated.map(|(name, _)| name.clone()).collect()
     }
 
     /// Records an aggregated API server's APIResourceList.
@@ -225,24 +240,25 @@ impl Views {
     /// Records an aggregated API server's OpenAPI document. Only its own group
     /// version is used.
     pub fn described(&mut self, name: &str, mut document: Value) {
-        let Some(known) = self.api_services.0.get(name) else { return };
-        filter_paths(&mut document, &format!("/apis/{}/{}/", known.group, known.version));
+        let Some(current) = self.api_services.0.get(name) else { return };
+        filter_paths(&mut document, &format!("/apis/{}/{}/", current.group, current.version));
+
         let text = serde_json::to_vec(&document).unwrap_or_default();
-        if known.openapi != text
-            && let Some(own) = Arc::make_mut(&mut self.api_services).0.get_mut(name)
+        if current.openapi != text
+            && let Some(service) = Arc::make_mut(&mut self.api_services).0.get_mut(name)
         {
-            own.openapi = text.into();
+            service.openapi = text.into();
         }
     }
 
     /// The OpenAPI documents of aggregated API servers, in order of preference.
     pub fn aggregated_openapi(&self) -> Vec<Bytes> {
-        let all = self.api_services.by_priority().into_iter();
-        let elsewhere = |own: &&ApiService| {
-            let path = format!("/apis/{}/{}", own.group, own.version);
-            !own.openapi.is_empty() && self.aggregated(&path).is_some()
+        let services = self.api_services.by_priority().into_iter();
+        let has_document = |service: &&ApiService| {
+            let path = format!("/apis/{}/{}", service.group, service.version);
+            !service.openapi.is_empty() && self.aggregated(&path).is_some()
         };
-        all.filter(elsewhere).map(|own| own.openapi.clone()).collect()
+        services.filter(has_document).map(|service| service.openapi.clone()).collect()
     }
 }
 

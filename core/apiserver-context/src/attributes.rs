@@ -66,6 +66,7 @@ impl<'a> Attributes<'a> {
     ) -> Self {
         let ObjectKey { namespace, name } = object;
         let resource = kind.group_resource();
+
         Self {
             operation,
             kind,

@@ -12,7 +12,6 @@ use crate::context::Context;
 use crate::node_authorizer;
 use crate::rbac::Attributes;
 use crate::request::User;
-use crate::views::Views;
 
 /// Authorizes, with upstream's error message.
 pub fn check(ctx: &Context, user: &User, wanted: &Attributes) -> Result<(), Status> {
@@ -30,13 +29,14 @@ pub fn allowed(ctx: &Context, user: &User, wanted: &Attributes) -> bool {
 pub struct Denied(pub String);
 
 /// Runs the authorizers in order until one allows or denies.
-pub fn decide(ctx: &Context, user: &User, wanted: &Attributes) -> Result<(), Denied> {
+pub fn decide(ctx: &Context, user: &User, request: &Attributes) -> Result<(), Denied> {
     if user.in_group("system:masters") {
         return Ok(());
     }
+
     let mut reasons = Vec::new();
     for authorizer in &ctx.config.access.authorizers {
-        match verdict(ctx, authorizer, user, wanted) {
+        match verdict(ctx, authorizer, user, request) {
             Verdict::Allow => return Ok(()),
             Verdict::Deny(reason) => return Err(Denied(reason)),
             Verdict::NoOpinion(reason) if reason.is_empty() => {}
@@ -46,26 +46,21 @@ pub fn decide(ctx: &Context, user: &User, wanted: &Attributes) -> Result<(), Den
     Err(Denied(reasons.join("\n")))
 }
 
-fn verdict(ctx: &Context, authorizer: &Authorizer, user: &User, wanted: &Attributes) -> Verdict {
-    let allows = |allows: bool, why: &dyn Fn() -> String| match allows {
-        true => Verdict::Allow,
-        false => Verdict::NoOpinion(why()),
-    };
+fn verdict(ctx: &Context, authorizer: &Authorizer, user: &User, request: &Attributes) -> Verdict {
+    let rbac = &ctx.views.rbac;
     match authorizer {
         Authorizer::AlwaysAllow => Verdict::Allow,
         Authorizer::AlwaysDeny => Verdict::NoOpinion("Everything is forbidden.".to_owned()),
-        Authorizer::Node => match node_of(user) {
-            None => Verdict::NoOpinion(String::new()),
-            Some(node) => {
-                let answer = node_authorizer::authorize(ctx, node, wanted);
-                allows(answer.is_ok(), &|| answer.clone().err().unwrap_or_default())
+        Authorizer::Node => {
+            match node_of(user).map(|node| node_authorizer::authorize(ctx, node, request)) {
+                None => Verdict::NoOpinion(String::new()),
+                Some(Ok(())) => Verdict::Allow,
+                Some(Err(reason)) => Verdict::NoOpinion(reason),
             }
-        },
-        Authorizer::Rbac => {
-            let Views { rbac, .. } = &*ctx.views;
-            allows(rbac.allows(user, wanted), &|| rbac.faults(user, &wanted.namespace))
         }
-        Authorizer::Webhook(webhook) => ctx.verdicts.of(webhook, user, wanted),
+        Authorizer::Rbac if rbac.allows(user, request) => Verdict::Allow,
+        Authorizer::Rbac => Verdict::NoOpinion(rbac.faults(user, &request.namespace)),
+        Authorizer::Webhook(webhook) => ctx.verdicts.of(webhook, user, request),
     }
 }
 

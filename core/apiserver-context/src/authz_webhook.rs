@@ -48,20 +48,22 @@ struct Asked {
 }
 
 impl Verdicts {
-    pub(crate) fn of(&self, webhook: &Webhook, user: &User, wanted: &Attributes) -> Verdict {
-        let spec = spec(user, wanted);
+    pub(crate) fn of(&self, webhook: &Webhook, user: &User, request: &Attributes) -> Verdict {
+        let spec = spec(user, request);
         match webhook.is_asked(&spec).map_err(|error| alloc::format!("{error}")) {
             Ok(true) => {}
             Ok(false) => return Verdict::NoOpinion(String::new()),
-            Err(why) if webhook.denies_on_failure => return Verdict::Deny(why),
-            Err(why) => return Verdict::NoOpinion(why),
+            Err(error) if webhook.denies_on_failure => return Verdict::Deny(error),
+            Err(error) => return Verdict::NoOpinion(error),
         }
+
         let question = Question { webhook: webhook.name.clone(), spec: spec.to_string() };
-        let Asked { known, open } = &mut *self.0.lock();
-        if let Some(verdict) = known.get(&question) {
+        let Asked { known: answered, open: pending } = &mut *self.0.lock();
+        if let Some(verdict) = answered.get(&question) {
             return verdict.clone();
         }
-        open.push(question);
+
+        pending.push(question);
         Verdict::Deny("the authorization webhook has not been called yet".to_string())
     }
 
@@ -89,30 +91,34 @@ fn selector(requirements: Value) -> Value {
 }
 
 /// Builds the `spec` of a SubjectAccessReview, omitting empty fields.
-fn spec(user: &User, wanted: &Attributes) -> Value {
+fn spec(user: &User, request: &Attributes) -> Value {
     let mut spec = json!({"user": user.name, "uid": user.uid, "groups": user.groups,
         "extra": user.extra});
-    let (resource, subresource) = wanted.resource.split_once('/').unwrap_or((&wanted.resource, ""));
-    let (key, mut attributes) = match &wanted.path {
-        Some(path) => ("nonResourceAttributes", json!({"path": path, "verb": wanted.verb})),
+    let (resource, subresource) =
+        request.resource.split_once('/').unwrap_or((&request.resource, ""));
+    let (key, mut attributes) = match &request.path {
+        Some(path) => ("nonResourceAttributes", json!({"path": path, "verb": request.verb})),
         None => (
             "resourceAttributes",
-            json!({"namespace": wanted.namespace, "verb": wanted.verb, "group": wanted.group,
-                "version": wanted.version, "resource": resource, "subresource": subresource,
-                "name": wanted.name, "fieldSelector": selector(wanted.fields.requirements()),
-                "labelSelector": selector(wanted.labels.requirements())}),
+            json!({"namespace": request.namespace, "verb": request.verb, "group": request.group,
+                "version": request.version, "resource": resource, "subresource": subresource,
+                "name": request.name, "fieldSelector": selector(request.fields.requirements()),
+                "labelSelector": selector(request.labels.requirements())}),
         ),
     };
-    let is_empty = |value: &Value| match value {
-        Value::Null => true,
-        Value::String(text) => text.is_empty(),
-        Value::Array(list) => list.is_empty(),
-        Value::Object(fields) => fields.is_empty(),
-        _ => false,
-    };
-    for object in [&mut spec, &mut attributes] {
-        object.as_object_mut().into_iter().for_each(|object| object.retain(|_, v| !is_empty(v)));
-    }
+    remove_empty_fields(&mut spec);
+    remove_empty_fields(&mut attributes);
     spec[key] = attributes;
     spec
+}
+
+fn remove_empty_fields(object: &mut Value) {
+    let Some(fields) = object.as_object_mut() else { return };
+    fields.retain(|_, value| match value {
+        Value::Null => false,
+        Value::String(text) => !text.is_empty(),
+        Value::Array(list) => !list.is_empty(),
+        Value::Object(fields) => !fields.is_empty(),
+        _ => true,
+    });
 }

@@ -41,35 +41,41 @@ pub(crate) async fn convert(
     let from = text(first, "/apiVersion");
     let name = text(first, "/kind");
     let subject = format!("conversion webhook for {from}, Kind={name}");
-    let failed = |why: String| Status::new(Reason::Unknown, format!("{subject} {why}"));
+    let failed = |error: String| Status::new(Reason::Unknown, format!("{subject} {error}"));
+
     let ctx = exchange.context();
     let definition = ctx.views.definitions.get(&kind.group_resource().to_string());
     let webhook = definition.map(|definition| &definition.tree["spec"]["conversion"]["webhook"]);
     let webhook = WebhookConversion::deserialize(webhook.unwrap_or(&Value::Null));
     let webhook = webhook.map_err(|error| failed(format!("failed: {error}")))?;
-    let known = |version: &&String| ["v1", "v1beta1"].contains(&version.as_str());
+
+    let is_supported = |version: &&String| ["v1", "v1beta1"].contains(&version.as_str());
     let version =
-        webhook.conversion_review_versions.iter().find(known).ok_or_else(|| {
+        webhook.conversion_review_versions.iter().find(is_supported).ok_or_else(|| {
             Status::new(Reason::Unknown, "no supported conversion review versions")
         })?;
+
     let uid = metadata::uid(!ctx.seed);
     let review = json!({"kind": "ConversionReview", "apiVersion": format!("{GROUP}/{version}"),
         "request": {"uid": uid, "desiredAPIVersion": api_version, "objects": objects}});
     let config = &webhook.client_config;
     let request = config.request_to(config.url(), &ctx, TIMEOUT, &review);
-    let answer = post(exchange, [request].into()).await.pop().unwrap_or(Ok(Value::Null));
-    let answer = answer.and_then(|answer| Ok(converted(answer, &review)?));
-    let converted = answer.map_err(|why| failed(format!("failed: {why}")))?;
+
+    let response = post(exchange, [request].into()).await.pop().unwrap_or(Ok(Value::Null));
+    let response = response.and_then(|response| Ok(converted(response, &review)?));
+    let converted = response.map_err(|error| failed(format!("failed: {error}")))?;
+
     if converted.len() != objects.len() {
-        let found = converted.len();
-        let wanted = objects.len();
-        return Err(failed(format!("returned {found} objects, expected {wanted}")));
+        let actual = converted.len();
+        let expected = objects.len();
+        return Err(failed(format!("returned {actual} objects, expected {expected}")));
     }
+
     let pairs = objects.iter().zip(converted).enumerate();
-    let checked = pairs.map(|(at, (original, converted))| {
-        check(original, converted, api_version, at, objects.len() == 1)
+    let checked = pairs.map(|(index, (original, converted))| {
+        check(original, converted, api_version, index, objects.len() == 1)
     });
-    checked.collect::<Result<_, String>>().map_err(|why| failed(format!("returned {why}")))
+    checked.collect::<Result<_, String>>().map_err(|error| failed(format!("returned {error}")))
 }
 
 /// Extracts the converted objects from a ConversionReview response.
@@ -84,15 +90,17 @@ fn converted(mut answer: Value, review: &Value) -> Result<Vec<Value>, String> {
              Kind={kind}"
         ));
     }
+
     let response = &answer["response"];
     if !response.is_object() {
         return Err("no response provided".to_owned());
     }
-    let wanted = text(review, "/request/uid");
+    let request_uid = text(review, "/request/uid");
     let uid = text(response, "/uid");
-    if is_strict && uid != wanted {
-        return Err(format!("expected response.uid={wanted:?}, got {uid:?}"));
+    if is_strict && uid != request_uid {
+        return Err(format!("expected response.uid={request_uid:?}, got {uid:?}"));
     }
+
     match (text(response, "/result/status"), text(response, "/result/message")) {
         ("Success", _) => {}
         (status, "") => {
@@ -111,41 +119,52 @@ fn check(
     original: &Value,
     mut converted: Value,
     api_version: &str,
-    at: usize,
+    index: usize,
     is_alone: bool,
 ) -> Result<Value, String> {
     let object = if is_alone { "object" } else { "converted object" };
-    let wrong = |why: String| format!("invalid {object} at index {at}: {why}");
-    let same = |what: &str, expected: &str, received: &str| match expected == received {
+    let invalid = |problem: String| format!("invalid {object} at index {index}: {problem}");
+    let expect_equal = |what: &str, expected: &str, received: &str| match expected == received {
         true => Ok(()),
-        false => Err(wrong(format!("invalid {what} (expected {expected}, received {received})"))),
+        false => Err(invalid(format!("invalid {what} (expected {expected}, received {received})"))),
     };
-    same("groupVersion", api_version, text(&converted, "/apiVersion"))?;
-    same("kind", text(original, "/kind"), text(&converted, "/kind"))?;
+
+    expect_equal("groupVersion", api_version, text(&converted, "/apiVersion"))?;
+    expect_equal("kind", text(original, "/kind"), text(&converted, "/kind"))?;
+
     for (what, field) in [("name", "name"), ("namespace", "namespace"), ("UID", "uid")] {
         let pointer = format!("/metadata/{field}");
         let expected = text(original, &pointer);
         let received = text(&converted, &pointer);
         if expected != received {
-            let why = format!("must have the same {what}: {expected} != {received}");
-            return Err(if is_alone { format!("invalid object: {why}") } else { wrong(why) });
+            let problem = format!("must have the same {what}: {expected} != {received}");
+            return Err(if is_alone {
+                format!("invalid object: {problem}")
+            } else {
+                invalid(problem)
+            });
         }
     }
-    let metadata = if is_alone { "metadata: " } else { "metadata in object at index " };
-    let at = if is_alone { String::new() } else { format!("{at}: ") };
-    restore_metadata(original, &mut converted)
-        .map_err(|why| format!("invalid {metadata}{at}{why}"))?;
+
+    restore_metadata(original, &mut converted).map_err(|problem| {
+        if is_alone {
+            format!("invalid metadata: {problem}")
+        } else {
+            format!("invalid metadata in object at index {index}: {problem}")
+        }
+    })?;
     Ok(converted)
 }
 
 fn restore_metadata(original: &Value, converted: &mut Value) -> Result<(), String> {
-    let Some(sent) = converted.get_mut("metadata").map(Value::take) else {
+    let Some(returned) = converted.get_mut("metadata").map(Value::take) else {
         return Err("missing metadata in converted object".to_owned());
     };
     set(converted, &["metadata"], original["metadata"].clone());
+
     let mut causes = Vec::new();
     for field in ["labels", "annotations"] {
-        match &sent[field] {
+        match &returned[field] {
             Value::Null => drop(remove(converted, &["metadata", field])),
             Value::Object(entries) => {
                 if let Some((key, _)) = entries.iter().find(|(_, value)| !value.is_string()) {
@@ -153,14 +172,16 @@ fn restore_metadata(original: &Value, converted: &mut Value) -> Result<(), Strin
                         "metadata.{field}[{key}] must be a string in converted object"
                     ));
                 }
-                if sent[field] != original["metadata"][field] {
+
+                if returned[field] != original["metadata"][field] {
                     let changed = json!({ field: entries });
                     metadata::validate_labels_and_annotations(&changed, "metadata", &mut causes);
                 }
-                set(converted, &["metadata", field], sent[field].clone());
+                set(converted, &["metadata", field], returned[field].clone());
             }
             _ => return Err(format!("invalid metadata.{field} in converted object")),
         }
     }
+
     causes.first().map_or(Ok(()), |cause| Err(format!("{cause}")))
 }

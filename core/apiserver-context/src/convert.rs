@@ -157,16 +157,21 @@ mod tests {
                 "spec": {"maxReplicas": 3, "targetCPUUtilizationPercentage": 50}}),
             ),
         ];
+
         for (api_version, name, object) in cases {
             let kind = catalog.kind(api_version, name).expect("served");
             let mut stored = object.clone();
             to_stored(kind, &mut stored);
             assert_ne!(stored, object);
+
             let bytes = knarr_schema_core::encode(name, &stored_version(kind), &stored).into();
-            let shown = tree(&served_builtin(kind, &bytes)).expect("an object");
-            assert_eq!((&shown["apiVersion"], &shown["kind"]), (&json!(api_version), &json!(name)));
+            let served = tree(&served_builtin(kind, &bytes)).expect("an object");
+            assert_eq!(
+                (&served["apiVersion"], &served["kind"]),
+                (&json!(api_version), &json!(name))
+            );
             for (key, value) in object.as_object().expect("an object") {
-                assert_eq!(&shown[key], value, "{key}");
+                assert_eq!(&served[key], value, "{key}");
             }
         }
     }

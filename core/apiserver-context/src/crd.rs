@@ -36,14 +36,16 @@ pub(crate) fn declared_by(crd: &Value, since: u64, old: &[Declared]) -> Vec<Decl
     if !is_true(crd, "Established") {
         return Vec::new();
     }
+
     let mut versions: Vec<&Value> = versions(crd).collect();
     versions.sort_by(|one, other| compare_versions(text(one, "/name"), text(other, "/name")));
     let declared = versions.into_iter().map(|version| {
         let kind = Arc::new(kind_of(crd, version, since));
         let schema = &version["schema"]["openAPIV3Schema"];
         let schema = CustomType::new(&kind.group, &kind.version, &kind.kind, schema);
-        let same = old.iter().find(|old| *old.schema == schema);
-        let schema = same.map_or_else(|| Arc::new(schema), |old| old.schema.clone());
+
+        let unchanged = old.iter().find(|old| *old.schema == schema);
+        let schema = unchanged.map_or_else(|| Arc::new(schema), |old| old.schema.clone());
         Declared { kind, schema, is_served: version["served"] == true }
     });
     declared.collect()
@@ -55,6 +57,7 @@ fn kind_of(crd: &Value, version: &Value, since: u64) -> Kind {
     let name = text(version, "/name").to_owned();
     let kind = text(names, "/kind").to_owned();
     let api_version = format!("{group}/{name}");
+
     let verbs = |list: &str| list.split(',').map(str::to_owned).collect::<Vec<String>>();
     let sub = |name: &str, api_version: &str, kind: &str| Subresource {
         name: name.to_owned(),
@@ -69,6 +72,7 @@ fn kind_of(crd: &Value, version: &Value, since: u64) -> Kind {
     if version["subresources"]["scale"].is_object() {
         subresources.push(sub("scale", "autoscaling/v1", "Scale"));
     }
+
     Kind {
         type_name: knarr_schema_core::custom_type_name(&group, &name, &kind),
         list_kind: text(names, "/listKind").to_owned(),
@@ -101,6 +105,7 @@ fn definition_version(crd: &Value, version: &Value, since: u64) -> DefinitionVer
     let group = text(crd, "/spec/group");
     let storage = text(storage, "/name");
     let scale = &version["subresources"]["scale"];
+
     DefinitionVersion {
         storage_version: format!("{group}/{storage}"),
         since,
@@ -115,15 +120,15 @@ fn definition_version(crd: &Value, version: &Value, since: u64) -> DefinitionVer
 
 fn columns(version: &Value) -> Vec<PrinterColumn> {
     let columns = version["additionalPrinterColumns"].as_array().into_iter().flatten();
-    let word = |column: &Value, name: &str| column[name].as_str().unwrap_or_default().to_owned();
+    let text_of = |column: &Value, name: &str| column[name].as_str().unwrap_or_default().to_owned();
     let columns: Vec<PrinterColumn> = columns
         .map(|column| PrinterColumn {
-            name: word(column, "name"),
-            column_type: word(column, "type"),
-            format: word(column, "format"),
-            description: word(column, "description"),
+            name: text_of(column, "name"),
+            column_type: text_of(column, "type"),
+            format: text_of(column, "format"),
+            description: text_of(column, "description"),
             priority: column["priority"].as_i64().unwrap_or(0),
-            json_path: word(column, "jsonPath"),
+            json_path: text_of(column, "jsonPath"),
         })
         .collect();
     if columns.is_empty() { [age()].into() } else { columns }
@@ -156,18 +161,20 @@ fn scale_paths(scale: &Value) -> ScalePaths {
 }
 
 fn deprecation_warning(crd: &Value, version: &Value) -> String {
-    if let Some(own) = version["deprecationWarning"].as_str() {
-        return own.to_owned();
+    if let Some(custom) = version["deprecationWarning"].as_str() {
+        return custom.to_owned();
     }
+
     let group = text(crd, "/spec/group");
     let kind = text(crd, "/spec/names/kind");
     let name = text(version, "/name");
-    let better = versions(crd)
+
+    let replacement = versions(crd)
         .filter(|other| other["served"] == true && other["deprecated"] != true)
         .map(|other| text(other, "/name"))
         .filter(|other| compare_versions(other, name).is_lt())
         .min_by(|one, other| compare_versions(one, other));
-    let instead = better.map(|better| format!("; use {group}/{better} {kind}"));
+    let instead = replacement.map(|replacement| format!("; use {group}/{replacement} {kind}"));
     format!("{group}/{name} {kind} is deprecated{}", instead.unwrap_or_default())
 }
 

@@ -61,22 +61,24 @@ fn encode(kind: &Kind, api_version: &str, object: &Value) -> Bytes {
 }
 
 fn find(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Found {
-    let wanted = kind.api_version();
-    let head = format!("{{\"kind\":\"{}\",\"apiVersion\":\"{wanted}\",", kind.kind);
-    let is_wanted = kv.value.starts_with(head.as_bytes());
-    if is_wanted && kv.mod_revision.0 > kind.definition.since {
+    let served_version = kind.api_version();
+    let head = format!("{{\"kind\":\"{}\",\"apiVersion\":\"{served_version}\",", kind.kind);
+    let is_served_version = kv.value.starts_with(head.as_bytes());
+    if is_served_version && kv.mod_revision.0 > kind.definition.since {
         return Found::Served(kv.value.clone());
     }
+
     let Ok(mut object) = tree(&kv.value) else { return Found::Served(kv.value.clone()) };
-    let stored = text(&object, "/apiVersion").to_owned();
-    coerce(schema, &stored, &mut object, Defaults::Add);
-    if !is_wanted {
+    let stored_version = text(&object, "/apiVersion").to_owned();
+    coerce(schema, &stored_version, &mut object, Defaults::Add);
+
+    if !is_served_version {
         if kind.definition.has_webhook {
             return Found::InOtherVersion(object);
         }
-        coerce(schema, &wanted, &mut object, Defaults::Leave);
+        coerce(schema, &served_version, &mut object, Defaults::Leave);
     }
-    Found::Served(encode(kind, &wanted, &object))
+    Found::Served(encode(kind, &served_version, &object))
 }
 
 /// A stored object in its served version, if that needs no webhook.
@@ -92,26 +94,27 @@ pub async fn served(
     exchange: &Exchange,
     ctx: &Context,
     kind: &Kind,
-    mut found: Vec<KeyValue>,
+    mut objects: Vec<KeyValue>,
 ) -> Result<Vec<KeyValue>, Status> {
-    let mut places = Vec::new();
-    let mut others = Vec::new();
-    for (at, kv) in found.iter_mut().enumerate() {
+    let mut indexes = Vec::new();
+    let mut to_convert = Vec::new();
+    for (index, kv) in objects.iter_mut().enumerate() {
         match find(ctx.schema(), kind, kv) {
             Found::Served(value) => kv.value = value,
             Found::InOtherVersion(object) => {
-                places.push(at);
-                others.push(object);
+                indexes.push(index);
+                to_convert.push(object);
             }
         }
     }
-    let wanted = kind.api_version();
-    let converted = convert(exchange, kind, &wanted, others).await?;
-    for (at, mut object) in places.into_iter().zip(converted) {
-        coerce(ctx.schema(), &wanted, &mut object, Defaults::Leave);
-        found[at].value = encode(kind, &wanted, &object);
+
+    let served_version = kind.api_version();
+    let converted = convert(exchange, kind, &served_version, to_convert).await?;
+    for (index, mut object) in indexes.into_iter().zip(converted) {
+        coerce(ctx.schema(), &served_version, &mut object, Defaults::Leave);
+        objects[index].value = encode(kind, &served_version, &object);
     }
-    Ok(found)
+    Ok(objects)
 }
 
 /// The live object for a write, in the request's version.
@@ -164,18 +167,21 @@ pub async fn store(
     let Some(stored) = stored.filter(|_| kind.custom && *storage != kind.api_version()) else {
         return Ok(None);
     };
+
     let mut object = tree(stored)?;
     if kind.definition.has_webhook {
         let converted = convert(exchange, kind, storage, [object].into()).await?;
         object = converted.into_iter().next().unwrap_or_default();
     }
+
     let ctx = exchange.context();
     coerce(ctx.schema(), storage, &mut object, Defaults::Leave);
     *stored = encode(kind, storage, &object);
+
     let kv =
         KeyValue { value: stored.clone(), mod_revision: Revision(u64::MAX), ..empty_key_value() };
-    let shown = served(exchange, &ctx, kind, [kv].into()).await?;
-    Ok(shown.into_iter().next().map(|kv| kv.value))
+    let read_back = served(exchange, &ctx, kind, [kv].into()).await?;
+    Ok(read_back.into_iter().next().map(|kv| kv.value))
 }
 
 fn empty_key_value() -> KeyValue {

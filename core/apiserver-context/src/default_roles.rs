@@ -24,6 +24,7 @@ const API: &str = "rbac.authorization.k8s.io";
 pub fn objects(features: Features) -> Vec<Value> {
     let mut objects = Vec::<Value>::new();
     let mut current = 0;
+
     let gated = GATED_RBAC.iter().filter(|(gate, _)| features.has(*gate));
     let lines = RBAC.lines().chain(gated.flat_map(|(_, table)| table.lines()));
     for line in lines.filter(|line| !line.starts_with('#')) {
@@ -31,6 +32,7 @@ pub fn objects(features: Features) -> Vec<Value> {
             objects[current]["rules"].as_array_mut().expect("roles have rules").push(rule(line));
             continue;
         }
+
         let new = object(line);
         let is_same =
             |old: &Value| old["kind"] == new["kind"] && old["metadata"] == new["metadata"];
@@ -39,6 +41,7 @@ pub fn objects(features: Features) -> Vec<Value> {
             objects.push(new);
         }
     }
+
     fill_aggregated(&mut objects);
     objects
 }
@@ -58,6 +61,7 @@ fn rule(line: &str) -> Value {
     let list = |word: &str| -> Vec<String> {
         word.split(',').map(|w| if w == "core" { String::new() } else { w.to_owned() }).collect()
     };
+
     let words: Vec<&str> = line.split(' ').collect();
     match words[..] {
         [verbs, "URL", paths] => json!({"verbs": list(verbs), "nonResourceURLs": list(paths)}),
@@ -79,6 +83,7 @@ fn object(line: &str) -> Value {
         ["rolebinding", namespace, ref rest @ ..] => ("RoleBinding", Some(namespace), rest),
         _ => panic!("rbac.txt does not know {line}"),
     };
+
     let mut object = json!({
         "apiVersion": format!("{API}/v1"), "kind": kind,
         "metadata": {
@@ -90,12 +95,14 @@ fn object(line: &str) -> Value {
     if let Some(namespace) = namespace {
         object["metadata"]["namespace"] = namespace.into();
     }
+
     if kind.ends_with("Binding") {
         let (role_kind, role) = words[1].split_once('/').unwrap_or(("ClusterRole", words[1]));
         object["roleRef"] = json!({"apiGroup": API, "kind": role_kind, "name": role});
         object["subjects"] = words[2..].iter().map(|word| subject(word)).collect();
         return object;
     }
+
     object["rules"] = json!([]);
     for word in &words[1..] {
         match word.split_at(1) {
@@ -122,18 +129,20 @@ fn subject(word: &str) -> Value {
 /// Fills in the rules of aggregated ClusterRoles, innermost first, so that they work before the
 /// aggregation controller first runs.
 fn fill_aggregated(objects: &mut [Value]) {
-    let selected = |role: &Value| -> Option<String> {
+    let selected_label = |role: &Value| -> Option<String> {
         let labels = role.pointer("/aggregationRule/clusterRoleSelectors/0/matchLabels")?;
         labels.as_object()?.keys().next().map(ToString::to_string)
     };
+
     for name in ["view", "edit", "admin"] {
-        let is =
+        let is_role =
             |object: &Value| object["kind"] == "ClusterRole" && object["metadata"]["name"] == name;
-        let Some(at) = objects.iter().position(is) else { continue };
-        let Some(label) = selected(&objects[at]) else { continue };
+        let Some(index) = objects.iter().position(is_role) else { continue };
+        let Some(label) = selected_label(&objects[index]) else { continue };
+
         let parts = objects.iter().filter(|o| o["metadata"]["labels"].get(&label).is_some());
         let rules = parts.flat_map(|o| o["rules"].as_array().cloned().unwrap_or_default());
-        objects[at]["rules"] = rules.collect();
+        objects[index]["rules"] = rules.collect();
     }
 }
 

@@ -45,6 +45,7 @@ impl FieldIndex {
         let text = stored.and_then(|stored| json::raw(stored, field.path));
         let text = text.and_then(|text| text.strip_prefix(b"\"")?.strip_suffix(b"\""));
         let shard = key.iter().fold(0, |hash: u8, byte| hash.wrapping_mul(31).wrapping_add(*byte));
+
         for value in field.values {
             let keys = this.0.get(&(field.resource, *value)).and_then(|keys| keys.get(&shard));
             let has_value = is_unreadable || text == Some(value.as_bytes());

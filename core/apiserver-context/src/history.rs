@@ -33,6 +33,7 @@ impl Moment {
         if let Ok(revision) = text.parse() {
             return Ok(Self::Revision(Revision(revision)));
         }
+
         let ago = text.strip_prefix('-').or_else(|| text.strip_suffix("ago")).unwrap_or(text);
         let time = match duration(ago.trim()) {
             Some(ago) => now.checked_sub(ago).ok(),
@@ -93,15 +94,16 @@ impl PastRange {
     fn slice(
         &self,
         range: &KeyRange,
-        at: Revision,
+        revision: Revision,
         limit: usize,
     ) -> Result<&[KeyValue], ReadError> {
-        if at > self.revision {
+        if revision > self.revision {
             return Err(ReadError::FutureRevision(self.revision));
         }
-        if at < self.revision && at != Revision(0) {
+        if revision < self.revision && revision != Revision(0) {
             return Err(ReadError::Compacted(self.revision));
         }
+
         let rest = &self.kvs[self.kvs.partition_point(|kv| kv.key < range.start)..];
         let count = rest.partition_point(|kv| range.contains(&kv.key));
         Ok(&rest[..if limit == 0 { count } else { count.min(limit) }])

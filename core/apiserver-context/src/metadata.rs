@@ -38,23 +38,25 @@ pub fn generated_name(prefix: &str, seed: u128) -> String {
 }
 
 /// Labels and annotations, of an object or of a template.
-pub fn validate_labels_and_annotations(metadata: &Value, at: &str, causes: &mut Vec<Cause>) {
+pub fn validate_labels_and_annotations(metadata: &Value, path: &str, causes: &mut Vec<Cause>) {
     let mut report = |field: &str, shown: &str, verdict: names::Verdict| {
-        for why in verdict.err().iter().flat_map(|why| why.split('\n')) {
-            causes.push(Cause::invalid(format!("{at}.{field}"), &shown.into(), why));
+        for problem in verdict.err().iter().flat_map(|problem| problem.split('\n')) {
+            causes.push(Cause::invalid(format!("{path}.{field}"), &shown.into(), problem));
         }
     };
+
     for (key, value) in metadata["labels"].as_object().into_iter().flatten() {
         let value = value.as_str().unwrap_or_default();
         report("labels", key, names::qualified_name(key));
         report("labels", value, names::label_value(value));
     }
+
     let mut size = 0;
     for (key, value) in metadata["annotations"].as_object().into_iter().flatten() {
         size += key.len() + value.as_str().map_or(0, str::len);
         report("annotations", key, names::qualified_name(&key.to_ascii_lowercase()));
     }
     if size > MAX_ANNOTATIONS {
-        causes.push(Cause::too_long(format!("{at}.annotations"), MAX_ANNOTATIONS));
+        causes.push(Cause::too_long(format!("{path}.annotations"), MAX_ANNOTATIONS));
     }
 }

@@ -73,24 +73,28 @@ fn references(pod: &Value) -> References {
     if pod["metadata"]["annotations"].get("kubernetes.io/config.mirror").is_some() {
         return Vec::new();
     }
-    let all = |target: Target, names: Vec<&str>| -> References {
+
+    let with_target = |target: Target, names: Vec<&str>| -> References {
         names.into_iter().map(|name| (target, name.into())).collect()
     };
     let account = Vec::from([text(pod, "/spec/serviceAccountName")]);
-    let mut found = all(Target::Secret, references::secrets(pod));
-    found.extend(all(Target::ConfigMap, references::config_maps(pod)));
-    found.extend(all(Target::ServiceAccount, account));
+    let mut targets = with_target(Target::Secret, references::secrets(pod));
+    targets.extend(with_target(Target::ConfigMap, references::config_maps(pod)));
+    targets.extend(with_target(Target::ServiceAccount, account));
+
     let volumes = items(&pod["spec"], "volumes");
     let claims = volumes.filter_map(|volume| volume_claim(pod, volume));
-    found.extend(claims.map(|claim| (Target::VolumeClaim, claim)));
+    targets.extend(claims.map(|claim| (Target::VolumeClaim, claim)));
+
     // ResourceClaims: named in the spec, generated from templates, or for extended resources.
-    let given =
+    let resource_claims =
         items(&pod["spec"], "resourceClaims").chain(items(&pod["status"], "resourceClaimStatuses"));
-    let names = given.map(|claim| text(claim, "/resourceClaimName"));
+    let names = resource_claims.map(|claim| text(claim, "/resourceClaimName"));
     let extended = text(pod, "/status/extendedResourceClaimStatus/resourceClaimName");
-    found.extend(all(Target::ResourceClaim, names.chain([extended]).collect()));
-    found.retain(|(_, name)| !name.is_empty());
-    found
+    targets.extend(with_target(Target::ResourceClaim, names.chain([extended]).collect()));
+
+    targets.retain(|(_, name)| !name.is_empty());
+    targets
 }
 
 impl Placement {
@@ -111,19 +115,23 @@ impl Placement {
             };
             return nodes.iter().for_each(|node| Self::remove(this, node, &key));
         };
+
         let parts = referring_parts(new);
         let node = field(parts[0].unwrap_or_default(), &["nodeName"]);
         let Some(node) = node.as_str().filter(|node| !node.is_empty()) else { return };
-        let known = this.node(node).and_then(|pods| pods.get(&key));
-        if known.is_some() && old.is_some_and(|old| referring_parts(old) == parts) {
+
+        let recorded = this.node(node).and_then(|pods| pods.get(&key));
+        if recorded.is_some() && old.is_some_and(|old| referring_parts(old) == parts) {
             return;
         }
+
         let mut pod = knarr_json_core::json!({"metadata": {"name": key.name}});
         for (path, part) in REFERRING_PARTS.into_iter().zip(parts) {
             set(&mut pod, path, part.and_then(|part| json::parse(part).ok()).unwrap_or_default());
         }
+
         let references = references(&pod);
-        if known.is_none_or(|known| **known != references) {
+        if recorded.is_none_or(|recorded| **recorded != references) {
             let pods = Self::shard_mut(this, node).entry(node.into()).or_default();
             Arc::make_mut(pods).insert(key, references.into());
         }
@@ -187,13 +195,14 @@ fn allow_if(allowed: bool, otherwise: &str) -> Verdict {
 
 impl Question<'_> {
     fn answer(&self) -> Verdict {
-        let wanted = self.wanted;
-        let (resource, sub) = wanted.resource.split_once('/').unwrap_or((&wanted.resource, ""));
-        let verb = wanted.verb.as_str();
-        match (wanted.group.as_str(), resource) {
-            _ if wanted.path.as_deref() == Some(TUNNEL_PATH) => allow_if(verb == "get", ""),
-            _ if wanted.path.as_deref() == Some(WATCH_STREAM_PATH) => allow_if(verb == "post", ""),
-            _ if wanted.path.is_some() => self.by_rules(),
+        let request = self.wanted;
+        let (resource, sub) = request.resource.split_once('/').unwrap_or((&request.resource, ""));
+        let verb = request.verb.as_str();
+
+        match (request.group.as_str(), resource) {
+            _ if request.path.as_deref() == Some(TUNNEL_PATH) => allow_if(verb == "get", ""),
+            _ if request.path.as_deref() == Some(WATCH_STREAM_PATH) => allow_if(verb == "post", ""),
+            _ if request.path.is_some() => self.by_rules(),
             // Any node may `get` the BGP passwords. Other verbs follow the rule for all Secrets.
             ("", "secrets") if verb == "get" && self.is_bgp_password_secret() => {
                 self.get(sub, || true)
@@ -220,10 +229,10 @@ impl Question<'_> {
             }
             ("", "serviceaccounts") => self.token(sub),
             ("coordination.k8s.io", "leases") => {
-                let why = "can only get, create, update, patch, or delete a node lease";
-                self.own_verb(why)?;
-                let why = format!("can only access leases in the {LEASES:?} system namespace");
-                allow_if(wanted.namespace == LEASES, &why)?;
+                let reason = "can only get, create, update, patch, or delete a node lease";
+                self.own_verb(reason)?;
+                let reason = format!("can only access leases in the {LEASES:?} system namespace");
+                allow_if(request.namespace == LEASES, &reason)?;
                 self.own_name(
                     "can only access node lease with the same name as the requesting node",
                 )
@@ -409,6 +418,7 @@ impl Question<'_> {
             let pod = ObjectKey::new(&*self.wanted.namespace, &*self.wanted.name);
             self.ctx.views.placement.runs(self.node, &pod)
         };
+
         match (sub, self.wanted.verb.as_str()) {
             ("", "get") => self.get(sub, runs),
             ("", "list" | "watch") if self.selects_node() => Ok(()),
@@ -441,39 +451,50 @@ mod tests {
 
     #[test]
     fn resource_claim_named_only_in_pod_status_is_a_reference() {
-        let mut view = Arc::new(Placement::default());
+        let mut placement = Arc::new(Placement::default());
         let key = ObjectKey::new("default", "p");
         let old = pod("n", "s", "Pending");
         let mut new: Value = json::parse(&old).unwrap();
         new["status"]["resourceClaimStatuses"] = json!([{"resourceClaimName": "c"}]);
-        Placement::put(&mut view, key.clone(), None, Some(&old));
-        Placement::put(&mut view, key, Some(&old), Some(new.to_string().as_bytes()));
-        assert!(view.of("n").any(|reference| reference == ("default", Target::ResourceClaim, "c")));
+        Placement::put(&mut placement, key.clone(), None, Some(&old));
+        Placement::put(&mut placement, key, Some(&old), Some(new.to_string().as_bytes()));
+        assert!(
+            placement.of("n").any(|reference| reference == ("default", Target::ResourceClaim, "c"))
+        );
     }
 
     /// A status change must copy nothing, and a change of references only one node's Pods.
     #[test]
     fn shared_placement_view_copies_only_the_changed_node() {
-        let mut view = Arc::new(Placement::default());
+        let mut placement = Arc::new(Placement::default());
         let key = |name: &str| ObjectKey::new("default", name);
-        for at in 0..10_000 {
-            let node = format!("node-{}", at % 100);
-            Placement::put(&mut view, key(&format!("p{at}")), None, Some(&pod(&node, "s", "")));
+        for index in 0..10_000 {
+            let node = format!("node-{}", index % 100);
+            Placement::put(
+                &mut placement,
+                key(&format!("p{index}")),
+                None,
+                Some(&pod(&node, "s", "")),
+            );
         }
-        let before = view.clone();
-        Placement::put(&mut view, key("p7"), None, Some(&pod("node-7", "s", "Running")));
-        assert!(Arc::ptr_eq(&before, &view), "a status changed the view");
+
+        let before = placement.clone();
+        Placement::put(&mut placement, key("p7"), None, Some(&pod("node-7", "s", "Running")));
+        assert!(Arc::ptr_eq(&before, &placement), "a status changed the view");
+
         let old = pod("node-7", "s", "Running");
-        Placement::put(&mut view, key("p7"), Some(&old), None);
-        let shards = view.0.iter().filter(|(at, shard)| !Arc::ptr_eq(shard, &before.0[*at]));
+        Placement::put(&mut placement, key("p7"), Some(&old), None);
+        let shards =
+            placement.0.iter().filter(|(index, shard)| !Arc::ptr_eq(shard, &before.0[*index]));
         let nodes: Vec<_> = shards.flat_map(|(_, shard)| shard.iter()).collect();
         assert!(nodes.len() < 10, "{} nodes were copied", nodes.len());
         let is_shared = |node: &str, pods: &Pods| core::ptr::eq(pods, before.node(node).unwrap());
         let copied = nodes.iter().filter(|(node, pods)| !is_shared(node, pods));
         assert_eq!(copied.map(|(node, _)| &***node).collect::<Vec<_>>(), ["node-7"]);
-        assert!(before.runs("node-7", &key("p7")) && !view.runs("node-7", &key("p7")));
+        assert!(before.runs("node-7", &key("p7")) && !placement.runs("node-7", &key("p7")));
+
         // A deletion whose old version is unknown.
-        Placement::put(&mut view, key("p8"), None, None);
-        assert!(!view.runs("node-8", &key("p8")));
+        Placement::put(&mut placement, key("p8"), None, None);
+        assert!(!placement.runs("node-8", &key("p8")));
     }
 }

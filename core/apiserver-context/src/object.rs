@@ -155,18 +155,18 @@ impl Snapshot {
 
     /// Reads a whole range.
     pub fn all(&self, range: &KeyRange) -> Vec<KeyValue> {
-        let mut at = self.revision;
+        let mut revision = self.revision;
         loop {
-            match self.storage.range(range, at, 0) {
-                Ok(found) => {
-                    if found.iter().any(|kv| kv.value.starts_with(MARK)) {
+            match self.storage.range(range, revision, 0) {
+                Ok(kvs) => {
+                    if kvs.iter().any(|kv| kv.value.starts_with(MARK)) {
                         self.unreadable.store(true, Ordering::Relaxed);
                     }
-                    return found;
+                    return kvs;
                 }
                 // Compacted since the request began: read the oldest revision, as if the request
                 // had come later.
-                Err(ReadError::Compacted(oldest)) => at = oldest,
+                Err(ReadError::Compacted(oldest)) => revision = oldest,
                 Err(ReadError::FutureRevision(_)) => return Vec::new(),
             }
         }
@@ -222,13 +222,16 @@ impl Iterator for Pieces<'_> {
         if let Some(keys) = self.only.take() {
             let keys = keys.into_iter().filter(|key| range.contains(key));
             let read = |key| self.snapshot.storage.range(&KeyRange::single(key), self.at, 1);
-            return Some(keys.map(read).collect::<Result<Vec<_>, _>>().map(|all| all.concat()));
+            return Some(
+                keys.map(read).collect::<Result<Vec<_>, _>>().map(|batches| batches.concat()),
+            );
         }
+
         let piece = self.snapshot.storage.range(&range, self.at, PIECE);
-        if let Ok(found) = &piece
-            && found.len() == PIECE
+        if let Ok(kvs) = &piece
+            && kvs.len() == PIECE
         {
-            let last = found.last().map_or(&[][..], |kv| &kv.key);
+            let last = kvs.last().map_or(&[][..], |kv| &kv.key);
             self.rest = Some(KeyRange { start: [last, b"\0"].concat().into(), ..range });
         }
         Some(piece)

@@ -101,12 +101,14 @@ impl Policy {
     pub fn of(labels: &Value, defaults: Self) -> (Self, Vec<Cause>) {
         let mut policy = defaults;
         let mut labels = Labels { labels, causes: Vec::new() };
+
         let enforce = labels.read("enforce", Level::parse);
         labels.read_version("enforce-version", &mut policy.enforce);
         let audit = labels.read("audit", Level::parse);
         labels.read_version("audit-version", &mut policy.audit);
         let warn = labels.read("warn", Level::parse);
         let has_warn_version = labels.read_version("warn-version", &mut policy.warn);
+
         if let Some(level) = enforce {
             policy.enforce.level = level.unwrap_or(Level::Restricted);
         }
@@ -124,6 +126,7 @@ impl Policy {
             }
             _ => {}
         }
+
         (policy, labels.causes)
     }
 

@@ -76,6 +76,7 @@ impl PodSecurity {
                 API_VERSIONS[0]
             ));
         }
+
         let mut causes = Vec::new();
         let mut mode = |name: &str, level: &str, version: &str| LevelVersion {
             level: read(&mut causes, name, level, Level::parse),
@@ -86,6 +87,7 @@ impl PodSecurity {
             warn: mode("warn", &defaults.warn, &defaults.warn_version),
             audit: mode("audit", &defaults.audit, &defaults.audit_version),
         };
+
         let Exemptions { usernames, namespaces, runtime_classes } = &exemptions;
         causes.extend(validate_exemptions("namespaces", namespaces, names::dns1123_label));
         causes.extend(validate_exemptions(
@@ -97,10 +99,12 @@ impl PodSecurity {
             "" => Err("username must not be empty".into()),
             _ => Ok(()),
         }));
+
         if !causes.is_empty() {
             let causes = causes.iter().map(|cause| format!("{}: {}", cause.field, cause.message));
             return Err(causes.collect::<Vec<_>>().join("\n"));
         }
+
         Ok(Self {
             defaults,
             exempt_usernames: exemptions.usernames,
@@ -132,15 +136,15 @@ fn validate_exemptions(
     rule: fn(&str) -> names::Verdict,
 ) -> Vec<Cause> {
     let mut seen = BTreeSet::new();
-    let wrong = names.iter().enumerate().filter_map(|(index, name)| {
+    let causes = names.iter().enumerate().filter_map(|(index, name)| {
         let field = format!("exemptions.{list}[{index}]");
         match rule(name) {
-            Err(why) => Some(Cause::invalid(field, &json!(name), &why)),
+            Err(problem) => Some(Cause::invalid(field, &json!(name), &problem)),
             Ok(()) if !seen.insert(name) => Some(Cause::duplicate(field, &json!(name))),
             Ok(()) => None,
         }
     });
-    wrong.collect()
+    causes.collect()
 }
 
 #[cfg(test)]
@@ -168,7 +172,7 @@ mod tests {
 
     #[test]
     fn invalid_pod_security_configuration_names_the_field() {
-        for (part, value, why) in [
+        for (part, value, expected) in [
             (
                 "defaults",
                 json!({"enforce": "strict"}),
@@ -197,8 +201,8 @@ mod tests {
             ),
             ("kind", json!("Pod"), "is not a PodSecurityConfiguration"),
         ] {
-            let refused = with(part, value).unwrap_err();
-            assert!(refused.contains(why), "{refused}");
+            let error = with(part, value).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

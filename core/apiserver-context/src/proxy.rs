@@ -110,26 +110,28 @@ pub fn ready_endpoint(
     is_allowed: impl Fn(&Value) -> bool,
 ) -> Result<String, Status> {
     let name = &key.name;
-    let unavailable = |why: String| Status::new(Reason::ServiceUnavailable, why);
+    let unavailable = |message: String| Status::new(Reason::ServiceUnavailable, message);
+
     let ports = service.pointer("/spec/ports").and_then(Value::as_array);
     let ports: Vec<&Value> = ports.into_iter().flatten().collect();
     let number = wanted.parse::<u64>().ok();
-    let meant = |port: &&&Value| {
+    let is_wanted = |port: &&&Value| {
         text(port, "/name") == wanted || number.is_some() && port["port"].as_u64() == number
     };
     let port = match (&ports[..], wanted) {
         ([only], "") => only,
-        _ => ports.iter().find(meant).ok_or_else(|| {
+        _ => ports.iter().find(is_wanted).ok_or_else(|| {
             unavailable(format!("no service port {wanted:?} found for service {name:?}"))
         })?,
     };
+
     let hosts: Vec<String> = slices_of(ctx, key)
         .iter()
         .flat_map(|slice| ready(slice, text(port, "/name"), &is_allowed))
         .collect();
-    let at = usize::try_from(ctx.seed % (hosts.len().max(1) as u128)).unwrap_or_default();
-    let none = || unavailable(format!("no endpoints available for service {name:?}"));
-    hosts.into_iter().nth(at).ok_or_else(none)
+    let index = usize::try_from(ctx.seed % (hosts.len().max(1) as u128)).unwrap_or_default();
+    let no_endpoints = || unavailable(format!("no endpoints available for service {name:?}"));
+    hosts.into_iter().nth(index).ok_or_else(no_endpoints)
 }
 
 /// The EndpointSlices of a Service.

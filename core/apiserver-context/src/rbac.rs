@@ -72,9 +72,10 @@ impl Attributes {
 
     /// The attributes of a parsed request.
     pub fn of(info: &RequestInfo) -> Self {
-        let many = ["list", "watch", "deletecollection"].contains(&info.verb);
-        let selector = |name| if many { info.query.get(name) } else { "" };
+        let is_collection = ["list", "watch", "deletecollection"].contains(&info.verb);
+        let selector = |name| if is_collection { info.query.get(name) } else { "" };
         let fields = FieldSelector::parse(selector("fieldSelector")).unwrap_or_default();
+
         Self {
             verb: info.verb.to_owned(),
             group: info.group.clone(),
@@ -160,33 +161,39 @@ impl Rule {
 
     /// Rules that allow everything.
     pub fn everything() -> [Self; 2] {
-        let all = || Vec::from(["*".to_owned()]);
-        let none = Self { verbs: all(), ..Self::default() };
-        [Self { groups: all(), resources: all(), ..none.clone() }, Self { paths: all(), ..none }]
+        let wildcard = || Vec::from(["*".to_owned()]);
+        let any_verb = Self { verbs: wildcard(), ..Self::default() };
+        [
+            Self { groups: wildcard(), resources: wildcard(), ..any_verb.clone() },
+            Self { paths: wildcard(), ..any_verb },
+        ]
     }
 
     /// Splits the rule into rules with one verb and one resource, name or path each.
     pub fn parts(&self) -> Vec<Self> {
-        let one = |word: &String| Vec::from([word.clone()]);
+        let single = |word: &String| Vec::from([word.clone()]);
         let names = if self.names.is_empty() {
             Vec::from([Vec::new()])
         } else {
-            self.names.iter().map(one).collect()
+            self.names.iter().map(single).collect()
         };
+
         let mut parts = Vec::new();
         for verb in &self.verbs {
-            let plain = Self { verbs: one(verb), ..Self::default() };
-            for (group, resource) in
-                self.groups.iter().flat_map(|g| self.resources.iter().map(move |r| (g, r)))
-            {
-                parts.extend(names.iter().map(|names| Self {
-                    groups: one(group),
-                    resources: one(resource),
-                    names: names.clone(),
-                    ..plain.clone()
-                }));
+            let plain = Self { verbs: single(verb), ..Self::default() };
+            for group in &self.groups {
+                for resource in &self.resources {
+                    parts.extend(names.iter().map(|names| Self {
+                        groups: single(group),
+                        resources: single(resource),
+                        names: names.clone(),
+                        ..plain.clone()
+                    }));
+                }
             }
-            parts.extend(self.paths.iter().map(|path| Self { paths: one(path), ..plain.clone() }));
+            parts.extend(
+                self.paths.iter().map(|path| Self { paths: single(path), ..plain.clone() }),
+            );
         }
         parts
     }
@@ -201,18 +208,21 @@ impl Rule {
 
     /// Whether this rule alone grants everything that `part` does.
     pub fn covers(&self, part: &Self) -> bool {
-        let has = |own: &[String], part: &[String]| {
-            part.iter().all(|word| own.iter().any(|own| own == "*" || own == word))
-        };
-        let resource = |word: &String| {
-            has(&self.resources, core::slice::from_ref(word)) || self.any_resource_of(word)
-        };
-        has(&self.verbs, &part.verbs)
-            && has(&self.groups, &part.groups)
-            && part.resources.iter().all(resource)
-            && part.paths.iter().all(|path| self.paths.iter().any(|own| path_matches(own, path)))
-            && (self.names.is_empty()
-                || !part.names.is_empty() && part.names.iter().all(|n| self.names.contains(n)))
+        let grants =
+            |granted: &[String], word: &String| granted.iter().any(|it| it == "*" || it == word);
+        let grants_resource =
+            |name: &String| grants(&self.resources, name) || self.any_resource_of(name);
+        let grants_path =
+            |path: &String| self.paths.iter().any(|pattern| path_matches(pattern, path));
+        // An empty list of names stands for every name.
+        let grants_names = self.names.is_empty()
+            || !part.names.is_empty() && part.names.iter().all(|name| self.names.contains(name));
+
+        part.verbs.iter().all(|verb| grants(&self.verbs, verb))
+            && part.groups.iter().all(|group| grants(&self.groups, group))
+            && part.resources.iter().all(grants_resource)
+            && part.paths.iter().all(grants_path)
+            && grants_names
     }
 
     /// Adds itself to the lists of a SelfSubjectRulesReview.
@@ -268,8 +278,8 @@ impl Subject {
             "User" => Self::User(name),
             "Group" => Self::Group(name),
             "ServiceAccount" => {
-                let own = text(subject, "/namespace");
-                let namespace = if own.is_empty() { namespace } else { own };
+                let explicit = text(subject, "/namespace");
+                let namespace = if explicit.is_empty() { namespace } else { explicit };
                 Self::ServiceAccount(namespace.to_owned(), name)
             }
             _ => return None,
@@ -325,12 +335,13 @@ impl Rbac {
     }
 
     /// The binding that allows a request, in upstream's wording.
-    pub fn grant(&self, user: &User, wanted: &Attributes) -> Option<String> {
-        let mut bindings = self.bindings_of(user, &wanted.namespace);
+    pub fn grant(&self, user: &User, request: &Attributes) -> Option<String> {
+        let mut bindings = self.bindings_of(user, &request.namespace);
         let (key, binding) = bindings.find(|((scope, _), binding)| {
             let rules = self.role(binding.home(scope), &binding.role);
-            rules.into_iter().flatten().any(|rule| rule.allows(wanted))
+            rules.into_iter().flatten().any(|rule| rule.allows(request))
         })?;
+
         let (scope, name) = key;
         let (kind, name) = match scope.as_str() {
             "" => ("ClusterRoleBinding", name.clone()),
@@ -382,8 +393,9 @@ impl Rbac {
     ) -> impl Iterator<Item = (&'a (String, String), &'a Binding)> {
         let in_scope = |scope: &'a str| {
             let from = self.bindings.range((scope.to_owned(), String::new())..);
-            from.take_while(move |((own, _), _)| own == scope)
+            from.take_while(move |((binding_scope, _), _)| binding_scope == scope)
         };
+
         let scopes = [""].into_iter().chain((!namespace.is_empty()).then_some(namespace));
         scopes
             .flat_map(in_scope)
@@ -433,6 +445,7 @@ mod tests {
         use crate::credential::Credential;
         use crate::request::Request;
         use knarr_api_core::{Catalog, Method};
+
         for (query, expected) in [
             ("watch=true&fieldSelector=metadata.name%3Dm", "m"),
             ("fieldSelector=metadata.name%3D%3Dm", "m"),
@@ -443,8 +456,8 @@ mod tests {
             let path = "/api/v1/namespaces/a/configmaps";
             let mut request = Request::new(Method::Get, path, Credential::None);
             request.query = query.to_owned();
-            let found = Attributes::of(&RequestInfo::parse(&request, &Catalog::builtin()));
-            assert_eq!(found.name, expected, "{query}");
+            let attributes = Attributes::of(&RequestInfo::parse(&request, &Catalog::builtin()));
+            assert_eq!(attributes.name, expected, "{query}");
         }
     }
 
@@ -461,6 +474,7 @@ mod tests {
             "subjects": [
                 {"kind": "ServiceAccount", "name": "sa"}, {"kind": "Group", "name": "g"}]});
         rbac.put("rolebindings", key("ns", "b"), Some(&binding));
+
         let account = User::new("system:serviceaccount:ns:sa", &[]);
         let member = User::new("x", &["g"]);
         let other = User::new("x", &[]);
@@ -478,6 +492,7 @@ mod tests {
         ] {
             assert_eq!(rbac.allows(user, &attributes), expected, "{user:?} {attributes:?}");
         }
+
         rbac.put("rolebindings", key("ns", "b"), None);
         assert!(!rbac.allows(&member, &wanted("get", "pods", "ns", "")));
     }

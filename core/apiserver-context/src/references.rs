@@ -97,15 +97,21 @@ fn volume_secret(source: &Value) -> &str {
 pub(crate) fn volume_secrets(volume: &Value) -> impl Iterator<Item = (&str, &str)> {
     const REFERENCES: [&str; 4] =
         ["secretRef", "nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef"];
-    let claims = text(volume, "/spec/claimRef/namespace");
-    let own = move |namespace| if str::is_empty(namespace) { claims } else { namespace };
+
+    let claim_namespace = text(volume, "/spec/claimRef/namespace");
+    let or_claim_namespace =
+        move |namespace| if str::is_empty(namespace) { claim_namespace } else { namespace };
+
     let sources = volume["spec"].as_object().into_iter().flatten().map(|(_, source)| source);
-    let found = sources.flat_map(move |source| {
+    let secrets = sources.flat_map(move |source| {
         let references = REFERENCES.into_iter().map(move |field| &source[field]);
-        let named = references.map(|at| (text(at, "/namespace"), text(at, "/name")));
+        let named =
+            references.map(|reference| (text(reference, "/namespace"), text(reference, "/name")));
         named.chain([(text(source, "/secretNamespace"), text(source, "/secretName"))])
     });
-    found.filter(|(_, name)| !name.is_empty()).map(move |(space, name)| (own(space), name))
+    secrets
+        .filter(|(_, name)| !name.is_empty())
+        .map(move |(namespace, name)| (or_claim_namespace(namespace), name))
 }
 
 /// The ConfigMaps that a Pod names.
@@ -123,24 +129,26 @@ fn named<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
 /// The first kind of API object that a Pod references, in upstream's wording. An unknown volume
 /// type is an error.
 pub fn api_object(pod: &Value) -> Result<Option<&'static str>, String> {
-    let whole = [
+    let pod_level = [
         (!text(pod, "/spec/serviceAccountName").is_empty(), "serviceaccounts"),
         (!secrets(pod).is_empty(), "secrets"),
         (!config_maps(pod).is_empty(), "configmaps"),
         (items(&pod["spec"], "resourceClaims").next().is_some(), "resourceclaims"),
     ];
-    if let Some((_, what)) = whole.into_iter().find(|(has, _)| *has) {
-        return Ok(Some(what));
+    if let Some((_, resource)) = pod_level.into_iter().find(|(has, _)| *has) {
+        return Ok(Some(resource));
     }
+
     for volume in items(&pod["spec"], "volumes") {
         let name = text(volume, "/name");
         let has = |field: &str| volume[field].is_object();
-        if let Some((_, what)) = VOLUMES.iter().find(|(field, _)| has(field)) {
-            return Ok(Some(what));
+        if let Some((_, resource)) = VOLUMES.iter().find(|(field, _)| has(field)) {
+            return Ok(Some(resource));
         }
+
         for source in items(&volume["projected"], "sources") {
             match PROJECTIONS.iter().find(|(field, _)| source[*field].is_object()) {
-                Some((_, what)) => return Ok(Some(what)),
+                Some((_, resource)) => return Ok(Some(resource)),
                 None if source["downwardAPI"].is_object() => {}
                 None => return Err(alloc::format!("unknown source for projected volume {name:?}")),
             }

@@ -182,6 +182,7 @@ impl RequestInfo {
             .map(|part| percent::decode(part).into_owned())
             .collect();
         let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
+
         let mut info = Self {
             verb: plain_verb(request.method),
             kind: None,
@@ -194,6 +195,7 @@ impl RequestInfo {
             path,
             query,
         };
+
         let (version, rest) = match parts[..] {
             ["api", version, ref rest @ ..] => (version, rest),
             ["apis", group, version, ref rest @ ..] => {
@@ -202,6 +204,7 @@ impl RequestInfo {
             }
             _ => return info,
         };
+
         version.clone_into(&mut info.version);
         info.read_resource(rest, version, request.method, catalog);
         info
@@ -209,7 +212,7 @@ impl RequestInfo {
 
     fn read_resource(&mut self, parts: &[&str], version: &str, method: Method, catalog: &Catalog) {
         // The deprecated watch prefix: /api/v1/watch/…
-        let (watched, parts) = match parts {
+        let (is_watch, parts) = match parts {
             ["watch", rest @ ..] if !rest.is_empty() => (true, rest),
             parts => (false, parts),
         };
@@ -223,18 +226,20 @@ impl RequestInfo {
             parts => ("", parts.to_vec()),
         };
         let [resource, ref rest @ ..] = parts[..] else { return };
+
         self.resource = resource.to_owned();
         self.kind = catalog.resource(&self.group, version, resource).cloned();
-        let word = |at: usize| rest.get(at).map_or("", |part| part).to_owned();
-        self.object = ObjectKey::new(namespace, word(0));
-        self.subresource = word(1);
+        let segment = |index: usize| rest.get(index).map_or("", |part| part).to_owned();
+        self.object = ObjectKey::new(namespace, segment(0));
+        self.subresource = segment(1);
         self.rest = rest.get(2..).unwrap_or_default().join("/");
         if self.resource == "namespaces" && !self.object.name.is_empty() {
             // A Namespace is cluster-scoped. Only authorization treats it as inside itself.
             self.object.namespace.clear();
         }
-        let watched = watched || self.query.flag("watch");
-        self.verb = match (method, self.object.name.as_str(), watched) {
+
+        let is_watch = is_watch || self.query.flag("watch");
+        self.verb = match (method, self.object.name.as_str(), is_watch) {
             (Method::Get | Method::Head, "", true) => "watch",
             (Method::Get | Method::Head, _, true) if self.subresource.is_empty() => "watch",
             (Method::Get | Method::Head, "", _) => "list",
@@ -263,6 +268,7 @@ impl RequestInfo {
             }
             (name, _) => name,
         };
+
         RequestAttributes {
             user,
             verb: self.verb,
@@ -332,6 +338,7 @@ mod tests {
             (Method::Get, "/healthz", "get -  |"),
             (Method::Get, "/api/v1/pods/a%2Fb", "get Pod a/b |"),
         ];
+
         for (method, target, expected) in cases {
             assert_eq!(shown(method, target), expected, "{target}");
         }

@@ -118,13 +118,14 @@ pub fn canonical(
     value: &[u8],
     allocations: fn(&Kind, &Value) -> Vec<(String, Bytes)>,
 ) -> Result<Stored, Unreadable> {
-    let read = Read::of(value)?.upgraded()?;
-    let Some(kind) = catalog.kind(&read.api_version, &read.kind) else {
-        return read.custom(catalog, key);
+    let decoded = Read::of(value)?.upgraded()?;
+    let Some(kind) = catalog.kind(&decoded.api_version, &decoded.kind) else {
+        return decoded.custom(catalog, key);
     };
+
     let id = schema.kind_type(&kind.group, &kind.version, &kind.kind);
-    let id = id.ok_or_else(|| read.unknown())?;
-    let tree = match &read.body {
+    let id = id.ok_or_else(|| decoded.unknown())?;
+    let tree = match &decoded.body {
         Body::Protobuf(raw) => schema.decode_protobuf(id, raw).map_err(malformed),
         Body::Json(object) => {
             schema.decode_value(id, object).map(|decoded| decoded.tree).map_err(malformed)
@@ -133,6 +134,7 @@ pub fn canonical(
     let mut tree = tree?;
     schema.default(id, &mut tree);
     schema.normalize(id, &mut tree);
+
     let object = ObjectKey::new(
         if kind.namespaced() { text(&tree, "/metadata/namespace") } else { "" },
         text(&tree, "/metadata/name"),
@@ -140,6 +142,7 @@ pub fn canonical(
     if object.name.is_empty() || (kind.namespaced() && object.namespace.is_empty()) {
         return Err(malformed("it has no name"));
     }
+
     let claims = allocations(kind, &tree);
     let value = encode(kind, &mut tree);
     Ok(Stored { key: kind.key(&object), value, kind: kind.group_kind(), claims })
@@ -169,23 +172,29 @@ impl<'a> Read<'a> {
             let provider = rest.split(|byte| *byte == b':').next().unwrap_or_default();
             return Err(Unreadable::Encrypted(String::from_utf8_lossy(provider).into_owned()));
         }
+
         let object = match value {
             [b'{', ..] => Some(tree(value).map_err(|status| malformed(status.message))?),
             _ if value.starts_with(CBOR) => Some(from_cbor(value).map_err(malformed)?),
             _ => None,
         };
-        let read = if let Some(object) = object {
-            let word = |pointer| text(&object, pointer).to_owned();
-            Self { api_version: word("/apiVersion"), kind: word("/kind"), body: Body::Json(object) }
+        let decoded = if let Some(object) = object {
+            let text_at = |pointer| text(&object, pointer).to_owned();
+            Self {
+                api_version: text_at("/apiVersion"),
+                kind: text_at("/kind"),
+                body: Body::Json(object),
+            }
         } else {
             let envelope = Envelope::unwrap(value).map_err(|_| Unreadable::NoObject)?;
             let api_version = envelope.api_version.to_owned();
             Self { api_version, kind: envelope.kind.to_owned(), body: Body::Protobuf(envelope.raw) }
         };
-        if read.kind.is_empty() || read.api_version.is_empty() {
+
+        if decoded.kind.is_empty() || decoded.api_version.is_empty() {
             return Err(Unreadable::NoObject);
         }
-        Ok(read)
+        Ok(decoded)
     }
 
     /// Converts an earlier storage version to the served one.
@@ -205,11 +214,12 @@ impl<'a> Read<'a> {
     fn custom(self, catalog: &Catalog, key: &str) -> Result<Stored, Unreadable> {
         let group = self.api_version.split_once('/').map_or("", |(group, _)| group);
         let is_builtin = |kind: &Kind| kind.group == group && key.starts_with(&kind.prefix());
-        let custom = !group.is_empty()
+        let is_custom = !group.is_empty()
             && key.starts_with(&format!("/registry/{group}/"))
             && !catalog.kinds().any(|kind| is_builtin(kind));
+
         match self.body {
-            Body::Json(object) if custom => Ok(Stored {
+            Body::Json(object) if is_custom => Ok(Stored {
                 key: key.to_owned(),
                 value: knarr_schema_core::encode(&self.kind, &self.api_version, &object).into(),
                 kind: format!("{}.{group}", self.kind),

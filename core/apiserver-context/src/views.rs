@@ -200,6 +200,7 @@ impl Views {
                 Some((kind.clone(), KeyRange::prefix(kind.prefix().into_bytes()), *put))
             })
             .collect();
+
         let schema = Arc::new(schema);
         Self {
             revision: Revision(0),
@@ -241,16 +242,17 @@ impl Views {
     /// gone.
     pub fn advance(&mut self, snapshot: &Snapshot) {
         for (kind, range, put) in &*self.sources.clone() {
-            let known = self.revision != Revision(0);
-            match snapshot.changes(range, self.revision).filter(|_| known) {
+            let is_initialized = self.revision != Revision(0);
+            match snapshot.changes(range, self.revision).filter(|_| is_initialized) {
                 Some(events) => {
                     for Event { key, old, new, revision, .. } in events {
-                        let [old, new] = [old, new].map(|kv| kv.map(|kv| kv.value));
+                        let old = old.map(|kv| kv.value);
+                        let new = new.map(|kv| kv.value);
                         self.note_undecryptable_policy(kind, new.as_deref());
                         put(self, kind, key_of(kind, &key), &Change { old, new, revision });
                     }
                 }
-                None if known => return self.rebuild(snapshot),
+                None if is_initialized => return self.rebuild(snapshot),
                 None => {
                     for kv in snapshot.all(range) {
                         let revision = kv.mod_revision;
@@ -261,6 +263,7 @@ impl Views {
                 }
             }
         }
+
         if core::mem::take(&mut self.undeclared) {
             self.declare();
         }
@@ -288,6 +291,7 @@ impl Views {
         self.api_services = Arc::default();
         self.flow = Classes::mandatory().into();
         self.undeclared = true;
+
         self.advance(snapshot);
     }
 
@@ -305,14 +309,16 @@ impl Views {
             self.undeclared |= definitions.remove(&object.name).is_some();
             return;
         };
+
         let revision = change.revision;
         let old = definitions.get(&object.name);
         let versions = &object_tree["spec"]["versions"];
-        let is_same = |old: &&Arc<Definition>| {
+        let has_same_versions = |old: &&Arc<Definition>| {
             tree(&old.stored).is_ok_and(|old| old["spec"]["versions"] == *versions)
         };
-        let since = old.filter(is_same).map_or(revision, |old| old.since);
+        let since = old.filter(has_same_versions).map_or(revision, |old| old.since);
         let declared = declared_by(&object_tree, since.0, old.map_or(&[], |old| &old.declared));
+
         object_tree["spec"]["versions"].take();
         self.undeclared = true;
         let definition = Definition { tree: object_tree, stored, revision, since, declared };

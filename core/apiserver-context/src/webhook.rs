@@ -98,12 +98,16 @@ impl WebhookClientConfig {
         body: &Value,
     ) -> Result<WebhookRequest, String> {
         let address = match &self.service {
-            Some(service) => service.resolve(ctx).map_err(|why| format!("Post {url:?}: {why}"))?,
+            Some(service) => {
+                service.resolve(ctx).map_err(|error| format!("Post {url:?}: {error}"))?
+            }
             None => host_of(&self.url),
         };
+
         let ca_bundle = STANDARD.decode(&self.ca_bundle).map_err(|error| error.to_string())?;
         // Manifests often have a blank placeholder here.
         let ca_bundle = if ca_bundle.trim_ascii().is_empty() { Vec::new() } else { ca_bundle };
+
         let body = body.to_string().into();
         Ok(WebhookRequest { address, url, ca_bundle: ca_bundle.into(), timeout, body })
     }

@@ -40,15 +40,17 @@ pub fn select_job_pods(tree: &mut Value) {
     if tree["spec"]["manualSelector"] == true {
         return;
     }
+
     let uid = text(tree, "/metadata/uid").to_owned();
     let name = text(tree, "/metadata/name").to_owned();
     let labels = JOB_UID.map(|key| (key, &uid)).into_iter().chain(JOB_NAME.map(|key| (key, &name)));
     for (key, value) in labels {
         let path = ["spec", "template", "metadata", "labels", key];
-        if path.iter().try_fold(&*tree, |at, step| at.get(step)).is_none() {
+        if path.iter().try_fold(&*tree, |parent, step| parent.get(step)).is_none() {
             set(tree, &path, value.as_str().into());
         }
     }
+
     if tree["spec"]["selector"]["matchLabels"].get(JOB_UID[0]).is_none() {
         set(tree, &["spec", "selector", "matchLabels", JOB_UID[0]], uid.into());
     }

@@ -127,13 +127,17 @@ impl Event {
 
     /// Upstream's line of text (`--audit-log-format=legacy`).
     pub fn to_legacy_line(&self) -> String {
-        let or = |text: &str, none: &str| if text.is_empty() { none } else { text }.to_string();
+        let or = |text: &str, placeholder: &str| {
+            if text.is_empty() { placeholder } else { text }.to_string()
+        };
         let list = |words: &[String]| {
             words.iter().map(|word| format!("{word:?}")).collect::<Vec<_>>().join(",")
         };
-        let other = self.impersonated_user.as_ref();
+
+        let impersonated = self.impersonated_user.as_ref();
         let namespace = self.object_ref.as_ref().map_or("", |object| &object.namespace);
         let code = self.response_status.as_ref().map(|status| status.code.to_string());
+
         format!(
             "{} AUDIT: id={:?} stage=\"{:?}\" ip={:?} method={:?} user={:?} groups={:?} as={:?} \
              asgroups={:?} user-agent={:?} namespace={:?} uri={:?} response=\"{}\"\n",
@@ -144,8 +148,8 @@ impl Event {
             self.verb,
             or(&self.user.name, "<none>"),
             or(&list(&self.user.groups), "<none>"),
-            other.map_or("<self>", |user| &user.name),
-            other.map_or("<lookup>".to_string(), |user| list(&user.groups)),
+            impersonated.map_or("<self>", |user| &user.name),
+            impersonated.map_or("<lookup>".to_string(), |user| list(&user.groups)),
             self.user_agent,
             or(namespace, "<none>"),
             self.uri,

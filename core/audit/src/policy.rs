@@ -105,12 +105,12 @@ impl Policy {
         Ok(policy)
     }
 
-    pub(crate) fn evaluate(&self, wanted: &RequestAttributes<'_>) -> Verdict {
-        let rule = self.rules.iter().find(|rule| rule.matches(wanted));
-        let own = rule.map_or(&[][..], |rule| &rule.omit_stages);
+    pub(crate) fn evaluate(&self, request: &RequestAttributes<'_>) -> Verdict {
+        let rule = self.rules.iter().find(|rule| rule.matches(request));
+        let rule_stages = rule.map_or(&[][..], |rule| &rule.omit_stages);
         Verdict {
             level: rule.map_or(Level::None, |rule| rule.level),
-            omit_stages: self.omit_stages.iter().chain(own).copied().collect(),
+            omit_stages: self.omit_stages.iter().chain(rule_stages).copied().collect(),
             omit_managed_fields: rule
                 .and_then(|rule| rule.omit_managed_fields)
                 .unwrap_or(self.omit_managed_fields),
@@ -134,10 +134,11 @@ impl Rule {
                 ));
             }
         }
-        let about_resources = !self.resources.is_empty() || !self.namespaces.is_empty();
-        if !self.non_resource_urls.is_empty() && about_resources {
-            let why = "rules cannot apply to both regular resources and non-resource URLs";
-            return Err(format!("nonResourceURLs: Invalid value: {why}"));
+
+        let has_resources = !self.resources.is_empty() || !self.namespaces.is_empty();
+        if !self.non_resource_urls.is_empty() && has_resources {
+            let detail = "rules cannot apply to both regular resources and non-resource URLs";
+            return Err(format!("nonResourceURLs: Invalid value: {detail}"));
         }
         self.resources.iter().try_for_each(GroupResources::check)
     }
@@ -215,6 +216,7 @@ mod tests {
         let (resource, subresource) = resource.split_once(':').unwrap_or((resource, ""));
         let object = words.get(2).unwrap_or(&"");
         let (namespace, name) = object.split_once('/').unwrap_or(("", object));
+
         let wanted = RequestAttributes {
             user: &User::new("ann", &["staff"]),
             verb: words[0],
@@ -241,6 +243,7 @@ mod tests {
               {level: Metadata, verbs: [get]}]",
         )
         .unwrap();
+
         for (request, expected) in [
             ("get secrets x/a", Level::Request),
             ("get secrets:status x/a", Level::Metadata),
@@ -262,7 +265,7 @@ mod tests {
 
     #[test]
     fn invalid_audit_policy_is_rejected() {
-        for (rules, why) in [
+        for (rules, expected) in [
             ("[]", "0 rules"),
             ("[{}]", "missing field `level`"),
             ("[{level: All}]", "unknown variant `All`"),
@@ -273,8 +276,8 @@ mod tests {
             ("[{level: None, resources: [{group: apps/v1}]}]", "rules[0].resources.group"),
             ("[{level: None, resources: [{resourceNames: [a]}]}]", "at least one resource"),
         ] {
-            let refused = policy(rules).unwrap_err();
-            assert!(refused.contains(why), "{rules}: {refused}");
+            let error = policy(rules).unwrap_err();
+            assert!(error.contains(expected), "{rules}: {error}");
         }
     }
 }

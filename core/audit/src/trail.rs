@@ -56,9 +56,11 @@ impl Trail {
             user_agent.truncate(user_agent.floor_char_boundary(MAX_USER_AGENT));
             user_agent.push_str("...TRUNCATED");
         }
+
         let request_received_timestamp = received;
         let event =
             Event { id, uri, source_ips, user_agent, request_received_timestamp, ..<_>::default() };
+
         let record = Record {
             policy,
             verdict: Verdict::default(),
@@ -70,23 +72,25 @@ impl Trail {
     }
 
     /// Evaluates the policy for the request's attributes. An unauthenticated user has no name.
-    pub fn identify(&self, wanted: &RequestAttributes<'_>) {
+    pub fn identify(&self, request: &RequestAttributes<'_>) {
         let Some(record) = &self.0 else { return };
         let mut record = record.lock();
-        record.verdict = record.policy.evaluate(wanted);
-        record.authenticated = !wanted.user.name.is_empty();
+        record.verdict = record.policy.evaluate(request);
+        record.authenticated = !request.user.name.is_empty();
+
         let event = &mut record.event;
-        event.user = wanted.user.clone();
-        event.verb = wanted.verb.to_owned();
-        event.object_ref = wanted.path.is_none().then(|| ObjectReference {
-            resource: wanted.resource.to_owned(),
-            namespace: wanted.namespace.to_owned(),
-            name: wanted.name.to_owned(),
-            api_group: wanted.group.to_owned(),
-            api_version: wanted.version.to_owned(),
-            subresource: wanted.subresource.to_owned(),
+        event.user = request.user.clone();
+        event.verb = request.verb.to_owned();
+        event.object_ref = request.path.is_none().then(|| ObjectReference {
+            resource: request.resource.to_owned(),
+            namespace: request.namespace.to_owned(),
+            name: request.name.to_owned(),
+            api_group: request.group.to_owned(),
+            api_version: request.version.to_owned(),
+            subresource: request.subresource.to_owned(),
             ..ObjectReference::default()
         });
+
         let received = event.request_received_timestamp;
         if record.authenticated {
             record.stage(Stage::RequestReceived, received);
@@ -171,10 +175,13 @@ impl Record {
             (&mut target.uid, "uid"),
             (&mut target.resource_version, "resourceVersion"),
         ] {
-            if let ("", Some(word)) = (&**field, object["metadata"][key].as_str()) {
-                *field = word.to_owned();
+            if field.is_empty()
+                && let Some(text) = object["metadata"][key].as_str()
+            {
+                *field = text.to_owned();
             }
         }
+
         if self.verdict.level >= Level::Request {
             self.event.request_object = Some(self.apply_omissions(object));
         }

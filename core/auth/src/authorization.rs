@@ -173,19 +173,21 @@ impl Authorizer {
             return Err(format!("{kind} of {api_version:?} is not an {wanted}"));
         }
         if authorizers.is_empty() {
-            let why = "at least one authorization mode must be defined";
-            return Err(format!("authorizers: Required value: {why}"));
+            let detail = "at least one authorization mode must be defined";
+            return Err(format!("authorizers: Required value: {detail}"));
         }
+
         let mut names = BTreeSet::new();
         let mut kinds = BTreeSet::new();
-        let authorizers = authorizers.into_iter().enumerate().map(|(at, one)| {
-            let again = one.kind != "Webhook" && !kinds.insert(one.kind.clone());
-            if again || !names.insert(one.name.clone()) {
-                return Err(format!("authorizers[{at}]: Duplicate value: {:?}", one.name));
+        let mut parsed = Vec::new();
+        for (index, entry) in authorizers.into_iter().enumerate() {
+            let is_duplicate_kind = entry.kind != "Webhook" && !kinds.insert(entry.kind.clone());
+            if is_duplicate_kind || !names.insert(entry.name.clone()) {
+                return Err(format!("authorizers[{index}]: Duplicate value: {:?}", entry.name));
             }
-            Self::of(one).map_err(|why| format!("authorizers[{at}].{why}"))
-        });
-        authorizers.collect()
+            parsed.push(Self::of(entry).map_err(|error| format!("authorizers[{index}].{error}"))?);
+        }
+        Ok(parsed)
     }
 
     /// One without settings, by its name in `--authorization-mode`.
@@ -199,9 +201,9 @@ impl Authorizer {
             "Node" => Self::Node,
             "RBAC" => Self::Rbac,
             _ => {
-                let all =
+                let supported =
                     r#"supported values: "AlwaysAllow", "AlwaysDeny", "Node", "RBAC", "Webhook""#;
-                return Err(format!("type: Unsupported value: {kind:?}: {all}"));
+                return Err(format!("type: Unsupported value: {kind:?}: {supported}"));
             }
         })
     }
@@ -227,6 +229,7 @@ impl Webhook {
         if timeout > Duration::from_secs(30) {
             return Err("webhook.timeout: Invalid value: must be > 0s and <= 30s".to_string());
         }
+
         for (field, version, is_needed) in [
             ("subjectAccessReviewVersion", &webhook.subject_access_review_version, true),
             (
@@ -236,15 +239,17 @@ impl Webhook {
             ),
         ] {
             if is_needed && version != "v1" {
-                let why = "supported values: \"v1\"";
-                return Err(format!("webhook.{field}: Unsupported value: {version:?}: {why}"));
+                let detail = "supported values: \"v1\"";
+                return Err(format!("webhook.{field}: Unsupported value: {version:?}: {detail}"));
             }
         }
+
         let environment = environment();
-        let conditions = webhook.match_conditions.iter().enumerate().map(|(at, condition)| {
+        let conditions = webhook.match_conditions.iter().enumerate().map(|(index, condition)| {
             compile(&environment, &condition.expression, Some(&Type::Bool))
-                .map_err(|why| format!("webhook.matchConditions[{at}].{why}"))
+                .map_err(|detail| format!("webhook.matchConditions[{index}].{detail}"))
         });
+
         let ConnectionInfo::KubeConfigFile { file } = webhook.connection_info;
         Ok(Self {
             name,
@@ -263,17 +268,19 @@ impl Webhook {
     /// If a match condition cannot be evaluated.
     pub fn is_asked(&self, spec: &Value) -> Result<bool, knarr_cel_core::Error> {
         let activation = BTreeMap::from([("request", knarr_cel_core::Value::from(spec))]);
-        let mut left = LIMIT;
+        let mut budget = LIMIT;
         let mut failure = None;
+
         for condition in &self.conditions {
-            let evaluation = condition.evaluate(&activation, left);
-            left = left.saturating_sub(evaluation.cost);
+            let evaluation = condition.evaluate(&activation, budget);
+            budget = budget.saturating_sub(evaluation.cost);
             match evaluation.result {
                 Ok(knarr_cel_core::Value::Bool(true)) => {}
                 Ok(_) => return Ok(false),
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
+
         failure.map_or(Ok(true), Err)
     }
 }
@@ -301,16 +308,18 @@ mod tests {
     fn authorization_webhook_is_called_only_if_match_conditions_hold() {
         let conditions = "{expression: has(request.resourceAttributes)}, \
              {expression: request.resourceAttributes.namespace == 'a'}";
-        let all =
+        let authorizers =
             format!("[{}, {{type: RBAC, name: r}}]", WEBHOOK.replace("CONDITION", conditions));
-        let [Authorizer::Webhook(webhook), Authorizer::Rbac] = &read(&all).unwrap()[..] else {
+        let [Authorizer::Webhook(webhook), Authorizer::Rbac] = &read(&authorizers).unwrap()[..]
+        else {
             panic!("other authorizers");
         };
-        let asked = |spec| webhook.is_asked(&spec);
-        assert_eq!(asked(json!({"resourceAttributes": {"namespace": "a"}})), Ok(true));
-        assert_eq!(asked(json!({"resourceAttributes": {"namespace": "b"}})), Ok(false));
-        assert_eq!(asked(json!({"nonResourceAttributes": {"path": "/"}})), Ok(false));
-        assert!(asked(json!({"resourceAttributes": {}})).is_err());
+
+        let matches = |spec| webhook.is_asked(&spec);
+        assert_eq!(matches(json!({"resourceAttributes": {"namespace": "a"}})), Ok(true));
+        assert_eq!(matches(json!({"resourceAttributes": {"namespace": "b"}})), Ok(false));
+        assert_eq!(matches(json!({"nonResourceAttributes": {"path": "/"}})), Ok(false));
+        assert!(matches(json!({"resourceAttributes": {}})).is_err());
         assert_eq!(webhook.authorized, Duration::from_secs(300));
     }
 
@@ -319,7 +328,8 @@ mod tests {
         let webhook = |from: &str, to: &str| {
             format!("[{}]", WEBHOOK.replace("CONDITION", "").replace(from, to))
         };
-        for (authorizers, why) in [
+
+        for (authorizers, expected) in [
             ("[]".to_owned(), "at least one"),
             ("[{type: RBAC, name: a}, {type: RBAC, name: b}]".to_owned(), "Duplicate value"),
             ("[{type: ABAC, name: a}]".to_owned(), "Unsupported value"),
@@ -329,8 +339,8 @@ mod tests {
             (webhook("ReviewVersion: v1,", "ReviewVersion: v2,"), "Unsupported value: \"v2\""),
             (webhook("[]", "[{expression: request.user}]"), "must evaluate to bool"),
         ] {
-            let refused = read(&authorizers).unwrap_err();
-            assert!(refused.contains(why), "{authorizers}: {refused}");
+            let error = read(&authorizers).unwrap_err();
+            assert!(error.contains(expected), "{authorizers}: {error}");
         }
     }
 }

@@ -88,54 +88,59 @@ struct JwtAuthenticator {
 }
 
 impl Configuration {
-    /// Parses a configuration. `own` is the cluster's own issuer, which no entry may use.
+    /// Parses a configuration. `cluster_issuer` is the cluster's own issuer, which no entry may use.
     ///
     /// # Errors
     /// If the input is invalid; the error describes the problem.
-    pub fn read<'de>(tree: impl Deserializer<'de>, own: &str) -> Result<Self, String> {
+    pub fn read<'de>(tree: impl Deserializer<'de>, cluster_issuer: &str) -> Result<Self, String> {
         let File { kind, api_version, jwt, anonymous } =
             File::deserialize(tree).map_err(|error| error.to_string())?;
         if kind != "AuthenticationConfiguration" || !api_version.starts_with(GROUP) {
             let wanted = "AuthenticationConfiguration of \"apiserver.config.k8s.io/v1\"";
             return Err(format!("{kind} of {api_version:?} is not an {wanted}"));
         }
+
         if anonymous.as_ref().is_some_and(|it| !it.enabled && !it.conditions.is_empty()) {
-            let why = "enabled should be set to true when conditions are defined";
-            return Err(format!("anonymous.conditions: Invalid value: {why}"));
+            let detail = "enabled should be set to true when conditions are defined";
+            return Err(format!("anonymous.conditions: Invalid value: {detail}"));
         }
+
         let mut authenticators = Vec::<Authenticator>::new();
-        for (at, JwtAuthenticator { issuer, claims, mappings, users }) in
+        for (index, JwtAuthenticator { issuer, claims, mappings, users }) in
             jwt.into_iter().enumerate()
         {
-            let at = |why| format!("jwt[{at}].{why}");
-            issuer.check(own).map_err(|why| at(format!("issuer.{why}")))?;
+            let with_path = |detail| format!("jwt[{index}].{detail}");
+            issuer.check(cluster_issuer).map_err(|detail| with_path(format!("issuer.{detail}")))?;
             if authenticators.iter().any(|other| other.issuer.url == issuer.url) {
-                return Err(at(format!("issuer.url: Duplicate value: {:?}", issuer.url)));
+                return Err(with_path(format!("issuer.url: Duplicate value: {:?}", issuer.url)));
             }
-            authenticators.push(Authenticator::new(issuer, mappings, claims, users).map_err(at)?);
+            authenticators
+                .push(Authenticator::new(issuer, mappings, claims, users).map_err(with_path)?);
         }
         Ok(Self { jwt: authenticators, anonymous })
     }
 }
 
 impl Issuer {
-    fn check(&self, own: &str) -> Result<(), String> {
+    fn check(&self, cluster_issuer: &str) -> Result<(), String> {
         let Self { url, discovery_url, audiences, audience_match_policy, .. } = self;
-        if url == own {
-            let why = "URL must not overlap with disallowed issuers";
-            return Err(format!("url: Invalid value: {url:?}: {why}"));
+        if url == cluster_issuer {
+            let detail = "URL must not overlap with disallowed issuers";
+            return Err(format!("url: Invalid value: {url:?}: {detail}"));
         }
-        check_url(url).map_err(|why| format!("url: Invalid value: {url:?}: {why}"))?;
+        check_url(url).map_err(|detail| format!("url: Invalid value: {url:?}: {detail}"))?;
+
         if let Some(discovery) = discovery_url {
-            let invalid = |why| format!("discoveryURL: Invalid value: {discovery:?}: {why}");
+            let invalid = |detail| format!("discoveryURL: Invalid value: {discovery:?}: {detail}");
             check_url(discovery).map_err(invalid)?;
             if discovery.trim_end_matches('/') == url.trim_end_matches('/') {
                 return Err(invalid("discoveryURL must be different from URL"));
             }
         }
+
         match (&audiences[..], &**audience_match_policy) {
             ([], _) => Err("audiences: Required value: at least one is required".to_string()),
-            (all, _) if all.iter().any(String::is_empty) => {
+            (audiences, _) if audiences.iter().any(String::is_empty) => {
                 Err("audiences: Required value: an audience must not be empty".to_string())
             }
             ([_], "") | (_, "MatchAny") => Ok(()),
@@ -182,6 +187,7 @@ mod tests {
     fn jwt_claims_are_mapped_to_a_user() {
         let claims = knarr_json_core::json!({"sub": "ann", "groups": "one", "teams": ["x", "", "y"],
             "email": "ann@a", "email_verified": true, "jti": "7", "admin": true});
+
         for (jwt, expected) in [
             ("ISSUER, claimMappings: {USERNAME}", Ok("a:ann  []")),
             (
@@ -218,13 +224,14 @@ mod tests {
         ] {
             let user = with(jwt).unwrap().user(&claims).map(|user| {
                 let mut text = format!("{} {} {:?}", user.name, user.uid, user.groups);
-                let own = user.extra.iter().filter(|(key, _)| key.starts_with("example"));
-                own.for_each(|(key, values)| text += &format!(" {key}={}", values.join(",")));
+                let extra = user.extra.iter().filter(|(key, _)| key.starts_with("example"));
+                extra.for_each(|(key, values)| text += &format!(" {key}={}", values.join(",")));
                 text
             });
+
             match (user, expected) {
                 (Ok(user), Ok(expected)) => assert_eq!(user, expected, "{jwt}"),
-                (Err(why), Err(expected)) => assert!(why.contains(expected), "{jwt}: {why}"),
+                (Err(error), Err(expected)) => assert!(error.contains(expected), "{jwt}: {error}"),
                 (user, _) => panic!("{jwt}: {user:?}"),
             }
         }
@@ -243,7 +250,7 @@ mod tests {
     fn invalid_authentication_configuration_is_rejected() {
         let issuer =
             |issuer: &str| with(&format!("issuer: {{{issuer}}}, claimMappings: {{USERNAME}}"));
-        for (issuer_text, why) in [
+        for (issuer_text, expected) in [
             ("url: 'http://a', audiences: [a]", "scheme must be https"),
             ("url: 'https://own', audiences: [a]", "disallowed issuers"),
             ("url: 'https://u:p@a', audiences: [a]", "username or password"),
@@ -252,10 +259,11 @@ mod tests {
             ("url: 'https://a', audiences: [a, b]", "must be MatchAny"),
             ("url: 'https://a', audiences: [a], discoveryURL: 'https://a/'", "must be different"),
         ] {
-            let refused = issuer(issuer_text).unwrap_err();
-            assert!(refused.contains(why), "{issuer_text}: {refused}");
+            let error = issuer(issuer_text).unwrap_err();
+            assert!(error.contains(expected), "{issuer_text}: {error}");
         }
-        for (jwt, why) in [
+
+        for (jwt, expected) in [
             ("ISSUER, claimMappings: {username: {claim: sub}}", "prefix is required"),
             ("ISSUER, claimMappings: {username: {}}", "claim or expression is required"),
             (
@@ -286,9 +294,10 @@ mod tests {
                 "must evaluate to bool",
             ),
         ] {
-            let refused = with(jwt).unwrap_err();
-            assert!(refused.contains(why), "{jwt}: {refused}");
+            let error = with(jwt).unwrap_err();
+            assert!(error.contains(expected), "{jwt}: {error}");
         }
+
         let twice = "jwt: [A, A]\n".replace(
             'A',
             "{issuer: {url: 'https://a', audiences: [u]}, \

@@ -33,18 +33,21 @@ pub(crate) fn source(claims: &Value, claim: &str) -> Result<Option<ClaimSource>,
     if claims.get(claim).is_some() || names.is_null() {
         return Ok(None);
     }
+
     let names = BTreeMap::<String, String>::deserialize(names)
         .map_err(|error| format!("oidc: error parsing distributed claim names: {error}"))?;
     let sources = claims.get("_claim_sources").ok_or("oidc: no claim sources")?;
     let mut sources = BTreeMap::<String, Endpoint>::deserialize(sources)
         .map_err(|_| "oidc: could not parse claim sources".to_string())?;
+
     let Some(name) = names.get(claim) else { return Ok(None) };
     let Endpoint { endpoint, access_token } = sources.remove(name).ok_or_else(|| {
         format!("id token _claim_names contained a source {name} missing in _claims_sources")
     })?;
+
     // A source without an endpoint is an aggregated claim, which is not supported.
-    let found = !endpoint.is_empty();
-    Ok(found.then(|| ClaimSource { claim: claim.to_string(), endpoint, access_token }))
+    let has_endpoint = !endpoint.is_empty();
+    Ok(has_endpoint.then(|| ClaimSource { claim: claim.to_string(), endpoint, access_token }))
 }
 
 #[cfg(test)]
@@ -56,19 +59,21 @@ mod tests {
 
     #[test]
     fn distributed_claim_source_is_resolved_from_the_token() {
-        let of = |claims: &Value| match source(claims, "groups") {
+        let describe = |claims: &Value| match source(claims, "groups") {
             Ok(None) => "-".to_string(),
             Ok(Some(source)) => format!("{} {}", source.endpoint, source.access_token),
             Err(why) => why,
         };
+
         let claims = json!({"_claim_names": {"groups": "a", "other": "b"},
             "_claim_sources": {"a": {"endpoint": "https://a", "access_token": "t"},
                 "b": {"endpoint": "https://b"}}});
-        assert_eq!(of(&claims), "https://a t");
+        assert_eq!(describe(&claims), "https://a t");
+
         let with = |field: &str, value: Value| {
             let mut claims = claims.clone();
             claims[field] = value;
-            of(&claims)
+            describe(&claims)
         };
         assert_eq!(with("groups", json!(["own"])), "-");
         assert_eq!(with("_claim_names", json!({"other": "b"})), "-");
@@ -77,8 +82,9 @@ mod tests {
         assert!(with("_claim_names", json!({"groups": 1})).contains("claim names"));
         assert!(with("_claim_names", json!({"groups": "c"})).contains("a source c missing"));
         assert!(with("_claim_sources", json!([])).contains("claim sources"));
-        let mut none = claims;
-        none.as_object_mut().unwrap().remove("_claim_sources");
-        assert_eq!(of(&none), "oidc: no claim sources");
+
+        let mut without_sources = claims;
+        without_sources.as_object_mut().unwrap().remove("_claim_sources");
+        assert_eq!(describe(&without_sources), "oidc: no claim sources");
     }
 }

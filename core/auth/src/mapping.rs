@@ -142,16 +142,17 @@ impl ClaimOrExpression {
 impl ClaimValidationRule {
     /// Refuses fields that belong to the other form of rule, instead of ignoring them.
     fn check(&self) -> Result<(), String> {
-        let extra = |field: &str, value: &str, of: &str| match value {
+        let forbid = |field: &str, value: &str, other_field: &str| match value {
             "" => Ok(()),
             _ => Err(format!(
-                "{field}: Invalid value: {value:?}: may not be specified when {of} is set"
+                "{field}: Invalid value: {value:?}: may not be specified when {other_field} is set"
             )),
         };
+
         match (&*self.claim, &*self.expression) {
             ("", "") => Err("Required value: claim or expression is required".into()),
-            (_, "") => extra("message", &self.message, "claim"),
-            ("", _) => extra("requiredValue", &self.required_value, "expression"),
+            (_, "") => forbid("message", &self.message, "claim"),
+            ("", _) => forbid("requiredValue", &self.required_value, "expression"),
             (claim, _) => {
                 Err(format!("Invalid value: {claim:?}: claim and expression can't both be set"))
             }
@@ -161,7 +162,7 @@ impl ClaimValidationRule {
 
 impl ExtraMapping {
     fn check(&self) -> Result<(), String> {
-        let invalid = |why: &str| Err(format!("key: Invalid value: {:?}: {why}", self.key));
+        let invalid = |detail: &str| Err(format!("key: Invalid value: {:?}: {detail}", self.key));
         let parts = self.key.split_once('/').filter(|(_, path)| !path.is_empty());
         let Some((domain, _)) = parts else {
             return invalid("must be a domain-prefixed path (such as \"acme.io/foo\")");
@@ -169,8 +170,9 @@ impl ExtraMapping {
         if names::dns1123_subdomain(domain).is_err() || self.key.contains(char::is_uppercase) {
             return invalid("must be lowercase, and begin with a domain");
         }
-        let reserved = |of: &&str| domain == *of || domain.ends_with(&format!(".{of}"));
-        if ["kubernetes.io", "k8s.io"].iter().any(reserved) {
+
+        let is_under = |parent: &&str| domain == *parent || domain.ends_with(&format!(".{parent}"));
+        if ["kubernetes.io", "k8s.io"].iter().any(is_under) {
             return invalid(
                 "k8s.io, kubernetes.io and their subdomains are reserved for Kubernetes use",
             );
@@ -190,14 +192,16 @@ impl Authenticator {
         claim_rules: Vec<ClaimValidationRule>,
         user_rules: Vec<UserValidationRule>,
     ) -> Result<Self, String> {
-        let at = |field: &'static str| move |why: String| format!("claimMappings.{field}.{why}");
+        let in_mapping =
+            |field: &'static str| move |error: String| format!("claimMappings.{field}.{error}");
         let ClaimMappings { username, groups, uid, extra } = mappings;
+
         let verifies = |text: &String| reads(text, "email_verified");
         let is_verified = verifies(&username.expression)
             || extra.iter().any(|extra| verifies(&extra.value_expression))
             || claim_rules.iter().any(|rule| verifies(&rule.expression));
         if reads(&username.expression, "email") && !is_verified {
-            return Err(at("username")(
+            return Err(in_mapping("username")(
                 "expression: Invalid value: claims.email_verified must be used in \
                  claimMappings.username.expression or claimMappings.extra[*].valueExpression or \
                  claimValidationRules[*].expression when claims.email is used in \
@@ -205,41 +209,38 @@ impl Authenticator {
                     .to_string(),
             ));
         }
-        for (at, rule) in claim_rules.iter().enumerate() {
-            rule.check().map_err(|why| format!("claimValidationRules[{at}].{why}"))?;
+
+        for (index, rule) in claim_rules.iter().enumerate() {
+            rule.check().map_err(|error| format!("claimValidationRules[{index}].{error}"))?;
         }
-        let (named, ruled): (Vec<_>, Vec<_>) =
-            claim_rules.into_iter().partition(|rule| !rule.claim.is_empty());
-        let name = username.source(true).map_err(at("username"))?;
+
+        let username = username
+            .source(true)
+            .map_err(in_mapping("username"))?
+            .ok_or("claimMappings.username: Required value: claim or expression is required")?;
+        let groups = groups.source(true).map_err(in_mapping("groups"))?;
+        let uid = uid.source(false).map_err(in_mapping("uid"))?;
         let extra = extra.iter().map(|extra| {
             extra.check()?;
             Ok((extra.key.clone(), compile(&claims(), &extra.value_expression, None)?))
         });
-        let rule = |environment: Environment, (expression, message): (String, String)| {
-            let condition = compile(&environment, &expression, Some(&Type::Bool))?;
-            let message = match &*message {
-                "" => format!("validation expression '{expression}' failed"),
-                _ => message,
-            };
-            Ok::<_, String>(Rule { condition, message })
-        };
-        let ruled = ruled.into_iter().map(|one| rule(claims(), (one.expression, one.message)));
-        let users = user_rules.into_iter().map(|one| rule(user(), (one.expression, one.message)));
-        Ok(Self {
-            issuer,
-            username: name
-                .ok_or("claimMappings.username: Required value: claim or expression is required")?,
-            groups: groups.source(true).map_err(at("groups"))?,
-            uid: uid.source(false).map_err(at("uid"))?,
-            extra: extra.collect::<Result<_, String>>().map_err(at("extra"))?,
-            required: named.into_iter().map(|rule| (rule.claim, rule.required_value)).collect(),
-            claim_rules: ruled
-                .collect::<Result<_, _>>()
-                .map_err(|why| format!("claimValidationRules.{why}"))?,
-            user_rules: users
-                .collect::<Result<_, _>>()
-                .map_err(|why| format!("userValidationRules.{why}"))?,
-        })
+        let extra = extra.collect::<Result<_, String>>().map_err(in_mapping("extra"))?;
+
+        let (by_claim, by_expression): (Vec<_>, Vec<_>) =
+            claim_rules.into_iter().partition(|rule| !rule.claim.is_empty());
+        let required = by_claim.into_iter().map(|rule| (rule.claim, rule.required_value)).collect();
+        let claim_rules = by_expression
+            .into_iter()
+            .map(|rule| compile_rule(&claims(), &rule.expression, rule.message))
+            .collect::<Result<_, String>>()
+            .map_err(|error| format!("claimValidationRules.{error}"))?;
+        let user_rules = user_rules
+            .into_iter()
+            .map(|rule| compile_rule(&user(), &rule.expression, rule.message))
+            .collect::<Result<_, String>>()
+            .map_err(|error| format!("userValidationRules.{error}"))?;
+
+        Ok(Self { issuer, username, groups, uid, extra, required, claim_rules, user_rules })
     }
 
     /// The endpoint for the user's groups, if they are a distributed claim.
@@ -260,6 +261,7 @@ impl Authenticator {
     pub fn user(&self, claims: &Value) -> Result<User, String> {
         let activation = BTreeMap::from([("claims", knarr_cel_core::Value::from(claims))]);
         let read = |source: &Source| source.read(claims, &activation);
+
         let name = match &read(&self.username)?[..] {
             [name] if !name.is_empty() => name.clone(),
             _ => return Err("oidc: the username must be a non-empty string".to_string()),
@@ -268,11 +270,13 @@ impl Authenticator {
         if is_email && claims.get("email_verified").is_some_and(|verified| *verified != true) {
             return Err("oidc: email not verified".to_string());
         }
+
         let groups = match &self.groups {
             Some(Source::Claim { name, .. }) if claims.get(name).is_none() => Vec::new(),
             groups => groups.as_ref().map(read).transpose()?.unwrap_or_default(),
         };
         let uid = self.uid.as_ref().map(read).transpose()?.unwrap_or_default().concat();
+
         let mut extra = BTreeMap::new();
         if let Some(id) = claims["jti"].as_str().filter(|id| !id.is_empty()) {
             extra.insert(CREDENTIAL_ID.to_owned(), [format!("JTI={id}")].into());
@@ -283,6 +287,7 @@ impl Authenticator {
                 extra.insert(key.clone(), values);
             }
         }
+
         let user = User { name, uid, groups, extra };
         self.check_rules(claims, &activation, &user)?;
         Ok(user)
@@ -299,22 +304,38 @@ impl Authenticator {
                 None => {
                     return Err(format!("oidc: required claim {claim} not present in ID token"));
                 }
-                Some(found) if found == wanted => {}
+                Some(actual) if actual == wanted => {}
                 Some(_) => {
                     return Err(format!("oidc: required claim {claim} value does not match"));
                 }
             }
         }
+
         let info = json!({"username": user.name, "uid": user.uid, "groups": user.groups,
             "extra": user.extra});
-        let user = BTreeMap::from([("user", knarr_cel_core::Value::from(&info))]);
-        let of_claims = self.claim_rules.iter().map(|rule| (rule, activation));
-        let mut rules = of_claims.chain(self.user_rules.iter().map(|rule| (rule, &user)));
+        let user_variables = BTreeMap::from([("user", knarr_cel_core::Value::from(&info))]);
+
+        let claim_rules = self.claim_rules.iter().map(|rule| (rule, activation));
+        let mut rules =
+            claim_rules.chain(self.user_rules.iter().map(|rule| (rule, &user_variables)));
         rules.try_for_each(|(rule, activation)| match run(&rule.condition, activation)? {
             knarr_cel_core::Value::Bool(true) => Ok(()),
             _ => Err(format!("oidc: {}", rule.message)),
         })
     }
+}
+
+fn compile_rule(
+    environment: &Environment,
+    expression: &str,
+    message: String,
+) -> Result<Rule, String> {
+    let condition = compile(environment, expression, Some(&Type::Bool))?;
+    let message = match &*message {
+        "" => format!("validation expression '{expression}' failed"),
+        _ => message,
+    };
+    Ok(Rule { condition, message })
 }
 
 type Variables = BTreeMap<&'static str, knarr_cel_core::Value>;
@@ -343,15 +364,17 @@ impl Source {
             Self::Expression(program) => return texts(program, activation),
             Self::Claim { name, prefix } => (name, prefix),
         };
-        let bad = |why: &str| format!("oidc: parse claim {name:?}: {why}");
-        let one = |value: &Value| {
-            let text = value.as_str().ok_or_else(|| bad("not a string"))?;
+
+        let invalid = |problem: &str| format!("oidc: parse claim {name:?}: {problem}");
+        let with_prefix = |value: &Value| {
+            let text = value.as_str().ok_or_else(|| invalid("not a string"))?;
             Ok(format!("{prefix}{text}"))
         };
+
         match claims.get(name) {
-            None => Err(bad("claim not present")),
-            Some(Value::Array(items)) => items.iter().map(one).collect(),
-            Some(value) => Ok([one(value)?].into()),
+            None => Err(invalid("claim not present")),
+            Some(Value::Array(items)) => items.iter().map(with_prefix).collect(),
+            Some(value) => Ok([with_prefix(value)?].into()),
         }
     }
 }

@@ -309,33 +309,40 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
     ///
     /// # Errors
     /// The request has `allocationMode: All`, and a constraint forbids this device.
-    fn choose_device(&mut self, at: &Position, candidate: Candidate<'a>) -> Result<bool, String> {
+    fn choose_device(
+        &mut self,
+        position: &Position,
+        candidate: Candidate<'a>,
+    ) -> Result<bool, String> {
         let device = candidate.device;
-        let request = self.request(at).request;
+        let request = self.request(position).request;
         let fields = &device.fields;
         let is_tainted = fields.taints.iter().any(|taint| {
             taint.forbids()
                 && !request.tolerations.iter().any(|toleration| toleration.tolerates(taint))
         });
+
         let mut shares = self.shares(&device.id);
         shares.extend(self.allocator.allocated.consumed(&device.id));
         let is_shared = fields.allow_multiple_allocations;
-        let is_begun = is_shared && !shares.is_empty();
+        let is_already_shared = is_shared && !shares.is_empty();
         let fits = capacity::fits(request.capacities(), device, &shares);
-        if is_tainted || !fits || !self.is_free(at, &candidate) {
+        if is_tainted || !fits || !self.is_free(position, &candidate) {
             return Ok(false);
         }
+
         // Only the first share of a device consumes its counters.
-        let takes_counters = !is_begun && !fields.consumes_counters.is_empty();
+        let takes_counters = !is_already_shared && !fields.consumes_counters.is_empty();
         if takes_counters && !self.take_counters(&candidate) {
             return Ok(false);
         }
-        if !self.constrain(at, &candidate) {
+
+        if !self.constrain(position, &candidate) {
             if takes_counters {
                 self.release_counters(&candidate);
             }
-            let claim = &self.claims[at.claim];
-            return match self.request(at).all {
+            let claim = &self.claims[position.claim];
+            return match self.request(position).all {
                 None => Ok(false),
                 Some(_) => Err(format!(
                     "claim {}, request {}: cannot add device {} because a claim constraint would \
@@ -346,14 +353,16 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
                 )),
             };
         }
+
         let consumed = is_shared.then(|| capacity::consumed(request.capacities(), device));
         if !is_shared {
-            self.taken.entry(&device.id).or_default().insert(at.claim);
+            self.taken.entry(&device.id).or_default().insert(position.claim);
         }
-        let request = at.request;
-        let alternative = at.alternative.unwrap_or_default();
+
+        let request = position.request;
+        let alternative = position.alternative.unwrap_or_default();
         let chosen = Chosen { candidate, request, alternative, consumed, takes_counters };
-        self.chosen[at.claim].push(chosen);
+        self.chosen[position.claim].push(chosen);
         Ok(true)
     }
 
@@ -400,11 +409,13 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
                 self.taken.remove(id);
             }
         }
+
         if chosen.takes_counters {
             self.release_counters(&chosen.candidate);
         }
+
         let data = &mut self.claims[claim];
         let request = &*data.requests[chosen.request][chosen.alternative].request.name;
-        data.constraints.iter_mut().for_each(|one| one.remove(request));
+        data.constraints.iter_mut().for_each(|constraint| constraint.remove(request));
     }
 }

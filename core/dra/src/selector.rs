@@ -33,6 +33,7 @@ fn environment() -> &'static Environment {
             ("capacity", "map(string, map(string, kubernetes.Quantity))"),
         ];
         let fields = fields.map(|(name, ty)| (name.into(), Type::parse(ty)));
+
         Environment::default()
             .bindings()
             .object("kubernetes.DRADevice", fields)
@@ -48,15 +49,16 @@ fn max_elements(path: &[Arc<str>]) -> Option<u64> {
         [_, one, two, three] => Some([one, two, three]),
         _ => None,
     };
-    let is_inside = |step: &str| matches!(step, "@items" | "@values");
+
+    let is_element = |step: &str| matches!(step, "@items" | "@values");
     match steps.filter(|_| *path[0] == *DEVICE)? {
         ["driver", "", ""] => Some(MAX_DOMAIN),
         ["allowMultipleAllocations", "", ""] => Some(1),
         ["attributes" | "capacity", "", ""] => Some(MAX_ENTRIES),
         ["attributes" | "capacity", "@keys", ""] => Some(MAX_DOMAIN),
-        ["attributes" | "capacity", domain, ""] if is_inside(domain) => Some(MAX_ENTRIES),
-        ["attributes" | "capacity", domain, "@keys"] if is_inside(domain) => Some(MAX_ID),
-        ["attributes", domain, _] if is_inside(domain) => Some(MAX_ATTRIBUTE),
+        ["attributes" | "capacity", domain, ""] if is_element(domain) => Some(MAX_ENTRIES),
+        ["attributes" | "capacity", domain, "@keys"] if is_element(domain) => Some(MAX_ID),
+        ["attributes", domain, _] if is_element(domain) => Some(MAX_ATTRIBUTE),
         _ => None,
     }
 }
@@ -135,22 +137,28 @@ impl Selector {
     /// Compilation or evaluation fails, with upstream's message.
     pub(crate) fn matches(&self, device: &Device, cost: &mut u64) -> Result<bool, String> {
         let program = self.program.call_once(|| {
-            let why = |error| format!("program instantiation failed: {error}");
-            compile(self.expression.as_deref().unwrap_or_default())?.program().map_err(why)
+            let instantiation_error = |error| format!("program instantiation failed: {error}");
+            compile(self.expression.as_deref().unwrap_or_default())?
+                .program()
+                .map_err(instantiation_error)
         });
-        let program = program.as_ref().map_err(|why| format!("CEL compile error: {why}"))?;
-        let failed = |why: &dyn core::fmt::Display| format!("CEL runtime error: {why}");
+        let program = program.as_ref().map_err(|error| format!("CEL compile error: {error}"))?;
+
+        let runtime_error = |error: &dyn core::fmt::Display| format!("CEL runtime error: {error}");
         let variable = device.variable.call_once(|| DeviceVariable::new(device));
-        let variable = variable.as_ref().map_err(|why| failed(why))?;
+        let variable = variable.as_ref().map_err(|error| runtime_error(error))?;
+
         let evaluation = program.evaluate(variable, MAX_COST);
         *cost += evaluation.cost;
         match evaluation.result {
             Ok(Value::Bool(matches)) => Ok(matches),
             Ok(other) => {
-                let found = other.type_of();
-                Err(failed(&format!("CEL result of type {found} could not be converted to bool")))
+                let ty = other.type_of();
+                Err(runtime_error(&format!(
+                    "CEL result of type {ty} could not be converted to bool"
+                )))
             }
-            Err(error) => Err(failed(&error)),
+            Err(error) => Err(runtime_error(&error)),
         }
     }
 }
@@ -168,14 +176,17 @@ impl DeviceVariable {
         let driver = &*device.id.pool.driver;
         let mut attributes = Map::new();
         for (name, attribute) in &device.fields.attributes {
-            let value = value_of(attribute).map_err(|why| format!("attribute {name}: {why}"))?;
+            let value =
+                value_of(attribute).map_err(|error| format!("attribute {name}: {error}"))?;
             insert(&mut attributes, driver, name, value);
         }
+
         let mut capacity = Map::new();
         for (name, amount) in &device.fields.capacity {
             let value = Extension::Quantity(amount.value.clone());
             insert(&mut capacity, driver, name, value.into());
         }
+
         let domains = [attributes.into(), capacity.into()];
         let [attributes, capacity] = domains.clone();
         let fields: [(&str, Value); 4] = [

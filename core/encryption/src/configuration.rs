@@ -110,8 +110,8 @@ impl Configuration {
     /// # Errors
     /// If it is invalid, or would not protect a resource that it lists.
     pub fn read<'de>(tree: impl Deserializer<'de>) -> Result<Self, String> {
-        let read = Self::deserialize(tree).map_err(|error| error.to_string())?;
-        let Self { kind, api_version, resources } = &read;
+        let configuration = Self::deserialize(tree).map_err(|error| error.to_string())?;
+        let Self { kind, api_version, resources } = &configuration;
         if kind != "EncryptionConfiguration" || !API_VERSIONS.contains(&&**api_version) {
             return Err(format!(
                 "{kind} of {api_version:?} is not an EncryptionConfiguration of {:?}",
@@ -121,11 +121,12 @@ impl Configuration {
         if resources.is_empty() {
             return Err("resources: Required value: at least one resources is required".into());
         }
+
         let mut services = BTreeSet::new();
-        for (at, rule) in resources.iter().enumerate() {
-            rule.check(&mut services).map_err(|why| format!("resources[{at}].{why}"))?;
+        for (index, rule) in resources.iter().enumerate() {
+            rule.check(&mut services).map_err(|error| format!("resources[{index}].{error}"))?;
         }
-        Ok(read)
+        Ok(configuration)
     }
 
     /// The providers of a resource; the first encrypts. Empty if it is not encrypted.
@@ -168,56 +169,62 @@ impl Resources {
         if providers.is_empty() {
             return Err("providers: Required value: at least one provider is required".into());
         }
-        for (at, name) in resources.iter().enumerate() {
-            let invalid =
-                |why: &str| Err(format!("resources[{at}]: Invalid value: {name:?}: {why}"));
-            let others = || resources.iter().enumerate().filter(|(other, _)| *other != at);
-            let is_masked = |(_, other): (usize, &String)| {
-                let (resource, group) = split(other);
-                resource == "*" && [split(name).1, "*"].contains(&group)
-            };
-            match split(name) {
-                _ if name.chars().any(char::is_uppercase) => {
-                    return invalid("resource name should not contain capital letters");
-                }
-                ("*", "") if name == "*" => {
-                    return invalid(
-                        "use '*.' to encrypt all the resources from core API group or *.* to \
-                         encrypt all resources",
-                    );
-                }
-                (_, "events.k8s.io") => {
-                    return invalid(
-                        "'*.events.k8s.io' objects are stored using the 'events' API group in \
-                         etcd. Use 'events' instead in the config file",
-                    );
-                }
-                (resource, "*") if resource != "*" => {
-                    return invalid("encrypting the same resource across groups is not supported");
-                }
-                _ => {}
-            }
-            if others().any(|(_, other)| other == name) {
-                return invalid("the same resource cannot be specified multiple times");
-            }
-            if others().any(is_masked) {
-                return invalid(
-                    "using overlapping resources such as 'secrets' and '*.' in the same resource \
-                     list is not allowed as they will be masked",
-                );
+
+        for (index, name) in resources.iter().enumerate() {
+            if let Some(problem) = name_problem(name).or_else(|| overlap_problem(resources, index))
+            {
+                return Err(format!("resources[{index}]: Invalid value: {name:?}: {problem}"));
             }
         }
-        providers.iter().enumerate().try_for_each(|(at, provider)| {
-            provider.check(services).map_err(|why| format!("providers[{at}].{why}"))
+
+        providers.iter().enumerate().try_for_each(|(index, provider)| {
+            provider.check(services).map_err(|error| format!("providers[{index}].{error}"))
         })
     }
+}
+
+fn name_problem(name: &str) -> Option<&'static str> {
+    if name.chars().any(char::is_uppercase) {
+        return Some("resource name should not contain capital letters");
+    }
+
+    match split(name) {
+        ("*", "") if name == "*" => Some(
+            "use '*.' to encrypt all the resources from core API group or *.* to encrypt all \
+             resources",
+        ),
+        (_, "events.k8s.io") => Some(
+            "'*.events.k8s.io' objects are stored using the 'events' API group in etcd. Use \
+             'events' instead in the config file",
+        ),
+        (resource, "*") if resource != "*" => {
+            Some("encrypting the same resource across groups is not supported")
+        }
+        _ => None,
+    }
+}
+
+/// The error if another entry of the list repeats or masks the one at `index`.
+fn overlap_problem(resources: &[String], index: usize) -> Option<&'static str> {
+    let name = &resources[index];
+    let others = || resources[..index].iter().chain(&resources[index + 1..]);
+    if others().any(|other| other == name) {
+        return Some("the same resource cannot be specified multiple times");
+    }
+
+    let (_, group) = split(name);
+    let is_masked = others().any(|other| [("*", group), ("*", "*")].contains(&split(other)));
+    is_masked.then_some(
+        "using overlapping resources such as 'secrets' and '*.' in the same resource list is not \
+         allowed as they will be masked",
+    )
 }
 
 impl Provider {
     fn check<'a>(&'a self, services: &mut BTreeSet<&'a str>) -> Result<(), String> {
         let (name, keys, sizes) = match self {
             Self::Identity(_) => return Ok(()),
-            Self::Kms(kms) => return kms.check(services).map_err(|why| format!("kms.{why}")),
+            Self::Kms(kms) => return kms.check(services).map_err(|detail| format!("kms.{detail}")),
             Self::Aesgcm(keys) => ("aesgcm", keys, &[16, 24, 32][..]),
             Self::Aescbc(keys) => ("aescbc", keys, &[16, 24, 32][..]),
             Self::Secretbox(keys) => ("secretbox", keys, &[32][..]),
@@ -225,14 +232,15 @@ impl Provider {
         if keys.keys.is_empty() {
             return Err(format!("{name}.keys: Required value: at least one keys is required"));
         }
-        for (at, key) in keys.keys.iter().enumerate() {
+
+        for (index, key) in keys.keys.iter().enumerate() {
             if key.name.is_empty() {
-                let why = "name is a mandatory field for a key";
-                return Err(format!("{name}.keys[{at}].name: Required value: {why}"));
+                let detail = "name is a mandatory field for a key";
+                return Err(format!("{name}.keys[{index}].name: Required value: {detail}"));
             }
             if !sizes.contains(&key.secret.len()) {
                 return Err(format!(
-                    "{name}.keys[{at}].secret: Invalid value: \"REDACTED\": secret is not of the \
+                    "{name}.keys[{index}].secret: Invalid value: \"REDACTED\": secret is not of the \
                      expected length, got {}, expected one of {sizes:?}",
                     key.secret.len()
                 ));
@@ -269,17 +277,19 @@ impl Kms {
                 "apiVersion: Invalid value: {api_version:?}: only v2 is supported here"
             ));
         }
+
         if name.is_empty() || name.contains(':') {
-            let why = format!("invalid KMS provider name {name}, must not contain ':'");
-            return Err(format!("name: Invalid value: {name:?}: {why}"));
+            let detail = format!("invalid KMS provider name {name}, must not contain ':'");
+            return Err(format!("name: Invalid value: {name:?}: {detail}"));
         }
         if !services.insert(name) {
-            let why = format!("duplicate KMS provider name {name}, names must be unique");
-            return Err(format!("name: Invalid value: {name:?}: {why}"));
+            let detail = format!("duplicate KMS provider name {name}, names must be unique");
+            return Err(format!("name: Invalid value: {name:?}: {detail}"));
         }
+
         if !endpoint.starts_with("unix://") {
-            let why = "unsupported scheme for KMS provider, only unix is supported";
-            return Err(format!("endpoint: Invalid value: {endpoint:?}: {why}"));
+            let detail = "unsupported scheme for KMS provider, only unix is supported";
+            return Err(format!("endpoint: Invalid value: {endpoint:?}: {detail}"));
         }
         Ok(())
     }
@@ -313,6 +323,7 @@ mod tests {
         )
         .unwrap();
         let keys = StorageKeys::default();
+
         for (key, expected) in [
             ("/registry/secrets/a/b", "k8s:enc:secretbox:v1: - k8s:enc:aesgcm:v1:"),
             ("/registry/deployments/a/b", "k8s:enc:aescbc:v1:"),
@@ -321,14 +332,15 @@ mod tests {
             ("/registry/example.com/secrets/a/b", "-"),
         ] {
             let (group, resource) = keys.resource(key).unwrap();
-            let found: Vec<String> = rules
+            let prefixes: Vec<String> = rules
                 .providers(group, resource)
                 .into_iter()
                 .map(|provider| provider.prefix())
                 .map(|prefix| if prefix.is_empty() { "-".into() } else { prefix })
                 .collect();
-            assert_eq!(found.join(" "), expected, "{key}");
+            assert_eq!(prefixes.join(" "), expected, "{key}");
         }
+
         assert_eq!(keys.resource("/registry/ranges/x"), None);
     }
 
@@ -337,31 +349,32 @@ mod tests {
         let box_with = |key: &str| {
             format!("[{{resources: [a], providers: [{{secretbox: {{keys: [{key}]}}}}]}}]")
         };
-        let of =
+        let with_resources =
             |names: &str| format!("[{{resources: [{names}], providers: [{{identity: {{}}}}]}}]");
         let kms = |kms: &str| format!("[{{resources: [a], providers: [{{kms: {{{kms}}}}}]}}]");
-        for (rules, why) in [
+
+        for (rules, expected) in [
             ("[]".into(), "at least one"),
-            (of(""), "resources[0].resources: Required value"),
+            (with_resources(""), "resources[0].resources: Required value"),
             ("[{resources: [a], providers: []}]".into(), "at least one provider"),
             ("[{resources: [a], providers: [{rot13: {}}]}]".into(), "unknown variant `rot13`"),
             (box_with("{name: a, secret: MDEy}"), "got 3, expected one of [32]"),
             (box_with("{name: a, secret: '*'}"), "must be base64"),
             (box_with("{name: '', secret: MDEy}"), "name is a mandatory field"),
-            (of("Secrets"), "capital letters"),
-            (of("'*'"), "use '*.'"),
-            (of("events.events.k8s.io"), "Use 'events' instead"),
-            (of("a.*"), "across groups"),
-            (of("a, a"), "multiple times"),
-            (of("a, '*.'"), "will be masked"),
+            (with_resources("Secrets"), "capital letters"),
+            (with_resources("'*'"), "use '*.'"),
+            (with_resources("events.events.k8s.io"), "Use 'events' instead"),
+            (with_resources("a.*"), "across groups"),
+            (with_resources("a, a"), "multiple times"),
+            (with_resources("a, '*.'"), "will be masked"),
             (kms("apiVersion: v1, name: a, endpoint: unix:///a"), "only v2"),
             (kms("apiVersion: v2, name: 'a:b', endpoint: unix:///a"), "must not contain ':'"),
             (kms("apiVersion: v2, name: a, endpoint: http://a"), "only unix"),
             (kms("apiVersion: v2, name: a, endpoint: unix:///a, timeout: 0s"), "positive"),
         ] {
-            let refused = read(&rules).unwrap_err();
-            assert!(refused.contains(why), "{rules}: {refused}");
-            assert!(!refused.contains("MDEy"), "a key is told: {refused}");
+            let error = read(&rules).unwrap_err();
+            assert!(error.contains(expected), "{rules}: {error}");
+            assert!(!error.contains("MDEy"), "a key is told: {error}");
         }
     }
 }

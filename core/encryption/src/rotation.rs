@@ -85,15 +85,18 @@ mod tests {
     fn interrupted_rotation_resumes_with_its_pending_key() {
         let mut config = initial(50, &[1; 32]);
         config["resources"][0]["providers"][0]["secretbox"]["keys"][0]["name"] = "aescbckey".into();
+
         add(&mut config, FIRST_SERIAL + 60, &[2; 32]);
         add(&mut config, FIRST_SERIAL + 70, &[3; 32]);
         assert_eq!(names(&config), [["aescbckey", "key-1000000060"]]);
         promote(&mut config);
+
         // The clock went back.
         add(&mut config, 10, &[4; 32]);
         promote(&mut config);
         promote(&mut config);
         assert_eq!(names(&config), [["key-1000000061", "key-1000000060", "aescbckey"]]);
+
         prune(&mut config);
         let read = Configuration::read(&config).unwrap();
         let [key] = read.providers("", "secrets")[0].keys() else { panic!("one key") };

@@ -27,10 +27,11 @@ impl Default for StorageKeys {
 impl StorageKeys {
     /// The group and plural of a key's resource; `None` if the key is not an object's.
     pub fn resource<'a>(&'a self, key: &'a str) -> Option<(&'a str, &'a str)> {
-        let own = self.0.iter().find(|(prefix, ..)| key.starts_with(prefix.as_str()));
-        if let Some((_, group, plural)) = own {
+        let builtin = self.0.iter().find(|(prefix, ..)| key.starts_with(prefix.as_str()));
+        if let Some((_, group, plural)) = builtin {
             return Some((group, plural));
         }
+
         // Custom resources are stored under their group, which contains a dot.
         let mut parts = key.strip_prefix("/registry/")?.split('/');
         let group = parts.next().filter(|group| group.contains('.'))?;

@@ -67,23 +67,26 @@ impl FieldManager<'_> {
         mode: Mode,
     ) -> Result<Value, Refusal> {
         self.check(config)?;
-        let nothing = json!({"apiVersion": self.api_version, "kind": self.kind, "metadata": {}});
-        let old = live.unwrap_or(&nothing);
+        let empty = json!({"apiVersion": self.api_version, "kind": self.kind, "metadata": {}});
+        let old = live.unwrap_or(&empty);
+
         let mut entries = self.entries(live, None);
         if entries.is_empty() && live.is_some() {
             self.transfer_changes(&self.empty(), old, &mut entries, BEFORE_FIRST_APPLY);
         }
         self.reconcile(&mut entries);
+
         let applied = match self.merge(old, config, entries.clone(), manager, mode) {
             Err(conflicts) if manager == KUBECTL => {
-                let left = self.left_by_client_side_apply(old, conflicts);
-                if !left.is_empty() {
-                    return Err(refusal(left));
+                let remaining = self.left_by_client_side_apply(old, conflicts);
+                if !remaining.is_empty() {
+                    return Err(refusal(remaining));
                 }
                 self.merge(old, config, entries, manager, Mode::Force)
             }
             applied => applied,
         };
+
         let (mut new, entries) = applied.map_err(refusal)?;
         if manager == KUBECTL {
             last_applied::renew(&mut new, config);
@@ -93,11 +96,11 @@ impl FieldManager<'_> {
     }
 
     fn check(&self, config: &Value) -> Result<(), Refusal> {
-        let word = |key: &str| config[key].as_str().unwrap_or_default();
-        if (word("apiVersion"), word("kind")) != (self.api_version, self.kind) {
-            let slash = if word("apiVersion").contains('/') { "" } else { "/" };
-            let version = word("apiVersion");
-            let kind = word("kind");
+        let text = |key: &str| config[key].as_str().unwrap_or_default();
+        if (text("apiVersion"), text("kind")) != (self.api_version, self.kind) {
+            let slash = if text("apiVersion").contains('/') { "" } else { "/" };
+            let version = text("apiVersion");
+            let kind = text("kind");
             return Err(Refusal::BadRequest(format!(
                 "invalid object type: {slash}{version}, Kind={kind}"
             )));
@@ -105,15 +108,16 @@ impl FieldManager<'_> {
         if config["metadata"].get("managedFields").is_some_and(|fields| !fields.is_null()) {
             return Err(Refusal::BadRequest("metadata.managedFields must be nil".to_owned()));
         }
-        let Some(why) = self.typed(self.api_version, |ty| validate::validate(ty, config)) else {
+
+        let Some(error) = self.typed(self.api_version, |ty| validate::validate(ty, config)) else {
             return Ok(());
         };
-        let word = |key: &str| config["metadata"][key].as_str().unwrap_or_default();
+        let metadata = |key: &str| config["metadata"][key].as_str().unwrap_or_default();
         let slash = if self.api_version.contains('/') { "" } else { "/" };
         Err(Refusal::Internal(format!(
-            "failed to create typed patch object ({}/{}; {slash}{}, Kind={}): {why}",
-            word("namespace"),
-            word("name"),
+            "failed to create typed patch object ({}/{}; {slash}{}, Kind={}): {error}",
+            metadata("namespace"),
+            metadata("name"),
             self.api_version,
             self.kind,
         )))
@@ -136,53 +140,62 @@ impl FieldManager<'_> {
     ) -> Result<(Value, Vec<Entry>), Conflicts> {
         let mut fields = self.typed(self.api_version, |ty| fields_of(ty, config));
         self.reset.filter(&mut fields);
-        let mut own = Entry { applied: true, ..self.entry(manager, Node::new(), None) };
-        let last = others.iter().position(|entry| entry.is(&own)).map(|at| others.remove(at));
-        own.fields = fields;
+        let mut applier = Entry { applied: true, ..self.entry(manager, Node::new(), None) };
+        let previous =
+            others.iter().position(|entry| entry.is(&applier)).map(|index| others.remove(index));
+        applier.fields = fields;
+
         let mut new = self.typed(self.api_version, |ty| merge::merge(ty, live, config));
-        if let Some(last) = &last {
-            new = self.prune(new, last, &own, &others);
+        if let Some(previous) = &previous {
+            new = self.prune(new, previous, &applier, &others);
         }
         self.remove_from_managers(live, &new, &mut others, mode)?;
-        strip(&mut own.fields);
-        own.time = match new == *live {
-            true => last.and_then(|last| last.time),
+
+        strip(&mut applier.fields);
+        applier.time = match new == *live {
+            true => previous.and_then(|previous| previous.time),
             false => Some(self.now.to_owned()),
         };
-        if !own.fields.is_empty() {
-            others.push(own);
+        if !applier.fields.is_empty() {
+            others.push(applier);
         }
         Ok((new, others))
     }
 
     /// Removes the fields that the manager applied last time but not now, unless another manager
     /// owns them.
-    fn prune(&self, merged: Value, last: &Entry, own: &Entry, others: &[Entry]) -> Value {
-        let same_version = last.api_version == own.api_version;
-        if last.fields.is_empty() || (same_version && is_within(&last.fields, &own.fields)) {
+    fn prune(&self, merged: Value, previous: &Entry, applier: &Entry, others: &[Entry]) -> Value {
+        let same_version = previous.api_version == applier.api_version;
+        if previous.fields.is_empty()
+            || (same_version && is_within(&previous.fields, &applier.fields))
+        {
             return merged;
         }
-        let version = &last.api_version;
+
+        let version = &previous.api_version;
         let merged = self.convert(&merged, version).into_owned();
-        let last_fields = self.named(version, last.fields.clone());
+        let previous_fields = self.named(version, previous.fields.clone());
         let mut pruned = merged.clone();
-        self.typed(version, |ty| merge::remove(ty, &mut pruned, &last_fields));
+        self.typed(version, |ty| merge::remove(ty, &mut pruned, &previous_fields));
+
         // Add back the fields that others own, version by version. The pruned version comes first,
         // so that conversions have the fields that they need.
         let mut owned: BTreeMap<(bool, &str), Node> = BTreeMap::new();
-        for entry in others.iter().chain([own]) {
+        for entry in others.iter().chain([applier]) {
             let key = (entry.api_version != *version, entry.api_version.as_str());
             set::union(owned.entry(key).or_default(), &entry.fields);
         }
-        for ((_, at), owned) in owned {
-            pruned = self.with_owned(&merged, &pruned, (version, at), owned);
+        for ((_, owned_version), owned) in owned {
+            pruned = self.with_owned(&merged, &pruned, (version, owned_version), owned);
         }
+
         // Also add back the fields that the manager never applied.
-        let mut gone = self.fields_at(version, &merged);
-        set::subtract(&mut gone, &self.fields_at(version, &pruned));
-        let gone = set::intersection(&gone, &last_fields);
+        let mut removed = self.fields_at(version, &merged);
+        set::subtract(&mut removed, &self.fields_at(version, &pruned));
+        let removed = set::intersection(&removed, &previous_fields);
+
         let mut out = merged;
-        self.typed(version, |ty| merge::remove(ty, &mut out, &gone));
+        self.typed(version, |ty| merge::remove(ty, &mut out, &removed));
         match same_version {
             true => out,
             false => self.versions.convert(&out, version, self.api_version),
@@ -190,25 +203,27 @@ impl FieldManager<'_> {
     }
 
     /// Prunes from `merged` the fields that `pruned` lacks, except the `owned` ones. The objects
-    /// are in the API version `version`, and `owned` is in `at`.
+    /// are in the API version `version`, and `owned` is in `owned_version`.
     fn with_owned(
         &self,
         merged: &Value,
         pruned: &Value,
-        (version, at): (&str, &str),
+        (version, owned_version): (&str, &str),
         owned: Node,
     ) -> Value {
         let convert = |object: &Value, from: &str, to: &str| match from == to {
             true => object.clone(),
             false => self.versions.convert(object, from, to),
         };
-        let mut merged = convert(merged, version, at);
-        let pruned = convert(pruned, version, at);
-        let mut gone = self.fields_at(at, &merged);
-        set::subtract(&mut gone, &self.fields_at(at, &pruned));
-        set::subtract(&mut gone, &self.named(at, owned));
-        self.typed(at, |ty| merge::remove(ty, &mut merged, &gone));
-        convert(&merged, at, version)
+        let mut merged = convert(merged, version, owned_version);
+        let pruned = convert(pruned, version, owned_version);
+
+        let mut removed = self.fields_at(owned_version, &merged);
+        set::subtract(&mut removed, &self.fields_at(owned_version, &pruned));
+        set::subtract(&mut removed, &self.named(owned_version, owned));
+
+        self.typed(owned_version, |ty| merge::remove(ty, &mut merged, &removed));
+        convert(&merged, owned_version, version)
     }
 
     fn fields_at(&self, version: &str, object: &Value) -> Node {
@@ -249,18 +264,19 @@ impl Refusal {
     pub fn message(&self) -> String {
         let conflicts = match self {
             Self::Conflicts(conflicts) => conflicts,
-            Self::BadRequest(why) | Self::Internal(why) => return why.clone(),
+            Self::BadRequest(message) | Self::Internal(message) => return message.clone(),
         };
         if let [Conflict { manager, field }] = &conflicts[..] {
             return format!("Apply failed with 1 conflict: conflict with {manager}: {field}");
         }
+
         let mut out = format!("Apply failed with {} conflicts: ", conflicts.len());
-        let mut last = None;
+        let mut last_manager = None;
         for Conflict { manager, field } in conflicts {
-            if last != Some(manager) {
-                let line = if last.is_some() { "\n" } else { "" };
-                out += &format!("{line}conflicts with {manager}:");
-                last = Some(manager);
+            if last_manager != Some(manager) {
+                let newline = if last_manager.is_some() { "\n" } else { "" };
+                out += &format!("{newline}conflicts with {manager}:");
+                last_manager = Some(manager);
             }
             out += &format!("\n- {field}");
         }

@@ -35,6 +35,7 @@ pub(crate) fn compare(ty: Type<'_>, old: Option<&Value>, new: Option<&Value>) ->
     if old == new {
         return out;
     }
+
     let forms = [old, new].map(|value| value.map(|value| ty.form(value)));
     match forms {
         // Without a schema, a map may have changed to another type.
@@ -61,6 +62,7 @@ fn compare_as(ty: Type<'_>, form: Form<'_>, values: [Option<&Value>; 2], out: &m
         Form::List(..) => compare_items(form, values, out),
         _ => compare_entries(ty, form, values, out),
     }
+
     match values {
         [None, _] => mark(&mut out.changed),
         [_, None] => mark(&mut out.removed),
@@ -77,9 +79,10 @@ fn compare_entries(
 ) {
     let [old, new] = values.map(entries);
     for (name, value) in old.into_iter().flatten() {
-        let below = compare(ty.entry(form, name), Some(value), new.and_then(|new| new.get(name)));
-        out.put(|| field_element(name), below);
+        let nested = compare(ty.entry(form, name), Some(value), new.and_then(|new| new.get(name)));
+        out.put(|| field_element(name), nested);
     }
+
     for (name, value) in new.into_iter().flatten() {
         if !old.is_some_and(|old| old.contains_key(name)) {
             out.put(|| field_element(name), compare(ty.entry(form, name), None, Some(value)));
@@ -97,29 +100,30 @@ fn compare_items(form: Form<'_>, values: [Option<&Value>; 2], out: &mut Comparis
             }
         }
     }
+
     for (element, [old, new]) in pairs {
-        let below = match (old.len(), new.len()) {
+        let nested = match (old.len(), new.len()) {
             (0 | 1, 0 | 1) => compare(inner, old.first().copied(), new.first().copied()),
             // Duplicate items are owned as one.
             (2.., 2..) => {
-                let mut below = Comparison::default();
+                let mut nested = Comparison::default();
                 if old != new {
-                    mark(&mut below.changed);
+                    mark(&mut nested.changed);
                 }
-                below
+                nested
             }
             (2.., _) => {
-                let mut below = compare(inner, None, new.first().copied());
-                mark(&mut below.removed);
-                below
+                let mut nested = compare(inner, None, new.first().copied());
+                mark(&mut nested.removed);
+                nested
             }
             _ => {
-                let mut below = compare(inner, old.first().copied(), None);
-                mark(&mut below.changed);
-                below
+                let mut nested = compare(inner, old.first().copied(), None);
+                mark(&mut nested.changed);
+                nested
             }
         };
-        out.put(|| element.into(), below);
+        out.put(|| element.into(), nested);
     }
 }
 
@@ -133,26 +137,27 @@ fn same(old: &Value, new: &Value) -> bool {
 pub(crate) fn fields_of(ty: Type<'_>, value: &Value) -> Node {
     let mut out = Node::new();
     let form = ty.form(value);
+
     match form {
         Form::Leaf => mark(&mut out),
         Form::Struct(_) | Form::Map(_) => {
             for (name, value) in entries(Some(value)).into_iter().flatten() {
-                let mut below = fields_of(ty.entry(form, name), value);
+                let mut nested = fields_of(ty.entry(form, name), value);
                 let is_field = matches!(form, Form::Struct(def) if def.field(name).is_some());
                 if !is_field || value.is_null() || value.as_object().is_some_and(|o| o.is_empty()) {
-                    mark(&mut below);
+                    mark(&mut nested);
                 }
-                put(&mut out, field_element(name), below);
+                put(&mut out, field_element(name), nested);
             }
         }
         Form::List(keys, inner) => {
             for item in items(Some(value)).into_iter().flatten() {
                 let Ok(element) = inner.element(keys, item) else { continue };
                 // Duplicate items are owned as one.
-                let twice = out.contains_key(&element);
-                let mut below = if twice { Node::new() } else { fields_of(inner, item) };
-                mark(&mut below);
-                put(&mut out, element, below);
+                let is_duplicate = out.contains_key(&element);
+                let mut nested = if is_duplicate { Node::new() } else { fields_of(inner, item) };
+                mark(&mut nested);
+                put(&mut out, element, nested);
             }
         }
     }
@@ -162,19 +167,21 @@ pub(crate) fn fields_of(ty: Type<'_>, value: &Value) -> Node {
 /// Adds the struct fields on the path to each member to the set.
 pub(crate) fn name_members(ty: Option<Type<'_>>, node: &mut Node) {
     let form = ty.map(|ty| (ty, ty.form(&Value::Null)));
-    for (element, below) in node.iter_mut() {
-        let Some(below) = below.as_object_mut().filter(|below| !below.is_empty()) else { continue };
+    for (element, nested) in node.iter_mut() {
+        let Some(nested) = nested.as_object_mut().filter(|nested| !nested.is_empty()) else {
+            continue;
+        };
         let inner = match (form, element.split_at(2)) {
             (Some((ty, form @ (Form::Struct(_) | Form::Map(_)))), ("f:", name)) => {
                 if matches!(form, Form::Struct(def) if def.field(name).is_some()) {
-                    mark(below);
+                    mark(nested);
                 }
                 Some(ty.entry(form, name))
             }
             (Some((_, Form::List(_, inner))), ("k:", _)) => Some(inner),
             _ => None,
         };
-        name_members(inner, below);
+        name_members(inner, nested);
     }
 }
 
@@ -183,15 +190,16 @@ pub(crate) fn name_members(ty: Option<Type<'_>>, node: &mut Node) {
 pub(crate) fn collapsed_atomic(ty: Type<'_>, node: &Node) -> Option<Node> {
     let form = ty.form(&Value::Null);
     let mut out = None;
-    for (element, below) in set::children(node).filter(|(_, below)| !below.is_empty()) {
+    for (element, nested) in set::children(node).filter(|(_, nested)| !nested.is_empty()) {
         let inner = match (form, element.split_at_checked(2)) {
             (Form::Struct(def), Some(("f:", name))) => ty.declared(def, name),
             (Form::Map(inner) | Form::List(_, inner), Some(_)) => Some(inner),
             _ => None,
         };
+
         let collapsed = match inner.filter(|inner| !inner.is_untyped()) {
             Some(inner) if matches!(inner.form(&Value::Null), Form::Leaf) => Some(Node::new()),
-            Some(inner) => collapsed_atomic(inner, below),
+            Some(inner) => collapsed_atomic(inner, nested),
             None => None,
         };
         if let Some(collapsed) = collapsed {

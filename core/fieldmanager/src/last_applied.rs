@@ -38,12 +38,15 @@ pub(crate) fn renew(object: &mut Value, config: &Value) {
     if annotation(object).is_none() {
         return;
     }
+
     let mut config = config.clone();
     let annotations = config.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut);
     annotations.map(|annotations| annotations.remove(ANNOTATION));
     let text: String = go_json(&config) + "\n";
+
     let Some(annotations) = object["metadata"]["annotations"].as_object_mut() else { return };
     annotations.insert(ANNOTATION.to_owned(), text.into());
+
     let size = |(key, value): (&Str, &Value)| key.len() + value.as_str().map_or(0, str::len);
     if annotations.iter().map(size).sum::<usize>() > MAX_ANNOTATIONS {
         annotations.remove(ANNOTATION);

@@ -108,6 +108,7 @@ impl FieldManager<'_> {
         manager: &str,
     ) {
         let mut entries = self.entries(live, given);
+
         // An object without managed fields gets none until it is first applied.
         if !entries.is_empty() || live.is_none() {
             let empty;
@@ -120,6 +121,7 @@ impl FieldManager<'_> {
             };
             self.transfer_changes(live, new, &mut entries, manager);
         }
+
         set_managed_fields(new, entries);
     }
 
@@ -154,6 +156,7 @@ impl FieldManager<'_> {
         let Ok(comparison) = self.remove_from_managers(old, new, entries, Mode::Force) else {
             return;
         };
+
         let entry = self.entry(manager, comparison.changed, Some(self.now.to_owned()));
         if !entry.fields.is_empty() {
             match entries.iter_mut().find(|earlier| earlier.is(&entry)) {
@@ -164,6 +167,7 @@ impl FieldManager<'_> {
                 None => entries.push(entry),
             }
         }
+
         managers::cap(entries, MAX_UPDATE_MANAGERS);
     }
 
@@ -201,30 +205,33 @@ impl FieldManager<'_> {
         entries: &mut Vec<Entry>,
         mode: Mode,
     ) -> Result<Comparison, Vec<(Entry, Node)>> {
-        let mut known: BTreeMap<String, Comparison> = BTreeMap::new();
-        known.insert(self.api_version.to_owned(), self.compare(self.api_version, old, new));
+        let mut by_version: BTreeMap<String, Comparison> = BTreeMap::new();
+        by_version.insert(self.api_version.to_owned(), self.compare(self.api_version, old, new));
         for version in entries.iter().map(|entry| &entry.api_version) {
-            if !known.contains_key(version) {
-                known.insert(version.clone(), self.compare(version, old, new));
+            if !by_version.contains_key(version) {
+                by_version.insert(version.clone(), self.compare(version, old, new));
             }
         }
+
         if mode == Mode::Fail {
-            let lost = |entry: &Entry| {
-                let lost = set::intersection(&entry.fields, &known[&entry.api_version].changed);
+            let conflict = |entry: &Entry| {
+                let lost =
+                    set::intersection(&entry.fields, &by_version[&entry.api_version].changed);
                 (!lost.is_empty()).then(|| (entry.clone(), lost))
             };
-            let conflicts: Vec<(Entry, Node)> = entries.iter().filter_map(lost).collect();
+            let conflicts: Vec<(Entry, Node)> = entries.iter().filter_map(conflict).collect();
             if !conflicts.is_empty() {
                 return Err(conflicts);
             }
         }
+
         for entry in entries.iter_mut() {
-            let Comparison { changed, removed } = &known[&entry.api_version];
+            let Comparison { changed, removed } = &by_version[&entry.api_version];
             set::subtract(&mut entry.fields, changed);
             set::subtract(&mut entry.fields, removed);
         }
         entries.retain(|entry| !entry.fields.is_empty());
-        Ok(known.remove(self.api_version).unwrap_or_default())
+        Ok(by_version.remove(self.api_version).unwrap_or_default())
     }
 
     /// Compares two objects of this request after converting them to a version.

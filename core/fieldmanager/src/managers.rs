@@ -56,6 +56,7 @@ impl Entry {
             Some(Value::String(text)) => text.into(),
             _ => String::new(),
         };
+
         let out = Self {
             manager: text("manager"),
             applied: text("operation") == "Apply",
@@ -73,7 +74,7 @@ impl Entry {
     fn into_value(self) -> Value {
         let mut out = Map::new();
         let operation = if self.applied { "Apply" } else { "Update" };
-        let words = [
+        let texts = [
             ("apiVersion", self.api_version),
             ("fieldsType", FORMAT.to_owned()),
             ("manager", self.manager),
@@ -81,8 +82,9 @@ impl Entry {
             ("subresource", self.subresource),
             ("time", self.time.unwrap_or_default()),
         ];
-        for (key, word) in words.into_iter().filter(|(_, word)| !word.is_empty()) {
-            out.insert(key, word.into());
+
+        for (key, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
+            out.insert(key, text.into());
         }
         out.insert("fieldsV1", self.fields.into());
         out.into()
@@ -104,29 +106,33 @@ pub(crate) fn trusted(list: Value) -> Vec<Entry> {
 
 /// Parses and validates a list from a request.
 pub(crate) fn decode(list: &Value) -> Result<Vec<Entry>, String> {
-    let mut out: Vec<Entry> = Vec::new();
-    for (at, entry) in list.as_array().into_iter().flatten().enumerate() {
-        let word = |key: &str| entry[key].as_str().unwrap_or_default();
-        if !["Apply", "Update"].contains(&word("operation")) {
+    let mut entries: Vec<Entry> = Vec::new();
+    for (index, entry) in list.as_array().into_iter().flatten().enumerate() {
+        let text = |key: &str| entry[key].as_str().unwrap_or_default();
+        if !["Apply", "Update"].contains(&text("operation")) {
             return Err("operation must be `Apply` or `Update`".to_owned());
         }
-        if word("apiVersion").is_empty() {
+        if text("apiVersion").is_empty() {
             return Err("apiVersion must not be empty".to_owned());
         }
-        match word("fieldsType") {
+        match text("fieldsType") {
             FORMAT => {}
-            "" => return Err(format!("missing fieldsType in managed fields entry {at}")),
+            "" => return Err(format!("missing fieldsType in managed fields entry {index}")),
             other => {
-                return Err(format!("invalid fieldsType {other:?} in managed fields entry {at}"));
+                return Err(format!(
+                    "invalid fieldsType {other:?} in managed fields entry {index}"
+                ));
             }
         }
+
         let fields = entry["fieldsV1"].as_object().map_or(Ok(Node::new()), set::read);
-        let fields = fields.map_err(|why| format!("error decoding set: {why}"))?;
-        let Some(read) = Entry::trusted(entry.clone()) else { continue };
-        out.retain(|earlier| !earlier.is(&read));
-        out.push(Entry { fields, ..read });
+        let fields = fields.map_err(|error| format!("error decoding set: {error}"))?;
+        let Some(parsed) = Entry::trusted(entry.clone()) else { continue };
+
+        entries.retain(|earlier| !earlier.is(&parsed));
+        entries.push(Entry { fields, ..parsed });
     }
-    Ok(out)
+    Ok(entries)
 }
 
 /// Encodes entries in upstream's order: appliers first, then by age.
@@ -144,30 +150,33 @@ pub(crate) fn cap(entries: &mut Vec<Entry>, max: usize) {
     if updates <= max {
         return;
     }
+
     entries.sort_by(|one, other| {
         let order = one.applied.cmp(&other.applied).then_with(|| one.time.cmp(&other.time));
         order.then_with(|| by_name(one, other))
     });
-    let mut left = updates;
-    let mut kept = Vec::<Entry>::with_capacity(entries.len());
+
+    let mut update_count = updates;
+    let mut capped = Vec::<Entry>::with_capacity(entries.len());
     // The index of the merged entry for each version.
     let mut buckets: BTreeMap<String, usize> = BTreeMap::new();
     for entry in entries.drain(..) {
         let bucket = buckets.get(&entry.api_version).copied();
-        match bucket.filter(|_| !entry.applied && left > max) {
-            Some(at) => {
-                let bucket = &mut kept[at];
+        match bucket.filter(|_| !entry.applied && update_count > max) {
+            Some(index) => {
+                let bucket = &mut capped[index];
                 bucket.manager = OLD_UPDATES_MANAGER.to_owned();
                 bucket.subresource.clear();
                 bucket.time = entry.time;
                 set::union(&mut bucket.fields, &entry.fields);
-                left -= 1;
+                update_count -= 1;
             }
             None => {
-                buckets.entry(entry.api_version.clone()).or_insert(kept.len());
-                kept.push(entry);
+                buckets.entry(entry.api_version.clone()).or_insert(capped.len());
+                capped.push(entry);
             }
         }
     }
-    *entries = kept;
+
+    *entries = capped;
 }

@@ -49,38 +49,53 @@ fn merge_items(form: Form<'_>, old: &[Value], new: &[Value]) -> Vec<Value> {
     let Form::List(keys, inner) = form else { return new.to_vec() };
     let old = elements(keys, inner, old);
     let new = elements(keys, inner, new);
+
     let mut live: BTreeMap<&str, &Value> = BTreeMap::new();
     for (element, item) in &old {
         // A duplicate item is replaced, not merged.
         live.entry(element).and_modify(|item| *item = &Value::Null).or_insert(item);
     }
+
     let applied: BTreeSet<&str> = new.iter().map(|(element, _)| element.as_str()).collect();
     let mut shared = new.iter().map(|(element, _)| element).filter(|e| live.contains_key(&***e));
     let mut next_shared = shared.next();
+
     let mut merged: BTreeSet<&str> = BTreeSet::new();
     let mut out = Vec::with_capacity(old.len().max(new.len()));
-    let mut left = old.iter().peekable();
-    let mut right = new.iter().peekable();
-    while left.peek().is_some() || right.peek().is_some() {
-        if let (Some((element, _)), Some((wanted, _))) = (left.peek(), right.peek()) {
-            let here = applied.contains(element.as_str());
-            if here && element != wanted && next_shared.is_some_and(|next| next != element) {
-                left.next();
+    let mut live_items = old.iter().peekable();
+    let mut applied_items = new.iter().peekable();
+
+    while live_items.peek().is_some() || applied_items.peek().is_some() {
+        // Skip a shared item that is out of order: it is merged at its applied position.
+        if let (Some((element, _)), Some((next_applied, _))) =
+            (live_items.peek(), applied_items.peek())
+        {
+            let is_applied = applied.contains(element.as_str());
+            if is_applied
+                && element != next_applied
+                && next_shared.is_some_and(|next| next != element)
+            {
+                live_items.next();
                 continue;
             }
         }
-        if let Some((element, item)) = left.peek() {
+
+        // An item that is only in the live list keeps its position.
+        if let Some((element, item)) = live_items.peek() {
             if !applied.contains(element.as_str()) {
                 out.push((*item).clone());
-                left.next();
+                live_items.next();
                 continue;
             }
-            let at_wanted = right.peek().is_some_and(|(wanted, _)| wanted == element);
-            if at_wanted || merged.contains(element.as_str()) {
-                left.next();
+
+            let is_next =
+                applied_items.peek().is_some_and(|(next_applied, _)| next_applied == element);
+            if is_next || merged.contains(element.as_str()) {
+                live_items.next();
             }
         }
-        if let Some((element, item)) = right.next() {
+
+        if let Some((element, item)) = applied_items.next() {
             let live = live.get(element.as_str());
             out.push(live.map_or_else(|| (*item).clone(), |live| merge(inner, live, item)));
             merged.insert(element);
@@ -106,23 +121,23 @@ pub(crate) fn remove(ty: Type<'_>, value: &mut Value, set: &Node) {
     let form = ty.form(value);
     match (form, value) {
         (Form::Struct(_) | Form::Map(_), Value::Object(object)) => {
-            for (element, below) in children(set) {
+            for (element, nested) in children(set) {
                 let Some(name) = element.strip_prefix("f:") else { continue };
-                if is_member(below) {
+                if is_member(nested) {
                     object.remove(name);
                 } else if let Some(value) = object.get_mut(name) {
-                    remove(ty.entry(form, name), value, below);
+                    remove(ty.entry(form, name), value, nested);
                 }
             }
         }
         (Form::List(keys, inner), Value::Array(list)) => list.retain_mut(|item| {
             let element = inner.element(keys, item).ok();
-            let below = element.and_then(|element| set.get(&element)?.as_object());
-            if let Some(below) = below.filter(|below| !is_member(below)) {
-                remove(inner, item, below);
+            let nested = element.and_then(|element| set.get(&element)?.as_object());
+            if let Some(nested) = nested.filter(|nested| !is_member(nested)) {
+                remove(inner, item, nested);
                 return true;
             }
-            below.is_none()
+            nested.is_none()
         }),
         _ => {}
     }

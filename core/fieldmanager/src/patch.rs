@@ -26,9 +26,10 @@ pub fn merge_patch(
 ) -> Result<Value, String> {
     let shape = Shape::Ref(id);
     let ty = Type::new(schema, &shape);
-    if let Some(why) = validate(ty, patch) {
-        return Err(format!("failed to convert patch object to typed object: {why}"));
+    if let Some(error) = validate(ty, patch) {
+        return Err(format!("failed to convert patch object to typed object: {error}"));
     }
+
     let mut atomic = Vec::new();
     find_atomic(ty, patch, "", &mut atomic);
     match atomic.is_empty() {
@@ -40,22 +41,28 @@ pub fn merge_patch(
     }
 }
 
-fn find_atomic(ty: Type<'_>, value: &Value, at: &str, out: &mut Vec<String>) {
-    let is_whole = value.is_object() || value.is_array();
-    if is_whole && matches!(ty.form(value), Form::Leaf) {
-        out.push(at.into());
+fn find_atomic(ty: Type<'_>, value: &Value, path: &str, out: &mut Vec<String>) {
+    let is_container = value.is_object() || value.is_array();
+    if is_container && matches!(ty.form(value), Form::Leaf) {
+        out.push(path.into());
     }
+
     match (ty.shape, value) {
         (Shape::Ref(_), Value::Object(object)) => {
             for (name, value) in object {
                 if let Some(inner) = entry(ty, name) {
-                    find_atomic(inner, value, &format!("{at}{}", shown(&field_element(name))), out);
+                    find_atomic(
+                        inner,
+                        value,
+                        &format!("{path}{}", shown(&field_element(name))),
+                        out,
+                    );
                 }
             }
         }
         (Shape::List(inner), Value::Array(list)) => {
             for (index, item) in list.iter().enumerate() {
-                find_atomic(Type::new(ty.schema, inner), item, &format!("{at}[{index}]"), out);
+                find_atomic(Type::new(ty.schema, inner), item, &format!("{path}[{index}]"), out);
             }
         }
         _ => {}

@@ -29,26 +29,29 @@ impl Scale<'_> {
     }
 
     /// The object's `metadata.managedFields`, with the owners of the replicas taken from its Scale.
-    pub fn to_object(&self, of_object: &Value, of_scale: &Value) -> Value {
-        let mut scale = managers::trusted(of_scale.clone());
-        let mut out = self.known(of_object);
-        for entry in &mut out {
+    pub fn to_object(&self, object_fields: &Value, scale_fields: &Value) -> Value {
+        let mut scale = managers::trusted(scale_fields.clone());
+        let mut entries = self.known(object_fields);
+
+        for entry in &mut entries {
             if !set::has(&entry.fields, &REPLICAS) {
                 continue;
             }
-            let shown = Entry { api_version: SCALE.to_owned(), ..entry.clone() };
-            match scale.iter().position(|entry| entry.is(&shown)) {
-                Some(at) => drop(scale.remove(at)),
+            let as_scale = Entry { api_version: SCALE.to_owned(), ..entry.clone() };
+            match scale.iter().position(|entry| entry.is(&as_scale)) {
+                Some(index) => drop(scale.remove(index)),
                 None => set::subtract(&mut entry.fields, &replicas()),
             }
         }
-        out.retain(|entry| !entry.fields.is_empty());
-        let new = scale.into_iter().filter(|entry| set::has(&entry.fields, &REPLICAS));
+        entries.retain(|entry| !entry.fields.is_empty());
+
+        let new_owners = scale.into_iter().filter(|entry| set::has(&entry.fields, &REPLICAS));
         // As upstream, entries taken from the Scale have no timestamp.
-        out.extend(
-            new.map(|entry| Entry { time: None, ..Self::in_version(entry, self.api_version) }),
+        entries.extend(
+            new_owners
+                .map(|entry| Entry { time: None, ..Self::in_version(entry, self.api_version) }),
         );
-        managers::encode(out)
+        managers::encode(entries)
     }
 
     /// The entries whose API version is still served.

@@ -109,15 +109,16 @@ pub(crate) fn remove_below(node: &mut Node, path: &str) {
 pub(crate) fn only_below(node: &Node, path: &str) -> Node {
     let (name, rest) = path.split_once('.').unwrap_or((path, ""));
     let mut out = Node::new();
-    for (element, below) in children(node) {
+    for (element, nested) in children(node) {
         if name != "*" && element.strip_prefix("f:") != Some(name) {
             continue;
         }
-        let mut kept = if rest.is_empty() { below.clone() } else { only_below(below, rest) };
-        if is_member(below) {
-            mark(&mut kept);
+
+        let mut subset = if rest.is_empty() { nested.clone() } else { only_below(nested, rest) };
+        if is_member(nested) {
+            mark(&mut subset);
         }
-        put(&mut out, element.clone(), kept);
+        put(&mut out, element.clone(), subset);
     }
     out
 }
@@ -192,23 +193,24 @@ pub(crate) fn key_element<'k>(keys: impl Iterator<Item = (&'k str, Value)>) -> S
 /// Parses and normalizes a set from another writer. Unknown kinds of path element are dropped.
 pub(crate) fn read(node: &Node) -> Result<Node, String> {
     let mut out = Node::new();
-    for (element, below) in node {
+    for (element, nested) in node {
         if element == SELF {
             continue;
         }
         let Some(element) = read_element(element)? else { continue };
-        let below = below.as_object().ok_or_else(|| format!("expect {{ for {element:?}"))?;
-        let mut read = read(below)?;
-        if is_member(below) || read.is_empty() {
-            mark(&mut read);
+        let nested = nested.as_object().ok_or_else(|| format!("expect {{ for {element:?}"))?;
+
+        let mut parsed = read(nested)?;
+        if is_member(nested) || parsed.is_empty() {
+            mark(&mut parsed);
         }
-        put(&mut out, element, read);
+        put(&mut out, element, parsed);
     }
     Ok(out)
 }
 
 fn read_element(element: &str) -> Result<Option<String>, String> {
-    let bad = |error: serde_json::Error| format!("parsing key as path element: {error}");
+    let invalid = |error: serde_json::Error| format!("parsing key as path element: {error}");
     let bytes = element.as_bytes();
     if bytes.len() < 2 {
         return Err("parsing key as path element: key must be 2 characters long:".to_owned());
@@ -216,12 +218,13 @@ fn read_element(element: &str) -> Result<Option<String>, String> {
     if bytes[1] != b':' {
         return Err(format!("parsing key as path element: missing colon: {element}"));
     }
+
     let rest = &element[2..];
     Ok(match bytes[0] {
         b'f' => Some(element.to_owned()),
-        b'v' => Some(format!("v:{}", go_json(&serde_json::from_str(rest).map_err(bad)?))),
+        b'v' => Some(format!("v:{}", go_json(&serde_json::from_str(rest).map_err(invalid)?))),
         b'k' => {
-            let keys: Map = serde_json::from_str(rest).map_err(bad)?;
+            let keys: Map = serde_json::from_str(rest).map_err(invalid)?;
             Some(key_element(keys.iter().map(|(name, value)| (name.as_str(), value.clone()))))
         }
         b'i' => {

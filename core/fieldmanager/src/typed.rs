@@ -112,10 +112,11 @@ impl<'s> Type<'s> {
             }
             _ => return Err("associative list with keys may not have non-map elements".into()),
         };
+
         let value = |key: &str| object.get(key).cloned().or_else(|| self.default_of(key));
-        let found: Vec<(&str, Value)> =
+        let key_values: Vec<(&str, Value)> =
             keys.iter().filter_map(|key| Some((&**key, value(key)?))).collect();
-        if found.is_empty() {
+        if key_values.is_empty() {
             let keys: Vec<String> = keys.iter().map(|key| format!("{key:?}")).collect();
             return Err(format!(
                 "associative list with keys has an element that omits all key fields [{}] (and \
@@ -123,7 +124,7 @@ impl<'s> Type<'s> {
                 keys.join(" ")
             ));
         }
-        Ok(key_element(found.into_iter()))
+        Ok(key_element(key_values.into_iter()))
     }
 
     /// A field's default value. In upstream's OpenAPI, a scalar without `omitempty` defaults to its

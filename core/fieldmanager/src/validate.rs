@@ -28,24 +28,27 @@ fn error(at: &str, why: &str) -> String {
     if at.is_empty() { why.to_owned() } else { format!("{at}: {why}") }
 }
 
-fn visit(ty: Type<'_>, value: &Value, at: &str, errors: &mut Vec<String>) {
+fn visit(ty: Type<'_>, value: &Value, path: &str, errors: &mut Vec<String>) {
     if value.is_null() || ty.is_untyped() || matches!(ty.shape, Shape::Json(JsonKind::Raw)) {
         return;
     }
+
     match (ty.shape, value) {
         (Shape::Ref(_) | Shape::Map(_), Value::Object(object)) => {
             for (name, value) in object {
-                let at = format!("{at}{}", shown(&field_element(name)));
+                let path = format!("{path}{}", shown(&field_element(name)));
                 match entry(ty, name) {
-                    Some(inner) => visit(inner, value, &at, errors),
-                    None => errors.push(error(&at, "field not declared in schema")),
+                    Some(inner) => visit(inner, value, &path, errors),
+                    None => errors.push(error(&path, "field not declared in schema")),
                 }
             }
         }
         (Shape::List(inner), Value::Array(list)) => {
-            visit_items(ty, Type::new(ty.schema, inner), list, at, errors);
+            visit_items(ty, Type::new(ty.schema, inner), list, path, errors);
         }
-        (shape, value) => errors.extend(mismatch(shape, value).map(|why| error(at, &why))),
+        (shape, value) => {
+            errors.extend(mismatch(shape, value).map(|message| error(path, &message)))
+        }
     }
 }
 
@@ -62,21 +65,30 @@ pub(crate) fn entry<'s>(ty: Type<'s>, name: &str) -> Option<Type<'s>> {
     }
 }
 
-fn visit_items(ty: Type<'_>, inner: Type<'_>, list: &[Value], at: &str, errors: &mut Vec<String>) {
+fn visit_items(
+    ty: Type<'_>,
+    inner: Type<'_>,
+    list: &[Value],
+    path: &str,
+    errors: &mut Vec<String>,
+) {
     let mut seen = BTreeSet::new();
     for (index, item) in list.iter().enumerate() {
         let element = match ty.form(&Value::Null) {
             Form::List(keys, inner) => match inner.element(keys, item) {
                 Ok(element) => element,
-                Err(why) => return errors.push(error(at, &format!("element {index}: {why}"))),
+                Err(message) => {
+                    return errors.push(error(path, &format!("element {index}: {message}")));
+                }
             },
             _ => format!("i:{index}"),
         };
+
         let shown = shown(&element);
         if !seen.insert(element) {
-            errors.push(error(at, &format!("duplicate entries for key {shown}")));
+            errors.push(error(path, &format!("duplicate entries for key {shown}")));
         }
-        visit(inner, item, &format!("{at}{shown}"), errors);
+        visit(inner, item, &format!("{path}{shown}"), errors);
     }
 }
 
@@ -92,6 +104,7 @@ fn mismatch(shape: &Shape, value: &Value) -> Option<String> {
         _ => "int64",
     };
     let is_scalar = !value.is_array() && !value.is_object();
+
     match shape {
         Shape::Ref(_) | Shape::Map(_) => Some(format!("expected map, got &{{{}}}", text())),
         Shape::List(_) => Some(format!("expected list, got &{{{}}}", text())),

@@ -193,23 +193,28 @@ impl Classes {
 
     /// The flow of a request.
     pub fn flow(&self, request: &RequestAttributes<'_>) -> Flow {
-        let found = self.schemas.iter().find_map(|((_, name), schema)| {
-            let level = &schema.priority_level_configuration.name;
-            let (level, of) = self.levels.get_key_value(level)?;
-            schema.rules.iter().any(|rule| rule.matches(request)).then(|| Flow {
+        for ((_, name), schema) in &self.schemas {
+            let level_name = &schema.priority_level_configuration.name;
+            let Some((level_name, level)) = self.levels.get_key_value(level_name) else { continue };
+            if !schema.rules.iter().any(|rule| rule.matches(request)) {
+                continue;
+            }
+
+            let distinguisher = match schema.distinguisher_method {
+                Some(Distinguisher::ByUser) => request.user.name.clone(),
+                Some(Distinguisher::ByNamespace) => request.namespace.to_owned(),
+                None => String::new(),
+            };
+            return Flow {
                 schema: name.clone(),
                 schema_uid: schema.uid.clone(),
-                level: level.clone(),
-                level_uid: of.uid.clone(),
-                distinguisher: match schema.distinguisher_method {
-                    Some(Distinguisher::ByUser) => request.user.name.clone(),
-                    Some(Distinguisher::ByNamespace) => request.namespace.to_owned(),
-                    None => String::new(),
-                },
-                is_node_heartbeat: level == "node-high" && writes_node_lease(request),
-            })
-        });
-        found.unwrap_or_default()
+                level: level_name.clone(),
+                level_uid: level.uid.clone(),
+                distinguisher,
+                is_node_heartbeat: level_name == "node-high" && writes_node_lease(request),
+            };
+        }
+        Flow::default()
     }
 }
 
@@ -242,9 +247,11 @@ impl Subject {
         match self {
             Self::User { user: Reference { name } } => name == "*" || *name == user.name,
             Self::Group { group: Reference { name } } => name == "*" || user.in_group(name),
-            Self::ServiceAccount { account: ServiceAccount { namespace, name } } => user
-                .service_account()
-                .is_some_and(|(own, account)| own == namespace && (name == "*" || account == name)),
+            Self::ServiceAccount { account: ServiceAccount { namespace, name } } => {
+                user.service_account().is_some_and(|(user_namespace, account)| {
+                    user_namespace == namespace && (name == "*" || account == name)
+                })
+            }
         }
     }
 }
@@ -261,18 +268,20 @@ impl NonResourceRule {
 
 impl ResourceRule {
     fn matches(&self, request: &RequestAttributes<'_>) -> bool {
-        let is_part =
+        let is_subresource =
             |name: &String| name.split_once('/') == Some((request.resource, request.subresource));
-        let resource = match request.subresource {
+        let has_resource = match request.subresource {
             "" => has(&self.resources, request.resource),
-            _ => has(&self.resources, "*") || self.resources.iter().any(is_part),
+            _ => has(&self.resources, "*") || self.resources.iter().any(is_subresource),
         };
-        resource
+        let has_scope = match request.namespace {
+            "" => self.cluster_scope,
+            namespace => has(&self.namespaces, namespace),
+        };
+
+        has_resource
+            && has_scope
             && has(&self.verbs, request.verb)
             && has(&self.api_groups, request.group)
-            && match request.namespace {
-                "" => self.cluster_scope,
-                namespace => has(&self.namespaces, namespace),
-            }
     }
 }

@@ -117,34 +117,37 @@ impl Level {
         (now, limit): (f64, u32),
     ) -> Result<bool, Refusal> {
         let seats = work.seats();
-        let mut guest = Occupant {
+        let mut occupant = Occupant {
             schema: flow.schema.clone(),
             work,
             queue: None,
             since: None,
             lingers: false,
         };
+
         match self.limited.as_ref().map(Limited::queuing) {
-            None => guest.since = Some(now),
-            Some(None) if self.has_room(seats, limit) => guest.since = Some(now),
+            None => occupant.since = Some(now),
+            Some(None) if self.has_room(seats, limit) => occupant.since = Some(now),
             Some(None) => return Err(Refusal::ConcurrencyLimit),
             Some(Some(queuing)) => {
                 self.advance_time(now, limit);
-                let at = self.queue_of(flow, queuing).ok_or(Refusal::QueueFull)?;
-                let queue = &mut self.queues[at];
+                let index = self.queue_of(flow, queuing).ok_or(Refusal::QueueFull)?;
+                let queue = &mut self.queues[index];
                 if queue.is_idle() {
                     queue.next = self.virtual_time;
                 }
+
                 queue.waiting.push_back((ticket, seats));
                 queue.waiting_seats += seats;
-                guest.queue = Some(at);
+                occupant.queue = Some(index);
                 self.waiting += 1;
             }
         }
-        let runs = guest.since.is_some();
-        self.taken += if runs { seats } else { 0 };
-        self.guests.insert(ticket, guest);
-        Ok(runs)
+
+        let is_executing = occupant.since.is_some();
+        self.taken += if is_executing { seats } else { 0 };
+        self.guests.insert(ticket, occupant);
+        Ok(is_executing)
     }
 
     /// The shortest of the flow's queues that is not full.
@@ -166,24 +169,27 @@ impl Level {
         if self.waiting == 0 {
             return None;
         }
+
         let waiting = self.queues.iter().enumerate().filter(|(_, queue)| !queue.waiting.is_empty());
-        let (at, _) = waiting.min_by(|(_, a), (_, b)| a.next.total_cmp(&b.next))?;
-        let (ticket, seats) = *self.queues[at].waiting.front()?;
+        let (index, _) = waiting.min_by(|(_, a), (_, b)| a.next.total_cmp(&b.next))?;
+        let (ticket, seats) = *self.queues[index].waiting.front()?;
         if !self.has_room(seats, limit) {
             return None;
         }
+
         self.advance_time(now, limit);
-        let queue = &mut self.queues[at];
+        let queue = &mut self.queues[index];
         queue.waiting.pop_front();
         queue.waiting_seats -= seats;
         queue.running += 1;
         queue.seats += seats;
         self.taken += seats;
         self.waiting -= 1;
-        if let Some(guest) = self.guests.get_mut(&ticket) {
-            let Work { initial, last, lingers } = guest.work;
+
+        if let Some(occupant) = self.guests.get_mut(&ticket) {
+            let Work { initial, last, lingers } = occupant.work;
             queue.next += GUESS * f64::from(initial) + lingers * f64::from(last);
-            guest.since = Some(now);
+            occupant.since = Some(now);
         }
         Some(ticket)
     }
@@ -192,20 +198,22 @@ impl Level {
     /// this again.
     pub(crate) fn leave(&mut self, ticket: Ticket, (now, limit): (f64, u32)) -> Option<f64> {
         self.advance_time(now, limit);
-        let guest = self.guests.get_mut(&ticket)?;
-        let mut queue = guest.queue.map(|at| &mut self.queues[at]);
-        let Work { initial, lingers, .. } = guest.work;
-        let seats = guest.work.seats();
-        match guest.since {
-            Some(since) => {
-                if !guest.lingers {
-                    let longer = (now - since - GUESS) * f64::from(initial);
-                    queue.iter_mut().for_each(|queue| queue.next += longer);
-                    guest.lingers = lingers > 0.0;
-                    if guest.lingers {
+        let occupant = self.guests.get_mut(&ticket)?;
+        let mut queue = occupant.queue.map(|index| &mut self.queues[index]);
+        let Work { initial, lingers, .. } = occupant.work;
+        let seats = occupant.work.seats();
+
+        match occupant.since {
+            Some(started_at) => {
+                if !occupant.lingers {
+                    let estimate_error = (now - started_at - GUESS) * f64::from(initial);
+                    queue.iter_mut().for_each(|queue| queue.next += estimate_error);
+                    occupant.lingers = lingers > 0.0;
+                    if occupant.lingers {
                         return Some(lingers);
                     }
                 }
+
                 self.taken -= seats;
                 if let Some(queue) = queue {
                     queue.running -= 1;
@@ -220,6 +228,7 @@ impl Level {
                 self.waiting -= 1;
             }
         }
+
         self.guests.remove(&ticket);
         None
     }
@@ -250,12 +259,13 @@ pub(crate) fn hand(flow: &Flow, queues: usize, size: usize) -> Vec<usize> {
     // Mix the hash, because its low bits depend on little of the name.
     hash = (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     hash ^= hash >> 29;
+
     let mut deck: Vec<usize> = (0..queues).collect();
     let mut hand = Vec::new();
     for _ in 0..size.min(queues) {
-        let left = deck.len() as u64;
-        hand.push(deck.swap_remove((hash % left) as usize));
-        hash /= left;
+        let remaining = deck.len() as u64;
+        hand.push(deck.swap_remove((hash % remaining) as usize));
+        hash /= remaining;
     }
     hand
 }

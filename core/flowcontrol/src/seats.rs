@@ -57,13 +57,16 @@ impl Seats {
             level.limited.clone().or_else(|| level.exempt.clone())
         };
         let shares = |limits: &Limited| limits.nominal_concurrency_shares;
-        let all: u32 = classes.levels.keys().filter_map(limits).map(|it| shares(&it)).sum();
+        let total_shares: u32 =
+            classes.levels.keys().filter_map(limits).map(|it| shares(&it)).sum();
+
         self.levels.retain(|name, level| classes.levels.contains_key(name) || !level.is_empty());
         for (name, level) in &classes.levels {
-            let own = limits(name).map_or(0, |limits| shares(&limits));
-            let nominal = (u64::from(self.total) * u64::from(own)).div_ceil(u64::from(all.max(1)));
-            let into = self.levels.entry(name.clone()).or_default();
-            into.configure(level, u32::try_from(nominal).unwrap_or(u32::MAX));
+            let level_shares = limits(name).map_or(0, |limits| shares(&limits));
+            let nominal = (u64::from(self.total) * u64::from(level_shares))
+                .div_ceil(u64::from(total_shares.max(1)));
+            let state = self.levels.entry(name.clone()).or_default();
+            state.configure(level, u32::try_from(nominal).unwrap_or(u32::MAX));
         }
     }
 
@@ -139,11 +142,11 @@ impl Seats {
 
     /// The executing and waiting requests, by priority level and FlowSchema.
     pub fn figures(&self) -> BTreeMap<(String, String), Figures> {
-        let mut all = BTreeMap::<(String, String), Figures>::new();
+        let mut by_flow = BTreeMap::<(String, String), Figures>::new();
         for (name, level) in &self.levels {
-            level.count(|schema, runs, seats| {
-                let figures = all.entry((name.clone(), schema.to_owned())).or_default();
-                let (requests, sum) = match runs {
+            level.count(|schema, is_executing, seats| {
+                let figures = by_flow.entry((name.clone(), schema.to_owned())).or_default();
+                let (requests, sum) = match is_executing {
                     true => (&mut figures.executing_requests, &mut figures.executing_seats),
                     false => (&mut figures.waiting_requests, &mut figures.waiting_seats),
                 };
@@ -151,7 +154,7 @@ impl Seats {
                 *sum += seats;
             });
         }
-        all
+        by_flow
     }
 
     /// The seats of each level.
@@ -211,17 +214,21 @@ mod tests {
         let a = flow("a", "x");
         let b = flow("b", "x");
         let c = flow("c", "x");
+
         let first = seats.enqueue(&a, reads(1), 0.0).unwrap();
         assert_eq!(seats.dispatch(0.0), [first]);
         let second = seats.enqueue(&a, reads(1), 0.0).unwrap();
         assert!(seats.dispatch(0.0).is_empty());
         assert_eq!(seats.enqueue(&a, reads(1), 0.0), Err(Refusal::QueueFull));
+
         let other = seats.enqueue(&b, reads(1), 0.0).unwrap();
         assert_eq!(seats.enqueue(&b, reads(1), 0.0), Err(Refusal::ConcurrencyLimit));
         let free = [(); 9].map(|()| seats.enqueue(&c, reads(5), 0.0).unwrap());
         assert_eq!(seats.dispatch(0.0), [&[other][..], &free].concat());
+
         seats.leave(first, 1.0);
         assert_eq!(seats.dispatch(1.0), [second]);
+
         // A cancelled request frees its place in the queue.
         let third = seats.enqueue(&a, reads(1), 1.0).unwrap();
         seats.leave(third, 1.0);
@@ -247,19 +254,21 @@ mod tests {
 
     #[test]
     fn write_holds_its_seats_for_watch_fan_out() {
-        let write = |watches, most| Work::write(watches, most);
+        let write = |watches, max_seats| Work::write(watches, max_seats);
         assert_eq!(write(9, 10), reads(1));
         assert_eq!(write(10, 10), Work { initial: 1, last: 1, lingers: 0.005 });
         assert_eq!(write(95, 10), Work { initial: 1, last: 10, lingers: 0.005 });
         // With fewer seats, the same work takes longer.
         assert_eq!(write(1000, 20), Work { initial: 1, last: 10, lingers: 0.05 });
         assert_eq!(write(1000, 5), Work { initial: 1, last: 5, lingers: 0.1 });
+
         let queuing = json!({"queues": 1, "handSize": 1, "queueLengthLimit": 9});
         let mut seats = seats(4, &[("a", limited(1, 0, queuing))]);
         let wide = seats.enqueue(&flow("a", "x"), write(40, 4), 0.0).unwrap();
         assert_eq!(seats.dispatch(0.0), [wide]);
         let next = seats.enqueue(&flow("a", "y"), reads(1), 0.0).unwrap();
         assert!(seats.dispatch(0.0).is_empty());
+
         assert_eq!(seats.leave(wide, 1.0), Some(0.005));
         assert!(seats.dispatch(1.0).is_empty());
         assert_eq!(seats.leave(wide, 1.005), None);
@@ -275,10 +284,12 @@ mod tests {
         let levels =
             [("a", limited(1, 0, queuing())), ("b", limited(1, 100, queuing())), ("c", exempt)];
         let mut seats = seats(20, &levels);
+
         for _ in 0..6 {
             seats.enqueue(&flow("c", "x"), reads(1), 0.0).unwrap();
         }
         assert_eq!(seats.dispatch(0.0).len(), 6);
+
         for _ in 0..20 {
             seats.enqueue(&flow("a", "x"), reads(1), 0.0).unwrap();
         }
@@ -295,6 +306,7 @@ mod tests {
         let mut running = Vec::<(f64, Ticket)>::new();
         let mut longest = 0.0_f64;
         let mut small = BTreeMap::<Ticket, f64>::new();
+
         for tick in 0..4000_u32 {
             let now = f64::from(tick) * 0.01;
             running.retain(|(end, ticket)| {
@@ -303,14 +315,16 @@ mod tests {
                 }
                 *end > now
             });
+
             for _ in 0..4 {
                 // Requests beyond its queues are rejected.
                 let _ = seats.enqueue(&flow("a", "flood"), reads(1), now);
             }
             if tick % 20 == 0 {
-                let who = format!("small{}", tick % 7);
-                small.insert(seats.enqueue(&flow("a", &who), reads(1), now).unwrap(), now);
+                let user = format!("small{}", tick % 7);
+                small.insert(seats.enqueue(&flow("a", &user), reads(1), now).unwrap(), now);
             }
+
             for ticket in seats.dispatch(now) {
                 let is_small = small.remove(&ticket).is_some();
                 running.push((now + if is_small { 0.02 } else { 0.2 }, ticket));
@@ -318,6 +332,7 @@ mod tests {
             longest = small.values().fold(longest, |longest, since| longest.max(now - since));
             assert!(running.len() <= 4);
         }
+
         assert!(longest < 0.5, "a small request waited for {longest} s");
     }
 
@@ -338,6 +353,7 @@ mod tests {
         };
         let level = classes.flow(&request).level;
         assert!(classes.levels[&level].limited.is_none(), "before there is any object");
+
         for object in crate::defaults() {
             let name = object["metadata"]["name"].as_str().unwrap();
             match object["kind"].as_str() {
@@ -355,12 +371,14 @@ mod tests {
             "catch-all=13 exempt=0 global-default=49 leader-election=25 node-high=98 system=74 \
              workload-high=98 workload-low=245"
         );
+
         let user = |name: &str, groups: &[&str]| knarr_api_core::User::new(name, groups);
         let node = user("system:node:n", &["system:nodes"]);
         let account = user("system:serviceaccount:kube-system:x", &["system:serviceaccounts"]);
         let other = user("system:serviceaccount:a:x", &["system:serviceaccounts"]);
         let ann = user("ann", &[]);
         const HEARTBEAT: &str = "update leases kube-node-lease";
+
         for (user, request, expected) in [
             (&root, "get /metrics", "exempt/exempt "),
             (&ann, "get /healthz/etcd", "probes/exempt "),

@@ -14,16 +14,18 @@ const HIGHEST: i64 = 1_000_000_000;
 pub(crate) fn role(tree: &Value, namespaced: bool, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     root.get("rules").items().for_each(|rule| policy_rule(&rule, namespaced, out));
+
     let aggregation = root.get("aggregationRule");
     let selectors = aggregation.get("clusterRoleSelectors");
     if aggregation.is_set() && selectors.is_empty() {
-        let why = "at least one clusterRoleSelector required if aggregationRule is non-nil";
-        selectors.required(why, out);
+        let detail = "at least one clusterRoleSelector required if aggregationRule is non-nil";
+        selectors.required(detail, out);
     }
+
     for selector in selectors.items() {
-        let before = out.len();
+        let causes_before = out.len();
         selector.label_selector(out);
-        if out.len() > before {
+        if out.len() > causes_before {
             selector.invalid_as(&Value::Null, "invalid label selector.", out);
         }
     }
@@ -35,16 +37,18 @@ fn policy_rule(rule: &Part<'_>, namespaced: bool, out: &mut Vec<Cause>) {
     if verbs.is_empty() {
         verbs.required("verbs must contain at least one value", out);
     }
+
     if !urls.is_empty() {
         if namespaced {
             urls.invalid("namespaced rules cannot apply to non-resource URLs", out);
         }
         if !groups.is_empty() || !resources.is_empty() || !rule.get("resourceNames").is_empty() {
-            let why = "rules cannot apply to both regular resources and non-resource URLs";
-            urls.invalid(why, out);
+            let detail = "rules cannot apply to both regular resources and non-resource URLs";
+            urls.invalid(detail, out);
         }
         return;
     }
+
     if groups.is_empty() {
         groups.required("resource rules must supply at least one api group", out);
     }
@@ -64,7 +68,8 @@ pub(crate) fn binding(tree: &Value, live: Option<&Value>, namespaced: bool, out:
         role.get("kind").not_supported(kinds, out);
     }
     role.get("name").must_follow(names::path_segment, out);
-    root.get("subjects").items().for_each(|who| subject(&who, namespaced, out));
+
+    root.get("subjects").items().for_each(|entry| subject(&entry, namespaced, out));
     if live.is_some_and(|live| live["roleRef"] != *role.value) {
         let shown = role.go_struct(&[("APIGroup", "apiGroup"), ("Kind", "kind"), ("Name", "name")]);
         role.invalid_struct(&shown, "cannot change roleRef", out);

@@ -97,15 +97,15 @@ impl Side {
         for (_, source, _) in SOURCES.iter().filter(|(_, source, _)| !metric[source].is_null()) {
             let averages = ["averageValue", "currentAverageValue", "targetAverageValue"];
             let has_average = averages.iter().any(|name| metric[source].get(name).is_some());
-            let is_meant = |value: &Value| *value != "0" || !has_average;
             for (path, name, _) in self.fields(source) {
                 let value = &metric[source][&name];
-                let value = Some(value).filter(|value| !value.is_null() && is_meant(value));
-                if let Some(value) = value {
+                let is_placeholder = has_average && *value == "0";
+                if !value.is_null() && !is_placeholder {
                     let path: Vec<&str> = path.iter().map(String::as_str).collect();
                     set(&mut out[source], &path, value.clone());
                 }
             }
+
             if let Self::Spec = self {
                 let target = &out[source]["target"];
                 let has = |field: &str| !target[field].is_null();
@@ -161,26 +161,28 @@ fn renamed(value: &Value, letter: fn(&char) -> char) -> Value {
 
 /// Turns autoscaling/v1 into autoscaling/v2.
 pub(super) fn to_stored(tree: &mut Value) {
-    let [metrics, behavior, current, conditions] = [METRICS, BEHAVIOR, CURRENT_METRICS, CONDITIONS]
-        .map(|name| {
-            let text = remove(tree, &["metadata", "annotations", name]);
-            text.and_then(|text| serde_json::from_str::<Value>(text.as_str()?).ok())
-        });
+    let metrics = take_json_annotation(tree, METRICS);
+    let behavior = take_json_annotation(tree, BEHAVIOR);
+    let current = take_json_annotation(tree, CURRENT_METRICS);
+    let conditions = take_json_annotation(tree, CONDITIONS);
     forget_empty_annotations(tree);
+
     let mut metrics: Vec<Value> = items(metrics).iter().map(|m| Side::Spec.newer(m)).collect();
-    let wanted = remove(tree, &["spec", "targetCPUUtilizationPercentage"]);
-    let wanted = wanted.filter(|percent| !percent.is_null());
-    let wanted = wanted.or_else(|| metrics.is_empty().then(|| DEFAULT_PERCENTAGE.into()));
-    metrics.extend(wanted.map(|percent| cpu(&percent, Side::Spec)));
+    let target_cpu = remove(tree, &["spec", "targetCPUUtilizationPercentage"]);
+    let target_cpu = target_cpu.filter(|percent| !percent.is_null());
+    let target_cpu = target_cpu.or_else(|| metrics.is_empty().then(|| DEFAULT_PERCENTAGE.into()));
+    metrics.extend(target_cpu.map(|percent| cpu(&percent, Side::Spec)));
     set(tree, &["spec", "metrics"], metrics.into());
+
     let behavior = behavior.map(|behavior| renamed(&behavior, char::to_ascii_lowercase));
     if let Some(behavior) = behavior.filter(|b| b.as_object().is_some_and(|b| !b.is_empty())) {
         set(tree, &["spec", "behavior"], behavior);
     }
-    let told = remove(tree, &["status", "currentCPUUtilizationPercentage"]);
+
+    let current_cpu = remove(tree, &["status", "currentCPUUtilizationPercentage"]);
     let current: Vec<Value> = match current {
         Some(current) => items(Some(current)).iter().map(|m| Side::Status.newer(m)).collect(),
-        None => told.iter().map(|percent| cpu(percent, Side::Status)).collect(),
+        None => current_cpu.iter().map(|percent| cpu(percent, Side::Status)).collect(),
     };
     if !current.is_empty() {
         set(tree, &["status", "currentMetrics"], current.into());
@@ -190,18 +192,26 @@ pub(super) fn to_stored(tree: &mut Value) {
     }
 }
 
+fn take_json_annotation(tree: &mut Value, name: &str) -> Option<Value> {
+    let text = remove(tree, &["metadata", "annotations", name])?;
+    serde_json::from_str(text.as_str()?).ok()
+}
+
 /// Turns autoscaling/v2 into autoscaling/v1.
 pub(super) fn to_served(tree: &mut Value) {
     let metrics = items(remove(tree, &["spec", "metrics"]));
     let current = items(remove(tree, &["status", "currentMetrics"]));
     let behavior = remove(tree, &["spec", "behavior"]);
     let conditions = remove(tree, &["status", "conditions"]);
+
     if let Some(percent) = metrics.iter().find_map(|metric| percentage(metric, Side::Spec)) {
         set(tree, &["spec", "targetCPUUtilizationPercentage"], percent.clone());
     }
     if let Some(percent) = current.iter().rev().find_map(|m| percentage(m, Side::Status)) {
         set(tree, &["status", "currentCPUUtilizationPercentage"], percent.clone());
     }
+
+    // What v1 has no field for goes into annotations.
     let others = metrics.iter().filter(|metric| percentage(metric, Side::Spec).is_none());
     let others = others.map(|metric| Side::Spec.older(metric)).collect();
     let current = current.iter().map(|metric| Side::Status.older(metric)).collect();

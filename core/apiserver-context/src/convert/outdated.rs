@@ -41,11 +41,13 @@ pub(super) fn defaulted(kind: &Kind, stored: &[u8]) -> Option<Value> {
     if kind.custom || template_path(&kind.group, &kind.plural).is_none() {
         return None;
     }
+
     let json = core::str::from_utf8(stored).ok()?;
-    let mut missing = ROWS.iter().filter(|row| (row.is_missing)(kind, json)).peekable();
+    let mut missing = ROWS.iter().filter(|default| (default.is_missing)(kind, json)).peekable();
     missing.peek()?;
+
     let mut object = serde_json::from_str(json).ok()?;
-    missing.for_each(|row| (row.add)(kind, &mut object));
+    missing.for_each(|default| (default.add)(kind, &mut object));
     Some(object)
 }
 

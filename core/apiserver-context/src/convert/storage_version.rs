@@ -62,12 +62,12 @@ const POLICIES: &[&str] = &[
 /// The served version that an earlier storage version of a kind converts to.
 pub(crate) fn successor(api_version: &str, kind: &str) -> Option<&'static str> {
     let (group, version) = api_version.split_once('/')?;
-    let row = EARLIER.iter().find(|(served, earlier, kinds)| {
+    let entry = EARLIER.iter().find(|(served, earlier, kinds)| {
         *earlier == version
-            && served.split_once('/').is_some_and(|(own, _)| own == group)
+            && served.split_once('/').is_some_and(|(served_group, _)| served_group == group)
             && kinds.contains(&kind)
     });
-    row.map(|(served, ..)| *served)
+    entry.map(|(served, ..)| *served)
 }
 
 /// The apiVersion and kind of a value in JSON. Cheap, as both are among its first fields.
@@ -100,11 +100,14 @@ pub(crate) fn shares_protobuf(kind: &str) -> bool {
 
 /// v1beta1 has the fields that all versions share directly in `spec`.
 fn upgrade_crd(spec: &mut Value) {
-    let only = remove(spec, &["version"]);
+    let single_version = remove(spec, &["version"]);
     let mut versions = match remove(spec, &["versions"]) {
         Some(Value::Array(versions)) if !versions.is_empty() => versions,
-        _ => Vec::from_iter(only.map(|it| json!({"name": it, "served": true, "storage": true}))),
+        _ => Vec::from_iter(
+            single_version.map(|it| json!({"name": it, "served": true, "storage": true})),
+        ),
     };
+
     for (from, to) in [
         ("validation", "schema"),
         ("subresources", "subresources"),
@@ -116,6 +119,7 @@ fn upgrade_crd(spec: &mut Value) {
             version[to] = common.clone();
         }
     }
+
     let columns = versions.iter_mut().filter_map(|it| it.get_mut("additionalPrinterColumns"));
     for column in columns.filter_map(Value::as_array_mut).flatten() {
         if let Some(path) = remove(column, &["JSONPath"]) {
@@ -123,6 +127,7 @@ fn upgrade_crd(spec: &mut Value) {
         }
     }
     spec["versions"] = versions.into();
+
     for (from, to) in [
         ("webhookClientConfig", "clientConfig"),
         ("conversionReviewVersions", "conversionReviewVersions"),
@@ -131,6 +136,7 @@ fn upgrade_crd(spec: &mut Value) {
             crate::object::set(spec, &["conversion", "webhook", to], value);
         }
     }
+
     // The default is true in v1beta1 and false in v1.
     if remove(spec, &["preserveUnknownFields"]) != Some(false.into()) {
         spec["preserveUnknownFields"] = true.into();

@@ -28,18 +28,20 @@ pub fn compile(
 ) -> Result<(Program, Type), String> {
     let ast = environment.compile(expression);
     let ast = ast.map_err(|issues| format!("compilation failed: {issues}"))?;
-    let found = ast.output_type().clone();
+
+    let actual = ast.output_type().clone();
     match types {
-        _ if types.is_empty() || types.contains(&found) => {}
-        [wanted] => return Err(format!("must evaluate to {wanted} but got {found}")),
+        _ if types.is_empty() || types.contains(&actual) => {}
+        [wanted] => return Err(format!("must evaluate to {wanted} but got {actual}")),
         _ => {
             let wanted: alloc::vec::Vec<String> = types.iter().map(|ty| format!("{ty}")).collect();
             let wanted = wanted.join(" ");
-            return Err(format!("must evaluate to one of [{wanted}] but got {found}"));
+            return Err(format!("must evaluate to one of [{wanted}] but got {actual}"));
         }
     }
-    let why = |error| format!("program instantiation failed: {error}");
-    Ok((ast.program().map_err(why)?, found))
+
+    let instantiation_error = |error| format!("program instantiation failed: {error}");
+    Ok((ast.program().map_err(instantiation_error)?, actual))
 }
 
 /// A compiled expression of a stored policy or webhook.
@@ -110,7 +112,7 @@ impl<'a> Variables<'a> {
         request: Value,
         [object, old]: [&Value; 2],
     ) -> Self {
-        let asked = knarr_cel_core::Attributes {
+        let resource_check = knarr_cel_core::Attributes {
             group: attributes.resource.group.to_owned(),
             resource: attributes.resource.resource.to_owned(),
             subresource: attributes.subresource.to_owned(),
@@ -119,7 +121,8 @@ impl<'a> Variables<'a> {
             ..<_>::default()
         };
         let authorizer = Extension::Authorizer(Scope::Authorizer, <_>::default());
-        let request_resource = Extension::Authorizer(Scope::Resource, asked.into());
+        let request_resource = Extension::Authorizer(Scope::Resource, resource_check.into());
+
         let values = [
             ("object", object.into()),
             ("oldObject", old.into()),
@@ -145,12 +148,12 @@ impl<'a> Variables<'a> {
         expression: &Expression,
         budget: &mut u64,
     ) -> Result<(), String> {
-        let value = expression.run(self, budget)?.map_err(|why| {
-            let why = match why {
-                Failure::Compiling(why) => format!("compile: {why}"),
-                Failure::Running(why) => format!("evaluate: {why}"),
+        let value = expression.run(self, budget)?.map_err(|error| {
+            let error = match error {
+                Failure::Compiling(error) => format!("compile: {error}"),
+                Failure::Running(error) => format!("evaluate: {error}"),
             };
-            format!("composited variable {name:?} fails to {why}").into()
+            format!("composited variable {name:?} fails to {error}").into()
         });
         self.values.insert(format!("variables.{name}"), value);
         Ok(())
@@ -162,16 +165,17 @@ impl Activation for Variables<'_> {
         self.values.get(name).cloned()
     }
 
-    fn authorize(&self, asked: &knarr_cel_core::Attributes) -> Decision {
-        let account = asked.service_account.as_ref().map(|(namespace, name)| {
+    fn authorize(&self, check: &knarr_cel_core::Attributes) -> Decision {
+        let account = check.service_account.as_ref().map(|(namespace, name)| {
             let groups = ["system:serviceaccounts", &format!("system:serviceaccounts:{namespace}")];
             User::new(format!("system:serviceaccount:{namespace}:{name}"), &groups)
         });
         let user = account.as_ref().unwrap_or(self.user);
-        let wanted = wanted(asked);
-        match authz::decide(self.ctx, user, &wanted) {
+
+        let request = wanted(check);
+        match authz::decide(self.ctx, user, &request) {
             Ok(()) => {
-                let reason = self.ctx.views.rbac.grant(user, &wanted).unwrap_or_default();
+                let reason = self.ctx.views.rbac.grant(user, &request).unwrap_or_default();
                 Decision { allowed: true, reason, error: None }
             }
             Err(authz::Denied(reason)) => Decision { allowed: false, reason, error: None },

@@ -49,12 +49,13 @@ impl MatchConditions {
             match condition.evaluate(variables, &mut budget)? {
                 Ok(Value::Bool(false)) => return Ok(false),
                 Ok(_) => {}
-                Err(why) => errors.push(why),
+                Err(error) => errors.push(error),
             }
         }
+
         match &errors[..] {
             [] => Ok(true),
-            [why] => Err(why.clone()),
+            [error] => Err(error.clone()),
             _ => Err(format!("[{}]", errors.join(", "))),
         }
     }

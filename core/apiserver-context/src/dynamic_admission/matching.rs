@@ -71,11 +71,11 @@ impl MatchResources {
     /// Makes empty rules match all requests, as they do in a binding.
     pub(crate) fn all_without_rules(mut self) -> Self {
         if self.rules.is_empty() {
-            let all = || ["*".to_owned()].into();
+            let wildcard = || ["*".to_owned()].into();
             self.rules.push(RuleWithOperations {
-                operations: all(),
-                api_groups: all(),
-                api_versions: all(),
+                operations: wildcard(),
+                api_groups: wildcard(),
+                api_versions: wildcard(),
                 resources: ["*/*".to_owned()].into(),
                 scope: None,
                 resource_names: Vec::new(),
@@ -97,18 +97,27 @@ impl MatchResources {
 
     /// The kind that the rules match: the request's own, or an equivalent version.
     fn kind_by_rules(&self, attributes: &Attributes<'_>, catalog: &Catalog) -> Option<Arc<Kind>> {
-        let own = attributes.kind;
-        let prefix = own.prefix();
-        let others = || catalog.kinds().filter(|kind| kind.prefix() == prefix && *kind != own);
-        let matching = |rules: &[RuleWithOperations]| {
-            if rules.iter().any(|rule| rule.matches(attributes, own)) {
-                return Some(own.clone());
+        let requested = attributes.kind;
+        let prefix = requested.prefix();
+        let others =
+            || catalog.kinds().filter(|kind| kind.prefix() == prefix && *kind != requested);
+        let matching_kind = |rules: &[RuleWithOperations]| {
+            if rules.iter().any(|rule| rule.matches(attributes, requested)) {
+                return Some(requested.clone());
             }
-            let is_exact = self.match_policy == MatchPolicy::Exact;
-            let other = |rule: &RuleWithOperations| others().find(|k| rule.matches(attributes, k));
-            rules.iter().filter(|_| !is_exact).find_map(other).cloned()
+            if self.match_policy == MatchPolicy::Exact {
+                return None;
+            }
+            rules
+                .iter()
+                .find_map(|rule| others().find(|kind| rule.matches(attributes, kind)))
+                .cloned()
         };
-        matching(&self.exclude_resource_rules).is_none().then(|| matching(&self.rules))?
+
+        if matching_kind(&self.exclude_resource_rules).is_some() {
+            return None;
+        }
+        matching_kind(&self.rules)
     }
 
     /// Whether the selectors match the old or new object, and its namespace.
@@ -118,15 +127,16 @@ impl MatchResources {
         attributes: &Attributes<'_>,
         object: &Value,
     ) -> Result<bool, Status> {
-        let selected = |tree: &Value| {
+        let is_selected = |tree: &Value| {
             tree.is_object() && self.object_selector.matches(&tree["metadata"]["labels"])
         };
         if !self.object_selector.is_empty()
-            && !selected(object)
-            && !attributes.old.is_some_and(selected)
+            && !is_selected(object)
+            && !attributes.old.is_some_and(is_selected)
         {
             return Ok(false);
         }
+
         self.selects_namespace(ctx, attributes, object)
     }
 
@@ -141,10 +151,12 @@ impl MatchResources {
         if selector.is_empty() || attributes.namespace.is_empty() && !is_namespace {
             return Ok(true);
         }
-        let written = matches!(attributes.operation, Operation::Create | Operation::Update);
-        if is_namespace && attributes.subresource.is_empty() && written {
+
+        let is_write = matches!(attributes.operation, Operation::Create | Operation::Update);
+        if is_namespace && attributes.subresource.is_empty() && is_write {
             return Ok(selector.matches(&object["metadata"]["labels"]));
         }
+
         let name = if is_namespace { attributes.name } else { attributes.namespace };
         let namespace = find(ctx, "namespaces", "", name);
         let namespace = namespace.ok_or_else(|| Status::not_found(NAMESPACES, name))?;
@@ -168,7 +180,7 @@ impl RuleWithOperations {
     }
 
     fn is_named(&self, name: &str) -> bool {
-        self.resource_names.is_empty() || self.resource_names.iter().any(|own| own == name)
+        self.resource_names.is_empty() || self.resource_names.iter().any(|it| it == name)
     }
 
     /// Namespace objects count as cluster-scoped.

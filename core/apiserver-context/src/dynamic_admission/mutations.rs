@@ -68,15 +68,19 @@ impl Rules for Mutations {
     fn read(spec: &Value, environment: PolicyEnvironment) -> Option<Self> {
         let spec = MutationsSpec::deserialize(spec).ok()?;
         let environment = environment.rules.patch_types();
-        let compiled = |patch: PatchSpec, ty: &str| {
+
+        let compile_patch = |patch: PatchSpec, ty: &str| {
             Expression::new(&environment, patch.expression, patch_type(ty).as_slice())
         };
         let mutation = |mutation| match mutation {
             MutationSpec::ApplyConfiguration { patch } => {
-                Mutation::ApplyConfiguration(compiled(patch, "ApplyConfiguration"))
+                Mutation::ApplyConfiguration(compile_patch(patch, "ApplyConfiguration"))
             }
-            MutationSpec::JsonPatch { patch } => Mutation::JsonPatch(compiled(patch, "JSONPatch")),
+            MutationSpec::JsonPatch { patch } => {
+                Mutation::JsonPatch(compile_patch(patch, "JSONPatch"))
+            }
         };
+
         let mutations = spec.mutations.into_iter().map(mutation).collect();
         Some(Self { mutations, reinvocation: spec.reinvocation_policy })
     }

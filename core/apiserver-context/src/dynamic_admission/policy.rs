@@ -74,9 +74,10 @@ impl<R: Rules> Policies<R> {
         attributes: &Attributes<'_>,
         object: &Value,
     ) -> Vec<Invocation<R>> {
-        let mut out = Vec::new();
+        let mut invocations = Vec::new();
         let ctx = exchange.context();
-        for (name, bound) in self.bindings.iter().filter(|_| !is_exempt(attributes.kind)) {
+
+        for (name, bindings) in self.bindings.iter().filter(|_| !is_exempt(attributes.kind)) {
             let Some(policy) = self.policies.get(name) else { continue };
             let invocation = |binding, uses| Invocation {
                 name: name.clone(),
@@ -84,38 +85,45 @@ impl<R: Rules> Policies<R> {
                 binding,
                 uses,
             };
-            let Kinds { object: kind, params } =
+
+            let Kinds { object: kind, params: param_kind } =
                 match policy.matching_kinds(&ctx, attributes, object) {
                     Ok(Some(kinds)) => kinds,
                     Ok(None) => continue,
-                    Err(why) => {
-                        let why = format!("failed to configure policy: {why}");
-                        out.push(invocation(None, Err(why)));
+                    Err(error) => {
+                        let error = format!("failed to configure policy: {error}");
+                        invocations.push(invocation(None, Err(error)));
                         continue;
                     }
                 };
-            for (name, binding) in bound {
+
+            for (binding_name, binding) in bindings {
                 let matching = &binding.match_resources;
-                let found = match matching.matching_kind(&ctx, attributes, object) {
+                let params = match matching.matching_kind(&ctx, attributes, object) {
                     Ok(None) => continue,
                     Ok(_) => {
-                        binding.params(exchange, params.as_deref(), attributes.namespace).await
+                        binding.params(exchange, param_kind.as_deref(), attributes.namespace).await
                     }
                     Err(status) => Err(status.message),
                 };
-                let invocation = |uses| invocation(Some((name.clone(), binding.clone())), uses);
-                match found {
-                    Ok(all) => out.extend(
-                        all.into_iter()
-                            .map(|params| invocation(Ok(Uses { kind: kind.clone(), params }))),
-                    ),
-                    Err(why) => {
-                        out.push(invocation(Err(format!("failed to configure binding: {why}"))));
+
+                let invocation =
+                    |uses| invocation(Some((binding_name.clone(), binding.clone())), uses);
+                match params {
+                    Ok(objects) => {
+                        for params in objects {
+                            invocations.push(invocation(Ok(Uses { kind: kind.clone(), params })));
+                        }
+                    }
+                    Err(error) => {
+                        let error = format!("failed to configure binding: {error}");
+                        invocations.push(invocation(Err(error)));
                     }
                 }
             }
         }
-        out
+
+        invocations
     }
 }
 
@@ -185,12 +193,14 @@ impl<R: Rules> Policy<R> {
         let spec = PolicySpec::deserialize(tree).ok()?;
         let mut environment = PolicyEnvironment::new(spec.param_kind.is_some());
         let conditions = MatchConditions::new(&environment.rules, spec.match_conditions);
+
         let mut variables = Vec::new();
         for Variable { name, expression } in spec.variables {
             let (expression, ty) = Expression::typed(&environment.rules, expression, &[]);
             environment.define(&name, &ty);
             variables.push((name, expression));
         }
+
         Some(Self {
             param_kind: spec.param_kind,
             matching: spec.match_constraints,
@@ -214,6 +224,7 @@ impl<R: Rules> Policy<R> {
         let Some(ParamKind { api_version, kind: name }) = &self.param_kind else {
             return Ok(Some(Kinds { object: kind, params: None }));
         };
+
         let params = ctx.catalog().kind(api_version, name).cloned().ok_or_else(|| {
             let slash = if api_version.contains('/') { "" } else { "/" };
             let name = format!("{slash}{api_version}, Kind={name}");
@@ -224,8 +235,8 @@ impl<R: Rules> Policy<R> {
 
     /// Evaluates `spec.variables`. Fails if the cost budget is exhausted.
     pub fn define(&self, variables: &mut Variables<'_>, budget: &mut u64) -> Result<(), String> {
-        let mut all = self.variables.iter();
-        all.try_for_each(|(name, expression)| variables.define(name, expression, budget))
+        let mut definitions = self.variables.iter();
+        definitions.try_for_each(|(name, expression)| variables.define(name, expression, budget))
     }
 }
 
@@ -261,34 +272,38 @@ impl Binding {
         kind: Option<&Kind>,
         namespace: &str,
     ) -> Result<Vec<Value>, String> {
-        let (Some(kind), Some(wanted)) = (kind, &self.param_ref) else {
+        let (Some(kind), Some(param_ref)) = (kind, &self.param_ref) else {
             return Ok([Value::Null].into());
         };
-        let namespace = match (kind.namespaced(), &*wanted.namespace) {
+
+        let namespace = match (kind.namespaced(), &*param_ref.namespace) {
             (true, "") if namespace.is_empty() => {
                 Err("cannot use namespaced paramRef in policy binding that matches cluster-scoped \
                  resources")
             }
             (true, "") => Ok(namespace),
-            (true, own) => Ok(own),
+            (true, explicit) => Ok(explicit),
             (false, "") => Ok(""),
             (false, _) => {
                 Err("paramRef.namespace must not be provided for a cluster-scoped `paramKind`")
             }
         }?;
+
         let snapshot = exchange.context().snapshot;
-        let found = match (&*wanted.name, namespace) {
+        let stored = match (&*param_ref.name, namespace) {
             ("", "") => snapshot.prefix(&kind.prefix()),
             ("", namespace) => snapshot.prefix(&kind.namespace_prefix(namespace)),
             (name, _) => snapshot.get(kind, &ObjectKey::new(namespace, name)).into_iter().collect(),
         };
-        let found = custom::trees(exchange, kind, found).await;
-        let mut params = found.map_err(|status| status.message)?;
-        if wanted.name.is_empty() {
-            let selector = LabelSelector::from_object(&wanted.selector).unwrap_or_default();
+        let trees = custom::trees(exchange, kind, stored).await;
+        let mut params = trees.map_err(|status| status.message)?;
+
+        if param_ref.name.is_empty() {
+            let selector = LabelSelector::from_object(&param_ref.selector).unwrap_or_default();
             params.retain(|tree| selector.matches(&tree["metadata"]["labels"]));
         }
-        if params.is_empty() && wanted.parameter_not_found_action == "Deny" {
+
+        if params.is_empty() && param_ref.parameter_not_found_action == "Deny" {
             return Err(
                 "no params found for policy binding with `Deny` parameterNotFoundAction".to_owned()
             );

@@ -53,11 +53,13 @@ impl Rules for Validations {
     fn read(spec: &Value, environment: PolicyEnvironment) -> Option<Self> {
         let validations = Option::<Vec<ValidationSpec>>::deserialize(&spec["validations"]).ok()?;
         let validation = |validation| Validation::new(validation, &environment);
+
         let annotations = Option::<Vec<_>>::deserialize(&spec["auditAnnotations"]).ok()?;
         let annotation = |AuditAnnotation { key, value_expression }| {
             let types = [Type::String, Type::Null];
             (key, Expression::new(&environment.messages, value_expression, &types))
         };
+
         Some(Self {
             validations: validations.unwrap_or_default().into_iter().map(validation).collect(),
             audit_annotations: annotations
